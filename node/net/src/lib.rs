@@ -6,10 +6,12 @@
 //! [`drain`] and [`shutdown`] say how a process ends. [`sock_diag`] asks the kernel for its sockets. [`traces`] tell a
 //! collector where time goes. [`messages`] are those that follow each other on a stream. [`fingerprint`] tells when a file
 //! has changed, [`text`] reads what people have saved, and [`ports`] finds free ones. [`forward_proxy`] is the way out of
-//! networks that have no other, and [`outside`] asks servers that are no part of Pontoon.
+//! networks that have no other, and [`outside`] asks servers that are no part of Pontoon. [`descriptors`] raises the limit on
+//! open files.
 
 pub mod clock;
 pub mod cores;
+pub mod descriptors;
 pub mod discovery;
 pub mod drain;
 mod fingerprint;

@@ -123,6 +123,8 @@ pub async fn run(options: Options) -> Result<(), Stop> {
     let settings = options.settings()?;
     pontoon_net::log::start(pontoon_net::log::FILTER, pontoon_net::log::LogFormat::Text)
         .map_err(|text| Stop { code: 64, text })?;
+    // Each tunnel takes two.
+    pontoon_net::descriptors::raise();
     if let Some(trust) = &settings.trust {
         let follow = pontoon_net::tls::reload::follow(trust.clone());
         tasks::spawn(tasks::Kind::Worker, "certificates", follow);

@@ -7,7 +7,6 @@
 //! reports. [`recovery`] is for a node that was stopped.
 
 mod clients;
-mod descriptors;
 mod diagnosis;
 mod dns;
 mod drain;
@@ -281,7 +280,7 @@ async fn serve(
     front: Option<FrontendTls>,
     listeners: Listeners,
 ) -> Result<(), Error> {
-    let descriptors = descriptors::raise();
+    let descriptors = pontoon_net::descriptors::raise();
     let identity = Identity::open(
         &config.data_dir,
         config.join_tokens,

@@ -2,9 +2,7 @@
 
 use super::drain::{self, DrainHandle, Work};
 use super::replicas::Replicas;
-use super::{
-    Error, Listeners, clients, descriptors, diagnosis, dns, facts, joining, key_uses, memory,
-};
+use super::{Error, Listeners, clients, diagnosis, dns, facts, joining, key_uses, memory};
 use crate::config::Config;
 use crate::ops::Sources;
 use crate::ops::console::Console;
@@ -13,6 +11,7 @@ use crate::waits::Waits;
 use crate::{admin, ops};
 use futures::FutureExt as _;
 use pontoon_net::cores::Cores;
+use pontoon_net::descriptors;
 use pontoon_net::tasks::{self, Kind};
 use pontoon_net::tls::accept::{ClientAuth, Port};
 use pontoon_net::tls::frontend::FrontendTls;

@@ -5,7 +5,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 /// Raises the soft limit to the hard one, and returns it; `None` for no limit.
 ///
 /// The soft limit is 1,024 on many machines for the sake of programs that use select(2); we don't.
-pub(super) fn raise() -> Option<u64> {
+pub fn raise() -> Option<u64> {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let raised = Rlimit {
         current: maximum,
@@ -22,7 +22,7 @@ pub(super) fn raise() -> Option<u64> {
 
 /// Maximum number of client connections: as configured, but at most 80 % of the descriptors. Each connection
 /// takes one, and the log, peers, sidecars and tunnels need some, too.
-pub(super) fn connections_max(configured: usize, descriptors: Option<u64>) -> usize {
+pub fn connections_max(configured: usize, descriptors: Option<u64>) -> usize {
     let share = descriptors.map_or(u64::MAX, |all| all / 5 * 4);
     configured.min(usize::try_from(share).unwrap_or(usize::MAX))
 }
