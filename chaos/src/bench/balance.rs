@@ -235,13 +235,8 @@ fn goals(rows: &[Row]) -> Vec<Goal> {
             ("p99", ours.p99_ms / envoy.p99_ms),
             ("calls at the busiest worker", ours.crowd / envoy.crowd),
         ] {
-            goals.push(Goal {
-                id: "P-12",
-                what: format!("{what}, of envoy's, {} callers", ours.callers),
-                value,
-                reach: "<= 1.00",
-                met: value <= 1.0,
-            });
+            let what = format!("{what}, of envoy's, {} callers", ours.callers);
+            goals.push(Goal::at_most("balance", what, value, 1.0));
         }
     }
     goals

@@ -2,6 +2,7 @@
 
 use super::numbers::percentile;
 use crate::clock;
+use crate::cluster::folder::Folder;
 use crate::error::Error;
 use serde::Serialize;
 use std::io::Write as _;
@@ -26,7 +27,8 @@ pub struct Disk {
 /// Measures the disk of this folder, with a pause before each write: a disk that was left alone for some milliseconds takes
 /// several times as long as a busy one. Blocks meanwhile.
 pub fn measure(folder: &Path, pause: Duration) -> Result<Disk, Error> {
-    let path = folder.join("fdatasync");
+    let folder = Folder::inside(folder)?;
+    let path = folder.path().join("fdatasync");
     let failed = |error: std::io::Error| Error::file("write", &path, &error);
     let mut file = std::fs::File::create(&path).map_err(failed)?;
     let mut took = Vec::with_capacity(SYNCS);
@@ -42,4 +44,17 @@ pub fn measure(folder: &Path, pause: Duration) -> Result<Disk, Error> {
         fdatasync_p50_us: percentile(&took, 0.5),
         fdatasync_p99_us: percentile(&took, 0.99),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_folder_that_is_not_there_yet_is_made_and_left_empty() {
+        let parent = tempfile::tempdir().unwrap();
+        let folder = parent.path().join("bench");
+        measure(&folder, Duration::ZERO).unwrap();
+        assert_eq!(std::fs::read_dir(folder).unwrap().count(), 0);
+    }
 }

@@ -252,28 +252,15 @@ impl Row {
 fn goals(rows: &[Row], changes: &[steady::Changes]) -> Vec<Goal> {
     let mut goals = Vec::new();
     if let Some(ours) = rows.iter().find(|row| row.system == "pontoon") {
-        for (what, value, reach, most) in [
-            ("median, seconds", ours.median_ms, "<= 0.60", 600.0),
-            ("p90, seconds", ours.p90_ms, "<= 1.00", 1_000.0),
-        ] {
-            goals.push(Goal {
-                id: "P-11",
-                what: what.to_owned(),
-                value: value / 1e3,
-                reach,
-                met: value <= most,
-            });
-        }
+        goals.extend([
+            Goal::at_most("P-11", "median, seconds", ours.median_ms / 1e3, 0.6),
+            Goal::at_most("P-11", "p90, seconds", ours.p90_ms / 1e3, 1.0),
+        ]);
     }
-    goals.extend(changes.iter().map(|changes| Goal {
-        id: "P-11",
-        what: format!(
-            "leader changes in {} min, {} clients",
-            changes.minutes, changes.clients
-        ),
-        value: changes.changes as f64,
-        reach: "0",
-        met: changes.changes == 0,
+    goals.extend(changes.iter().map(|seen| {
+        let (minutes, clients) = (seen.minutes, seen.clients);
+        let what = format!("leader changes in {minutes} min, {clients} clients");
+        Goal::at_most("P-11", what, seen.changes as f64, 0.0)
     }));
     goals
 }

@@ -79,14 +79,8 @@ pub async fn run(options: &Options) -> Result<String, Error> {
     }
     sink.process.check_running()?;
     let goals = rows.iter().map(|row| {
-        let value = row.p99_us / row.control_p99_us;
-        Goal {
-            id: "S-9",
-            what: format!("p99 of calls, of the control's, {:?}", row.flood),
-            value,
-            reach: "<= 1.50",
-            met: value <= 1.5,
-        }
+        let what = format!("p99 of calls, of the control's, {:?}", row.flood);
+        Goal::at_most("S-9", what, row.p99_us / row.control_p99_us, 1.5)
     });
     let figures = Figures {
         date: clock::today(),

@@ -148,17 +148,9 @@ async fn idle(timing: &'static str, cluster: &Pontoon, sidecar: &Process, second
 fn goals(rows: &[Row]) -> Vec<Goal> {
     let mut goals = Vec::new();
     for row in rows {
-        for (who, value, most, reach) in [
-            ("node", row.node, 0.5, "<= 0.50"),
-            ("sidecar", row.sidecar, 0.1, "<= 0.10"),
-        ] {
-            goals.push(Goal {
-                id: "idle",
-                what: format!("CPU of a {who}, percent of a core, timing = {}", row.timing),
-                value,
-                reach,
-                met: value <= most,
-            });
+        for (who, value, most) in [("node", row.node, 0.5), ("sidecar", row.sidecar, 0.1)] {
+            let what = format!("CPU of a {who}, percent of a core, timing = {}", row.timing);
+            goals.push(Goal::at_most("idle", what, value, most));
         }
     }
     goals

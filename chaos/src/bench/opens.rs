@@ -307,27 +307,16 @@ fn goals(rows: &[Row]) -> Vec<Goal> {
             .find(|row| row.system == system && row.clients == clients && row.per_second > 0.0)
     };
     let mut goals = Vec::new();
-    for (other, least, reach) in [("nats", 1.0, ">= 1.00"), ("etcd", 2.5, ">= 2.50")] {
+    for (other, least) in [("nats", 1.0), ("etcd", 2.5)] {
         if let (Some(ours), Some(theirs)) = (find("pontoon", 256), find(other, 256)) {
+            let what = format!("writes/s at 256 clients, of {other}'s");
             let value = ours.per_second / theirs.per_second;
-            goals.push(Goal {
-                id: "P-5",
-                what: format!("writes/s at 256 clients, of {other}'s"),
-                value,
-                reach,
-                met: value >= least,
-            });
+            goals.push(Goal::at_least("P-5", what, value, least));
         }
     }
     if let (Some(ours), Some(theirs)) = (find("pontoon", 1), find("nats", 1)) {
-        let value = ours.p50_us / theirs.p50_us;
-        goals.push(Goal {
-            id: "P-5",
-            what: "p50 at 1 client, of nats'".to_owned(),
-            value,
-            reach: "<= 1.00",
-            met: value <= 1.0,
-        });
+        let (what, value) = ("p50 at 1 client, of nats'", ours.p50_us / theirs.p50_us);
+        goals.push(Goal::at_most("P-5", what, value, 1.0));
     }
     goals
 }

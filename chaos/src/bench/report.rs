@@ -13,9 +13,47 @@ pub struct Goal {
     /// The measured value.
     pub value: f64,
     /// The bound, as text.
-    pub reach: &'static str,
+    pub reach: String,
     /// Whether the goal is met.
     pub met: bool,
+}
+
+impl Goal {
+    /// A goal with an upper bound.
+    pub(super) fn at_most(
+        id: &'static str,
+        what: impl Into<String>,
+        value: f64,
+        most: f64,
+    ) -> Self {
+        Self {
+            id,
+            what: what.into(),
+            value,
+            reach: format!("<= {most:.2}"),
+            met: value <= most,
+        }
+    }
+
+    /// A goal with a lower bound.
+    pub(super) fn at_least(
+        id: &'static str,
+        what: impl Into<String>,
+        value: f64,
+        least: f64,
+    ) -> Self {
+        Self {
+            reach: format!(">= {least:.2}"),
+            met: value >= least,
+            ..Self::at_most(id, what, value, least)
+        }
+    }
+
+    /// Marks a bound that is wished for, beyond what is required.
+    pub(super) fn aim(mut self) -> Self {
+        self.reach.insert_str(0, "aim ");
+        self
+    }
 }
 
 /// Formats a table. All columns but the first are aligned to the right.

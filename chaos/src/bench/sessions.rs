@@ -193,62 +193,29 @@ async fn reconnect(endpoint: &Endpoint, id: &HeaderValue) -> Result<Caller, Erro
     Caller::join(endpoint, Some(id)).await
 }
 
+/// The goals, by a row for each of [`STEPS`].
 fn goals(rows: &[Row], disk: Disk) -> Vec<Goal> {
-    let find = |step: Step| rows.iter().find(|row| row.step == step);
     let ms = |us: u32| f64::from(us) / 1e3;
-    let mut goals = Vec::new();
-    let mut add = |id, what: &str, value: f64, most: f64, reach| {
-        let what = what.to_owned();
-        goals.push(Goal {
-            id,
-            what,
-            value,
-            reach,
-            met: value <= most,
-        });
-    };
-    if let Some(open) = find(Step::Open) {
-        let most = 2.0 * disk.fdatasync_p50_us as f64 / 1e3 + 3.0;
-        add(
-            "P-6",
-            "open, p50 ms",
-            ms(open.p50_us),
-            most,
-            "<= 2 fdatasync + 3",
-        );
-        add("P-6", "open, p99 ms", ms(open.p99_us), 25.0, "<= 25");
+    let p50 = |step: Step| ms(rows[step as usize].p50_us);
+    let syncs = 2.0 * disk.fdatasync_p50_us as f64 / 1e3;
+    let open = p50(Step::Open) - syncs;
+    let slow_open = ms(rows[Step::Open as usize].p99_us);
+    let mut goals = vec![
+        Goal::at_most("P-6", "open, p50 ms beyond 2 fdatasync", open, 1.5),
+        Goal::at_most("P-6", "open, p99 ms", slow_open, 25.0),
+    ];
+    for (step, which) in [(Step::Here, "first"), (Step::Again, "later")] {
+        let what = format!("{which} resume here, p50 ms beyond a call");
+        let added = p50(step) - p50(Step::Pinned);
+        goals.push(Goal::at_most("P-7", what, added, 0.3));
     }
-    if let [
-        Some(pinned),
-        Some(here),
-        Some(again),
-        Some(elsewhere),
-        Some(dial),
-        Some(failover),
-    ] = [
-        Step::Pinned,
-        Step::Here,
-        Step::Again,
-        Step::Elsewhere,
-        Step::Dial,
-        Step::Failover,
-    ]
-    .map(find)
-    {
-        let added = |row: &Row| ms(row.p50_us) - ms(pinned.p50_us);
-        for (what, row) in [
-            ("first resume here, p50 ms added", here),
-            ("later resume here, p50 ms added", again),
-        ] {
-            add("P-7", what, added(row), 0.3, "<= 0.3");
-        }
-        let most = ms(dial.p50_us) + 2.0;
-        for (what, row) in [
-            ("resume elsewhere, p50 ms added", elsewhere),
-            ("the same after a leader was killed", failover),
-        ] {
-            add("P-7", what, added(row), most, "<= a dial + 2");
-        }
+    for (step, which) in [
+        (Step::Elsewhere, "elsewhere"),
+        (Step::Failover, "after a kill"),
+    ] {
+        let what = format!("resume {which}, p50 ms beyond a call and a dial");
+        let added = p50(step) - p50(Step::Pinned) - p50(Step::Dial);
+        goals.push(Goal::at_most("P-7", what, added, 1.0));
     }
     goals
 }
@@ -287,13 +254,13 @@ mod tests {
             p99_us: 30_000,
         };
         let rows = [
-            row(Step::Open, 3_300),
+            row(Step::Open, 1_800),
             row(Step::Pinned, 1_000),
             row(Step::Here, 2_800),
             row(Step::Again, 1_200),
-            row(Step::Elsewhere, 3_200),
+            row(Step::Elsewhere, 2_200),
             row(Step::Dial, 100),
-            row(Step::Failover, 2_900),
+            row(Step::Failover, 2_050),
         ];
         let disk = Disk {
             fdatasync_p50_us: 200,

@@ -44,7 +44,7 @@ pub fn home() -> Result<PathBuf, Error> {
 }
 
 /// Writes a file.
-pub(super) fn write(path: &Path, text: &str) -> Result<(), Error> {
+pub(crate) fn write(path: &Path, text: &str) -> Result<(), Error> {
     std::fs::write(path, text).map_err(|error| Error::file("write", path, &error))
 }
 

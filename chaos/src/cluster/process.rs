@@ -199,11 +199,16 @@ fn cpu_of(folder: &Path) -> Option<Duration> {
 
 /// Runs a command, which must succeed.
 pub(crate) async fn run(command: &mut tokio::process::Command) -> Result<(), Error> {
+    output(command).await.map(drop)
+}
+
+/// The same; returns its standard output.
+pub(crate) async fn output(command: &mut tokio::process::Command) -> Result<String, Error> {
     let text = format!("{:?}", command.as_std());
     let ended = command.kill_on_drop(true).output().await;
     let ended = ended.map_err(|error| Error(format!("cannot run {text}: {error}")))?;
     if ended.status.success() {
-        return Ok(());
+        return Ok(String::from_utf8_lossy(&ended.stdout).into_owned());
     }
     let stderr = String::from_utf8_lossy(&ended.stderr);
     Err(Error(format!("{text} failed: {}", stderr.trim())))

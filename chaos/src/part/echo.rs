@@ -1,15 +1,16 @@
-//! The worker: it answers each request with the request's body, frame by frame, and the trailer `grpc-status: 0`.
+//! The worker: it answers each request with the request's body, frame by frame, and the trailer `grpc-status: 0`; or with
+//! [`tokens`], where the request asks for them.
 
 use super::LocalExecutor;
+use super::tokens::{self, TOKENS};
 use crate::net::TcpStream;
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Request, Response};
-use http_body_util::{BodyExt as _, Full};
+use http_body_util::{BodyExt as _, Either, Full};
 use hyper::body::{Body, Frame, Incoming};
 use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use std::convert::Infallible;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
@@ -21,10 +22,13 @@ pub(crate) const FAR_WINDOW: u32 = 128 << 20;
 
 pub(super) async fn serve(stream: TcpStream, far: bool) {
     let answer = service_fn(async |request: Request<Incoming>| {
-        let mut response = Response::new(Echo(Some(request.into_body())));
+        let mut response = Response::new(match request.headers().contains_key(TOKENS) {
+            true => Either::Left(Box::pin(tokens::answer(request.into_body())).await?),
+            false => Either::Right(Echo(Some(request.into_body()))),
+        });
         let grpc = HeaderValue::from_static("application/grpc");
         response.headers_mut().insert("content-type", grpc);
-        Ok::<_, Infallible>(response)
+        Ok::<_, hyper::Error>(response)
     });
     let mut server = http2::Builder::new(LocalExecutor);
     if far {
@@ -43,8 +47,11 @@ pub(super) async fn serve(stream: TcpStream, far: bool) {
 /// The same over HTTP/1.1, with the length of the answer in its head.
 pub(super) async fn serve_http1(stream: TcpStream) {
     let answer = service_fn(async |request: Request<Incoming>| {
-        let body = request.into_body().collect().await?.to_bytes();
-        Ok::<_, hyper::Error>(Response::new(Full::new(body)))
+        let body = match request.headers().contains_key(TOKENS) {
+            true => Either::Left(tokens::answer(request.into_body()).await?),
+            false => Either::Right(Full::new(request.into_body().collect().await?.to_bytes())),
+        };
+        Ok::<_, hyper::Error>(Response::new(body))
     });
     // The client may close its connection at any time.
     http1::Builder::new()

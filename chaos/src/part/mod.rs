@@ -8,10 +8,12 @@ mod echo;
 mod forward;
 mod sink;
 mod stateless;
+mod tokens;
 mod work;
 
 pub(crate) use echo::FAR_WINDOW;
 pub(crate) use stateless::{BEGINS, LIE, LIES, TAKES};
+pub(crate) use tokens::TOKENS;
 pub(crate) use work::CALLS;
 
 use crate::error::Error;

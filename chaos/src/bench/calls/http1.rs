@@ -9,6 +9,7 @@ use crate::net::{self, local};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Request};
 use http_body_util::{BodyExt as _, Full};
+use hyper::body::Incoming;
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
 use std::time::Duration;
@@ -72,10 +73,9 @@ impl Caller {
         headers.insert("host", HeaderValue::from_str(&host).map_err(failed)?);
         Ok(Self { sender, headers })
     }
-}
 
-impl Calls for Caller {
-    async fn call(&mut self, message: &Bytes) -> Result<(), Error> {
+    /// Makes a call, and returns the body of its answer as soon as that begins.
+    pub(super) async fn ask(&mut self, message: &Bytes) -> Result<Incoming, Error> {
         let mut request = Request::post("/echo").body(Full::new(message.clone()));
         if let Ok(request) = &mut request {
             *request.headers_mut() = self.headers.clone();
@@ -83,13 +83,19 @@ impl Calls for Caller {
         self.sender.ready().await.map_err(failed)?;
         let answer = self.sender.send_request(request.map_err(failed)?).await;
         let (head, body) = answer.map_err(failed)?.into_parts();
-        let body = body.collect().await.map_err(failed)?.to_bytes();
-        match head.status.is_success() && body == message {
+        match head.status.is_success() {
+            true => Ok(body),
+            false => Err(Error(format!("the answer is {}", head.status))),
+        }
+    }
+}
+
+impl Calls for Caller {
+    async fn call(&mut self, message: &Bytes) -> Result<(), Error> {
+        let answer = self.ask(message).await?.collect().await;
+        match answer.map_err(failed)?.to_bytes() == message {
             true => Ok(()),
-            false => Err(Error(format!(
-                "the answer is {}, and not the message",
-                head.status
-            ))),
+            false => Err(Error("the answer differs from the message".to_owned())),
         }
     }
 }

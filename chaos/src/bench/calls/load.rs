@@ -5,7 +5,6 @@ use crate::error::Error;
 use crate::net::{self, local};
 use crate::part::{CALLS, FAR_WINDOW};
 use bytes::Bytes;
-use futures::future::try_join_all;
 use futures::stream;
 use http::{HeaderMap, HeaderValue, Request, Response};
 use http_body_util::combinators::BoxBody;
@@ -28,7 +27,7 @@ const REQUEST_ID: &str = "nvcf-reqid";
 type Body = BoxBody<Bytes, Infallible>;
 
 /// Length of the warm-up before each measurement.
-const WARM: Duration = Duration::from_millis(300);
+pub(super) const WARM: Duration = Duration::from_millis(300);
 
 /// The port to call, the headers of each call, and the settings of connections.
 #[derive(Clone, Debug, Default)]
@@ -209,6 +208,13 @@ impl Caller {
         Ok((took, id))
     }
 
+    /// Makes a call, and returns the body of its answer as soon as that begins.
+    pub(super) async fn ask(&mut self, message: &Bytes) -> Result<Incoming, Error> {
+        let response = self.send(Full::new(message.clone()).boxed()).await?;
+        check_status(response.headers())?;
+        Ok(response.into_body())
+    }
+
     /// Opens a stream, and exchanges a message on it. The stream stays open for as long as the result lives.
     pub(in crate::bench) async fn hold(&mut self, message: &Bytes) -> Result<Incoming, Error> {
         let first = stream::once(std::future::ready(Ok(Frame::data(message.clone()))));
@@ -355,28 +361,6 @@ pub(in crate::bench) async fn call_all<C: Calls, T>(
     };
     let (counted, ended) = tokio::join!(span, ended);
     ended.map(|()| counted)
-}
-
-/// Makes calls for a span, so many at once, each over a connection of its own. Returns their number.
-pub(in crate::bench) async fn connections(
-    endpoint: &Endpoint,
-    at_once: u32,
-    message: &Bytes,
-    span: Duration,
-) -> Result<u32, Error> {
-    let from = clock::now() + WARM;
-    let each = (0..at_once).map(|_| async {
-        let mut calls = 0;
-        loop {
-            let began = clock::now();
-            if began >= from + span {
-                return Ok::<u32, Error>(calls);
-            }
-            Caller::connect(endpoint).await?.call(message).await?;
-            calls += u32::from(began >= from);
-        }
-    });
-    Ok(try_join_all(each).await?.into_iter().sum())
 }
 
 /// Makes one call after the other for a span. Returns the sorted latencies in microseconds.

@@ -4,10 +4,14 @@
 //! The worker only echoes ([`crate::part`]), so nearly all of the cost is that of the proxy. [`systems`] starts the
 //! systems between client and worker, [`load`] has the clients. The systems take turns in each round.
 
+mod connections;
 mod figures;
+mod grpc_go;
 mod http1;
 pub(super) mod load;
+mod memory;
 pub(super) mod systems;
+mod tokens;
 
 use super::numbers::{median, percentile};
 use super::report::{self, Goal};
@@ -15,12 +19,17 @@ use super::{CommonOptions, Other};
 use crate::clock;
 use crate::cluster::proxies::Proxy;
 use crate::error::Error;
+use connections::Client;
+pub use connections::Connections;
 use futures::future::try_join_all;
+use grpc_go::GrpcGo;
 use load::{Caller, Counted};
+pub use memory::Memory;
 use serde::Serialize;
 use std::fmt;
 use std::time::Duration;
 use systems::{Launcher, Route, System};
+pub use tokens::Tokens;
 
 /// Number of calls per second in the open loop.
 const RATE: f64 = 2_000.0;
@@ -30,9 +39,6 @@ const ONE_BY_ONE: &str = "one at a time";
 
 /// The name of the load with [`RATE`] calls per second.
 const OPEN_LOOP: &str = "2,000/s";
-
-/// Numbers of clients at once that connect, make one call and close, again and again.
-const AT_ONCE: [u32; 2] = [1, 8];
 
 /// Routes with one more hop, for which only the latency is measured.
 const LONGER: [Route; 2] = [Route::LongChain, Route::PontoonRelayed];
@@ -49,12 +55,16 @@ pub enum Measurement {
     Latency,
     /// Calls per second that each have a connection of their own
     Connections,
+    /// The same with grpc-go's client; needs Debian's golang-go and golang-google-grpc-dev
+    GrpcGo,
     /// Throughput of a stream of 64 KiB messages in both directions
     Stream,
     /// Memory per connection
     Memory,
     /// CPU time per call over HTTP/1.1
     Http1,
+    /// Memory and CPU time of many slow answers at once, as LLMs give them
+    Tokens,
 }
 
 /// The arguments of this benchmark.
@@ -62,7 +72,7 @@ pub enum Measurement {
 pub struct Options {
     /// Measurements to make
     #[arg(long, value_enum, value_delimiter = ',',
-          default_values_t = [Measurement::Cost, Measurement::Latency, Measurement::Connections, Measurement::Stream, Measurement::Memory, Measurement::Http1])]
+          default_values_t = [Measurement::Cost, Measurement::Latency, Measurement::Connections, Measurement::Stream, Measurement::Memory, Measurement::Http1, Measurement::Tokens])]
     pub only: Vec<Measurement>,
     /// Number of rounds; results are medians over all rounds
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=50))]
@@ -83,11 +93,14 @@ pub struct Options {
     #[arg(long, default_value_t = 1_000, value_name = "MS",
           value_parser = clap::value_parser!(u64).range(100..=60_000))]
     pub span_ms: u64,
-    /// Numbers of connections for the measurement of memory, one result for each; the limit of open files must be more than
-    /// twice as high
+    /// Numbers of connections for the measurement of memory, one result for each, as far as the limit on open files allows
     #[arg(long, value_delimiter = ',', default_values_t = [5_000],
           value_parser = clap::value_parser!(u32).range(10..=25_000))]
     pub idle: Vec<u32>,
+    /// Numbers of slow answers at once, one result for each, as far as the limit on open files allows
+    #[arg(long, value_delimiter = ',', default_values_t = [1_000, 10_000],
+          value_parser = clap::value_parser!(u32).range(100..=25_000))]
+    pub answers: Vec<u32>,
     /// Share of calls for which a node writes a line of its log, 1 by default in `pontoon`; the other proxies write none
     #[arg(long, default_value_t = 0.0, value_name = "SHARE")]
     pub log_calls: f64,
@@ -97,7 +110,7 @@ pub struct Options {
 }
 
 /// The results.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Default, Serialize)]
 pub struct Figures {
     /// The date in UTC.
     pub date: String,
@@ -113,7 +126,7 @@ pub struct Figures {
     pub cost: Vec<Cost>,
     /// Latency (P-2).
     pub latency: Vec<Latency>,
-    /// Calls per second over a connection each (P-13).
+    /// Calls per second over a connection each (P-12).
     pub connections_with_a_call: Vec<Connections>,
     /// Throughput of a stream (P-3).
     pub stream: Vec<Stream>,
@@ -121,6 +134,8 @@ pub struct Figures {
     pub memory: Vec<Memory>,
     /// CPU time per call over HTTP/1.1 (P-13).
     pub http1: Vec<Cost>,
+    /// Many slow answers at once (P-4).
+    pub tokens: Vec<Tokens>,
     /// The goals.
     pub goals: Vec<Goal>,
 }
@@ -165,17 +180,6 @@ pub struct Latency {
     pub p99_us: f64,
 }
 
-/// Calls that each have a connection of their own.
-#[derive(Clone, Debug, Serialize)]
-pub struct Connections {
-    /// The name of the system between client and worker.
-    pub system: &'static str,
-    /// Number of clients.
-    pub at_once: u32,
-    /// Number of answered calls per second.
-    pub per_second: f64,
-}
-
 /// Throughput of a stream of 64 KiB messages in both directions.
 #[derive(Clone, Debug, Serialize)]
 pub struct Stream {
@@ -185,19 +189,6 @@ pub struct Stream {
     pub mb_per_second: f64,
     /// CPU time of all processes between client and worker, per megabyte in each direction.
     pub cpu_us_per_mb: f64,
-}
-
-/// Memory per connection.
-#[derive(Clone, Debug, Serialize)]
-pub struct Memory {
-    /// The name of the system that holds the connections.
-    pub system: &'static str,
-    /// Number of connections.
-    pub connections: u32,
-    /// KiB per connection before its first call.
-    pub idle_kib: f64,
-    /// KiB per connection after one call; with Pontoon, that includes a session and a tunnel.
-    pub called_kib: f64,
 }
 
 /// Runs the benchmark, and returns its results as text.
@@ -211,15 +202,14 @@ pub async fn run(options: &Options) -> Result<String, Error> {
         rounds: options.rounds,
         span_ms: options.span_ms,
         connections: options.open_loop_connections(),
-        cost: Vec::new(),
-        latency: Vec::new(),
-        connections_with_a_call: Vec::new(),
-        stream: Vec::new(),
-        memory: Vec::new(),
-        http1: Vec::new(),
-        goals: Vec::new(),
+        ..Figures::default()
     };
-    let with_own = [Measurement::Memory, Measurement::Http1];
+    let mut clients = Vec::from_iter(wants(Measurement::Connections).then_some(Client::Own));
+    if wants(Measurement::GrpcGo) {
+        let program = GrpcGo::build(&options.common.home()?).await?;
+        clients.push(Client::GrpcGo(program));
+    }
+    let with_own = [Measurement::Memory, Measurement::Http1, Measurement::Tokens];
     if options.only.iter().any(|part| !with_own.contains(part)) {
         let mut systems = Vec::new();
         for route in routes(&options.common) {
@@ -232,18 +222,22 @@ pub async fn run(options: &Options) -> Result<String, Error> {
         if wants(Measurement::Latency) {
             figures.latency = latency(options, &systems).await?;
         }
-        if wants(Measurement::Connections) {
-            figures.connections_with_a_call = connections(options, &systems).await?;
+        for client in &clients {
+            let rows = connections::measure(options, &systems, client).await?;
+            figures.connections_with_a_call.extend(rows);
         }
         if wants(Measurement::Stream) {
             figures.stream = stream(options, &systems).await?;
         }
     }
     if wants(Measurement::Memory) {
-        figures.memory = memory(options, &launcher).await?;
+        figures.memory = memory::measure(options, &launcher).await?;
     }
     if wants(Measurement::Http1) {
         figures.http1 = http1::measure(options, &launcher).await?;
+    }
+    if wants(Measurement::Tokens) {
+        figures.tokens = tokens::measure(options, &launcher).await?;
     }
     figures.goals = figures.goals();
     Ok(options.common.format(&figures, figures.text()))
@@ -418,29 +412,6 @@ async fn latency(options: &Options, systems: &[System]) -> Result<Vec<Latency>, 
     Ok(rows)
 }
 
-/// Measures how many calls per second are answered when each has a connection of its own.
-async fn connections(options: &Options, systems: &[System]) -> Result<Vec<Connections>, Error> {
-    let span = Duration::from_millis(options.span_ms);
-    let message = load::message(16);
-    let longer = |system: &&System| LONGER.contains(&system.route);
-    let systems: Vec<&System> = systems.iter().filter(|system| !longer(system)).collect();
-    eprintln!("connections");
-    let mut rows = Vec::new();
-    for at_once in AT_ONCE {
-        let once = async |system: &System| {
-            let calls = load::connections(&system.endpoint, at_once, &message, span).await?;
-            Ok(f64::from(calls) / span.as_secs_f64())
-        };
-        let seen = in_turns(options.rounds, &systems, once).await?;
-        rows.extend(systems.iter().zip(seen).map(|(system, seen)| Connections {
-            system: system.route.name(),
-            at_once,
-            per_second: median(seen),
-        }));
-    }
-    Ok(rows)
-}
-
 /// Measures the throughput of a stream.
 async fn stream(options: &Options, systems: &[System]) -> Result<Vec<Stream>, Error> {
     let span = Duration::from_millis(options.span_ms);
@@ -456,17 +427,13 @@ async fn stream(options: &Options, systems: &[System]) -> Result<Vec<Stream>, Er
     let once = async |system: &System| {
         let mut caller = Caller::connect(&system.endpoint).await?;
         let began = clock::now();
-        let before = system.cpu();
+        let before = system.cpu_us();
         let bytes = caller.stream(&message, span).await?;
-        let used: Duration =
-            system.cpu().iter().sum::<Duration>() - before.iter().sum::<Duration>();
+        let used = system.cpu_us() - before;
         let mb = bytes as f64 / 1e6;
         // The CPU time also includes the warm-up and the end.
         let all = mb * began.elapsed().as_secs_f64() / span.as_secs_f64();
-        Ok((
-            mb / span.as_secs_f64(),
-            used.as_secs_f64() * 1e6 / all.max(1e-6),
-        ))
+        Ok((mb / span.as_secs_f64(), used / all.max(1e-6)))
     };
     let seen = in_turns(options.rounds, &systems, once).await?;
     let rows = systems.iter().zip(&seen).map(|(system, seen)| Stream {
@@ -475,41 +442,4 @@ async fn stream(options: &Options, systems: &[System]) -> Result<Vec<Stream>, Er
         cpu_us_per_mb: median(seen.iter().map(|one| one.1)),
     });
     Ok(rows.collect())
-}
-
-/// Measures memory per connection, once for each system and in new processes: memory that was freed before would hide
-/// the growth.
-async fn memory(options: &Options, launcher: &Launcher) -> Result<Vec<Memory>, Error> {
-    let haproxy = others(&options.common).filter(|route| *route == Route::Other(Proxy::Haproxy));
-    let routes = [Route::Direct].into_iter().chain(haproxy);
-    let routes = routes.chain([Route::Pontoon, Route::PontoonTls]);
-    let all = routes.flat_map(|route| options.idle.iter().map(move |idle| (route, *idle)));
-    let mut rows = Vec::new();
-    for (route, idle_connections) in all {
-        eprintln!("memory: {}, {idle_connections} connections", route.name());
-        let system = launcher.start(route).await?;
-        let settled = async || {
-            tokio::time::sleep(Duration::from_secs(2)).await;
-            system.memory() as f64
-        };
-        let each = f64::from(idle_connections) * 1024.0;
-        let before = settled().await;
-        let mut callers = system.connect(idle_connections as usize).await?;
-        let idle = settled().await;
-        let message = load::message(16);
-        for caller in &mut callers {
-            caller.call(&message).await?;
-        }
-        let called = settled().await;
-        rows.push(Memory {
-            system: match route {
-                Route::Direct => "bare h2 server",
-                route => route.name(),
-            },
-            connections: idle_connections,
-            idle_kib: (idle - before) / each,
-            called_kib: (called - before) / each,
-        });
-    }
-    Ok(rows)
 }

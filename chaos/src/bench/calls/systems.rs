@@ -11,6 +11,7 @@ use crate::cluster::proxies::Proxy;
 use crate::cluster::wait_for;
 use crate::error::Error;
 use crate::net::{Ports, local};
+use pontoon_net::descriptors;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -50,7 +51,7 @@ pub(in crate::bench) enum Route {
 
 impl Route {
     /// Whether client and worker speak HTTP/1.1.
-    fn is_http1(self) -> bool {
+    pub(super) fn is_http1(self) -> bool {
         matches!(self, Route::PontoonHttp1 | Route::Other(Proxy::NginxHttp1))
     }
 
@@ -77,6 +78,8 @@ pub(in crate::bench) struct Launcher {
     home: PathBuf,
     pontoon: PathBuf,
     own: PathBuf,
+    /// How many files each process may have open.
+    descriptors: u64,
     /// Number of spare tunnels that the sidecar offers each node.
     pub(in crate::bench) spares: u32,
     /// The share of calls for which a node writes a line of its log.
@@ -108,9 +111,28 @@ impl Launcher {
             home: common.home()?,
             pontoon: pontoon::program(common.pontoon.clone())?,
             own: std::env::current_exe().map_err(|error| Error(error.to_string()))?,
+            descriptors: descriptors::raise().unwrap_or(u64::MAX),
             spares: 1,
             log_calls: 1.0,
         })
+    }
+
+    /// Whether a system can hold so many client connections on this machine; says why not.
+    pub(super) fn has_room(&self, route: Route, connections: u32) -> bool {
+        let clients = u64::from(connections);
+        let files = match route {
+            // A node gives clients four fifths of its descriptors.
+            Route::Direct | Route::PontoonStateless => (clients + 100) * 5 / 4,
+            _ if connections >= SLOTS => {
+                eprintln!("left out: the worker has {SLOTS} slots");
+                return false;
+            }
+            _ => (clients + 100) * 2,
+        };
+        if files > self.descriptors {
+            eprintln!("left out: raise the limit on open files (ulimit -Hn) to {files}");
+        }
+        files <= self.descriptors
     }
 
     /// Starts a helper process that listens on the first of these ports.
@@ -296,6 +318,11 @@ impl System {
     pub(in crate::bench) fn cpu(&self) -> Vec<Duration> {
         let hops = self.hops().into_iter();
         hops.map(|hop| hop.cpu().unwrap_or_default()).collect()
+    }
+
+    /// The CPU time of all of them, in microseconds.
+    pub(super) fn cpu_us(&self) -> f64 {
+        self.cpu().iter().sum::<Duration>().as_secs_f64() * 1e6
     }
 
     /// The memory of the process with the client's connection.

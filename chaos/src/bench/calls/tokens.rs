@@ -1,0 +1,122 @@
+//! Many slow answers at once, as LLMs give them: a prompt goes to the worker, and a token comes back each second.
+
+use super::load::{self, Caller, failed};
+use super::systems::{Launcher, Route, System};
+use super::{Options, http1};
+use crate::bench::report::Goal;
+use crate::error::Error;
+use crate::part::TOKENS;
+use futures::future::try_join_all;
+use http::HeaderValue;
+use http_body_util::BodyExt as _;
+use hyper::body::Incoming;
+use serde::Serialize;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+use tokio::task::JoinSet;
+
+/// Size of a prompt, in bytes: some thousand tokens.
+const PROMPT: usize = 4096;
+
+/// Number of answers that begin at once. Over HTTP/2 they share a connection.
+const BATCH: u32 = 100;
+
+/// How long all answers run before the memory is read.
+const SPAN: Duration = Duration::from_secs(10);
+
+/// The name of the protocol in which each answer has a connection, a session and a tunnel of its own.
+const HTTP1: &str = "HTTP/1.1";
+
+/// What answers in progress cost.
+#[derive(Clone, Debug, Serialize)]
+pub struct Tokens {
+    /// What clients and worker speak.
+    pub protocol: &'static str,
+    /// Number of answers at once.
+    pub answers: u32,
+    /// KiB of the node for each.
+    pub node_kib: f64,
+    /// KiB of the sidecar for each.
+    pub sidecar_kib: f64,
+    /// CPU time of both for each token.
+    pub cpu_us: f64,
+}
+
+/// Measures once for each protocol and number, in new processes.
+pub(super) async fn measure(options: &Options, launcher: &Launcher) -> Result<Vec<Tokens>, Error> {
+    let mut rows = Vec::new();
+    for (route, protocol, sharing) in [
+        (Route::Pontoon, "gRPC", BATCH),
+        (Route::PontoonHttp1, HTTP1, 1),
+    ] {
+        for &answers in &options.answers {
+            eprintln!("tokens: {protocol}, {answers} answers");
+            if launcher.has_room(route, answers / sharing) {
+                rows.push(once(launcher.start(route).await?, protocol, answers).await?);
+            }
+        }
+    }
+    Ok(rows)
+}
+
+async fn once(mut system: System, protocol: &'static str, answers: u32) -> Result<Tokens, Error> {
+    let headers = &mut system.endpoint.headers;
+    headers.insert(TOKENS, HeaderValue::from_static("yes"));
+    let kib = |hop: usize| {
+        let bytes = system.hops()[hop].memory().unwrap_or_default();
+        bytes as f64 / 1024.0 / f64::from(answers)
+    };
+    let (node, sidecar) = (kib(0), kib(1));
+    let (tokens, mut readers) = (Arc::new(AtomicU64::new(0)), JoinSet::new());
+    for begun in (0..answers).step_by(BATCH as usize) {
+        for answer in ask(&system, BATCH.min(answers - begun)).await? {
+            readers.spawn(read(answer, Arc::clone(&tokens)));
+        }
+    }
+    tokens.store(0, Ordering::Relaxed);
+    let cpu_us = system.cpu_us();
+    if let Ok(Some(ended)) = tokio::time::timeout(SPAN, readers.join_next()).await {
+        ended.map_err(failed)??;
+    }
+    Ok(Tokens {
+        protocol,
+        answers,
+        node_kib: kib(0) - node,
+        sidecar_kib: kib(1) - sidecar,
+        cpu_us: (system.cpu_us() - cpu_us) / tokens.load(Ordering::Relaxed) as f64,
+    })
+}
+
+/// Sends so many prompts at once, and returns their answers.
+async fn ask(system: &System, prompts: u32) -> Result<Vec<Incoming>, Error> {
+    let (endpoint, prompt) = (&system.endpoint, &load::message(PROMPT));
+    if system.route.is_http1() {
+        let one = async |_| http1::Caller::connect(endpoint).await?.ask(prompt).await;
+        return try_join_all((0..prompts).map(one)).await;
+    }
+    let caller = Caller::connect(endpoint).await?;
+    try_join_all((0..prompts).map(async |_| caller.clone().ask(prompt).await)).await
+}
+
+/// Counts the tokens of an answer, which must not end.
+async fn read(mut answer: Incoming, tokens: Arc<AtomicU64>) -> Result<Infallible, Error> {
+    while let Some(token) = answer.frame().await {
+        token.map_err(failed)?;
+        tokens.fetch_add(1, Ordering::Relaxed);
+    }
+    Err(Error("an answer ended early".to_owned()))
+}
+
+/// The goals: bounds by which operators can size a node.
+pub(super) fn goals(rows: &[Tokens]) -> impl Iterator<Item = Goal> {
+    rows.iter().map(|row| {
+        let what = format!(
+            "KiB of the node per answer, {} over {}",
+            row.answers, row.protocol
+        );
+        let most = if row.protocol == HTTP1 { 100.0 } else { 16.0 };
+        Goal::at_most("P-4", what, row.node_kib, most)
+    })
+}
