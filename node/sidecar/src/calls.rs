@@ -124,7 +124,7 @@ impl CreditStream<'_> {
             let _until_closed = tokens;
             let over = life.over.clone();
             let carry = async {
-                match dial::dial(&life, &order).await {
+                match Box::pin(dial::dial(&life, &order)).await {
                     Ok(up) => {
                         let ended = EndedTunnel {
                             request_id: order.id.to_bytes().to_vec().into(),

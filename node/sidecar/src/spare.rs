@@ -50,7 +50,7 @@ pub(super) fn offer(life: &Arc<Life>, order: TunnelRequest) -> Result<(), &'stat
 /// Connects to the node, waits for a session, and forwards its bytes.
 async fn wait(life: &Arc<Life>, order: &TunnelRequest) -> Result<(), String> {
     let spare = life.counters.spares_open.enter();
-    let (mut node, mut read) = clock::within(WITHIN, dial::dial_node(life, order))
+    let (mut node, mut read) = clock::within(WITHIN, dial::dial_node(life, order).boxed())
         .await
         .ok_or_else(|| "the spare tunnel was not ready within 5 s".to_owned())??;
     // The request of a session, unless the node closes the tunnel unused.
@@ -66,7 +66,7 @@ async fn wait(life: &Arc<Life>, order: &TunnelRequest) -> Result<(), String> {
     let refused = match admitted {
         Ok(Some(admitted)) => {
             let session = (admitted.id, open.slot);
-            let joined = join(life, session, node, read);
+            let joined = join(life, session, node, read).boxed();
             return life.carry(admitted, joined).await;
         }
         Ok(None) => "the ticket is in use",

@@ -5,6 +5,7 @@ use super::dial::{self, Dialed, TunnelRequest};
 use super::life::{Admitted, Life, Reply, message};
 use super::slots::Fence;
 use super::spare;
+use futures::future::BoxFuture;
 use pontoon_net::tasks;
 use pontoon_proto::worker::sidecar_message::Message;
 use pontoon_proto::worker::{DialFailed, OpenTunnel};
@@ -40,7 +41,7 @@ impl Life {
         };
         let (life, reply, index) = (Arc::clone(self), reply.clone(), open.binding_index);
         tasks::spawn(tasks::Kind::Worker, "sidecar-tunnel", async move {
-            let up = dial::dial(&life, &order);
+            let up = Box::pin(dial::dial(&life, &order));
             if let Err(cause) = life.carry(admitted, up).await {
                 life.counters.dials_failed.add();
                 tracing::warn!(session = %order.id, cause, "a tunnel could not be made");
@@ -109,7 +110,8 @@ impl Life {
     pub(super) async fn carry(
         &self,
         admitted: Admitted,
-        up: impl Future<Output = Result<Dialed, String>>,
+        // Boxed, so that its memory is free once the tunnel is up.
+        up: BoxFuture<'_, Result<Dialed, String>>,
     ) -> Result<(), String> {
         let _until_closed = admitted.token;
         if let Some(handover) = &admitted.handover

@@ -9,11 +9,14 @@ use futures::future::FusedFuture as _;
 use pontoon_net::clock;
 use pontoon_net::tls::Stream;
 use pontoon_proto::id::RequestId;
+use std::cell::RefCell;
+use std::future::poll_fn;
 use std::io;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::time::sleep;
 use tokio_util::io::InspectReader;
 
@@ -23,11 +26,14 @@ const LAST_WORDS_WITHIN: Duration = Duration::from_secs(5);
 /// How long a node may take to read them, before the tunnel is reset.
 const DELIVERED_WITHIN: Duration = Duration::from_millis(50);
 
-/// The copy buffer per direction, which most tunnels never fill, ...
-const BUFFER_MIN: usize = 4 * 1024;
+/// How much is read at once: at 100 MB/s 1,600 turns a second.
+const READ_MAX: usize = 64 * 1024;
 
-/// ... and for one that was filled: at 100 MB/s 1,600 turns a second.
-const BUFFER_MAX: usize = 64 * 1024;
+thread_local! {
+    /// What all tunnels of a thread read into. Each keeps only what its other side can't take at once, so one that waits for
+    /// the next token of an answer has no buffer.
+    static BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; READ_MAX]);
+}
 
 /// The node's side of a tunnel. Dropping it resets the connection unless all of the worker's bytes were sent, so that a
 /// cut stream never looks complete, also when the session ends during the copy.
@@ -124,25 +130,51 @@ async fn copy(
     count: &AtomicU64,
     attempt: Option<&Attempt>,
 ) -> Result<(), Broken> {
-    let mut buffer = vec![0; BUFFER_MIN];
     loop {
-        let length = from.read(&mut buffer).await.map_err(Broken::Reading)?;
-        if length == 0 {
-            return to.shutdown().await.map_err(Broken::Writing);
-        }
-        // From its first byte on, it counts as begun.
-        if count.load(Ordering::Relaxed) == 0 && !attempt.is_none_or(Attempt::begin) {
-            let given_up = io::Error::other("the call was given up");
-            return Err(Broken::Writing(given_up));
-        }
-        let write = async {
-            to.write_all(&buffer[..length]).await?;
-            to.flush().await
+        let mut pass = |cx: &mut Context<'_>, buffer: &mut [u8]| {
+            let mut read = ReadBuf::new(buffer);
+            ready!(Pin::new(&mut from).poll_read(cx, &mut read)).map_err(Broken::Reading)?;
+            let read = read.filled();
+            if read.is_empty() {
+                return Poll::Ready(Ok(None));
+            }
+            // From its first byte on, it counts as begun.
+            if count.load(Ordering::Relaxed) == 0 && !attempt.is_none_or(Attempt::begin) {
+                let given_up = io::Error::other("the call was given up");
+                return Poll::Ready(Err(Broken::Writing(given_up)));
+            }
+            let written = match Pin::new(&mut to).poll_write(cx, read) {
+                Poll::Ready(written) => written.map_err(Broken::Writing)?,
+                Poll::Pending => 0,
+            };
+            Poll::Ready(Ok(Some((read.len(), read[written..].to_vec()))))
         };
-        write.await.map_err(Broken::Writing)?;
+        let passed = poll_fn(|cx| BUFFER.with_borrow_mut(|buffer| pass(cx, buffer)));
+        let Some((length, rest)) = passed.await? else {
+            return to.shutdown().await.map_err(Broken::Writing);
+        };
+        to.write_all(&rest).await.map_err(Broken::Writing)?;
+        to.flush().await.map_err(Broken::Writing)?;
         count.fetch_add(length as u64, Ordering::Relaxed);
-        if length == buffer.len() {
-            buffer.resize(BUFFER_MAX, 0);
-        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn tunnels_that_share_a_buffer_keep_their_bytes_while_their_readers_are_slow() {
+        let tunnel = async |period: usize, room| {
+            let sent: Vec<u8> = (0..5 * READ_MAX).map(|at| (at % period) as u8).collect();
+            let (to, mut reader) = tokio::io::duplex(room);
+            let (count, mut received) = (AtomicU64::new(0), Vec::new());
+            let copied = copy(&sent[..], to, &count, None);
+            let (copied, read) = tokio::join!(copied, reader.read_to_end(&mut received));
+            copied.unwrap();
+            assert_eq!(read.unwrap() as u64, count.into_inner());
+            assert!(received == sent);
+        };
+        tokio::join!(tunnel(251, 1000), tunnel(241, READ_MAX), tunnel(239, 777));
     }
 }
