@@ -34,9 +34,6 @@ struct Known {
     connected: bool,
     /// Nobody else gets its slot before an `Enter` is through.
     safe: bool,
-    /// The sidecar and the directory know the session at this node already, so that all that an `Enter` changes is the end
-    /// of the hold.
-    was_here: bool,
 }
 
 /// How late an `Enter` may be, by what this node's last confirmed beat took: that went to the leader and its quorum, too.
@@ -114,9 +111,10 @@ impl Sessions {
             return Ok(joined);
         }
         let within = request.left().min(LINK_WAIT);
-        // Far from its worker a session's sidecar judges, so that the call need not wait for the directory.
+        // A call waits for the directory only where its slot could be given away meanwhile, and not far from its worker: there
+        // the sidecar judges.
         let is_far = self.0.tunnels.is_far(&target);
-        let patience = match is_far || (known.safe && known.was_here) {
+        let patience = match is_far || known.safe {
             true => Duration::ZERO,
             false => patience(&group),
         };
@@ -174,8 +172,6 @@ impl Sessions {
         // Else another call could get its slot before the `Enter` is through.
         let protect = self.0.cluster.catalog().state().protect(session.version);
         let safe = state.is_safe(session, protect, soon);
-        let at = self.0.cluster.at();
-        let was_here = session.entries.iter().any(|entry| entry.at() == at);
         Ok(Some(Known {
             target: Target {
                 id,
@@ -186,7 +182,6 @@ impl Sessions {
             version: session.version,
             connected,
             safe,
-            was_here,
         }))
     }
 
