@@ -146,7 +146,6 @@ async fn attach(
         build: env!("CARGO_PKG_VERSION").to_owned(),
         spares: settings.spares,
         stateless: !settings.recycle,
-        attempts: true,
     };
     let _room = sender.try_send(message(Message::Hello(hello)));
     let mut request = Request::new(ReceiverStream::new(receiver));

@@ -71,9 +71,6 @@ pub struct Hello {
     /// Whether this sidecar can serve a version without sessions: no build before 0.2.0 can, and none with --recycle.
     #[prost(bool, tag = "10")]
     pub stateless: bool,
-    /// Whether this sidecar knows attempts (OpenTunnel); no build before 0.2.0 does.
-    #[prost(bool, tag = "11")]
-    pub attempts: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HeldSession {

@@ -27,7 +27,6 @@ use pontoon_raft::machine::Machine as _;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::oneshot;
 
 /// A new session whose first tunnel is not up within this is ended and tried on another worker.
 const LINK_WAIT: Duration = Duration::from_secs(2);
@@ -425,7 +424,10 @@ impl Sessions {
     ) -> Option<AheadTunnel> {
         let call = request.early.take()?;
         let ahead = self.0.tunnels.ahead(id, region, version, request.kind);
-        go_ahead(call, id, version, ahead.await?).await
+        let ahead = ahead.await?;
+        let wire = ahead.wire().await?;
+        call.send(EarlyWire { id, version, wire }).ok()?;
+        Some(ahead)
     }
 
     /// Counts a call that waits for a slot. The log says so once per version in a while.
@@ -461,18 +463,6 @@ impl Sessions {
             }
         });
     }
-}
-
-/// Gives the call that opens a session its way to the worker.
-async fn go_ahead(
-    call: oneshot::Sender<EarlyWire>,
-    id: RequestId,
-    version: VersionId,
-    ahead: AheadTunnel,
-) -> Option<AheadTunnel> {
-    let wire = ahead.wire().await?;
-    call.send(EarlyWire { id, version, wire }).ok()?;
-    Some(ahead)
 }
 
 /// Cancels its open when it is dropped before it came to an end: the caller went away, whether by
@@ -566,12 +556,6 @@ impl OpenGuard<'_> {
         let tunnels = &self.sessions.0.tunnels;
         let within = LINK_WAIT.min(request.left());
         let need = Need::of(request.kind, within);
-        if self.ahead.is_none()
-            && let Some(call) = request.early.take()
-            && let Some(spare) = tunnels.spare(&target, need).await
-        {
-            self.ahead = go_ahead(call, target.id, version, spare).await;
-        }
         let up = match self.ahead.take() {
             None => tunnels.obtain_certain(&target, need).await,
             Some(ahead) => match ahead.settle(&target, within).await {

@@ -2,37 +2,26 @@
 
 use super::close::CloseReason;
 use super::wire::{CallKind, Wire};
-use super::{LinkError, Need, Shared, Tunnel, reach, spare};
+use super::{LinkError, Need, Shared, Tunnel, reach};
 use crate::relay::Refusal;
 use crate::tunnel::Target;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
-/// How it leads to the worker.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Leads {
-    /// Through a node near it.
-    Through,
-    /// By a spare tunnel.
-    Straight,
-}
-
-/// A tunnel for a session that is being opened.
+/// A tunnel for a session that is being opened, through a node near its worker.
 pub struct AheadTunnel {
     shared: Arc<Shared>,
     tunnel: Option<Tunnel>,
     kind: CallKind,
-    leads: Leads,
 }
 
 impl AheadTunnel {
-    pub(super) fn new(shared: &Arc<Shared>, tunnel: Tunnel, kind: CallKind, leads: Leads) -> Self {
+    pub(super) fn new(shared: &Arc<Shared>, tunnel: Tunnel, kind: CallKind) -> Self {
         Self {
             shared: Arc::clone(shared),
             tunnel: Some(tunnel),
             kind,
-            leads,
         }
     }
 
@@ -57,24 +46,15 @@ impl AheadTunnel {
         let Some(tunnel) = self.tunnel.clone() else {
             return Ok(None);
         };
-        match self.leads {
-            Leads::Straight => {
-                if !spare::is_adopted(&self.shared, &tunnel, within).await {
-                    return Ok(None);
-                }
+        tunnel.state().settle(*target);
+        let settled = tunnel.state().stats.passage.settled();
+        match tokio::time::timeout(within, settled).await {
+            Ok(Ok(())) => {
+                let need = Need::of(self.kind, within);
+                reach::follow(&self.shared, &tunnel, *target, need);
             }
-            Leads::Through => {
-                tunnel.state().settle(*target);
-                let settled = tunnel.state().stats.passage.settled();
-                match tokio::time::timeout(within, settled).await {
-                    Ok(Ok(())) => {
-                        let need = Need::of(self.kind, within);
-                        reach::follow(&self.shared, &tunnel, *target, need);
-                    }
-                    Ok(Err(Refusal::NoWay)) => return Err(LinkError::NoDial),
-                    Ok(Err(Refusal::Other)) | Err(_) => return Ok(None),
-                }
-            }
+            Ok(Err(Refusal::NoWay)) => return Err(LinkError::NoDial),
+            Ok(Err(Refusal::Other)) | Err(_) => return Ok(None),
         }
         self.tunnel = None;
         Ok(Some(tunnel))

@@ -98,10 +98,7 @@ impl Control {
         registration: Registration,
     ) -> Self {
         let nodes = tunnels.0.directories.nodes();
-        let spares = tunnels
-            .0
-            .spares
-            .pool(worker.worker, number, worker.attempts);
+        let spares = tunnels.0.spares.pool(worker.worker, number);
         Self {
             spares,
             tunnels,

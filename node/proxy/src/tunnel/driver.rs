@@ -74,6 +74,7 @@ pub(super) async fn start(
         through: incoming.through,
         retired: AtomicBool::new(false),
         retiring: Notify::new(),
+        freed: Notify::new(),
         parked: AtomicBool::new(false),
         meter: Arc::default(),
         stats: Arc::new(CallStats::by(
@@ -89,11 +90,12 @@ pub(super) async fn start(
         CallKind::Plain => speaks == Some(Speaks::Http2),
         CallKind::Upgrade => false,
     };
+    // The connection is boxed, because an `async fn` keeps each of its arguments twice.
     let (spoken, connection) = if http2 {
         let (sender, connection) = settings().handshake::<_, Bytes>(io).await.ok()?;
         (
             HttpSender::H2(Mutex::new(Some(sender))),
-            Either::Left(connection),
+            Either::Left(Box::new(connection)),
         )
     } else {
         let io = io.cut_by(state.close.clone());
@@ -101,7 +103,10 @@ pub(super) async fn start(
         let handshake = http1_settings().handshake(TokioIo::new(io));
         let (sender, connection) = handshake.await.ok()?;
         let slot = HttpSender::H1(IdleSender::new(sender));
-        (slot, Either::Right((connection.with_upgrades(), gone)))
+        (
+            slot,
+            Either::Right((Box::new(connection.with_upgrades()), gone)),
+        )
     };
     if !dialing.up(Arc::clone(&state)) {
         return None;
@@ -187,7 +192,7 @@ struct Run {
 }
 
 impl Run {
-    async fn http2(self, mut connection: Connection<Metered, Bytes>) {
+    async fn http2(self, mut connection: Box<Connection<Metered, Bytes>>) {
         let state = &self.state;
         let mut coalescer = Coalescer::default();
         let mut liveness = Liveness::default();
@@ -218,12 +223,12 @@ impl Run {
                     }
                 },
                 () = answered(&mut pings), if window.is_asking() => {
-                    window.answered(state.meter.received(), &mut connection);
+                    window.answered(state.meter.received(), &mut *connection);
                 }
                 () = state.retiring.notified() => self.retire(),
                 () = look.as_mut() => {
                     if window.has_grown() {
-                        window.look(&mut connection);
+                        window.look(&mut *connection);
                     }
                     watched = state.stats.is_active();
                     let pause = match watched || window.has_grown() {
@@ -263,7 +268,10 @@ impl Run {
         let state = &self.state;
         let retires = async {
             loop {
-                tokio::time::sleep(LOOK).await;
+                tokio::select! {
+                    () = state.retiring.notified() => {}
+                    () = self.may_expire() => {}
+                }
                 self.retire();
             }
         };
@@ -296,6 +304,18 @@ impl Run {
             }
         }
         self.over();
+    }
+
+    /// Returns when an HTTP/1.1 tunnel has been idle for as long as it may, or else when its exchange is over.
+    async fn may_expire(&self) {
+        let expires = self.users.upgrade().and_then(|tunnel| match &tunnel.wire {
+            HttpSender::H1(slot) => slot.expires(),
+            HttpSender::H2(_) => None,
+        });
+        match expires {
+            Some(at) => tokio::time::sleep_until(at).await,
+            None => self.state.freed.notified().await,
+        }
     }
 
     /// Takes a retired tunnel from its users, between two exchanges, and an HTTP/1.1 one that has been idle for long.

@@ -26,8 +26,6 @@ pub(super) struct AcceptedHello {
     pub(super) slots: u32,
     /// How many spare tunnels this node may have.
     pub(super) spares: u32,
-    /// Whether the sidecar knows attempts.
-    pub(super) attempts: bool,
     pub(super) grant: Grant,
     /// The sessions it holds: the incarnation of the home group that bound each, and the binding's index.
     pub(super) held: BTreeMap<RequestId, (u64, u64)>,
@@ -125,7 +123,6 @@ pub(super) async fn accept_hello(
         region,
         name,
         slots: wanted.clamp(1, SLOTS_MAX),
-        attempts: hello.attempts,
         // Only sessions make use of them.
         spares: match grant.stateless {
             true => 0,

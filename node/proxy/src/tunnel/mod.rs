@@ -462,17 +462,6 @@ impl Tunnels {
         reach::ahead(&self.0, id, region, version, kind).await
     }
 
-    /// A spare tunnel for a session that has just been bound to its worker. What is sent over it arrives if the sidecar lets the
-    /// session have it. None where there is no spare, or the call is of a kind that can't go ahead.
-    pub async fn spare(&self, target: &Target, need: Need) -> Option<AheadTunnel> {
-        if need.kind == CallKind::Upgrade {
-            return None;
-        }
-        let tunnel = spare::ahead(&self.0, target, need).await?;
-        let leads = ahead::Leads::Straight;
-        Some(AheadTunnel::new(&self.0, tunnel, need.kind, leads))
-    }
-
     /// Whether a session's worker is reached through a node near it, so that its sidecar judges a call before the
     /// directory does.
     pub fn is_far(&self, target: &Target) -> bool {

@@ -9,7 +9,7 @@
 //! [`reach`] returns at once, and a refusal is noticed by whoever uses the tunnel. Once a client has stayed for a while,
 //! its later calls get a tunnel that leads straight here.
 
-use super::ahead::{AheadTunnel, Leads};
+use super::ahead::AheadTunnel;
 use super::close::CloseReason;
 use super::relaying::Carrying;
 use super::tickets::Incoming;
@@ -201,7 +201,7 @@ pub(super) async fn ahead(
     };
     let target = Target::to_be(id, region);
     let tunnel = through(shared, node, target, order, version, kind).await?;
-    Some(AheadTunnel::new(shared, tunnel, kind, Leads::Through))
+    Some(AheadTunnel::new(shared, tunnel, kind))
 }
 
 impl Tunnels {

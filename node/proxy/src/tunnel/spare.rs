@@ -1,9 +1,9 @@
 //! Tunnels that sidecars have dialed ahead of any session, kept at the nodes where they are attached.
 //!
 //! [`adopt`] joins one to a session: it says on it which, and the sidecar answers when it has judged that
-//! and reached its worker. So a resume costs one round trip where a dial costs three. The call that opens a session costs
-//! none: it follows the order without waiting for the answer ([`ahead`]). Each control stream keeps a [`SparePool`] filled;
-//! the pool ends with the stream.
+//! and reached its worker. So a tunnel costs one round trip where a dial costs three. No call is sent before that answer: a
+//! spare may have died unnoticed, and nobody could tell whether the call may be sent again. Each control stream keeps a
+//! [`SparePool`] filled; the pool ends with the stream.
 
 use super::close::CloseReason;
 use super::tickets::{Incoming, Way};
@@ -12,8 +12,8 @@ use crate::prefixed::Prefixed;
 use crate::relay::{Passage, Refusal};
 use crate::tunnel::Target;
 use bytes::{Bytes, BytesMut};
+use pontoon_net::messages;
 use pontoon_net::metrics::GaugeGuard;
-use pontoon_net::{messages, random};
 use pontoon_proto::connect::{Speaks, printable};
 use pontoon_proto::id::{RequestId, WorkerId};
 use pontoon_proto::worker::{Adopted, OpenTunnel};
@@ -57,8 +57,6 @@ pub(super) struct Spares(Arc<Mutex<BTreeMap<WorkerId, Kept>>>);
 struct Kept {
     /// The control stream whose pool this is.
     stream: u64,
-    /// Whether the sidecar knows attempts.
-    attempts: bool,
     idle: Vec<Spare>,
     dialing: usize,
     taken: Arc<Notify>,
@@ -100,11 +98,10 @@ impl Owner {
 
 impl Spares {
     /// A pool for a control stream. There is one control stream per worker, see [`super::sidecars`].
-    pub(super) fn pool(&self, worker: WorkerId, stream: u64, attempts: bool) -> SparePool {
+    pub(super) fn pool(&self, worker: WorkerId, stream: u64) -> SparePool {
         let taken = Arc::new(Notify::new());
         let kept = Kept {
             stream,
-            attempts,
             idle: Vec::new(),
             dialing: 0,
             taken: Arc::clone(&taken),
@@ -123,8 +120,7 @@ impl Spares {
         let mut spares = self.lock();
         let kept = spares.get_mut(&worker)?;
         let speaks = kept.idle.last().and_then(|spare| spare.incoming.speaks);
-        let suits = need.kind != CallKind::Grpc || speaks != Some(Speaks::Http1);
-        if !suits || need.attempt > 0 && !kept.attempts {
+        if need.kind == CallKind::Grpc && speaks == Some(Speaks::Http1) {
             return None;
         }
         let mut taken = None;
@@ -241,12 +237,6 @@ pub(super) async fn adopt(shared: &Shared, target: &Target, need: Need) -> Optio
     adopted.then_some(tunnel)
 }
 
-/// The same for the call that opens the session, which does not wait until the sidecar has answered.
-pub(super) async fn ahead(shared: &Shared, target: &Target, need: Need) -> Option<Tunnel> {
-    let attempt = u64::from_le_bytes(random::bytes()).max(1);
-    order(shared, target, Need { attempt, ..need }).await
-}
-
 /// Says on a spare which session it is for.
 async fn order(shared: &Shared, target: &Target, need: Need) -> Option<Tunnel> {
     let spare = shared.spares.take(target.binding.worker, need)?;
@@ -266,7 +256,7 @@ async fn order(shared: &Shared, target: &Target, need: Need) -> Option<Tunnel> {
 }
 
 /// Whether the sidecar lets the session have its spare, as far as it says so in time for a dial.
-pub(super) async fn is_adopted(shared: &Shared, tunnel: &Tunnel, within: Duration) -> bool {
+async fn is_adopted(shared: &Shared, tunnel: &Tunnel, within: Duration) -> bool {
     let passage = &tunnel.state().stats.passage;
     let answered = timeout(ADOPTED_WITHIN.min(within), passage.settled()).await;
     let result = match answered {
@@ -389,7 +379,7 @@ mod tests {
     /// A spare in a new pool, and its other end.
     fn shelved(node: &Node, worker: WorkerId) -> (SparePool, DuplexStream) {
         let shared = &node.tunnels.0;
-        let pool = shared.spares.pool(worker, 1, true);
+        let pool = shared.spares.pool(worker, 1);
         let mut places = pool.missing(shared, 1);
         assert_eq!(places.len(), 1);
         assert!(pool.missing(shared, 1).is_empty());
@@ -459,7 +449,7 @@ mod tests {
         let (_shelf, mut theirs) = shelved(&node, target.binding.worker);
         tokio::time::pause();
         let need = Need::of(CallKind::Grpc, WITHIN);
-        let _tunnel = ahead(&node.tunnels.0, &target, need).await.unwrap();
+        let _tunnel = order(&node.tunnels.0, &target, need).await.unwrap();
         let mut said = BytesMut::with_capacity(4096);
         theirs.read_buf(&mut said).await.unwrap();
         let order: Option<OpenTunnel> = messages::take(&mut said, 1024).unwrap();
@@ -502,7 +492,7 @@ mod tests {
         let worker = WorkerId::from_random([9; 16]);
         let (old, _theirs) = shelved(&node, worker);
         let late = old.missing(shared, 2);
-        let new = shared.spares.pool(worker, 2, true);
+        let new = shared.spares.pool(worker, 2);
         // The old stream's pool and what was being dialed for it don't touch the new one's.
         drop(old);
         drop(late);

@@ -27,6 +27,8 @@ pub(super) struct TunnelState {
     pub(super) retired: AtomicBool,
     /// Tells its task of that.
     pub(super) retiring: Notify,
+    /// Tells its task that an exchange over HTTP/1.1 is over.
+    pub(super) freed: Notify,
     /// Nobody uses it at present.
     pub(super) parked: AtomicBool,
     pub(super) meter: Arc<Meter>,

@@ -179,8 +179,17 @@ impl IdleSender {
 
     /// Lets go of a sending side that has been idle for so long that the worker may be about to close the connection.
     pub(super) fn expire(&self) {
-        let kept = Duration::from_millis(self.kept.load(Ordering::Relaxed));
-        self.lock().take_if(|(_, since)| since.elapsed() >= kept);
+        self.lock()
+            .take_if(|(_, since)| since.elapsed() >= self.kept());
+    }
+
+    /// When that will be; `None` while an exchange has the sending side.
+    pub(super) fn expires(&self) -> Option<Instant> {
+        self.lock().as_ref().map(|(_, since)| *since + self.kept())
+    }
+
+    fn kept(&self) -> Duration {
+        Duration::from_millis(self.kept.load(Ordering::Relaxed))
     }
 
     /// Takes the sending side away, if no exchange has it.
@@ -255,6 +264,7 @@ impl Drop for Lease {
             && let Some(slot) = self.home.slot()
         {
             *slot.lock() = Some((sender, clock::now()));
+            self.home.state().freed.notify_one();
         }
     }
 }

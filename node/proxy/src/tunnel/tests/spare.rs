@@ -2,8 +2,7 @@
 
 use super::sidecar::{Sidecar, WITHIN, Worker, attached_at, call, settings, start};
 use super::{Group, Node, until};
-use crate::tunnel::{CallKind, LinkError, Need, Wire};
-use bytes::Bytes;
+use crate::tunnel::{CallKind, LinkError, Need};
 use pontoon_proto::id::RequestId;
 use std::sync::Arc;
 
@@ -77,42 +76,4 @@ async fn h_21_spare_tunnels_end_with_the_worker_that_they_were_dialed_for() {
     shown(&node, "pontoon_spare_tunnels 0").await;
     let _again = Worker::start(&address).await;
     shown(&node, "pontoon_spare_tunnels 2").await;
-}
-
-#[tokio::test]
-async fn a_call_follows_the_order_on_a_spare_and_is_told_when_that_was_refused() {
-    let (group, node, _worker, _sidecar) = offered().await;
-    let need = Need::of(CallKind::Grpc, WITHIN);
-    let target = group.open(node.at);
-    let spare = node.tunnels.spare(&target, need).await.unwrap();
-    let Some(Wire::H2(mut sender, permit)) = spare.wire().await else {
-        panic!("gRPC is HTTP/2");
-    };
-    assert!(permit.attempt() > 0);
-    let request = http::Request::post("http://worker/").body(()).unwrap();
-    let (answer, mut body) = sender.send_request(request, false).unwrap();
-    body.send_data(Bytes::from_static(b"at once"), true)
-        .unwrap();
-    let mut echo = answer.await.unwrap().into_body();
-    assert_eq!(echo.data().await.unwrap().unwrap(), "at once");
-    let tunnel = spare.settle(&target, WITHIN).await.unwrap().unwrap();
-    assert_eq!(call(&tunnel, "again").await.unwrap(), "again");
-    assert!(node.shows("pontoon_spare_tunnels_total{result=\"adopted\"} 1"));
-    // Whether the worker has seen a call is asked only while nobody knows whether the tunnel leads there.
-    assert_eq!(permit.attempt(), 0);
-
-    shown(&node, "pontoon_spare_tunnels 2").await;
-    let mut newer = target;
-    newer.id = RequestId::mint(target.region, [1; 16]);
-    newer.binding.index += 1;
-    node.tunnels.obtain(&newer, need).await.unwrap();
-    let spare = node.tunnels.spare(&target, need).await.unwrap();
-    let Some(Wire::H2(mut sender, permit)) = spare.wire().await else {
-        panic!("gRPC is HTTP/2");
-    };
-    let request = http::Request::post("http://worker/").body(()).unwrap();
-    let (answer, _body) = sender.send_request(request, true).unwrap();
-    assert!(spare.settle(&target, WITHIN).await.unwrap().is_none());
-    assert!(answer.await.is_err());
-    assert!(permit.was_refused());
 }
