@@ -3,6 +3,7 @@
 
 use crate::socket::TcpStream;
 use crate::tasks::{self, Kind};
+use futures::FutureExt as _;
 use std::io;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
@@ -72,10 +73,7 @@ impl Cores {
         let _there = core.runtime.enter();
         let served = serve(TcpStream::from_std(stream)?);
         let counted = Arc::clone(&core.connections);
-        tasks::spawn(Kind::Worker, name, async move {
-            served.await;
-            drop(counted);
-        });
+        tasks::spawn(Kind::Worker, name, served.map(|()| drop(counted)));
         Ok(())
     }
 }

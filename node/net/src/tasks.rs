@@ -1,7 +1,8 @@
 //! The one place that spawns tasks, so that each kind's end has a meaning.
 
 use futures::FutureExt;
-use std::future::Future;
+use futures::future::BoxFuture;
+use std::pin::Pin;
 use tokio::task::JoinHandle;
 
 /// What the end of a task means for the process.
@@ -15,15 +16,30 @@ pub enum Kind {
 }
 
 /// Spawns a task. `name` is for logs and must be a constant.
-#[expect(clippy::disallowed_methods, reason = "this file is the seam")]
 pub fn spawn<F>(kind: Kind, name: &'static str, future: F) -> JoinHandle<F::Output>
 where
     F: Future + Send + 'static,
     F::Output: Send + 'static,
 {
-    // One type for all: tokio has some 300 functions for each type of future that it is given, and
-    // compiling those took half of every build.
-    let future = future.boxed();
+    spawn_boxed(kind, name, future.boxed())
+}
+
+/// Allocates before it makes a future, so that the compiler can write it to where it stays. `Box::pin` copies it there.
+#[inline]
+pub fn boxed<F: Future>(make: impl FnOnce() -> F) -> Pin<Box<F>> {
+    Box::write(Box::new_uninit(), make()).into()
+}
+
+/// Spawns a task whose future is boxed already.
+///
+/// One type for all: tokio has some 300 functions for each type of future that it is given, and compiling those took half of
+/// every build.
+#[expect(clippy::disallowed_methods, reason = "this file is the seam")]
+pub fn spawn_boxed<T: Send + 'static>(
+    kind: Kind,
+    name: &'static str,
+    future: BoxFuture<'static, T>,
+) -> JoinHandle<T> {
     match kind {
         Kind::Worker => tokio::spawn(future),
         Kind::Critical => {

@@ -92,7 +92,7 @@ pub struct Connection<M: SessionHandle> {
 
 struct State<M: SessionHandle> {
     pins: Pins<WeakJoining<M>>,
-    resuming: BTreeMap<(RequestId, pin::Key), WeakJoining<M>>,
+    resuming: BTreeMap<Box<(RequestId, pin::Key)>, WeakJoining<M>>,
     memberships: HashMap<RequestId, Membership<M>>,
     cookies_given: HashSet<RequestId>,
     /// What a call has proved.
@@ -393,7 +393,7 @@ impl<M: SessionHandle> Connection<M> {
         }
         let resume = resume.shared();
         if let Some(weak) = resume.downgrade() {
-            state.resuming.insert(what, weak);
+            state.resuming.insert(Box::new(what), weak);
         }
         resume
     }

@@ -3,7 +3,7 @@
 use super::admit::Terms;
 use super::headers::value;
 use super::identity::Caller;
-use http::{HeaderMap, HeaderName};
+use http::{HeaderName, HeaderValue};
 use pontoon_proto::id::{FunctionId, TenantId, VersionId};
 
 /// The headers. What a client says under these names doesn't pass.
@@ -15,9 +15,6 @@ pub(super) const NAMES: [&str; 6] = [
     "nvcf-function-name",
     "nvcf-region",
 ];
-
-/// How many headers a worker gets at most, as a rule.
-const USUAL: usize = 24;
 
 /// Who calls, and what.
 #[derive(Clone, Copy, Debug)]
@@ -61,7 +58,7 @@ pub(crate) struct Introduction {
     ids: (TenantId, FunctionId, VersionId),
     subject: String,
     function_name: String,
-    headers: HeaderMap,
+    headers: [Option<(HeaderName, HeaderValue)>; NAMES.len()],
 }
 
 impl Introduction {
@@ -76,24 +73,18 @@ impl Introduction {
             of.function_name,
             of.region,
         ];
-        // Each call makes its worker's headers of a copy, which has as much room for the client's.
-        let mut headers = HeaderMap::with_capacity(USUAL);
-        for (name, text) in NAMES.into_iter().zip(said) {
-            if let Some(value) = value(text) {
-                headers.insert(HeaderName::from_static(name), value);
-            }
-        }
+        let header = |at: usize| Some((HeaderName::from_static(NAMES[at]), value(said[at])?));
         Self {
             ids: (of.tenant, of.function, of.version),
             subject: of.subject.to_owned(),
             function_name: of.function_name.to_owned(),
-            headers,
+            headers: std::array::from_fn(header),
         }
     }
 
     /// The headers, but for those of an operator's text that can't be in one.
-    pub(super) fn headers(&self) -> &HeaderMap {
-        &self.headers
+    pub(super) fn headers(&self) -> impl Iterator<Item = (HeaderName, HeaderValue)> {
+        self.headers.iter().flatten().cloned()
     }
 
     /// Whether it says this. The region is always this node's.

@@ -70,7 +70,7 @@ use identity::Caller;
 use locate::{CallError, Lookup, Place};
 use pontoon_net::clock;
 use pontoon_net::drain::{Draining, Stage};
-use pontoon_net::random;
+use pontoon_net::{random, tasks};
 use pontoon_proto::fault::{Blame, Fault};
 use pontoon_proto::head::{Dialect, Head, Wanted};
 use pontoon_proto::id::{FunctionId, RequestId, VersionId};
@@ -78,6 +78,7 @@ use responder::Responder;
 use standing::Standing;
 use stateless::{Choice, StatelessCall};
 use std::panic::AssertUnwindSafe;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use upgrade::Upgrade;
 
@@ -103,14 +104,14 @@ struct PreparedCall<J: SessionService> {
 /// Serves one call of a connection.
 ///
 /// Every call in progress keeps what this returns, so it is small, and a test watches that. An `async fn` would keep each of
-/// its arguments twice.
+/// its arguments twice. Its steps are pinned where they are made, or each would be copied.
 pub(crate) fn serve<J: SessionService>(
     cx: Arc<Context<J>>,
     connection: Arc<Connection<J::Handle>>,
     mut draining: Draining,
     request: Request<Source>,
     responder: Responder,
-) -> impl Future<Output = ()> + Send + 'static {
+) -> Pin<Box<impl Future<Output = ()> + Send + 'static>> {
     let (mut parts, body) = request.into_parts();
     if let Some(domain) = &cx.function_domain {
         host::read(&mut parts, domain);
@@ -118,7 +119,7 @@ pub(crate) fn serve<J: SessionService>(
     let mut log = AccessLog::start(connection.number, &parts);
     let mut exchange = Exchange::new(body, responder, connection.held.clone());
     let (open, gauge) = (connection.begin_call(), cx.counters.calls.enter());
-    async move {
+    tasks::boxed(|| async move {
         let _gauge = gauge;
         let ending = if local::watches_health(&parts) {
             local::watch_health(&mut exchange, &mut draining).await;
@@ -132,13 +133,21 @@ pub(crate) fn serve<J: SessionService>(
             let origin = cx.origin(&connection, &parts.headers);
             let format = ReplyFormat::of(&parts, origin.tls);
             let switches = exchange.switches();
-            let next = prepare(&cx, &connection, (&parts, origin), switches, &mut log);
-            let next = AssertUnwindSafe(next).catch_unwind();
-            let next = tokio::select! {
-                biased;
-                next = next => Some(next.unwrap_or(Err(Fault::Internal.into()))),
-                () = exchange.client_leaves() => None,
-                () = draining.reached(Stage::Stopped) => Some(Err(Fault::Draining.into())),
+            let next = {
+                let next = pin!(prepare(
+                    &cx,
+                    &connection,
+                    (&parts, origin),
+                    switches,
+                    &mut log
+                ));
+                let next = AssertUnwindSafe(next).catch_unwind();
+                tokio::select! {
+                    biased;
+                    next = next => Some(next.unwrap_or(Err(Fault::Internal.into()))),
+                    () = exchange.client_leaves() => None,
+                    () = draining.reached(Stage::Stopped) => Some(Err(Fault::Draining.into())),
+                }
             };
             match next {
                 None => Ending::LeftEarly,
@@ -151,23 +160,21 @@ pub(crate) fn serve<J: SessionService>(
                 Some(Ok(Next::Carry(prepared))) => {
                     let upgrades = prepared.upgrade.is_some();
                     let mut joined = None;
-                    let carried = forward::forward(
-                        &cx,
-                        &connection,
-                        (&parts, &format),
-                        &mut log,
-                        &mut exchange,
-                        prepared,
-                        &mut joined,
-                    );
-                    let ending = tokio::select! {
-                        biased;
-                        ending = carried => ending,
-                        // What a connection has become is cut here: the codec that cuts the others has let go of it.
-                        () = draining.reached(Stage::Stopped), if upgrades => {
-                            Ending::Carried(exchange.cancel(None))
-                        }
-                    };
+                    let ending = unless_stopped(
+                        &mut draining,
+                        upgrades,
+                        pin!(forward::forward(
+                            &cx,
+                            &connection,
+                            (&parts, &format),
+                            &mut log,
+                            &mut exchange,
+                            prepared,
+                            &mut joined,
+                        )),
+                    )
+                    .await;
+                    let ending = ending.unwrap_or_else(|| Ending::Carried(exchange.cancel(None)));
                     let cut = match &ending {
                         Ending::Carried(end) => exchange.was_cut(end),
                         Ending::Here => false,
@@ -181,15 +188,20 @@ pub(crate) fn serve<J: SessionService>(
                 Some(Ok(Next::CarryAnywhere(call))) => {
                     let upgrades = call.upgrade.is_some();
                     let of = (&parts, &format);
-                    let carried =
-                        stateless::forward(&cx, &connection, of, &mut log, &mut exchange, call);
-                    tokio::select! {
-                        biased;
-                        ending = carried => ending,
-                        () = draining.reached(Stage::Stopped), if upgrades => {
-                            Ending::Carried(exchange.cancel(None))
-                        }
-                    }
+                    let ending = unless_stopped(
+                        &mut draining,
+                        upgrades,
+                        pin!(stateless::forward(
+                            &cx,
+                            &connection,
+                            of,
+                            &mut log,
+                            &mut exchange,
+                            call
+                        )),
+                    )
+                    .await;
+                    ending.unwrap_or_else(|| Ending::Carried(exchange.cancel(None)))
                 }
                 Some(Err(error)) => report(&cx, &connection, &format, &mut exchange, error),
             }
@@ -220,6 +232,20 @@ pub(crate) fn serve<J: SessionService>(
         );
         exchange.finish();
         open.end(given_up, cx.limits.resets_max);
+    })
+}
+
+/// Carries a call. `None`: it `upgrades` its connection, and the node has stopped. The codec that cuts all other calls then has
+/// let go of this one.
+async fn unless_stopped(
+    draining: &mut Draining,
+    upgrades: bool,
+    carried: Pin<&mut impl Future<Output = Ending>>,
+) -> Option<Ending> {
+    tokio::select! {
+        biased;
+        ending = carried => Some(ending),
+        () = draining.reached(Stage::Stopped), if upgrades => None,
     }
 }
 
@@ -289,8 +315,8 @@ async fn prepare<J: SessionService>(
                 versions: choice.among,
                 ..request
             };
-            let call = StatelessCall::place(cx, parts, request, (caller, terms, upgrade));
-            let call = Box::pin(call).await?;
+            let call = || StatelessCall::place(cx, parts, request, (caller, terms, upgrade));
+            let call = tasks::boxed(call).await?;
             (log.session, log.version) = (Some(call.id), Some(call.version()));
             return Ok(Next::CarryAnywhere(Box::new(call)));
         }

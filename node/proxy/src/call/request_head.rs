@@ -16,6 +16,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+/// How many headers we add at most: the introduction, the session, and four that say where the client is.
+const OURS: usize = introduction::NAMES.len() + 5;
+
 /// What the worker is told about a call (C-FWD-3).
 #[derive(Clone, Debug)]
 pub(crate) struct CallInfo {
@@ -106,8 +109,8 @@ fn headers(said: &HeaderMap, call_info: &CallInfo) -> HeaderMap {
         "authorization" => is_credential && !call_info.forward_credentials,
         text => is_ours(text) || is_hop_by_hop(name),
     };
-    let mut headers = call_info.introduction.headers().clone();
-    headers.reserve(said.len() + 1);
+    let mut headers = HeaderMap::with_capacity(said.len() + OURS);
+    headers.extend(call_info.introduction.headers());
     name_session(&mut headers, call_info.session);
     for (name, value) in said.iter().filter(|(name, _)| !stays_behind(name)) {
         headers.append(name, value.clone());

@@ -26,7 +26,7 @@ use pontoon_net::clock;
 use pontoon_net::drain::{Draining, Stage};
 use pontoon_net::tasks::{self, Kind};
 use std::future::poll_fn;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::Poll;
@@ -68,7 +68,7 @@ pub(super) async fn serve<J: SessionService>(
         .half_close(true)
         .auto_date_header(false);
     let serving = builder.serve_connection(TokioIo::new(io), service);
-    let serving = serving.with_upgrades();
+    let serving = Box::pin(serving.with_upgrades());
     let (result, going) = match run(serving, &connection, &signals, &mut draining, limits).await {
         Ran::Over(result, going) => (result, going),
         Ran::Cut(reason) => return reason,
@@ -106,14 +106,13 @@ enum Ran {
 
 /// Runs the codec. It is gone when this returns, and with it every request that waits for an answer.
 async fn run<J: SessionService>(
-    serving: http1::UpgradeableConnection<TokioIo<Stream>, Calls<J>>,
+    mut serving: Pin<Box<http1::UpgradeableConnection<TokioIo<Stream>, Calls<J>>>>,
     connection: &Connection<J::Handle>,
     signals: &Signals,
     draining: &mut Draining,
     limits: Limits,
 ) -> Ran {
     let heard = &signals.heard;
-    let mut serving = pin!(serving);
     let mut going = None;
     // When it is cut although a call is open.
     let mut ends = None;
@@ -294,7 +293,7 @@ impl<J: SessionService> Service<Request<Incoming>> for Calls<J> {
                 keep_alive: (!last).then_some(self.cx.limits.idle_http1),
             }),
         );
-        tasks::spawn(Kind::Worker, "call", call);
+        tasks::spawn_boxed(Kind::Worker, "call", call);
         let signals = Arc::clone(signals);
         Box::pin(async move {
             let answer = answer.await.map_err(|_dropped| Cut)?;

@@ -71,8 +71,10 @@ pub(super) async fn serve<J: SessionService>(
     let (io, alarm) = Guard::new(io, limits.handshake, connection.debt.clone());
     let settings = http2::server_builder(limits.streams_max, limits.header_list);
     let handshake = tokio::time::timeout(limits.handshake, settings.handshake::<_, Bytes>(io));
-    let reason = match Box::pin(handshake).await {
-        Ok(Ok(h2)) => run(&cx, &connection, Box::new(h2), &alarm, draining, limits).await,
+    // The codec is boxed before the next wait, or this future would keep room for it.
+    let h2 = Box::pin(handshake).await.map(|h2| h2.map(Box::new));
+    let reason = match h2 {
+        Ok(Ok(h2)) => run(&cx, &connection, h2, &alarm, draining, limits).await,
         Ok(Err(_)) | Err(_) => CloseReason::Mute,
     };
     connection.close(reason);
@@ -192,7 +194,7 @@ async fn run<J: SessionService>(
                     let draining = draining.clone();
                     let request = request.map(Source::H2);
                     let call = call::serve(cx.clone(), connection.clone(), draining, request, responder);
-                    tasks::spawn(Kind::Worker, "call", call);
+                    tasks::spawn_boxed(Kind::Worker, "call", call);
                 }
                 Some(Some(Err(error))) => return match error.reason() {
                     // What h2 itself counts: fragments of a head, resets, small frames.

@@ -44,7 +44,8 @@ pub(crate) enum Pin<O> {
 /// The pins of one connection.
 #[derive(Debug)]
 pub(crate) struct Pins<O> {
-    by_key: BTreeMap<Key, Pin<O>>,
+    /// Most connections have one pin, and a map has room for eleven keys at least: so they are boxed.
+    by_key: BTreeMap<Box<Key>, Pin<O>>,
 }
 
 impl<O> Default for Pins<O> {
@@ -65,7 +66,7 @@ impl<O> Pins<O> {
     pub(crate) fn starts(&mut self, key: Key, open: O) -> bool {
         let room = self.by_key.len() < PINS_MAX || self.by_key.contains_key(&key);
         if room {
-            self.by_key.insert(key, Pin::Opening(open));
+            self.by_key.insert(Box::new(key), Pin::Opening(open));
         }
         room
     }

@@ -12,10 +12,12 @@ mod tokens;
 mod worker;
 mod world;
 
-/// Every call in progress keeps its state: 10,000 streams of an LLM cost a node 40 MB. It is also moved when the call begins.
+use std::pin::Pin;
+
+/// Every call in progress keeps its state: 40 MB for 10,000 streams of an LLM.
 #[test]
 fn p_4_the_state_of_a_call_is_small() {
-    fn size<A, B, C, D, E, F>(_serve: impl Fn(A, B, C, D, E) -> F) -> usize {
+    fn size<A, B, C, D, E, F>(_serve: impl Fn(A, B, C, D, E) -> Pin<Box<F>>) -> usize {
         size_of::<F>()
     }
     let size = size(super::serve::<crate::session::Sessions>);
