@@ -1,11 +1,13 @@
-//! What the storage thread is asked to do.
+//! What the storage thread is asked to do, and the queue to it.
 
 use super::error::StoreError;
 use super::log::Recovered;
 use bytes::Bytes;
 use pontoon_proto::id::GroupId;
+use std::collections::BTreeMap;
 use std::io;
-use tokio::sync::oneshot;
+use std::sync::{Arc, Mutex, PoisonError};
+use tokio::sync::{mpsc, oneshot};
 
 /// Called once what it stands for is durable, or surely will not be.
 pub(super) type Done = Box<dyn FnOnce(io::Result<()>) + Send>;
@@ -55,4 +57,42 @@ pub(super) enum Job {
     Close {
         reply: oneshot::Sender<()>,
     },
+}
+
+/// Marks that nobody waits for, by group and name.
+type LazyMarks = BTreeMap<(GroupId, u8), Bytes>;
+
+/// A job, behind the lazy marks that were set since the job before it.
+pub(super) type Queued = (LazyMarks, Job);
+
+/// The sending side of the queue.
+///
+/// A lazy mark waits here for the next job, so that it wakes no thread. It keeps its place in the order: one that overtook a
+/// truncation would call entries committed that never were.
+#[derive(Clone)]
+pub(super) struct Jobs {
+    queue: mpsc::Sender<Queued>,
+    lazy: Arc<Mutex<LazyMarks>>,
+}
+
+impl Jobs {
+    /// A queue with room for so many jobs, and its receiving side.
+    pub(super) fn new(room: usize) -> (Self, mpsc::Receiver<Queued>) {
+        let (queue, receiver) = mpsc::channel(room);
+        let lazy = Arc::default();
+        (Self { queue, lazy }, receiver)
+    }
+
+    pub(super) fn mark_lazily(&self, group: GroupId, name: u8, record: Bytes) {
+        let mut lazy = self.lazy.lock().unwrap_or_else(PoisonError::into_inner);
+        lazy.insert((group, name), record);
+    }
+
+    /// Returns once the job is in the queue.
+    pub(super) async fn give(&self, job: Job) -> Result<(), StoreError> {
+        let room = self.queue.reserve().await.or(Err(StoreError::Stopped))?;
+        let mut lazy = self.lazy.lock().unwrap_or_else(PoisonError::into_inner);
+        room.send((std::mem::take(&mut lazy), job));
+        Ok(())
+    }
 }

@@ -1,12 +1,10 @@
 //! One group's log: its handle.
 
-use super::job::{Done, Job};
+use super::job::{Done, Job, Jobs};
 use bytes::Bytes;
 use pontoon_proto::id::GroupId;
-use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::oneshot;
 
 /// The last vote.
 pub const VOTE: u8 = 1;
@@ -34,37 +32,16 @@ pub struct Recovered {
     pub tail: Vec<Bytes>,
 }
 
-/// Marks of all groups that go along with the next job. The storage thread is not woken for them.
-#[derive(Clone, Default)]
-pub(super) struct LazyMarks(Arc<Mutex<BTreeMap<(GroupId, u8), Bytes>>>);
-
-impl LazyMarks {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<(GroupId, u8), Bytes>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Takes them, as jobs.
-    pub(super) fn take(&self) -> impl Iterator<Item = Job> + use<> {
-        let marks = std::mem::take(&mut *self.lock());
-        marks.into_iter().map(|((group, name), record)| Job::Lazy {
-            group,
-            name,
-            record,
-        })
-    }
-}
-
 /// The handle of one group's log. Writes keep the order in which they are given.
 #[derive(Clone)]
 pub struct Log {
     group: GroupId,
-    jobs: mpsc::Sender<Job>,
-    lazy: LazyMarks,
+    jobs: Jobs,
 }
 
 impl Log {
-    pub(super) fn new(group: GroupId, jobs: mpsc::Sender<Job>, lazy: LazyMarks) -> Self {
-        Self { group, jobs, lazy }
+    pub(super) fn new(group: GroupId, jobs: Jobs) -> Self {
+        Self { group, jobs }
     }
 
     /// Whose log.
@@ -105,7 +82,7 @@ impl Log {
 
     /// Sets a mark that becomes durable with the next thing that does.
     pub fn mark_lazily(&self, name: u8, record: Bytes) {
-        self.lazy.lock().insert((self.group, name), record);
+        self.jobs.mark_lazily(self.group, name, record);
     }
 
     /// Removes the entries from this index on.
@@ -142,7 +119,7 @@ impl Log {
     }
 
     async fn give(&self, job: Job) -> io::Result<()> {
-        self.jobs.send(job).await.map_err(|_| stopped())
+        self.jobs.give(job).await.map_err(|_| stopped())
     }
 }
 

@@ -9,8 +9,8 @@ use super::core::Core;
 use super::disk::SledEngine;
 use super::engine::Engine;
 use super::error::StoreError;
-use super::job::Job;
-use super::log::{self, LazyMarks, Recovered};
+use super::job::{Job, Jobs, Queued};
+use super::log::{self, Recovered};
 use pontoon_proto::id::GroupId;
 use std::path::Path;
 use std::sync::Arc;
@@ -27,8 +27,7 @@ const BATCH_JOBS: usize = 1024;
 /// The handle of the storage thread. The thread ends with the last handle, or at [`Store::close`].
 #[derive(Clone)]
 pub struct Store {
-    jobs: mpsc::Sender<Job>,
-    lazy: LazyMarks,
+    jobs: Jobs,
     failure: watch::Receiver<Option<String>>,
     written: Written,
 }
@@ -62,20 +61,17 @@ impl Store {
 
     /// The same without a thread: nothing happens but in [`Steps::step`].
     pub fn stepped(engine: Box<dyn Engine>) -> Result<(Store, Steps), StoreError> {
-        let (jobs, queue) = mpsc::channel(QUEUE);
+        let (jobs, queue) = Jobs::new(QUEUE);
         let (sender, failure) = watch::channel(None);
         let core = Core::new(engine, sender)?;
         let written = core.written();
-        let lazy = LazyMarks::default();
         let steps = Steps {
             core,
             queue,
-            lazy: lazy.clone(),
             next: None,
         };
         let store = Store {
             jobs,
-            lazy,
             failure,
             written,
         };
@@ -85,9 +81,9 @@ impl Store {
     /// Verifies one group's log, all of it, and hands it out. Handles of the same log are equal.
     pub async fn log(&self, group: GroupId) -> Result<(log::Log, Recovered), StoreError> {
         let (reply, answer) = oneshot::channel();
-        self.give(Job::Open { group, reply }).await?;
+        self.jobs.give(Job::Open { group, reply }).await?;
         let recovered = answer.await.map_err(|_| StoreError::Stopped)??;
-        let log = log::Log::new(group, self.jobs.clone(), self.lazy.clone());
+        let log = log::Log::new(group, self.jobs.clone());
         Ok((log, recovered))
     }
 
@@ -98,7 +94,7 @@ impl Store {
     /// The replica has forgotten what it voted: it must come back as another member.
     pub async fn wipe(&self, group: GroupId) -> Result<(), StoreError> {
         let (reply, answer) = oneshot::channel();
-        self.give(Job::Wipe { group, reply }).await?;
+        self.jobs.give(Job::Wipe { group, reply }).await?;
         answer.await.map_err(|_| StoreError::Stopped)?
     }
 
@@ -121,23 +117,18 @@ impl Store {
     /// Writes all that was given and ends the thread.
     pub async fn close(&self) {
         let (reply, answer) = oneshot::channel();
-        if self.jobs.send(Job::Close { reply }).await.is_ok() {
+        if self.jobs.give(Job::Close { reply }).await.is_ok() {
             answer.await.ok();
         }
-    }
-
-    async fn give(&self, job: Job) -> Result<(), StoreError> {
-        self.jobs.send(job).await.map_err(|_| StoreError::Stopped)
     }
 }
 
 /// A store's work, to be done step by step by whoever holds this.
 pub struct Steps {
     core: Core,
-    queue: mpsc::Receiver<Job>,
-    lazy: LazyMarks,
+    queue: mpsc::Receiver<Queued>,
     /// Taken from the queue by [`Steps::ready`].
-    next: Option<Job>,
+    next: Option<Queued>,
 }
 
 impl Steps {
@@ -180,24 +171,22 @@ impl Steps {
                 return;
             }
         }
-        self.take_lazy();
         self.core.close();
     }
 
-    fn take_lazy(&mut self) {
-        for mark in self.lazy.take() {
-            self.core.take(mark);
+    fn take(&mut self, (marks, job): Queued) -> Option<oneshot::Sender<()>> {
+        for ((group, name), record) in marks {
+            self.core.take(Job::Lazy {
+                group,
+                name,
+                record,
+            });
         }
-    }
-
-    fn take(&mut self, job: Job) -> Option<oneshot::Sender<()>> {
-        // They were given before it.
-        self.take_lazy();
         self.core.take(job)
     }
 
     /// Takes this job and those behind it, and commits if somebody waits for it.
-    fn round(&mut self, job: Job) -> Option<oneshot::Sender<()>> {
+    fn round(&mut self, job: Queued) -> Option<oneshot::Sender<()>> {
         let mut closing = self.take(job);
         for _ in 1..BATCH_JOBS {
             if closing.is_some() {
@@ -215,7 +204,7 @@ impl Steps {
     }
 
     /// The next job; works on chores while there is none.
-    fn next(&mut self) -> Option<Job> {
+    fn next(&mut self) -> Option<Queued> {
         while self.core.has_chores() {
             match self.queue.try_recv() {
                 Ok(job) => return Some(job),

@@ -163,3 +163,22 @@ async fn a_log_that_is_opened_twice_is_one_log() {
     let (_, found) = store.log(GROUP).await.unwrap();
     assert_eq!(found.count, 2);
 }
+
+#[tokio::test]
+async fn a_lazy_mark_overtakes_no_truncation() {
+    let platter = SimulatedDisk::default();
+    let (store, mut steps) = Store::stepped(Box::new(platter.engine())).unwrap();
+    let (opened, _) = tokio::join!(biased; store.log(GROUP), async { steps.step() });
+    let (log, _) = opened.unwrap();
+    // So long that it is synced by itself, before the next job.
+    let long = vec![record(0, 300_000)];
+    log.append(long, Box::new(drop)).await.unwrap();
+    log.truncate(0).await.unwrap();
+    log.mark_lazily(COMMITTED, frame(Role::Mark, 0, 0, b"").unwrap());
+    assert!(steps.step());
+    assert!(found(&platter).await.unwrap().committed.is_none());
+    let committed = vec![record(0, 10)];
+    log.append(committed, Box::new(drop)).await.unwrap();
+    assert!(steps.step());
+    assert!(found(&platter).await.unwrap().committed.is_some());
+}
