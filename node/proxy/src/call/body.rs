@@ -262,7 +262,7 @@ impl Sink {
         Sink::H2(stream, 0)
     }
 
-    /// Whether the peer has surely heard nothing of it.
+    /// Whether it is a request's, and has taken nothing of the body yet.
     pub(super) fn is_new(&self) -> bool {
         matches!(self, Sink::H2(_, WITH_HEAD))
     }

@@ -305,8 +305,8 @@ impl Flow {
         if given.is_ready() && matches!(self.arrived, Arrived::End(_)) {
             return Poll::Ready(self.finish());
         }
-        if is_new && self.sink.poll_reset(cx).is_ready() {
-            cx.waker().wake_by_ref();
+        if is_new && let Poll::Ready(reset) = self.sink.poll_reset(cx) {
+            return Poll::Ready(Err(Stop::Sink(reset)));
         }
         // Where nothing more may be taken, the sink wakes this task when it has room again.
         if more && (given.is_ready() || self.source.has_window()) {

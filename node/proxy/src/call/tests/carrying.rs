@@ -130,6 +130,17 @@ async fn a_worker_that_answers_early_is_no_failure() {
 }
 
 #[tokio::test]
+async fn a_call_ends_with_an_early_answer_although_its_client_has_said_nothing_yet() {
+    let world = World::new().await;
+    let mut client = world.connect().await;
+    let request = client.request("/early");
+    let (response, _stream) = client.start(request, false).await;
+    let answer = bounded(read(response)).await.unwrap();
+    assert_eq!(answer.get("grpc-status"), "0");
+    until("the call is over", || world.counters.calls.get() == 0).await;
+}
+
+#[tokio::test]
 async fn c_fwd_8_a_clients_reset_reaches_the_worker_before_and_after_the_head() {
     let world = World::new().await;
     let mut client = world.connect().await;
