@@ -1,14 +1,17 @@
 //! Whether a tunnel still lives (contract K-CON-4). Pure: time and byte counts come in.
 //!
-//! With calls, 3 s without a received byte call for a probe, which gives the kernel something to miss an answer to; a worker
-//! that computes may take 5 minutes for its own. Without, 30 s and 15 s: the kernel probes the way to the sidecar by itself.
-//! Whatever is received answers a probe.
+//! A silence calls for a probe, which gives the kernel something to miss an answer to. Whatever is received answers it.
 
 use std::time::Duration;
 
-/// How long a tunnel may be silent, and then how long a probe may stay unanswered.
-const BUSY: (Duration, Duration) = (Duration::from_secs(3), Duration::from_secs(300));
-const IDLE: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(15));
+/// How long a tunnel with calls may be silent, ...
+const BUSY: Duration = Duration::from_secs(3);
+
+/// ... and one without: the kernel probes the way to the sidecar by itself.
+const IDLE: Duration = Duration::from_secs(30);
+
+/// How long a probe may stay unanswered: the worker may be computing, also for a call on another tunnel.
+const GRACE: Duration = Duration::from_secs(300);
 
 /// What a check found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,9 +45,9 @@ impl Liveness {
         }
         self.received = received;
         self.busy = busy;
-        let (patience, grace) = if busy { BUSY } else { IDLE };
+        let patience = if busy { BUSY } else { IDLE };
         match self.probed {
-            Some(probed) if now.saturating_sub(probed.max(self.heard)) >= grace => Verdict::Dead,
+            Some(probed) if now.saturating_sub(probed.max(self.heard)) >= GRACE => Verdict::Dead,
             None if now.saturating_sub(self.heard) >= patience => {
                 self.probed = Some(now);
                 Verdict::Probe
@@ -81,8 +84,8 @@ mod tests {
     }
 
     #[test]
-    fn k_con_4_an_idle_tunnel_is_asked_after_30_s_and_dead_15_s_later() {
-        assert_eq!(run(false, false, 60), (vec![30], Some(45)));
+    fn k_con_4_an_idle_tunnel_is_asked_after_30_s_and_dead_5_minutes_later() {
+        assert_eq!(run(false, false, 600), (vec![30], Some(330)));
         assert_eq!(run(false, true, 61), (vec![30], None));
     }
 
