@@ -88,6 +88,7 @@ pub fn main() -> ExitCode {
     // A panic has printed its own message; its exit code is ours.
     let result = catch_unwind(AssertUnwindSafe(|| run(cli.command)))
         .unwrap_or_else(|_| Err(Failure::new(Code::Bug, "this is a bug; please report it")));
+    pontoon_net::log::flush();
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {

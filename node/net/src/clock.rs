@@ -67,10 +67,15 @@ pub fn unix_seconds() -> u64 {
 }
 
 /// The same in milliseconds.
-#[expect(clippy::disallowed_methods, reason = "this file is the seam")]
 pub fn unix_ms() -> u64 {
+    unix().as_millis() as u64
+}
+
+/// The same as exactly as the machine knows it.
+#[expect(clippy::disallowed_methods, reason = "this file is the seam")]
+pub(crate) fn unix() -> Duration {
     let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    since.unwrap_or(Duration::ZERO).as_millis() as u64
+    since.unwrap_or(Duration::ZERO)
 }
 
 /// A second since 1970 as people read it: 2026-12-20T23:45:00Z.

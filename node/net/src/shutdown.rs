@@ -30,6 +30,7 @@ pub fn exit_with_stdin() {
     tasks::spawn(Kind::Worker, "parent-exit", async {
         if stdin_closed().await.is_ok() {
             tracing::info!("standard input was closed, so the parent has exited: exiting too");
+            crate::log::flush();
             std::process::exit(0);
         }
     });

@@ -49,6 +49,7 @@ pub fn spawn_boxed<T: Send + 'static>(
                     Ok(output) => output,
                     Err(error) => {
                         tracing::error!(task = name, %error, "a critical task panicked: exiting");
+                        crate::log::flush();
                         std::process::exit(70);
                     }
                 }

@@ -4,9 +4,11 @@
 //! whose `Debug` hides them, and call events name fields one by one.
 
 mod consensus;
+mod deferred;
 mod fields;
 mod recent;
 
+pub use deferred::{defer, flush};
 pub use recent::recent;
 
 use consensus::OnceAMinute;
@@ -66,7 +68,9 @@ pub fn start(filter: &str, format: LogFormat) -> Result<(), String> {
     let filter = EnvFilter::try_new(with_moved(filter)).map_err(|error| {
         format!("log.filter: {error}; write a level (info) or target=level pairs (info,h2=warn)")
     })?;
-    let lines = fmt::layer().with_writer(recent::Output);
+    let lines = fmt::layer()
+        .with_timer(deferred::Timer)
+        .with_writer(|| deferred::Output);
     let chosen = registry().with(OnceAMinute::default()).with(filter);
     // A second start in one process (tests) keeps the first one's settings.
     let started = match format {
@@ -76,9 +80,7 @@ pub fn start(filter: &str, format: LogFormat) -> Result<(), String> {
         LogFormat::Json => chosen.with(lines.json().flatten_event(true)).try_init(),
     };
     if started.is_ok() {
-        let thread = std::thread::Builder::new().name("log".to_owned());
-        let thread = thread.spawn(recent::write_calls);
-        thread.map_err(|error| format!("cannot start a thread for the log: {error}"))?;
+        deferred::start().map_err(|error| format!("cannot start a thread for the log: {error}"))?;
     }
     Ok(())
 }

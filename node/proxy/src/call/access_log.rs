@@ -135,42 +135,47 @@ impl AccessLog {
             None => log_limiter.allows(fault.unwrap_or(outcome), counters),
             Some(_) => !is_whole || log_limiter.samples(),
         };
-        if !is_logged {
+        if !is_logged || !tracing::enabled!(target: log::CALLS, tracing::Level::INFO) {
             return;
         }
         let total = clock::now().saturating_duration_since(self.started_at);
         let first = self
             .response_at
             .map(|at| at.saturating_duration_since(self.started_at).as_micros() as u64);
-        tracing::info!(
-            target: log::CALLS,
-            connection = self.connection,
-            method,
-            path,
-            tenant = self.tenant.map(tracing::field::display),
-            function = self.function.map(tracing::field::display),
-            version = self.version.map(tracing::field::display),
-            session = self.session.map(tracing::field::display),
-            // Only where it got none, or another one.
-            wanted = self
-                .wanted
-                .filter(|wanted| self.session != Some(*wanted))
-                .map(tracing::field::display),
-            trace = self.trace.map(tracing::field::display),
-            span = self
-                .trace
-                .map(|trace| tracing::field::display(trace.span())),
-            attempts = self.attempts,
-            tunnel = self.tunnel,
-            outcome,
-            fault,
-            status,
-            bytes_up = bytes.0,
-            bytes_down = bytes.1,
-            first_byte_us = first,
-            total_us = total.as_micros() as u64,
-            "call"
-        );
+        // A copy: the head's own bytes would keep its connection's buffer.
+        let (both, between) = ([method, path].concat(), method.len());
+        log::defer(move || {
+            let (method, path) = both.split_at(between);
+            tracing::info!(
+                target: log::CALLS,
+                connection = self.connection,
+                method,
+                path,
+                tenant = self.tenant.map(tracing::field::display),
+                function = self.function.map(tracing::field::display),
+                version = self.version.map(tracing::field::display),
+                session = self.session.map(tracing::field::display),
+                // Only where it got none, or another one.
+                wanted = self
+                    .wanted
+                    .filter(|wanted| self.session != Some(*wanted))
+                    .map(tracing::field::display),
+                trace = self.trace.map(tracing::field::display),
+                span = self
+                    .trace
+                    .map(|trace| tracing::field::display(trace.span())),
+                attempts = self.attempts,
+                tunnel = self.tunnel,
+                outcome,
+                fault,
+                status,
+                bytes_up = bytes.0,
+                bytes_down = bytes.1,
+                first_byte_us = first,
+                total_us = total.as_micros() as u64,
+                "call"
+            );
+        });
     }
 
     /// Tells its span what the log says. The names outside `pontoon.` are those of OpenTelemetry's conventions.

@@ -1,0 +1,144 @@
+//! Lines that a thread of their own formats and writes, many at a time, so that no call waits for its line.
+//!
+//! Such a line has the time of its event, and may stand behind other lines that are some milliseconds younger.
+
+use super::recent;
+use crate::clock;
+use std::cell::{Cell, RefCell};
+use std::sync::{Mutex, OnceLock, PoisonError};
+use std::thread::{self, Thread};
+use std::time::Duration;
+use std::{fmt, io};
+use tracing_subscriber::fmt::format::Writer;
+use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
+
+/// How long an event waits for others.
+const WAIT: Duration = Duration::from_millis(10);
+
+/// How many events may wait: 4 MB, and 800,000 a second. Who finds so many writes them, so none is lost.
+const WAITING_MAX: usize = 8192;
+
+/// Number of lines in one write: 64 KB.
+const TOGETHER: usize = 128;
+
+/// When an event happened, since 1970, and what logs it.
+type Event = (Duration, Box<dyn FnOnce() + Send>);
+
+static WAITING: Mutex<Vec<Event>> = Mutex::new(Vec::new());
+
+/// Held by whoever writes events, so that they keep their order.
+static WRITING: Mutex<()> = Mutex::new(());
+
+static THREAD: OnceLock<Thread> = OnceLock::new();
+
+thread_local! {
+    /// The time of the deferred event that this thread is logging.
+    static HAPPENED: Cell<Option<Duration>> = const { Cell::new(None) };
+    /// The lines of those that it has logged and not written.
+    static LINES: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
+}
+
+/// Starts the thread, which lives as long as the process.
+pub(super) fn start() -> io::Result<()> {
+    let started = thread::Builder::new().name("log".to_owned()).spawn(|| {
+        loop {
+            thread::park();
+            thread::sleep(WAIT);
+            flush();
+        }
+    })?;
+    THREAD.get_or_init(|| started.thread().clone());
+    Ok(())
+}
+
+/// Has the log's thread call `log` in a moment; calls it at once in a process without that thread.
+pub fn defer(log: impl FnOnce() + Send + 'static) {
+    let Some(thread) = THREAD.get() else {
+        return log();
+    };
+    let event: Event = (clock::unix(), Box::new(log));
+    let mut waiting = WAITING.lock().unwrap_or_else(PoisonError::into_inner);
+    waiting.push(event);
+    let number = waiting.len();
+    drop(waiting);
+    match number {
+        1 => thread.unpark(),
+        WAITING_MAX.. => flush(),
+        _ => {}
+    }
+}
+
+/// Writes all that was deferred. A process does so before it exits.
+pub fn flush() {
+    let _in_order = WRITING.lock().unwrap_or_else(PoisonError::into_inner);
+    let events = std::mem::take(&mut *WAITING.lock().unwrap_or_else(PoisonError::into_inner));
+    // A write fails when nobody reads the log any more.
+    format(events, |lines| drop(recent::write(lines)));
+}
+
+fn format(events: Vec<Event>, mut write: impl FnMut(&[u8])) {
+    let mut events = events.into_iter().peekable();
+    while events.peek().is_some() {
+        for (happened, log) in events.by_ref().take(TOGETHER) {
+            HAPPENED.set(Some(happened));
+            log();
+        }
+        HAPPENED.set(None);
+        LINES.with_borrow_mut(|lines| write(lines.drain(..).as_slice()));
+    }
+}
+
+/// The time at the beginning of a line.
+pub(super) struct Timer;
+
+impl FormatTime for Timer {
+    fn format_time(&self, to: &mut Writer<'_>) -> fmt::Result {
+        let Some(happened) = HAPPENED.get() else {
+            return SystemTime.format_time(to);
+        };
+        let (second, micros) = (clock::utc(happened.as_secs()), happened.subsec_micros());
+        write!(to, "{}.{micros:06}Z", second.trim_end_matches('Z'))
+    }
+}
+
+/// Where a line goes: to the other deferred ones, or else out at once.
+pub(super) struct Output;
+
+impl io::Write for Output {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        match HAPPENED.get() {
+            Some(_) => LINES.with_borrow_mut(|lines| lines.extend_from_slice(line)),
+            None => recent::write(line)?,
+        }
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lines_have_the_time_of_their_events_and_are_written_together_once_and_in_order() {
+        let event = |number| -> Event {
+            let happened = Duration::from_secs(86_400) + Duration::from_micros(number);
+            (happened, Box::new(move || tracing::info!(number)))
+        };
+        let log = tracing_subscriber::fmt()
+            .with_ansi(false)
+            .with_target(false);
+        let log = log.with_timer(Timer).with_writer(|| Output).finish();
+        let _log = tracing::subscriber::set_default(log);
+        let mut writes = Vec::new();
+        format((0..300).map(event).collect(), |lines| {
+            writes.push(String::from_utf8(lines.to_vec()).unwrap());
+        });
+        let line = |number| format!("1970-01-02T00:00:00.{number:06}Z  INFO number={number}\n");
+        assert_eq!(writes.concat(), (0..300).map(line).collect::<String>());
+        assert_eq!((writes.len(), HAPPENED.get()), (3, None));
+    }
+}
