@@ -10,8 +10,9 @@ use futures::stream::BoxStream;
 use openraft::raft::AppendEntriesRequest;
 use std::time::Duration;
 
-/// How long such a message waits for the next one. A member applies that much later what is committed.
-const WAITS: Duration = Duration::from_millis(1);
+/// How long such a message waits for the next one: as long as the first call of a new session takes, which it would slow down.
+/// A member applies that much later what is committed.
+const WAITS: Duration = Duration::from_millis(2);
 
 type Request = AppendEntriesRequest<TypeConfig>;
 
