@@ -12,10 +12,10 @@ dev *ARGS:
 test *ARGS:
     cargo test --workspace {{ARGS}}
 
-# Measures one thing beside the systems that do the same: calls, distance, opens, failover, floods. docs/benchmarks.md has more.
+# Measures one thing beside the systems that do the same: calls, sessions, opens, idle. docs/benchmarks.md has more.
 bench NAME *ARGS:
-    cargo build --release -p pontoon -p pontoon-chaos
-    cargo run --release -p pontoon-chaos -- bench {{NAME}} {{ARGS}}
+    cargo build --profile dist -p pontoon --features jemalloc
+    cargo run --release -p pontoon-chaos -- bench {{NAME}} --pontoon "${CARGO_TARGET_DIR:-target}/dist/pontoon" {{ARGS}}
 
 # Control planes in simulated time, from seeds. docs/chaos-sim.md has more.
 sim *ARGS:
