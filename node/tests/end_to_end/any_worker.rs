@@ -595,6 +595,31 @@ fn k_con_1_tunnels_that_are_dialed_ahead_are_taken_by_sessions_and_replaced_and_
 }
 
 #[test]
+fn a_sidecar_carries_more_tunnels_than_its_shell_allows_open_files() {
+    let cluster = Cluster::shared();
+    let (_logs, logs) = (cluster.logs_on_panic(), cluster.data().join("logs"));
+    let function = Function::create(cluster, "files", &["--slots", "64"]);
+    let (worker, key) = (Worker::demo("files", &logs), &function.worker_key);
+    let sidecar = Sidecar::command(cluster, "files", "us-east", &worker.address, key);
+    let mut shell = Command::new("sh");
+    shell
+        .args(["-c", "ulimit -Sn 48 && exec \"$0\" \"$@\"", PONTOON])
+        .args(sidecar.get_args())
+        .env("PONTOON_WORKER_KEY", key);
+    let _sidecar = Process::start("files-sidecar", &logs, &mut shell);
+    attached(cluster, "files", 2);
+    let Some(client) = Client::start() else {
+        return;
+    };
+    for number in 0..32 {
+        let channel = format!("files {number}");
+        client.connect(&channel, cluster.client_address("us-east"));
+        let call = client.sum(&channel, &function.keys(&[]), 1);
+        assert_eq!(call.answer()["sum"], 1);
+    }
+}
+
+#[test]
 fn a_worker_whose_command_is_not_there_is_one_clear_line() {
     let mut command = Command::new(PONTOON);
     command

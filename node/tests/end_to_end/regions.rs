@@ -10,11 +10,17 @@ const RTT: f64 = 200.0;
 /// Calls the demo function at a region's node; returns the session, and how many round trips the call took.
 #[track_caller]
 fn call(cluster: &Cluster, region: &str, session: Option<&str>) -> (String, f64) {
+    call_at(cluster, cluster.client_address(region), session)
+}
+
+/// The same at the node with this address.
+#[track_caller]
+fn call_at(cluster: &Cluster, node: &str, session: Option<&str>) -> (String, f64) {
     let ready = cluster.ready();
     let mut command = Command::new(PONTOON);
     command
         .args(["call", "--x", "1", "-o", "json", "--endpoint"])
-        .arg(cluster.client_address(region))
+        .arg(node)
         .env("API_KEY", &ready.api_key)
         .env("FUNCTION_ID", &ready.function_id)
         .env("FUNCTION_VERSION_ID", &ready.function_version_id);
@@ -55,4 +61,18 @@ fn c_rsm_1_a_call_over_an_ocean_takes_as_many_round_trips_as_it_needs() {
         cluster.stop(name);
     }
     takes_less(3.5, || call(&cluster, "us-west", None).1);
+}
+
+#[test]
+fn c_rsm_1_a_session_that_is_sure_of_its_slot_goes_on_at_a_new_node_without_its_distant_quorum() {
+    let rtt = format!("{RTT}ms");
+    let options = ["--slots", "64", "--nodes-per-region", "2", "--rtt", &rtt];
+    let cluster = Cluster::start_in(&folder(), &options);
+    let [first, second] = ["us-east-1", "us-east-2"].map(|name| &cluster.ready().node(name).client);
+    takes_less(0.9, || {
+        let (session, _) = call_at(&cluster, first, None);
+        // Who has come back keeps its slot, once the directory has heard of that.
+        takes_less(0.9, || call_at(&cluster, first, Some(&session)).1);
+        call_at(&cluster, second, Some(&session)).1
+    });
 }

@@ -2,6 +2,8 @@
 
 use crate::support::client::{Call, Client, keys};
 use crate::support::cluster::Cluster;
+use crate::support::wait;
+use std::time::Duration;
 
 const REGIONS: [&str; 3] = ["us-east", "us-west", "eu-central"];
 
@@ -352,8 +354,10 @@ fn c_rsm_3_connections_at_three_nodes_share_a_session_at_once() {
     let mut sums: Vec<i64> = pending.into_iter().map(|call| sum(&call.call())).collect();
     sums.sort_unstable();
     assert_eq!(sums, (1..=15).collect::<Vec<i64>>());
-    let shown = cluster.ask(&["session", "show", &id]);
-    let entered = shown["entered_at"].as_array().expect("a list").len();
-    assert_eq!(entered, 3, "{shown}");
+    // An answer may overtake its node's word to the directory.
+    wait::until(Duration::from_secs(10), "three nodes are in it", || {
+        let shown = cluster.ask(&["session", "show", &id]);
+        (shown["entered_at"].as_array()?.len() == 3).then_some(())
+    });
     end(cluster, &id);
 }

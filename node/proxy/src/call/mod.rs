@@ -117,10 +117,10 @@ pub(crate) fn serve<J: SessionService>(
         host::read(&mut parts, domain);
     }
     let mut log = AccessLog::start(connection.number, &parts);
-    let mut exchange = Exchange::new(body, responder, connection.held.clone());
     let (open, gauge) = (connection.begin_call(), cx.counters.calls.enter());
     tasks::boxed(|| async move {
         let _gauge = gauge;
+        let mut exchange = Exchange::new(body, responder, connection.held.clone());
         let ending = if local::watches_health(&parts) {
             local::watch_health(&mut exchange, &mut draining).await;
             Ending::Here

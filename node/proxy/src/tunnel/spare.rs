@@ -467,6 +467,31 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn an_http1_tunnel_stays_for_its_exchange_and_closes_when_it_is_idle_or_retired() {
+        let group = Group::new(1);
+        let node = Node::start(&group, 1).await;
+        let target = bound(&group, node.at);
+        tokio::time::pause();
+        for (retired, stays_ms) in [(false, 1500..1600), (true, 0..100)] {
+            let (_shelf, mut theirs) = shelved(&node, target.binding.worker);
+            let need = Need::of(CallKind::Plain, WITHIN);
+            let tunnel = order(&node.tunnels.0, &target, need).await.unwrap();
+            let exchange = tunnel.wire(&1.into()).await.unwrap();
+            if retired {
+                tunnel.state().retire(CloseReason::RelayLeaving);
+            }
+            let mut said = Vec::new();
+            let mut closed = pin!(theirs.read_to_end(&mut said));
+            assert!(timeout(WITHIN, &mut closed).await.is_err());
+            drop(exchange);
+            let freed = pontoon_net::clock::now();
+            timeout(WITHIN, closed).await.unwrap().unwrap();
+            let stayed = freed.elapsed();
+            assert!(stays_ms.contains(&stayed.as_millis()), "{stayed:?}");
+        }
+    }
+
+    #[tokio::test]
     async fn a_spare_that_closed_or_spoke_before_its_time_is_never_adopted() {
         let group = Group::new(1);
         let node = Node::start(&group, 1).await;
