@@ -115,6 +115,12 @@ fn c_err_11_c_rsm_4_without_a_quorum_pinned_calls_go_on_and_nothing_is_called_no
     let known_here = known(&pinned);
     let ended = open(&client, &cluster, survivor, "to end").session();
     cluster.ask(&["session", "end", &ended]);
+    // The verb is answered before every replica has the end. A node that says "not found" has it.
+    client.connect("early", &cluster.ready().node(survivor).client);
+    wait::until(RECOVERED_WITHIN, "the survivor has seen the end", || {
+        let call = client.sum("early", &keys(&cluster, &[("nvcf-reqid", &ended)]), 1);
+        (call.code() == 5).then_some(())
+    });
     cluster.kill_node("us-east-1");
     cluster.kill_node("eu-central-1");
     let says = "session directory unavailable";
