@@ -101,8 +101,6 @@ pub struct Stop {
 struct Counters {
     tunnels_open: Arc<Gauge>,
     spares_open: Arc<Gauge>,
-    /// Tunnels to nodes that are being made.
-    dials: Arc<Gauge>,
     tunnels_opened: Counter,
     dials_failed: Counter,
     sessions_ended: Counter,

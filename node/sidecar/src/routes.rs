@@ -5,8 +5,8 @@
 //! follow, because they can certainly be reached: a node of the same region, or a load balancer.
 //!
 //! This order holds until measurements show a better one. The time that a tunnel takes is remembered by node and
-//! address, because a relay adds its own distance. While the first address is far away, each of the others is tried
-//! first once, to find a faster one.
+//! address, because a relay adds its own distance. Once the first address has been slow for a while, each of the others
+//! is tried first once, to find a faster one.
 //!
 //! Pure: time comes in as a span since any fixed moment.
 
@@ -34,6 +34,13 @@ const HEAD_START: Duration = Duration::from_millis(400);
 /// Minimum head start: a busy process takes this long to answer without being far away.
 const HEAD_START_MIN: Duration = Duration::from_millis(100);
 
+/// Timeout for connecting to one address, TLS included.
+pub(super) const REACH_WITHIN: Duration = Duration::from_secs(2);
+
+/// How much longer an address is given for TLS once it has accepted the connection. A busy node is slow at that, and a
+/// firewall that filters by server name never ends it.
+const HANDSHAKE: Duration = Duration::from_secs(1);
+
 /// How long a measured time is used. Network paths change by the hour.
 const FRESH: Duration = Duration::from_secs(600);
 
@@ -44,19 +51,26 @@ const TRIED: Duration = FRESH;
 /// address is preferred if it takes less than four fifths of the first one's time; smaller differences may be noise.
 const FAR: Duration = Duration::from_millis(50);
 
+/// How long all tunnels by an address must have been slow before it counts as far away. A burst makes them slow, too, and a
+/// session keeps the detour that it was sent on.
+const FAR_FOR: Duration = Duration::from_secs(10);
+
 /// An address to try.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Route {
     pub(super) address: String,
     /// How long to wait before the next one is tried as well.
     pub(super) head_start: Duration,
+    /// How much longer, if it has accepted the connection by then.
+    pub(super) handshake: Duration,
 }
 
-/// How long a tunnel took.
+/// How long the quickest of some tunnels took, and when the first and the last of them were made.
 #[derive(Clone, Copy, Debug)]
 struct Measured {
     took: Duration,
-    at: Duration,
+    since: Duration,
+    until: Duration,
 }
 
 /// What is known of the routes to nodes.
@@ -114,6 +128,11 @@ impl Routes {
         }
         let routes = order.into_iter().map(|address| Route {
             head_start: self.head_start(now, node, &address),
+            // A relay ends at the same node, so it can't help where that one is busy.
+            handshake: match address == node && self.took(now, node, node).is_some() {
+                true => REACH_WITHIN,
+                false => HANDSHAKE,
+            },
             address,
         });
         routes.collect()
@@ -122,14 +141,14 @@ impl Routes {
     /// The index of an address to try before the first one: one that is known to be faster, or may be and has no recent
     /// measurement.
     fn better(&self, now: Duration, node: &str, order: &[String]) -> Option<usize> {
-        let first = self.took(now, node, order.first()?)?;
+        let first = self.recent(now, node, order.first()?)?;
         let others = || (1..).zip(&order[1..]);
-        if first < FAR {
+        if first.took < FAR || first.until < first.since + FAR_FOR {
             return None;
         }
         let times = others().filter_map(|(at, one)| Some((self.took(now, node, one)?, at)));
         if let Some((took, at)) = times.min()
-            && took + took / 4 < first
+            && took + took / 4 < first.took
         {
             return Some(at);
         }
@@ -139,9 +158,12 @@ impl Routes {
 
     /// How long a tunnel to a node takes by this address, if there is a recent measurement.
     fn took(&self, now: Duration, node: &str, address: &str) -> Option<Duration> {
-        let key = (node.to_owned(), address.to_owned());
-        let known = self.measured.get(&key)?;
-        (now < known.at + FRESH).then_some(known.took)
+        self.recent(now, node, address).map(|known| known.took)
+    }
+
+    fn recent(&self, now: Duration, node: &str, address: &str) -> Option<Measured> {
+        let known = self.measured.get(&(node.to_owned(), address.to_owned()))?;
+        (now < known.since + FRESH).then_some(*known)
     }
 
     fn head_start(&self, now: Duration, node: &str, address: &str) -> Duration {
@@ -190,18 +212,18 @@ impl Routes {
     /// Records how long a tunnel to a node took by an address. The shortest time counts: it is that of the way, and what
     /// others took longer was spent by busy processes at its ends.
     pub(super) fn measured(&mut self, now: Duration, node: &str, address: &str, took: Duration) {
-        if self
-            .took(now, node, address)
-            .is_some_and(|best| best < took)
-        {
-            return;
-        }
+        let before = self.recent(now, node, address);
+        let measured = Measured {
+            took: before.map_or(took, |before| before.took.min(took)),
+            since: before.map_or(now, |before| before.since),
+            until: now,
+        };
         let key = (node.to_owned(), address.to_owned());
         if self.measured.len() >= ENTRIES_MAX && !self.measured.contains_key(&key) {
-            self.measured.retain(|_, one| now < one.at + FRESH);
+            self.measured.retain(|_, one| now < one.since + FRESH);
         }
         if self.measured.len() < ENTRIES_MAX || self.measured.contains_key(&key) {
-            self.measured.insert(key, Measured { took, at: now });
+            self.measured.insert(key, measured);
         }
     }
 }
@@ -210,7 +232,7 @@ impl Routes {
 mod tests {
     use super::*;
 
-    const AT: Duration = Duration::from_secs(5);
+    const AT: Duration = Duration::from_secs(50);
 
     fn ms(ms: u64) -> Duration {
         Duration::from_millis(ms)
@@ -221,6 +243,12 @@ mod tests {
         let mut routes = Routes::default();
         routes.attached_through(vec!["lb:1".to_owned(), "n2:1".to_owned()]);
         (routes, ["n1:1".to_owned(), "n2:1".to_owned()])
+    }
+
+    /// The node's own address has been slow for long enough.
+    fn far(routes: &mut Routes, now: Duration, took: Duration) {
+        routes.measured(now - FAR_FOR, "n1:1", "n1:1", took);
+        routes.measured(now, "n1:1", "n1:1", took);
     }
 
     fn order(routes: &mut Routes, now: Duration, named: &[String]) -> Vec<String> {
@@ -264,7 +292,7 @@ mod tests {
     #[test]
     fn a_far_node_has_each_other_way_tried_once_and_then_the_fastest_comes_first() {
         let (mut routes, named) = routes();
-        routes.measured(AT, "n1:1", "n1:1", ms(200));
+        far(&mut routes, AT, ms(200));
         assert_eq!(order(&mut routes, AT, &named), ["n2:1", "n1:1", "lb:1"]);
         // One tunnel of many tries it.
         assert_eq!(order(&mut routes, AT, &named), ["lb:1", "n1:1", "n2:1"]);
@@ -293,14 +321,41 @@ mod tests {
         }
         assert_eq!(order(&mut routes, AT + FRESH / 2, &named)[0], "n1:1");
         // A way that has become longer is noticed later.
-        routes.measured(AT + FRESH, "n1:1", "n1:1", ms(300));
-        assert_eq!(order(&mut routes, AT + FRESH, &named)[0], "n2:1");
+        far(&mut routes, AT + 2 * FRESH, ms(300));
+        assert_eq!(order(&mut routes, AT + 2 * FRESH, &named)[0], "n2:1");
+    }
+
+    #[test]
+    fn a_node_that_is_first_met_in_a_burst_is_not_far() {
+        let (mut routes, named) = routes();
+        for second in 0..FAR_FOR.as_secs() {
+            let now = AT + Duration::from_secs(second);
+            routes.measured(now, "n1:1", "n1:1", ms(300));
+            assert_eq!(order(&mut routes, now, &named)[0], "n1:1");
+        }
+        assert_eq!(order(&mut routes, AT + FRESH / 2, &named)[0], "n1:1");
+    }
+
+    #[test]
+    fn only_a_node_that_was_reached_before_has_all_the_time_for_its_handshake() {
+        let (mut routes, named) = routes();
+        let handshakes = |routes: &mut Routes| {
+            let routes = routes.order(AT, &named).into_iter();
+            routes.map(|route| route.handshake).collect::<Vec<_>>()
+        };
+        assert_eq!(handshakes(&mut routes), [HANDSHAKE; 3]);
+        routes.measured(AT, "n1:1", "n1:1", ms(4));
+        routes.measured(AT, "n1:1", "n2:1", ms(4));
+        assert_eq!(
+            handshakes(&mut routes),
+            [REACH_WITHIN, HANDSHAKE, HANDSHAKE]
+        );
     }
 
     #[test]
     fn a_fast_way_that_can_not_be_reached_goes_last_all_the_same() {
         let (mut routes, named) = routes();
-        routes.measured(AT, "n1:1", "n1:1", ms(200));
+        far(&mut routes, AT, ms(200));
         routes.measured(AT, "n1:1", "lb:1", ms(20));
         routes.measured(AT, "n1:1", "n2:1", ms(190));
         assert_eq!(order(&mut routes, AT, &named)[0], "lb:1");
@@ -311,7 +366,7 @@ mod tests {
     #[test]
     fn o_drn_1_a_node_that_leaves_relays_last_and_takes_its_own_tunnels_first() {
         let (mut routes, named) = routes();
-        routes.measured(AT, "n1:1", "n1:1", ms(200));
+        far(&mut routes, AT, ms(200));
         routes.measured(AT, "n1:1", "n2:1", ms(20));
         routes.measured(AT, "n1:1", "lb:1", ms(190));
         assert_eq!(order(&mut routes, AT, &named)[0], "n2:1");

@@ -58,9 +58,7 @@ impl World {
     fn start() -> Option<World> {
         let cluster = Cluster::start_in(&cluster::folder(), &["--slots", "4"]);
         // Without the demo's sidecars, which move from node to node when one drains.
-        for sidecar in &cluster.ready().sidecars {
-            cluster.stop(&format!("{}-sidecar-1", sidecar.region));
-        }
+        cluster.stop_sidecars();
         let folder = cluster.data().join("logs");
         let worker = Worker::start("echo", &folder)?;
         let client = Client::start()?;

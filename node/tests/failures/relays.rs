@@ -4,6 +4,7 @@
 //! All nodes advertise a worker port that nobody has, so a sidecar's only way to a node is the address
 //! through which it is attached to one.
 
+use crate::recorder::Recorder;
 use crate::support::client::{Call, Client, keys};
 use crate::support::cluster::{self, Cluster, Node, PONTOON, RECOVERED_WITHIN};
 use crate::support::member::free;
@@ -11,17 +12,13 @@ use crate::support::ops::{self, series};
 use crate::support::peer::relay_refused;
 use crate::support::process::{Process, send};
 use crate::support::worker::{Function, Sidecar, Worker, attached, find};
-use crate::support::{cli, haproxy, raw, turn, wait};
+use crate::support::{cli, haproxy, turn, wait};
 use pontoon_proto::id::{NodeBoot, NodeId};
 use pontoon_proto::ticket::Ticket;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{Read as _, Write as _};
-use std::net::{Shutdown, TcpListener, TcpStream};
 use std::process::Command;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 /// Where no sidecar can reach a node.
@@ -36,7 +33,7 @@ fn start(more: &[&str]) -> Cluster {
 }
 
 /// A series, added up over nodes.
-fn total(nodes: &[Node], name: &str) -> f64 {
+pub fn total(nodes: &[Node], name: &str) -> f64 {
     nodes.iter().map(|node| series(&node.ops, name)).sum()
 }
 
@@ -63,83 +60,6 @@ fn present(node: &Node, ticket: &str, id: &str) -> String {
          x-request-id: {id}\r\n\r\n"
     );
     ops::exchange(&node.worker, &head).expect("an answer")
-}
-
-/// Carries connections to a node, and keeps the heads of CONNECTs that it sees.
-struct Recorder {
-    address: String,
-    connects: Arc<Mutex<Vec<String>>>,
-    /// How long bytes take each way, milliseconds.
-    slow: Arc<AtomicU64>,
-}
-
-impl Recorder {
-    fn start(to: &str) -> Recorder {
-        Self::towards(&Arc::new(OnceLock::from(to.to_owned())))
-    }
-
-    /// To a node whose address comes later; until then nobody is reached.
-    fn towards(to: &Arc<OnceLock<String>>) -> Recorder {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-        let address = listener.local_addr().expect("an address").to_string();
-        let (connects, slow) = (Arc::default(), Arc::default());
-        let (kept, late, to) = (Arc::clone(&connects), Arc::clone(&slow), Arc::clone(to));
-        std::thread::spawn(move || {
-            for from in listener.incoming().map_while(Result::ok) {
-                let Some(Ok(above)) = to.get().map(TcpStream::connect) else {
-                    continue;
-                };
-                let back = (above.try_clone(), from.try_clone());
-                let (Ok(above_too), Ok(from_too)) = back else {
-                    continue;
-                };
-                let kept = Some(Arc::clone(&kept));
-                let (up, down) = (Arc::clone(&late), Arc::clone(&late));
-                std::thread::spawn(move || pump(from, above, &up, kept));
-                std::thread::spawn(move || pump(above_too, from_too, &down, None));
-            }
-        });
-        Recorder {
-            address,
-            connects,
-            slow,
-        }
-    }
-
-    /// From now on, bytes take so long each way.
-    fn slow(&self, span: Duration) {
-        let ms = u64::try_from(span.as_millis()).expect("short");
-        self.slow.store(ms, Ordering::Relaxed);
-    }
-
-    /// A header of the CONNECT for this session.
-    fn header(&self, id: &str, name: &str) -> Option<String> {
-        let connects = self.connects.lock().expect("no panic");
-        let head = connects.iter().find(|head| head.contains(id))?;
-        let line = head.lines().find(|line| line.starts_with(name))?;
-        Some(line.rsplit(' ').next()?.to_owned())
-    }
-}
-
-fn pump(
-    mut from: TcpStream,
-    mut to: TcpStream,
-    slow: &AtomicU64,
-    keep: Option<Arc<Mutex<Vec<String>>>>,
-) {
-    let mut bytes = [0; 16 << 10];
-    let mut keep = keep;
-    while let Ok(n @ 1..) = from.read(&mut bytes) {
-        if let Some(kept) = keep.take() {
-            let head = String::from_utf8_lossy(&bytes[..n]);
-            kept.lock().expect("no panic").push(head.into_owned());
-        }
-        wait::hold_up(Duration::from_millis(slow.load(Ordering::Relaxed)));
-        if to.write_all(&bytes[..n]).is_err() {
-            break;
-        }
-    }
-    to.shutdown(Shutdown::Write).ok();
 }
 
 #[test]
@@ -211,56 +131,6 @@ fn k_con_3_relays_work_between_nodes_with_tls() {
         client.sum(&channel, &keys(&cluster, &[]), 1).answer();
         (total(nodes, "pontoon_relays_total{result=\"ok\"}") > 0.0).then_some(())
     });
-}
-
-/// The number of clients that come at once.
-const HUNDREDS: usize = 300;
-
-/// Calls from this many clients at once, each in its session or in a new one; the sessions.
-#[track_caller]
-fn come_at_once(cluster: &Cluster, at: &Node, sessions: &[String]) -> Vec<String> {
-    std::thread::scope(|all| {
-        let calls = sessions.iter().map(|session| {
-            all.spawn(move || {
-                let of_session = [("nvcf-reqid", session.as_str())];
-                let more: &[_] = if session.is_empty() { &[] } else { &of_session };
-                let keys = keys(cluster, more);
-                let answer = raw::exchange(&at.client, "GET", "/v2/health/live", &keys);
-                assert_eq!(answer.status, 200, "{answer:?}");
-                answer.header("nvcf-reqid").to_owned()
-            })
-        });
-        let calls: Vec<_> = calls.collect();
-        let calls = calls.into_iter().map(|call| call.join().expect("a call"));
-        calls.collect()
-    })
-}
-
-#[test]
-fn tunnels_of_hundreds_who_come_at_once_are_direct() {
-    let _turn = turn();
-    let slots = HUNDREDS.to_string();
-    let cluster = Cluster::start_in(&cluster::folder(), &["--tls", "--slots", &slots]);
-    let nodes = &cluster.ready().nodes;
-    come_at_once(&cluster, &nodes[0], &vec![String::new(); HUNDREDS]);
-    assert_eq!(total(nodes, "pontoon_relays_total{result=\"ok\"}"), 0.0);
-}
-
-#[test]
-fn c_rsm_1_hundreds_whose_node_dies_resume_at_once_in_a_region_far_away() {
-    let _turn = turn();
-    let slots = HUNDREDS.to_string();
-    let more = ["--rtt", "80ms", "--slots", &slots];
-    let cluster = Cluster::start_in(&cluster::folder(), &more);
-    let _logs = cluster.logs_on_panic();
-    let nodes = &cluster.ready().nodes;
-    let sessions = come_at_once(&cluster, &nodes[0], &vec![String::new(); HUNDREDS]);
-    cluster.kill_node(&nodes[0].name);
-    let resumed = come_at_once(&cluster, &nodes[1], &sessions);
-    assert_eq!(resumed, sessions);
-    // A few tunnels may try whether the way through the third region is shorter.
-    let detours = total(&nodes[2..], "pontoon_relays_total{result=\"ok\"}");
-    assert!(detours < HUNDREDS as f64 / 10.0, "{detours} go through it");
 }
 
 /// A cluster with an echo worker that is attached through recorders at two nodes, and its function.
@@ -705,88 +575,4 @@ fn k_att_2_c_rsm_1_sidecars_and_clients_that_reach_only_load_balancers_open_and_
         let worker = find(&cluster, name).expect("it is still there");
         assert_eq!(worker["slots_used"], 0, "{worker}");
     }
-}
-
-/// By which way the tunnels of so many new sessions at the last node come: `direct`, or a relaying
-/// node's name. The sidecar is a fresh one, attached at the first two nodes, to which bytes take so long.
-fn ways(
-    cluster: &Cluster,
-    client: &Client,
-    direct: &Recorder,
-    name: &str,
-    to_relays: Duration,
-    count: usize,
-) -> Option<Vec<String>> {
-    let folder = cluster.data().join("logs");
-    let worker = Worker::start(name, &folder)?;
-    let function = Function::create(cluster, name, &["--slots", "16"]);
-    let (relays, entry) = cluster.ready().nodes.split_at(2);
-    let recorders: Vec<Recorder> = relays
-        .iter()
-        .map(|node| Recorder::start(&node.worker))
-        .collect();
-    for recorder in &recorders {
-        recorder.slow(to_relays);
-    }
-    let known: Vec<&str> = recorders.iter().map(|one| &*one.address).collect();
-    let (region, key) = (&relays[0].region, &function.worker_key);
-    let mut command = Sidecar::knowing(&known, name, region, &worker.address, key);
-    // They try ways as well, and are not counted here.
-    command.args(["--spare-tunnels", "0"]);
-    let _sidecar = Process::start(&format!("{name}-sidecar"), &folder, &mut command);
-    let mut at = attached(cluster, name, 2);
-    at.sort();
-    let mut names: Vec<&String> = relays.iter().map(|node| &node.name).collect();
-    names.sort();
-    assert!(at.iter().eq(names), "{at:?}");
-    let came_by = |number: usize| {
-        let channel = format!("{name} {number}");
-        client.connect(&channel, &entry[0].client);
-        let id = client.echo(&channel, &function.keys(&[]), "?").session();
-        let seen = |recorder: &Recorder| recorder.header(&id, "X-Request-ID").is_some();
-        let relayed = recorders.iter().position(seen);
-        assert_ne!(seen(direct), relayed.is_some(), "one way only");
-        relayed.map_or("direct".to_owned(), |at| relays[at].name.clone())
-    };
-    Some((0..count).map(came_by).collect())
-}
-
-#[test]
-fn k_con_3_measured_round_trips_decide_between_the_direct_way_and_a_relay() {
-    let _turn = turn();
-    // All nodes advertise it, and it leads to the last one.
-    let target = Arc::new(OnceLock::new());
-    let direct = Recorder::towards(&target);
-    let advertised = ("PONTOON__ADVERTISE__WORKER", &*direct.address);
-    let arguments = ["--slots", "64"];
-    let cluster = Cluster::start_with(&cluster::folder(), &arguments, &[advertised]);
-    let Some(client) = Client::start() else {
-        return;
-    };
-    let nodes = &cluster.ready().nodes;
-    target.set(nodes[2].worker.clone()).expect("set once");
-    let near = Duration::ZERO;
-    let (far, farther) = (Duration::from_millis(75), Duration::from_millis(250));
-
-    // The node itself is far and the relays are not: the first tunnel shows the one, the second the other.
-    direct.slow(farther);
-    let Some(came) = ways(&cluster, &client, &direct, "relays-near", near, 6) else {
-        return;
-    };
-    println!("the direct way is slow: {came:?}");
-    assert_eq!(came[0], "direct", "{came:?}");
-    assert!(came[1..].iter().all(|way| way != "direct"), "{came:?}");
-    assert!(total(&nodes[..2], "pontoon_relays_total{result=\"ok\"}") >= 5.0);
-
-    // The other way round: each relay is tried once, and is no better.
-    direct.slow(far);
-    let Some(came) = ways(&cluster, &client, &direct, "relays-far", farther, 6) else {
-        return;
-    };
-    println!("the relays are slow: {came:?}");
-    assert_eq!(came[0], "direct", "{came:?}");
-    for relay in &nodes[..2] {
-        assert!(came[1..3].contains(&relay.name), "{came:?}");
-    }
-    assert_eq!(came[3..], ["direct", "direct", "direct"], "{came:?}");
 }

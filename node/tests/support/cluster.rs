@@ -236,6 +236,14 @@ impl Cluster {
         self.control("stop", name);
     }
 
+    /// Stops the demo's sidecars, where each region has one.
+    #[track_caller]
+    pub fn stop_sidecars(&self) {
+        for sidecar in &self.ready.sidecars {
+            self.stop(&format!("{}-sidecar-1", sidecar.region));
+        }
+    }
+
     /// Starts a node or sidecar again that was killed or stopped.
     #[track_caller]
     pub fn start_again(&self, name: &str) {

@@ -5,14 +5,14 @@ mod splice;
 use super::life::Life;
 use super::options::Settings;
 use super::processes;
-use super::routes::Route;
+use super::routes::{REACH_WITHIN, Route};
 use super::target::{self, Connection};
 use bytes::BytesMut;
 use futures::StreamExt as _;
+use futures::future::OptionFuture;
 use futures::stream::FuturesUnordered;
 use pontoon_net::clock;
 use pontoon_net::discovery::address::Address;
-use pontoon_net::metrics::Gauge;
 use pontoon_net::socket::{self, TcpStream};
 use pontoon_net::tls::Stream;
 use pontoon_proto::connect::Speaks;
@@ -20,18 +20,13 @@ use pontoon_proto::connect::printable;
 use pontoon_proto::id::{RequestId, WorkerId};
 pub(super) use splice::splice;
 use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::sleep;
 
 /// Timeout for making a tunnel. The node waits 2 s for it.
 pub(super) const WITHIN: Duration = Duration::from_secs(5);
-
-/// Timeout for connecting to one URL, so that the next one gets its turn.
-const REACH_WITHIN: Duration = Duration::from_secs(2);
-
-/// Number of dials that may be under way before each is given more time: nodes and this process are busy with them.
-const DIALS_AT_ONCE: u64 = 32;
 
 /// Timeout for the response to a CONNECT: longer than a node waits for the tunnel, so that a tunnel which the node
 /// accepts at the last moment is not given up here.
@@ -180,30 +175,20 @@ pub(super) async fn dial_node(
     order: &TunnelRequest,
 ) -> Result<(Stream, BytesMut), String> {
     let started = clock::now();
-    let all_dials = &life.counters.dials;
-    let _dial = all_dials.enter();
     let routes = life.routes().order(life.age(), &order.urls);
-    let mut waiting = routes.iter();
-    let mut head_start = Duration::ZERO;
+    let accepted: Vec<_> = routes.iter().map(|_| AtomicBool::new(false)).collect();
+    let mut waiting = routes.iter().zip(&accepted);
     let mut dialed: Vec<&String> = Vec::new();
     let mut dials = FuturesUnordered::new();
     let mut causes = Vec::new();
     loop {
         let next = waiting.next();
-        if let Some(Route {
-            address,
-            head_start: waits,
-        }) = next
-        {
-            head_start = *waits;
+        if let Some((Route { address, .. }, accepted)) = next {
             dialed.push(address);
             dials.push(async move {
                 let began = clock::now();
-                (
-                    address,
-                    began,
-                    reach(&life.settings, address, order.speaks).await,
-                )
+                let reached = reach(&life.settings, address, order.speaks, accepted);
+                (address, began, reached.await)
             });
         } else if dials.is_empty() {
             break;
@@ -212,7 +197,7 @@ pub(super) async fn dial_node(
             // Where this process was too busy to notice either, the address was reached.
             biased;
             Some(reached) = dials.next() => reached,
-            () = head_start_over(head_start, all_dials), if next.is_some() => continue,
+            Some(()) = OptionFuture::from(next.map(head_start_over)) => continue,
         };
         let ahead = dialed.iter().take_while(|other| **other != url).count();
         dialed.retain(|other| *other != url);
@@ -252,23 +237,24 @@ pub(super) async fn dial_node(
     Err(printable(&causes.join("; ")))
 }
 
-/// Returns when a route's head start is over: later, the more dials have been under way at once since.
-async fn head_start_over(head_start: Duration, all_dials: &Gauge) {
-    let (mut slept, mut most) = (0, 0);
-    loop {
-        most = all_dials.get().max(most);
-        if slept > most / DIALS_AT_ONCE {
-            return;
-        }
-        sleep(head_start).await;
-        slept += 1;
+/// Returns when the next route is to be tried as well.
+async fn head_start_over((route, accepted): (&Route, &AtomicBool)) {
+    sleep(route.head_start).await;
+    if accepted.load(Ordering::Relaxed) {
+        sleep(route.handshake).await;
     }
 }
 
-/// Connects to a node's worker port, with TLS where it is configured.
-async fn reach(settings: &Settings, url: &str, speaks: Speaks) -> io::Result<Stream> {
+/// Connects to a node's worker port, with TLS where it is configured. Sets `accepted` before the handshake.
+async fn reach(
+    settings: &Settings,
+    url: &str,
+    speaks: Speaks,
+    accepted: &AtomicBool,
+) -> io::Result<Stream> {
     let connect = async {
         let stream = settings.proxy.dial(url, REACH_WITHIN).await?;
+        accepted.store(true, Ordering::Relaxed);
         socket::keep_alive(&stream)?;
         if speaks == Speaks::Http2 {
             socket::set_user_timeout(&stream)?;
