@@ -74,8 +74,11 @@ pub(super) async fn measure(
     client: &Client,
 ) -> Result<Vec<Connections>, Error> {
     let span = Duration::from_millis(options.span_ms);
-    let longer = |system: &&System| LONGER.contains(&system.route);
-    let systems: Vec<&System> = systems.iter().filter(|system| !longer(system)).collect();
+    let compared = |system: &&System| {
+        let is_spoken = system.endpoint.tls.is_none() || matches!(client, Client::Own);
+        is_spoken && !LONGER.contains(&system.route)
+    };
+    let systems: Vec<&System> = systems.iter().filter(compared).collect();
     eprintln!("connections: {}", client.name());
     let mut rows = Vec::new();
     for at_once in AT_ONCE {

@@ -102,9 +102,9 @@ impl Figures {
                 text += &report::table(heads, &rows);
             }
         };
-        let behind = |name: &str, cost: f64| match name {
-            "pontoon" | "pontoon, stateless" => format!("{cost:.1}"),
-            _ => String::new(),
+        let behind = |name: &str, cost: f64| match name.starts_with("pontoon") {
+            true => format!("{cost:.1}"),
+            false => String::new(),
         };
         for (streams, rows) in [("streams", &self.cost), ("http/1.1", &self.http1)] {
             let rows = rows.iter().map(|row| {

@@ -266,6 +266,7 @@ fn routes(common: &CommonOptions) -> Vec<Route> {
     floors
         .chain([
             Route::Pontoon,
+            Route::PontoonTls,
             Route::PontoonStateless,
             Route::PontoonRelayed,
         ])
