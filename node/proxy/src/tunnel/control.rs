@@ -25,7 +25,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, MissedTickBehavior, interval_at};
+use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep};
 use tonic::Streaming;
 
 /// How often what the replica shows is compared with what the sidecar says.
@@ -34,6 +34,10 @@ const LOOK_EVERY: Duration = Duration::from_secs(2);
 /// The least time between proposals for what a sidecar says of itself: a change in between waits for the
 /// next look, so that however fast one speaks, few proposals are under way.
 const PROPOSE_EVERY: Duration = Duration::from_secs(1);
+
+/// How long a spare tunnel that was taken is missing. The dial of the next one would hold up the call that took it, at this node
+/// and at the sidecar.
+const REFILL_AFTER: Duration = Duration::from_millis(2);
 
 /// How often the attach itself is checked, and the node list sent if it changed.
 const CHECK_EVERY: Duration = Duration::from_secs(10);
@@ -169,6 +173,7 @@ impl Control {
         let (mut silence, mut nonce) = (clock::IdleTimer::new(PING_EVERY + SILENCE_MAX), 0u64);
         // An attach that is being proposed again; the stream goes on meanwhile.
         let mut attaching: Option<BoxFuture<'static, Result<(), Refusal>>> = None;
+        let mut refill: Option<BoxFuture<'static, ()>> = None;
         loop {
             tokio::select! {
                 () = stop.cancelled() => return Ok(StreamEnd::NodeStopping),
@@ -205,7 +210,11 @@ impl Control {
                     self.compare();
                     self.fill_spares();
                 }
-                () = self.spares.taken() => self.fill_spares(),
+                () = self.spares.taken(), if refill.is_none() => refill = Some(Box::pin(sleep(REFILL_AFTER))),
+                () = or_pending(&mut refill) => {
+                    refill = None;
+                    self.fill_spares();
+                }
                 _ = check.tick() => {
                     self.share_nodes();
                     if attaching.is_none() && !self.is_shown() {
