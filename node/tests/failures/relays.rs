@@ -12,7 +12,7 @@ use crate::support::ops::{self, series};
 use crate::support::peer::relay_refused;
 use crate::support::process::{Process, send};
 use crate::support::worker::{Function, Sidecar, Worker, attached, find};
-use crate::support::{cli, haproxy, turn, wait};
+use crate::support::{cli, haproxy, raw, turn, wait};
 use pontoon_proto::id::{NodeBoot, NodeId};
 use pontoon_proto::ticket::Ticket;
 use rustix::process::Signal;

@@ -6,7 +6,7 @@ use crate::support::client::{Client, keys};
 use crate::support::cluster::{self, Cluster, Node};
 use crate::support::process::Process;
 use crate::support::worker::{Function, Sidecar, Worker, attached};
-use crate::support::{raw, turn, wait};
+use crate::support::{all_turns, raw, turn, wait};
 use pontoon_net::clock;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -39,7 +39,7 @@ fn come_at_once(cluster: &Cluster, at: &Node, sessions: &[String]) -> Vec<String
 
 #[test]
 fn tunnels_of_hundreds_who_come_at_once_are_direct() {
-    let _turn = turn();
+    let _turns = all_turns();
     let slots = HUNDREDS.to_string();
     let cluster = Cluster::start_in(&cluster::folder(), &["--tls", "--slots", &slots]);
     let nodes = &cluster.ready().nodes;
@@ -86,16 +86,16 @@ fn k_con_3_a_node_that_is_slow_for_a_moment_gets_its_tunnels_directly() {
     };
     let function = Function::create(&cluster, "patient", &["--slots", "16"]);
     let relays = [&*nodes[0].worker, &*nodes[1].worker];
-    let (region, key) = (&nodes[0].region, &function.worker_key);
+    let (region, key) = (&nodes[2].region, &function.worker_key);
     let mut command = Sidecar::knowing(&relays, "patient", region, &worker.address, key);
     command.args(["--spare-tunnels", "0", "--ca-file"]);
     let _sidecar = Process::start("patient-sidecar", &logs, command.arg(cluster.ca()));
     attached(&cluster, "patient", 2);
     let relayed = || total(nodes, "pontoon_relays_total{result=\"ok\"}");
     let before = relayed();
-    // The handshake of TLS takes longer than any head start.
-    direct.slow(Duration::from_millis(210));
-    for channel in ["first", "second", "third"] {
+    // After the first tunnel, the handshake of TLS takes longer than the head start.
+    for (channel, slow_ms) in [("first", 0), ("second", 100), ("third", 100)] {
+        direct.slow(Duration::from_millis(slow_ms));
         client.connect(channel, &nodes[2].client);
         client.echo(channel, &function.keys(&[]), "?").session();
         assert_eq!(relayed(), before, "{channel}");

@@ -49,6 +49,13 @@ pub fn turn() -> Turn {
     Turn(())
 }
 
+/// Waits for all places, for a test whose own load is all that two cores can take.
+pub fn all_turns() -> [Turn; CLUSTERS_MAX] {
+    static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
+    let _first = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
+    std::array::from_fn(|_| turn())
+}
+
 /// Waits until no other test runs that changes a cluster which several tests share.
 pub fn alone() -> (MutexGuard<'static, ()>, Turn) {
     static ALONE: Mutex<()> = Mutex::new(());
