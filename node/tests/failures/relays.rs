@@ -133,7 +133,8 @@ fn k_con_3_relays_work_between_nodes_with_tls() {
     });
 }
 
-/// A cluster with an echo worker that is attached through recorders at two nodes, and its function.
+/// A cluster with an echo worker that is attached through recorders at two nodes, and its function. Only its sessions have
+/// tunnels: spare ones would be relayed, too.
 struct Recorded {
     cluster: Cluster,
     function: Function,
@@ -146,6 +147,7 @@ impl Recorded {
     /// `None` where there is no Python.
     fn start() -> Option<Recorded> {
         let cluster = start(&[]);
+        cluster.stop_sidecars();
         let folder = cluster.data().join("logs");
         let worker = Worker::start("echo", &folder)?;
         let function = Function::create(&cluster, "echo", &["--slots", "8"]);
@@ -155,8 +157,10 @@ impl Recorded {
             .map(|node| (node.name.clone(), Recorder::start(&node.worker)))
             .collect();
         let ways: Vec<&str> = recorders.iter().map(|(_, r)| r.address.as_str()).collect();
-        let key = &function.worker_key;
-        let mut command = Sidecar::knowing(&ways, "echo", &nodes[0].region, &worker.address, key);
+        // Of the entry node's region: on a busy machine that node takes others for far, and has them make its tunnels.
+        let (region, key) = (&cluster.ready().nodes[2].region, &function.worker_key);
+        let mut command = Sidecar::knowing(&ways, "echo", region, &worker.address, key);
+        command.args(["--spare-tunnels", "0"]);
         let sidecar = Process::start("echo-sidecar", &folder, &mut command);
         attached(&cluster, "echo", 2);
         Some(Recorded {

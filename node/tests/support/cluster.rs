@@ -237,11 +237,12 @@ impl Cluster {
     }
 
     /// Stops the demo's sidecars, where each region has one.
-    #[track_caller]
     pub fn stop_sidecars(&self) {
-        for sidecar in &self.ready.sidecars {
-            self.stop(&format!("{}-sidecar-1", sidecar.region));
-        }
+        std::thread::scope(|all| {
+            for sidecar in &self.ready.sidecars {
+                all.spawn(|| self.stop(&format!("{}-sidecar-1", sidecar.region)));
+            }
+        });
     }
 
     /// Starts a node or sidecar again that was killed or stopped.

@@ -82,29 +82,40 @@ pub fn settle(
 /// generation; the generations.
 #[track_caller]
 pub fn agree(admins: &[String], token: &str) -> BTreeMap<String, u64> {
-    let mut last = BTreeMap::new();
+    let mut last = BTreeMap::<String, BTreeSet<String>>::new();
+    let mut agreed = BTreeMap::new();
+    // Groups tick while sessions are held, each at its own moments. So all nodes are asked at once, and each group may agree in
+    // another look.
     let found = wait::within(STANDS_WITHIN, || {
-        let mut states: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+        let answers = std::thread::scope(|all| {
+            let ask = |admin| all.spawn(move || cli::try_ask(admin, token, &["group", "hash"]));
+            let asked: Vec<_> = admins.iter().map(String::as_str).map(ask).collect();
+            let answers = asked.into_iter().map(|one| one.join().expect("no panic"));
+            answers.collect::<Option<Vec<_>>>()
+        })?;
+        last.clear();
         let mut generations = BTreeMap::new();
-        for admin in admins {
-            let groups = cli::try_ask(admin, token, &["group", "hash"])?;
-            for group in groups.as_array()? {
-                let name = group["name"].as_str()?.to_owned();
-                assert_ne!(group["state_hash"], "", "{group}");
-                let state = format!(
-                    "generation {} applied {} hash {}",
-                    group["generation"], group["applied"], group["state_hash"]
-                );
-                generations.insert(name.clone(), number(&group["generation"]) as u64);
-                states.entry(name).or_default().insert(state);
-            }
+        for group in answers
+            .iter()
+            .flat_map(|groups| groups.as_array().expect("a list"))
+        {
+            let name = group["name"].as_str()?.to_owned();
+            assert_ne!(group["state_hash"], "", "{group}");
+            let state = format!(
+                "generation {} applied {} hash {}",
+                group["generation"], group["applied"], group["state_hash"]
+            );
+            generations.insert(name.clone(), number(&group["generation"]) as u64);
+            last.entry(name).or_default().insert(state);
         }
-        last = states;
-        let equal = last.values().all(|states| states.len() == 1);
-        equal.then_some(generations)
+        generations.retain(|name, _| last[name].len() == 1);
+        agreed.extend(generations);
+        last.keys()
+            .all(|name| agreed.contains_key(name))
+            .then_some(())
     });
     match found {
-        Some(found) => found,
+        Some(()) => agreed,
         None => panic!("the replicas don't agree within {STANDS_WITHIN:?}: {last:#?}"),
     }
 }
