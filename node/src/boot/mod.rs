@@ -3,9 +3,10 @@
 //!
 //! Ports are bound before anything is opened, so that a wrong configuration damages nothing.
 //! [`joining`] gives a fresh data folder its number, [`wiring`] connects the parts to each other,
-//! [`registration`] keeps the catalog's record of this node, [`drain`] ends its work, [`facts`] is what the ops port
-//! reports. [`recovery`] is for a node that was stopped.
+//! [`registration`] keeps the catalog's record of this node, [`addresses`] finds first members that have moved, [`drain`] ends
+//! its work, [`facts`] is what the ops port reports. [`recovery`] is for a node that was stopped.
 
+mod addresses;
 mod clients;
 mod diagnosis;
 mod dns;

@@ -1,5 +1,6 @@
 //! Keeps this node's record in the catalog current, and this node's table of the other nodes' addresses.
 
+use super::addresses::{Addresses, Heard};
 use super::member_places;
 use crate::admin;
 use crate::config::Config;
@@ -45,6 +46,7 @@ pub(super) struct Expelled {
 pub(super) async fn keep(config: Arc<Config>, cluster: Cluster, peers: Peers) -> Expelled {
     let mut known: Option<(NodeBoot, u64)> = None;
     let mut removal = Removal::default();
+    let mut addresses = Addresses::default();
     loop {
         let at = cluster.at();
         peers.set_boot(at.boot);
@@ -58,7 +60,7 @@ pub(super) async fn keep(config: Arc<Config>, cluster: Cluster, peers: Peers) ->
             if !expelled.removed || !removal.waits(&state, &cluster) {
                 return expelled;
             }
-            peers.set_addresses(places(&state, &config, &cluster, &peers));
+            peers.set_addresses(places(&state, &config, &cluster, &peers, &mut addresses));
             wakes::pause(FOLLOW_EVERY).await;
             continue;
         }
@@ -73,7 +75,7 @@ pub(super) async fn keep(config: Arc<Config>, cluster: Cluster, peers: Peers) ->
                 }
             }
         }
-        peers.set_addresses(places(&state, &config, &cluster, &peers));
+        peers.set_addresses(places(&state, &config, &cluster, &peers, &mut addresses));
         wakes::pause(FOLLOW_EVERY).await;
     }
 }
@@ -274,14 +276,24 @@ fn places(
     config: &Config,
     cluster: &Cluster,
     peers: &Peers,
+    addresses: &mut Addresses,
 ) -> BTreeMap<NodeId, PeerAddress> {
     let mut places = member_places(config);
+    let (quorum, now) = (cluster.catalog().connected(), clock::now());
     for node in state.nodes() {
+        let number = node.at.node;
+        let heard = Heard {
+            node: peers.rtt(number).is_some(),
+            quorum,
+        };
+        if places.contains_key(&number) && addresses.is_configured(number, &node.peer, heard, now) {
+            continue;
+        }
         let place = PeerAddress {
             name: node.name.clone(),
             address: node.peer.clone(),
         };
-        places.insert(node.at.node, place);
+        places.insert(number, place);
     }
     let wanted = cluster.wanted_peers();
     places.retain(|node, _| wanted.contains(node));

@@ -1,11 +1,12 @@
 //! First boots: a cluster is born once, by exactly its first members.
 
-use crate::support::cluster::folder;
+use crate::support::cluster::{RECOVERED_WITHIN, folder};
 use crate::support::groups::{self, Seen, Terms};
 use crate::support::member::{ADMIN_TOKEN, Member, Settings, founders, founders_at, free};
-use crate::support::{cli, turn};
+use crate::support::{cli, turn, wait};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::net::TcpListener;
 use std::path::Path;
 
 const MEMBERS: &[(&str, &str)] = &[("a-1", "a"), ("b-1", "b"), ("c-1", "c")];
@@ -187,4 +188,27 @@ fn o_liv_1_a_node_that_waits_for_the_first_members_is_alive_and_says_why_it_is_n
         .expect("whether to send traffic can be asked at any time");
     assert_eq!(status, 503, "{page}");
     assert!(page.contains("why_not"), "{page}");
+}
+
+#[test]
+fn first_members_that_have_all_moved_find_each_other_however_late_they_start() {
+    let (_turn, folder) = (turn(), folder());
+    let start = |settings: &Settings, label: &str| settings.start(label, &folder);
+    let before = founders(&folder, MEMBERS);
+    let members = [0, 1, 2].map(|at| start(&before[at], &format!("before-{at}")));
+    let mut terms = Terms::default();
+    let id = one_cluster(&members.each_ref(), &mut terms);
+    for member in members {
+        member.kill();
+    }
+    let after = founders(&folder, MEMBERS);
+    let old = TcpListener::bind(before[1].address("peer")).expect("it is free again");
+    old.set_nonblocking(true).expect("a socket");
+    let first = start(&after[0], "after-0");
+    let what = "the first one dials the address in its catalog";
+    wait::until(RECOVERED_WITHIN, what, || old.accept().ok());
+    drop(old);
+    let second = start(&after[1], "after-1");
+    let third = start(&after[2], "after-2");
+    assert_eq!(one_cluster(&[&first, &second, &third], &mut terms), id);
 }

@@ -1,0 +1,85 @@
+//! Where a first member is looked for when the catalog and the configuration disagree.
+//!
+//! The catalog's address counts: its node wrote it. But nodes that have moved can't write their new ones without a quorum, and
+//! find none at the old ones. So while there is none, the two addresses of a silent node are tried in turn.
+
+use pontoon_proto::id::NodeId;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// How long an address may be silent before the other one is tried: three pings.
+const TRIED_FOR: Duration = Duration::from_secs(3);
+
+/// Which address each of them is dialed at.
+#[derive(Default)]
+pub(super) struct Addresses(BTreeMap<NodeId, Choice>);
+
+struct Choice {
+    /// The catalog's address; a new one is tried at once.
+    recorded: String,
+    is_configured: bool,
+    /// When it was made, or the node last answered.
+    since: Instant,
+}
+
+/// What is heard at present.
+#[derive(Clone, Copy)]
+pub(super) struct Heard {
+    /// The node answers pings.
+    pub(super) node: bool,
+    /// The catalog has a quorum.
+    pub(super) quorum: bool,
+}
+
+impl Addresses {
+    /// Whether a node is dialed at its configured address, and not at the `recorded` one.
+    pub(super) fn is_configured(
+        &mut self,
+        node: NodeId,
+        recorded: &str,
+        heard: Heard,
+        now: Instant,
+    ) -> bool {
+        let first = || Choice {
+            recorded: recorded.to_owned(),
+            is_configured: false,
+            since: now,
+        };
+        let choice = self.0.entry(node).or_insert_with(first);
+        if choice.recorded != recorded {
+            *choice = first();
+        } else if heard.node {
+            choice.since = now;
+        } else if now >= choice.since + TRIED_FOR {
+            choice.is_configured = !choice.is_configured && !heard.quorum;
+            choice.since = now;
+        }
+        choice.is_configured
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use pontoon_net::clock;
+
+    #[test]
+    fn the_configured_address_is_tried_only_without_a_quorum_and_kept_while_it_answers() {
+        let (mut addresses, start) = (Addresses::default(), clock::now());
+        for (second, recorded, node, quorum, is_configured) in [
+            (0, "old", false, true, false),
+            (3, "old", false, true, false),
+            (5, "old", false, false, false),
+            (6, "old", false, false, true),
+            (9, "old", false, false, false),
+            (12, "old", false, false, true),
+            (60, "old", true, true, true),
+            (61, "new", true, true, false),
+        ] {
+            let (heard, now) = (Heard { node, quorum }, start + Duration::from_secs(second));
+            let chosen = addresses.is_configured(NodeId(2), recorded, heard, now);
+            assert_eq!(chosen, is_configured, "after {second} s");
+        }
+    }
+}
