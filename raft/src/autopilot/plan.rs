@@ -154,13 +154,17 @@ impl View {
         staying.copied().collect()
     }
 
-    /// A learner that has no business here: its node left, is dead, or came back as another member.
+    /// A learner that has no business here: its node left, is dead, or came back as another member. The catalog keeps one that
+    /// was removed until it has ended, because it learns of that from the catalog's entries.
     fn drop_learner(&self) -> Option<Step> {
         let gone = |member: &&u64| match self.seats.get(&node_of(**member)) {
             None => true,
             Some(seat) => {
                 let superseded = seat.heard.is_some_and(|(heard, _)| heard > **member);
-                seat.standing != Standing::Member || superseded
+                let must_hear = seat.standing == Standing::Removed
+                    && self.home.is_none()
+                    && self.lives(**member);
+                seat.standing != Standing::Member && !must_hear || superseded
             }
         };
         self.learners.iter().find(gone).copied().map(Step::Drop)

@@ -376,6 +376,17 @@ fn a_node_that_was_removed_hands_over_and_goes() {
 }
 
 #[test]
+fn a_removed_node_listens_to_the_catalog_until_it_has_ended() {
+    let mut view = world(None, Survive::Region, &[1, 2, 4, 5, 7]);
+    view.seat(9).standing = Standing::Removed;
+    view.place(Survive::Region);
+    view.settle();
+    assert!(view.learners.contains(&m(9)));
+    view.seat(9).heard = None;
+    assert_eq!(next(&view), Some(Step::Drop(m(9))));
+}
+
+#[test]
 fn h_23_a_recovered_group_goes_home_without_a_moment_on_one_voter_elsewhere() {
     let mut view = world(Some(1), Survive::Zone, &[4]);
     view.me = m(4);
