@@ -67,7 +67,11 @@ fn o_met_1_calls_are_counted_by_the_names_that_dashboards_read() {
     let _logs = cluster.logs_on_panic();
     let ready = cluster.ready();
     let node = ready.node("us-east-1");
-    let before = Scrape::of(&node.ops);
+    let before = wait::until(SOON, "the connections of earlier tests are counted", || {
+        let now = Scrape::of(&node.ops);
+        let closed = now.get(&format!("{KEPT}client_connection_duration_seconds_count"));
+        (closed == now.get(&format!("{KEPT}client_connection_opened_total"))).then_some(now)
+    });
 
     let own = keys(cluster, &[]);
     let path = "/inference.GRPCInferenceService/ServerLive";
