@@ -1,16 +1,14 @@
 //! Child processes, which log to a file and end with their owner.
 
 use crate::error::Error;
+use nix::time::clock_getcpuclockid;
+use nix::unistd::Pid;
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
-
-/// The unit of the CPU times in `/proc/PID/stat` (`USER_HZ`, proc(5)): 100 per second on every known Linux, whatever
-/// its kernel's own tick is.
-const TICK: Duration = Duration::from_millis(10);
 
 /// A child process. Dropping this kills the process and waits for its end.
 #[derive(Debug)]
@@ -145,8 +143,11 @@ impl Process {
     }
 
     /// User and system time so far; `None` once the process has ended.
+    ///
+    /// `/proc/PID/stat` has it in steps of 10 ms, which is all that an idle sidecar takes in 15 s.
     pub fn cpu(&self) -> Option<Duration> {
-        cpu_of(&Path::new("/proc").join(self.pid().to_string()))
+        let clock = clock_getcpuclockid(Pid::from_raw(self.pid().cast_signed())).ok()?;
+        clock.now().ok().map(Duration::from)
     }
 
     /// Memory in use, in bytes (`VmRSS`); `None` once the process has ended.
@@ -188,15 +189,6 @@ impl Drop for Process {
     }
 }
 
-/// The sum of utime and stime, fields 14 and 15 of `stat`. The name before them may have spaces and brackets.
-fn cpu_of(folder: &Path) -> Option<Duration> {
-    let text = std::fs::read_to_string(folder.join("stat")).ok()?;
-    let mut fields = text.rsplit_once(')')?.1.split_whitespace().skip(11);
-    let user: u32 = fields.next()?.parse().ok()?;
-    let system: u32 = fields.next()?.parse().ok()?;
-    Some((user + system) * TICK)
-}
-
 /// Runs a command, which must succeed.
 pub(crate) async fn run(command: &mut tokio::process::Command) -> Result<(), Error> {
     output(command).await.map(drop)
@@ -224,7 +216,7 @@ mod tests {
         let script = "i=0; while [ $i -lt 300000 ]; do i=$((i+1)); done; cat";
         let mut busy =
             Process::start("busy", folder.path(), Path::new("/bin/sh"), ["-c", script]).unwrap();
-        let enough = |busy: &Process| busy.cpu().is_some_and(|cpu| cpu >= TICK);
+        let enough = |busy: &Process| busy.cpu() >= Some(Duration::from_millis(10));
         while !enough(&busy) {
             busy.check_running().unwrap();
             std::thread::yield_now();

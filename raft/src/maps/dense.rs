@@ -1,16 +1,16 @@
 //! Persistent maps from sorted items, with full nodes.
 //!
-//! A node of the trees has room for 64 items, and a full one splits in halves. Keys that rise, as they
+//! A node of the trees has room for 16 items, and a full one splits in halves. Keys that rise, as they
 //! do when a snapshot is read or an index is built, therefore leave every node but the last half
-//! empty. Here five of eight items are inserted first, and make nodes of 32; the other three fall
-//! between them and fill the nodes to 51. That is 80 %: a node takes another 13 items before it splits,
+//! empty. Here five of eight items are inserted first, and make nodes of 8; the other three fall
+//! between them and fill the nodes to 13. That is 80 %: a node takes another 3 items before it splits,
 //! so that the memory of a restored directory does not jump with the first opens. Trees that grow
 //! in no order are 69 % full in the long run (ln 2).
 
 use imbl::{OrdMap, OrdSet};
 
 /// Number of items that are held back until they are inserted in two passes. Only the nodes at the ends of
-/// a window are filled unevenly, one in a hundred.
+/// a window are filled unevenly, one in three hundred.
 const WINDOW: usize = 4096;
 
 /// Whether the item at this place is inserted in the first pass.
@@ -80,7 +80,7 @@ mod tests {
 
     #[test]
     fn what_is_built_is_what_inserting_gives() {
-        for count in [0, 1, 63, 64, 65, 4095, 4096, 4097, 20_000u32] {
+        for count in [0, 1, 15, 16, 17, 4095, 4096, 4097, 20_000u32] {
             let items: Vec<(u32, u32)> = (0..count).map(|key| (key * 3, key)).collect();
             let mut builder = Builder::new();
             for (key, value) in &items {
