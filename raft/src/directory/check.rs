@@ -130,7 +130,6 @@ fn endings(state: &Directory) -> Result<(), String> {
 
 fn indexes(kept: &Indexes, fresh: &Indexes) -> Result<(), String> {
     same("slots", &kept.slots, &fresh.slots)?;
-    same("yielding", &kept.yielding, &fresh.yielding)?;
     same("left_by", &kept.left_by, &fresh.left_by)?;
     same("stakes", &kept.stakes, &fresh.stakes)?;
     same("queue", &kept.queue, &fresh.queue)?;

@@ -31,9 +31,7 @@ use uuid::Uuid;
 pub(super) struct Indexes {
     /// Which session has which slot.
     pub(super) slots: Slots,
-    /// Sessions that give way to waiting opens, by worker, the first to go first.
-    pub(super) yielding: ByOwner<WorkerId, Precedence, RequestId>,
-    /// Those of them whose slot is free to be taken, by tenant and version.
+    /// Sessions whose slot is free to be taken, by tenant and version.
     pub(super) left_by: OrdSet<(CallerId, Precedence, RequestId)>,
     /// What each node's lives have here.
     pub(super) stakes: Stakes,
@@ -117,6 +115,8 @@ pub(super) struct Load {
     pub(super) used: u32,
     /// Those of them whose session was left, and which are free to be taken.
     takeable: u32,
+    /// Its sessions that give way to waiting opens, the first to go first.
+    yielding: OrdSet<(Precedence, RequestId)>,
     /// One more than the highest slot that was ever used here; what is above is free.
     pub(super) top: u32,
     /// Free slots below that.
@@ -265,17 +265,21 @@ impl Indexes {
             let caller = after.or(before);
             let caller = caller.map(|session| CallerId::new(session.version, session.tenant));
             if let (Some((worker, place)), Some(caller)) = (old.yields, caller) {
-                self.yielding.remove(worker, place, id);
+                if let Some(load) = self.loads.get_mut(&worker) {
+                    load.yielding.remove(&(place, id));
+                    load.takeable -= u32::from(place.is_takeable());
+                }
                 if place.is_takeable() {
                     self.left_by.remove(&(caller, place, id));
-                    self.count_takeable(worker, -1);
                 }
             }
             if let (Some((worker, place)), Some(caller)) = (new.yields, caller) {
-                self.yielding.insert(worker, place, id);
+                if let Some(load) = self.loads.get_mut(&worker) {
+                    load.yielding.insert((place, id));
+                    load.takeable += u32::from(place.is_takeable());
+                }
                 if place.is_takeable() {
                     self.left_by.insert((caller, place, id));
-                    self.count_takeable(worker, 1);
                 }
             }
             if old.slot != new.slot {
@@ -284,12 +288,6 @@ impl Indexes {
             if let Some((worker, _)) = new.slot.or(old.slot) {
                 self.reindex_worker(worker);
             }
-        }
-    }
-
-    fn count_takeable(&mut self, worker: WorkerId, by: i32) {
-        if let Some(load) = self.loads.get_mut(&worker) {
-            load.takeable = load.takeable.saturating_add_signed(by);
         }
     }
 
@@ -386,6 +384,7 @@ impl Indexes {
                 leaving,
                 used: 0,
                 takeable: 0,
+                yielding: OrdSet::new(),
                 top: 0,
                 holes: OrdSet::new(),
                 shown: None,
@@ -566,7 +565,7 @@ impl Indexes {
 
     /// The session of a worker that gives way first.
     pub(super) fn first_yielding(&self, worker: WorkerId) -> Option<(Precedence, RequestId)> {
-        self.yielding.of(worker).next()
+        self.loads.get(&worker)?.yielding.get_min().copied()
     }
 
     /// A tenant's sessions of a version whose slots are free to be taken, the first to go first; rarely also another

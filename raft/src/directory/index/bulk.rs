@@ -6,6 +6,7 @@
 
 use super::{CallerId, Due, Indexes, Keys, QueuePosition, Slots, Stake, stakes};
 use crate::directory::image::Image;
+use crate::directory::queue::Precedence;
 use crate::directory::session::Session;
 use crate::maps::{SortedMap, dense};
 use pontoon_proto::id::{NodeBoot, RequestId, WorkerId};
@@ -34,6 +35,7 @@ impl Indexes {
         }
         indexes.fill_stakes(image);
         indexes.fill_slots(image);
+        indexes.fill_yielding(image);
         indexes.fill_times(image);
         for worker in image.workers.keys() {
             indexes.reindex_worker(*worker);
@@ -84,23 +86,29 @@ impl Indexes {
         self.slots = Slots::of(taken.into_iter());
     }
 
-    fn fill_times(&mut self, image: &Image) {
+    fn fill_yielding(&mut self, image: &Image) {
         let yielding = keys(image).filter_map(|(id, keys)| Some((keys.yields?, id)));
-        self.yielding = yielding
-            .map(|((worker, place), id)| (worker, place, id))
-            .collect();
+        let mut yielding: Vec<((WorkerId, Precedence), RequestId)> = yielding.collect();
+        yielding.sort_unstable();
+        for of_worker in yielding.chunk_by(|((one, _), _), ((other, _), _)| one == other) {
+            let ((worker, _), _) = of_worker[0];
+            let Some(load) = self.loads.get_mut(&worker) else {
+                continue;
+            };
+            let places = of_worker.iter().map(|&((_, place), id)| (place, id));
+            let takeable = places.clone().filter(|(place, _)| place.is_takeable());
+            load.takeable = takeable.count() as u32;
+            load.yielding = dense::set(places.collect());
+        }
+    }
+
+    fn fill_times(&mut self, image: &Image) {
         let left = sessions(image).filter(|session| session.is_takeable());
         let left = left.filter_map(|session| {
             let caller = CallerId::new(session.version, session.tenant);
             Some((caller, session.precedence()?, session.id))
         });
         self.left_by = dense::set(left.collect());
-        for worker in sessions(image)
-            .filter(|session| session.is_takeable())
-            .filter_map(Session::binding)
-        {
-            self.count_takeable(worker.worker, 1);
-        }
         let ends = keys(image).filter_map(|(id, keys)| Some((keys.due?, id)));
         self.ends = dense::set(ends.collect());
         let tombs = image.tombs.iter().map(|(&id, tomb)| (tomb.until, id));
