@@ -56,8 +56,10 @@ async fn judge(row: &'static Row) -> Vec<String> {
 #[track_caller]
 fn judge_all(rows: Vec<&'static Row>) {
     begin();
+    // A thread each: some checks block while they start workers.
     let wrong = run(stream::iter(rows)
-        .map(judge)
+        .map(|row| tokio::task::spawn_blocking(move || run(judge(row))))
+        .map(|verdict| async { verdict.await.expect("a verdict") })
         .buffer_unordered(AT_ONCE)
         .collect::<Vec<_>>());
     let wrong: Vec<String> = wrong.into_iter().flatten().collect();

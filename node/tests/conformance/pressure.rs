@@ -69,6 +69,12 @@ async fn stalled(target: Target) -> Checked {
     let open = slow.begin(&counted, true).await?;
     let mut held = vec![h2::head(open.answer).await?];
     until_stuck(&target, &tag).await?;
+    // A proxy that takes all would be sent two gigabytes below.
+    same!(
+        ended(&target, &tag),
+        0,
+        "streams of 64 MiB that the worker could end"
+    );
     for _ in 1..32 {
         let open = slow.begin(&endless, true).await?;
         held.push(h2::head(open.answer).await?);

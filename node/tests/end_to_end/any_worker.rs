@@ -281,7 +281,7 @@ fn k_slot_1_a_third_session_waits_and_gets_the_slot_of_one_that_ended() {
         return;
     };
     let _logs = cluster.logs_on_panic();
-    let Some(worker) = Worker::start("narrow", &cluster.data().join("logs")) else {
+    let Some(worker) = Worker::start("two-slots", &cluster.data().join("logs")) else {
         return;
     };
     let function = Function::create(
@@ -289,7 +289,7 @@ fn k_slot_1_a_third_session_waits_and_gets_the_slot_of_one_that_ended() {
         "narrow-function",
         &["--slots", "2", "--wait", "20s"],
     );
-    let _sidecar = Sidecar::attach(cluster, &function, "narrow", "us-west", &worker);
+    let _sidecar = Sidecar::attach(cluster, &function, "two-slots", "us-west", &worker);
     let mut sessions = Vec::new();
     for name in ["first", "second"] {
         client.connect(name, cluster.client_address("us-east"));
@@ -314,7 +314,7 @@ fn k_slot_1_a_third_session_waits_and_gets_the_slot_of_one_that_ended() {
     let mut fourth = wait_in_line("fourth");
     queued(2);
     assert!(!third.is_done() && !fourth.is_done());
-    let used = find(cluster, "narrow").expect("it is attached");
+    let used = find(cluster, "two-slots").expect("it is attached");
     assert_eq!(used["slots_used"], 2, "{used}");
     cluster.ask(&["session", "end", &sessions[0]]);
     let third = third.call();

@@ -62,15 +62,17 @@ fn drawn(cluster: &Cluster, of: &Function, count: usize) -> BTreeMap<String, usi
     let ids: Vec<String> = regions
         .map(|region| opened(&open(cluster, region, &keys)))
         .collect();
-    let list = cluster.ask(&["session", "list"]);
-    let mut found = BTreeMap::new();
-    for session in list.as_array().expect("a list") {
-        if ids.contains(&text(session, "request_id")) {
-            *found.entry(text(session, "version_id")).or_default() += 1;
+    // The node that is asked need not have been in the last one's quorum.
+    wait::until(SOON, "all of them are listed", || {
+        let list = cluster.ask(&["session", "list"]);
+        let mut found = BTreeMap::new();
+        for session in list.as_array().expect("a list") {
+            if ids.contains(&text(session, "request_id")) {
+                *found.entry(text(session, "version_id")).or_default() += 1;
+            }
         }
-    }
-    assert_eq!(found.values().sum::<usize>(), count, "{list}");
-    found
+        (found.values().sum::<usize>() == count).then_some(found)
+    })
 }
 
 #[test]

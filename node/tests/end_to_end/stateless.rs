@@ -12,7 +12,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::thread;
 use std::time::Duration;
 
@@ -139,19 +139,20 @@ fn c_any_3_a_killed_worker_costs_only_the_calls_that_had_reached_it() {
         let worker = find(cluster, name).expect("it is attached");
         worker["slots_used"].as_u64() > Some(0)
     };
-    let (answered, lost) = thread::scope(|scope| {
+    let answered = &AtomicU32::new(0);
+    let lost: u32 = thread::scope(|scope| {
         let callers = (0..10).map(|number: usize| {
             let (node, function, stop) = (&nodes[number % 2], &function, &stop);
             scope.spawn(move || {
-                let (mut answered, mut lost) = (0, 0);
+                let mut lost = 0;
                 while !stop.load(Ordering::Relaxed) {
                     match call(&node.client, function, &[]).status.as_u16() {
-                        200 => answered += 1,
+                        200 => drop(answered.fetch_add(1, Ordering::Relaxed)),
                         502 => lost += 1,
                         other => panic!("answered with {other}"),
                     }
                 }
-                (answered, lost)
+                lost
             })
         });
         let callers: Vec<_> = callers.collect();
@@ -164,16 +165,16 @@ fn c_any_3_a_killed_worker_costs_only_the_calls_that_had_reached_it() {
                 .is_none_or(|worker| worker["state"] != "ready")
                 .then_some(())
         });
-        wait::hold_up(Duration::from_secs(1));
+        let enough = answered.load(Ordering::Relaxed) + 50;
+        let goes_on = || (answered.load(Ordering::Relaxed) > enough).then_some(());
+        let went_on = wait::within(Duration::from_secs(20), goes_on);
         stop.store(true, Ordering::Relaxed);
+        assert!(went_on.is_some(), "the other worker answers");
         let ended = callers.into_iter().map(|caller| caller.join());
-        ended.fold((0, 0), |(answered, lost), caller| {
-            let caller = caller.expect("a count");
-            (answered + caller.0, lost + caller.1)
-        })
+        ended.map(|lost| lost.expect("a count")).sum()
     });
-    assert!(answered > 50, "{answered} answered, {lost} lost");
     // Its connections close one by one, and each slot may get one more call meanwhile.
+    let answered = answered.load(Ordering::Relaxed);
     assert!(lost <= 2 * 3, "{answered} answered, {lost} lost");
     // One that was sent to another worker counts once.
     let series = format!(

@@ -147,14 +147,13 @@ fn o_drn_1_a_node_drained_by_a_verb_lets_its_streams_finish_and_waits_and_serves
         std::net::TcpStream::connect(&node.client).is_err(),
         "it is closed"
     );
-    let worker = find(&world.cluster, "echo").expect("it is there");
-    assert_eq!(worker["state"], "ready", "{worker}");
-    let elsewhere = |at: &Value| at.as_str() != Some(&node.name);
-    let nodes = worker["attached_at"].as_array().expect("a list");
-    assert!(
-        nodes.iter().filter(|at| elsewhere(at)).count() >= 2,
-        "{worker}"
-    );
+    wait::until(DRAINED_WITHIN, "it is attached at two other nodes", || {
+        let worker = find(&world.cluster, "echo").expect("it is there");
+        assert_eq!(worker["state"], "ready", "{worker}");
+        let nodes = worker["attached_at"].as_array().expect("a list");
+        let elsewhere = nodes.iter().filter(|at| at.as_str() != Some(&node.name));
+        (elsewhere.count() >= 2).then_some(())
+    });
     world.echoes(node, "b");
     assert!(waiting.ended().is_none(), "it waits:\n{}", waiting.output());
 

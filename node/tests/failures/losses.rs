@@ -504,6 +504,8 @@ fn h_8_c_rsm_1_a_node_that_is_killed_and_back_before_it_was_missed_has_left_noth
     let next = client.echo("next", &function.keys(&[]), "next");
     assert_eq!(next.json()["count"], 1, "{next:?}");
     assert!(next.seconds() < 5.0, "{next:?}");
+    // This waits for the replica that the list is read from.
+    cluster.ask(&["session", "show", &next.session()]);
     assert_eq!(states(), ["bound"]);
 }
 

@@ -6,7 +6,7 @@ use crate::support::groups::{Seen, Terms};
 use crate::support::load::Load;
 use crate::support::member::Settings;
 use crate::support::process::is_alive;
-use crate::support::{groups, turn, wait};
+use crate::support::{all_turns, groups, turn, wait};
 use std::collections::BTreeSet;
 use std::fs;
 use std::time::Duration;
@@ -39,7 +39,7 @@ fn is_spread(group: &Seen) -> bool {
 
 #[test]
 fn s_1_s_8_nodes_die_come_go_and_lose_their_disks_under_load_and_every_session_stays() {
-    let _turn = turn();
+    let _turns = all_turns();
     let folder = cluster::folder();
     let size = ["--nodes-per-region", "3", "--slots", "600"];
     let cluster = Cluster::start_with(&folder, &size, DEAD_SOON);
@@ -56,15 +56,11 @@ fn s_1_s_8_nodes_die_come_go_and_lose_their_disks_under_load_and_every_session_s
     terms.only_rise(&see("five voters each", &|all| all.values().all(is_spread)));
 
     // A node, and the leader of a region, at once. The one that is asked stays.
-    let leader = see("there is a leader", &|all| {
-        !all["us-west"].leader.is_empty()
+    let leader = see("the leader is at home", &|all| {
+        all["us-west"].leader.starts_with("us-west")
     })["us-west"]
         .leader
         .clone();
-    assert!(
-        leader.starts_with("us-west"),
-        "a leader is at home: {leader}"
-    );
     let before = load.calls();
     cluster.kill_node(&leader);
     cluster.kill_node("eu-central-2");

@@ -4,7 +4,7 @@ use crate::support::client::{Client, keys};
 use crate::support::cluster::{self, Cluster, Node, RECOVERED_WITHIN};
 use crate::support::load::Promise;
 use crate::support::worker::{Function, Sidecar, Worker};
-use crate::support::{groups, turn, wait};
+use crate::support::{cli, groups, turn, wait};
 
 /// The region whose group loses its quorum.
 const HOME: &str = "us-east";
@@ -47,6 +47,12 @@ fn start_again(cluster: &Cluster, nodes: &[Node]) {
     });
 }
 
+/// Waits until a node's replica has a session: its open is answered before that.
+fn learns_of(cluster: &Cluster, node: &Node, id: &str) {
+    let token = &cluster.ready().admin_token;
+    cli::ask(&node.admin, token, &["session", "show", id]);
+}
+
 #[test]
 fn c_rsm_8_sessions_resume_with_one_node_killed_in_each_region_but_not_at_one_that_was_restarted() {
     let _turn = turn();
@@ -67,6 +73,9 @@ fn c_rsm_8_sessions_resume_with_one_node_killed_in_each_region_but_not_at_one_th
     let mut promises: Vec<Promise> = (0..4)
         .map(|number| Promise::of(&call(&format!("open {number}"), home, None)))
         .collect();
+    for node in &living {
+        learns_of(&cluster, node, &promises[3].id);
+    }
     kill(&cluster, &killed);
     wait::until(RECOVERED_WITHIN, "nobody has a quorum", || {
         let lost = |node: &Node| {
@@ -155,6 +164,7 @@ fn c_rsm_8_a_resume_outlives_its_old_hold() {
     let asks = [("x-nvcf-reconnect-window-secs", "8")];
     let first = client.echo("first", &function.keys(&asks), "first");
     let id = first.session();
+    learns_of(&cluster, &living[1], &id);
     client.close("first");
     kill(&cluster, &killed);
     let back = function.keys(&[("nvcf-reqid", &id)]);

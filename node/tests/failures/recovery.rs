@@ -43,10 +43,12 @@ fn start<const N: usize>(settings: &[Settings], folder: &Path) -> [Member; N] {
         let mut groups = all.values();
         all.len() == 4 && groups.all(|group| group.connected && group.voters.len() == 3)
     });
-    wait::until(RECOVERED_WITHIN, "all are written down", || {
-        let nodes = started[0].ask(ADMIN_TOKEN, &["node", "list"])?;
-        (nodes.as_array()?.len() == 3).then_some(())
-    });
+    for node in &started {
+        wait::until(RECOVERED_WITHIN, "all are written down", || {
+            let nodes = node.ask(ADMIN_TOKEN, &["node", "list"])?;
+            (nodes.as_array()?.len() == 3).then_some(())
+        });
+    }
     let Ok(all) = started.try_into() else {
         panic!("{N} nodes");
     };

@@ -575,8 +575,10 @@ fn k_att_2_c_rsm_1_sidecars_and_clients_that_reach_only_load_balancers_open_and_
             let kept: Value = serde_json::from_str(body).ok()?;
             (kept["sessions"] == 0).then_some(())
         });
-        assert_eq!(series(ops, "pontoon_sidecar_tunnels_open"), 0.0, "{name}");
-        let worker = find(&cluster, name).expect("it is still there");
-        assert_eq!(worker["slots_used"], 0, "{worker}");
+        wait::until(SHOWN_WITHIN, "no tunnel and no slot is in use", || {
+            let worker = find(&cluster, name).expect("it is still there");
+            let open = series(ops, "pontoon_sidecar_tunnels_open");
+            (open == 0.0 && worker["slots_used"] == 0).then_some(())
+        });
     }
 }

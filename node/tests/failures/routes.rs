@@ -64,22 +64,22 @@ fn c_rsm_1_hundreds_whose_node_dies_resume_at_once_in_a_region_far_away() {
     assert!(detours < HUNDREDS as f64 / 10.0, "{detours} go through it");
 }
 
-/// A cluster without sidecars. The address that all nodes advertise leads to the last one, by the way that is returned.
-fn with_a_way_to_the_last_node(more: &[&str]) -> (Cluster, Recorder) {
+/// A cluster without sidecars. The address that all nodes advertise leads to the third one, by the way that is returned.
+fn with_a_way_to_the_third_node(more: &[&str]) -> (Cluster, Recorder) {
     let target = Arc::new(OnceLock::new());
     let direct = Recorder::towards(&target);
     let advertised = ("PONTOON__ADVERTISE__WORKER", &*direct.address);
     let cluster = Cluster::start_with(&cluster::folder(), more, &[advertised]);
     cluster.stop_sidecars();
-    let last = cluster.ready().nodes[2].worker.clone();
-    target.set(last).expect("set once");
+    let third = cluster.ready().nodes[2].worker.clone();
+    target.set(third).expect("set once");
     (cluster, direct)
 }
 
 #[test]
 fn k_con_3_a_node_that_is_slow_for_a_moment_gets_its_tunnels_directly() {
     let _turn = turn();
-    let (cluster, direct) = with_a_way_to_the_last_node(&["--tls"]);
+    let (cluster, direct) = with_a_way_to_the_third_node(&["--tls"]);
     let (nodes, logs) = (&cluster.ready().nodes, cluster.data().join("logs"));
     let Some((worker, client)) = Worker::start("patient", &logs).zip(Client::start()) else {
         return;
@@ -102,8 +102,8 @@ fn k_con_3_a_node_that_is_slow_for_a_moment_gets_its_tunnels_directly() {
     }
 }
 
-/// By which way the tunnels of so many new sessions at the last node come, from the first that is relayed: `direct`, or a
-/// relaying node's name. The sidecar is a fresh one, attached at the first two nodes, to which bytes take so long.
+/// By which way the tunnels of so many new sessions at the third node come, from the first that is relayed: `direct`, or a
+/// relaying node's name. The sidecar is a fresh one, whose bytes take so long to the first two nodes.
 fn ways(
     cluster: &Cluster,
     client: &Client,
@@ -129,11 +129,8 @@ fn ways(
     // They try ways as well, and are not counted here.
     command.args(["--spare-tunnels", "0"]);
     let _sidecar = Process::start(&format!("{name}-sidecar"), &folder, &mut command);
-    let mut at = attached(cluster, name, 2);
-    at.sort();
-    let mut names: Vec<&String> = relays.iter().map(|node| &node.name).collect();
-    names.sort();
-    assert!(at.iter().eq(names), "{at:?}");
+    // At both relays and at the entry node: it reaches no others.
+    attached(cluster, name, 3);
     let came_by = |number: usize| {
         let channel = format!("{name} {number}");
         client.connect(&channel, &entry[0].client);
@@ -155,7 +152,8 @@ fn ways(
 #[test]
 fn k_con_3_measured_round_trips_decide_between_the_direct_way_and_a_relay() {
     let _turn = turn();
-    let (cluster, direct) = with_a_way_to_the_last_node(&[]);
+    // Within a region no node has another one make its tunnels, however far a busy machine makes it seem.
+    let (cluster, direct) = with_a_way_to_the_third_node(&["--nodes-per-region", "3"]);
     let Some(client) = Client::start() else {
         return;
     };

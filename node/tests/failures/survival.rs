@@ -6,7 +6,7 @@ use crate::support::cluster::{self, Cluster, Node, RECOVERED_WITHIN};
 use crate::support::load::Promise;
 use crate::support::process::send;
 use crate::support::worker::{Function, Sidecar, Worker};
-use crate::support::{cli, groups, turn, wait};
+use crate::support::{all_turns, cli, groups, turn, wait};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -62,7 +62,14 @@ fn s_1_a_leader_that_is_killed_among_64_opens_takes_no_acknowledged_session_with
     };
     let far = cluster.ready().node("eu-central-1").clone();
     let mut promises: Vec<Promise> = Vec::new();
-    for storm in 0..storms() {
+    // A kill may come too late to meet many opens. That storm is judged as well, and not counted.
+    let (mut storm, mut counted) = (0, 0);
+    while counted < storms() {
+        storm += 1;
+        assert!(
+            storm <= 5 * storms(),
+            "only {counted} kills met enough opens"
+        );
         let killed = wait::until(RECOVERED_WITHIN, "the leader is at home", || {
             leader(&cluster, &far, "us-east").filter(|name| name.starts_with("us-east"))
         });
@@ -88,10 +95,7 @@ fn s_1_a_leader_that_is_killed_among_64_opens_takes_no_acknowledged_session_with
         send(killed.pid, Signal::KILL);
         let done = opens.iter_mut().map(Pending::is_done);
         let under_way = done.filter(|done| !done).count();
-        assert!(
-            under_way >= STORM / 4,
-            "only {under_way} opens were under way at the kill"
-        );
+        counted += usize::from(under_way >= STORM / 4);
         let (mut acknowledged, mut unknown) = (0, 0);
         for open in opens {
             let call = open.call();
@@ -141,6 +145,13 @@ fn no_slot_twice(cluster: &Cluster, ids: &BTreeSet<&str>) {
             "show",
             session["request_id"].as_str().expect("text"),
         ]);
+        // An open that nobody was told of may have ended since the list.
+        if shown["state"]
+            .as_str()
+            .is_some_and(|state| state.starts_with("ended"))
+        {
+            continue;
+        }
         let place = format!("{} {}", shown["worker_id"], shown["slot"]);
         assert!(places.insert(place), "a slot is given twice: {shown}");
         listed.insert(session["request_id"].as_str().expect("text"));
@@ -151,7 +162,8 @@ fn no_slot_twice(cluster: &Cluster, ids: &BTreeSet<&str>) {
 
 #[test]
 fn s_1_c_rsm_1_a_resume_waits_out_5_s_without_a_leader_and_finds_its_session() {
-    let _turn = turn();
+    // The election after the pause has 2 s at most.
+    let _turns = all_turns();
     let folder = cluster::folder();
     let cluster = Cluster::start_in(&folder, &["--slots", "64"]);
     let Some(client) = Client::start() else {

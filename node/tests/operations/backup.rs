@@ -242,10 +242,10 @@ fn exports_go_on_while_nodes_come_and_go_and_the_oldest_are_deleted() {
     });
     let before = exports(&to);
     let node = settings.start("node-again", &folder);
-    let last = next(&before);
+    next(&before);
     exporting.signal(Signal::TERM);
     assert!(exporting.wait(Duration::from_secs(10)).success());
-    for file in &last {
+    for file in &exports(&to) {
         let check = ["cluster", "import", shown(file), "--dry-run"];
         cli::run(&mut command(&node, &check));
     }

@@ -1,9 +1,11 @@
 //! An operator's bad day: whatever goes wrong, the first command that one would type says what it is.
 
 use crate::support::cluster::{self, Cluster, PONTOON};
+use crate::support::process::send;
 use crate::support::{cli, skipped, wait};
 use pontoon_net::clock;
 use pontoon_net::tls::make::{self, Authority, Validity};
+use rustix::process::Signal;
 use std::fs::{self, File};
 use std::io::Write as _;
 use std::path::Path;
@@ -16,7 +18,7 @@ const WITHIN: Duration = Duration::from_secs(60);
 /// The node whose disk is small.
 const SMALL: &str = "us-west-1";
 
-/// How long a certificate lasts that expires while the test looks. Nodes take up new files within 4 s.
+/// How long a certificate lasts that expires while the test looks. SIGHUP makes its node take it up at once.
 const VALID_SECONDS: u64 = 6;
 
 /// `pontoon cluster health`: what it prints, and its code.
@@ -132,6 +134,7 @@ fn the_first_command_names_a_dead_node_a_lost_worker_a_full_disk_and_an_expired_
     healthy_again(&cluster);
 
     expire(&cluster.data().join("tls"), "eu-central-1");
+    send(cluster.now().node("eu-central-1").pid, Signal::HUP);
     health_says(
         &cluster,
         "node eu-central-1 is in trouble: its certificate expired on",

@@ -261,15 +261,16 @@ fn a_full_disk_at_the_start_is_named() {
     if !cli::finish(&mut own_mounts(try_it)).status.success() {
         return skipped("no file system can be mounted here");
     }
+    // No cluster of another test has these ports.
     let full = format!(
         "{try_it}; head -c 65536 /dev/zero >\"$1/filler\" || true; \
-         exec \"$2\" dev --ports auto --data-dir \"$1/data\""
+         exec \"$2\" dev --ports 32000-32127 --data-dir \"$1/data\""
     );
     let (_, line) = refuses("full", &mut own_mounts(&full));
     assert!(line.to_lowercase().contains("no space left"), "{line}");
     // Room for the files of `dev`, but not for a node's log.
     let small = "mount -t tmpfs -o size=2m tmpfs \"$1\"; \
-         exec \"$2\" dev --ports auto --data-dir \"$1/data\"";
+         exec \"$2\" dev --ports 32000-32127 --data-dir \"$1/data\"";
     let (_, line) = refuses("small", &mut own_mounts(small));
     assert!(
         line.contains("is full") && line.contains("make room"),

@@ -2,8 +2,9 @@
 
 use crate::support::cluster::folder;
 use crate::support::member::{ADMIN_TOKEN, Settings, founders};
-use crate::support::{cli, turn};
+use crate::support::{cli, groups, turn};
 use std::fs;
+use std::io::ErrorKind;
 use std::path::Path;
 
 fn copy(from: &Path, to: &Path) {
@@ -13,7 +14,11 @@ fn copy(from: &Path, to: &Path) {
         let to = to.join(entry.file_name());
         match entry.file_type().expect("its type").is_dir() {
             true => copy(&entry.path(), &to),
-            false => drop(fs::copy(entry.path(), to).expect("copied")),
+            false => match fs::copy(entry.path(), to) {
+                // A running node renames its temporary files.
+                Err(error) if error.kind() == ErrorKind::NotFound => {}
+                copied => drop(copied.expect("copied")),
+            },
         }
     }
 }
@@ -57,6 +62,7 @@ fn an_older_copy_of_a_data_folder_never_votes_and_an_empty_one_gets_all() {
     fs::remove_dir_all(settings[2].data()).expect("removed");
     let c = start(2);
     c.joins(ADMIN_TOKEN);
+    groups::agree(&[a.admin.clone(), c.admin.clone()], ADMIN_TOKEN);
     let tenants = c.ask(ADMIN_TOKEN, &["tenant", "list"]).expect("an answer");
     let tenants = tenants.to_string();
     for name in ["after-the-live-copy", "after-the-cold-copy"] {

@@ -56,10 +56,6 @@ fn o_why_1_a_session_is_explained_in_life_after_its_end_and_without_the_node_tha
     });
     cluster.ask(&["session", "end", id]);
     cli::finish(&mut call(&cluster, "us-west", Some(id)));
-    let told = wait::until(WITHIN, "its end is known", || {
-        let told = explain(id);
-        (happenings(&told).len() == 6).then_some(told)
-    });
     let whole = [
         ("entered", "us-east-1"),
         ("left", "us-east-1"),
@@ -68,7 +64,11 @@ fn o_why_1_a_session_is_explained_in_life_after_its_end_and_without_the_node_tha
         ("ended", ""),
         ("refused", "us-west-1"),
     ];
-    assert_eq!(happenings(&told), whole);
+    // Each node says how long ago something was, so one that answers late shifts its happenings.
+    let told = wait::until(WITHIN, "its end is known", || {
+        let told = explain(id);
+        (happenings(&told) == whole).then_some(told)
+    });
     assert_eq!(told["state"], "ended");
     assert_eq!(told["reason"], "operator");
     let token = &cluster.ready().admin_token;

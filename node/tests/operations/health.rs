@@ -35,7 +35,10 @@ fn health_names_a_dead_node_and_what_to_do_and_lets_it_go() {
     let shown = |name: &str| ops::series(&second.ops, name);
     let strong = || (shown(&reachable) == 1.0 && shown(tolerance) == 1.0).then_some(());
     wait::until(WITHIN, "the other node knows it, too", strong);
-    cli::run(&mut health(&["--without", &first.name]));
+    wait::until(WITHIN, "the first node may go", || {
+        let output = cli::finish(&mut health(&["--without", &first.name]));
+        output.status.success().then_some(())
+    });
     let unknown = cli::fail(1, &mut health(&["--without", "nobody"]));
     assert!(unknown.contains(&first.name), "{unknown}");
 

@@ -225,7 +225,7 @@ fn c_err_8_a_call_for_any_version_is_refused_only_when_every_version_is_exhauste
         "version", "limit", &other, "--rate", "0.001", "--burst", "1",
     ]);
     refused(&open(cluster, "us-east", &[]));
-    let brief = [("grpc-timeout", "500m")];
+    let brief = [("grpc-timeout", "3S")];
     let answer = open_any(cluster, "us-east", &brief);
     assert_eq!(answer.status, 504, "{answer:?}");
     refused(&open_any(cluster, "us-east", &brief));

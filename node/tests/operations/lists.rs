@@ -2,7 +2,7 @@
 
 use crate::support::client::{Client, keys};
 use crate::support::cluster::{Cluster, PONTOON};
-use crate::support::{cli, wait};
+use crate::support::{cli, groups, wait};
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::fs;
@@ -38,7 +38,15 @@ fn every_list_has_a_table_and_json_and_they_agree() {
 fn nodes_and_groups_are_as_the_cluster_was_started() {
     let cluster = Cluster::shared();
     let _logs = cluster.logs_on_panic();
-    let nodes = cluster.ask(&["node", "list"]);
+    let within = Duration::from_secs(20);
+    let nodes = wait::until(within, "all nodes answer", || {
+        let nodes = cluster.ask(&["node", "list"]);
+        let reachable = nodes
+            .as_array()?
+            .iter()
+            .all(|node| node["reachable"] == true);
+        reachable.then_some(nodes)
+    });
     for (node, known) in nodes
         .as_array()
         .expect("a list")
@@ -48,12 +56,10 @@ fn nodes_and_groups_are_as_the_cluster_was_started() {
         assert_eq!(node["name"], known.name.as_str());
         assert_eq!(node["region"], known.region.as_str());
         assert_eq!(node["client"], known.client.as_str());
-        assert_eq!(node["reachable"], true, "{node}");
     }
     let shown = cluster.ask(&["node", "show", "us-west-1"]);
     assert_eq!(shown["name"], "us-west-1");
     // A leader counts those that it has heard of since it was elected.
-    let within = Duration::from_secs(20);
     let groups = wait::until(within, "each group can lose a voter", || {
         let groups = cluster.ask(&["group", "list"]);
         let mut each = groups.as_array().expect("a list").iter();
@@ -74,29 +80,9 @@ fn nodes_and_groups_are_as_the_cluster_was_started() {
         assert_eq!(group["voters"].as_array().map(Vec::len), Some(3), "{group}");
         assert_eq!(group["connected"], true, "{group}");
     }
-    wait::until(
-        Duration::from_secs(20),
-        "all replicas have the same hash",
-        || {
-            let hashes: BTreeSet<String> = cluster
-                .ready()
-                .nodes
-                .iter()
-                .map(|node| {
-                    let hash = cli::ask(
-                        &node.admin,
-                        &cluster.ready().admin_token,
-                        &["group", "list"],
-                    );
-                    let groups = hash.as_array().expect("a list").iter();
-                    groups
-                        .map(|group| format!("{} {}", group["applied"], group["state_hash"]))
-                        .collect()
-                })
-                .collect();
-            (hashes.len() == 1).then_some(())
-        },
-    );
+    let nodes = cluster.ready().nodes.iter();
+    let admins: Vec<String> = nodes.map(|node| node.admin.clone()).collect();
+    groups::agree(&admins, &cluster.ready().admin_token);
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use crate::support::client::keys;
 use crate::support::cluster::Cluster;
 use crate::support::worker::{Function, Sidecar, Worker};
-use crate::support::{alone, ops, python, raw, wait};
+use crate::support::{ops, python, raw, turn, wait};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -62,12 +62,12 @@ impl Scrape {
 
 #[test]
 fn o_met_1_calls_are_counted_by_the_names_that_dashboards_read() {
-    let _alone = alone();
-    let cluster = Cluster::shared();
-    let _logs = cluster.logs_on_panic();
+    let _turn = turn();
+    // The counts are exact, so no other test may call these nodes.
+    let cluster = &Cluster::start();
     let ready = cluster.ready();
     let node = ready.node("us-east-1");
-    let before = wait::until(SOON, "the connections of earlier tests are counted", || {
+    let before = wait::until(SOON, "the connections of the start are counted", || {
         let now = Scrape::of(&node.ops);
         let closed = now.get(&format!("{KEPT}client_connection_duration_seconds_count"));
         (closed == now.get(&format!("{KEPT}client_connection_opened_total"))).then_some(now)
@@ -131,7 +131,6 @@ fn o_met_1_calls_are_counted_by_the_names_that_dashboards_read() {
     let seconds = format!("{KEPT}session_init_seconds_total_sum{{is_reconnect=\"false\"}}");
     let took = now.get(&seconds) - before.get(&seconds);
     assert!((0.000_001..10.0).contains(&took), "{took} s");
-    cluster.ask(&["session", "end", session]);
 }
 
 #[test]
@@ -180,7 +179,6 @@ fn every_node_shows_who_waits_for_a_version_and_its_free_slots() {
 
 #[test]
 fn every_metric_has_help_and_a_type_and_is_explained_in_the_documentation() {
-    let _alone = alone();
     let cluster = Cluster::shared();
     let scrape = Scrape::of(&cluster.ready().node("us-east-1").ops);
     let families = scrape.families();

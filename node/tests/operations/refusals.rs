@@ -341,7 +341,9 @@ fn h_24_a_removed_node_stays_out_and_a_regions_number_is_not_used_again() {
 
     // Stopped first, as the help says.
     let remove = ["node", "remove", "eu-central-1"];
-    let said = refuses(&cluster, 1, &remove);
+    let said = wait::until(RECOVERED_WITHIN, "it is known to serve", || {
+        Some(refuses(&cluster, 1, &remove)).filter(|said| said.contains("is serving"))
+    });
     says(&said, &["eu-central-1 is serving", "node drain"]);
     cluster.stop("eu-central-1");
     let said = wait::until(RECOVERED_WITHIN, "it is known to have stopped", || {

@@ -173,22 +173,23 @@ fn c_rsm_1_k_end_1_a_session_lives_on_after_its_window_until_somebody_wants_its_
     let id = call.session();
     client.close(&channel);
     becomes(cluster, &id, "held", SOON);
+    let resumed = pontoon_net::clock::now();
     assert_eq!(world.resumes(&client, "eu-central", &id), 2);
-    let closed = pontoon_net::clock::now();
-    becomes(cluster, &id, "held", SOON);
-    let slot_is_free = || {
-        wait::until(3 * SOON, "its slot is free", || {
-            (slots_used(cluster, "expiring") == 0).then_some(())
-        });
+    // An answer may overtake its node's word to the directory.
+    let slot_is_kept_and_freed = || {
+        for (what, used) in [("it keeps its slot", 1), ("its slot is free", 0)] {
+            wait::until(3 * SOON, what, || {
+                (slots_used(cluster, "expiring") == used).then_some(())
+            });
+        }
     };
-    assert_eq!(slots_used(cluster, "expiring"), 1);
-    slot_is_free();
+    slot_is_kept_and_freed();
     // Whoever came back once has 5 s to do it again.
-    let took = closed.elapsed();
+    let took = resumed.elapsed();
     assert!(took >= Duration::from_millis(4_900), "{took:?}");
     assert_eq!(show(cluster, &id)["state"], "held");
     assert_eq!(world.resumes(&client, "us-west", &id), 3);
-    slot_is_free();
+    slot_is_kept_and_freed();
     let (_, heir) = world.open(&client, "us-west", &[]);
     assert!(heir.seconds() < 2.0, "{heir:?}");
     becomes(cluster, &id, "ended (preempted)", SOON);
@@ -212,10 +213,13 @@ fn k_end_1_the_worker_has_heard_of_an_end_before_the_slots_next_session_begins()
     let kept_back = world.ends.keep_back();
     client.connect("next", cluster.client_address("us-east"));
     let keys = world.function.keys(&[]);
+    let asked = pontoon_net::clock::now();
     let mut next = client.begin_echo("next", "Unary", &keys, "next", 60.0);
     world.was_told(&call.session(), &["preempted", "superseded"]);
     let early = wait::within(Duration::from_millis(300), || next.is_done().then_some(()));
-    assert_eq!(early, None, "the worker has not answered yet");
+    // The next session waits a second at most (K-SLOT-1).
+    let waited = early.is_none() || asked.elapsed() >= Duration::from_secs(1);
+    assert!(waited, "the worker has not answered yet");
     drop(kept_back);
     let next = next.call();
     assert_eq!(next.json()["count"], 1);

@@ -108,12 +108,13 @@ fn a_flood_from_one_prefix_is_held_up_and_nobody_else_is() {
     wait::until(2 * ANSWER_WITHIN, "the flood is held up", || {
         for _ in 0..100 {
             flood.send_to(&bytes, to).expect("sent");
-        }
-        while let Ok((length, _)) = flood.recv_from(&mut buffer) {
-            let answer = Message::from_vec(&buffer[..length]).expect("a message");
-            match answer.metadata.truncation {
-                true => cut += 1,
-                false => whole += 1,
+            // Answers that wait would fill this socket's buffer.
+            while let Ok((length, _)) = flood.recv_from(&mut buffer) {
+                let answer = Message::from_vec(&buffer[..length]).expect("a message");
+                match answer.metadata.truncation {
+                    true => cut += 1,
+                    false => whole += 1,
+                }
             }
         }
         (cut >= 10).then_some(())

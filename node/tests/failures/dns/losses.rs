@@ -211,7 +211,8 @@ fn clients_and_sidecars_find_their_way_when_a_region_dies_and_when_it_comes_back
     );
     world.start_node("ap-1");
     wait::until(2 * SEEN_WITHIN, "it is back after its start", || {
-        let found = ["us-1", "ap-1"].map(|node| world.all(node).len());
-        (found == [6, 6]).then_some(())
+        // The next test may ask any node.
+        let nodes = ["eu-1", "eu-2", "us-1", "us-2", "ap-1", "ap-2"];
+        (nodes.map(|node| world.all(node).len()) == [6; 6]).then_some(())
     });
 }
