@@ -256,8 +256,8 @@ async fn announce(
         Ok(Reply::Refused(why) | Reply::Conflict(why) | Reply::Invalid(why)) => {
             Err(format!("the catalog refuses this node: {why}"))
         }
-        // The catalog knows a later boot of this name, and it is not one of this process's.
-        Ok(Reply::Stale) if cluster.at() == at => Err(out_of_date(config, cluster)),
+        // The catalog knows a later boot of this name. It is another process's: this one announces its own in order.
+        Ok(Reply::Stale) => Err(out_of_date(config, cluster)),
         Ok(reply) => {
             tracing::debug!(?reply, "the catalog has not taken this node's record yet");
             Ok(false)
