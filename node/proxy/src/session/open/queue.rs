@@ -2,10 +2,13 @@
 //!
 //! Where a slot frees in another region, or of another version that the call may get, the first of the queue move there.
 
-use super::{OpenGuard, RetryReason, SessionRequest};
+use super::{GROUP_WAIT, OpenGuard, RetryReason, SessionRequest};
+use futures::future::join_all;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::{RegionId, VersionId};
-use pontoon_raft::directory::command::{Binding, EndReason};
+use pontoon_raft::directory::Directory;
+use pontoon_raft::directory::command::{Binding, Command, EndReason};
+use pontoon_raft::group::Group;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -16,8 +19,8 @@ const LOOK_AROUND: Duration = Duration::from_millis(250);
 const LOOK_AROUND_FIRST: Duration = Duration::from_millis(100);
 const FIRST: usize = 16;
 
-/// How long an open is the first of its queue before it moves there, and two round trips more: by then, replicas show
-/// which slots those before it took.
+/// How long an open is the first of its queue before it moves there, and a round trip more: by then, those before it have
+/// asked for their slots.
 const SETTLED: Duration = Duration::from_millis(100);
 
 /// How long slots stay free that the first of the queue can't use, for want of a way there or because they are of
@@ -36,6 +39,16 @@ struct Elsewhere {
     passed_over: bool,
     /// The longest round trip to a leader there.
     trip: Duration,
+    /// The groups that have the slots.
+    groups: Vec<Group<Directory>>,
+}
+
+/// Waits until this replica shows what a group was asked before. A read would not wait for entries that are still on their way
+/// to the disks.
+async fn catch_up(group: &Group<Directory>, within: Duration) {
+    if let Ok(tick) = group.propose(Command::Tick, within).await {
+        let _or_later = group.applied_at_least(tick.index, within).await;
+    }
 }
 
 impl OpenGuard<'_> {
@@ -48,6 +61,7 @@ impl OpenGuard<'_> {
         version: VersionId,
     ) -> Result<Option<Binding>, Fault> {
         let (mut free_since, mut first_since) = (None, None);
+        let mut caught_up = false;
         loop {
             let state = self.group.state();
             if let Some(binding) = state.session(self.id).and_then(|session| session.binding()) {
@@ -72,6 +86,7 @@ impl OpenGuard<'_> {
                 free,
                 passed_over,
                 trip,
+                groups,
             } = self.elsewhere(request, version);
             let free = free.min(MOVE_MAX);
             let lasts = |is: bool, since: &mut Option<Instant>| {
@@ -79,7 +94,15 @@ impl OpenGuard<'_> {
                 since.map_or(Duration::ZERO, |since| since.elapsed())
             };
             let is_first = free > 0 && state.is_among_first(self.id, free);
-            let is_next = lasts(is_first, &mut first_since) >= SETTLED + trip * 2;
+            let is_next = lasts(is_first, &mut first_since) >= SETTLED + trip;
+            // Who moves to a slot that is taken loses its place.
+            if is_next && !caught_up {
+                let within = request.left().min(GROUP_WAIT) / 2;
+                join_all(groups.iter().map(|group| catch_up(group, within))).await;
+                caught_up = true;
+                continue;
+            }
+            caught_up = false;
             // No more of the others at once than can be served.
             let chance = free as f64 / f64::from(state.queued(version).max(1));
             let is_other = lasts(free > 0, &mut free_since) >= PASSED_OVER
@@ -122,6 +145,7 @@ impl OpenGuard<'_> {
                 found.free += slots;
                 found.passed_over |= !self.sessions.0.used_up.within(of, PASSED_OVER);
                 found.trip = found.trip.max(trip.unwrap_or_default());
+                found.groups.push(group);
             }
         }
         found
