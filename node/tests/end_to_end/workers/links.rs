@@ -2,12 +2,13 @@
 
 use super::{SOON, shared, show, slots_used};
 use crate::support::client::{Client, keys};
+use crate::support::cluster::Cluster;
 use crate::support::member::free;
 use crate::support::ops::series;
 use crate::support::process::Process;
 use crate::support::raw::Connection;
-use crate::support::wait;
 use crate::support::worker::{Function, Sidecar, Worker, attached, find};
+use crate::support::{turn, wait};
 use bytes::Bytes;
 use pontoon_net::socket;
 use rustix::process::Signal;
@@ -150,8 +151,9 @@ const USERS: usize = 300;
 
 #[test]
 fn h_32_users_who_sign_in_over_one_connection_and_vanish_give_their_slots_back() {
-    let cluster = shared();
-    let _logs = cluster.logs_on_panic();
+    let _turn = turn();
+    // On a shared one, calls that other tests time would wait behind these.
+    let cluster = &Cluster::start();
     let logs = cluster.data().join("logs");
     let (slots, ops) = (USERS.to_string(), free());
     let policy = ["--slots", &slots, "--window", "8s", "--wait", "20s"];
