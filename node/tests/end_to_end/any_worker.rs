@@ -5,8 +5,8 @@ use crate::support::cluster::{Cluster, PONTOON};
 use crate::support::member::free;
 use crate::support::ops::series;
 use crate::support::process::{Process, descendants, is_alive, send};
-use crate::support::wait;
 use crate::support::worker::{Function, Sidecar, Worker, attached, find};
+use crate::support::{turn, wait};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -522,6 +522,7 @@ fn c_rsm_5_a_worker_that_its_sidecar_runs_is_started_again_and_never_outlives_it
 
 #[test]
 fn k_con_1_tunnels_that_are_dialed_ahead_are_taken_by_sessions_and_replaced_and_none_is_left() {
+    let _turn = turn();
     let Some(client) = Client::start() else {
         return;
     };

@@ -2,7 +2,7 @@
 
 use crate::support::cluster::{self, Cluster};
 use crate::support::raw::{self, Answer};
-use crate::support::{ops, wait};
+use crate::support::{ops, turn, wait};
 use pontoon_testing::{Algorithm, AuthorityServer, Ca, Issuer, Mood, SigningKey};
 use serde_json::Value;
 use std::fs;
@@ -56,6 +56,7 @@ fn appear_nowhere(cluster: &Cluster, secrets: &[&str]) {
 
 #[test]
 fn c_key_3_an_identity_providers_tokens_open_sessions_on_every_node_while_they_are_trusted() {
+    let _turn = turn();
     let ca = Ca::new();
     let (first, second) = (
         SigningKey::new("first", Algorithm::Rs256),
@@ -146,6 +147,7 @@ fn c_key_3_an_identity_providers_tokens_open_sessions_on_every_node_while_they_a
 
 #[test]
 fn c_key_4_and_c_err_19_keys_of_another_system_are_asked_of_its_authority() {
+    let _turn = turn();
     let authority = AuthorityServer::start("the-nodes-own-token");
     let folder = cluster::folder();
     let token = folder.join("authority-token");

@@ -1,7 +1,7 @@
 //! Regions that are an ocean apart: a call costs what light costs.
 
-use crate::support::cli;
 use crate::support::cluster::{Cluster, PONTOON, folder};
+use crate::support::{cli, turn};
 use std::process::Command;
 
 /// The round trip between regions, in milliseconds: long beside what a busy machine takes.
@@ -49,6 +49,7 @@ fn takes_less(than: f64, mut call: impl FnMut() -> f64) {
 
 #[test]
 fn c_rsm_1_a_call_over_an_ocean_takes_as_many_round_trips_as_it_needs() {
+    let _turn = turn();
     let rtt = format!("{RTT}ms");
     let cluster = Cluster::start_in(&folder(), &["--slots", "64", "--rtt", &rtt]);
     // One for the call, and none for the way back to the session.
@@ -65,6 +66,7 @@ fn c_rsm_1_a_call_over_an_ocean_takes_as_many_round_trips_as_it_needs() {
 
 #[test]
 fn c_rsm_1_a_session_that_is_sure_of_its_slot_goes_on_at_a_new_node_without_its_distant_quorum() {
+    let _turn = turn();
     let rtt = format!("{RTT}ms");
     let options = ["--slots", "64", "--nodes-per-region", "2", "--rtt", &rtt];
     let cluster = Cluster::start_in(&folder(), &options);

@@ -2,7 +2,7 @@
 
 use crate::support::client::{Client, keys};
 use crate::support::cluster::{Cluster, RECOVERED_WITHIN};
-use crate::support::{cli, python, wait};
+use crate::support::{cli, python, turn, wait};
 use serde_json::json;
 use std::fs;
 use std::path::Path;
@@ -60,6 +60,7 @@ fn lines(text: &str) -> Vec<(i64, String, String)> {
 
 #[test]
 fn c_rsm_1_the_readmes_story_a_session_outlives_the_node_that_opened_it() {
+    let _turn = turn();
     let cluster = Cluster::start();
     let program = page_program();
     let Some(first) = run_python(&cluster, cluster.client_address("us-east"), &[], &program) else {
@@ -110,6 +111,7 @@ fn c_rsm_1_the_readmes_story_a_session_outlives_the_node_that_opened_it() {
 
 #[test]
 fn the_lines_that_dev_prints_work_as_they_stand() {
+    let _turn = turn();
     let cluster = Cluster::start();
     let screen = cluster.screen();
     let from = screen

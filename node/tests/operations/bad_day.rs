@@ -2,7 +2,7 @@
 
 use crate::support::cluster::{self, Cluster, PONTOON};
 use crate::support::process::send;
-use crate::support::{cli, skipped, wait};
+use crate::support::{cli, skipped, turn, wait};
 use pontoon_net::clock;
 use pontoon_net::tls::make::{self, Authority, Validity};
 use rustix::process::Signal;
@@ -64,6 +64,7 @@ fn expire(tls: &Path, node: &str) {
 
 #[test]
 fn the_first_command_names_a_dead_node_a_lost_worker_a_full_disk_and_an_expired_certificate() {
+    let _turn = turn();
     let folder = cluster::folder();
     let small = folder.join("data/nodes").join(SMALL);
     // A disk of its own for one node, which nobody else sees.

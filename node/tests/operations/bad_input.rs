@@ -3,7 +3,7 @@
 use crate::support::cluster::{self, Cluster, PONTOON};
 use crate::support::process::Process;
 use crate::support::worker::{Function, Sidecar};
-use crate::support::{cli, skipped, wait};
+use crate::support::{cli, skipped, turn, wait};
 use std::fs;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
@@ -158,6 +158,7 @@ fn a_taken_port_is_named() {
 
 #[test]
 fn a_data_folder_of_another_cluster_or_node_is_refused_and_left_alone() {
+    let _turn = turn();
     let folder = cluster::folder();
     let data = {
         let other = Cluster::start_in(&folder, &[]);

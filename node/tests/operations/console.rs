@@ -2,7 +2,7 @@
 
 use crate::support::cluster::{self, Cluster, PONTOON};
 use crate::support::worker::{Function, Sidecar, Worker};
-use crate::support::{cli, node, ops, skipped, wait};
+use crate::support::{cli, node, ops, skipped, turn, wait};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use serde_json::Value;
@@ -63,6 +63,7 @@ fn o_con_1_the_page_is_whole_for_its_own_machine_and_refused_under_other_names()
 
 #[test]
 fn o_con_1_with_tls_the_console_takes_a_viewers_token_and_metrics_none() {
+    let _turn = turn();
     let cluster = Cluster::start_in(&cluster::folder(), &["--tls"]);
     let _logs = cluster.logs_on_panic();
     let ops = &cluster.ready().nodes[0].ops;
@@ -120,6 +121,7 @@ fn o_con_1_with_tls_the_console_takes_a_viewers_token_and_metrics_none() {
 
 #[test]
 fn o_con_1_chromium_shows_a_cluster_and_explains_a_session() {
+    let _turn = turn();
     if !Path::new(CHROMIUM).is_file() {
         return skipped("chromium is not there: apt-get install chromium");
     }

@@ -1,7 +1,7 @@
 //! Why a session is as it is, and how one ended.
 
 use crate::support::cluster::{Cluster, PONTOON};
-use crate::support::{cli, wait};
+use crate::support::{cli, turn, wait};
 use serde_json::Value;
 use std::process::Command;
 use std::time::Duration;
@@ -29,6 +29,7 @@ fn happenings(told: &Value) -> Vec<(&str, &str)> {
 
 #[test]
 fn o_why_1_a_session_is_explained_in_life_after_its_end_and_without_the_node_that_had_it() {
+    let _turn = turn();
     let cluster = Cluster::start();
     let _logs = cluster.logs_on_panic();
     let explain = |id: &str| cluster.ask(&["session", "explain", id]);

@@ -1,7 +1,7 @@
 //! What an operator sees of a cluster at one look.
 
 use crate::support::cluster::Cluster;
-use crate::support::{cli, ops, wait};
+use crate::support::{cli, ops, turn, wait};
 use std::process::Command;
 use std::time::Duration;
 
@@ -9,6 +9,7 @@ const WITHIN: Duration = Duration::from_secs(30);
 
 #[test]
 fn health_names_a_dead_node_and_what_to_do_and_lets_it_go() {
+    let _turn = turn();
     let cluster = Cluster::start();
     let ready = cluster.ready();
     let [first, second, ..] = &ready.nodes[..] else {

@@ -2,7 +2,7 @@
 
 use crate::support::cluster::Cluster;
 use crate::support::raw::{self, Answer};
-use crate::support::{cli, wait};
+use crate::support::{cli, turn, wait};
 use serde_json::Value;
 use std::fs;
 use std::time::Duration;
@@ -171,6 +171,7 @@ fn what_is_not_needed_any_more_is_renamed_and_deleted_from_its_leaves_on() {
 
 #[test]
 fn another_node_leads_a_group_when_an_operator_says_so() {
+    let _turn = turn();
     let cluster = Cluster::start();
     let _logs = cluster.logs_on_panic();
     let leader = || {

@@ -3,7 +3,7 @@
 use crate::support::client::{Client, keys};
 use crate::support::cluster::{self, Cluster};
 use crate::support::process::{Life, descendants};
-use crate::support::{cli, wait};
+use crate::support::{cli, turn, wait};
 use rustix::process::Signal;
 use std::time::Duration;
 
@@ -23,6 +23,7 @@ fn nothing_is_left(lives: &[Life]) {
 
 #[test]
 fn the_first_call_after_ready_succeeds_each_time_and_an_end_leaves_nothing_behind() {
+    let _turn = turn();
     // Twenty by hand: PONTOON_STARTS=20.
     let wanted = std::env::var("PONTOON_STARTS").map_or(5, |text| text.parse().expect("a number"));
     let Some(client) = Client::start() else {
@@ -49,6 +50,7 @@ fn the_first_call_after_ready_succeeds_each_time_and_an_end_leaves_nothing_behin
 
 #[test]
 fn c_rsm_7_a_second_start_finds_everything_but_the_sessions_of_workers_that_ended() {
+    let _turn = turn();
     let folder = cluster::folder();
     let Some(client) = Client::start() else {
         return;

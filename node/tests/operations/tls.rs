@@ -4,7 +4,7 @@ use crate::support::client::{Client, keys};
 use crate::support::cluster::{self, Cluster, PONTOON};
 use crate::support::process::{Process, is_alive, send};
 use crate::support::worker::Sidecar;
-use crate::support::{cli, wait};
+use crate::support::{cli, turn, wait};
 use rustix::process::Signal;
 use std::collections::BTreeMap;
 use std::fs;
@@ -228,6 +228,7 @@ fn log(cluster: &Cluster, process: &str) -> String {
 
 #[test]
 fn o_log_1_a_cluster_with_tls_serves_takes_up_new_files_and_logs_no_key() {
+    let _turn = turn();
     let folder = cluster::folder();
     let cluster = Cluster::start_in(&folder, &["--tls", "--slots", "8"]);
     let tls = cluster.data().join("tls");

@@ -1,7 +1,7 @@
 //! Spans for an OpenTelemetry collector.
 
 use crate::support::cluster::{self, Cluster};
-use crate::support::{raw, wait};
+use crate::support::{raw, turn, wait};
 use opentelemetry_proto::tonic::collector::trace::v1::trace_service_server::{
     TraceService, TraceServiceServer,
 };
@@ -92,6 +92,7 @@ fn call(cluster: &Cluster, connection: &raw::Connection) -> String {
 
 #[test]
 fn a_collector_sees_a_call_in_its_callers_trace_and_the_tunnel_within_it() {
+    let _turn = turn();
     let runtime = Runtime::new().expect("a runtime");
     let collector = Collector::default();
     let listener = runtime.block_on(pontoon_net::socket::listen("collector", "127.0.0.1:0"));
@@ -125,6 +126,7 @@ fn a_collector_sees_a_call_in_its_callers_trace_and_the_tunnel_within_it() {
 
 #[test]
 fn a_collector_that_never_answers_delays_no_call_and_no_end() {
+    let _turn = turn();
     let silent = TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = silent.local_addr().expect("an address");
     let cluster = traced(&format!("http://{address}"));

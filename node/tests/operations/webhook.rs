@@ -2,7 +2,7 @@
 
 use crate::support::cluster::{self, Cluster};
 use crate::support::worker::Function;
-use crate::support::{raw, wait};
+use crate::support::{raw, turn, wait};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use ring::hmac;
@@ -88,6 +88,7 @@ fn receiver() -> (u16, Arc<Mutex<Vec<Received>>>) {
 
 #[test]
 fn a_receiver_hears_that_a_call_waits_for_a_worker_and_that_none_does_any_more() {
+    let _turn = turn();
     let (port, all) = receiver();
     let folder = cluster::folder();
     let secret = folder.join("webhook-secret");
