@@ -6,7 +6,6 @@
 
 use super::{CallerId, Due, Indexes, Keys, QueuePosition, Slots, Stake, stakes};
 use crate::directory::image::Image;
-use crate::directory::queue::Precedence;
 use crate::directory::session::Session;
 use crate::maps::{SortedMap, dense};
 use pontoon_proto::id::{NodeBoot, RequestId, WorkerId};
@@ -19,6 +18,24 @@ fn keys(image: &Image) -> impl Iterator<Item = (RequestId, Keys)> + '_ {
 
 fn sessions(image: &Image) -> impl Iterator<Item = &Session> {
     image.sessions.values().map(AsRef::as_ref)
+}
+
+/// A session under its key in an index of its worker.
+type Item<K> = ((WorkerId, K), RequestId);
+
+/// The items of one such index, in order.
+fn sorted<K: Ord>(image: &Image, key: impl Fn(Keys) -> Option<(WorkerId, K)>) -> Vec<Item<K>> {
+    let items = keys(image).filter_map(|(id, keys)| Some((key(keys)?, id)));
+    let mut items: Vec<_> = items.collect();
+    items.sort_unstable();
+    items
+}
+
+/// Each worker with its part of sorted items.
+fn by_worker<K>(items: &[Item<K>]) -> impl Iterator<Item = (WorkerId, &[Item<K>])> {
+    let worker = |((worker, _), _): &Item<K>| *worker;
+    let parts = items.chunk_by(move |one, other| worker(one) == worker(other));
+    parts.map(move |part| (worker(&part[0]), part))
 }
 
 impl Indexes {
@@ -67,11 +84,8 @@ impl Indexes {
     }
 
     fn fill_slots(&mut self, image: &Image) {
-        let taken = keys(image).filter_map(|(id, keys)| Some((keys.slot?, id)));
-        let mut taken: Vec<((WorkerId, u32), RequestId)> = taken.collect();
-        taken.sort_unstable();
-        for of_worker in taken.chunk_by(|((one, _), _), ((other, _), _)| one == other) {
-            let ((worker, _), _) = of_worker[0];
+        let taken = sorted(image, |keys| keys.slot);
+        for (worker, of_worker) in by_worker(&taken) {
             let Some(load) = self.loads.get_mut(&worker) else {
                 continue;
             };
@@ -87,11 +101,8 @@ impl Indexes {
     }
 
     fn fill_yielding(&mut self, image: &Image) {
-        let yielding = keys(image).filter_map(|(id, keys)| Some((keys.yields?, id)));
-        let mut yielding: Vec<((WorkerId, Precedence), RequestId)> = yielding.collect();
-        yielding.sort_unstable();
-        for of_worker in yielding.chunk_by(|((one, _), _), ((other, _), _)| one == other) {
-            let ((worker, _), _) = of_worker[0];
+        let yielding = sorted(image, |keys| keys.yields);
+        for (worker, of_worker) in by_worker(&yielding) {
             let Some(load) = self.loads.get_mut(&worker) else {
                 continue;
             };
