@@ -43,11 +43,12 @@ struct Elsewhere {
     groups: Vec<Group<Directory>>,
 }
 
-/// Waits until this replica shows what a group was asked before. A read would not wait for entries that are still on their way
-/// to the disks.
-async fn catch_up(group: &Group<Directory>, within: Duration) {
-    if let Ok(tick) = group.propose(Command::Tick, within).await {
-        let _or_later = group.applied_at_least(tick.index, within).await;
+/// Waits until this replica shows what a group was asked before, and returns whether it does. A read would not wait for entries
+/// that are still on their way to the disks.
+async fn catch_up(group: &Group<Directory>, within: Duration) -> bool {
+    match group.propose(Command::Tick, within).await {
+        Ok(tick) => group.applied_at_least(tick.index, within).await.is_ok(),
+        Err(_) => false,
     }
 }
 
@@ -98,8 +99,10 @@ impl OpenGuard<'_> {
             // Who moves to a slot that is taken loses its place.
             if is_next && !caught_up {
                 let within = request.left().min(GROUP_WAIT) / 2;
-                join_all(groups.iter().map(|group| catch_up(group, within))).await;
-                caught_up = true;
+                let groups = join_all(groups.iter().map(|group| catch_up(group, within))).await;
+                caught_up = groups.contains(&true);
+                // A group that takes no proposal has no slot to give.
+                first_since = first_since.filter(|_| caught_up);
                 continue;
             }
             caught_up = false;
