@@ -3,6 +3,7 @@
 use crate::clock::{self, Instant};
 use std::sync::OnceLock;
 use std::time::Duration;
+use tokio::sync::watch;
 use tokio::time::{Interval, MissedTickBehavior};
 
 /// Milliseconds between two moments at which an idle process wakes. Tokio keeps timers in slots of 64 ms: it wakes when the slot
@@ -45,6 +46,11 @@ pub fn ticks(every: Duration) -> Interval {
     let mut ticks = tokio::time::interval_at(next(Duration::ZERO), every);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     ticks
+}
+
+/// Sets a flag, and wakes those who watch it only if it changes.
+pub(crate) fn set(flag: &watch::Sender<bool>, value: bool) {
+    flag.send_if_modified(|now| std::mem::replace(now, value) != value);
 }
 
 #[cfg(test)]

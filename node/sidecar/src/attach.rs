@@ -3,8 +3,9 @@
 
 use super::control::{self, LinkEvents, StreamEnd};
 use super::life::Life;
-use super::selector::{KnownNode, LinkId, NodeSelector, Outcome, WANTED};
+use super::selector::{KnownNode, LinkId, NodeSelector, Outcome};
 use futures::StreamExt as _;
+use futures::future::OptionFuture;
 use futures::stream::FuturesUnordered;
 use pontoon_net::{clock, random};
 use pontoon_proto::worker::refused::Reason;
@@ -13,11 +14,8 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-/// How often the selector is asked for another node to dial while there are too few, ...
-const SELECT_EVERY: Duration = Duration::from_millis(50);
-
-/// ... and while there are enough: then nothing is urgent.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// The pause between one dial and the next, unless a node answers sooner.
+const STAGGER: Duration = Duration::from_millis(50);
 
 /// Why a worker is no longer attached.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -52,6 +50,7 @@ impl LinkEvents for Attachment {
 
     fn learn(&self, nodes: Vec<KnownNode>) {
         self.lock().learn(nodes);
+        self.count();
     }
 
     fn leaving(&self, link: LinkId) {
@@ -79,13 +78,17 @@ impl Attachment {
     pub(super) async fn run(&self, life: &Arc<Life>) -> DetachReason {
         let mut links = FuturesUnordered::new();
         let mut attached = self.attached.subscribe();
+        let mut status = life.status.subscribe();
         let mut welcomed_ever = false;
         loop {
-            let over = life.status.borrow().dead.is_some();
+            welcomed_ever |= *attached.borrow_and_update() > 0;
+            let over = status.borrow_and_update().dead.is_some();
             if over && links.is_empty() {
                 return DetachReason::DeathReported;
             }
+            let mut pause = self.lock().changes_in(self.now());
             if !over && let Some((address, link)) = self.dial() {
+                pause = Some(STAGGER);
                 links.push(async move {
                     let ended = control::run((&address, link), life, self).await;
                     (address, link, ended)
@@ -96,12 +99,6 @@ impl Attachment {
                 routes.attached_through(selector.reached());
                 routes.avoid(selector.leavers());
             }
-            let number = *attached.borrow_and_update();
-            welcomed_ever |= number > 0;
-            let pause = match number >= WANTED {
-                true => LOOK_EVERY,
-                false => SELECT_EVERY,
-            };
             tokio::select! {
                 Some((address, link, ended)) = links.next() => {
                     self.ended(&address, link, &ended);
@@ -117,7 +114,8 @@ impl Attachment {
                     }
                 }
                 _ = attached.changed() => {}
-                () = sleep(pause) => {}
+                _ = status.changed() => {}
+                Some(()) = OptionFuture::from(pause.map(sleep)) => {}
             }
         }
     }
@@ -153,6 +151,7 @@ impl Attachment {
         }
     }
 
+    /// Publishes the number of attached nodes, which also makes [`Self::run`] ask the selector again.
     fn count(&self) {
         let attached = self.lock().attached().len();
         self.attached.send_replace(attached);

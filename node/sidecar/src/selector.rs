@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// The number of nodes to attach to. The loss of one of two costs no session.
-pub(super) const WANTED: usize = 2;
+const WANTED: usize = 2;
 
 /// The number of nodes of the own region to attach to. A session starts sooner at a node that need not ask another one for its
 /// tunnel, and most regions have three.
@@ -178,6 +178,18 @@ impl NodeSelector {
         ranked.retain(|(rank, _)| *rank == best);
         let drawn = (draw * ranked.len() as f64) as usize;
         Some(ranked[drawn.min(ranked.len() - 1)].1.clone())
+    }
+
+    /// How long it takes until time alone may change the answer of [`Self::next`].
+    pub(super) fn changes_in(&self, now: Duration) -> Option<Duration> {
+        let dialing = self
+            .links
+            .values()
+            .filter(|link| link.welcomed_by.is_none());
+        let slow = dialing.map(|link| link.since + SLOW);
+        let rested = self.resting.values().map(|(until, _)| *until);
+        let first = slow.chain(rested).filter(|at| *at > now).min()?;
+        Some(first - now)
     }
 
     /// Whether an address may be dialed now. One that belongs to no known node, or to several, may have several links.
@@ -354,6 +366,20 @@ mod tests {
         let name = address.split(':').next().unwrap().to_owned();
         assert!(selector.welcomed(link, &name));
         Some((name, link))
+    }
+
+    #[test]
+    fn time_matters_only_while_a_dial_hangs_or_an_address_rests() {
+        let at = Duration::from_millis;
+        let mut selector = NodeSelector::new("a", &["a1:10086".to_owned()]);
+        let link = selector.dialing("a1:10086", at(0));
+        assert_eq!(selector.changes_in(at(400)), Some(SLOW - at(400)));
+        selector.ended(link, Outcome::Failed, at(500), 1.0);
+        assert_eq!(selector.changes_in(at(500)), Some(RETRY_DELAY.0));
+        assert_eq!(selector.next(at(499) + RETRY_DELAY.0, 0.0), None);
+        assert!(selector.next(at(500) + RETRY_DELAY.0, 0.0).is_some());
+        attach(&mut selector, 1).unwrap();
+        assert_eq!(selector.changes_in(at(1000)), None);
     }
 
     #[test]

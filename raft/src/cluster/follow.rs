@@ -8,13 +8,15 @@ use crate::directory::Directory;
 use crate::group::{Group, GroupError};
 use crate::machine::Machine;
 use crate::maps::SortedMap;
+use crate::member::Pace;
 use crate::wakes;
+use futures::future::select_all;
 use pontoon_proto::id::{GroupId, NodeId, RegionId};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-/// Interval at which turns are checked and what failed is tried again.
+/// Interval at which turns are checked and what failed is tried again, while anything is not as it should be.
 const LOOK: Duration = Duration::from_millis(200);
 
 /// Follows the catalog for as long as the node runs.
@@ -24,6 +26,7 @@ pub(super) async fn follow(inner: Weak<Inner>) {
         let Some(inner) = inner.upgrade() else { return };
         let mut changed = inner.catalog.changed();
         changed.mark_unchanged();
+        let mut later = inner.later_catalog.subscribe();
         let state = inner.catalog.state();
         // A catalog that catches up shows its earlier formats once more.
         let format = &inner.keeper.format;
@@ -35,11 +38,26 @@ pub(super) async fn follow(inner: Weak<Inner>) {
             report(&mut failing, region, followed);
         }
         inner.catalog_turn().await;
+        let mut connections = vec![inner.catalog.connection()];
+        connections.extend(inner.regions.load().values().map(Group::connection));
+        let settled = failing.is_empty() && inner.is_settled();
         drop(inner);
-        tokio::time::timeout_at(wakes::next(LOOK), changed.changed())
-            .await
-            .ok();
+        let silences = connections.iter_mut().map(|connection| {
+            Box::pin(async { drop(connection.wait_for(|connected| !connected).await) })
+        });
+        tokio::select! {
+            biased;
+            _ = changed.changed() => {}
+            _ = later.changed() => {}
+            _ = select_all(silences), if settled => {}
+            () = wakes::pause(LOOK), if !settled => {}
+        }
     }
+}
+
+/// Whether a replica runs, counts, and waits for no turn to take another timing.
+fn is_settled<M: Machine>(group: &Group<M>, pace: Pace) -> bool {
+    *group.connection().borrow() && !group.ended() && group.pace() == pace
 }
 
 /// Says once what is wrong with a region's replica, and once that it is well again.
@@ -65,6 +83,17 @@ fn report(
 }
 
 impl Inner {
+    /// Whether there is nothing to do until the catalog changes or a group falls silent.
+    fn is_settled(&self) -> bool {
+        let state = self.catalog.state();
+        let regions = self.regions.load();
+        let of_region = |(number, group): (&RegionId, &Group<Directory>)| {
+            let region = state.region(*number);
+            region.is_some_and(|region| is_settled(group, region.pace))
+        };
+        is_settled(&self.catalog, state.settings().pace) && regions.iter().all(of_region)
+    }
+
     async fn follow_region(self: &Arc<Self>, region: &Arc<Region>) -> Result<(), GroupError> {
         let running = self.regions.load().get(&region.number).cloned();
         match running {
@@ -84,6 +113,7 @@ impl Inner {
         let mut regions = SortedMap::clone(&self.regions.load());
         regions.insert(region.number, group.clone());
         self.regions.store(Arc::new(regions));
+        self.region_begun.send_replace(());
         self.loops
             .spawn(presence::announce_boots(group.clone(), self.boots.clone()));
         self.loops.spawn(watch_nodes(Arc::downgrade(self), group));
@@ -136,7 +166,11 @@ impl Inner {
     async fn catalog_turn(&self) {
         let pace = self.catalog.state().settings().pace;
         let paced = self.catalog.pace() != pace && self.catalog.has_turn();
-        let later = self.later_catalog.swap(None);
+        let mut later = None;
+        self.later_catalog.send_if_modified(|told| {
+            later = told.take();
+            false
+        });
         let later = later.filter(|later| later.generation > self.catalog.generation());
         if !paced && later.is_none() && !self.is_to_be_revived(&self.catalog) {
             return;

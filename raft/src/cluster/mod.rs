@@ -30,7 +30,7 @@ use crate::presence;
 use crate::store::{Store, StoreError};
 use crate::tasks::{Loops, blocking};
 use crate::wakes;
-use arc_swap::{ArcSwap, ArcSwapOption};
+use arc_swap::ArcSwap;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
@@ -120,8 +120,10 @@ struct Inner {
     registry: Registry,
     catalog: Group<Catalog>,
     regions: ArcSwap<SortedMap<RegionId, Group<Directory>>>,
+    /// Changes when a region's group has begun.
+    region_begun: watch::Sender<()>,
     /// Where the catalog has gone on, if this node has to follow.
-    later_catalog: ArcSwapOption<LaterCatalog>,
+    later_catalog: watch::Sender<Option<LaterCatalog>>,
     loops: Loops,
 }
 
@@ -198,7 +200,8 @@ impl Cluster {
             registry,
             catalog,
             regions: ArcSwap::default(),
-            later_catalog: ArcSwapOption::empty(),
+            region_begun: watch::Sender::default(),
+            later_catalog: watch::Sender::default(),
             loops: Loops::default(),
         });
         let weak = || Arc::downgrade(&inner);
@@ -223,7 +226,7 @@ impl Cluster {
 
     /// The catalog has gone on from another node's replica: this node's one begins anew there, as another member.
     pub fn follow_catalog(&self, later: LaterCatalog) {
-        self.0.later_catalog.store(Some(Arc::new(later)));
+        self.0.later_catalog.send_replace(Some(later));
     }
 
     /// A region's group; none when the catalog of this node does not name the region yet.
@@ -238,6 +241,11 @@ impl Cluster {
             .iter()
             .map(|(region, group)| (*region, group.clone()))
             .collect()
+    }
+
+    /// Changes when [`Self::regions`] has another one.
+    pub fn region_begun(&self) -> watch::Receiver<()> {
+        self.0.region_begun.subscribe()
     }
 
     /// This node's present boot. It rises when the node reads of its own loss.

@@ -20,6 +20,7 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
+use tokio::sync::watch;
 
 /// Interval of beats, up to the next common moment.
 const BEAT: Duration = Duration::from_millis(900);
@@ -36,6 +37,8 @@ pub(crate) struct Beats {
     state: Mutex<State>,
     /// This node is about to leave, and had better not lead.
     leaving: AtomicBool,
+    /// Whether this node is connected, as of its last beat, answered or not.
+    connected: watch::Sender<bool>,
 }
 
 #[derive(Debug, Default)]
@@ -88,6 +91,20 @@ impl Beats {
         Some(clock::now().saturating_duration_since(answered))
     }
 
+    /// Whether this node counts.
+    pub(crate) fn is_connected(&self) -> bool {
+        self.age().is_some_and(|age| age < CONNECTED)
+    }
+
+    /// The same as it changes.
+    pub(crate) fn connection(&self) -> watch::Receiver<bool> {
+        self.connected.subscribe()
+    }
+
+    fn publish(&self) {
+        wakes::set(&self.connected, self.is_connected());
+    }
+
     /// How long the last confirmed one was on its way, to the leader, its quorum and back.
     pub(crate) fn took(&self) -> Option<Duration> {
         let state = self.lock();
@@ -96,7 +113,7 @@ impl Beats {
 
     /// Whether a leader has said lately that this node has no vote.
     pub(crate) fn no_vote(&self) -> bool {
-        self.age().is_some_and(|age| age < CONNECTED) && self.lock().no_vote
+        self.is_connected() && self.lock().no_vote
     }
 
     /// Number of voters that may fail without losing the quorum, as a leader has said lately.
@@ -119,6 +136,7 @@ impl Beats {
     /// nothing.
     pub(crate) fn forget(&self) {
         *self.lock() = State::default();
+        self.publish();
     }
 
     /// Says with each beat from now on whether this node is about to leave.
@@ -329,6 +347,8 @@ pub(crate) async fn run(core: Weak<Core>) {
             Some(node) => core.beat(node).await,
             None => Err(Refused::Unavailable),
         };
+        // Also before an answer counts: it may end a silence that nobody has heard of, as after a pause.
+        core.beats.publish();
         let again = match answered {
             Ok(answer) => {
                 failed = false;
@@ -341,9 +361,8 @@ pub(crate) async fn run(core: Weak<Core>) {
                 state.tolerance = answer.tolerance;
                 state.claimed = false;
                 drop(state);
-                core.turn.send_if_modified(|now| {
-                    std::mem::replace(now, answer.restart) != answer.restart
-                });
+                core.beats.publish();
+                wakes::set(&core.turn, answer.restart);
                 wakes::next(BEAT)
             }
             Err(refused) => {

@@ -1,6 +1,6 @@
 //! The typed face of a group.
 
-use super::beat::{Beats, CONNECTED};
+use super::beat::Beats;
 use super::begin::{self, Untyped};
 use super::core::Core;
 use super::current::Current;
@@ -357,7 +357,12 @@ impl<M: Machine> Group<M> {
 
     /// Whether this node counts: its last confirmed beat is younger than 3 s.
     pub fn connected(&self) -> bool {
-        self.beat_age().is_some_and(|age| age < CONNECTED)
+        self.0.beats.is_connected()
+    }
+
+    /// The same as it changes. A silence shows once a beat has failed or is answered late.
+    pub fn connection(&self) -> watch::Receiver<bool> {
+        self.0.beats.connection()
     }
 
     /// Number of voters that may fail without losing the quorum, as the leader said within the last 3 s; a voter whose

@@ -15,10 +15,11 @@ use crate::member::node_of;
 use crate::tasks;
 use crate::wakes;
 use bytes::Bytes;
-use openraft::Raft;
+use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::ClientWriteError;
 use openraft::impls::ProgressResponder;
 use openraft::raft::ClientWriteResult;
+use openraft::{Raft, ServerState};
 use pontoon_proto::id::NodeId;
 use serde_bytes::ByteBuf;
 use std::sync::Arc;
@@ -46,7 +47,7 @@ const TICK: Duration = Duration::from_millis(1_500);
 /// Minimum interval of ticks, for a state that has more to do than one tick may.
 const TICK_MIN: Duration = Duration::from_millis(20);
 
-/// Interval at which the loop checks whether a tick is due.
+/// Interval at which a leader checks whether a tick is due, while something will be.
 const LOOK: Duration = Duration::from_millis(100);
 
 /// What became of one command at this node.
@@ -254,10 +255,13 @@ impl Proposer {
     /// Runs until the queue's last sender is gone.
     pub(crate) async fn run(mut self) {
         loop {
-            let first = match tokio::time::timeout_at(wakes::next(LOOK), self.queue.recv()).await {
-                Ok(Some(proposal)) => Some(proposal),
-                Ok(None) => return,
-                Err(_) => None,
+            let first = tokio::select! {
+                biased;
+                proposal = self.queue.recv() => match proposal {
+                    None => return,
+                    proposal => proposal,
+                },
+                () = time_to_look(&self.raft, &self.pulse) => None,
             };
             let mut batch: Vec<Proposal> = first.into_iter().collect();
             batch.extend(self.due_tick());
@@ -369,6 +373,18 @@ impl Proposer {
             }
         }
     }
+}
+
+/// Returns when a tick may be due. A follower, and a leader whose state waits for nothing, sleep until that changes.
+async fn time_to_look(raft: &Raft<TypeConfig, Replica>, pulse: &Pulse) {
+    pulse.has_due().await;
+    let mut server = raft.server_metrics();
+    while server.borrow_watched().state != ServerState::Leader {
+        if server.changed().await.is_err() {
+            return std::future::pending().await;
+        }
+    }
+    wakes::pause(LOOK).await;
 }
 
 /// Tells each proposer of an entry what became of its command.

@@ -380,6 +380,42 @@ async fn h_29_a_leader_without_a_quorum_confirms_nothing() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn an_idle_group_writes_nothing_and_a_new_leader_does_what_is_due() {
+    World::play(async |mut world| {
+        let leader = world.leader().await;
+        let next = world.group(leader % 3 + 1);
+        let written = next.propose(write(0), LONG).await.unwrap().index;
+        tokio::time::sleep(Duration::from_secs(60)).await;
+        assert_eq!(next.status().last_log, written);
+        let wake = Command::Wake { after_ms: 5000 };
+        next.propose(wake, LONG).await.unwrap();
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        assert!(next.state().due.is_some());
+        world.down(leader).await;
+        tokio::time::sleep(Duration::from_secs(7)).await;
+        assert_eq!(next.state().due, None);
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_hears_when_it_loses_its_quorum_and_when_it_has_it_again() {
+    World::play(async |world| {
+        let follower = world.leader().await % 3 + 1;
+        let group = world.group(follower);
+        let mut connection = group.connection();
+        for connected in [true, false, true] {
+            world.isolate(follower, !connected);
+            let heard = connection.wait_for(|now| *now == connected);
+            let heard = tokio::time::timeout(Duration::from_secs(5), heard);
+            assert!(matches!(heard.await, Ok(Ok(_))), "{connected}");
+            assert_eq!(group.connected(), connected);
+        }
+    })
+    .await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn time_acts_when_it_is_due_and_only_then() {
     let world = World::start(3, EVERY).await;

@@ -1,7 +1,7 @@
 //! Sessions whose home group has no quorum: their sidecars confirm them instead.
 //!
 //! A sidecar knows which session each of its slots has, by the order of bindings. So a client that comes back is taken
-//! to its worker, and the directory hears of it in the end: [`Recovery`] notices the first beat that is answered again.
+//! to its worker, and the directory hears of it with the first beat that is answered again.
 //! What is carried then is entered at once, and who came and left meanwhile ([`Visits`]) is entered and left, before the
 //! windows that stood still run out. Opens, ends, and "not found" need the quorum.
 
@@ -16,19 +16,14 @@ use pontoon_raft::directory::command::Command;
 use pontoon_raft::directory::session::Leaving;
 use pontoon_raft::group::Group;
 use pontoon_raft::machine::Machine as _;
-use pontoon_raft::wakes;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use tokio::time::{Interval, sleep};
+use tokio::time::sleep;
 
 /// The pause before a sidecar is asked again that did not confirm a session: nodes tell it every 2 s whether they have a
 /// quorum.
 const ASK_AGAIN: Duration = Duration::from_millis(250);
-
-/// How often it is looked whether a group answers again: a small part of the 5 s for which the directory waits for an
-/// `Enter` after a window.
-const LOOK: Duration = Duration::from_millis(100);
 
 /// How many visits are told side by side.
 const AT_ONCE: usize = 256;
@@ -55,6 +50,11 @@ struct Visit {
 pub(super) struct Visits(Mutex<BTreeMap<RequestId, Visit>>);
 
 impl Visits {
+    /// Whether a region's group has still to hear of one.
+    pub(super) fn has(&self, region: RegionId) -> bool {
+        self.lock().keys().any(|id| id.region() == Some(region))
+    }
+
     fn take(&self, region: RegionId) -> Vec<(RequestId, Visit)> {
         let mut visits = self.lock();
         let here = visits.extract_if(.., |id, _| id.region() == Some(region));
@@ -63,33 +63,6 @@ impl Visits {
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<RequestId, Visit>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-/// Notices that a group answers again.
-pub(super) struct Recovery {
-    look: Interval,
-    silent: bool,
-}
-
-impl Recovery {
-    pub(super) fn new() -> Self {
-        let look = wakes::ticks(LOOK);
-        Self {
-            look,
-            silent: false,
-        }
-    }
-
-    /// Returns when a quorum has answered this node after a silence.
-    pub(super) async fn of(&mut self, group: &Group<Directory>) {
-        loop {
-            self.look.tick().await;
-            let silent = !group.connected();
-            if std::mem::replace(&mut self.silent, silent) && !silent {
-                return;
-            }
-        }
     }
 }
 
@@ -211,7 +184,7 @@ impl Sessions {
                 told = group.propose(leave, GROUP_WAIT).await;
             }
             if told.is_err() {
-                // The next recovery tells it, unless there was a later one.
+                // The next reconciliation tells it, unless there was a later one.
                 self.0.visits.lock().entry(id).or_insert(visit);
             }
         });

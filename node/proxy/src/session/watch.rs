@@ -5,7 +5,6 @@
 //! after an outage, and after a new boot, what this node holds is compared with its replicas.
 
 use super::local::LocalSession;
-use super::outage::Recovery;
 use super::{GROUP_WAIT, Sessions};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use pontoon_net::clock;
@@ -29,9 +28,6 @@ const RECONCILE: Duration = Duration::from_secs(10);
 /// How many sessions are entered again, or left, side by side: a node may carry tens of thousands, and what
 /// holds them is over soon (H-10).
 const AT_ONCE: usize = 256;
-
-/// How often new region groups are looked for.
-const NEW_REGIONS: Duration = Duration::from_millis(200);
 
 /// Opens of this node that have not come to an end, by id.
 #[derive(Default)]
@@ -113,6 +109,7 @@ impl Sessions {
         let sessions = self.clone();
         tasks::spawn(Kind::Critical, "session regions", async move {
             let mut watched = BTreeSet::new();
+            let mut begun = sessions.0.cluster.region_begun();
             loop {
                 for (region, group) in sessions.0.cluster.regions() {
                     if watched.insert(region) {
@@ -126,7 +123,7 @@ impl Sessions {
                         });
                     }
                 }
-                wakes::pause(NEW_REGIONS).await;
+                let _never_closed = begun.changed().await;
             }
         });
         let sessions = self.clone();
@@ -143,7 +140,7 @@ impl Sessions {
         let mut effects = group.effects();
         let mut restored = group.restored();
         let mut reconcile = wakes::ticks(RECONCILE);
-        let mut recovery = Recovery::new();
+        let mut connection = group.connection();
         loop {
             tokio::select! {
                 // A snapshot or a replay brings no effects (H-17).
@@ -157,10 +154,10 @@ impl Sessions {
                     // The group has stopped: the process is on its way out.
                     Err(RecvError::Closed) => return std::future::pending().await,
                 },
-                () = recovery.of(&group) => {
+                Ok(()) = connection.changed() => if *connection.borrow_and_update() {
                     self.recovered(region, &group).await;
                     self.reconcile(region, &group).await;
-                }
+                },
                 _ = reconcile.tick() => self.reconcile(region, &group).await,
             }
         }
@@ -215,6 +212,9 @@ impl Sessions {
         self.0.waiters.wake_all();
         self.0.used_up.forget_before(RECONCILE);
         self.0.waits.forget_before(RECONCILE);
+        if group.connected() && self.0.visits.has(region) {
+            self.recovered(region, group).await;
+        }
         let state = group.state();
         let mut missing = self.0.locals.all();
         missing.retain(|local| {

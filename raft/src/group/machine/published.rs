@@ -1,6 +1,7 @@
 //! What readers see of a replica, and how they learn that it changed.
 
 use crate::machine::{Clock, Machine};
+use crate::wakes;
 use arc_swap::ArcSwap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -15,6 +16,8 @@ const EFFECTS: usize = 8192;
 pub(crate) struct Pulse {
     clock: AtomicU64,
     due: AtomicU64,
+    /// Whether anything will be due.
+    has_due: watch::Sender<bool>,
 }
 
 impl Pulse {
@@ -27,6 +30,12 @@ impl Pulse {
     pub(crate) fn due(&self) -> Option<Clock> {
         let due = self.due.load(Ordering::Acquire);
         (due != u64::MAX).then_some(Clock(due))
+    }
+
+    /// Returns once time alone will change something.
+    pub(crate) async fn has_due(&self) {
+        let mut has_due = self.has_due.subscribe();
+        let _never_closed = has_due.wait_for(|has| *has).await;
     }
 }
 
@@ -57,6 +66,7 @@ impl<M: Machine> Published<M> {
             pulse: Arc::new(Pulse {
                 clock: AtomicU64::new(machine.clock().0),
                 due: AtomicU64::new(due),
+                has_due: watch::Sender::new(due != u64::MAX),
             }),
             restored: watch::channel(0).0,
             incarnation: Mutex::new(0),
@@ -108,6 +118,7 @@ impl<M: Machine> Published<M> {
         pulse.clock.store(machine.clock().0, Ordering::Release);
         let due = machine.next_due().map_or(u64::MAX, |due| due.0);
         pulse.due.store(due, Ordering::Release);
+        wakes::set(&pulse.has_due, due != u64::MAX);
         self.applied.send_replace(index);
     }
 }
