@@ -56,6 +56,8 @@ struct Row {
     timing: &'static str,
     node: f64,
     sidecar: f64,
+    /// Number of entries that the directory wrote meanwhile.
+    entries: u64,
 }
 
 /// Runs the benchmark, and returns its results as text.
@@ -80,7 +82,7 @@ pub async fn run(options: &Options) -> Result<String, Error> {
         let mut sidecars = vec![cluster.attach(&function, worker, 1)?];
         wait_until_attached(&cluster, 1).await?;
         tokio::time::sleep(SETTLE).await;
-        rows.push(idle(timing, &cluster, &sidecars[0], options.span).await);
+        rows.push(idle(timing, &cluster, &sidecars[0], options.span).await?);
         if !wide || options.sidecars == 0 {
             continue;
         }
@@ -126,7 +128,12 @@ async fn wait_until_attached(cluster: &Pontoon, sidecars: u32) -> Result<(), Err
     .await
 }
 
-async fn idle(timing: &'static str, cluster: &Pontoon, sidecar: &Process, seconds: u64) -> Row {
+async fn idle(
+    timing: &'static str,
+    cluster: &Pontoon,
+    sidecar: &Process,
+    seconds: u64,
+) -> Result<Row, Error> {
     let used = || {
         let nodes = cluster
             .processes()
@@ -134,15 +141,17 @@ async fn idle(timing: &'static str, cluster: &Pontoon, sidecar: &Process, second
             .sum::<Duration>();
         (nodes / NODES as u32, sidecar.cpu().unwrap_or_default())
     };
+    let entries = cluster.log_entries().await?;
     let before = used();
     tokio::time::sleep(Duration::from_secs(seconds)).await;
     let after = used();
     let percent = |used: Duration| 100.0 * used.as_secs_f64() / seconds as f64;
-    Row {
+    Ok(Row {
         timing,
         node: percent(after.0.saturating_sub(before.0)),
         sidecar: percent(after.1.saturating_sub(before.1)),
-    }
+        entries: cluster.log_entries().await? - entries,
+    })
 }
 
 fn goals(rows: &[Row]) -> Vec<Goal> {
@@ -152,6 +161,8 @@ fn goals(rows: &[Row]) -> Vec<Goal> {
             let what = format!("CPU of a {who}, percent of a core, timing = {}", row.timing);
             goals.push(Goal::at_most("idle", what, value, most));
         }
+        let what = format!("entries of the log, timing = {}", row.timing);
+        goals.push(Goal::at_most("idle", what, row.entries as f64, 0.0));
     }
     goals
 }

@@ -31,6 +31,8 @@ pub struct Connections {
     pub per_second: f64,
     /// CPU time of all processes between client and worker, for each connection.
     pub cpu_us: f64,
+    /// Number of entries in the directory's log for each connection.
+    pub entries: f64,
 }
 
 /// Who makes the calls.
@@ -84,9 +86,11 @@ pub(super) async fn measure(
     for at_once in AT_ONCE {
         let once = async |system: &System| {
             client.run(&system.endpoint, at_once, WARM).await?;
-            let before = system.cpu_us();
+            let (entries, before) = (system.log_entries().await?, system.cpu_us());
             let calls = f64::from(client.run(&system.endpoint, at_once, span).await?);
-            Ok((calls, (system.cpu_us() - before) / calls))
+            let cpu_us = system.cpu_us() - before;
+            let entries = (system.log_entries().await? - entries) as f64;
+            Ok((calls, cpu_us / calls, entries / calls))
         };
         let seen = in_turns(options.rounds, &systems, once).await?;
         rows.extend(systems.iter().zip(seen).map(|(system, seen)| Connections {
@@ -95,6 +99,7 @@ pub(super) async fn measure(
             at_once,
             per_second: median(seen.iter().map(|one| one.0)) / span.as_secs_f64(),
             cpu_us: median(seen.iter().map(|one| one.1)),
+            entries: median(seen.iter().map(|one| one.2)),
         }));
     }
     Ok(rows)
@@ -114,9 +119,17 @@ pub(super) fn goals(rows: &[Connections]) -> Vec<Goal> {
             Goal::at_least("P-12", what, row.per_second / direct.per_second, least)
         };
         if let Some(row) = find("pontoon") {
-            goals.push(rate(row, "with", if client == OWN { 0.17 } else { 0.3 }));
+            let (must, aim) = if client == OWN {
+                (0.17, 0.3)
+            } else {
+                (0.3, 0.5)
+            };
+            goals.extend([rate(row, "with", must), rate(row, "with", aim).aim()]);
             let what = format!("CPU ms of node and sidecar per session, {at_once} x {client}");
             goals.push(Goal::at_most("P-6", what, row.cpu_us / 1e3, 2.0));
+            // A tenth is left for ticks, and for leaves that no open followed within 5 ms.
+            let what = format!("entries of the log per session, {at_once} x {client}");
+            goals.push(Goal::at_most("P-6", what, row.entries, 1.1));
         }
         goals.extend(find("pontoon, stateless").map(|row| rate(row, "without", 0.4)));
     }

@@ -53,14 +53,18 @@ impl Figures {
             "pontoon, relayed" => Some((row, "forwarder + 2 copies", "the longer chain's")),
             _ => None,
         }) {
+            let Some(direct) = find("direct", ours.load) else {
+                continue;
+            };
             if let Some(chain) = find(floor, ours.load) {
-                let of = |part: &str| format!("{part} of {called}, {}", ours.load);
-                let (p50, p99) = (ours.p50_us / chain.p50_us, ours.p99_us / chain.p99_us);
+                let of = |part: &str| format!("{part} added, of {called}, {}", ours.load);
+                let p50 = (ours.p50_us - direct.p50_us) / (chain.p50_us - direct.p50_us);
+                // Tails are too noisy to be taken from each other: the median call is what is added to.
+                let p99 = (ours.p99_us - direct.p50_us) / (chain.p99_us - direct.p50_us);
                 goals.push(Goal::at_most("P-2", of("p50"), p50, 1.3));
                 goals.push(Goal::at_most("P-2", of("p99"), p99, 2.0));
             }
-            let relayed = ours.system != "pontoon";
-            if let Some(direct) = find("direct", ours.load).filter(|_| !relayed) {
+            if ours.system == "pontoon" {
                 let added = (ours.p50_us - direct.p50_us) / 1e3;
                 let what = format!("p50 added, ms, {}", ours.load);
                 goals.push(Goal::at_most("P-2", what, added, 0.2).aim());
@@ -82,13 +86,19 @@ impl Figures {
 
     fn of_http1(&self) -> impl Iterator<Item = Goal> {
         let ours = self.http1.iter().filter(|row| row.system == "pontoon");
-        ours.filter_map(|ours| {
+        let goals = ours.filter_map(|ours| {
             let bytes = ours.load.bytes;
             let what = format!("CPU of the node, of nginx's, HTTP/1.1, {bytes} B");
             let value = ours.cpu_us / beside(&self.http1, ours, "nginx")?;
-            let most = if bytes < 65_536 { 2.0 } else { 1.2 };
-            Some(Goal::at_most("P-13", what, value, most))
-        })
+            let (must, aim) = if bytes < 65_536 {
+                (2.0, 1.2)
+            } else {
+                (1.2, 1.0)
+            };
+            let goal = |most| Goal::at_most("P-13", &what, value, most);
+            Some([goal(must), goal(aim).aim()])
+        });
+        goals.flatten()
     }
 
     pub(super) fn text(&self) -> String {
@@ -214,11 +224,11 @@ mod tests {
                 cost("forwarder", 256, 1.0, 0.0),
                 cost("pontoon", 32, 30.0, 11.0),
             ],
-            http1: vec![cost("nginx", 32, 10.0, 0.0), cost("pontoon", 32, 25.0, 0.0)],
+            http1: vec![cost("nginx", 32, 10.0, 0.0), cost("pontoon", 32, 15.0, 0.0)],
             ..Figures::default()
         };
         let goals = figures.goals();
         let seen: Vec<_> = goals.iter().map(|goal| (goal.value, goal.met)).collect();
-        assert_eq!(seen, [(1.5, false), (1.1, true), (2.5, false)]);
+        assert_eq!(seen, [(1.5, false), (1.1, true), (1.5, true), (1.5, false)]);
     }
 }

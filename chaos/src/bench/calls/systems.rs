@@ -280,13 +280,13 @@ impl System {
         first
     }
 
-    /// Fails unless the second node has relayed a tunnel of the first.
+    /// Fails unless a tunnel of the first node was relayed: by the second, or by the third where that answered a dial sooner.
     async fn check_relayed(&self) -> Result<(), Error> {
         let Some(cluster) = &self.cluster else {
             return Ok(());
         };
-        let page = cluster.metrics(1).await?;
-        let relayed = page.lines().any(|line| {
+        let pages = cluster.metrics(1).await? + &cluster.metrics(2).await?;
+        let relayed = pages.lines().any(|line| {
             let count = line.strip_prefix("pontoon_relays_total{result=\"ok\"} ");
             count.is_some_and(|count| count != "0")
         });
@@ -323,6 +323,14 @@ impl System {
     /// The CPU time of all of them, in microseconds.
     pub(super) fn cpu_us(&self) -> f64 {
         self.cpu().iter().sum::<Duration>().as_secs_f64() * 1e6
+    }
+
+    /// Number of entries in its directory's log so far; 0 without a directory.
+    pub(super) async fn log_entries(&self) -> Result<u64, Error> {
+        match &self.cluster {
+            Some(cluster) => cluster.log_entries().await,
+            None => Ok(0),
+        }
     }
 
     /// The memory of the process with the client's connection.
