@@ -10,6 +10,7 @@ pub mod balance;
 mod burst;
 pub mod call;
 mod coalescer;
+mod gather;
 mod linger;
 pub mod listen;
 pub mod peer;

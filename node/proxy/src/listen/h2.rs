@@ -10,6 +10,7 @@ use crate::call::close::CloseReason;
 use crate::call::responder::Responder;
 use crate::call::{self, Connection, Context};
 use crate::coalescer::Coalescer;
+use crate::gather::Gather;
 use crate::prefixed::ByteStream;
 use crate::session::SessionService;
 use crate::window::{self, Window};
@@ -33,7 +34,7 @@ const LAST_WORD: Duration = Duration::from_secs(1);
 pub(super) const LAST_CALLS: Duration = Duration::from_millis(250);
 
 /// The codec of a client connection.
-type Http2 = server::Connection<Guard<Box<dyn ByteStream>>, Bytes>;
+type Http2 = server::Connection<Gather<Guard<Box<dyn ByteStream>>>, Bytes>;
 
 /// What is due on a connection that nothing else moves.
 struct Timers {
@@ -70,7 +71,10 @@ pub(super) async fn serve<J: SessionService>(
     let limits = cx.limits;
     let (io, alarm) = Guard::new(io, limits.handshake, connection.debt.clone());
     let settings = http2::server_builder(limits.streams_max, limits.header_list);
-    let handshake = tokio::time::timeout(limits.handshake, settings.handshake::<_, Bytes>(io));
+    let handshake = tokio::time::timeout(
+        limits.handshake,
+        settings.handshake::<_, Bytes>(Gather::new(io)),
+    );
     // The codec is boxed before the next wait, or this future would keep room for it.
     let h2 = Box::pin(handshake).await.map(|h2| h2.map(Box::new));
     let reason = match h2 {

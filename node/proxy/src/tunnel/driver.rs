@@ -16,6 +16,7 @@ use super::tickets::Incoming;
 use super::wire::{CallKind, CallStats, IdleSender};
 use super::{HttpSender, Shared, Tunnel};
 use crate::coalescer::Coalescer;
+use crate::gather::Gather;
 use crate::tunnel::{Metrics, Target};
 use crate::window::Window;
 use bytes::Bytes;
@@ -92,7 +93,10 @@ pub(super) async fn start(
     };
     // The connection is boxed, because an `async fn` keeps each of its arguments twice.
     let (spoken, connection) = if http2 {
-        let (sender, connection) = settings().handshake::<_, Bytes>(io).await.ok()?;
+        let (sender, connection) = settings()
+            .handshake::<_, Bytes>(Gather::new(io))
+            .await
+            .ok()?;
         (
             HttpSender::H2(Mutex::new(Some(sender))),
             Either::Left(Box::new(connection)),
@@ -192,7 +196,7 @@ struct Run {
 }
 
 impl Run {
-    async fn http2(self, mut connection: Box<Connection<Metered, Bytes>>) {
+    async fn http2(self, mut connection: Box<Connection<Gather<Metered>, Bytes>>) {
         let state = &self.state;
         let mut coalescer = Coalescer::default();
         let mut liveness = Liveness::default();

@@ -1,0 +1,186 @@
+//! Gathers the DATA frames of one wake-up into one write.
+//!
+//! The HTTP/2 library collects small frames itself. Each payload of 256 bytes or more it writes and flushes alone, as a second
+//! slice behind what it has collected. A copy of some KiB costs a tenth of that system call, so such writes are kept until the
+//! library's next flush, with which it ends each of its turns.
+
+use bytes::{Buf as _, BytesMut};
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+/// Maximum number of bytes that are kept. Larger blocks are not in the allocator's caches.
+const KEPT_MAX: usize = 32 << 10;
+
+/// The byte stream of an HTTP/2 connection.
+pub(crate) struct Gather<IO> {
+    io: IO,
+    /// Has no memory between turns.
+    kept: BytesMut,
+    /// The last write was kept, and its flush is still to come.
+    skips_flush: bool,
+}
+
+impl<IO: AsyncWrite + Unpin> Gather<IO> {
+    pub(crate) fn new(io: IO) -> Self {
+        Self {
+            io,
+            kept: BytesMut::new(),
+            skips_flush: false,
+        }
+    }
+
+    /// Writes all that is kept, and returns how much of `behind` went along.
+    fn poll_kept(
+        &mut self,
+        cx: &mut Context<'_>,
+        behind: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let slice = |index: usize| behind.get(index).copied().unwrap_or(IoSlice::new(&[]));
+        while !self.kept.is_empty() {
+            let all = [IoSlice::new(&self.kept), slice(0), slice(1)];
+            let written = ready!(Pin::new(&mut self.io).poll_write_vectored(cx, &all))?;
+            if written == 0 {
+                return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
+            }
+            if let Some(along) = written.checked_sub(self.kept.len()) {
+                self.kept = BytesMut::new();
+                return Poll::Ready(Ok(along));
+            }
+            self.kept.advance(written);
+        }
+        Poll::Ready(Ok(0))
+    }
+}
+
+impl<IO: AsyncWrite + Unpin> AsyncWrite for Gather<IO> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(cx, &[IoSlice::new(buf)])
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let this = self.get_mut();
+        let length: usize = bufs.iter().map(|buf| buf.len()).sum();
+        this.skips_flush = bufs.len() > 1 && this.kept.len() + length <= KEPT_MAX;
+        if this.skips_flush {
+            this.kept.reserve(KEPT_MAX - this.kept.len());
+            for buf in bufs {
+                this.kept.extend_from_slice(buf);
+            }
+            return Poll::Ready(Ok(length));
+        }
+        match ready!(this.poll_kept(cx, bufs))? {
+            0 => Pin::new(&mut this.io).poll_write_vectored(cx, bufs),
+            along => Poll::Ready(Ok(along)),
+        }
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        if std::mem::take(&mut this.skips_flush) {
+            // Should a version of the library end its turn here, it gets another one.
+            cx.waker().wake_by_ref();
+            return Poll::Ready(Ok(()));
+        }
+        ready!(this.poll_kept(cx, &[]))?;
+        Pin::new(&mut this.io).poll_flush(cx)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        ready!(this.poll_kept(cx, &[]))?;
+        Pin::new(&mut this.io).poll_shutdown(cx)
+    }
+}
+
+impl<IO: AsyncRead + Unpin> AsyncRead for Gather<IO> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.get_mut().io).poll_read(cx, buf)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use bytes::Bytes;
+    use futures::poll;
+    use std::pin::pin;
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex, join};
+    use tokio_util::io::InspectWriter;
+
+    #[tokio::test]
+    async fn the_messages_of_one_turn_are_one_write() {
+        let (near, _far) = duplex(1 << 20);
+        let (read, write) = tokio::io::split(near);
+        let longest = Arc::new(AtomicUsize::new(0));
+        let seen = Arc::clone(&longest);
+        let write = InspectWriter::new(write, move |slice| {
+            seen.fetch_max(slice.len(), Ordering::Relaxed);
+        });
+        let io = Gather::new(join(read, write));
+        let (mut sender, connection) = h2::client::handshake(io).await.unwrap();
+        let mut calls = Vec::new();
+        for _ in 0..20 {
+            let request = http::Request::post("http://worker/").body(()).unwrap();
+            let (answer, mut body) = sender.send_request(request, false).unwrap();
+            body.send_data(Bytes::from(vec![0; 1000]), true).unwrap();
+            calls.push((answer, body));
+        }
+        assert!(poll!(pin!(connection)).is_pending());
+        assert!(longest.load(Ordering::Relaxed) > 20_000, "{longest:?}");
+    }
+
+    #[tokio::test]
+    async fn a_slow_reader_gets_all_bytes_in_order_and_no_memory_stays() {
+        let (near, mut far) = duplex(777);
+        let bytes: Vec<u8> = (0..400_000_u32).map(|at| (at % 251) as u8).collect();
+        let write = async {
+            let (mut gather, mut rest) = (Gather::new(near), &bytes[..]);
+            for (head, payload) in [
+                (9, 300),
+                (40, 0),
+                (9, 20_000),
+                (9, 20_000),
+                (9, 50_000),
+                (9, 5),
+            ]
+            .into_iter()
+            .cycle()
+            {
+                let Some((frame, later)) = rest.split_at_checked(head + payload) else {
+                    break;
+                };
+                let mut frame = bytes::Buf::chain(&frame[..head], &frame[head..]);
+                gather.write_all_buf(&mut frame).await.unwrap();
+                gather.flush().await.unwrap();
+                rest = later;
+            }
+            gather.shutdown().await.unwrap();
+            assert_eq!(gather.kept.capacity(), 0);
+            bytes.len() - rest.len()
+        };
+        let mut read = Vec::new();
+        let (written, ended) = tokio::join!(write, far.read_to_end(&mut read));
+        assert_eq!(ended.unwrap(), written);
+        assert!(read == bytes[..written]);
+    }
+}
