@@ -35,12 +35,17 @@ fn modules() -> &'static Result<PathBuf, String> {
 
 fn install() -> Result<PathBuf, String> {
     let text = |error: std::io::Error| error.to_string();
+    // The modules may be there from a run that had it.
+    let found = Command::new("node").arg("--version").output();
+    found.map_err(|error| format!("node: {error}"))?;
     let target = Path::new(env!("CARGO_TARGET_TMPDIR"));
     let home = target.join("node-clients");
     let lock = File::create(target.join("node-clients.lock")).map_err(text)?;
     lock.lock().map_err(text)?;
     fs::create_dir_all(&home).map_err(text)?;
-    for entry in fs::read_dir(folder()).map_err(text)?.flatten() {
+    let entries = fs::read_dir(folder()).map_err(text)?.flatten();
+    // Python keeps a cache there.
+    for entry in entries.filter(|entry| entry.path().is_file()) {
         fs::copy(entry.path(), home.join(entry.file_name())).map_err(text)?;
     }
     let wanted = fs::read_to_string(home.join("package-lock.json")).map_err(text)?;
