@@ -17,11 +17,11 @@ bench NAME *ARGS:
     cargo build --profile dist -p pontoon --features jemalloc
     cargo run --release -p pontoon-chaos -- bench {{NAME}} --pontoon "${CARGO_TARGET_DIR:-target}/dist/pontoon" {{ARGS}}
 
-# Real nodes and sidecars under random faults, on simulated time. docs/simulation.md has more.
+# Real nodes and sidecars under random faults, on simulated time. docs/internals/simulation.md has more.
 sim *ARGS:
     cargo run --release -p pontoon-chaos -- sim {{ARGS}}
 
-# Hurts a cluster of real processes: a scenario of chaos/scenarios. docs/chaos.md has more.
+# Hurts a cluster of real processes: a scenario of chaos/scenarios. docs/internals/chaos.md has more.
 chaos SCENARIO *ARGS:
     cargo build --release -p pontoon -p pontoon-chaos
     cargo run --release -p pontoon-chaos -- run {{SCENARIO}} {{ARGS}}

@@ -1,4 +1,4 @@
-"""Tests sessions and streams on bad networks, with real packets. Needs root. docs/chaos.md describes it."""
+"""Tests sessions and streams on bad networks, with real packets. Needs root. docs/internals/chaos.md describes it."""
 
 import argparse
 import os

@@ -1,4 +1,4 @@
-"""The cluster that docs/recipes.md assumes, and two worker machines. Runs as the first process of new namespaces."""
+"""The cluster that docs/guides/recipes.md assumes, and two worker machines. Runs as the first process of new namespaces."""
 
 import hashlib
 import json

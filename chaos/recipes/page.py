@@ -1,10 +1,10 @@
-"""Reads the code blocks of docs/recipes.md."""
+"""Reads the code blocks of docs/guides/recipes.md."""
 
 import re
 from dataclasses import dataclass
 from pathlib import Path
 
-PAGE = Path(__file__).resolve().parents[2] / "docs/recipes.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs/guides/recipes.md"
 
 # The first lines of shell blocks. That of any other block is a file name.
 ROLES = ("Operator", "Each worker", "Client", "Link")

@@ -1,4 +1,4 @@
-"""Runs the code of docs/recipes.md with the real programs. Needs root. docs/chaos.md describes it."""
+"""Runs the code of docs/guides/recipes.md with the real programs. Needs root. docs/internals/chaos.md describes it."""
 
 import argparse
 import os

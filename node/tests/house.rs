@@ -471,9 +471,10 @@ fn tests_wait_for_a_level_and_never_sleep() {
     );
 }
 
-/// The ids of the rows of `docs/contract.md`.
+/// The ids of the rows of `docs/reference/contract.md`.
 fn rows() -> BTreeSet<String> {
-    let text = fs::read_to_string(root().join("docs/contract.md")).expect("docs/contract.md");
+    let text = fs::read_to_string(root().join("docs/reference/contract.md"))
+        .expect("docs/reference/contract.md");
     let mut rows = BTreeSet::new();
     for line in text.lines() {
         let Some(id) = line.split('|').map(str::trim).nth(1) else {
@@ -481,12 +482,12 @@ fn rows() -> BTreeSet<String> {
         };
         let known = ["C-", "K-", "O-"].iter().any(|start| id.starts_with(start));
         if known && !rows.insert(id.to_owned()) {
-            panic!("docs/contract.md has two rows {id}");
+            panic!("docs/reference/contract.md has two rows {id}");
         }
     }
     assert!(
         rows.len() > 60,
-        "docs/contract.md has only {} rows",
+        "docs/reference/contract.md has only {} rows",
         rows.len()
     );
     rows
@@ -540,7 +541,7 @@ fn every_fault_of_the_contract_has_a_section_for_those_who_meet_it() {
     let read = |name: &str| {
         fs::read_to_string(root().join("docs").join(name)).unwrap_or_else(|_| panic!("docs/{name}"))
     };
-    let (contract, help) = (read("contract.md"), read("troubleshooting.md"));
+    let (contract, help) = (read("reference/contract.md"), read("troubleshooting.md"));
     let sections: BTreeMap<&str, &str> = help
         .split("\n## ")
         .filter_map(|section| section.split_once(':'))
@@ -550,7 +551,7 @@ fn every_fault_of_the_contract_has_a_section_for_those_who_meet_it() {
     for row in contract.lines().filter(|line| line.starts_with("| C-ERR-")) {
         let cells: Vec<&str> = row.split('|').map(str::trim).collect();
         let [_, id, _, texts, grpc, http, _] = cells[..] else {
-            panic!("docs/contract.md has a fault with other columns: {row}");
+            panic!("docs/reference/contract.md has a fault with other columns: {row}");
         };
         faults += 1;
         let Some(section) = sections.get(id) else {
@@ -576,7 +577,10 @@ fn every_fault_of_the_contract_has_a_section_for_those_who_meet_it() {
             ));
         }
     }
-    assert!(faults >= 14, "docs/contract.md has only {faults} faults");
+    assert!(
+        faults >= 14,
+        "docs/reference/contract.md has only {faults} faults"
+    );
     report(wrong);
 }
 
@@ -593,7 +597,7 @@ fn every_row_that_a_test_names_is_in_the_contract() {
                 && three[2].starts_with(|c: char| c.is_ascii_digit());
             if looks && !rows.contains(&row) {
                 wrong.push(format!(
-                    "{test} names {row}, which docs/contract.md does not have"
+                    "{test} names {row}, which docs/reference/contract.md does not have"
                 ));
             }
         }

@@ -3,7 +3,7 @@
 //! A seed chooses the `deployment`, the load of the `clients`, the `faults`, the `cuts` of links and the actions of the
 //! `operator`. `consensus` and `replicas` check the nodes from inside during the run, `liveness` checks the recovery, and
 //! `history` checks what clients and workers have seen. `command` runs many seeds, and `coverage` checks that they did enough.
-//! `docs/simulation.md` lists the checks.
+//! `docs/internals/simulation.md` lists the checks.
 
 mod clients;
 mod command;

@@ -165,7 +165,7 @@ mod tests {
             let (name, _help) = line.strip_prefix("# HELP ")?.split_once(' ')?;
             Some(name)
         });
-        let explained = include_str!("../../../docs/metrics.md");
+        let explained = include_str!("../../../docs/reference/metrics.md");
         for name in names {
             assert!(explained.contains(&format!("| `{name}` |")), "{name}");
         }

@@ -4,7 +4,7 @@
 //! it. Each of them is a [`Process`] on a [`Machine`], and can be paused or killed. The [`Network`] delays, partitions,
 //! resets and drops connections.
 //!
-//! The same seed gives the same run. `docs/simulation.md` has the model and its limits.
+//! The same seed gives the same run. `docs/internals/simulation.md` has the model and its limits.
 
 mod client;
 mod cluster;

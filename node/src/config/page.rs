@@ -1,4 +1,4 @@
-//! The page of the configuration, `docs/configuration.md`, and the keys that there are: each has a
+//! The page of the configuration, `docs/reference/configuration.md`, and the keys that there are: each has a
 //! row there, and each row is a key.
 
 use super::raw::{
@@ -125,8 +125,11 @@ fn keys(prefix: &str, table: &Table, found: &mut BTreeSet<String>) {
 
 /// The rows of the page: the key, and the cells after it.
 fn rows() -> Vec<(String, Vec<String>)> {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/configuration.md");
-    let page = std::fs::read_to_string(path).expect("docs/configuration.md");
+    let path = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../docs/reference/configuration.md"
+    );
+    let page = std::fs::read_to_string(path).expect("docs/reference/configuration.md");
     let mut rows = Vec::new();
     let mut tables = vec![String::new()];
     for line in page.lines() {
@@ -172,11 +175,11 @@ fn o_cfg_1_the_page_and_the_program_have_the_same_keys() {
     let surplus: Vec<_> = page.difference(&there).collect();
     assert!(
         missing.is_empty(),
-        "docs/configuration.md lacks {missing:?}"
+        "docs/reference/configuration.md lacks {missing:?}"
     );
     assert!(
         surplus.is_empty(),
-        "docs/configuration.md invents {surplus:?}"
+        "docs/reference/configuration.md invents {surplus:?}"
     );
 }
 

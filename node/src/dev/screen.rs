@@ -121,7 +121,7 @@ fn write(out: &mut String, ready: &Ready, layout: &Layout, program: &Path) -> st
     writeln!(
         out,
         "Ask a node by DNS for the nearest ones that are ready; all are on this machine, so that only SRV\n\
-         records, which have ports, tell them apart (docs/dns.md):\n"
+         records, which have ports, tell them apart (docs/guides/dns.md):\n"
     )?;
     writeln!(
         out,

@@ -1,4 +1,4 @@
-//! What is counted of questions, and which refusals get a line in the log. `docs/metrics.md` explains
+//! What is counted of questions, and which refusals get a line in the log. `docs/reference/metrics.md` explains
 //! each series.
 
 use super::answer::{Dropped, Outcome};

@@ -10,7 +10,7 @@
 //! ready, [`answer`] the rules of the protocol, and [`rate`] the limit for each source. The regions of clients are in
 //! `config/prefixes.rs`. This file keeps the view current. Answers read it through one pointer and take no lock.
 //!
-//! It is off unless `[dns_service]` says where to listen. `docs/dns.md` is for operators. Left out: DNSSEC,
+//! It is off unless `[dns_service]` says where to listen. `docs/guides/dns.md` is for operators. Left out: DNSSEC,
 //! transfers, updates, cookies (RFC 7873), DNS over TLS or HTTPS.
 
 pub mod answer;

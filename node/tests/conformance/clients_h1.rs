@@ -103,8 +103,8 @@ fn c_lsn_1_tls_is_negotiated_by_curl_and_by_grpcio_with_call_credentials() {
 
 /// The configuration that the documentation shows, word for word, with this test's addresses.
 fn documented(listen: &str, target: &Target) -> String {
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/intermediary-proxy.md");
-    let page = std::fs::read_to_string(page).expect("docs/intermediary-proxy.md");
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/guides/intermediary-proxy.md");
+    let page = std::fs::read_to_string(page).expect("docs/guides/intermediary-proxy.md");
     let (_, block) = page.split_once("```haproxy\n").expect("a block of haproxy");
     let (block, _) = block.split_once("```").expect("its end");
     let mut text = block.to_owned();

@@ -1,4 +1,4 @@
-//! The table against `docs/contract.md`, both ways: no row is forgotten, and none is made up.
+//! The table against `docs/reference/contract.md`, both ways: no row is forgotten, and none is made up.
 
 use super::table::rows;
 use std::collections::BTreeSet;
@@ -87,8 +87,8 @@ const ELSEWHERE: &[(&str, &str)] = &[
 
 /// The ids of the contract that begin with `C-`.
 fn contract() -> BTreeSet<String> {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/contract.md");
-    let text = std::fs::read_to_string(path).expect("docs/contract.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/contract.md");
+    let text = std::fs::read_to_string(path).expect("docs/reference/contract.md");
     let cells = text.lines().filter_map(|line| line.strip_prefix("| C-"));
     let ids = cells.filter_map(|rest| rest.split_whitespace().next());
     ids.map(|id| format!("C-{id}")).collect()
@@ -111,7 +111,7 @@ fn the_table_has_every_row_of_the_contract_and_no_other() {
         }
     }
     for id in table.union(&elsewhere).filter(|id| !contract.contains(*id)) {
-        wrong.push(format!("{id} is not in docs/contract.md"));
+        wrong.push(format!("{id} is not in docs/reference/contract.md"));
     }
     assert!(wrong.is_empty(), "\n{}\n", wrong.join("\n"));
 }

@@ -1,7 +1,7 @@
 //! Conformance: the contract's client rows, as a client sees them, against real processes.
 //!
 //! [`table`] has the rows, a module per section has their checks, [`worker`] is what stands behind the
-//! target, [`mutant`] breaks rows on purpose and [`mutants`] sees to it that the checks notice. `docs/conformance.md`
+//! target, [`mutant`] breaks rows on purpose and [`mutants`] sees to it that the checks notice. `docs/internals/conformance.md`
 //! says how to ask another address.
 
 mod caller;

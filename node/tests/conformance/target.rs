@@ -1,7 +1,7 @@
 //! What is judged: an address, and what a caller has to know about what is behind it.
 //!
 //! Without further ado that is a development cluster which the suite starts, with the suite's own worker
-//! behind a sidecar. `PONTOON_TARGET` names any other address; `docs/conformance.md` says how.
+//! behind a sidecar. `PONTOON_TARGET` names any other address; `docs/internals/conformance.md` says how.
 
 use super::caller::{Ask, h2};
 use super::worker::EchoWorker;

@@ -1,4 +1,4 @@
-//! The story of `docs/first-steps.md`, run as it stands there, and the lines that `pontoon dev` prints.
+//! The story of `docs/get-started/first-steps.md`, run as it stands there, and the lines that `pontoon dev` prints.
 
 use crate::support::client::{Client, keys};
 use crate::support::cluster::{Cluster, PONTOON, RECOVERED_WITHIN, folder};
@@ -12,8 +12,8 @@ use std::time::Duration;
 
 /// The Python program of that page.
 fn page_program() -> String {
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/first-steps.md");
-    let page = fs::read_to_string(page).expect("docs/first-steps.md");
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/get-started/first-steps.md");
+    let page = fs::read_to_string(page).expect("docs/get-started/first-steps.md");
     let (_, rest) = page
         .split_once("```python\n")
         .expect("the page has a program");

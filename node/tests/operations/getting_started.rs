@@ -1,4 +1,4 @@
-//! `docs/getting-started.md`, run as it stands there: three machines with networks and folders of their own.
+//! `docs/get-started/getting-started.md`, run as it stands there: three machines with networks and folders of their own.
 
 use crate::support::cluster::{PONTOON, folder};
 use crate::support::{cli, process, python, skipped, turn};
@@ -39,7 +39,7 @@ fn file(path: &str) -> String {
 
 /// The commands in a section of the page.
 fn commands(heading: &str) -> String {
-    let page = file("docs/getting-started.md");
+    let page = file("docs/get-started/getting-started.md");
     let section = page
         .split("\n## ")
         .find(|section| section.starts_with(heading));

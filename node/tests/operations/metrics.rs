@@ -1,4 +1,4 @@
-//! `/metrics` against `docs/metrics.md`. It takes a real node, because some metrics exist only with the DNS service.
+//! `/metrics` against `docs/reference/metrics.md`. It takes a real node, because some metrics exist only with the DNS service.
 
 use crate::support::cluster::Cluster;
 use crate::support::ops;
@@ -34,7 +34,7 @@ fn every_metric_has_help_type_and_documentation() {
         );
     }
 
-    let rows = include_str!("../../../docs/metrics.md")
+    let rows = include_str!("../../../docs/reference/metrics.md")
         .lines()
         .filter_map(|line| {
             let mut cells = line.strip_prefix("| `")?.split('`');
@@ -54,6 +54,6 @@ fn every_metric_has_help_type_and_documentation() {
     let differences: Vec<_> = exported.symmetric_difference(&documented).collect();
     assert!(
         differences.is_empty(),
-        "/metrics and docs/metrics.md differ in {differences:?}"
+        "/metrics and docs/reference/metrics.md differ in {differences:?}"
     );
 }

@@ -104,7 +104,7 @@ variable "private_zone_id" {
 }
 
 variable "dns_zone" {
-  description = "A name in zone_id that nodes answer for themselves (docs/dns.md), as near.<service>; null: Route 53 alone picks regions."
+  description = "A name in zone_id that nodes answer for themselves (docs/guides/dns.md), as near.<service>; null: Route 53 alone picks regions."
   type        = string
   default     = null
 }

@@ -1,6 +1,6 @@
 # Alarms and a dashboard for one region, from what AWS measures without an agent.
 #
-# What nodes measure themselves is on their /metrics (docs/metrics.md), for Prometheus. Where an agent brings
+# What nodes measure themselves is on their /metrics (docs/reference/metrics.md), for Prometheus. Where an agent brings
 # it to CloudWatch, `metrics_namespace` adds the alarm on groups without a quorum.
 
 terraform {
@@ -116,7 +116,7 @@ locals {
     },
     var.metrics_namespace == null ? {} : {
       "groups" = {
-        description = "A node hears no quorum of a group: see \"A group is in trouble\" in docs/metrics.md."
+        description = "A node hears no quorum of a group: see \"A group is in trouble\" in docs/reference/metrics.md."
         namespace   = var.metrics_namespace, metric = "pontoon_group_connected", statistic = "Minimum", comparison = "LessThanThreshold"
         threshold   = 1, period = 60, periods = 2, missing = "breaching"
         dimensions  = { cluster = var.cluster, region = var.name }

@@ -11,7 +11,7 @@
 #   _pontoon-worker._tcp.<region>.internal.<service>, _pontoon-admin._tcp.<region>.internal.<service>
 #                                    SRV of one region's nodes
 #
-# With a delegation, where nodes answer questions of DNS themselves (docs/dns.md):
+# With a delegation, where nodes answer questions of DNS themselves (docs/guides/dns.md):
 #
 #   <zone>                           NS: the zone's servers
 #   <server>                         a server's addresses, all on port 53

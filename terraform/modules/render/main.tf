@@ -1,7 +1,7 @@
 # Each node's configuration file, byte for byte what `pontoon node --config` reads.
 #
 # The result depends on a node's own place and on the first members only: adding, replacing or removing
-# other nodes changes no file, and so restarts nobody. docs/configuration.md explains every key.
+# other nodes changes no file, and so restarts nobody. docs/reference/configuration.md explains every key.
 
 terraform {
   required_version = ">= 1.9"

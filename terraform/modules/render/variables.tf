@@ -115,7 +115,7 @@ variable "client_addresses" {
 }
 
 variable "dns_service" {
-  description = "What all nodes answer as DNS servers, as in [dns_service] of docs/configuration.md; null: nothing. name_servers are those that the zone's parent has. A change is carried out like any other configuration's, by a start of each node."
+  description = "What all nodes answer as DNS servers, as in [dns_service] of docs/reference/configuration.md; null: nothing. name_servers are those that the zone's parent has. A change is carried out like any other configuration's, by a start of each node."
   type = object({
     zone               = string
     name_servers       = list(string)
@@ -150,7 +150,7 @@ variable "dns_service" {
 }
 
 variable "limits" {
-  description = "Bounds on clients, as in [limits] of docs/configuration.md; null for the node's own default."
+  description = "Bounds on clients, as in [limits] of docs/reference/configuration.md; null for the node's own default."
   type = object({
     header_list_bytes = optional(number)
     streams_max       = optional(number)

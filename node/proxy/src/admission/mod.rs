@@ -3,7 +3,7 @@
 //! Operators set limits on concurrency and rate in the catalog, per tenant and per version. Each node checks its own opens before
 //! it proposes them. It counts sessions in its replicas of all directories, and drains a bucket immediately for its own opens and
 //! for those of other nodes as it applies them. So a decision misses only what other nodes admitted within the replication delay;
-//! `docs/limits.md` has the arithmetic. Resumes are not limited.
+//! `docs/guides/limits.md` has the arithmetic. Resumes are not limited.
 //!
 //! [`ledger`] decides; this file reads the clock, the catalog and the replicas.
 

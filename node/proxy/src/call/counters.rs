@@ -1,5 +1,5 @@
 //! What this node counts of its client side, and how `/metrics` shows
-//! them. What each series means to an operator is in `docs/metrics.md`.
+//! them. What each series means to an operator is in `docs/reference/metrics.md`.
 
 use crate::call::KeyUses;
 use crate::call::close::CloseReason;

@@ -87,16 +87,16 @@ impl Transport {
         match (self.is_https(address), self.trust_for(address)) {
             (true, _) => {
                 "the ingress must forward WebSocket upgrades for this host and path to the worker port (10086 by default) of \
-                 nodes later than 0.2.0: see docs/worker-networks.md"
+                 nodes later than 0.2.0: see docs/guides/worker-networks.md"
             }
             (false, Some(_)) => {
                 "either this is not the port for sidecars (10086 by default), or a proxy in front of it must forward WebSocket \
-                 upgrades to nodes later than 0.2.0: see docs/worker-networks.md"
+                 upgrades to nodes later than 0.2.0: see docs/guides/worker-networks.md"
             }
             (false, None) => {
                 "either this is not the port for sidecars (10086 by default), or it needs TLS (--ca-file for a node, --nodes \
                  https://HOST for an ingress), or a proxy in front of it must forward WebSocket upgrades: see \
-                 docs/worker-networks.md"
+                 docs/guides/worker-networks.md"
             }
         }
     }

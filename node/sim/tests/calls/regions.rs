@@ -1,4 +1,4 @@
-//! The number of round trips between regions that a call takes, as in `docs/regions.md`.
+//! The number of round trips between regions that a call takes, as in `docs/guides/regions.md`.
 
 use crate::support::Fixture;
 use pontoon_sim::{Cluster, Function, Sim, millis, run, secs};
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 const ROUND_TRIP: Duration = millis(200);
 
-/// The time until remote replicas have applied a commit: a round trip and a half (`docs/limits.md`).
+/// The time until remote replicas have applied a commit: a round trip and a half (`docs/guides/limits.md`).
 const REPLICATION_DELAY: Duration = millis(300);
 
 /// Starts distant regions, and one worker in us-east.

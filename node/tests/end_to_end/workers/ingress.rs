@@ -1,4 +1,4 @@
-//! Sidecars behind nginx and HAProxy, with the configurations of `docs/worker-networks.md` (K-CON-5).
+//! Sidecars behind nginx and HAProxy, with the configurations of `docs/guides/worker-networks.md` (K-CON-5).
 
 use super::fixtures::{RequestHeaders, TIMEOUT, listen, respond};
 use crate::support::cluster::{self, Cluster, PONTOON};
@@ -12,7 +12,7 @@ use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-const PAGE: &str = include_str!("../../../../docs/worker-networks.md");
+const PAGE: &str = include_str!("../../../../docs/guides/worker-networks.md");
 
 /// A response of many WebSocket frames.
 fn body() -> String {
