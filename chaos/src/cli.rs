@@ -17,7 +17,7 @@ use tokio::signal::unix::{SignalKind, signal};
 /// The exit code of a command that was interrupted by Ctrl-C, as shells have it.
 const INTERRUPTED: u8 = 130;
 
-/// Test Pontoon under faults, and benchmark it beside other systems, on this machine
+/// Test Pontoon under faults, and benchmark it against other systems, on this machine
 #[derive(Parser, Debug)]
 #[command(name = "pontoon-chaos", version, arg_required_else_help = true)]
 struct Cli {
@@ -27,7 +27,7 @@ struct Cli {
 
 #[derive(clap::Subcommand, Debug)]
 enum Command {
-    /// Measure one aspect of Pontoon, beside other systems that do the same
+    /// Benchmark one aspect of Pontoon against comparable systems
     #[command(subcommand)]
     Bench(Bench),
     /// Simulate control planes under faults, each from a seed, and check their invariants
@@ -41,21 +41,21 @@ enum Command {
 
 #[derive(clap::Subcommand, Debug)]
 enum Bench {
-    /// Cost of a proxied call, beside other proxies and minimal ones
+    /// Cost of a proxied call, compared with other proxies and minimal baselines
     Calls(calls::Options),
-    /// Spread of calls over workers of unlike speed, beside Envoy
+    /// Load balancing across workers of different speeds, compared with Envoy
     Balance(balance::Options),
     /// Latency of opening a session, and of resuming it
     Sessions(sessions::Options),
-    /// What callers wait, and what a stream carries, when regions are far apart
+    /// Call latency and stream throughput between distant regions
     Distance(distance::Options),
-    /// Durable session opens per second on three nodes, beside writes to etcd and NATS
+    /// Durable session opens per second on three nodes, compared with writes to etcd and NATS
     Opens(opens::Options),
     /// Latency of a client's calls while hostile clients flood the node
     Floods(floods::Options),
-    /// Time without a leader after the leader was killed, beside etcd
+    /// Time without a leader after the leader was killed, compared with etcd
     Failover(failover::Options),
-    /// CPU time while nobody calls, and how soon many sidecars are back after all nodes were gone
+    /// Idle CPU usage, and the time for many sidecars to reattach after all nodes restart
     Idle(idle::Options),
 }
 

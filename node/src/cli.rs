@@ -13,9 +13,10 @@ use std::io::Write as _;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::ExitCode;
 
-/// A gRPC bridge to workers that can't be reached from outside
+/// A multi-region session proxy for gRPC and HTTP workers that accept no inbound connections
 #[derive(Parser, Debug)]
 #[command(name = "pontoon", version, arg_required_else_help = true)]
+#[command(after_help = "To try Pontoon on this machine, run `pontoon dev`.")]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -24,18 +25,28 @@ struct Cli {
 #[derive(clap::Subcommand, Debug)]
 enum Command {
     /// Set up a cluster: configuration, certificates, an admin key and a context. Overwrites nothing
-    ///
-    /// Example: pontoon init --host gw.example.com --start
+    #[command(after_help = "Example:\n  pontoon init --host gw.example.com --start")]
     Init(init::Options),
     /// Run a whole cluster on this machine: three regions, a demo function and its API key
+    #[command(after_help = "Examples:\n  \
+        pontoon dev\n  \
+        pontoon dev --nodes-per-region 3 --data-dir ./cluster\n  \
+        pontoon dev kill us-east-1")]
     Dev(dev::Options),
     /// Call the demo function, in a new session or an existing one
+    #[command(after_help = "Examples:\n  \
+        pontoon call --x 40\n  \
+        pontoon call --request-id $ID --x 2")]
     Call(demo::call::Options),
     /// Run a worker of the demo function, an ordinary gRPC server
+    #[command(after_help = "Example:\n  pontoon demo-worker --listen 127.0.0.1:8001")]
     DemoWorker(demo::worker::Options),
-    /// Run the sidecar of a worker, which attaches the worker to nodes and carries its tunnels
+    /// Run the sidecar of a worker, which attaches the worker to nodes and forwards calls to it
+    #[command(after_help = "Examples:\n  \
+        pontoon sidecar --worker 127.0.0.1:8000 --worker-token-file worker.token\n  \
+        pontoon sidecar --worker 127.0.0.1:8000 --worker-token-file worker.token --check")]
     Sidecar(sidecar::Options),
-    /// Replace this process by a command that is killed when its parent exits: how a sidecar runs its worker
+    /// Execute a command that is killed when its parent exits; a sidecar runs its worker this way
     #[command(hide = true)]
     Leashed {
         parent: u32,
@@ -46,10 +57,14 @@ enum Command {
     #[command(subcommand)]
     Cert(cert::Verb),
     /// Run one node of a cluster, or list and manage its nodes
+    #[command(after_help = "Examples:\n  \
+        pontoon node --config node.toml\n  \
+        pontoon node --config node.toml --check\n  \
+        pontoon node list")]
     Node(Node),
     #[command(flatten)]
     Noun(Noun),
-    /// Print the script with which a shell completes commands: source <(pontoon completion bash)
+    /// Print a shell completion script: source <(pontoon completion bash)
     Completion { shell: Shell },
     /// Print the manual page
     #[command(hide = true)]
@@ -70,10 +85,13 @@ struct Node {
 enum NodeCommand {
     #[command(flatten)]
     Verb(NodeVerb),
-    /// Recover the catalog from this stopped node, once most of the nodes that vote in it are lost for good.
+    /// Recover the catalog from this stopped node, after a majority of its voters is permanently lost
     ///
-    /// It goes on with what this node has of it, and the other nodes that are left follow when this one is started. It is
-    /// refused where the catalog can go on without it.
+    /// The catalog continues from this node's replica, and the surviving nodes follow once this node is started. The command
+    /// fails if the catalog can still reach a quorum.
+    #[command(after_help = "Examples:\n  \
+        pontoon node recover-catalog --config node.toml --dry-run\n  \
+        pontoon node recover-catalog --config node.toml --accept-loss")]
     RecoverCatalog(boot::recovery::Options),
 }
 
@@ -160,7 +178,8 @@ fn run(command: Command) -> Result<(), Failure> {
             }),
             Command::Node(Node { run, .. }) => {
                 let options = run.ok_or_else(|| {
-                    let hint = "nothing to do: `pontoon node --config FILE` runs one, `pontoon node list` lists all";
+                    let hint = "missing arguments: use `pontoon node --config FILE` to run a node, or `pontoon node \
+                         list` to list nodes";
                     Failure::new(Code::Usage, hint)
                 })?;
                 boot::run(options)

@@ -26,7 +26,7 @@ pub(crate) fn page(command: &Command) -> String {
         .control("SH", ["OPTIONS"])
         .text([
             bold("pontoon help COMMAND"),
-            roman(" has those of a command."),
+            roman(" lists the options of a command."),
         ])
         .control("SH", ["COMMANDS"]);
     list(&mut page, NAME, command);

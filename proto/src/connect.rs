@@ -180,14 +180,17 @@ impl Refusal {
             ),
             Refusal::EntrySilent => (
                 "504 Gateway Timeout",
-                "the node that issued this ticket gives no answer",
+                "the node that issued this ticket did not respond",
             ),
             Refusal::RelaysLimited => (
                 "503 Service Unavailable",
-                "this node relays no more tunnels for now",
+                "this node has reached its limit of relayed tunnels",
             ),
             Refusal::Malformed => ("400 Bad Request", "not an HTTP/1.1 request"),
-            Refusal::TooLarge => ("431 Request Header Fields Too Large", "head too large"),
+            Refusal::TooLarge => (
+                "431 Request Header Fields Too Large",
+                "request headers too large",
+            ),
             Refusal::NotServed => ("404 Not Found", "not served on the worker port"),
         }
     }

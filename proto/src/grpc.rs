@@ -14,7 +14,7 @@ use tonic::body::Body;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::Channel;
-use tonic::{IntoStreamingRequest, Request, Response, Status, Streaming};
+use tonic::{Code, IntoStreamingRequest, Request, Response, Status, Streaming};
 use tonic_prost::ProstCodec;
 
 /// What a call gives: the answer, or why there is none.
@@ -25,6 +25,29 @@ pub type Replies<T> = BoxStream<'static, Result<T, Status>>;
 
 /// What a server's HTTP side gets.
 pub(crate) type Served = BoxFuture<'static, Result<http::Response<Body>, Infallible>>;
+
+/// The status code by its name in the gRPC specification.
+pub fn code_name(code: Code) -> &'static str {
+    match code {
+        Code::Ok => "OK",
+        Code::Cancelled => "CANCELLED",
+        Code::Unknown => "UNKNOWN",
+        Code::InvalidArgument => "INVALID_ARGUMENT",
+        Code::DeadlineExceeded => "DEADLINE_EXCEEDED",
+        Code::NotFound => "NOT_FOUND",
+        Code::AlreadyExists => "ALREADY_EXISTS",
+        Code::PermissionDenied => "PERMISSION_DENIED",
+        Code::ResourceExhausted => "RESOURCE_EXHAUSTED",
+        Code::FailedPrecondition => "FAILED_PRECONDITION",
+        Code::Aborted => "ABORTED",
+        Code::OutOfRange => "OUT_OF_RANGE",
+        Code::Unimplemented => "UNIMPLEMENTED",
+        Code::Internal => "INTERNAL",
+        Code::Unavailable => "UNAVAILABLE",
+        Code::DataLoss => "DATA_LOSS",
+        Code::Unauthenticated => "UNAUTHENTICATED",
+    }
+}
 
 /// A message of any type, ready to be written.
 trait Outgoing: Send + Sync {
@@ -334,7 +357,8 @@ where
         let (metadata, extensions, mut messages) = request.into_parts();
         Box::pin(async move {
             let message = messages.message().await?;
-            let message = message.ok_or_else(|| Status::invalid_argument("no request came"))?;
+            let message =
+                message.ok_or_else(|| Status::invalid_argument("missing request message"))?;
             handler(Request::from_parts(metadata, extensions, message)).await
         })
     })

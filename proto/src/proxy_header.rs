@@ -66,16 +66,16 @@ pub enum Malformed {
     #[error("no PROXY header")]
     Absent,
     /// Version 1's line does not end where it must.
-    #[error("a PROXY line without an end")]
+    #[error("an unterminated PROXY line")]
     Endless,
     /// Version 1's line has other words than it must, or an address or port that is none.
     #[error("a malformed PROXY line")]
     Line,
     /// Version 2 with a version, command, family or transport that is not assigned.
-    #[error("a PROXY header of an unknown kind")]
+    #[error("a PROXY header of an unsupported type")]
     Kind,
     /// Version 2 with an address block that is too short, or longer than [`LENGTH_MAX`] allows.
-    #[error("a PROXY header of a wrong length")]
+    #[error("a PROXY header with an invalid length")]
     Length,
 }
 

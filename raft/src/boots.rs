@@ -43,16 +43,16 @@ impl Boots {
         let identity = self.identity.clone();
         match blocking(move || Ok(identity.raise_boot())).await {
             Ok(Ok(next)) => {
-                tracing::warn!(%over, %next, "this node was given up: it begins another life");
+                tracing::warn!(%over, %next, "this node was declared lost: starting a new boot epoch");
                 self.present.send_replace(next);
             }
             Ok(Err(error)) => self.raise_failed(&error).await,
-            Err(error) => tracing::error!(%error, "raising the boot panicked"),
+            Err(error) => tracing::error!(%error, "incrementing the boot epoch panicked"),
         }
     }
 
     async fn raise_failed(&self, error: &IdentityError) {
-        tracing::error!(%error, "the next boot can't be written");
+        tracing::error!(%error, "cannot persist the next boot epoch");
         // The caller tries again; a full disk must not make it spin.
         tokio::time::sleep(Duration::from_secs(1)).await;
     }

@@ -78,19 +78,19 @@ pub enum Role {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Corrupt {
     /// The bytes end before the record does.
-    #[error("it ends after {0} bytes")]
+    #[error("it is truncated after {0} bytes")]
     Truncated(usize),
     /// More bytes than the record.
-    #[error("{0} bytes follow it")]
+    #[error("it has {0} trailing bytes")]
     Trailing(usize),
     /// Not a record of ours.
-    #[error("it doesn't begin like a record")]
+    #[error("it has no record header")]
     Magic,
     /// Whole, but written by a newer build.
     #[error("its format version {0} is unknown to this build")]
     Version(u8),
     /// A record of something else.
-    #[error("it is a record of kind {found:?}, not {wanted:?}")]
+    #[error("it is a record of kind {}/{}, expected {}/{}", .found.0, .found.1, .wanted.0, .wanted.1)]
     Kind {
         /// (role, machine) as read.
         found: (u8, u8),
@@ -98,7 +98,7 @@ pub enum Corrupt {
         wanted: (u8, u8),
     },
     /// A record of another place in the log.
-    #[error("it says index {found}, not {wanted}")]
+    #[error("it has index {found}, expected {wanted}")]
     Index {
         /// As read.
         found: u64,
@@ -109,10 +109,10 @@ pub enum Corrupt {
     #[error("its checksum does not match")]
     Checksum,
     /// Longer than anything that is ever written.
-    #[error("its length of {0} bytes is beyond the limit")]
+    #[error("its length of {0} bytes exceeds the limit")]
     TooLong(usize),
     /// The checksum is right, the body is not.
-    #[error("its body does not decode: {0}")]
+    #[error("cannot decode its body: {0}")]
     Body(String),
 }
 

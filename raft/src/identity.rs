@@ -47,8 +47,7 @@ const SPACE_MIN: u64 = 64 * 1024 * 1024;
 pub enum IdentityError {
     /// Another process has it.
     #[error(
-        "data folder {dir} is in use by another process: stop that node first, or give this one a \
-         folder of its own"
+        "data directory {dir} is in use by another process: stop that node first, or give this one its own directory"
     )]
     InUse {
         /// The folder.
@@ -56,9 +55,9 @@ pub enum IdentityError {
     },
     /// It is another cluster's.
     #[error(
-        "data folder {dir} belongs to another cluster: give this node an empty folder, or correct \
-         its join token and list of first members. If the token was replaced while this node was away, name the one \
-         before in cluster.old_join_token_file"
+        "data directory {dir} belongs to another cluster: give this node an empty directory, or correct its join \
+         token and initial members. If the token was rotated while this node was down, set \
+         cluster.old_join_token_file to the previous one"
     )]
     OtherCluster {
         /// The folder.
@@ -66,8 +65,8 @@ pub enum IdentityError {
     },
     /// It is another node's.
     #[error(
-        "data folder {dir} belongs to node {found}, not to {wanted}: start that node with it, or \
-         give this one a folder of its own"
+        "data directory {dir} belongs to node {found}, not to {wanted}: start that node with it, or give this one its \
+         own directory"
     )]
     OtherNode {
         /// The folder.
@@ -78,7 +77,9 @@ pub enum IdentityError {
         wanted: String,
     },
     /// The disk is full.
-    #[error("the disk of data folder {dir} is full ({free} MiB free, 64 MiB needed): make room")]
+    #[error(
+        "the disk of data directory {dir} is full ({free} MiB free, 64 MiB needed): free up disk space"
+    )]
     NoSpace {
         /// The folder.
         dir: PathBuf,
@@ -87,8 +88,8 @@ pub enum IdentityError {
     },
     /// The record is damaged.
     #[error(
-        "data folder {dir} has a damaged identity record ({why}): give this node an empty folder, \
-         and it gets everything from the others"
+        "data directory {dir} has a damaged identity record ({why}): start this node with an empty directory, and it \
+         will replicate from the other nodes"
     )]
     Damaged {
         /// The folder.
@@ -98,9 +99,9 @@ pub enum IdentityError {
     },
     /// It is an older copy of itself.
     #[error(
-        "data folder {dir} is an old copy, for example from a backup: node {name} has run with a later one. \
-         Give it an empty folder, and it gets everything from the others. If they are lost and this copy \
-         is the best that is left, remove the file {OLDER_COPY} from it"
+        "data directory {dir} is an old copy, for example from a backup: node {name} has run with a newer one. Start \
+         it with an empty directory, and it will replicate from the other nodes. If they are lost and this is the \
+         best remaining copy, remove the file {OLDER_COPY} from it"
     )]
     OlderCopy {
         /// The folder.
@@ -110,10 +111,11 @@ pub enum IdentityError {
     },
     /// It has founded a second cluster.
     #[error(
-        "data directory {dir} has founded a second cluster: node {name} already belongs to an older one, with another data \
-         directory. This node's catalog is saved in {dir}/{SECOND_CLUSTER_EXPORT}. Move the directory aside, start the node with \
-         an empty one and cluster.bootstrap = false, and keep the saved changes with `pontoon cluster import`. If the older \
-         cluster was given up, stop its nodes instead, and remove the file {SECOND_CLUSTER} from the directory"
+        "data directory {dir} has founded a second cluster: node {name} already belongs to an older one, with another \
+         data directory. This node's catalog is saved in {dir}/{SECOND_CLUSTER_EXPORT}. Move the directory aside, \
+         start the node with an empty one and cluster.bootstrap = false, and keep the saved changes with `pontoon \
+         cluster import`. If the older cluster was abandoned, stop its nodes instead, and remove the file \
+         {SECOND_CLUSTER} from the directory"
     )]
     SecondCluster {
         /// The directory.
@@ -123,8 +125,8 @@ pub enum IdentityError {
     },
     /// Nothing is in it that a cluster knows.
     #[error(
-        "data folder {dir} has nothing of the cluster: recover from the folder of a node that was a member. \
-         Nodes with an empty folder get everything from that one"
+        "data directory {dir} contains no cluster state: recover from the data directory of a former member. Nodes \
+         with an empty directory will replicate from that node"
     )]
     Empty {
         /// The folder.
@@ -132,7 +134,7 @@ pub enum IdentityError {
     },
     /// A recovery of the catalog was begun from it, and did not finish.
     #[error(
-        "a recovery of the catalog from data folder {dir} was cut short: run `pontoon node recover-catalog` \
+        "a recovery of the catalog from data directory {dir} was interrupted: run `pontoon node recover-catalog` \
          again, with the same arguments"
     )]
     HalfRecovered {
@@ -140,7 +142,7 @@ pub enum IdentityError {
         dir: PathBuf,
     },
     /// The folder can't be read or written.
-    #[error("data folder {dir} can't be used: {source}")]
+    #[error("data directory {dir} can't be used: {source}")]
     Files {
         /// The folder.
         dir: PathBuf,

@@ -58,6 +58,15 @@ pub enum Pace {
     Wan,
 }
 
+impl std::fmt::Display for Pace {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Pace::Lan => "lan",
+            Pace::Wan => "wan",
+        })
+    }
+}
+
 /// What a region's group outlives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Survive {

@@ -121,7 +121,7 @@ impl Watch {
         for node in known.iter().filter(silent) {
             let at = stake(&group.state(), *node);
             if let Some(at) = at.filter(|at| !self.is_back(*at, now, lost_after)) {
-                tracing::info!(group = %group.id(), %at, "a node is silent: it is given up");
+                tracing::info!(group = %group.id(), %at, "a node is unresponsive: declaring it lost");
                 let lost = group.propose(Command::NodeLost { at }, WITHIN).await;
                 if lost.is_ok() {
                     self.lost.insert(*node, None);

@@ -467,7 +467,10 @@ impl World {
     pub fn has_disk_failure(&self, node: usize) -> bool {
         let process = &self.nodes[node].process;
         let ended = matches!(process.state(), None | Some('Z'));
-        ended && process.log_tail().contains("nothing more could be written")
+        ended
+            && process
+                .log_tail()
+                .contains("exiting so that a supervisor can restart")
     }
 
     /// A client of a node's admin API.

@@ -34,7 +34,7 @@ pub struct Options {
     /// First seed [default: 1]
     #[arg(long)]
     pub seed: Option<u64>,
-    /// Plant a bug, which the checks must detect
+    /// Inject a bug, which the checks must detect
     #[arg(long, value_enum)]
     pub bug: Option<Bug>,
     /// Print the log of all processes to stderr, with a filter such as info,pontoon_proxy=debug

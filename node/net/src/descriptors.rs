@@ -14,7 +14,7 @@ pub fn raise() -> Option<u64> {
     match setrlimit(Resource::Nofile, raised) {
         Ok(()) => maximum,
         Err(error) => {
-            tracing::warn!(%error, ?current, "cannot raise the limit on open files");
+            tracing::warn!(%error, current, "cannot raise the open file limit");
             current
         }
     }

@@ -99,7 +99,7 @@ impl Default for DrainControl {
     fn default() -> Self {
         DrainControl {
             state: Arc::new(NodeState::default),
-            drain: Arc::new(|_| Err("this node is still starting: try again".to_owned())),
+            drain: Arc::new(|_| Err("this node is still starting: retry later".to_owned())),
         }
     }
 }

@@ -137,7 +137,7 @@ impl ForwardProxy {
             let connected =
                 tokio::time::timeout(within, connect(&proxy, &to, within, max_segment)).await;
             let connected = connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
-            connected.map_err(|error| io::Error::new(error.kind(), format!("the proxy: {error}")))
+            connected.map_err(|error| io::Error::new(error.kind(), format!("proxy error: {error}")))
         };
         if self.only {
             return through.await;
@@ -193,7 +193,7 @@ async fn connect(
     let mut answer = Vec::new();
     while !answer.ends_with(b"\r\n\r\n") {
         if answer.len() == HEAD_MAX {
-            return Err(io::Error::other("its answer is too long"));
+            return Err(io::Error::other("response headers are too large"));
         }
         answer.push(stream.read_u8().await?);
     }
@@ -207,7 +207,7 @@ async fn connect(
                 .unwrap_or_default();
             let line = String::from_utf8_lossy(line).into_owned();
             Err(io::Error::other(format!(
-                "it refused a tunnel to {to}: {line}"
+                "CONNECT to {to} was rejected: {line}"
             )))
         }
     }

@@ -36,7 +36,7 @@ pub async fn send(
         };
         let body = Limited::new(body, max).collect().await;
         let body =
-            body.map_err(|error| io::Error::other(format!("the response can't be read: {error}")))?;
+            body.map_err(|error| io::Error::other(format!("cannot read the response: {error}")))?;
         Ok(Response::from_parts(parts, body.to_bytes()))
     };
     // The connection may end before the exchange has taken the response from it.

@@ -39,12 +39,14 @@ impl Outside {
     ///
     /// What the URL lacks, as the end of a sentence that begins with its name.
     pub fn parse(url: &str, clear_text: bool) -> Result<Self, String> {
-        let uri: Uri = url.parse().map_err(|_| "is not a URL".to_owned())?;
+        let uri: Uri = url
+            .parse()
+            .map_err(|_| "is not a valid URL: use https://HOST[:PORT]".to_owned())?;
         let (Some(scheme), Some(authority)) = (uri.scheme_str(), uri.authority()) else {
-            return Err("is not a whole URL: write https://HOST[:PORT]".to_owned());
+            return Err("is not an absolute URL: use https://HOST[:PORT]".to_owned());
         };
         if authority.as_str().contains('@') {
-            return Err("has a user's name: leave it out".to_owned());
+            return Err("contains a user name: remove it".to_owned());
         }
         let host = authority.host();
         let port = match scheme {
@@ -52,11 +54,11 @@ impl Outside {
             "http" if clear_text || is_here(host) => 80,
             "http" => {
                 return Err(
-                    "is in clear text, which is for loopback only: use https, or set insecure = true"
+                    "uses plaintext, which is only allowed on loopback: use https, or set insecure = true"
                         .to_owned(),
                 );
             }
-            _ => return Err("is neither https nor http".to_owned()),
+            _ => return Err("has an unsupported scheme: use https or http".to_owned()),
         };
         let port = authority.port_u16().unwrap_or(port);
         let address = format!("{host}:{port}").parse();
@@ -89,14 +91,14 @@ impl Outside {
                 });
             }
             let stream = proxy.dial(&address, within).await;
-            let stream = stream.map_err(|error| format!("{address} can't be reached: {error}"))?;
+            let stream = stream.map_err(|error| format!("cannot connect to {address}: {error}"))?;
             match self.uri.scheme_str() {
                 Some("http") => Ok(Stream::clear(stream)),
                 _ => outside::handshake(stream, &self.address.certificate_name(), protocol).await,
             }
         };
         let connected = tokio::time::timeout(within, connected).await;
-        connected.unwrap_or_else(|_| Err("no answer in time".to_owned()))
+        connected.unwrap_or_else(|_| Err("request timed out".to_owned()))
     }
 
     /// Gets a document of one of the media types in `accept`, and of at most `max` bytes.
@@ -109,7 +111,7 @@ impl Outside {
         let request = request.header(ACCEPT, accept).body(Bytes::new());
         match self.ask(request, max, within).await? {
             (StatusCode::OK, document) => Ok(document),
-            (status, _) => Err(format!("the answer is {status}")),
+            (status, _) => Err(format!("response status {status}")),
         }
     }
 
@@ -131,7 +133,7 @@ impl Outside {
         let request = request.header(CONTENT_TYPE, "application/json");
         match self.ask(request.body(document), ANSWER_MAX, within).await? {
             (status, _) if status.is_success() => Ok(()),
-            (status, _) => Err(format!("the answer is {status}")),
+            (status, _) => Err(format!("response status {status}")),
         }
     }
 
@@ -161,7 +163,7 @@ impl Outside {
         });
         asked
             .await
-            .unwrap_or_else(|_| Err("no answer in time".to_owned()))
+            .unwrap_or_else(|_| Err("request timed out".to_owned()))
     }
 }
 
@@ -190,10 +192,10 @@ mod tests {
             assert!(Outside::parse(good, false).is_ok(), "{good}");
         }
         for (bad, why) in [
-            ("id.example", "whole URL"),
-            ("/x", "whole URL"),
-            ("ftp://id.example", "neither"),
-            ("https://me:secret@id.example", "user's name"),
+            ("id.example", "absolute URL"),
+            ("/x", "absolute URL"),
+            ("ftp://id.example", "unsupported scheme"),
+            ("https://me:secret@id.example", "user name"),
             ("http://id.example", "insecure"),
             ("http://localhost.example", "insecure"),
             ("https://id.example:0", "dialed"),
@@ -234,10 +236,10 @@ mod tests {
         let until_the_end = got(b"HTTP/1.1 200 OK\r\nconnection: close\r\n\r\n{ }").await;
         assert_eq!(until_the_end.unwrap(), "{ }");
         for (answer, why) in [
-            (&b"HTTP/1.1 200 OK\r\n\r\n0123456789+"[..], "can't be read"),
+            (&b"HTTP/1.1 200 OK\r\n\r\n0123456789+"[..], "cannot read"),
             (
                 b"HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\n{",
-                "can't be read",
+                "cannot read",
             ),
             (
                 b"HTTP/1.1 302 Found\r\nlocation: /x\r\ncontent-length: 0\r\n\r\n",

@@ -145,7 +145,7 @@ pub fn start(settings: &Settings<'_>) -> Result<(), String> {
             Some(Err(why)) => {
                 tracing::warn!(
                     why,
-                    "OTEL_EXPORTER_OTLP_ENDPOINT can't be used: nothing is traced"
+                    "OTEL_EXPORTER_OTLP_ENDPOINT is invalid: tracing is disabled"
                 );
                 return Ok(());
             }

@@ -52,10 +52,10 @@ impl WorkerToken {
     pub fn parse(text: &str) -> Result<Self, &'static str> {
         let text: String = crate::text::secret(text).split_whitespace().collect();
         let encoded = text.strip_prefix(PREFIX).ok_or(
-            "it does not begin with pnt_j_: use the token that `pontoon publish` printed. A worker key (pnt_w_) goes into \
-             PONTOON_WORKER_KEY",
+            "it does not begin with pnt_j_: use the token that `pontoon publish` printed. A worker key (pnt_w_) \
+             belongs in PONTOON_WORKER_KEY",
         )?;
-        let damaged = "it is incomplete or damaged: copy all of it again";
+        let damaged = "it is truncated or corrupt: copy the whole token again";
         let bytes = URL_SAFE_NO_PAD.decode(encoded).map_err(|_| damaged)?;
         let (message, checksum) = bytes.split_last_chunk::<CHECKSUM_LEN>().ok_or(damaged)?;
         if !digest(&SHA256, message).as_ref().starts_with(checksum) {

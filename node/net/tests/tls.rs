@@ -72,32 +72,37 @@ fn o_cfg_1_each_wrong_file_is_named_with_what_is_wrong_and_what_to_do() {
             &|f| f.cert = text.clone(),
             "tls.cert_file",
             &text,
-            "no certificate in PEM",
+            "no PEM certificate",
         ),
         (
             &|f| f.key = text.clone(),
             "tls.key_file",
             &text,
-            "no private key in PEM",
+            "no PEM private key",
         ),
         (
             &|f| f.cert = cut.clone(),
             "tls.cert_file",
             &cut,
-            "is cut off",
+            "is truncated",
         ),
         (
             &|f| f.ca = key.clone(),
             "tls.ca_file",
             key,
-            "a private key and no certificate",
+            "a private key but no certificate",
         ),
-        (&|f| f.ca = cert.clone(), "tls.ca_file", cert, "not a CA's"),
+        (
+            &|f| f.ca = cert.clone(),
+            "tls.ca_file",
+            cert,
+            "not a CA certificate",
+        ),
         (
             &|f| f.key = cert.clone(),
             "tls.key_file",
             cert,
-            "no private key in PEM",
+            "no PEM private key",
         ),
         (
             &|f| f.key = sealed.clone(),
@@ -109,7 +114,7 @@ fn o_cfg_1_each_wrong_file_is_named_with_what_is_wrong_and_what_to_do() {
             &|f| f.key = other.key.clone(),
             "tls.key_file",
             &other.key,
-            "made together",
+            "does not match the certificate",
         ),
         (
             &|f| *f = other.clone(),
@@ -178,22 +183,27 @@ async fn o_log_1_changed_files_are_taken_up_broken_ones_reported_once_and_no_key
     let longer = Validity::of_days(clock::unix_seconds(), 60);
     let pair = ca.issue("n1", longer);
     let files = ca.put("n1", &pair);
-    logged(&log, "new certificates are in use").await;
+    logged(&log, "reloaded the node's certificates").await;
     assert_ne!(tls.expiry(), before);
     let taken = tls.expiry();
 
     let broken = ca.issue("n1", Validity::of_days(clock::unix_seconds(), 30));
     fs::write(&files.key, &broken.key).unwrap();
-    logged(&log, "the old ones stay in force").await;
+    logged(&log, "keeping the previous ones").await;
     tokio::time::sleep(Duration::from_secs(60)).await;
-    assert_eq!(log.lines("the old ones stay in force"), 1, "{}", log.text());
-    assert_eq!(log.lines("made together"), 1, "{}", log.text());
+    assert_eq!(log.lines("keeping the previous ones"), 1, "{}", log.text());
+    assert_eq!(
+        log.lines("does not match the certificate"),
+        1,
+        "{}",
+        log.text()
+    );
     assert_eq!(tls.expiry(), taken);
 
     // A part of a key in the wrong file is not repeated either.
     let (half, _) = pair.key.split_at(pair.key.len() / 2);
     fs::write(&files.key, half).unwrap();
-    logged(&log, "is cut off").await;
+    logged(&log, "is truncated").await;
 
     let mut short = Validity::of_days(clock::unix_seconds(), 3);
     short.until -= 3600;
@@ -230,7 +240,7 @@ async fn a_certificate_that_is_not_valid_yet_is_taken_up_when_its_time_has_come(
     logged(&log, "is not valid before").await;
     // Certificates go by the machine's time, which no test can advance.
     tokio::time::resume();
-    logged(&log, "new certificates are in use").await;
+    logged(&log, "reloaded the node's certificates").await;
     assert_eq!(tls.expiry().node, renewed.until);
     assert_eq!(log.lines("is not valid before"), 1, "{}", log.text());
     following.abort();
@@ -259,7 +269,7 @@ async fn a_port_for_others_takes_clear_text_only_where_that_is_allowed() {
         } else {
             assert_eq!(clear.read_u8().await.unwrap(), 21, "an alert");
             assert_eq!(
-                log.lines("it speaks clear text, and this port speaks TLS"),
+                log.lines("the client uses plaintext, but this port uses TLS"),
                 1
             );
         }

@@ -132,10 +132,10 @@ impl Check<'_> {
                 let sockets: Vec<_> = sockets.iter().map(ToString::to_string).collect();
                 self.report("ok", "DNS", sockets.join(", "));
             }
-            Err(_) if has_proxy => self.report("skipped", "DNS", "left to the proxy"),
+            Err(_) if has_proxy => self.report("skipped", "DNS", "resolved by the proxy"),
             Err(error) => {
                 let advice =
-                    "correct the name in --nodes, or give DNS servers that know it with --dns";
+                    "correct the name in --nodes, or set --dns to servers that can resolve it";
                 return Err(Failure::new("DNS", error, advice));
             }
         }
@@ -155,12 +155,13 @@ impl Check<'_> {
             (Some(proxy), _) => Failure::new(
                 "proxy",
                 printable(&error.to_string()),
-                format!("check that the proxy {proxy} runs, accepts the user and password, and allows CONNECT to {target}"),
+                format!("check that the proxy {proxy} is running, accepts the user and password, and allows CONNECT \
+                     to {target}"),
             ),
             (None, io::ErrorKind::ConnectionRefused) => Failure::new(
                 "TCP",
                 error,
-                "check that the node runs, and that --nodes has its worker port (10086 by default)",
+                "check that the node is running, and that --nodes has its worker port (10086 by default)",
             ),
             (None, _) => Failure::new(
                 "TCP",
@@ -215,11 +216,7 @@ impl Check<'_> {
             _ if transport.trust_for(address).is_some() => {
                 self.report("ok", "TLS", "the certificate is valid")
             }
-            _ => self.report(
-                "skipped",
-                "TLS",
-                "clear text, because there is no --ca-file",
-            ),
+            _ => self.report("skipped", "TLS", "plaintext, because there is no --ca-file"),
         }
         let probed = probed
             .map_err(|error| Failure::new("tunnel", error, transport.tunnel_advice(address)))?;
@@ -280,7 +277,7 @@ impl Check<'_> {
                 USAGE,
                 "correct the options; `pontoon region list` shows the regions",
             ),
-            _ => (UNAVAILABLE, "try again, or run `pontoon cluster health`"),
+            _ => (UNAVAILABLE, "retry, or run `pontoon cluster health`"),
         };
         Err(Failure {
             code,
@@ -340,11 +337,7 @@ impl Check<'_> {
             .probe(address, ConnectOptions::new(STEP_TIMEOUT))
             .await;
         let probed = probed.map_err(|error| {
-            Failure::new(
-                "transfer",
-                error,
-                "the tunnel worked a moment ago: try again",
-            )
+            Failure::new("transfer", error, "the tunnel worked a moment ago: retry")
         })?;
         let Some(stream) = probed.stream else {
             self.report(
@@ -381,7 +374,7 @@ impl Check<'_> {
     /// `selected` is `None` with `--no-bbr`.
     fn bbr(&self, selected: Option<io::Result<()>>) {
         match selected {
-            None => self.report("skipped", "BBR", "turned off by --no-bbr"),
+            None => self.report("skipped", "BBR", "disabled by --no-bbr"),
             Some(Ok(())) => self.report("ok", "BBR", "in use"),
             Some(Err(error)) => {
                 self.report(
@@ -417,7 +410,7 @@ impl Check<'_> {
             }
             Verdict::Alive { serving: false } => Err(Failure::new(
                 "health",
-                "the worker runs, but fails its health check",
+                "the worker is running, but fails its health check",
                 "wait until it is ready, or correct --health",
             )),
             Verdict::Unsure(cause) | Verdict::Dead(cause) => Err(Failure::new(

@@ -80,7 +80,7 @@ impl Child {
             .spawn();
         let child = started.map_err(|error| Stop {
             code: 71,
-            text: format!("the worker can't be started: {error}"),
+            text: format!("cannot start the worker: {error}"),
         })?;
         tracing::info!(pid = child.id(), "the worker was started");
         self.group = group(&child);
@@ -112,13 +112,11 @@ impl Child {
                 let name = self.command.first().cloned().unwrap_or_default();
                 Err(Stop {
                     code: 64,
-                    text: format!(
-                        "the worker's command {name:?} can't be run; the line above says why"
-                    ),
+                    text: format!("cannot run the worker's command {name:?}; see the error above"),
                 })
             }
             Ok(status) => Ok(describe(status)),
-            Err(error) => Ok(format!("the worker can't be waited for: {error}")),
+            Err(error) => Ok(format!("cannot wait for the worker: {error}")),
         }
     }
 
@@ -139,7 +137,7 @@ impl Child {
         let _or_gone = send(Signal::TERM);
         if timeout(GRACE, child.wait()).await.is_err() {
             tracing::warn!(
-                "the worker did not exit within {} s of SIGTERM, and is killed",
+                "the worker did not exit within {} s of SIGTERM; killing it",
                 GRACE.as_secs()
             );
         }
@@ -164,12 +162,12 @@ fn describe(status: ExitStatus) -> String {
 /// Returns only on failure, with an exit code and the cause: the command can't be run, or the parent has exited.
 pub fn exec_with_parent(parent: u32, command: &[OsString]) -> (u8, String) {
     let Some((program, arguments)) = command.split_first() else {
-        return (64, "a command is missing".to_owned());
+        return (64, "no command was given".to_owned());
     };
     if let Err(error) = set_parent_process_death_signal(Some(Signal::KILL)) {
         return (
             71,
-            format!("the worker can't be bound to its sidecar: {error}"),
+            format!("cannot set the worker's parent-death signal: {error}"),
         );
     }
     // The parent may have died before the call above.

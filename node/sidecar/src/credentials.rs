@@ -37,7 +37,7 @@ pub(super) fn read_key(file: Option<&Path>) -> Result<String, Stop> {
             .map_err(|error| usage(format!("--worker-key-file {}: {error}", path.display())))?,
         None => std::env::var(KEY_VARIABLE).map_err(|_| {
             usage(format!(
-                "no worker key: set {KEY_VARIABLE}, or give a file with --worker-key-file, or set {TOKEN_VARIABLE}"
+                "no worker key: set {KEY_VARIABLE}, --worker-key-file or {TOKEN_VARIABLE}"
             ))
         })?,
     };

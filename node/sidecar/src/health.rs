@@ -317,7 +317,8 @@ impl Probe {
                     };
                 }
                 Look::Silent => {
-                    let cause = "it accepts connections, and has not said yet what it speaks";
+                    let cause =
+                        "the worker accepts connections, but its protocol is not detected yet";
                     return Verdict::Unsure(cause.to_owned());
                 }
             }
@@ -326,9 +327,9 @@ impl Probe {
             Ok(Finding::Failed(cause)) if self.accepted => Finding::Busy(cause),
             Ok(finding) => finding,
             Err(_) if self.accepted => {
-                Finding::Busy(format!("no answer within {} s", WITHIN.as_secs()))
+                Finding::Busy(format!("no response within {} s", WITHIN.as_secs()))
             }
-            Err(_) => Finding::Failed("no connection in time".to_owned()),
+            Err(_) => Finding::Failed("connection timed out".to_owned()),
         };
         if let Finding::Failed(_) | Finding::Refused | Finding::Busy(_) = finding {
             self.kept = None;
@@ -363,7 +364,7 @@ impl Probe {
             Finding::Failed(cause) | Finding::Busy(cause) => {
                 let silent = self.heard.at().elapsed();
                 match self.well && silent >= self.silence {
-                    true => Verdict::Dead(format!("nothing was heard of it for {silent:.0?}")),
+                    true => Verdict::Dead(format!("unresponsive for {silent:.0?}")),
                     false => Verdict::Unsure(cause),
                 }
             }
@@ -396,7 +397,7 @@ impl Probe {
     /// Runs the check of a worker that lives, on another port. Any failure, also a timeout, only takes it out of service.
     async fn ask_other_port(&mut self) -> Finding {
         let cause = match timeout(WITHIN, self.ask()).await {
-            Err(_) => "no response in time".to_owned(),
+            Err(_) => "request timed out".to_owned(),
             Ok(Finding::Refused) => "the port refuses connections".to_owned(),
             Ok(Finding::Failed(cause) | Finding::Busy(cause)) => cause,
             Ok(finding) => return finding,
@@ -509,7 +510,7 @@ impl Probe {
                 Ok(status) if status.is_success() => Finding::Serving,
                 Ok(::http::StatusCode::SERVICE_UNAVAILABLE) => Finding::NotServing,
                 Ok(status) => Finding::Wrong(format!(
-                    "GET {path} answered {status}, and --health http:{path} wants 2xx; --health auto takes any answer"
+                    "GET {path} returned {status}, but --health http:{path} requires 2xx; --health auto accepts any response"
                 )),
                 Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => Finding::Refused,
                 Err(error) => {
@@ -629,12 +630,12 @@ async fn grpc(
         (Some(status), _) => {
             let status = String::from_utf8_lossy(status);
             Finding::Wrong(format!(
-                "the gRPC health check answered status {status}; --health grpc:SERVICE asks for one service, and \
-                 --health auto takes any answer"
+                "the gRPC health check returned status {status}; --health grpc:SERVICE checks one service, and \
+                 --health auto accepts any response"
             ))
         }
         (None, _) => Finding::Wrong(format!(
-            "the answer is not gRPC: HTTP status {http_status}; --health auto takes any answer"
+            "the response is not gRPC: HTTP status {http_status}; --health auto accepts any response"
         )),
     })
 }

@@ -56,5 +56,5 @@ async fn exchange(
     };
     tokio::time::timeout(within, run)
         .await
-        .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "no answer in time"))?
+        .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "request timed out"))?
 }

@@ -46,7 +46,7 @@ async fn serve(life: Arc<Life>, mut idle: NodeLink) {
                 .carry(&order, join(&life, &order, idle).boxed())
                 .await
                 .map(drop),
-            None => return reject(idle, "the lease has ended").await,
+            None => return reject(idle, "the lease has expired").await,
         },
         None => match life.admit(order.id, &open) {
             Ok(Some(admitted)) => {
@@ -80,7 +80,7 @@ async fn join<'a>(
     mut idle: NodeLink,
 ) -> Result<Dialed<'a>, String> {
     let prepare = async {
-        let secret = order.secret.ok_or("the order has no secret")?;
+        let secret = order.secret.ok_or("the tunnel request has no secret")?;
         let registration = life.links.register(secret, &order.urls)?;
         Ok::<_, String>((registration, dial::dial_worker(life, order).await?))
     };

@@ -102,7 +102,7 @@ fn metrics(state: &State, attached: usize) -> String {
         (
             "gauge",
             "spare_tunnels",
-            "Idle links, which wait for a tunnel.",
+            "Idle links available for new tunnels.",
             counters.spares_open.get(),
         ),
         (
@@ -114,7 +114,7 @@ fn metrics(state: &State, attached: usize) -> String {
         (
             "counter",
             "tunnels_resumed_total",
-            "Tunnels that continued on another connection.",
+            "Tunnels resumed on another connection.",
             counters.tunnels_resumed.get(),
         ),
         (
@@ -126,13 +126,13 @@ fn metrics(state: &State, attached: usize) -> String {
         (
             "counter",
             "sessions_ended_total",
-            "Sessions let go.",
+            "Sessions ended.",
             counters.sessions_ended.get(),
         ),
         (
             "counter",
             "worker_lives_total",
-            "Lives of the worker, each with an id of its own.",
+            "Worker incarnations, each with its own worker id.",
             counters.lives.get(),
         ),
     ];

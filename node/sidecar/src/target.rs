@@ -49,7 +49,9 @@ impl Target {
         } else if let Some(address) = text.strip_prefix("https://") {
             let address = address.trim_end_matches('/');
             address.parse::<Address>()?;
-            let ca = ca.ok_or("https:// needs --worker-ca-file, the CA of the certificate")?;
+            let ca = ca.ok_or(
+                "https:// requires --worker-ca-file, the CA that signed the worker's certificate",
+            )?;
             let trust = Trust::open(ca).map_err(|problem| problem.0)?;
             Way::Tls(address.to_owned(), address.to_owned(), trust)
         } else {

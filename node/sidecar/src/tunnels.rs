@@ -12,7 +12,7 @@ use pontoon_proto::worker::{DialFailed, OpenTunnel};
 use std::sync::Arc;
 
 /// Why a session gets no tunnel although the slot is its own.
-const BUSY: &str = "a call of the slot's last session is still under way";
+const BUSY: &str = "a call of the slot's previous session is still in flight";
 
 impl Life {
     fn try_open(self: &Arc<Self>, open: &OpenTunnel, reply: &Reply) -> Result<(), &'static str> {
@@ -38,7 +38,7 @@ impl Life {
             let up = Box::pin(dial::dial(&life, &order));
             if let Err(cause) = life.carry(admitted, &order, up).await {
                 life.counters.dials_failed.add();
-                tracing::warn!(session = %order.id, cause, "a tunnel could not be made");
+                tracing::warn!(session = %order.id, cause, "cannot open a tunnel");
                 let failed = DialFailed {
                     request_id: order.id.to_bytes().to_vec().into(),
                     binding_index: index,
@@ -81,11 +81,11 @@ impl Life {
             index: open.binding_index,
         };
         if !self.quorums().is_lost() {
-            return Err("a node has a quorum, which says whether the session lives");
+            return Err("a node has a quorum, so the directory must validate the session");
         }
         match self.lock().slots.carries(id, open.slot, fence) {
             true => Ok(()),
-            false => Err("the slot doesn't carry the session by this binding"),
+            false => Err("the slot does not hold the session with this binding"),
         }
     }
 
@@ -145,7 +145,7 @@ impl Life {
         tasks::spawn(tasks::Kind::Worker, "sidecar-idle-link", async move {
             match dial::dial_node(&life, &order).await {
                 Ok(connection) => life.links.release(connection.into_link()),
-                Err(cause) => tracing::info!(cause, "the dial of an idle link failed"),
+                Err(cause) => tracing::info!(cause, "cannot dial an idle link"),
             }
         });
     }

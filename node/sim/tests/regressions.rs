@@ -127,12 +127,7 @@ fn h_15_acknowledged_session_survives_its_node_if_the_response_to_connect_is_los
 
         // The sidecar's dial times out after 3 s, and the node is declared lost after 5 s.
         sim.advance(secs(10)).await;
-        assert!(
-            sidecar
-                .process
-                .log()
-                .contains("no response to CONNECT in time")
-        );
+        assert!(sidecar.process.log().contains("CONNECT timed out"));
         assert_eq!(
             client
                 .sum(&other, &function, &[("nvcf-reqid", id)])

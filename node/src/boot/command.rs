@@ -19,19 +19,19 @@ pub struct Options {
     /// Configuration file (TOML)
     #[arg(long, value_name = "FILE")]
     pub config: PathBuf,
-    /// Value for one configuration key, in place of the file's, for example listen.client=127.0.0.1:1; repeatable
+    /// Override a configuration key, for example listen.client=127.0.0.1:1; repeatable
     #[arg(long = "set", value_name = "KEY=VALUE")]
     pub set: Vec<String>,
-    /// Allow clear text beyond loopback, like `insecure = true` in the configuration
+    /// Allow plaintext on non-loopback addresses, like `insecure = true` in the configuration
     #[arg(long)]
     pub insecure: bool,
-    /// Check the configuration and exit
+    /// Validate the configuration and exit
     #[arg(long)]
     pub check: bool,
-    /// Print the configuration in force, each value with its origin, and exit
+    /// Print the effective configuration with the source of each value, and exit
     #[arg(long)]
     pub print_config: bool,
-    /// Exit at once when standard input closes, so that this process never outlives its parent
+    /// Exit immediately when standard input closes, so that this process never outlives its parent
     #[arg(long)]
     pub exit_with_stdin: bool,
 }
@@ -98,8 +98,8 @@ fn check_name(raw: &Raw) -> Result<(), ConfigError> {
         && !raw.data_dir.join("identity").exists();
     match raw.cluster.name.trim().is_empty() && is_new {
         true => Err(ConfigError(
-            "cluster.name is empty: give the cluster a name, the same on every node. If it is an old cluster without one, \
-             set cluster.join = true for this node's first start"
+            "cluster.name is empty: set the same name on every node. For an existing cluster without a name, set \
+             cluster.join = true for this node's first start"
                 .into(),
         )),
         false => Ok(()),

@@ -51,6 +51,23 @@ pub(super) struct Work {
     pub(super) sidecars_only_here: u64,
 }
 
+impl std::fmt::Display for Work {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(
+            f,
+            "{} calls, {} connections, {} sessions, {} tunnels, {} relays, {} groups led, {} sidecars ({} only here)",
+            self.calls,
+            self.connections,
+            self.sessions,
+            self.tunnels,
+            self.relays,
+            self.groups_led,
+            self.sidecars,
+            self.sidecars_only_here
+        )
+    }
+}
+
 impl Work {
     /// Whether the process can end without anybody noticing. Control streams stay to the end, and so do the
     /// tunnels that wait with their sessions: the next call of one gets another tunnel.
@@ -223,7 +240,8 @@ impl DrainHandle {
     fn cancel(&self) -> Result<(), String> {
         if self.0.ending.load(Ordering::Acquire) {
             return Err(
-                "this node is stopping, which can't be cancelled: start it again".to_owned(),
+                "this node is shutting down, which can't be cancelled: restart it afterwards"
+                    .to_owned(),
             );
         }
         if self.0.progress.send_replace(Progress::Serving) != Progress::Serving {
@@ -266,8 +284,8 @@ impl DrainHandle {
                 }
                 Progress::Drained { cut: true } if moved => {
                     tracing::warn!(
-                        ?work,
-                        "drained: the deadline has passed, open calls are cut"
+                        %work,
+                        "drained: the deadline has passed, aborting calls in flight"
                     );
                     self.0.drain.enter(Stage::Stopped);
                 }

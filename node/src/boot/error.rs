@@ -9,15 +9,14 @@ const EXIT_CONFIG: u8 = 64;
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The configuration can't be run.
-    #[error("bad configuration: {0}")]
+    #[error("invalid configuration: {0}")]
     Config(#[from] ConfigError),
     /// The node lacks something that it needs; the text says what to do.
     #[error("{0}")]
     Start(String),
     /// It could write nothing more to its disk.
     #[error(
-        "nothing more could be written to the data folder ({0}): this node has exited, so that whatever \
-         supervises it can start it again"
+        "cannot write to the data directory ({0}): exiting so that a supervisor can restart this node"
     )]
     Storage(String),
 }

@@ -55,9 +55,7 @@ pub(super) async fn second_cluster(peers: &Peers, cluster: &Cluster) -> String {
 /// has drained ends with the first.
 pub(super) async fn drain_on_signal(parts: &Parts) {
     let Ok(mut signals) = Signals::new() else {
-        tracing::error!(
-            "cannot listen for signals, so this node will not drain when it is told to stop"
-        );
+        tracing::error!("cannot install signal handlers: this node will not drain on SIGTERM");
         return std::future::pending().await;
     };
     signals.recv().await;
@@ -65,7 +63,7 @@ pub(super) async fn drain_on_signal(parts: &Parts) {
     if !(parts.drain.is_drained() && parts.drain.work().is_idle()) {
         tokio::select! {
             () = drain_before_exit(parts) => {}
-            () = signals.recv() => tracing::info!("told a second time to stop: stopping at once"),
+            () = signals.recv() => tracing::info!("second shutdown signal received: stopping immediately"),
         }
     }
     parts.drain.stages().enter(Stage::Stopped);
@@ -76,7 +74,7 @@ pub(super) async fn drain_before_exit(parts: &Parts) {
     let drain = &parts.drain;
     drain.begin_final(GRACE).await;
     if tokio::time::timeout(GRACE, parts.idle()).await.is_err() {
-        tracing::warn!(work = ?drain.work(), "calls did not finish in time and are cut");
+        tracing::warn!(work = %drain.work(), "drain timed out: aborting calls in flight");
     }
 }
 
@@ -85,7 +83,7 @@ pub(super) async fn drain_before_exit(parts: &Parts) {
 /// what it was told to write): the supervisor restarts it.
 pub(super) async fn drain_on_lost_disk(parts: &Parts, cluster: &Cluster, peers: &Peers) -> String {
     let why = cluster.storage_fails().await;
-    tracing::error!(%why, "nothing more is written to the data folder: this node will end");
+    tracing::error!(%why, "cannot write to the data directory: this node will exit");
     wait_for_space(parts, cluster, peers).await;
     drain_before_exit(parts).await;
     parts.drain.stages().enter(Stage::Stopped);

@@ -64,7 +64,7 @@ impl Freshness {
                 _ if stale == logged => {}
                 Some(why) => tracing::error!(
                     why,
-                    "this node rejects new calls, because it may not know of revoked keys"
+                    "this node rejects new calls, because it may have missed key revocations"
                 ),
                 None => tracing::info!("this node's replicas are current: it accepts new calls"),
             }

@@ -59,7 +59,7 @@ pub(super) async fn settle(
     }
     let probed = ops
         .try_clone()
-        .map_err(|error| Error::Start(format!("a listener can't be shared: {error}")))?;
+        .map_err(|error| Error::Start(format!("cannot share a listener: {error}")))?;
     let certificate = Certificate::of(peers.tls().cloned(), None);
     let probes = ops::serve(probed, config.ops_proxies.clone(), waiting(certificate));
     let probes = tasks::spawn(Kind::Worker, "probes of a fresh node", probes);
@@ -80,7 +80,7 @@ pub(super) async fn settle(
     stop.cancel();
     let incoming = serving.await;
     probes.abort();
-    let broken = |error| Error::Start(format!("the peer port is broken: {error}"));
+    let broken = |error| Error::Start(format!("the peer listener failed: {error}"));
     Ok((incoming.map_err(broken)?, ops))
 }
 
@@ -120,8 +120,7 @@ async fn found(
             }
             Some(false) => {
                 tracing::warn!(
-                    "another data folder had this node's name before: this node asks the cluster to admit it \
-                     again"
+                    "this node's name was previously used with another data directory: requesting readmission to the cluster"
                 );
                 return Ok(false);
             }
@@ -149,12 +148,12 @@ async fn found(
             let names = missing.iter().filter(|node| !verdicts.contains_key(node));
             let names = names.filter_map(|node| {
                 let member = config.members.get(node.0 as usize - 1)?;
-                let cause = causes.get(node).map_or("not asked yet", String::as_str);
+                let cause = causes.get(node).map_or("not contacted yet", String::as_str);
                 Some(format!("{} ({cause})", member.name))
             });
             let names: Vec<String> = names.collect();
             tracing::warn!(
-                "first boot: waiting for more of the cluster's first members; not met yet: {}. Start them with \
+                "first boot: waiting for more of the cluster's initial members; not reached yet: {}. Start them with \
                  the same join token and the same cluster.members",
                 names.join(", ")
             );
@@ -208,8 +207,8 @@ async fn admit(config: &Config, identity: &Arc<Identity>, peers: &Peers) -> Resu
             }
 
             tracing::warn!(
-                "waiting to be admitted to the cluster by one of its first members: {}. One of them must be \
-                 running with a quorum, and with this node's join token and cluster.members",
+                "waiting to be admitted to the cluster by one of its initial members: {}. One of them must be running \
+                 with a quorum, and with this node's join token and cluster.members",
                 causes.join("; ")
             );
         }
@@ -232,7 +231,7 @@ async fn learn_id(identity: &Arc<Identity>, said: &[u8]) -> Result<(), Error> {
 async fn settle_as(identity: &Arc<Identity>, number: NodeId, life: u32) -> Result<(), Error> {
     let settled = blocking(identity, move |identity| identity.settle(number, life)).await;
     let at = settled.map_err(|error| Error::Start(error.to_string()))?;
-    tracing::info!(%at, life, "this data folder has its number in the cluster");
+    tracing::info!(%at, life, "node number assigned to this data directory");
     Ok(())
 }
 
@@ -302,9 +301,8 @@ async fn answer(
     request: pb::AdmitRequest,
 ) -> Result<pb::AdmitReply, Status> {
     let folder = FolderId::try_from(&request.folder[..])
-        .map_err(|_| Status::invalid_argument("a folder has 16 bytes"))?;
-    let unavailable =
-        || Status::unavailable("this node can't reach a leader of the catalog at present");
+        .map_err(|_| Status::invalid_argument("a data directory id must have 16 bytes"))?;
+    let unavailable = || Status::unavailable("this node cannot reach the catalog's leader");
     let catalog = cluster.catalog().read(WITHIN).await;
     let catalog = catalog.map_err(|_| unavailable())?;
     // Until the first regions are created, their names and numbers are reserved (H-3).
@@ -320,7 +318,7 @@ async fn answer(
     {
         return Ok(pb::AdmitReply {
             refused: format!(
-                "a node named {} runs at {}: stop it first, or give this one a name of its own",
+                "a node named {} is already running at {}: stop it first, or give this node a different name",
                 known.name, known.peer
             ),
             ..pb::AdmitReply::default()
@@ -334,8 +332,8 @@ async fn answer(
     {
         return Ok(pb::AdmitReply {
             refused: format!(
-                "there is no region {:?}, but a region {meant:?}: correct the node's region, or set \
-                 cluster.new_region = true in its configuration to begin a region of this name",
+                "there is no region {:?}; did you mean {meant:?}? Correct the node's region, or set \
+                 cluster.new_region = true in its configuration to create the region",
                 request.region
             ),
             ..pb::AdmitReply::default()
@@ -360,7 +358,9 @@ async fn answer(
             refused: text,
             ..pb::AdmitReply::default()
         }),
-        other => Err(Status::internal(format!("the catalog answered {other:?}"))),
+        other => Err(Status::internal(format!(
+            "unexpected response from the catalog: {other}"
+        ))),
     }
 }
 
@@ -370,7 +370,7 @@ fn admission_of(
     folder: FolderId,
 ) -> Result<Admission, Status> {
     let number = u32::try_from(request.founder)
-        .map_err(|_| Status::invalid_argument("a node's number has 32 bits"))?;
+        .map_err(|_| Status::invalid_argument("a node number must fit in 32 bits"))?;
     Ok(Admission {
         folder,
         founder: (number > 0).then_some(NodeId(number)),

@@ -43,7 +43,7 @@ pub(super) async fn write(cluster: Cluster, uses: Arc<KeyUses>) {
             };
             let command = Command::KeyTimes(keys.iter().map(|key| (*key, times)).collect());
             if let Err(error) = cluster.catalog().propose(command, WITHIN).await {
-                tracing::debug!(%error, "cannot write yet which keys were used; retrying");
+                tracing::debug!(%error, "cannot record key usage; retrying");
                 keys.iter().for_each(|key| uses.note(*key));
             }
         }

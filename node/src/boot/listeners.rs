@@ -55,7 +55,7 @@ impl Listeners {
 
 /// Binds one port by UDP and TCP.
 async fn bind_dns(address: SocketAddr) -> Result<Sockets, Error> {
-    let what = "DNS questions";
+    let what = "DNS queries";
     let both = async {
         let udp = socket::bind_udp(what, &address.to_string()).await?;
         // Port 0 stands for any free port: TCP takes the one that UDP got.

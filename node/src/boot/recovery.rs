@@ -38,16 +38,16 @@ pub struct Options {
     /// Configuration file of the stopped node (TOML)
     #[arg(long, value_name = "FILE")]
     config: PathBuf,
-    /// Value for one configuration key, in place of the file's; repeatable
+    /// Override a configuration key; repeatable
     #[arg(long = "set", value_name = "KEY=VALUE")]
     set: Vec<String>,
-    /// Allow clear text beyond loopback, like `insecure = true` in the configuration
+    /// Allow plaintext on non-loopback addresses, like `insecure = true` in the configuration
     #[arg(long)]
     insecure: bool,
-    /// Accept that whatever this node lacks is lost for good
+    /// Confirm that catalog changes which this node has not received are lost permanently
     #[arg(long)]
     accept_loss: bool,
-    /// Show what would go on, but change nothing
+    /// Show what would be recovered, without changing anything
     #[arg(long)]
     dry_run: bool,
 }
@@ -65,8 +65,8 @@ pub async fn run(options: Options) -> Result<String, Failure> {
     }
     if !accept_loss {
         let text = format!(
-            "whatever the lost nodes knew of the catalog and this one lacks is lost for good: new tenants, functions and \
-             keys, and revocations, so that revoked keys may work again. Set --accept-loss to accept that. {}",
+            "catalog changes that this node has not received are lost permanently: new tenants, functions and keys, \
+             and revocations, so revoked keys may work again. Pass --accept-loss to confirm. {}",
             found.trim_end().replace('\n', ". ")
         );
         return Err(Failure::new(Code::Usage, text));
@@ -80,9 +80,9 @@ pub async fn run(options: Options) -> Result<String, Failure> {
         .await
         .map_err(|error| refused(error.to_string()))?;
     Ok(format!(
-        "{found}The catalog goes on from here, under generation {generation}. Start this node now. Revoke again what was \
-         revoked lately. Then recover the regions that have no quorum (`pontoon region recover`), and at last start new \
-         nodes with empty data folders.\n"
+        "{found}The catalog was recovered from this node, as generation {generation}. Start this node now. Repeat any \
+         recent revocations. Then recover the regions that have no quorum (`pontoon region recover`), and finally \
+         start new nodes with empty data directories.\n"
     ))
 }
 
@@ -136,8 +136,8 @@ fn check_user(config: &Config) -> Result<(), String> {
         return Ok(());
     }
     Err(format!(
-        "node {} runs as user {user}, and could not use what another user writes: run this command as that user, for \
-         example with `sudo -u '#{user}'`",
+        "node {} runs as user {user}, and could not access files written by another user: run this command as that \
+         user, for example with `sudo -u '#{user}'`",
         config.name
     ))
 }
@@ -201,7 +201,7 @@ fn check(survivor: &Survivor, answers: &BTreeMap<NodeId, PingReply>) -> Result<(
         let from = from.and_then(begun_from);
         let from = from.and_then(|node| survivor.catalog().node(node));
         return Err(format!(
-            "node {} has a catalog that was recovered from {} already: start this node, and it follows",
+            "node {} already has a catalog that was recovered from {}: start this node, and it will follow",
             said.name,
             from.map_or("another node", |node| node.name.as_str())
         ));
@@ -212,8 +212,8 @@ fn check(survivor: &Survivor, answers: &BTreeMap<NodeId, PingReply>) -> Result<(
     };
     if !survivor.is_recovering() && survivor.has_quorum(lives) {
         return Err(format!(
-            "the catalog has its quorum with this node: start it. Its voters are {}. If it stays without a leader, stop \
-             all nodes but the one to recover from",
+            "the catalog has a quorum with this node: start it. Its voters are {}. If it still elects no leader, stop \
+             all nodes except the one to recover from",
             names(survivor.voters())
         ));
     }
@@ -221,7 +221,8 @@ fn check(survivor: &Survivor, answers: &BTreeMap<NodeId, PingReply>) -> Result<(
     let same = same.filter(|said| kinship(said) == Kinship::Same);
     match same.max_by_key(|said| said.catalog_applied) {
         Some(most) if most.catalog_applied > survivor.last() => Err(format!(
-            "node {} has more of the catalog, up to entry {}, and this one up to entry {}: stop that one, and recover from it",
+            "node {} has a newer catalog, up to entry {}, and this node only up to entry {}: stop that node, and \
+             recover from it",
             most.name,
             most.catalog_applied,
             survivor.last()
@@ -234,7 +235,7 @@ fn check(survivor: &Survivor, answers: &BTreeMap<NodeId, PingReply>) -> Result<(
 fn describe(config: &Config, survivor: &Survivor, others: &Others) -> String {
     let catalog = survivor.catalog();
     let mut text = format!(
-        "Node {} has the catalog up to entry {}; tenants: {}, functions: {}, keys: {}\nVoters until now: {}\n",
+        "Node {} has the catalog up to entry {}; tenants: {}, functions: {}, keys: {}\nPrevious voters: {}\n",
         config.name,
         survivor.last(),
         catalog.tenants().count(),
@@ -245,16 +246,16 @@ fn describe(config: &Config, survivor: &Survivor, others: &Others) -> String {
     let places = places(config, survivor);
     for (node, place) in &places {
         let says = match others.silent.get(node) {
-            Some(cause) => format!("does not answer ({cause})"),
-            None => "answers".to_owned(),
+            Some(cause) => format!("does not respond ({cause})"),
+            None => "responds".to_owned(),
         };
         text.push_str(&format!("Node {} {says}\n", place.name));
     }
     let first = |node: &NodeId| (1..=config.members.len()).contains(&(node.0 as usize));
     if !first(&survivor.node()) && !others.answers.keys().any(first) {
         text.push_str(
-            "None of the first members is left, and they alone admit new nodes: export the catalog once this node runs, \
-             and import it into a new cluster\n",
+            "No initial member is left, and only they can admit new nodes: export the catalog once this node is \
+             running, and import it into a new cluster\n",
         );
     }
     text

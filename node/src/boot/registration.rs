@@ -107,10 +107,10 @@ async fn save(config: &Config, id: [u8; 16], generation: u64, state: Arc<Catalog
     match saved.map_err(io::Error::other).flatten() {
         Ok(()) => tracing::warn!(
             file = %path.display(),
-            "the catalog was recovered from another node, and this one follows; `pontoon cluster import` adds what only \
-             this node had"
+            "the catalog was recovered from another node, and this node now follows it; `pontoon cluster import` \
+             restores records that only this node had"
         ),
-        Err(error) => tracing::error!(%error, "what this node has of the catalog can't be saved"),
+        Err(error) => tracing::error!(%error, "cannot save this node's copy of the catalog"),
     }
 }
 
@@ -135,9 +135,8 @@ impl Removal {
         if needing.iter().all(|(_, age)| silent(age)) {
             tracing::warn!(
                 groups = names,
-                "this removed node exits although these groups still count its vote: even with it they had \
-                 no quorum for {LEAVE_MAX:?}. If a region's group stays without one, use `pontoon region \
-                 recover`"
+                "this removed node is exiting although it is still a voter in these groups: they had no quorum for \
+                 {LEAVE_MAX:?} even with it. If a region's group does not regain quorum, use `pontoon region recover`"
             );
             return false;
         }
@@ -145,7 +144,7 @@ impl Removal {
             tracing::warn!(
                 groups = names,
                 autopilot = state.settings().autopilot,
-                "this node was removed, and exits once the autopilot has taken its vote out of these groups"
+                "this node was removed, and will exit once the autopilot has removed it from the voters of these groups"
             );
         }
         true
@@ -200,8 +199,7 @@ fn expelled(state: &Catalog, config: &Config, cluster: &Cluster) -> Option<Expel
     Some(Expelled {
         why: match ended {
             Ended::Removed => format!(
-                "node {} was removed from the cluster: to use this machine again, give it an empty data \
-                 folder",
+                "node {} was removed from the cluster: to reuse this machine, start it with an empty data directory",
                 config.name
             ),
             Ended::Replaced => out_of_date(config, cluster),
@@ -212,8 +210,8 @@ fn expelled(state: &Catalog, config: &Config, cluster: &Cluster) -> Option<Expel
 
 fn out_of_date(config: &Config, cluster: &Cluster) -> String {
     format!(
-        "node {} came back with another data folder, or a copy of this one is in use, so this one ({}) is out of \
-         date: start this process with an empty data folder and a name of its own",
+        "node {} rejoined with another data directory, or a copy of this one is in use, so this one ({}) is out of \
+         date: start this process with an empty data directory and a different name",
         config.name,
         cluster.identity().dir().display()
     )
@@ -265,16 +263,16 @@ async fn announce(
     match put.await.map(|proposed| proposed.reply) {
         Ok(Reply::Done) => Ok(true),
         Ok(Reply::Refused(why) | Reply::Conflict(why) | Reply::Invalid(why)) => {
-            Err(format!("the catalog refuses this node: {why}"))
+            Err(format!("the catalog rejected this node: {why}"))
         }
         // The catalog knows a later boot of this name. It is another process's: this one announces its own in order.
         Ok(Reply::Stale) => Err(out_of_date(config, cluster)),
         Ok(reply) => {
-            tracing::debug!(?reply, "the catalog has not taken this node's record yet");
+            tracing::debug!(%reply, "the catalog has not accepted this node's registration yet");
             Ok(false)
         }
         Err(error) => {
-            tracing::debug!(%error, "cannot write this node's record into the catalog; retrying");
+            tracing::debug!(%error, "cannot register this node in the catalog; retrying");
             Ok(false)
         }
     }

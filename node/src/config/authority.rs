@@ -23,11 +23,12 @@ pub(super) fn check(raw: &Raw) -> Result<Option<Settings>, ConfigError> {
             }))
         }
         (Some(_), None) => bad(
-            "authority.endpoint without authority.credential_file: name a file with this node's credential there",
+            "authority.endpoint without authority.credential_file: set it to a file with this node's credential for \
+             the authority",
         ),
-        (None, Some(_)) => bad(
-            "authority.credential_file without authority.endpoint: name whom to ask, or take both out",
-        ),
+        (None, Some(_)) => {
+            bad("authority.credential_file without authority.endpoint: set both, or neither")
+        }
     }
 }
 

@@ -47,8 +47,7 @@ pub(super) fn check(raw: &Raw) -> Result<Option<DnsService>, ConfigError> {
     check_port(raw, listen)?;
     let Some(zone) = &service.zone else {
         return bad(
-            "dns_service.listen without dns_service.zone: set the zone to answer for, for example \
-             zone = \"grpc.example.com\"",
+            "dns_service.listen without dns_service.zone: set the zone to serve, for example zone = \"grpc.example.com\"",
         );
     };
     let name = name("zone", zone)?;
@@ -89,7 +88,7 @@ fn unused(service: &raw::DnsService) -> Result<Option<DnsService>, ConfigError> 
     match set.iter().find(|(_, set)| *set) {
         None => Ok(None),
         Some((key, _)) => bad(format!(
-            "dns_service.{key} without dns_service.listen: without an address the DNS server is off; set one, \
+            "dns_service.{key} without dns_service.listen: the DNS server is disabled without an address; set one, \
              for example listen = \"0.0.0.0:10053\""
         )),
     }
@@ -125,7 +124,7 @@ fn name(key: &str, text: &str) -> Result<Name, ConfigError> {
 fn contact(address: Option<&str>, zone: &Name) -> Result<Name, ConfigError> {
     let wrong = |text: &str| {
         bad(format!(
-            "dns_service.contact: {text:?} is not a mail address like hostmaster@example.com"
+            "dns_service.contact: {text:?} is not an email address like hostmaster@example.com"
         ))
     };
     let (local, domain) = match address {
@@ -155,7 +154,7 @@ fn prefixes(service: &raw::DnsService) -> Result<Prefixes, ConfigError> {
             .map_err(|why| ConfigError(format!("dns_service.prefixes: {text:?} {why}")))?;
         if !is_label(region) {
             return bad(format!(
-                "dns_service.prefixes: {text:?} is set to {region:?}, which is not a region's name"
+                "dns_service.prefixes: {text:?} is set to {region:?}, which is not a valid region name"
             ));
         }
         if entries.iter().any(|(other, _)| *other == prefix) {
@@ -243,15 +242,12 @@ mod tests {
         let error = settings(none).unwrap_err();
         assert!(error.0.contains("name_servers is empty"), "{error}");
         for (line, expected) in [
-            ("contact = \"nobody\"", "not a mail address"),
-            ("contact = \"@example.com\"", "not a mail address"),
-            (
-                "prefixes = { \"10.0.0.1/8\" = \"eu\" }",
-                "behind its prefix",
-            ),
+            ("contact = \"nobody\"", "not an email address"),
+            ("contact = \"@example.com\"", "not an email address"),
+            ("prefixes = { \"10.0.0.1/8\" = \"eu\" }", "host bits set"),
             (
                 "prefixes = { \"10.0.0.0/8\" = \"E U\" }",
-                "not a region's name",
+                "not a valid region name",
             ),
             (
                 "prefixes = { \"10.0.0.0/8\" = \"eu\", \"10.0.0.0/08\" = \"us\" }",

@@ -64,7 +64,7 @@ impl Layers {
         let table: Table = toml::from_str(text).map_err(|error| {
             let line = error.span().map_or(1, |span| line(text, span.start));
             let why = error.message().replace('\n', ", ");
-            ConfigError(format!("{path}, line {line}, is not TOML: {why}"))
+            ConfigError(format!("{path}, line {line}, is not valid TOML: {why}"))
         })?;
         let mut origins = BTreeMap::new();
         leaves("", &table, &mut |key, _| {
@@ -90,7 +90,7 @@ impl Layers {
         }
         for flag in flags {
             let Some((key, value)) = flag.split_once('=') else {
-                return bad(format!("--set {flag}: write it as key=value"));
+                return bad(format!("--set {flag}: expected KEY=VALUE"));
             };
             layers.set(key.trim(), value, Origin::Flag("--set"))?;
         }
@@ -152,7 +152,7 @@ impl Layers {
             Some(field) if cause.starts_with("unknown field") => join(&table, field),
             Some(field) if cause.starts_with("missing field") => {
                 let key = join(&table, field);
-                return ConfigError(format!("{key} is set nowhere: it has no default"));
+                return ConfigError(format!("{key} is required, but not set"));
             }
             _ => table,
         };
@@ -160,12 +160,7 @@ impl Layers {
         let alone = toml::from_str::<Raw>(&self.text).err();
         let alone = alone.filter(|alone| alone.message() == cause);
         let line = alone.and_then(|alone| Some(line(&self.text, alone.span()?.start)));
-        let cause = match cause {
-            "invalid socket address syntax" => {
-                "it must be an address and a port, as 10.0.0.1:10081; names can't be used here"
-            }
-            cause => cause,
-        };
+        let cause = in_toml_terms(cause);
         ConfigError(format!("{key}{}: {cause}", self.place(&key, line)))
     }
 
@@ -193,7 +188,7 @@ impl Layers {
                 if !is_same {
                     let right = format!("{PREFIX}{part}__{key}").to_ascii_uppercase();
                     return bad(format!(
-                        "{name} in the environment sets nothing: write {right}, with two underscores, or remove it"
+                        "environment variable {name} has no effect: use {right}, with two underscores, or remove it"
                     ));
                 }
             }
@@ -246,6 +241,39 @@ impl Layers {
         lines.sort();
         Ok(lines.join("\n"))
     }
+}
+
+/// Replaces the Rust types in an error of serde with what the file must contain.
+fn in_toml_terms(cause: &str) -> String {
+    if cause == "invalid socket address syntax" {
+        return "expected an IP address and a port, such as 10.0.0.1:10081; host names are not allowed here".into();
+    }
+    if let Some(rest) = cause.strip_prefix("unknown variant") {
+        return format!("unknown value{rest}");
+    }
+    let Some((found, expected)) = cause.rsplit_once(", expected ") else {
+        return cause.into();
+    };
+    let expected = match expected {
+        "u16" => "an integer from 0 to 65535",
+        "u32" => "an integer from 0 to 4294967295",
+        "u64" | "usize" => "a non-negative integer",
+        "f64" => "a number",
+        "a boolean" => "true or false",
+        "a sequence" => "an array",
+        "path string" => "a path in quotes",
+        "socket address" => "an IP address and a port in quotes",
+        "string only" => "a string",
+        other if other == "a map" || other.starts_with("struct ") => "a table",
+        other => other,
+    };
+    let found = match found {
+        "invalid type: sequence" => "invalid type: array",
+        "invalid type: map" => "invalid type: table",
+        "invalid type: unit variant" => "invalid type",
+        other => other,
+    };
+    format!("{found}, expected {expected}")
 }
 
 fn table(raw: &Raw) -> Result<Table, ConfigError> {
@@ -358,12 +386,12 @@ mod tests {
             (
                 "members = []",
                 "members = []\n[listen]\nclient = \"localhost:1\"",
-                "listen.client (file f, line 9): it must be an address and a port",
+                "listen.client (file f, line 9): expected an IP address and a port",
             ),
             (
                 "members",
                 "survive = \"REGION\"\nmembers",
-                "cluster.survive (file f, line 7): unknown variant `REGION`, expected `region` or `zone`",
+                "cluster.survive (file f, line 7): unknown value `REGION`, expected `region` or `zone`",
             ),
             ("\"c\"", "7", "cluster.name (file f, line 5): invalid type"),
             (
@@ -371,8 +399,8 @@ mod tests {
                 &members,
                 "cluster.members.peeer (file f, line 14): unknown field",
             ),
-            ("name = \"c\"\n", "", "cluster.name is set nowhere"),
-            ("\"c\"", "c", "f, line 5, is not TOML: "),
+            ("name = \"c\"\n", "", "cluster.name is required"),
+            ("\"c\"", "c", "f, line 5, is not valid TOML: "),
             (
                 "[cluster]",
                 "[clutser]",
@@ -383,9 +411,11 @@ mod tests {
             assert!(said.starts_with(wanted), "{said}");
             assert_eq!(said.lines().count(), 1, "{said}");
         }
+        let said = refused("", "", &["cluster.node_lost_after_ms=soon"]);
+        assert!(said.ends_with("expected a non-negative integer"), "{said}");
         let said = refused("", "", &["listen.client=x"]);
         assert!(
-            said.starts_with("listen.client (flag --set): it must be"),
+            said.starts_with("listen.client (flag --set): expected an IP address"),
             "{said}"
         );
     }

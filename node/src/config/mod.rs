@@ -291,7 +291,7 @@ fn token(raw: &Raw, key: &str, text: &str) -> Result<[u8; 16], ConfigError> {
     let token = text.trim();
     if token.len() < 16 {
         return bad(format!(
-            "{key}: the join token is shorter than 16 characters; write a random one into the file, the same on every node"
+            "{key}: the join token is shorter than 16 characters; write a random token to the file, the same on every node"
         ));
     }
     let members = raw.cluster.members.iter();
@@ -310,7 +310,7 @@ fn check_members(raw: &Raw) -> Result<(), ConfigError> {
         ));
     }
     if members.is_empty() {
-        return bad("cluster.members is empty: list the first members, the same on every node");
+        return bad("cluster.members is empty: list the initial members, the same on every node");
     }
     if me.is_none() && !(is_label(&raw.name) && is_label(&raw.region)) {
         return bad(format!(
@@ -398,7 +398,7 @@ fn tls(raw: &Raw) -> Result<Option<Tls>, ConfigError> {
     match of(true) {
         set if set.is_empty() => Ok(None),
         set => bad(format!(
-            "{set} without {}: TLS needs all three; set what is missing, or none for clear text",
+            "{set} without {}: TLS needs all three; set the missing keys, or none for plaintext",
             of(false)
         )),
     }
@@ -418,7 +418,7 @@ fn front(raw: &Raw) -> Result<Option<FrontendFiles>, ConfigError> {
                 None => ("tls.client_key_file", "tls.client_cert_file"),
             };
             bad(format!(
-                "{set} without {missing}: TLS for clients needs both; set what is missing, or neither"
+                "{set} without {missing}: TLS for clients needs both; set the missing key, or neither"
             ))
         }
     }

@@ -68,10 +68,10 @@ impl FromStr for Prefix {
         let length: u8 = length.parse().map_err(|_| wrong)?;
         let prefix = Self::of(address, length);
         if prefix.length != length {
-            return Err("is longer than an address");
+            return Err("has a prefix length that exceeds the address length");
         }
         if !prefix.same_bits(Self::of(address, u8::MAX)) {
-            return Err("has bits behind its prefix: write the first address");
+            return Err("has host bits set: use the network address");
         }
         Ok(prefix)
     }
@@ -179,9 +179,9 @@ mod tests {
             ("10.1.0.0", "not a prefix"),
             ("eu.example/16", "not a prefix"),
             ("10.1.0.0/-1", "not a prefix"),
-            ("10.1.0.0/33", "longer"),
-            ("2001:db8::/129", "longer"),
-            ("10.1.0.1/16", "behind its prefix"),
+            ("10.1.0.0/33", "exceeds"),
+            ("2001:db8::/129", "exceeds"),
+            ("10.1.0.1/16", "host bits set"),
         ] {
             let error = text.parse::<Prefix>().unwrap_err();
             assert!(error.contains(why), "{text}: {error}");

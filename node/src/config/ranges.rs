@@ -21,7 +21,7 @@ pub(super) fn check(raw: &Raw) -> Result<(), ConfigError> {
     ] {
         if !(0.0..=1.0).contains(&share) {
             return bad(format!(
-                "{key} is {share}, not between 0 and 1: 0.01 {does} one call of a hundred"
+                "{key} is {share}, not between 0 and 1: 0.01 {does} 1% of calls"
             ));
         }
     }
@@ -70,7 +70,7 @@ fn numbers(raw: &Raw) -> [Number; 16] {
             value: raw.cluster.resume_without_quorum_ms.unwrap_or(0),
             min: 0,
             max: 86_400_000,
-            below: "there is no shorter time",
+            below: "a duration can't be negative",
             above: "a key that was revoked more than a day ago could still resume sessions",
         },
         Number {
@@ -78,31 +78,31 @@ fn numbers(raw: &Raw) -> [Number; 16] {
             value: raw.cluster.credentials_without_quorum_ms.unwrap_or(0),
             min: 0,
             max: 86_400_000,
-            below: "there is no shorter time",
-            above: "leave the key out for no limit",
+            below: "a duration can't be negative",
+            above: "omit the key for no limit",
         },
         Number {
             key: "dns_service.ttl_seconds",
             value: u64::from(raw.dns_service.ttl_seconds),
             min: 1,
             max: 3_600,
-            below: "clients would look the name up again for every call",
-            above: "clients would keep going to a lost region for more than an hour",
+            below: "clients would resolve the name again for every call",
+            above: "clients would keep connecting to a failed region for more than an hour",
         },
         Number {
             key: "dns_service.answers_per_second",
             value: u64::from(raw.dns_service.answers_per_second),
             min: 10,
             max: 1_000_000,
-            below: "one resolver's clients would be sent to TCP",
-            above: "a victim of forged questions would be flooded with all that this node can send",
+            below: "a single resolver's normal load would be forced to TCP",
+            above: "spoofed queries could make this node flood a victim",
         },
         Number {
             key: "authority.timeout_ms",
             value: raw.authority.timeout_ms,
             min: 100,
             max: 60_000,
-            below: "an authority in another region could not answer",
+            below: "requests to an authority in another region would time out",
             above: "callers would wait for more than a minute while it is down",
         },
         Number {
@@ -110,8 +110,8 @@ fn numbers(raw: &Raw) -> [Number; 16] {
             value: raw.authority.cache_ms,
             min: 0,
             max: 600_000,
-            below: "there is no shorter time",
-            above: "a credential that was revoked there could be used for more than ten minutes",
+            below: "a duration can't be negative",
+            above: "a credential that the authority has revoked could be used for more than ten minutes",
         },
         Number {
             key: "limits.header_list_bytes",
@@ -127,7 +127,7 @@ fn numbers(raw: &Raw) -> [Number; 16] {
             min: 1,
             max: 65_536,
             below: "no client could make a call",
-            above: "one connection could take the memory of a whole node",
+            above: "one connection could use all of a node's memory",
         },
         Number {
             key: "limits.connections_max",
@@ -143,7 +143,7 @@ fn numbers(raw: &Raw) -> [Number; 16] {
             min: 100,
             max: 120_000,
             below: "distant clients could not complete their handshake",
-            above: "silent connections would keep others out",
+            above: "unresponsive connections would block other clients",
         },
         Number {
             key: "limits.idle_ms",
@@ -166,16 +166,16 @@ fn numbers(raw: &Raw) -> [Number; 16] {
             value: limits.window_bytes.unwrap_or(1 << 30),
             min: 1 << 20,
             max: 1 << 40,
-            below: "a stream over an ocean would carry 3 MB/s",
-            above: "peers could send more than a machine has memory for",
+            below: "an intercontinental stream would be limited to 3 MB/s",
+            above: "peers could send more data than fits in memory",
         },
         Number {
             key: "limits.drain_notice_ms",
             value: limits.drain_notice_ms.unwrap_or(0),
             min: 0,
             max: 600_000,
-            below: "there is no shorter time",
-            above: "each stop of a node would take more than ten minutes",
+            below: "a duration can't be negative",
+            above: "each node shutdown would take more than ten minutes",
         },
     ]
 }
@@ -207,7 +207,7 @@ mod tests {
                 "dns_service.answers_per_second",
                 1_000_001,
                 1_000_000,
-                "flooded",
+                "flood",
             ),
             ("limits.header_list_bytes", 4_095, 4_096, "would not fit"),
             ("limits.header_list_bytes", 1_048_577, 1_048_576, "memory"),
@@ -220,11 +220,16 @@ mod tests {
                 "limits.handshake_ms",
                 120_001,
                 120_000,
-                "silent connections",
+                "unresponsive connections",
             ),
             ("limits.idle_ms", 999, 1_000, "between two calls"),
             ("limits.idle_ms", 86_400_001, 86_400_000, "more than a day"),
-            ("limits.window_bytes", 1_048_575, 1_048_576, "over an ocean"),
+            (
+                "limits.window_bytes",
+                1_048_575,
+                1_048_576,
+                "intercontinental",
+            ),
             ("limits.drain_notice_ms", 600_001, 600_000, "ten minutes"),
         ];
         for (key, wrong, nearest, why) in cases {

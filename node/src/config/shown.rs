@@ -29,8 +29,8 @@ pub(super) fn shown(raw: &Raw) -> String {
     });
     match text {
         Ok(Ok(text)) => text,
-        Ok(Err(error)) => format!("# can't be shown: {error}\n"),
-        Err(error) => format!("# can't be shown: {error}\n"),
+        Ok(Err(error)) => format!("# cannot print the configuration: {error}\n"),
+        Err(error) => format!("# cannot print the configuration: {error}\n"),
     }
 }
 

@@ -17,21 +17,21 @@ impl Config {
         }
         if self.data_dir.starts_with("~") {
             slips.push(format!(
-                "data_dir is {}, a folder that is really called ~: write the whole path",
+                "data_dir is {}, but ~ is not expanded: use an absolute path",
                 self.data_dir.display()
             ));
         }
         let collector = self.traces.collector.as_deref();
         if let Some(collector) = collector.filter(|collector| !collector.contains("://")) {
             slips.push(format!(
-                "traces.collector is {collector}, which is spoken to over TLS: write http://{collector} for clear text"
+                "traces.collector is {collector}, which implies TLS: use http://{collector} for plaintext"
             ));
         }
         let domain = self.clients.function_domain.as_deref();
         let is_domain = |domain: &str| domain.is_empty() || domain.split('.').all(is_label);
         if let Some(domain) = domain.filter(|domain| !is_domain(domain)) {
             slips.push(format!(
-                "clients.function_domain is {domain}, which no host ends with: write a domain such as fn.example.com"
+                "clients.function_domain is {domain}, which matches no host: use a domain such as fn.example.com"
             ));
         }
         slips
@@ -43,7 +43,7 @@ fn of_level(directive: &str) -> Option<String> {
     let word = directive.trim().to_ascii_lowercase();
     let meant = spelling::meant(&word, LEVELS.into_iter())?;
     Some(format!(
-        "log.filter has {word:?}, which counts as the name of a module: write {meant:?} for the level"
+        "log.filter has {word:?}, which is treated as a module name: use {meant:?} for the level"
     ))
 }
 
@@ -56,8 +56,7 @@ fn without_level(filter: &str) -> Option<String> {
     let names = !filter.trim().is_empty() && !filter.split(',').any(is_level);
     names.then(|| {
         format!(
-            "log.filter is {filter:?}, which names modules and no level: nothing else is logged; write \"info,{filter}\" for \
-             the rest"
+            "log.filter is {filter:?}, which has no default level, so other modules log nothing: use \"info,{filter}\""
         )
     })
 }
@@ -69,11 +68,7 @@ mod tests {
     #[test]
     fn a_word_that_is_nearly_a_level_is_a_slip() {
         for (word, meant) in [("inof", "info"), (" Warnn", "warn"), ("debgu", "debug")] {
-            assert!(
-                of_level(word)
-                    .unwrap()
-                    .contains(&format!("write {meant:?}"))
-            );
+            assert!(of_level(word).unwrap().contains(&format!("use {meant:?}")));
         }
         for good in ["info", "TRACE", "h2", "pontoon_proxy", "h2=inof", ""] {
             assert_eq!(of_level(good), None, "{good}");

@@ -14,9 +14,13 @@ pub(super) fn check(raw: raw::Webhook, clear_text: bool) -> Result<Option<Webhoo
             clear_text,
         },
         (Some(_), None) => {
-            return bad("webhook.secret_file is missing: the receiver knows by it who sends");
+            return bad(
+                "webhook.secret_file is missing: set it, so that the receiver can verify the sender",
+            );
         }
-        (None, Some(_)) => return bad("webhook.url is missing"),
+        (None, Some(_)) => {
+            return bad("webhook.url is missing: set it, or remove webhook.secret_file");
+        }
     };
     let checked = webhook.receiver("0", "0");
     checked.map_err(|why| ConfigError(format!("webhook.url {why}")))?;

@@ -15,12 +15,13 @@ use pontoon_net::socket;
 use pontoon_net::text;
 use pontoon_net::tls::Stream;
 use pontoon_net::tls::dial::Trust;
+use pontoon_proto::grpc::code_name;
 use serde::Serialize;
 use std::path::PathBuf;
 use std::time::Duration;
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 use tonic::transport::Channel;
-use tonic::{Code, Request, Status};
+use tonic::{Request, Status};
 
 /// The port of a gateway address that names none.
 const PORT: u16 = 10081;
@@ -46,7 +47,7 @@ pub enum Output {
 /// The options of `pontoon call`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Options {
-    /// Address of a node or load balancer; the port is 10081 if left out, and 10443 with https://, which stands for TLS
+    /// Address of a node or load balancer; use https:// for TLS. The default port is 10081, or 10443 with https://
     #[arg(
         long,
         env = "GRPC_GATEWAY_ADDR",
@@ -54,7 +55,7 @@ pub struct Options {
         default_value = "127.0.0.1"
     )]
     pub endpoint: String,
-    /// File with the CA of the certificate that clients are shown, for https://
+    /// CA certificate file to verify the server, for https://
     #[arg(long, env = "PONTOON_CA_FILE", value_name = "PATH")]
     pub ca_file: Option<PathBuf>,
     /// Function to call
@@ -77,13 +78,13 @@ pub struct Options {
         value_name = "N"
     )]
     pub x: i64,
-    /// Number of calls to make, one after the other on one connection
+    /// Number of sequential calls to make on one connection
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub times: u32,
-    /// Send the calls as messages of one stream, one a second, without a time limit
+    /// Send the calls as messages of one stream, one per second, without a timeout
     #[arg(long, conflicts_with = "timeout")]
     pub stream: bool,
-    /// Time limit for each call, in seconds
+    /// Timeout for each call, in seconds
     #[arg(long, default_value_t = 30, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=86_400))]
     pub timeout: u64,
     /// Output format
@@ -114,7 +115,7 @@ pub enum Error {
         request_id: Option<String>,
     },
     /// The answer is not the demo function's.
-    #[error("the answer has no output `{0}`: FUNCTION_ID may name another function than the demo")]
+    #[error("the response has no output `{0}`: check that FUNCTION_ID is the demo function")]
     UnexpectedAnswer(&'static str),
 }
 
@@ -225,7 +226,7 @@ impl Caller {
         let address = address(&settings.endpoint)?;
         if let Err(error) = address.parse::<http::uri::Authority>() {
             return Err(Error::Usage(format!(
-                "`{address}` is not an address: {error}"
+                "`{address}` is not a valid address: {error}"
             )));
         }
         let is_secure = settings.endpoint.starts_with("https://");
@@ -295,7 +296,7 @@ fn failed(status: Status) -> Error {
 
 fn trust(settings: &CallSettings) -> Result<Trust, Error> {
     let file = settings.ca_file.as_deref().ok_or_else(|| {
-        let text = "https:// needs the CA of the certificate that clients are shown: use --ca-file or PONTOON_CA_FILE";
+        let text = "https:// requires the CA that signed the server's certificate: use --ca-file or PONTOON_CA_FILE";
         Error::Usage(text.to_owned())
     })?;
     Trust::open(file).map_err(|problem| Error::Usage(problem.0))
@@ -317,7 +318,7 @@ fn metadata(settings: &CallSettings) -> Result<MetadataMap, Error> {
     let mut put = |name: &'static str, value: &str, what: &str| -> Result<(), Error> {
         let mut value: MetadataValue<Ascii> = value.parse().map_err(|_| {
             Error::Usage(format!(
-                "{what} has characters that gRPC metadata can't have"
+                "{what} contains characters that are not allowed in gRPC metadata"
             ))
         })?;
         value.set_sensitive(name == "authorization");
@@ -406,29 +407,6 @@ fn read(
 
 fn request_id(metadata: &MetadataMap) -> Option<String> {
     Some(metadata.get("nvcf-reqid")?.to_str().ok()?.to_owned())
-}
-
-/// The status code by its name in the gRPC specification.
-pub fn code_name(code: Code) -> &'static str {
-    match code {
-        Code::Ok => "OK",
-        Code::Cancelled => "CANCELLED",
-        Code::Unknown => "UNKNOWN",
-        Code::InvalidArgument => "INVALID_ARGUMENT",
-        Code::DeadlineExceeded => "DEADLINE_EXCEEDED",
-        Code::NotFound => "NOT_FOUND",
-        Code::AlreadyExists => "ALREADY_EXISTS",
-        Code::PermissionDenied => "PERMISSION_DENIED",
-        Code::ResourceExhausted => "RESOURCE_EXHAUSTED",
-        Code::FailedPrecondition => "FAILED_PRECONDITION",
-        Code::Aborted => "ABORTED",
-        Code::OutOfRange => "OUT_OF_RANGE",
-        Code::Unimplemented => "UNIMPLEMENTED",
-        Code::Internal => "INTERNAL",
-        Code::Unavailable => "UNAVAILABLE",
-        Code::DataLoss => "DATA_LOSS",
-        Code::Unauthenticated => "UNAUTHENTICATED",
-    }
 }
 
 #[cfg(test)]

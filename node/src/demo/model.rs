@@ -31,10 +31,10 @@ pub enum Refusal {
     )]
     NoSession,
     /// The sum left the range of an INT64; it stays as it was.
-    #[error("the running sum would leave the range of INT64")]
+    #[error("the running sum would overflow INT64")]
     Overflow,
     /// Too many sessions.
-    #[error("this worker already remembers {SESSIONS_MAX} sessions, which is its maximum")]
+    #[error("this worker has reached its limit of {SESSIONS_MAX} sessions")]
     Full,
 }
 

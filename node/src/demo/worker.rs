@@ -46,13 +46,13 @@ const STREAMS_MAX: u32 = 1024;
 /// The options of `pontoon demo-worker`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Options {
-    /// Address to listen on; port 0 takes any free port
+    /// Address to listen on; port 0 picks a free port
     #[arg(long, default_value = "127.0.0.1:8001", value_name = "HOST:PORT")]
     pub listen: String,
-    /// Name of the worker, which the model `sum` puts into its answers
+    /// Name of the worker, which the model `sum` includes in its responses
     #[arg(long, default_value = "demo-worker")]
     pub name: String,
-    /// Print the address once the worker listens on it
+    /// Print the address once the worker is listening
     #[arg(long)]
     pub print_address: bool,
     /// Exit when standard input closes, so that this process never outlives its parent

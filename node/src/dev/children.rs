@@ -126,7 +126,7 @@ impl Children {
         let process = find(&mut processes, name)?;
         if let Some(running) = process.alive() {
             return Err(Error::new(format!(
-                "{name} is running already, as process {}",
+                "{name} is already running, as process {}",
                 running.pid
             )));
         }
@@ -151,8 +151,8 @@ impl Children {
         match how {
             Ok(how) => Ok(how.ok().and_then(|how| how.clone()).unwrap_or_default()),
             Err(_) => Err(Error::new(format!(
-                "{name} (process {}) is still running after {STOP_WITHIN:?}, because it lets its calls \
-                 or sessions finish; `kill` in place of `stop` ends it at once",
+                "{name} (process {}) is still running after {STOP_WITHIN:?}, because it is draining; use `kill` \
+                 instead of `stop` to end it immediately",
                 running.pid
             ))),
         }
@@ -297,9 +297,9 @@ fn describe(status: std::io::Result<ExitStatus>) -> String {
         Ok(status) => match (status.code(), status.signal()) {
             (Some(code), _) => format!("exit code {code}"),
             (None, Some(signal)) => format!("signal {signal}"),
-            (None, None) => "an unknown end".to_owned(),
+            (None, None) => "an unknown status".to_owned(),
         },
-        Err(error) => format!("an unknown end ({error})"),
+        Err(error) => format!("an unknown status ({error})"),
     }
 }
 
@@ -339,7 +339,7 @@ mod tests {
                 .start("a")
                 .unwrap_err()
                 .to_string()
-                .contains("is running already")
+                .contains("is already running")
         );
         assert_eq!(children.end("a", Signal::KILL).await.unwrap(), "signal 9");
         assert!(children.end("a", Signal::TERM).await.is_err());

@@ -84,7 +84,7 @@ where
 pub(super) async fn ask(socket: &Path, request: &Request) -> Result<String, Error> {
     let gone = |error: std::io::Error| {
         Error::new(format!(
-            "no `pontoon dev` answers on {}: {error}",
+            "no `pontoon dev` is listening on {}: {error}",
             socket.display()
         ))
     };
@@ -96,10 +96,13 @@ pub(super) async fn ask(socket: &Path, request: &Request) -> Result<String, Erro
         .map_err(gone)?;
     let line = tokio::time::timeout(ANSWER_WITHIN, read_line(stream))
         .await
-        .map_err(|_| Error::new(format!("no answer within {ANSWER_WITHIN:?}")))?
+        .map_err(|_| Error::new(format!("no response within {ANSWER_WITHIN:?}")))?
         .map_err(gone)?;
-    let answer: Reply = serde_json::from_str(&line)
-        .map_err(|error| Error::new(format!("`pontoon dev` ended before it answered ({error})")))?;
+    let answer: Reply = serde_json::from_str(&line).map_err(|error| {
+        Error::new(format!(
+            "`pontoon dev` exited before it responded ({error})"
+        ))
+    })?;
     match answer.ok {
         true => Ok(answer.text),
         false => Err(Error::new(answer.text)),
@@ -143,6 +146,6 @@ mod tests {
         assert_eq!(ask(&path, &request).await.unwrap_err().to_string(), "no");
         server.await.unwrap();
         let error = ask(&path, &request).await.unwrap_err().to_string();
-        assert!(error.contains("no `pontoon dev` answers"), "{error}");
+        assert!(error.contains("no `pontoon dev` is listening"), "{error}");
     }
 }

@@ -35,7 +35,7 @@ pub(super) fn percent(text: &str) -> Result<f64, String> {
     number
         .filter(|percent| (0.0..=50.0).contains(percent))
         .map(|percent| percent / 100.0)
-        .ok_or_else(|| "write a share from 0% to 50%, for example 1%".to_owned())
+        .ok_or_else(|| "expected a percentage from 0% to 50%, for example 1%".to_owned())
 }
 
 /// The proxy between all regions.

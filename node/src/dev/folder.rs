@@ -55,7 +55,7 @@ impl Folder {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
                 return Err(Error::new(format!(
-                    "another `pontoon dev` is running on {}: end it with Ctrl-C, or use another --data-dir",
+                    "another `pontoon dev` is running on {}: stop it with Ctrl-C, or use another --data-dir",
                     root.display()
                 )));
             }
@@ -115,7 +115,7 @@ impl Folder {
 
 /// The socket of the cluster that runs on this folder, or of the one that was started last.
 pub(super) fn find_socket(data_dir: Option<&Path>) -> Result<PathBuf, Error> {
-    let none = || Error::new("no running `pontoon dev` found: start one, or name its --data-dir");
+    let none = || Error::new("no running `pontoon dev` found: start one, or pass its --data-dir");
     let root = match data_dir {
         Some(path) => path.to_owned(),
         None => PathBuf::from(
@@ -146,7 +146,7 @@ fn runtime_folder() -> Result<PathBuf, Error> {
     let about = fs::symlink_metadata(&path).map_err(|error| Error::file("open", &path, &error))?;
     if !about.is_dir() || about.uid() != user || about.mode() & 0o022 != 0 {
         return Err(Error::new(format!(
-            "{} is not a folder that only you may write to: remove it",
+            "{} must be a directory that only you can write to: remove it",
             path.display()
         )));
     }
@@ -158,7 +158,7 @@ fn make(path: &Path) -> Result<(), Error> {
         .recursive(true)
         .mode(0o700)
         .create(path)
-        .map_err(|error| Error::file("make the folder", path, &error))
+        .map_err(|error| Error::file("create the directory", path, &error))
 }
 
 #[cfg(test)]

@@ -44,32 +44,32 @@ const TAIL_LINES: usize = 8;
 pub struct Options {
     #[command(subcommand)]
     action: Option<Action>,
-    /// Number of nodes in each of the three regions [default: 1, or the data folder's]
+    /// Number of nodes in each of the three regions [default: 1, or the value saved in --data-dir]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=5))]
     nodes_per_region: Option<u32>,
-    /// Number of workers in each region, each with its sidecar [default: 1, or the data folder's]
+    /// Number of workers in each region, each with its sidecar [default: 1, or the value saved in --data-dir]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=20))]
     workers_per_region: Option<u32>,
-    /// Maximum number of sessions on one worker at a time [default: 8, or the data folder's]
+    /// Maximum number of concurrent sessions per worker [default: 8, or the value saved in --data-dir]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=16384))]
     slots: Option<u32>,
-    /// Folder that keeps the cluster until the next start [default: a temporary one]
-    #[arg(long, value_name = "FOLDER")]
+    /// Data directory, which keeps the cluster's state between runs [default: a temporary directory]
+    #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
     /// File to write once the cluster is ready: addresses, process ids, API key and admin token, as JSON
     #[arg(long, value_name = "FILE")]
     ready_file: Option<PathBuf>,
-    /// Ports: the well-known ones for the first node, free ones for all, or free ones of a range for all
+    /// Ports to use: the default ports for the first node, any free ports, or free ports in a range
     #[arg(long, value_name = "default|auto|FROM-TO", default_value = "default")]
     ports: ports::Choice,
     /// Use TLS between nodes, for sidecars, for the admin API and on a second port for clients, with certificates
-    /// that are created in the data folder
+    /// that are created in the data directory
     #[arg(long)]
     tls: bool,
-    /// Round trip between any two regions, for example 80ms; clients are in the region that they call [Linux only]
+    /// Round-trip time between any two regions, for example 80ms; clients are in the region that they call [Linux only]
     #[arg(long, value_name = "TIME", value_parser = pontoon_ctl::duration)]
     rtt: Option<Duration>,
-    /// Share of packets that are lost between regions, for example 1% [Linux only]
+    /// Packet loss between regions, for example 1% [Linux only]
     #[arg(long, value_name = "PERCENT", value_parser = distance::percent)]
     loss: Option<f64>,
     /// Exit when standard input closes, so that this process never outlives its parent
@@ -82,11 +82,11 @@ pub struct Options {
 enum Action {
     /// Stop a node, worker or sidecar of the running cluster (SIGTERM)
     Stop(Target),
-    /// Start a node, worker or sidecar again
+    /// Start a stopped node, worker or sidecar
     Start(Target),
     /// Kill a node, worker or sidecar (SIGKILL)
     Kill(Target),
-    /// Cut the network between a worker's sidecar and all nodes for a time; returns immediately
+    /// Simulate a network outage between a worker's sidecar and all nodes; returns immediately
     Cut {
         #[command(flatten)]
         target: Target,
@@ -101,8 +101,8 @@ enum Action {
 struct Target {
     /// Name of the process: us-east-1, us-east-worker-1, us-east-sidecar-1, ...
     name: String,
-    /// Data folder of the cluster [default: that of the cluster that was started last]
-    #[arg(long, value_name = "FOLDER")]
+    /// Data directory of the cluster [default: the most recently started cluster]
+    #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
 }
 
@@ -161,7 +161,7 @@ async fn up(options: Options) -> Result<(), Error> {
         Err(Failure::AfterStart(_)) if folder.temporary => {
             // What happened is in there; the user is told where.
             let logs = folder.layout.root.join("logs");
-            progress(&format!("the logs stay in {}", logs.display()));
+            progress(&format!("the logs are kept in {}", logs.display()));
         }
         _ => folder.leave(&socket),
     }
@@ -184,7 +184,7 @@ impl From<Error> for Failure {
 
 async fn run_in(folder: &Folder, socket: &Path, options: Options) -> Result<(), Failure> {
     let program = std::env::current_exe()
-        .map_err(|error| Error::new(format!("cannot find this program's file: {error}")))?;
+        .map_err(|error| Error::new(format!("cannot find the path of this executable: {error}")))?;
     let mut layout = folder.layout.clone();
     layout.tls = options.tls;
     layout.apart = options.rtt.is_some() || options.loss.is_some();
@@ -237,7 +237,7 @@ async fn run_in(folder: &Folder, socket: &Path, options: Options) -> Result<(), 
             () = report(&mut exits, &folder.layout.root) => {}
         }
     }
-    progress("ending every process");
+    progress("stopping all processes");
     children.end_all().await;
     started.map(drop).map_err(Failure::AfterStart)
 }
@@ -289,13 +289,13 @@ impl Dev {
             self.spawn(&node.name, plan::node_arguments(&self.layout, node))?;
         }
         progress(&format!(
-            "{} nodes started; they elect leaders",
+            "{} nodes started; waiting for leader election",
             self.nodes.len()
         ));
         for node in &self.nodes {
             setup::ready(node, || self.alive()).await?;
         }
-        progress("every node is ready; creating the demo's tenant, function and keys");
+        progress("all nodes are ready; creating the demo tenant, function and keys");
         let admins = setup::Admins::new(&self.layout, &self.nodes, &self.saved.admin_token)?;
         admins.prepare(&mut self.saved).await?;
         self.saved.store(&self.layout)?;
@@ -319,7 +319,7 @@ impl Dev {
             self.spawn(&worker.sidecar, arguments)?;
         }
         progress(&format!(
-            "{} workers and sidecars started; they attach",
+            "{} workers and sidecars started; waiting for them to attach",
             self.workers.len()
         ));
         let workers = self.workers.len();
@@ -361,7 +361,7 @@ impl Dev {
             if let Some(how) = self.children.ended(name) {
                 let log = self.layout.log(name);
                 return Err(Error::new(format!(
-                    "{name} ended with {how}; the end of {}:\n{}",
+                    "{name} exited with {how}; last lines of {}:\n{}",
                     log.display(),
                     tail(&log)
                 )));
@@ -404,7 +404,7 @@ impl Dev {
         };
         self.distance.cut(&worker.sidecar, time);
         Ok(format!(
-            "{} is cut off from all nodes for {time:?}",
+            "{} is disconnected from all nodes for {time:?}",
             worker.name
         ))
     }
@@ -425,7 +425,7 @@ impl Dev {
                     .children
                     .end(&name, rustix::process::Signal::KILL)
                     .await?;
-                format!("{name} is dead ({how})")
+                format!("{name} was killed ({how})")
             }
             Verb::Cut(time) => self.cut(&name, time)?,
             Verb::Start => {
@@ -437,7 +437,7 @@ impl Dev {
                     Some(how) => {
                         let log = self.layout.log(&name);
                         Err(Error::new(format!(
-                            "{name} ended with {how}; {}",
+                            "{name} exited with {how}; {}",
                             tail(&log)
                         )))
                     }
@@ -448,7 +448,7 @@ impl Dev {
                 {
                     setup::listening(&name, &worker.address.to_string(), gone).await?;
                 }
-                format!("{name} runs as process {pid}")
+                format!("{name} is running as process {pid}")
             }
         };
         self.write_ready_file()?;
@@ -478,7 +478,7 @@ async fn answer(listener: UnixListener, dev: Arc<Dev>) {
 async fn report(exits: &mut tokio::sync::mpsc::Receiver<children::Exit>, root: &Path) {
     while let Some(exit) = exits.recv().await {
         eprintln!(
-            "pontoon dev: {} (process {}) ended: {}; its log is {}; `pontoon dev start {} --data-dir {}` starts it again",
+            "pontoon dev: {} (process {}) exited: {}; its log is {}; `pontoon dev start {} --data-dir {}` restarts it",
             exit.name,
             exit.pid,
             exit.how,

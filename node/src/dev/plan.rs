@@ -84,7 +84,7 @@ impl Ports {
             ("peers", self.peer),
             ("the admin API", self.admin),
             ("ops", self.ops),
-            ("DNS questions", self.dns),
+            ("DNS queries", self.dns),
         ]
     }
 

@@ -132,7 +132,7 @@ async fn is_free(what: &str, port: u16, until: Instant) -> Result<(), Error> {
     }
     free.map_err(|error| {
         Error::new(format!(
-            "{error} (another `pontoon dev` may be running; `pontoon dev --ports auto` takes free ports)"
+            "{error} (another `pontoon dev` may be running; `pontoon dev --ports auto` picks free ports)"
         ))
     })
 }

@@ -57,7 +57,7 @@ impl Saved {
         };
         serde_json::from_str(&text).map(Some).map_err(|error| {
             Error::new(format!(
-                "{} is not what `pontoon dev` writes ({error}): use another --data-dir",
+                "{} is not a valid `pontoon dev` state file ({error}): use another --data-dir",
                 path.display()
             ))
         })
@@ -100,7 +100,8 @@ impl Saved {
         ] {
             if wanted.is_some_and(|wanted| wanted != found) {
                 return Err(Error::new(format!(
-                    "this data folder's cluster was made with --{flag} {found}: leave the flag out, or use another --data-dir"
+                    "the cluster in this data directory was created with --{flag} {found}: omit the flag, or use \
+                     another --data-dir"
                 )));
             }
         }

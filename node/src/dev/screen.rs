@@ -3,7 +3,7 @@
 //! Every line works as it stands in a fresh shell, in this order.
 
 use super::plan::{DEFAULT_PORTS, Layout, ZONE};
-use super::ready::{Ready, ReadyNode, ReadySidecar};
+use super::ready::{Ready, ReadyNode};
 use pontoon_net::text::shell_word;
 use std::fmt::Write as _;
 use std::path::Path;
@@ -37,8 +37,8 @@ fn write(out: &mut String, ready: &Ready, layout: &Layout, program: &Path) -> st
     let (Some(first), Some(last)) = (nodes.first(), nodes.last()) else {
         return Ok(());
     };
-    writeln!(out, "Pontoon is up. Ctrl-C ends all of it.")?;
-    writeln!(out, "Watch it in a browser: http://{}/\n", first.ops)?;
+    writeln!(out, "Pontoon is up. Press Ctrl-C to stop it.")?;
+    writeln!(out, "Console: http://{}/", first.ops)?;
     writeln!(out, "  {:<22} {:>7}  addresses", "process", "pid")?;
     for node in &nodes {
         let ReadyNode {
@@ -59,26 +59,18 @@ fn write(out: &mut String, ready: &Ready, layout: &Layout, program: &Path) -> st
             "  {name:<22} {pid:>7}  clients {client}{tls}, admin {admin}, metrics http://{ops}/metrics"
         )?;
     }
-    for region in &ready.regions {
-        for (sidecar, number) in region.sidecars.iter().zip(1..) {
-            let ReadySidecar {
-                pid,
-                worker_pid,
-                worker,
-            } = sidecar;
-            let name = &region.name;
-            let row = format!("{name}-worker-{number}");
-            writeln!(out, "  {row:<22} {worker_pid:>7}  {worker}")?;
-            let row = format!("{name}-sidecar-{number}");
-            writeln!(out, "  {row:<22} {pid:>7}")?;
-        }
-    }
+    let workers: usize = ready
+        .regions
+        .iter()
+        .map(|region| region.sidecars.len())
+        .sum();
+    writeln!(out, "  {workers} workers, each with a sidecar")?;
     writeln!(
         out,
-        "  logs, configuration and one script per process: {}\n",
+        "  logs, configuration and start scripts: {}",
         layout.root.display()
     )?;
-    writeln!(out, "Paste into another shell:\n")?;
+    writeln!(out, "\n# Paste into another shell:")?;
     writeln!(out, "export GRPC_GATEWAY_ADDR={}", gateway(first))?;
     writeln!(out, "export FUNCTION_ID={}", ready.function_id)?;
     writeln!(
@@ -86,19 +78,16 @@ fn write(out: &mut String, ready: &Ready, layout: &Layout, program: &Path) -> st
         "export FUNCTION_VERSION_ID={}",
         ready.function_version_id
     )?;
-    writeln!(out, "export API_KEY={}\n", ready.api_key)?;
-    writeln!(
-        out,
-        "Call with the built-in client; keep the session's id:\n"
-    )?;
+    writeln!(out, "export API_KEY={}", ready.api_key)?;
+    writeln!(out, "# Call the demo function, and save the session id:")?;
     writeln!(out, "{pontoon} call --x 40")?;
     writeln!(
         out,
-        "ID=$({pontoon} call --x 40 -o json | sed 's/.*\"request_id\":\"\\([^\"]*\\)\".*/\\1/'); echo $ID\n"
+        "ID=$({pontoon} call --x 40 -o json | sed 's/.*\"request_id\":\"\\([^\"]*\\)\".*/\\1/'); echo $ID"
     )?;
     writeln!(
         out,
-        "Kill the node that took the call; resume through another region, the sum goes on:\n"
+        "# Kill the node that served the call, and resume the session through another region:"
     )?;
     writeln!(out, "kill -9 {}", first.pid)?;
     writeln!(
@@ -106,33 +95,24 @@ fn write(out: &mut String, ready: &Ready, layout: &Layout, program: &Path) -> st
         "{pontoon} call --endpoint {} --request-id $ID --x 2",
         last.client
     )?;
-    writeln!(out, "{pontoon} dev start {} {of}\n", first.name)?;
+    writeln!(out, "{pontoon} dev start {} {of}", first.name)?;
     writeln!(
         out,
-        "Cut a worker's network while a stream runs; the stream pauses, and continues:\n"
+        "# Disconnect a worker during a stream. The stream pauses, then continues:"
     )?;
     let worker = format!("{}-worker-1", ready.regions[0].name);
     writeln!(
         out,
         "(sleep 3; {pontoon} dev cut {worker} --for 20s {of}) &"
     )?;
-    writeln!(out, "{pontoon} call --stream --times 30\n")?;
+    writeln!(out, "{pontoon} call --stream --times 30")?;
     let (host, port) = first.dns.rsplit_once(':').unwrap_or_default();
+    writeln!(out, "# Find the nearest ready nodes by DNS:")?;
     writeln!(
         out,
-        "Ask a node by DNS for the nearest ones that are ready; all are on this machine, so that only SRV\n\
-         records, which have ports, tell them apart (docs/guides/dns.md):\n"
+        "dig @{host} -p {port} +short SRV _pontoon-client._tcp.{ZONE}"
     )?;
-    writeln!(
-        out,
-        "dig @{host} -p {port} +short SRV _pontoon-client._tcp.{ZONE}\n"
-    )?;
-    writeln!(
-        out,
-        "Call with Python, as plain gRPC and with tritonclient:\n"
-    )?;
-    writeln!(out, "{}", PYTHON.trim_start())?;
-    writeln!(out, "Look inside:\n")?;
+    writeln!(out, "# Inspect and control the cluster:")?;
     let (scheme, ca) = match &ready.ca_file {
         None => ("http", String::new()),
         Some(path) => ("https", format!(" PONTOON_CA_FILE={}", shell_word(path))),
@@ -148,48 +128,17 @@ fn write(out: &mut String, ready: &Ready, layout: &Layout, program: &Path) -> st
         out,
         "{pontoon} dev stop|start|kill {} {of}   # or a worker or sidecar, us-east-sidecar-1",
         last.name
+    )?;
+    write!(
+        out,
+        "# To call it from Python, see docs/get-started/first-steps.md"
     )
 }
-
-/// No Pontoon code in it: the protocol's generated stubs, and its own client library.
-const PYTHON: &str = r#"
-python3 -m venv /tmp/pontoon-python
-/tmp/pontoon-python/bin/pip install -q 'tritonclient[grpc]'
-/tmp/pontoon-python/bin/python - <<'END'
-import os, grpc, numpy, tritonclient.grpc as triton
-from tritonclient.grpc import service_pb2, service_pb2_grpc
-
-gateway = os.environ["GRPC_GATEWAY_ADDR"]
-gateway = gateway if ":" in gateway else gateway + ":10081"
-metadata = {
-    "function-id": os.environ["FUNCTION_ID"],
-    "function-version-id": os.environ["FUNCTION_VERSION_ID"],
-    "authorization": "Bearer " + os.environ["API_KEY"],
-}
-
-channel = grpc.insecure_channel(gateway)
-stub = service_pb2_grpc.GRPCInferenceServiceStub(channel)
-request = service_pb2.ModelInferRequest(model_name="sum")
-x = request.inputs.add(name="x", datatype="INT64", shape=[1])
-x.contents.int64_contents.append(40)
-response, call = stub.ModelInfer.with_call(request, metadata=list(metadata.items()))
-session = dict(call.initial_metadata())["nvcf-reqid"]
-print(response.outputs[0].contents.int64_contents[0], "in session", session)
-channel.close()
-
-client = triton.InferenceServerClient(gateway)
-x = triton.InferInput("x", [1], "INT64")
-x.set_data_from_numpy(numpy.array([2]))
-result = client.infer("sum", [x], headers={**metadata, "nvcf-reqid": session})
-print(result.as_numpy("sum")[0], "in session", result.as_numpy("session")[0].decode())
-client.close()
-END
-"#;
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::dev::ready::Region;
+    use crate::dev::ready::{ReadySidecar, Region};
 
     fn node(name: &str, client: &str) -> ReadyNode {
         ReadyNode {
@@ -239,6 +188,8 @@ mod tests {
             },
             Path::new("/bin/pontoon"),
         );
+        // With a third node and the five lines of progress, all of it fits a terminal of 40 lines.
+        assert!(screen.lines().count() + 1 + 5 <= 40, "{screen}");
         assert!(screen.contains("and with TLS 127.0.0.1:8, admin"));
         for line in [
             "export GRPC_GATEWAY_ADDR=127.0.0.1",

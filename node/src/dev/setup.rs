@@ -266,13 +266,15 @@ impl Admins {
                         id: worker.id,
                         dry_run: false,
                     };
-                    write("evict a worker of the last start", async || {
-                        match client.clone().evict_worker(timed(request.clone())).await {
-                            Err(status) if status.code() == Code::NotFound => {
-                                Ok(tonic::Response::new(Default::default()))
-                            }
-                            evicted => evicted,
+                    write("evict a worker of the previous run", async || match client
+                        .clone()
+                        .evict_worker(timed(request.clone()))
+                        .await
+                    {
+                        Err(status) if status.code() == Code::NotFound => {
+                            Ok(tonic::Response::new(Default::default()))
                         }
+                        evicted => evicted,
                     })
                     .await?;
                 }
@@ -284,14 +286,20 @@ impl Admins {
     /// Waits until every node writes the newest entry format, which limits and other settings need.
     pub(super) async fn newest_format(&self) -> Result<(), Error> {
         for (node, client) in &self.0 {
-            wait_for(&format!("the newest entry format at {node}"), async || {
-                let asked = client.clone().get_cluster(timed(GetClusterRequest {}));
-                Ok(match asked.await {
-                    Ok(reply) if reply.get_ref().format >= u32::from(FORMAT) => Check::Done,
-                    Ok(reply) => Check::Missing(format!("it writes {}", reply.get_ref().format)),
-                    Err(status) => Check::Missing(status_text(&status)),
-                })
-            })
+            wait_for(
+                &format!("enabling the newest entry format on {node}"),
+                async || {
+                    let asked = client.clone().get_cluster(timed(GetClusterRequest {}));
+                    Ok(match asked.await {
+                        Ok(reply) if reply.get_ref().format >= u32::from(FORMAT) => Check::Done,
+                        Ok(reply) => Check::Missing(format!(
+                            "it still writes format {}",
+                            reply.get_ref().format
+                        )),
+                        Err(status) => Check::Missing(status_text(&status)),
+                    })
+                },
+            )
             .await?;
         }
         Ok(())
@@ -309,54 +317,51 @@ impl Admins {
         let attached_min = self.0.len().min(2);
         let (version, function) = (saved.version.to_string(), saved.function.to_string());
         for (node, client) in &self.0 {
-            wait_for(
-                &format!("attaching the workers, as {node} sees it,"),
-                async || {
-                    gone()?;
-                    let mut client = client.clone();
-                    let list = match client
-                        .list_workers(timed(ListWorkersRequest::default()))
-                        .await
-                    {
-                        Ok(reply) => reply.into_inner().workers,
-                        Err(status) => return Ok(Check::Missing(status_text(&status))),
-                    };
-                    let ready = list.iter().filter(|worker| {
-                        worker.version_id == version
-                            && worker.state == "ready"
-                            && worker.attached_at.len() >= attached_min
-                            && !earlier.contains(&worker.id)
-                    });
-                    let ready = ready.count();
-                    if ready < workers {
-                        return Ok(Check::Missing(format!(
-                            "{ready} of {workers} workers are ready"
-                        )));
-                    }
-                    let request = ListVersionsRequest {
-                        function_id: function.clone(),
-                    };
-                    let versions = match client.list_versions(timed(request)).await {
-                        Ok(reply) => reply.into_inner().versions,
-                        Err(status) => return Ok(Check::Missing(status_text(&status))),
-                    };
-                    let keys = match client.list_keys(timed(ListKeysRequest {})).await {
-                        Ok(reply) => reply.into_inner().keys,
-                        Err(status) => return Ok(Check::Missing(status_text(&status))),
-                    };
-                    Ok(
-                        match (
-                            versions.iter().any(|one| one.id == version),
-                            keys.len() >= 2,
-                        ) {
-                            (true, true) => Check::Done,
-                            _ => Check::Missing(
-                                "the node does not know the version or its keys yet".to_owned(),
-                            ),
-                        },
-                    )
-                },
-            )
+            wait_for(&format!("attaching the workers to {node}"), async || {
+                gone()?;
+                let mut client = client.clone();
+                let list = match client
+                    .list_workers(timed(ListWorkersRequest::default()))
+                    .await
+                {
+                    Ok(reply) => reply.into_inner().workers,
+                    Err(status) => return Ok(Check::Missing(status_text(&status))),
+                };
+                let ready = list.iter().filter(|worker| {
+                    worker.version_id == version
+                        && worker.state == "ready"
+                        && worker.attached_at.len() >= attached_min
+                        && !earlier.contains(&worker.id)
+                });
+                let ready = ready.count();
+                if ready < workers {
+                    return Ok(Check::Missing(format!(
+                        "{ready} of {workers} workers are ready"
+                    )));
+                }
+                let request = ListVersionsRequest {
+                    function_id: function.clone(),
+                };
+                let versions = match client.list_versions(timed(request)).await {
+                    Ok(reply) => reply.into_inner().versions,
+                    Err(status) => return Ok(Check::Missing(status_text(&status))),
+                };
+                let keys = match client.list_keys(timed(ListKeysRequest {})).await {
+                    Ok(reply) => reply.into_inner().keys,
+                    Err(status) => return Ok(Check::Missing(status_text(&status))),
+                };
+                Ok(
+                    match (
+                        versions.iter().any(|one| one.id == version),
+                        keys.len() >= 2,
+                    ) {
+                        (true, true) => Check::Done,
+                        _ => Check::Missing(
+                            "the node does not know the version or its keys yet".to_owned(),
+                        ),
+                    },
+                )
+            })
             .await?;
         }
         Ok(())
@@ -393,9 +398,9 @@ pub(super) async fn serves_calls(node: &Node, saved: &Saved, key: &str) -> Resul
                 Check::Done
             }
             Err(error) => Check::Missing(error.to_string()),
-            Ok(_) => {
-                Check::Missing("the node answers for a session that does not exist".to_owned())
-            }
+            Ok(_) => Check::Missing(
+                "the node accepted a call for a session that does not exist".to_owned(),
+            ),
         })
     })
     .await
@@ -436,7 +441,7 @@ fn timed<T>(message: T) -> Request<T> {
 fn status_text(status: &Status) -> String {
     format!(
         "{}: {}",
-        demo::call::code_name(status.code()),
+        pontoon_proto::grpc::code_name(status.code()),
         status.message()
     )
 }
@@ -458,5 +463,5 @@ async fn get(address: &str, path: &str) -> Result<(u16, String), String> {
     };
     tokio::time::timeout(ANSWER_WITHIN, ask)
         .await
-        .unwrap_or_else(|_| Err("no answer in time".to_owned()))
+        .unwrap_or_else(|_| Err("request timed out".to_owned()))
 }

@@ -82,7 +82,7 @@ impl Counters {
             let class = question.map(|question| question.query_class().to_string());
             tracing::info!(
                 outcome, %from, name, kind, class, more_since_the_last_line = skipped,
-                "a DNS question was refused"
+                "rejected a DNS query"
             );
         }
     }
@@ -91,7 +91,7 @@ impl Counters {
     pub fn render(&self, out: &mut String) {
         let get = |count: &Counter| count.get() as f64;
         let name = "pontoon_dns_queries_total";
-        header(out, name, "DNS questions answered.", "counter");
+        header(out, name, "DNS queries answered.", "counter");
         for ((kind, _), outcomes) in TYPES.iter().zip(&self.queries) {
             for (outcome, count) in Outcome::ALL.iter().zip(outcomes) {
                 let labels = [("type", *kind), ("outcome", outcome.label())];
@@ -99,7 +99,12 @@ impl Counters {
             }
         }
         let name = "pontoon_dns_dropped_total";
-        header(out, name, "DNS messages that got no answer.", "counter");
+        header(
+            out,
+            name,
+            "DNS messages dropped without a response.",
+            "counter",
+        );
         for (why, count) in Dropped::ALL.iter().zip(&self.dropped) {
             sample(out, name, &[("reason", why.label())], get(count));
         }
@@ -107,19 +112,19 @@ impl Counters {
             (
                 "limited_total",
                 "counter",
-                "DNS questions over their source's rate.",
+                "DNS queries that exceeded their source's rate limit.",
                 get(&self.limited),
             ),
             (
                 "tcp_connections",
                 "gauge",
-                "DNS connections by TCP.",
+                "DNS connections over TCP.",
                 self.connections.get() as f64,
             ),
             (
                 "tcp_refused_total",
                 "counter",
-                "DNS connections by TCP that were one too many.",
+                "DNS connections over TCP rejected at the connection limit.",
                 get(&self.connections_refused),
             ),
         ];

@@ -166,7 +166,7 @@ impl Liveness {
                 let why = match advertised.parse() {
                     Ok(Address::Socket(socket)) => why_unusable(socket.ip(), self.local),
                     Ok(Address::Host(host, _)) if in_zone(&host) => {
-                        Some("its name is in the zone that this node answers for")
+                        Some("its name is in the zone that this node serves")
                     }
                     Ok(Address::Host(host, _)) => {
                         hosts.insert(host.into());
@@ -191,10 +191,10 @@ impl Liveness {
 fn why_unusable(address: IpAddr, local: bool) -> Option<&'static str> {
     match address {
         address if address.is_unspecified() => {
-            Some("it is unspecified, so nobody can connect to it")
+            Some("it is a wildcard address, which clients can't connect to")
         }
         address if address.is_loopback() && !local => {
-            Some("it is a loopback address, and other machines ask, too")
+            Some("it is a loopback address, but the DNS server is reachable from other machines")
         }
         _ => None,
     }

@@ -151,7 +151,7 @@ async fn keep_view(shared: Arc<Shared>, mut liveness: Liveness, observe: Observe
         let view = liveness.view(shared.now(), &snapshot, &hosts, looked_up);
         let known = shared.view.load().is_some();
         if view.is_some() && !known {
-            tracing::info!(zone = %shared.zone.name, "answering DNS questions");
+            tracing::info!(zone = %shared.zone.name, "serving DNS queries");
         }
         shared.view.store(view.map(Arc::new));
         for one in unusable.difference(&said) {
@@ -165,7 +165,7 @@ async fn keep_view(shared: Arc<Shared>, mut liveness: Liveness, observe: Observe
                 node,
                 service,
                 advertised,
-                "DNS answers leave out an advertised address: {why}"
+                "omitting an advertised address from DNS responses: {why}"
             );
         }
         said = unusable;
@@ -196,7 +196,7 @@ async fn resolve_hosts(shared: Arc<Shared>) {
                 }
                 Err(error) => {
                     if failed.insert(host.clone()) {
-                        tracing::warn!(%error, %host, "DNS answers leave out an advertised name that can't be resolved");
+                        tracing::warn!(%error, %host, "omitting an advertised name from DNS responses: it can't be resolved");
                     }
                     None
                 }

@@ -38,7 +38,7 @@ pub(super) async fn serve(listener: TcpListener, shared: Arc<Shared>) {
         let (stream, from) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
-                tracing::warn!(%error, "the DNS port could not accept a connection");
+                tracing::warn!(%error, "cannot accept a connection on the DNS port");
                 tokio::time::sleep(PAUSE).await;
                 continue;
             }

@@ -24,7 +24,7 @@ pub(super) async fn serve(socket: Arc<UdpSocket>, shared: Arc<Shared>) {
     loop {
         let messages = receive(socket.clone(), shared.clone());
         if let Err(error) = tasks::spawn(Kind::Worker, "DNS messages", messages).await {
-            tracing::error!(%error, "a DNS message could not be answered");
+            tracing::error!(%error, "cannot send a DNS response");
             shared.counters.dropped(Dropped::Broken);
         }
     }
@@ -37,7 +37,7 @@ async fn receive(socket: Arc<UdpSocket>, shared: Arc<Shared>) {
         let (length, from) = match socket.recv_from(&mut buffer).await {
             Ok(received) => received,
             Err(error) => {
-                tracing::warn!(%error, "the DNS port could not receive");
+                tracing::warn!(%error, "cannot receive on the DNS port");
                 tokio::time::sleep(PAUSE).await;
                 continue;
             }

@@ -42,8 +42,8 @@ impl Secrets {
         match secrets {
             Some(secrets) if !secrets.is_empty() => Ok(Self(secrets)),
             _ => Err(format!(
-                "each line must be a secret of {SECRET_MIN} bytes or more: make one with \
-                 `echo \"{PREFIX}$(openssl rand -base64 32)\"`"
+                "each line must be a secret of {SECRET_MIN} bytes or more: generate one with `echo \
+                 \"{PREFIX}$(openssl rand -base64 32)\"`"
             )),
         }
     }

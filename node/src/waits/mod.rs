@@ -87,7 +87,7 @@ impl Webhook {
                 Some((version, outcome)) = sent.next() => {
                     let outcome: Result<(), String> = outcome;
                     if let Err(why) = &outcome && plan.is_first_failure(version) {
-                        tracing::warn!(%version, why, "the webhook was not told who waits for this version; trying again");
+                        tracing::warn!(%version, why, "cannot notify the webhook of calls waiting for this version; retrying");
                     }
                     plan.sent(version, outcome.is_ok(), clock::now());
                 }

@@ -311,7 +311,7 @@ fn a_worker_whose_command_is_not_there_is_one_clear_line() {
         "{said}"
     );
     assert!(
-        said.contains("the worker's command \"no-such-command\" can't be run"),
+        said.contains("cannot run the worker's command \"no-such-command\""),
         "{said}"
     );
 }

@@ -93,7 +93,7 @@ fn c_key_3_an_identity_providers_tokens_open_sessions_on_every_node_while_they_a
     ];
     let slip = cluster.ask(&slip);
     let why = slip["problem"].as_str().expect("text");
-    assert!(why.contains("trust it by that name"), "{why}");
+    assert!(why.contains("use that issuer in the trust"), "{why}");
     for region in ["us-east", "eu-central"] {
         assert_eq!(visit(&cluster, region, &good).status, 200);
     }

@@ -119,17 +119,11 @@ fn the_lines_that_dev_prints_work_as_they_stand() {
         .find("export GRPC_GATEWAY_ADDR")
         .expect("four exports");
     let printed = &screen[from..];
-    // Python first, for the shell's lines kill the node that it is to call.
-    let (_, rest) = printed.split_once("<<'END'\n").expect("a program");
-    let (program, _) = rest.split_once("\nEND\n").expect("it ends");
-    let gateway = cluster.client_address("us-east");
-    if let Some(said) = run_python(&cluster, gateway, &[], program) {
-        let sums: Vec<&str> = said
-            .lines()
-            .filter_map(|line| line.split(' ').next())
-            .collect();
-        assert_eq!(sums, ["40", "42"], "{said}");
-    }
+    // Five lines of progress precede it.
+    let height = screen[screen.find("Pontoon is up").expect("a heading")..]
+        .lines()
+        .count();
+    assert!(height + 5 <= 40, "{screen}");
     let shell: Vec<&str> = printed
         .lines()
         .filter(|line| {

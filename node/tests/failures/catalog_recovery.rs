@@ -88,10 +88,10 @@ fn catalog_is_recovered_from_the_most_current_node_and_others_follow() {
         || [1, 2].map(|index| fs::read(settings[index].data().join("identity")).unwrap());
     let before = identities();
     thread::scope(|scope| {
-        scope.spawn(|| assert_rejected(&folder, "n1", &[], "node n4 has more"));
+        scope.spawn(|| assert_rejected(&folder, "n1", &[], "node n4 has a newer catalog"));
         scope.spawn(|| {
             let error = cli::fail(64, &mut recover(&folder, "n2", &[]));
-            assert!(error.contains("Set --accept-loss"), "{error}");
+            assert!(error.contains("Pass --accept-loss"), "{error}");
         });
         let report = cli::run(&mut recover(&folder, "n3", &["--dry-run"]));
         assert!(report.contains("tenants: 2,"), "{report}");
@@ -162,7 +162,7 @@ fn two_recovered_catalogs_reject_each_other() {
         settings[1].start("n2", &folder),
     );
     for (node, other, tenant) in [(&n1, "n2", "at-n1"), (&n2, "n1", "at-n2")] {
-        node.says(&["ERROR", "recovered from two nodes", other]);
+        node.says(&["ERROR", "recovered separately from two nodes", other]);
         create_tenant(node, tenant);
     }
     for (node, own, other) in [(&n1, "at-n1", "at-n2"), (&n2, "at-n2", "at-n1")] {
@@ -186,7 +186,7 @@ fn empty_or_foreign_data_directory_is_rejected() {
     let empty = folder.join("empty");
     fs::create_dir(&empty).expect("a new directory");
     let set_empty = ["--set", &format!("data_dir={}", empty.display())];
-    assert_rejected(&folder, "n1", &set_empty, "has nothing of the cluster");
+    assert_rejected(&folder, "n1", &set_empty, "contains no cluster state");
     assert_eq!(fs::read_dir(&empty).expect("a directory").count(), 0);
     let other_cluster = ["--set", "cluster.name=another"];
     assert_rejected(&folder, "n1", &other_cluster, "belongs to another cluster");

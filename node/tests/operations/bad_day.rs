@@ -128,7 +128,7 @@ fn warnings_of_openraft_about_a_dead_node_are_rate_limited() {
         .sum();
     let logs = wait::until(WITHIN, "the failure is detected", || {
         let logs: String = nodes.iter().map(|node| node.process().output()).collect();
-        (logs.matches("another node is silent node=n3").count() >= 2).then_some(logs)
+        (logs.matches("peer is unresponsive node=n3").count() >= 2).then_some(logs)
     });
     // Detection takes 3 s. Without the limit, each of the two leaders logs four warnings per second.
     assert!((1..before + 12).contains(&warnings(&logs)), "{logs}");

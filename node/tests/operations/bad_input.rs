@@ -150,7 +150,7 @@ fn a_full_disk_at_the_start_is_named() {
          exec \"$2\" dev --ports 32000-32127 --data-dir \"$1/data\"";
     let (_, line) = refuses("small", &mut own_mounts(small));
     assert!(
-        line.contains("is full") && line.contains("make room"),
+        line.contains("is full") && line.contains("free up disk space"),
         "{line}"
     );
 }

@@ -175,7 +175,7 @@ fn o_cfg_1_wrong_certificates_are_bad_configuration_also_for_check() {
         "{said}"
     );
     let swapped = lines.replace("node.key", "node.pem");
-    assert!(check(&swapped).contains("no private key"));
+    assert!(check(&swapped).contains("no PEM private key"));
 
     let ca = folder.join("ca");
     let other = [
@@ -257,10 +257,7 @@ fn o_log_1_a_cluster_with_tls_serves_takes_up_new_files_and_logs_no_key() {
     let (own, _) = make(&folder);
     let foreign = own.with_file_name("ca").join("ca.pem");
     let refused = cli::fail(69, &mut admin(&cluster, "https", &foreign));
-    assert!(
-        refused.contains("not signed by a CA that we trust"),
-        "{refused}"
-    );
+    assert!(refused.contains("not signed by a trusted CA"), "{refused}");
 
     // A new certificate, and then a broken one, while everything goes on. What was logged before is of the start.
     let logs = || {
@@ -296,12 +293,12 @@ fn o_log_1_a_cluster_with_tls_serves_takes_up_new_files_and_logs_no_key() {
             (log(&cluster, "us-east-1").matches(what).count() >= times).then_some(())
         });
     };
-    taken_up(1, "new certificates are in use");
+    taken_up(1, "reloaded the node's certificates");
     let node = cluster.ready().node("us-east-1").clone();
     send(node.pid, Signal::HUP);
-    taken_up(2, "new certificates are in use");
+    taken_up(2, "reloaded the node's certificates");
     fs::write(own.join("node.key"), &keys[1]).expect("written");
-    taken_up(1, "the old ones stay in force");
+    taken_up(1, "keeping the previous ones");
     cli::run(&mut admin(&cluster, "https", &ca));
     call();
     assert!(is_alive(node.pid));
@@ -320,7 +317,7 @@ fn o_log_1_a_cluster_with_tls_serves_takes_up_new_files_and_logs_no_key() {
     sidecar.arg("--ca-file").arg(&foreign);
     let sidecar = Process::start("astray", &folder, &mut sidecar);
     wait::until(TAKEN_UP_WITHIN, "a sidecar sees a foreign CA", || {
-        let seen = "not signed by a CA that we trust";
+        let seen = "not signed by a trusted CA";
         sidecar.output().contains(seen).then_some(())
     });
     drop(sidecar);
@@ -330,7 +327,7 @@ fn o_log_1_a_cluster_with_tls_serves_takes_up_new_files_and_logs_no_key() {
         let since = &text[earlier.get(&path).copied().unwrap_or(0)..];
         let name = path.display();
         assert!(
-            !since.contains("no connection to another node"),
+            !since.contains("cannot connect to a peer"),
             "{name}: {since}"
         );
     }
@@ -354,7 +351,7 @@ fn o_log_1_a_cluster_with_tls_serves_takes_up_new_files_and_logs_no_key() {
         // A clean stop is no error.
         let errors = text.lines().filter(|line| line.contains(" ERROR "));
         let errors: Vec<&str> = errors
-            .filter(|line| !line.contains("the old ones stay in force"))
+            .filter(|line| !line.contains("keeping the previous ones"))
             .collect();
         assert!(errors.is_empty(), "{name}: {errors:?}");
     }

@@ -111,7 +111,7 @@ pub(crate) async fn step<M: Machine>(group: &Group<M>, context: &Context<'_>) {
                 .await
                 .ok();
         }
-        Err(why) => tracing::info!(group = name, step = what, why, "autopilot: not now"),
+        Err(why) => tracing::info!(group = name, step = what, why, "autopilot: step postponed"),
     }
 }
 
@@ -310,7 +310,7 @@ fn describe(step: &Step, group: &str, state: &Catalog) -> String {
             format!("{group}: voters are {}", voters.join(", "))
         }
         Step::HandOver(member) => format!("{group}: {} shall lead", named(member)),
-        Step::Pace(pace) => format!("{group}: timing for a {pace:?}"),
+        Step::Pace(pace) => format!("{group}: timing set to {pace}"),
         Step::Turn(node) => format!("{group}: {} starts again", name(*node)),
     }
 }

@@ -57,11 +57,15 @@ pub(crate) async fn mark(catalog: &Group<Catalog>, dead_after: Duration) {
         {
             Ok(Reply::Done) if dead => tracing::warn!(
                 node = node.name,
-                "silent for {silent:?}: its places in all groups are given to other nodes"
+                "unresponsive for {silent:?}: replacing it with other nodes in all groups"
             ),
-            Ok(Reply::Done) => tracing::info!(node = node.name, "it is heard again"),
-            Ok(refused) => tracing::debug!(node = node.name, ?refused, "not marked"),
-            Err(error) => tracing::debug!(node = node.name, %error, "not marked"),
+            Ok(Reply::Done) => tracing::info!(node = node.name, "node is responding again"),
+            Ok(refused) => {
+                tracing::debug!(node = node.name, %refused, "cannot update the node's state")
+            }
+            Err(error) => {
+                tracing::debug!(node = node.name, %error, "cannot update the node's state")
+            }
         }
     }
     // One that was removed still votes until others have its places.

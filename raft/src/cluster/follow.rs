@@ -70,14 +70,14 @@ fn report(
         if failing.remove(&region.number).is_some() {
             tracing::info!(
                 region = region.name,
-                "this node runs the region's group again"
+                "this node is running the region's group again"
             );
         }
         return;
     };
     let text = error.to_string();
     if failing.get(&region.number) != Some(&text) {
-        tracing::error!(region = region.name, %error, "this node goes on without the region's group");
+        tracing::error!(region = region.name, %error, "cannot start the region's group; this node continues without it");
         failing.insert(region.number, text);
     }
 }
@@ -147,8 +147,8 @@ impl Inner {
         tracing::info!(
             region = region.name,
             generation = region.generation,
-            pace = ?region.pace,
-            "the region's group starts again on this node"
+            pace = %region.pace,
+            "restarting the region's group on this node"
         );
         if reborn {
             // What the old incarnation still says is not heard any more.
@@ -179,9 +179,9 @@ impl Inner {
         let known = known.max(self.catalog.generation());
         let generation = later.as_ref().map_or(known, |later| later.generation);
         tracing::info!(
-            ?pace,
+            %pace,
             generation,
-            "the catalog's group starts again on this node"
+            "restarting the catalog's group on this node"
         );
         if later.is_some() {
             // What the old incarnation still says is not heard any more.
@@ -193,7 +193,7 @@ impl Inner {
             ..super::founding::catalog(&self.founders, self.options.survive, generation)
         };
         if let Err(error) = self.restart(&wanted, &self.catalog).await {
-            tracing::error!(%error, "this node goes on without the catalog's group");
+            tracing::error!(%error, "cannot start the catalog's group; this node continues without it");
         }
     }
 

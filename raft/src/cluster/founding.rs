@@ -32,7 +32,7 @@ pub(super) fn places(members: &[Member]) -> Result<Vec<NodeLocation>, StartError
             .map(RegionId)
             .unwrap_or(RegionId(u16::MAX));
         if region > RegionId::MAX {
-            return Err(StartError::Members("names more than 4095 regions".into()));
+            return Err(StartError::Members("has more than 4095 regions".into()));
         }
         places.push(NodeLocation {
             node: member.node,
@@ -105,17 +105,17 @@ pub(super) async fn found(inner: Weak<Inner>) {
                 let command = Command::AddRegion(region);
                 match inner.catalog.propose(command, WITHIN).await {
                     Ok(proposed) if proposed.reply == Reply::Done => {
-                        tracing::info!(region = name, "the region is born");
+                        tracing::info!(region = name, "region created");
                     }
                     Ok(proposed) => {
                         was_refused = true;
                         let before = refused.insert(number, proposed.reply.clone());
                         if before.as_ref() != Some(&proposed.reply) {
-                            tracing::error!(region = name, answer = ?proposed.reply, "the catalog refuses the region");
+                            tracing::error!(region = name, answer = %proposed.reply, "the catalog rejected the region");
                         }
                     }
                     Err(error) => {
-                        tracing::info!(region = name, %error, "the region is not born yet")
+                        tracing::info!(region = name, %error, "cannot create the region yet")
                     }
                 }
             }

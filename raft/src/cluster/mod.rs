@@ -87,19 +87,20 @@ pub enum StartError {
     #[error(transparent)]
     Identity(#[from] IdentityError),
     /// The list of first members.
-    #[error("the list of first members {0}")]
+    #[error("the list of initial members {0}")]
     Members(String),
     /// The folder belongs to nobody yet.
-    #[error("the data folder has no number yet")]
+    #[error("the data directory has no node number yet")]
     Unsettled,
     /// There is nothing to recover from.
     #[error(
-        "the data folder has no whole replica of the catalog: recover from the folder of another node that was a \
-         member"
+        "the data directory has no complete replica of the catalog: recover from the data directory of another former member"
     )]
     NoCatalog,
     /// The catalog did not go on.
-    #[error("the catalog did not go on from this data folder ({0}): run the same command again")]
+    #[error(
+        "cannot recover the catalog from this data directory ({0}): run the same command again"
+    )]
     NotRecovered(String),
 }
 
@@ -322,7 +323,7 @@ impl Cluster {
                 GroupId::Catalog => self.0.catalog.hand_over(to).await,
                 GroupId::Region(region) => match self.region(region) {
                     Some(group) => group.hand_over(to).await,
-                    None => Err("it does not know the group".to_owned()),
+                    None => Err("this node does not run the group".to_owned()),
                 },
             }
         }

@@ -167,7 +167,7 @@ impl Survivor {
         keeper.store.close().await;
         match proposed.map(|proposed| proposed.reply) {
             Ok(Reply::Done) => set_recovering(&keeper.identity, false).await?,
-            Ok(refused) => return Err(StartError::NotRecovered(format!("{refused:?}"))),
+            Ok(refused) => return Err(StartError::NotRecovered(refused.to_string())),
             Err(error) => return Err(StartError::NotRecovered(error.to_string())),
         }
         Ok(generation)
@@ -179,4 +179,18 @@ async fn set_recovering(identity: &Arc<Identity>, recovering: bool) -> Result<()
     let marked = blocking(move || Ok(identity.set_recovering(recovering))).await;
     let marked = marked.unwrap_or_else(|source| Err(IdentityError::Files { dir, source }));
     marked.map_err(StartError::from)
+}
+
+impl std::fmt::Display for Reply {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Reply::Done => f.write_str("done"),
+            Reply::Stale => f.write_str("the catalog has a newer record of this node"),
+            Reply::Admitted { node, .. } => write!(f, "admitted as node {node}"),
+            Reply::Conflict(text)
+            | Reply::NotFound(text)
+            | Reply::Invalid(text)
+            | Reply::Refused(text) => f.write_str(text),
+        }
+    }
 }

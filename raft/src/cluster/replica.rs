@@ -68,6 +68,16 @@ pub(super) enum Found {
     Damaged,
 }
 
+impl std::fmt::Display for Found {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(match self {
+            Found::Nothing => "nothing",
+            Found::Log => "log",
+            Found::Damaged => "damaged",
+        })
+    }
+}
+
 impl Keeper {
     /// Starts a group's replica.
     pub(super) async fn start<M: Machine>(
@@ -125,7 +135,7 @@ impl Keeper {
             let replica = holds(&identity);
             let written = write(identity, id, replica).await;
             if let Err(error) = written {
-                tracing::error!(group = %id, %error, "what this folder holds can't be written down");
+                tracing::error!(group = %id, %error, "cannot record this replica in the data directory");
             }
         });
         Ok(())
@@ -167,9 +177,8 @@ impl Keeper {
                 return Err(GroupError::WornOut { group: id });
             }
             tracing::warn!(
-                group = %id, ?found, older,
-                "the log can't be gone on with: this replica begins anew and listens until it has \
-                 caught up"
+                group = %id, %found, older,
+                "the log is unusable: wiping this replica, which rejoins as a learner until it has caught up"
             );
             let replica = Replica {
                 generation: wanted.generation,
@@ -249,7 +258,7 @@ impl Keeper {
         match whole {
             Ok(true) => Ok(Found::Log),
             Ok(false) => {
-                tracing::error!(group = %id, "the snapshot does not reach to where the log begins");
+                tracing::error!(group = %id, "there is a gap between the snapshot and the log");
                 Ok(Found::Damaged)
             }
             Err(error) if error.kind() == std::io::ErrorKind::InvalidData => {

@@ -115,7 +115,7 @@ async fn recover(
     {
         // Another voter's message may have come first; then it is born already.
         if let Err(error) = core.raft.initialize(voters).await {
-            tracing::info!(%group, %error, "the group was born elsewhere first");
+            tracing::info!(%group, %error, "the group was already initialized by another node");
         }
         if stands_first {
             core.raft.trigger().elect(true).await.ok();

@@ -35,15 +35,17 @@ pub enum GroupError {
         source: io::Error,
     },
     /// The catalog speaks of an incarnation before the one that this folder has.
-    #[error("{group} waits for the catalog to catch up: this folder has a later incarnation of it")]
+    #[error(
+        "{group} is waiting for the catalog to catch up: this data directory has a newer generation of the group"
+    )]
     Superseded {
         /// Which group.
         group: GroupId,
     },
     /// Its log was damaged too often.
     #[error(
-        "the log of {group} was damaged 255 times on this disk: replace the disk, and start this \
-             node with an empty data folder"
+        "the log of {group} was damaged 255 times on this disk: replace the disk, and start this node with an empty \
+         data directory"
     )]
     WornOut {
         /// Which group.

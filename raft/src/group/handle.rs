@@ -328,10 +328,10 @@ impl<M: Machine> Group<M> {
     pub(crate) async fn hand_over(&self, to: NodeId) -> Result<(), String> {
         let core = self.core();
         let members = core.members();
-        let members = members.ok_or("it does not lead the group any more: try again")?;
+        let members = members.ok_or("this node is no longer the group's leader: retry")?;
         let mut voters = members.voters.iter().flatten();
         let voter = voters.find(|member| node_of(**member) == to);
-        let voter = voter.ok_or("the other node does not vote in the group any more")?;
+        let voter = voter.ok_or("the target node is no longer a voter of the group")?;
         core.hand_over(*voter).await;
         Ok(())
     }

@@ -166,9 +166,9 @@ impl GroupLog {
             return Ok(());
         };
         tracing::warn!(
-            ?last,
-            ?upto,
-            "the log is older than the snapshot: it is gone on from there"
+            last = last.map(|id| id.index),
+            upto = upto.index,
+            "the log is older than the snapshot: continuing from the snapshot"
         );
         self.truncate_after(purged).await?;
         self.purge(upto).await

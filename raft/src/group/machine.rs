@@ -151,7 +151,7 @@ impl<M: Machine> Applier for Typed<M> {
 
     fn restore(&mut self, mut state: SnapshotReader) -> io::Result<()> {
         if state.machine() != M::KIND {
-            return Err(invalid("the snapshot is of another kind of machine"));
+            return Err(invalid("the snapshot is for another type of state machine"));
         }
         let machine = codec::read_state(&mut state)?;
         state.finish()?;
@@ -311,7 +311,7 @@ impl RaftStateMachine<TypeConfig> for Replica {
                 snapshot,
             })),
             Err(error) if error.kind() == io::ErrorKind::InvalidData && self.last.is_some() => {
-                tracing::warn!("a snapshot is damaged; the state is written again");
+                tracing::warn!("a snapshot is damaged; building a new one");
                 let mut builder = self.get_snapshot_builder().await;
                 builder.build_snapshot().await.map(Some)
             }
@@ -336,7 +336,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
         let (machine, view) = self
             .view
             .take()
-            .ok_or_else(|| io::Error::other("a view is built once"))?;
+            .ok_or_else(|| io::Error::other("this snapshot was already built"))?;
         let meta = self.meta.clone();
         let snapshots = self.snapshots.clone();
         let index = meta.last_log_id.map_or(0, |id| id.index);

@@ -101,10 +101,10 @@ impl Core {
         match tokio::time::timeout(WITHIN, changing).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(RaftError::APIError(ClientWriteError::PreconditionFailed(_)))) => {
-                Err("the group has changed meanwhile".into())
+                Err("the group's membership changed concurrently".into())
             }
             Ok(Err(error)) => Err(error.to_string()),
-            Err(_) => Err("no quorum in time".into()),
+            Err(_) => Err("timed out waiting for a quorum".into()),
         }
     }
 

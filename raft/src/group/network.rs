@@ -88,7 +88,7 @@ pub trait Transport: Send + Sync + 'static {
 
 /// A message got no answer: the peer is down, cut off, slow, or refused it.
 #[derive(Clone, Debug, thiserror::Error)]
-#[error("node {node} did not answer: {cause}")]
+#[error("node {node} did not respond: {cause}")]
 pub struct Unreachable {
     /// Who.
     pub node: NodeId,

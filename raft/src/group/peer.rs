@@ -431,7 +431,7 @@ impl Progress {
                     return Some(from_pb_append(reply));
                 }
                 Err(_) if owed > self.received => {
-                    let error = NetworkError::from_string("the peer stopped answering");
+                    let error = NetworkError::from_string("the peer stopped responding");
                     return Some(Err(Error::Network(error)));
                 }
                 Err(_) => owed = self.sent.load(Ordering::Relaxed),

@@ -91,18 +91,20 @@ impl Registry {
     fn core(&self, envelope: Option<&pb::Envelope>) -> Result<Arc<Core>, Refused> {
         let envelope = envelope.ok_or(Refused::Malformed("an envelope is missing"))?;
         if envelope.cluster[..] != self.cluster {
-            return Err(Refused::Foreign("it is of another cluster"));
+            return Err(Refused::Foreign("it is from another cluster"));
         }
         let groups = self.groups.read();
         let core = groups.get(&envelope.group).ok_or(Refused::NotHere)?;
         if envelope.generation < core.generation {
-            return Err(Refused::Foreign("it is of an older generation"));
+            return Err(Refused::Foreign("it is from an older generation"));
         }
         if envelope.generation > core.generation {
             return Err(Refused::NotHere);
         }
         if envelope.to_member != 0 && envelope.to_member != core.member {
-            return Err(Refused::Foreign("it is for another life of this replica"));
+            return Err(Refused::Foreign(
+                "it is for another incarnation of this replica",
+            ));
         }
         Ok(core.clone())
     }
@@ -343,8 +345,8 @@ async fn install(
         Err(error) => Err(error),
     };
     if let Err(error) = received {
-        tracing::warn!(group = %core.id, %error, "a snapshot did not arrive whole");
-        return Err(Refused::Malformed("the snapshot did not arrive whole"));
+        tracing::warn!(group = %core.id, %error, "received an incomplete snapshot");
+        return Err(Refused::Malformed("the snapshot is incomplete"));
     }
     let snapshot = openraft::alias::SmSnapshotOf::<TypeConfig, Replica> {
         meta,

@@ -73,7 +73,7 @@ impl Successor {
         let wait = NOTICED + turn * self.timing.election_min / 2;
         tokio::time::sleep(wait).await;
         if self.leader() == Some((leader, turn)) && !self.beats.leaving() {
-            tracing::info!(group = %self.group, leader = %node_of(leader), "the leader has ended: this node stands for election");
+            tracing::info!(group = %self.group, leader = %node_of(leader), "the leader's process has exited: starting an election");
             // It fails when the replica has ended.
             self.raft.trigger().elect(true).await.ok();
         }

@@ -85,7 +85,7 @@ impl Core {
     ) -> Result<Core, StoreError> {
         let slots = engine.slots().map_err(StoreError::Engine)?;
         let found = durable::read(&slots)
-            .map_err(|alien| alien.of_file(Path::new("the slots beside the log engine")))?;
+            .map_err(|alien| alien.of_file(Path::new("the log engine's durability record")))?;
         let mut distrust = engine.broken();
         let mut is_new = false;
         let durable = match found {
@@ -93,19 +93,20 @@ impl Core {
             Found::Nothing if distrust.is_none() => {
                 is_new = engine.trees().map_err(StoreError::Engine)?.is_empty();
                 if !is_new {
-                    distrust = Some("nothing says how far it was durable".into());
+                    distrust = Some("the durability record is missing".into());
                 }
                 Durable::default()
             }
             Found::Nothing => Durable::default(),
             Found::Damaged(why) => {
-                distrust.get_or_insert(format!("what says how far it was durable is bad: {why}"));
+                distrust.get_or_insert(format!("the durability record is invalid: {why}"));
                 Durable::default()
             }
         };
         if distrust.is_none() && durable.lost && durable.groups.is_empty() {
             let trees = engine.trees().map_err(StoreError::Engine)?;
-            distrust = (!trees.is_empty()).then(|| "it was damaged when it was last in use".into());
+            distrust =
+                (!trees.is_empty()).then(|| "it was marked as damaged in a previous run".into());
         }
         let mut core = Core {
             engine,
@@ -329,7 +330,7 @@ impl Core {
             return;
         }
         let advice = match error.kind() {
-            io::ErrorKind::StorageFull => "make room on its disk, then restart this process",
+            io::ErrorKind::StorageFull => "free up disk space, then restart this process",
             _ => "check its disk, then restart this process",
         };
         if Unreadable::is(&error) {
@@ -338,13 +339,13 @@ impl Core {
             self.durable.groups = SortedMap::default();
             // The first slot is written even where the engine can't sync any more.
             if let Err(error) = self.persist() {
-                tracing::warn!(%error, "that it is damaged may not be on the disk yet");
+                tracing::warn!(%error, "cannot persist the damage marker");
             }
         }
         tracing::error!(
             %error,
-            "storage failed: this process acknowledges nothing more and its groups stop; what was \
-             acknowledged is kept; {advice}"
+            "storage failed: this process stops its groups and acknowledges no more writes; acknowledged writes are \
+             kept; {advice}"
         );
         self.failure
             .send_replace(Some(format!("storage failed: {error}; {advice}")));
@@ -457,7 +458,7 @@ impl Core {
             Ok(false) | Err(_) => {}
         }
         if let Err(error) = self.engine.drop_tree(tree) {
-            tracing::warn!(%tree, %error, "the rest of a wiped log can't be removed");
+            tracing::warn!(%tree, %error, "cannot remove the remains of a wiped log");
         }
         Ok(())
     }
@@ -497,15 +498,17 @@ impl Core {
         let known = match self.durable.groups.get(&group.number()) {
             Some(known) => *known,
             None if self.durable.lost => {
-                return Err(damaged("what was known of it was lost".into()));
+                return Err(damaged("its durability record was lost".into()));
             }
             None if !trees.is_empty() => {
-                return Err(damaged("nothing says how far it was durable".into()));
+                return Err(damaged("the durability record is missing".into()));
             }
             None => self.begin(group, 1).map_err(StoreError::Engine)?,
         };
         if trees.iter().any(|tree| tree.epoch > known.epoch) {
-            return Err(damaged("it was begun anew, and nothing says so".into()));
+            return Err(damaged(
+                "it has a newer epoch than its durability record".into(),
+            ));
         }
         self.drop_trees(&trees, known.epoch);
         let (recovered, open) = recover::recover(self.engine.as_mut(), group, known)?;
@@ -543,7 +546,7 @@ impl Core {
         if let Some(why) = self.distrust.clone() {
             tracing::error!(
                 why,
-                "the log engine is put aside: all groups of this node are lost"
+                "moving the damaged log engine aside: all replicas on this node are lost"
             );
             self.durable.lost = true;
             self.persist()?;

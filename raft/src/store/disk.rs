@@ -321,7 +321,7 @@ impl Engine for SledEngine {
     }
 
     fn restart(&mut self) -> io::Result<()> {
-        self.sled = Err("it is being put aside".into());
+        self.sled = Err("it is being moved aside".into());
         let aside = self.path.with_extension("damaged");
         match fs::remove_dir_all(&aside) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),

@@ -41,6 +41,16 @@ pub(crate) struct Tip {
     pub(crate) marks: u32,
 }
 
+impl std::fmt::Display for Tip {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(
+            f,
+            "batch {}, entries {}..{}, checksums {:08x}/{:08x}/{:08x}",
+            self.sequence, self.first, self.next, self.base, self.chain, self.marks
+        )
+    }
+}
+
 impl Tip {
     /// Frames it, as it lies in the tree.
     pub(crate) fn record(&self) -> Result<Bytes, Corrupt> {

@@ -36,8 +36,8 @@ pub enum StoreError {
     },
     /// A file of somebody else lies where one of ours should be.
     #[error(
-        "{path} was not written by this program: move it away, or give this node another data \
-         folder; nothing was changed"
+        "{path} was not written by this program: move it elsewhere, or give this node another data directory; nothing \
+         was changed"
     )]
     Foreign {
         /// The file.
@@ -59,7 +59,7 @@ impl StoreError {
             why => StoreError::Damaged {
                 group,
                 index,
-                why: format!("{what} is bad: {why}"),
+                why: format!("{what} is invalid: {why}"),
             },
         }
     }

@@ -59,7 +59,7 @@ pub(super) fn put(writes: &mut Vec<Write>, index: u64, record: &Bytes) {
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Flaw {
     /// A record is bad.
-    #[error("entry {index} is bad: {why}")]
+    #[error("entry {index} is invalid: {why}")]
     Record {
         /// Whose.
         index: u64,
@@ -153,7 +153,7 @@ impl Joiner {
             (self.index, self.parts) = (index, 0);
         }
         if (index, part) != (self.index, self.parts) {
-            let why = format!("piece {} is missing", self.parts);
+            let why = format!("chunk {} is missing", self.parts);
             return Err(Flaw::Order {
                 index: self.index,
                 why,

@@ -190,7 +190,7 @@ fn compare(
             let tip = read_tip(record, group)?;
             return damaged(
                 read.next.min(tip.next),
-                format!("its tip says {tip:?}, what is there is {read:?}"),
+                format!("its tip records {tip}, but the log has {read}"),
             );
         }
         _ => {}
@@ -200,8 +200,7 @@ fn compare(
         return damaged(
             read.next,
             format!(
-                "the last {missing} batches that were durable are missing; it was durable up to \
-                 index {}",
+                "the last {missing} durable batches are missing; the log was durable up to index {}",
                 known.next
             ),
         );
@@ -209,7 +208,7 @@ fn compare(
     if read.sequence == known.sequence && read != known {
         return damaged(
             read.next.min(known.next),
-            format!("{known:?} was durable, what is there is {read:?}"),
+            format!("the durability record has {known}, but the log has {read}"),
         );
     }
     Ok(())

@@ -226,7 +226,7 @@ impl SnapshotFile {
         if free < ROOM + data.len() as u64 {
             return Err(io::Error::new(
                 io::ErrorKind::StorageFull,
-                "the disk has no room for it",
+                "not enough disk space",
             ));
         }
         out.write_all(data)

@@ -35,7 +35,9 @@ impl FromStr for Address {
     fn from_str(text: &str) -> Result<Self, String> {
         if let Ok(socket) = text.parse::<SocketAddr>() {
             return match socket.port() {
-                0 => Err(format!("{text:?} has port 0, which can't be dialed")),
+                0 => Err(format!(
+                    "{text:?} has port 0, which can't be dialed: specify the real port"
+                )),
                 _ => Ok(Address::Socket(socket)),
             };
         }

@@ -187,7 +187,7 @@ impl NameResolver {
                 false => Ok(counts),
                 true => Err(io::Error::new(
                     io::ErrorKind::NotFound,
-                    format!("{name} can't be resolved: {why}"),
+                    format!("cannot resolve {name}: {why}"),
                 )),
             }
         });

@@ -73,7 +73,7 @@ impl Source {
             port,
             read: Mutex::new(Read {
                 version: None,
-                servers: Err("it is missing".to_owned()),
+                servers: Err("file not found".to_owned()),
             }),
         }
     }
@@ -93,7 +93,7 @@ impl Source {
                 Err(error) if read.servers.is_ok() => tracing::warn!(
                     path = %path.display(),
                     error,
-                    "the changed file has no usable DNS server; those that it had before are asked"
+                    "the changed file lists no usable DNS server; keeping the previous servers"
                 ),
                 found => read.servers = found,
             }
@@ -160,7 +160,7 @@ impl Servers {
         types: &[RecordType],
         read: fn(&RData) -> Option<T>,
     ) -> (Answer<T>, String) {
-        let mut outcome = (Answer::Nothing, "no DNS name".to_owned());
+        let mut outcome = (Answer::Nothing, "invalid DNS name".to_owned());
         for names in self.candidates(name) {
             let asked = names
                 .into_iter()
@@ -235,7 +235,7 @@ impl Servers {
                 Ok(Some(Err(error))) => failure = Some(error.to_string()),
                 Ok(None) => {}
                 Err(_late) => {
-                    failure = Some("DNS servers did not answer in time".to_owned());
+                    failure = Some("DNS query timed out".to_owned());
                     break;
                 }
             }

@@ -191,7 +191,7 @@ async fn names_have_the_addresses_and_services_the_ports_that_dns_says() {
     );
     let error = server.find("nobody.example.com:1").await.unwrap_err();
     assert!(
-        error.contains("nobody.example.com can't be resolved"),
+        error.contains("cannot resolve nobody.example.com"),
         "{error}"
     );
 }
@@ -226,7 +226,7 @@ async fn s_10_answers_are_kept_while_the_server_fails_and_followed_when_they_cha
     });
     server.becomes(address, Ok(&["127.0.0.3:7"])).await;
     server.says(|zone| zone.records.clear());
-    server.becomes(address, Err("can't be resolved")).await;
+    server.becomes(address, Err("cannot resolve")).await;
 }
 
 #[tokio::test]

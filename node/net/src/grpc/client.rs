@@ -24,7 +24,7 @@ pub async fn channel(
 ) -> Result<Channel, String> {
     // With `https`, tonic would add TLS of its own.
     let endpoint = Endpoint::from_shared(format!("http://{authority}"))
-        .map_err(|error| format!("{authority} is not an address: {error}"))?;
+        .map_err(|error| format!("{authority} is not a valid address: {error}"))?;
     let connector = Connected(Some(TokioIo::new(stream)));
     let channel = configure(endpoint.executor(Executor))
         .connect_with_connector(connector)
@@ -54,7 +54,7 @@ impl<T> Service<Uri> for Connected<T> {
         ready(
             self.0
                 .take()
-                .ok_or_else(|| io::Error::new(io::ErrorKind::NotConnected, "the connection broke")),
+                .ok_or_else(|| io::Error::new(io::ErrorKind::NotConnected, "connection lost")),
         )
     }
 }

@@ -97,7 +97,7 @@ pub fn start(filter: &str, format: LogFormat) -> Result<(), String> {
         LogFormat::Json => chosen.with(lines.json().flatten_event(true)).try_init(),
     };
     if started.is_ok() {
-        deferred::start().map_err(|error| format!("cannot start a thread for the log: {error}"))?;
+        deferred::start().map_err(|error| format!("cannot start the logging thread: {error}"))?;
     }
     Ok(())
 }

@@ -45,7 +45,7 @@ pub async fn dial_with(
     let failure = ReportFailure(Some(address));
     let stream = clock::within(within, reached)
         .await
-        .ok_or_else(|| io::Error::new(io::ErrorKind::TimedOut, "no answer in time"))??;
+        .ok_or_else(|| io::Error::new(io::ErrorKind::TimedOut, "connection timed out"))??;
     failure.disarm();
     stream.set_nodelay(true)?;
     Ok(stream)
@@ -145,7 +145,7 @@ pub fn notice_vanished(stream: &TcpStream, within: Duration) {
         user_timeout: Some(within),
     };
     if let Err(error) = stream.set_timeouts(timeouts) {
-        tracing::debug!(%error, "no keepalive on this connection: a vanished peer will be noticed late");
+        tracing::debug!(%error, "cannot enable TCP keepalive: a dead peer will be detected late");
     }
 }
 

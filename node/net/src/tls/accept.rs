@@ -85,7 +85,7 @@ async fn accept(listener: TcpListener, port: Port, ready: &mpsc::Sender<io::Resu
             Ok((stream, _)) => stream,
             Err(error) => {
                 let port = port.name;
-                tracing::warn!(port, %error, "a connection could not be accepted");
+                tracing::warn!(port, %error, "cannot accept a connection");
                 tokio::time::sleep(ACCEPT_PAUSE).await;
                 continue;
             }
@@ -173,7 +173,7 @@ impl Port {
             .map_or_else(|_| "unknown".to_owned(), |address| address.ip().to_string());
         if self.refusals.is_new(&format!("{from} {text}"), text) {
             let port = self.name;
-            tracing::warn!(port, from, "a connection was refused: {text}");
+            tracing::warn!(port, from, "connection rejected: {text}");
         }
     }
 }
@@ -189,11 +189,11 @@ async fn linger(mut stream: TcpStream) {
 }
 
 /// Log texts for clear text where TLS is configured.
-const CLEAR_NODE: &str = "it speaks clear text, and this node speaks TLS: set [tls] on the other \
-                          node as well, or on neither";
-const CLEAR_OTHER: &str = "it speaks clear text, and this port speaks TLS: give it --ca-file or \
-                           PONTOON_CA_FILE, and endpoints that begin with https://";
+const CLEAR_NODE: &str =
+    "the peer uses plaintext, but this node uses TLS: configure [tls] on both nodes or on neither";
+const CLEAR_OTHER: &str = "the client uses plaintext, but this port uses TLS: give the client --ca-file or \
+     PONTOON_CA_FILE, and https:// endpoints";
 
 /// Log text for TLS where none is configured.
-const WANTS_TLS: &str = "it speaks TLS, and this node speaks clear text: set [tls] on this node \
-                         as well, or on neither";
+const WANTS_TLS: &str =
+    "the peer uses TLS, but this node uses plaintext: configure [tls] on both nodes or on neither";

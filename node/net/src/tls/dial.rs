@@ -62,7 +62,7 @@ impl Trust {
         for der in authorities {
             roots
                 .add(CertificateDer::from(der.as_slice()))
-                .map_err(|error| Problem(format!("a CA is invalid: {error}")))?;
+                .map_err(|error| Problem(format!("invalid CA certificate: {error}")))?;
         }
         Self::new(None, roots)
     }
@@ -139,7 +139,7 @@ impl Trust {
     ) -> Result<Stream, String> {
         tokio::time::timeout(within, self.http2(stream, address))
             .await
-            .unwrap_or_else(|_| Err("no answer to the TLS handshake in time".to_owned()))
+            .unwrap_or_else(|_| Err("TLS handshake timed out".to_owned()))
     }
 }
 
@@ -163,7 +163,7 @@ fn load(path: Option<&Path>, fixed: &RootCertStore) -> Result<Clients, Problem> 
     let client = |protocol, versions: &[_]| {
         material::client_without_certificate(roots.clone(), known.clone(), protocol, versions)
             .map(Arc::new)
-            .map_err(|error| Problem(format!("{FLAG}: the CAs can't be used: {error}")))
+            .map_err(|error| Problem(format!("{FLAG}: cannot load the CA certificates: {error}")))
     };
     let latest = [&TLS13];
     Ok(Clients {

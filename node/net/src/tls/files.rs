@@ -64,7 +64,7 @@ impl<'a> ConfiguredFile<'a> {
         let bytes = std::fs::read(self.path).map_err(|error| unreadable(&error))?;
         let bytes = text::unmarked(bytes);
         match bytes.iter().all(u8::is_ascii_whitespace) {
-            true => Err(self.problem("is empty: `pontoon cert` makes development certificates")),
+            true => Err(self.problem("is empty: `pontoon cert` creates development certificates")),
             false => Ok(bytes),
         }
     }
@@ -78,8 +78,8 @@ impl<'a> ConfiguredFile<'a> {
             return Ok(found);
         }
         let holds = match PrivateKeyDer::from_pem_slice(&bytes) {
-            Ok(_) => "holds a private key and no certificate: give the path of the certificate",
-            Err(_) => "holds no certificate in PEM (-----BEGIN CERTIFICATE-----)",
+            Ok(_) => "contains a private key but no certificate: specify the certificate file",
+            Err(_) => "contains no PEM certificate (-----BEGIN CERTIFICATE-----)",
         };
         Err(self.problem(holds))
     }
@@ -94,10 +94,10 @@ impl<'a> ConfiguredFile<'a> {
                     .any(|window| window == ENCRYPTED);
                 self.problem(match encrypted {
                     true => {
-                        "is encrypted, which is not supported: decrypt it (openssl pkey -in OLD \
-                         -out NEW), and let only this process's user read it"
+                        "is encrypted, which is not supported: decrypt it (openssl pkey -in OLD -out NEW), and make \
+                         it readable only by this process's user"
                     }
-                    false => "holds no private key in PEM (-----BEGIN PRIVATE KEY-----)",
+                    false => "contains no PEM private key (-----BEGIN PRIVATE KEY-----)",
                 })
             }
             error => self.malformed(&error),
@@ -112,7 +112,7 @@ impl<'a> ConfiguredFile<'a> {
             let certificate = self.parse(&der)?;
             if !certificate.is_ca() {
                 return Err(self.problem(format!(
-                    "holds a certificate that is not a CA's ({}): give the path of the CA certificate",
+                    "contains a certificate that is not a CA certificate ({}): specify the CA certificate file",
                     certificate.subject()
                 )));
             }
@@ -131,7 +131,7 @@ impl<'a> ConfiguredFile<'a> {
     ) -> Result<X509Certificate<'d>, Problem> {
         match X509Certificate::from_der(der) {
             Ok((_, certificate)) => Ok(certificate),
-            Err(error) => Err(self.problem(format!("holds a malformed certificate: {error}"))),
+            Err(error) => Err(self.problem(format!("contains a malformed certificate: {error}"))),
         }
     }
 
@@ -139,7 +139,7 @@ impl<'a> ConfiguredFile<'a> {
     fn malformed(&self, error: &PemError) -> Problem {
         self.problem(match error {
             PemError::MissingSectionEnd { .. } => {
-                "is cut off: a section has no end line (-----END ...-----)"
+                "is truncated: a section has no end line (-----END ...-----)"
             }
             PemError::Base64Decode(_) => "is not PEM: a section is not base64",
             PemError::SectionTooLarge => "is not PEM: a section is too large",

@@ -60,22 +60,22 @@ impl Authority {
     /// Parses a certificate and key that [`authority`] made.
     pub fn parse(cert: &str, key: &str) -> Result<Self, String> {
         let der = CertificateDer::from_pem_slice(cert.as_bytes())
-            .map_err(|_| "ca.pem holds no certificate in PEM".to_owned())?;
+            .map_err(|_| "ca.pem contains no PEM certificate".to_owned())?;
         let (_, parsed) = X509Certificate::from_der(&der)
             .map_err(|error| format!("ca.pem is malformed: {error}"))?;
         let cluster = parsed
             .subject()
             .iter_organization()
             .find_map(|name| name.as_str().ok())
-            .ok_or("ca.pem was not made by `pontoon cert ca`: it has no cluster name")?
+            .ok_or("ca.pem was not created by `pontoon cert ca`: it has no cluster name")?
             .to_owned();
-        let key = KeyPair::from_pem(key).map_err(|_| "ca.key holds no private key in PEM")?;
+        let key = KeyPair::from_pem(key).map_err(|_| "ca.key contains no PEM private key")?;
         if parsed.public_key().subject_public_key.data != rcgen::PublicKeyData::der_bytes(&key) {
-            return Err("ca.key is not the key of ca.pem".into());
+            return Err("ca.key does not match ca.pem".into());
         }
         let until = u64::try_from(parsed.validity().not_after.timestamp()).unwrap_or(0);
         let issuer = Issuer::from_ca_cert_der(&der, key)
-            .map_err(|error| format!("ca.pem can't sign: {error}"))?;
+            .map_err(|error| format!("cannot sign with ca.pem: {error}"))?;
         Ok(Self {
             issuer,
             cluster,

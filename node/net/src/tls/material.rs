@@ -63,7 +63,7 @@ impl Material {
                 to_any: Arc::new(to_any),
                 expiry,
             })
-            .map_err(|error| Problem(format!("tls: these files can't be used: {error}")))
+            .map_err(|error| Problem(format!("tls: cannot load the certificate files: {error}")))
     }
 }
 
@@ -79,7 +79,7 @@ fn check(files: &Files, name: &str, now: u64) -> Result<Checked, Problem> {
     let servers = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider()).build();
     let callers = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider()).build();
     let (Ok(servers), Ok(callers)) = (servers, callers) else {
-        return Err(ca.problem("can't be used: it has no CA"));
+        return Err(ca.problem("contains no CA certificate"));
     };
     let checked = Checked {
         roots,
@@ -101,7 +101,7 @@ fn check(files: &Files, name: &str, now: u64) -> Result<Checked, Problem> {
                 files.ca.display()
             )),
             error => cert.problem(format!(
-                "would be refused by the other nodes: {}",
+                "would be rejected by the other nodes: {}",
                 explain::tls(&error)
             )),
         })?;
@@ -119,13 +119,13 @@ pub(super) fn certified(
         .load_private_key(key.key()?)
         .map_err(|_| {
             key.problem(
-                "holds a key of an unsupported type: use ECDSA P-256, P-384, Ed25519 or RSA",
+                "contains a key of an unsupported type: use ECDSA P-256, P-384, Ed25519 or RSA",
             )
         })?;
     let certified = Arc::new(CertifiedKey::new(chain, signing));
     match certified.keys_match() {
         Err(Error::InconsistentKeys(_)) => Err(key.problem(format!(
-            "is not the key of the certificate in {}: use the two that were made together",
+            "does not match the certificate in {}: use the key that belongs to that certificate",
             cert.path.display()
         ))),
         _ => Ok(certified),
@@ -164,13 +164,13 @@ pub(super) fn check_validity(
     );
     if ends < now {
         return Err(cert.problem(format!(
-            "expired on {}: issue a new certificate (`pontoon cert node` makes one for development)",
+            "expired on {}: issue a new certificate (`pontoon cert node` creates one for development)",
             explain::date(ends)
         )));
     }
     if starts > now {
         return Err(cert.problem(format!(
-            "is not valid before {}: is this machine's clock right?",
+            "is not valid before {}: check this machine's clock",
             explain::date(starts)
         )));
     }
@@ -186,7 +186,7 @@ impl Checked {
             return Err(Error::NoCertificatesPresented);
         };
         let name = ServerName::try_from(name)
-            .map_err(|error| Error::General(format!("{name} is no DNS name: {error}")))?;
+            .map_err(|error| Error::General(format!("{name} is not a valid DNS name: {error}")))?;
         self.servers
             .verify_server_cert(leaf, between, &name, &[], now)?;
         self.callers.verify_client_cert(leaf, between, now)?;

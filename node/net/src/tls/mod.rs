@@ -152,7 +152,7 @@ impl Tls {
             None => (&now.to_any, format!("{}.{SUFFIX}", self.0.cluster)),
         };
         let name = ServerName::try_from(name)
-            .map_err(|error| format!("{node:?} can't be a part of a DNS name: {error}"))?;
+            .map_err(|error| format!("{node:?} is not valid in a DNS name: {error}"))?;
         let mut stream = TlsConnector::from(config.clone())
             .connect(name, stream)
             .await
@@ -160,7 +160,7 @@ impl Tls {
         // In TLS 1.3 our handshake is done before the other side has checked our certificate. Its HTTP/2 server
         // sends first, so the first byte, which stays in the buffer, shows that it has accepted us.
         match stream.fill_buf().await {
-            Ok([]) => Err("it closed the connection after the TLS handshake".into()),
+            Ok([]) => Err("the peer closed the connection after the TLS handshake".into()),
             Ok(_) => Ok(Stream::tls(stream.into())),
             Err(error) => Err(explain::io(&error)),
         }

@@ -22,7 +22,7 @@ pub(crate) async fn handshake(
     let stream = TlsConnector::from(Arc::new(config))
         .connect(name, stream)
         .await
-        .map_err(|error| format!("TLS failed: {error}"))?;
+        .map_err(|error| super::explain::outside(&error))?;
     Ok(Stream::tls(stream.into()))
 }
 
@@ -34,7 +34,7 @@ pub(super) fn system_roots() -> Result<RootCertStore, String> {
     if good == 0 {
         let why = found.errors.first().map(ToString::to_string);
         return Err(format!(
-            "this machine trusts no CA ({}): install ca-certificates, or set SSL_CERT_FILE",
+            "no trusted CA certificates on this machine ({}): install ca-certificates, or set SSL_CERT_FILE",
             why.unwrap_or_else(|| "none was found".to_owned())
         ));
     }

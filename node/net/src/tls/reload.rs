@@ -47,7 +47,7 @@ impl Reload for Tls {
         Tls::reload(self)
     }
 
-    const RELOADED: &str = "new certificates are in use";
+    const RELOADED: &str = "reloaded the node's certificates";
 
     fn expiries(&self) -> Vec<(&'static str, u64)> {
         let expiry = self.expiry();
@@ -68,7 +68,7 @@ impl Reload for FrontendTls {
         FrontendTls::reload(self)
     }
 
-    const RELOADED: &str = "a new certificate for clients is in use";
+    const RELOADED: &str = "reloaded the certificate for clients";
 
     fn expiries(&self) -> Vec<(&'static str, u64)> {
         vec![(
@@ -87,7 +87,7 @@ impl Reload for Trust {
         Trust::reload(self)
     }
 
-    const RELOADED: &str = "new CAs are in use";
+    const RELOADED: &str = "reloaded the CA certificates";
 
     fn expiries(&self) -> Vec<(&'static str, u64)> {
         Vec::new()
@@ -100,7 +100,7 @@ pub async fn follow(source: impl Reload) {
     let mut hangup = match signal(SignalKind::hangup()) {
         Ok(hangup) => Some(hangup),
         Err(error) => {
-            tracing::warn!(%error, "SIGHUP can't be received; certificates are reloaded only when their files change");
+            tracing::warn!(%error, "cannot install a SIGHUP handler; certificates are reloaded only when their files change");
             None
         }
     };
@@ -167,12 +167,12 @@ async fn read<R: Reload>(source: &R, logged: Option<Problem>) -> Option<Problem>
         Ok(Err(problem)) => {
             if logged.as_ref() != Some(&problem) {
                 tracing::error!(
-                    "the changed files can't be used, the old ones stay in force: {problem}"
+                    "cannot load the changed certificate files; keeping the previous ones: {problem}"
                 );
             }
             return Some(problem);
         }
-        Err(error) => tracing::error!(%error, "reading the changed files failed"),
+        Err(error) => tracing::error!(%error, "cannot read the changed certificate files"),
     }
     None
 }

@@ -19,8 +19,8 @@ use x509_parser::prelude::FromDer as _;
 /// The error for a certificate of the cluster's CA that is not a node's.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "its certificate is for {}, and not for a node of the cluster {cluster} \
-     (NAME.{cluster}.{SUFFIX}): issue it one, as with `pontoon cert node`",
+    "its certificate is for {}, and not for a node of the cluster {cluster} (NAME.{cluster}.{SUFFIX}): issue one, for \
+     example with `pontoon cert node`",
     list(.names)
 )]
 pub(super) struct NotANode {

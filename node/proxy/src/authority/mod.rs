@@ -18,6 +18,7 @@ use pontoon_net::log::RepeatFilter;
 use pontoon_net::outside::Outside;
 use pontoon_net::tasks::{self, Kind};
 use pontoon_proto::fault::Fault;
+use pontoon_proto::grpc::code_name;
 use pontoon_proto::id::{FunctionId, VersionId};
 use pontoon_proto::nvcf::proxy_client::ProxyClient;
 use pontoon_proto::nvcf::{ProxyAuthRequest, ProxyAuthResponse};
@@ -179,7 +180,7 @@ impl Authority {
         if self.0.problems.is_new(account, "stranger") {
             tracing::warn!(
                 account,
-                "a caller was refused, because no tenant trusts this account: see `pontoon tenant trust`"
+                "rejected a caller because no tenant trusts its account: see `pontoon tenant trust`"
             );
         }
     }
@@ -221,15 +222,15 @@ impl Inner {
         let why = match asked.await {
             Ok(Ok(answer)) => {
                 if self.problems.clear("") {
-                    tracing::info!(%endpoint, "the authority answers again");
+                    tracing::info!(%endpoint, "the authority is responding again");
                 }
                 return answer;
             }
             Ok(Err(why)) => why,
-            Err(_) => "no answer in time".to_owned(),
+            Err(_) => "request timed out".to_owned(),
         };
         if self.problems.is_new("", &why) {
-            tracing::warn!(%endpoint, why, "the authority can't be asked: calls with its credentials fail");
+            tracing::warn!(%endpoint, why, "request to the authority failed: calls with its credentials will fail");
         }
         Err(Fault::Unchecked)
     }
@@ -252,10 +253,10 @@ impl Inner {
                 Ok(Err(Failure::Status(status))) => match refusal(&status) {
                     Some(fault) => return Ok(Err(fault)),
                     // Its text may repeat the credential.
-                    None => format!("its answer is {:?}", status.code()),
+                    None => format!("gRPC status {}", code_name(status.code())),
                 },
                 Ok(Err(Failure::Local(why))) => why,
-                Err(_) => "no answer in time".to_owned(),
+                Err(_) => "request timed out".to_owned(),
             };
             // The next attempt has a connection of its own.
             *self.channel.lock().await = None;
@@ -271,7 +272,7 @@ impl Inner {
         let mut credential: MetadataValue<Ascii> =
             format!("Bearer {}", token.0).parse().map_err(|_| {
                 let file = self.settings.credential_file.display();
-                Failure::Local(format!("{file} has something other than a token"))
+                Failure::Local(format!("{file} does not contain a valid token"))
             })?;
         credential.set_sensitive(true);
         let channel = self.channel().await.map_err(Failure::Local)?;
@@ -300,12 +301,13 @@ impl Inner {
         let file = self.settings.credential_file.display();
         match expiry {
             _ if expiry == before => {}
-            None => tracing::info!(%file, "this node's token at the authority was renewed"),
+            None => tracing::info!(%file, "this node's token for the authority was renewed"),
             Some(Expiry::Soon(at)) => {
-                tracing::warn!(%file, expires = clock::utc(at), "this node's token at the authority expires soon: write a new one into the file")
+                tracing::warn!(%file, expires = clock::utc(at), "this node's token for the authority expires soon: write a new one to the file")
             }
             Some(Expiry::Past(at)) => {
-                tracing::error!(%file, expired = clock::utc(at), "this node's token at the authority has expired: calls with its credentials fail until the file has a new one")
+                tracing::error!(%file, expired = clock::utc(at), "this node's token for the authority has expired: \
+                     calls with its credentials fail until the file contains a new one")
             }
         }
         Ok(token)

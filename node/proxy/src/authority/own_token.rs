@@ -37,8 +37,7 @@ impl OwnToken {
     /// Reads a file with the bare token, or the `secrets.json` of NVIDIA Cloud Functions. Blocks.
     pub(super) fn read(path: &Path) -> Result<Self, String> {
         let shown = path.display();
-        let content =
-            text::read(path).map_err(|error| format!("{shown} can't be read: {error}"))?;
+        let content = text::read(path).map_err(|error| format!("cannot read {shown}: {error}"))?;
         Self::parse(&content).ok_or_else(|| {
             format!("{shown} must contain a token, or JSON with one in nvcfApiToken")
         })

@@ -146,9 +146,9 @@ impl Acceptor {
                 if self.said.is_new(&peer.ip().to_string(), &why) {
                     tracing::warn!(
                         from = %peer.ip(),
-                        "a connection from an address in proxy_from was closed: {why}; let the \
-                         load balancer send PROXY headers, or remove its address from the list; health \
-                         checks without one belong to /readyz on the ops port (listen.ops)"
+                        "closed a connection from an address in proxy_from: {why}; configure the load balancer to \
+                         send PROXY headers, or remove its address from the list; send health checks without a PROXY \
+                         header to /readyz on the ops port (listen.ops)"
                     );
                 }
                 Err(CloseReason::Header)
@@ -172,8 +172,7 @@ impl Acceptor {
                 if self.said.is_new(&peer.ip().to_string(), "PROXY") {
                     tracing::warn!(
                         from = %peer.ip(),
-                        "a connection was closed: it begins with a PROXY header, and its address is \
-                         not in this listener's proxy_from"
+                        "closed a connection that sent a PROXY header: its address is not in this listener's proxy_from"
                     );
                 }
                 Err(CloseReason::Header)
@@ -182,7 +181,7 @@ impl Acceptor {
                 if self.said.is_new(&peer.ip().to_string(), "TLS") {
                     tracing::info!(
                         from = %peer.ip(),
-                        "a client sent TLS to the clear-text port; the port for TLS is listen.client_tls"
+                        "a client sent TLS to the plaintext port; the TLS port is listen.client_tls"
                     );
                 }
                 Err(CloseReason::Mute)

@@ -39,7 +39,7 @@ const HEADERS_MAX: usize = 512;
 
 /// The connection is cut: an answer that can't come to its end, or a worker's reset.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
-#[error("the exchange was cut")]
+#[error("the request was aborted")]
 struct Cut;
 
 /// Serves a connection until it ends; returns how.

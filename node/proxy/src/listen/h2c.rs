@@ -41,7 +41,7 @@ pub(super) enum BadUpgrade {
     #[error("the request is a CONNECT")]
     Connect,
     /// Not exactly one host.
-    #[error("the request does not name one host")]
+    #[error("the request does not have exactly one host")]
     Host,
 }
 

@@ -138,7 +138,7 @@ async fn accept<J: SessionService>(
             let reason = connection(&acceptor, cx.clone(), number, stream, peer, draining).await;
             span.set("pontoon.connection", number as i64);
             span.set("pontoon.reason", reason.label());
-            tracing::debug!(connection = number, %peer, ?reason, "a client connection ended");
+            tracing::debug!(connection = number, %peer, reason = reason.label(), "a client connection ended");
             cx.counters.closed(reason);
             cx.counters.connection_lives.observe(began.elapsed());
             drop(permit);

@@ -66,8 +66,8 @@ impl Catalogs {
                 node = said.name,
                 recovered_from = begun(theirs.last()),
                 own_recovered_from = begun(Some(&known.present)),
-                "the catalog was recovered from two nodes, and that node follows the other one: stop the nodes of one \
-                 side, and start them again with empty data folders"
+                "the catalog was recovered separately from two nodes, and the peer follows the other recovery: stop \
+                 the nodes of one side, and restart them with empty data directories"
             );
         }
     }
@@ -77,7 +77,7 @@ impl Catalogs {
         match node.filter(|node| self.known().foreign.contains(node)) {
             None => Ok(()),
             Some(node) => Err(Status::failed_precondition(format!(
-                "the catalog was recovered from two nodes, and node {node} follows the other one"
+                "the catalog was recovered separately from two nodes, and node {node} follows the other recovery"
             ))),
         }
     }

@@ -98,8 +98,12 @@ impl Copies {
         if told.is_none() || self.known().asked.contains(&with) {
             return;
         }
-        if before.is_some_and(|before| folder.is_older_than(before)) {
-            tracing::error!(node = %with, ?before, "another node has seen a later copy of this data folder");
+        if let Some(before) = before.filter(|before| folder.is_older_than(*before)) {
+            let before = format!(
+                "incarnation {}, boot epoch {}, {} batches",
+                before.life, before.boot, before.batches
+            );
+            tracing::error!(node = %with, before, "a peer has seen a newer copy of this data directory");
             self.outdated.send_replace(true);
         } else {
             self.known().asked.insert(with);
@@ -148,7 +152,7 @@ impl Peers {
             true => Ok(()),
             false => Err(Unreachable {
                 node: with,
-                cause: "this node's data folder may be an older copy of itself".into(),
+                cause: "this node's data directory may be an outdated copy".into(),
                 unsent: true,
             }),
         }

@@ -147,7 +147,7 @@ impl Link {
         };
         timeout_at(deadline, wait)
             .await
-            .unwrap_or_else(|_| Err(format!("no connection to {} in time", self.peer.address)))
+            .unwrap_or_else(|_| Err(format!("connection to {} timed out", self.peer.address)))
     }
 
     /// Returns when the other machine refuses connections.
@@ -219,7 +219,7 @@ impl Dialer {
                 let handshake = tls.connect(socket, Some(&peer.name));
                 let stream = tokio::time::timeout(HANDSHAKE_MAX, handshake)
                     .await
-                    .unwrap_or_else(|_| Err("no answer to the TLS handshake in time".into()))
+                    .unwrap_or_else(|_| Err("TLS handshake timed out".into()))
                     .map_err(|cause| {
                         // Another server may have taken over the node's old IP address.
                         discovery::report_failure(address);
@@ -258,7 +258,7 @@ impl Dialer {
     fn report_failure(&self, peer: &PeerAddress, cause: String) -> String {
         let PeerAddress { name, address } = peer;
         if self.said.is_new(address, &cause) {
-            tracing::warn!(node = %name, address, "no connection to another node: {cause}");
+            tracing::warn!(node = %name, address, "cannot connect to a peer: {cause}");
         }
         format!("{name} at {address}: {cause}")
     }
@@ -266,14 +266,14 @@ impl Dialer {
     fn report_recovery(&self, peer: &PeerAddress) {
         let PeerAddress { name, address } = peer;
         if self.said.clear(address) {
-            tracing::info!(node = %name, address, "the connection to another node works again");
+            tracing::info!(node = %name, address, "peer connection restored");
         }
     }
 }
 
 /// What a node says that has no TLS when it is answered by one that has.
-const MEETS_TLS: &str = "it speaks TLS, and this node speaks clear text: set [tls] on this node as \
-                         well, or on neither";
+const MEETS_TLS: &str =
+    "the peer uses TLS, but this node uses plaintext: configure [tls] on both nodes or on neither";
 
 /// The first byte of a TLS alert (RFC 8446 5.1). An HTTP/2 server's first byte is a part of the
 /// length of its SETTINGS, and 0.

@@ -45,6 +45,7 @@ use pings::Pings;
 use pontoon_net::clock;
 use pontoon_net::tls::Tls;
 use pontoon_proto::cluster::JoinTokens;
+use pontoon_proto::grpc::code_name;
 use pontoon_proto::id::{GroupId, NodeBoot, NodeId};
 use pontoon_proto::peer as pb;
 use pontoon_raft::group::Group;
@@ -335,7 +336,7 @@ impl Peers {
         };
         match clock::within(within, gather).await {
             Some(files) => files.map_err(|status| status.message().to_owned()),
-            None => Err(format!("it did not send its files within {within:?}")),
+            None => Err(format!("timed out after {within:?} waiting for its files")),
         }
     }
 
@@ -433,7 +434,7 @@ impl Peers {
         let reply = self.hello(to, within).await?.0;
         FolderId::try_from(&reply.folder[..]).map_err(|_| Unreachable {
             node: to,
-            cause: "it does not name its data folder".into(),
+            cause: "its response has no valid data directory id".into(),
             unsent: false,
         })
     }
@@ -501,7 +502,10 @@ impl Peers {
         if reply.node != u64::from(to.0) {
             return Err(Unreachable {
                 node: to,
-                cause: format!("another node answers at its address: node {}", reply.node),
+                cause: format!(
+                    "a different node responds at its address: node {}",
+                    reply.node
+                ),
                 unsent: false,
             });
         }
@@ -565,7 +569,7 @@ impl Peers {
                 Ok(Err(status)) => Err(unreachable(to, &status)),
                 Err(_) => Err(Unreachable {
                     node: to,
-                    cause: format!("no answer within {within:?}"),
+                    cause: format!("no response within {within:?}"),
                     unsent: false,
                 }),
             }
@@ -577,7 +581,7 @@ impl Peers {
         let addresses = self.0.addresses.load();
         let peer = addresses.get(&to).ok_or_else(|| Unreachable {
             node: to,
-            cause: "its address is not known".into(),
+            cause: "its address is unknown".into(),
             unsent: true,
         })?;
         let dialer = || Dialer {
@@ -622,7 +626,7 @@ fn unreachable(node: NodeId, status: &Status) -> Unreachable {
     }
     Unreachable {
         node,
-        cause: format!("{:?}: {}", status.code(), status.message()),
+        cause: format!("{}: {}", code_name(status.code()), status.message()),
         unsent,
     }
 }

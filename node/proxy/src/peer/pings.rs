@@ -151,7 +151,7 @@ impl Peers {
         if refused && said.is_new(&peer.name, &error.cause) {
             tracing::warn!(
                 node = peer.name,
-                "another node refuses this one: {}",
+                "a peer rejects this node: {}",
                 error.cause
             );
         }
@@ -183,9 +183,9 @@ impl Peers {
         };
         if answers && missed >= SILENT {
             let silent = EVERY * missed;
-            tracing::info!(node = %name, ?silent, "another node answers again");
+            tracing::info!(node = %name, ?silent, "peer is responding again");
         } else if !answers && missed == SILENT {
-            tracing::warn!(node = %name, "another node is silent");
+            tracing::warn!(node = %name, "peer is unresponsive");
         }
     }
 }

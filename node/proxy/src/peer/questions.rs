@@ -123,7 +123,7 @@ impl QuestionStream {
             Ok(Answer::Refused(cause)) => Err(Status::failed_precondition(cause)),
             Ok(answer) => Ok(answer),
             Err(_) => Err(Status::unavailable(
-                "the connection ended before the answer",
+                "the connection closed before the response",
             )),
         }
     }
@@ -160,7 +160,7 @@ where
             let answered = match answer {
                 Some(answer) => answer.await,
                 None => Err(Status::unimplemented(
-                    "this build does not know the question",
+                    "this build does not support the request",
                 )),
             };
             let answer = answered.unwrap_or_else(|status| Answer::Refused(status.message().into()));

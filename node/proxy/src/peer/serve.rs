@@ -205,11 +205,11 @@ impl LocalNode {
         }
         let why = match same_id {
             true => {
-                "has another join token: the cluster's was replaced, and one of the two sides still has the old one \
+                "has a different join token: the cluster's token was rotated, and one side still has the old one \
                  (cluster.join_token_file)"
             }
             false => {
-                "belongs to another cluster: the two sides differ in cluster.name, in their join token or in their list of first members"
+                "belongs to another cluster: the two sides differ in cluster.name, join token or initial members"
             }
         };
         Err(Status::failed_precondition(format!(
@@ -251,8 +251,8 @@ impl Peers {
         match claimed {
             Some(peer) if !certified.contains(&peer.name) => {
                 Err(Status::permission_denied(format!(
-                    "the message names node {} ({}), and its sender's certificate is for {}: does \
-                     that node have another one's certificate?",
+                    "the message is from node {} ({}), but the sender's certificate is for {}: check that the node \
+                     has its own certificate",
                     envelope.node,
                     peer.name,
                     certified.join(", ")
@@ -346,7 +346,7 @@ impl Peer for PeerService {
             .admit(caller, request.get_ref().envelope.as_ref())?;
         let request = request.into_inner();
         let worker = WorkerId::from_slice(&request.worker)
-            .ok_or_else(|| Status::invalid_argument("a worker id has 16 bytes"))?;
+            .ok_or_else(|| Status::invalid_argument("a worker id must have 16 bytes"))?;
         let message = NodeMessage::decode(request.message)
             .map_err(|error| Status::invalid_argument(format!("not a NodeMessage: {error}")))?;
         let wait =
@@ -365,7 +365,7 @@ impl Peer for PeerService {
         let mut frames = request.into_inner();
         let first = tokio::time::timeout(OPEN_WITHIN, frames.message())
             .await
-            .map_err(|_| Status::deadline_exceeded("no first frame in time"))??;
+            .map_err(|_| Status::deadline_exceeded("timed out waiting for the first frame"))??;
         let admit = |envelope: &Option<pb::Envelope>| {
             let envelope = envelope.as_ref();
             self.peers.admit(caller.as_ref(), envelope)
@@ -381,7 +381,7 @@ impl Peer for PeerService {
             }
             _ => {
                 return Err(Status::invalid_argument(
-                    "the first frame of a relay must open it",
+                    "the first frame of a relay must be an open frame",
                 ));
             }
         };
@@ -404,9 +404,9 @@ impl Peer for PeerService {
             }));
         }
         let folder = FolderId::try_from(&request.folder[..])
-            .map_err(|_| Status::invalid_argument("a folder has 16 bytes"))?;
+            .map_err(|_| Status::invalid_argument("a data directory id must have 16 bytes"))?;
         let number = u32::try_from(request.node)
-            .map_err(|_| Status::invalid_argument("a node's number has 32 bits"))?;
+            .map_err(|_| Status::invalid_argument("a node number must fit in 32 bits"))?;
         let verdict = match (self.handlers.greet)(NodeId(number), folder).await? {
             Verdict::Founder => pb::Verdict::Founder,
             Verdict::Other => pb::Verdict::Other,

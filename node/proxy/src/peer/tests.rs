@@ -472,12 +472,12 @@ fn a_join_token_that_both_sides_have_is_enough_and_none_is_too_little() {
     for pair in steps.windows(2) {
         takes(&pair[0], &pair[1]);
     }
-    refuses(&steps[0], &steps[2], "was replaced");
-    refuses(&steps[2], &steps[4], "was replaced");
+    refuses(&steps[0], &steps[2], "was rotated");
+    refuses(&steps[2], &steps[4], "was rotated");
     // Whoever joins can't know what the cluster was founded with.
     takes(&fresh(second), &steps[1]);
     takes(&fresh(second), &steps[3]);
-    refuses(&fresh(first), &steps[2], "was replaced");
+    refuses(&fresh(first), &steps[2], "was rotated");
     refuses(&fresh(second), &steps[0], "another cluster");
     // Two first members have to begin with the same, and another cluster's node is a stranger with any token.
     refuses(&fresh(first), &fresh(second), "another cluster");

@@ -91,10 +91,7 @@ async fn a_node_of_a_foreign_ca_is_refused_by_both_sides() {
         cause.starts_with(&format!("n2 at {}", node.address)),
         "{cause}"
     );
-    assert!(
-        cause.contains("not signed by a CA that we trust"),
-        "{cause}"
-    );
+    assert!(cause.contains("not signed by a trusted CA"), "{cause}");
     logged(&log, "it does not trust the CA that signed it").await;
 
     // One that trusts us, and has the certificate of another CA.
@@ -105,12 +102,12 @@ async fn a_node_of_a_foreign_ca_is_refused_by_both_sides() {
     let tls = Tls::open(files, "n1", CLUSTER).unwrap();
     let cause = node.refuses(1, Some(tls)).await;
     assert!(
-        cause.contains("it refused our certificate: it does not trust"),
+        cause.contains("the peer rejected our certificate: it does not trust"),
         "{cause}"
     );
     logged(
         &log,
-        "a connection was refused: its certificate is not signed by a CA",
+        "connection rejected: its certificate is not signed by a trusted CA",
     )
     .await;
 }
@@ -124,12 +121,11 @@ async fn an_expired_certificate_is_refused_on_either_side_with_its_day() {
     assert!(cause.contains("its certificate expired on 20"), "{cause}");
     let node = Node::start(Some(ca.tls("n2"))).await;
     let cause = node.refuses(1, Some(ca.expired("n1"))).await;
-    assert!(cause.contains("by its clock it has expired"), "{cause}");
-    logged(
-        &log,
-        "a connection was refused: its certificate expired on 20",
-    )
-    .await;
+    assert!(
+        cause.contains("the certificate has expired or is not valid yet"),
+        "{cause}"
+    );
+    logged(&log, "connection rejected: its certificate expired on 20").await;
 }
 
 #[tokio::test]
@@ -179,7 +175,11 @@ async fn whoever_shows_no_certificate_is_refused() {
         .unwrap();
     let ping = pb::PingRequest::default();
     peer_client(channel).ping(ping).await.unwrap_err();
-    logged(&log, "a connection was refused: it shows no certificate").await;
+    logged(
+        &log,
+        "connection rejected: the peer presented no certificate",
+    )
+    .await;
 }
 
 #[tokio::test]
@@ -190,13 +190,13 @@ async fn one_side_with_tls_and_one_without_say_what_to_do_once() {
     for _ in 0..3 {
         let cause = secure.refuses(1, None).await;
         assert!(
-            cause.contains("it speaks TLS, and this node speaks clear text"),
+            cause.contains("the peer uses TLS, but this node uses plaintext"),
             "{cause}"
         );
     }
-    logged(&log, "it speaks clear text, and this node speaks TLS").await;
+    logged(&log, "the peer uses plaintext, but this node uses TLS").await;
     assert_eq!(
-        log.lines("it speaks clear text, and this node speaks TLS"),
+        log.lines("the peer uses plaintext, but this node uses TLS"),
         1
     );
 
@@ -205,15 +205,15 @@ async fn one_side_with_tls_and_one_without_say_what_to_do_once() {
     for _ in 0..20 {
         let cause = peers.ping(OTHER, WITHIN).await.unwrap_err().cause;
         assert!(
-            cause.contains("it speaks clear text, and we speak TLS"),
+            cause.contains("the peer uses plaintext, but this side uses TLS"),
             "{cause}"
         );
     }
-    let once = "no connection to another node: it speaks clear text, and we speak TLS";
+    let once = "cannot connect to a peer: the peer uses plaintext, but this side uses TLS";
     assert_eq!(log.lines(once), 1, "{}", log.text());
     logged(
         &log,
-        "it speaks TLS, and this node speaks clear text: set [tls] on this",
+        "the peer uses TLS, but this node uses plaintext: configure [tls] on both",
     )
     .await;
 }
@@ -237,7 +237,7 @@ async fn new_files_serve_new_handshakes_and_connections_that_stand_go_on() {
     let fresh = dialing(1, Some(new.tls("n1")), &node.address);
     fresh.ping(OTHER, WITHIN).await.unwrap();
     let late = node.refuses(1, Some(Ca::new().tls("n1"))).await;
-    assert!(late.contains("not signed by a CA that we trust"), "{late}");
+    assert!(late.contains("not signed by a trusted CA"), "{late}");
     standing.ping(OTHER, WITHIN).await.unwrap();
 
     // Broken ones change nothing.

@@ -54,7 +54,7 @@ impl Peers {
                 let Connection { channel, questions } = connection;
                 let answer = questions.ask(channel, question).await?;
                 let answer = read(answer).map(Response::new);
-                answer.ok_or_else(|| Status::internal("it answered another question"))
+                answer.ok_or_else(|| Status::internal("the response does not match the request"))
             },
         )
     }

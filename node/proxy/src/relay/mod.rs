@@ -58,13 +58,13 @@ pub(crate) const RESULTS: [&str; 5] = ["ok", "refused", "unreachable", "unknown_
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum NotRelayed {
     /// The node that issued the ticket refused it, for this reason.
-    #[error("the ticket was refused: {0}")]
+    #[error("the ticket was rejected: {0}")]
     Refused(String),
     /// That node can't be reached, and has surely seen nothing.
-    #[error("the node that issued the ticket can't be reached: {0}")]
+    #[error("the node that issued the ticket is unreachable: {0}")]
     Unreachable(String),
     /// That node gave no answer.
-    #[error("the node that issued the ticket gave no answer: {0}")]
+    #[error("the node that issued the ticket did not respond: {0}")]
     Silent(String),
 }
 
@@ -99,7 +99,7 @@ pub(crate) async fn open(
             Some(Ok(RelayFrame {
                 frame: Some(Frame::Answer(answer)),
             })) => Ok((answer, frames)),
-            Some(Ok(_)) => silent("its first frame is not an answer"),
+            Some(Ok(_)) => silent("its first frame is not a response"),
             Some(Err(status)) => silent(status.message()),
             None => silent("the stream ended"),
         }
@@ -110,7 +110,7 @@ pub(crate) async fn open(
         }
         Ok(Ok((answer, _))) => Err(NotRelayed::Refused(answer.refused)),
         Ok(Err(cause)) => Err(cause),
-        Err(_) => Err(NotRelayed::Silent("not in time".to_owned())),
+        Err(_) => Err(NotRelayed::Silent("timed out".to_owned())),
     }
 }
 

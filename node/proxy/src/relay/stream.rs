@@ -122,7 +122,7 @@ struct Broken(Arc<OnceLock<String>>);
 
 impl Broken {
     fn error(&self) -> io::Error {
-        let text = self.0.get().map_or("the relay broke", String::as_str);
+        let text = self.0.get().map_or("the relay failed", String::as_str);
         io::Error::new(io::ErrorKind::ConnectionReset, text)
     }
 }
@@ -305,7 +305,7 @@ impl Listen {
                         break why.to_owned();
                     }
                 }
-                Some(Err(status)) => break format!("the relay broke: {}", status.message()),
+                Some(Err(status)) => break format!("the relay failed: {}", status.message()),
                 None => break "the relay ended".to_owned(),
             }
         };
@@ -323,19 +323,19 @@ impl Listen {
             Some(Frame::Taken(frames)) => {
                 let frames = frames as usize;
                 if frames > self.theirs.saturating_sub(self.room.available_permits()) {
-                    return Err("the other node acknowledged more than was sent");
+                    return Err("the peer acknowledged more data than was sent");
                 }
                 self.room.add_permits(frames);
                 return Ok(());
             }
             Some(Frame::Answer(answer)) if let Some(delivery) = self.delivery.take() => {
                 if !answer.refused.is_empty() {
-                    tracing::info!(refused = answer.refused, "another node made no tunnel");
+                    tracing::info!(refused = answer.refused, "a peer could not open a tunnel");
                     delivery.reject(match answer.no_way {
                         true => Rejection::Unreachable,
                         false => Rejection::Retry,
                     });
-                    return Err("the other node made no tunnel");
+                    return Err("the peer could not open a tunnel");
                 }
                 delivery.open();
                 let theirs = (answer.window as usize).clamp(WINDOW, WINDOW_MAX);
@@ -344,13 +344,15 @@ impl Listen {
                 return Ok(());
             }
             Some(Frame::Open(_) | Frame::Reach(_) | Frame::Answer(_)) | None => {
-                return Err("the other node sent an unexpected frame");
+                return Err("the peer sent an unexpected frame");
             }
         };
         match self.heard.try_send(heard) {
             // Nobody reads any more, but may still write.
             Ok(()) | Err(mpsc::error::TrySendError::Closed(_)) => Ok(()),
-            Err(mpsc::error::TrySendError::Full(_)) => Err("the other node sent more than it may"),
+            Err(mpsc::error::TrySendError::Full(_)) => {
+                Err("the peer exceeded the flow control window")
+            }
         }
     }
 }

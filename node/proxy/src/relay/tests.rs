@@ -78,7 +78,12 @@ async fn who_sends_more_than_it_may_is_cut() {
     tokio::task::yield_now().await;
     tokio::time::sleep(Duration::from_millis(100)).await;
     let error = relayed.read_to_end(&mut all).await.unwrap_err();
-    assert!(error.to_string().contains("more than it may"), "{error}");
+    assert!(
+        error
+            .to_string()
+            .contains("exceeded the flow control window"),
+        "{error}"
+    );
 }
 
 #[tokio::test]

@@ -77,7 +77,7 @@ pub fn public_keys(document: &str) -> Result<String, String> {
         .iter()
         .any(|key| key.get("d").or(key.get("k")).is_some())
     {
-        return Err("contains a private or secret key: give the public keys only".to_owned());
+        return Err("contains a private or secret key: provide only public keys".to_owned());
     }
     keys.retain(|key| Key::read(key).is_some());
     for key in keys.iter_mut().filter_map(Value::as_object_mut) {
@@ -105,7 +105,7 @@ impl KeySet {
     /// Rejects an empty set, for an operator who configures it. One that a provider serves withdraws all earlier keys.
     pub(super) fn require_key(&self) -> Result<(), String> {
         match self.keys.is_empty() {
-            true => Err("has no key that signs tokens".to_owned()),
+            true => Err("has no signing key".to_owned()),
             false => Ok(()),
         }
     }
@@ -159,8 +159,12 @@ impl KeySet {
         match (fitting.next(), fitting.next()) {
             (Some(key), None) => Ok(key),
             (None, _) if header.kid.is_none() => Err(Refusal::UnknownKey),
-            (None, _) => Err(Refusal::Bad("signed otherwise than its key is for")),
-            (Some(_), Some(_)) => Err(Refusal::Bad("it names none of several keys")),
+            (None, _) => Err(Refusal::Bad(
+                "the signature algorithm does not match the key",
+            )),
+            (Some(_), Some(_)) => Err(Refusal::Bad(
+                "several keys match, and kid does not select one",
+            )),
         }
     }
 }

@@ -124,7 +124,7 @@ impl Tokens {
                 None => fetched = Some(provider.fetch().await),
                 Some(true) => return Err(Rejected::invalid("signed with an unknown key")),
                 Some(false) => {
-                    let reason = Some("the issuer's keys can't be fetched");
+                    let reason = Some("cannot fetch the issuer's keys");
                     return Err(Rejected {
                         fault: Fault::Unchecked,
                         reason,

@@ -154,7 +154,7 @@ impl Provider {
     /// The keys as they are now, or why there are none.
     pub(super) async fn fetched(&self) -> Result<KeySet, String> {
         let fetched = tokio::time::timeout(WITHIN, self.documents()).await;
-        fetched.unwrap_or_else(|_| Err("no answer in time".to_owned()))
+        fetched.unwrap_or_else(|_| Err("request timed out".to_owned()))
     }
 
     async fn documents(&self) -> Result<KeySet, String> {
@@ -171,10 +171,10 @@ impl Provider {
         let issuer = self.issuer.trim_end_matches('/');
         let url = format!("{issuer}/.well-known/openid-configuration");
         let discovered: Discovered = serde_json::from_slice(&self.get(&url).await?)
-            .map_err(|_| format!("{url}: has no issuer and jwks_uri"))?;
+            .map_err(|_| format!("{url}: issuer or jwks_uri is missing"))?;
         if discovered.issuer != self.issuer {
             return Err(format!(
-                "{url}: it calls itself {:?}: trust it by that name",
+                "{url}: the provider reports the issuer {:?}: use that issuer in the trust",
                 discovered.issuer
             ));
         }
@@ -198,7 +198,7 @@ impl Provider {
                 let mut fetches = self.fetches();
                 (fetches.good, fetches.failed) = (Some(began), None);
                 if self.problems.clear(issuer) {
-                    tracing::info!(issuer, "the identity provider has given its keys again");
+                    tracing::info!(issuer, "fetching the identity provider's keys works again");
                 }
                 // What was verified with the same keys stays verified.
                 let known = self.keys.load();
@@ -213,7 +213,7 @@ impl Provider {
                     tracing::warn!(
                         issuer,
                         why,
-                        "the identity provider gives no keys: tokens count only where theirs is known"
+                        "cannot fetch the identity provider's keys: only tokens signed with a cached key are accepted"
                     );
                 }
                 false

@@ -280,9 +280,9 @@ fn c_key_6_a_key_file_is_reduced_to_usable_public_keys() {
     for (keys, why) in [
         (vec![with("d", json!("c2VjcmV0"))], "private or secret"),
         (vec![good.clone(), secret], "private or secret"),
-        (vec![with("use", json!("enc"))], "no key"),
-        (unusable_keys(), "no key"),
-        (vec![], "no key"),
+        (vec![with("use", json!("enc"))], "no signing key"),
+        (unusable_keys(), "no signing key"),
+        (vec![], "no signing key"),
     ] {
         let error = reduce(keys).unwrap_err();
         assert!(

@@ -208,7 +208,7 @@ impl Driver {
                             let _or_asked = connection.set_initial_window_size(window.stream());
                         }
                         Verdict::Dead => {
-                            state.closing.record(CloseReason::Silent, None, "no answer to a probe");
+                            state.closing.record(CloseReason::Silent, None, "liveness probe timed out");
                             break None;
                         }
                     }

@@ -23,19 +23,19 @@ pub(crate) use transport::Transport;
 /// The reason why no tunnel came up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum TunnelError {
-    #[error("the worker's sidecar is attached to no node that this one can reach")]
+    #[error("the worker's sidecar is not attached to any reachable node")]
     NotAttached,
     /// The sidecar reported a failed dial, or did not dial in time.
-    #[error("the sidecar did not dial back in time")]
+    #[error("timed out waiting for the sidecar to dial back")]
     NoDial,
     /// The ticket table is full; no sidecar was asked.
-    #[error("this node is waiting for too many tunnels")]
+    #[error("this node has too many pending tunnels")]
     Full,
     /// The slot's previous session is finishing a call (H-36).
-    #[error("a call of the slot's last session is still under way")]
+    #[error("a call of the slot's previous session is still in flight")]
     Busy,
     /// A gRPC call needs HTTP/2.
-    #[error("the worker speaks HTTP/1.1 only")]
+    #[error("the worker only supports HTTP/1.1")]
     SpeaksHttp1,
     #[error("the tunnel closed before its first call")]
     Closed,

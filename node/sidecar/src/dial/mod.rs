@@ -242,7 +242,7 @@ pub(super) async fn dial_worker(life: &Life, order: &TunnelRequest) -> Result<Co
     }
     clock::within(timeouts::DIAL, dial_process(life, order.session()))
         .await
-        .ok_or_else(|| "the worker: no connection in time".to_owned())?
+        .ok_or_else(|| "connection to the worker timed out".to_owned())?
 }
 
 async fn dial_process(life: &Life, session: Option<RequestId>) -> Result<Connection, String> {
@@ -270,7 +270,7 @@ async fn dial_process(life: &Life, session: Option<RequestId>) -> Result<Connect
         stream = dial_any(life).await?;
     }
     Err(format!(
-        "the worker: {} processes share its port, and the one that has the session accepts no connection",
+        "{} processes share the worker's port, and the one that owns the session does not accept connections",
         processes.len()
     ))
 }
@@ -311,7 +311,7 @@ async fn dial_any(life: &Life) -> Result<Connection, String> {
 }
 
 fn of_worker(error: io::Error) -> String {
-    printable(&format!("the worker: {error}"))
+    printable(&format!("cannot connect to the worker: {error}"))
 }
 
 /// Connects to the node, within [`timeouts::DIAL`].
@@ -339,7 +339,7 @@ async fn try_routes_in_time(
     let mut report = ReportFailure(Some(&life.links.dial_failed));
     let dial = try_routes(life, order, unconfirmed);
     let dialed = clock::within(life.dial_timeout(timeouts::DIAL), dial).await;
-    let connection = dialed.ok_or("the tunnel was not ready in time")??;
+    let connection = dialed.ok_or("timed out opening the tunnel")??;
     report.0.take();
     Ok(connection)
 }
@@ -422,7 +422,7 @@ async fn try_routes(
         }
     }
     if causes.is_empty() {
-        causes.push("the node gave no URL".to_owned());
+        causes.push("the node sent no URL".to_owned());
     }
     Err(printable(&causes.join("; ")))
 }
@@ -471,12 +471,7 @@ async fn connect(
         exchange(life, stream, url, order),
     )
     .await;
-    response.unwrap_or_else(|| {
-        Err(io::Error::new(
-            io::ErrorKind::TimedOut,
-            "no response to CONNECT in time",
-        ))
-    })
+    response.unwrap_or_else(|| Err(io::Error::new(io::ErrorKind::TimedOut, "CONNECT timed out")))
 }
 
 async fn exchange(

@@ -156,7 +156,7 @@ pub(super) async fn splice(
         }
         Err(Broken::Reading(error) | Broken::Writing(error)) => {
             target::reset(worker.into_inner());
-            tracing::info!(session = %id, %error, seconds, "a tunnel broke");
+            tracing::info!(session = %id, %error, seconds, "a tunnel failed");
         }
     }
     delivered.unwrap_or(up)
@@ -179,7 +179,7 @@ async fn copy(
             }
             // From its first byte on, it counts as begun.
             if count.load(Ordering::Relaxed) == 0 && !attempt.is_none_or(Attempt::begin) {
-                let given_up = io::Error::other("the call was given up");
+                let given_up = io::Error::other("the call was cancelled");
                 return Poll::Ready(Err(Broken::Writing(given_up)));
             }
             let written = match Pin::new(&mut to).poll_write(cx, read) {

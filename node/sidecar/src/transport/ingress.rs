@@ -22,7 +22,7 @@ impl Ingress {
             "a URL must be https://HOST[:PORT][/PATH], without a user or a query";
         let uri: Uri = url.parse().map_err(|_| MALFORMED)?;
         if uri.scheme_str() != Some("https") {
-            return Err("a URL must begin with https://; for clear text, write HOST:PORT");
+            return Err("a URL must begin with https://; for plaintext, write HOST:PORT");
         }
         let authority = uri.authority().ok_or(MALFORMED)?;
         let address = match authority.as_str() == authority.host() {

@@ -30,7 +30,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// The cause of a step that timed out.
-pub(crate) const TIMED_OUT: &str = "no response in time";
+pub(crate) const TIMED_OUT: &str = "request timed out";
 
 /// The options of one connection.
 #[derive(Clone, Copy, Debug)]
@@ -157,7 +157,7 @@ impl Transport {
             address.parse::<Address>().map_err(|why| invalid(&why))?;
             if !ingresses.is_empty() && trust.is_none() {
                 return Err(invalid(&format!(
-                    "{address} would be dialed in clear text, unlike the https:// addresses: remove it, or give --ca-file"
+                    "{address} would be dialed in plaintext, unlike the https:// addresses: remove it, or set --ca-file"
                 )));
             }
         }

@@ -90,12 +90,12 @@ impl Transport {
                  nodes later than 0.2.0: see docs/guides/worker-networks.md"
             }
             (false, Some(_)) => {
-                "either this is not the port for sidecars (10086 by default), or a proxy in front of it must forward WebSocket \
-                 upgrades to nodes later than 0.2.0: see docs/guides/worker-networks.md"
+                "either this is not the worker port (10086 by default), or a proxy in front of it must forward \
+                 WebSocket upgrades to nodes later than 0.2.0: see docs/guides/worker-networks.md"
             }
             (false, None) => {
-                "either this is not the port for sidecars (10086 by default), or it needs TLS (--ca-file for a node, --nodes \
-                 https://HOST for an ingress), or a proxy in front of it must forward WebSocket upgrades: see \
+                "either this is not the worker port (10086 by default), or it needs TLS (--ca-file for a node, \
+                 --nodes https://HOST for an ingress), or a proxy in front of it must forward WebSocket upgrades: see \
                  docs/guides/worker-networks.md"
             }
         }

@@ -42,10 +42,10 @@ fn name_of_a_running_node_is_rejected() {
                 &error,
                 &[
                     &node.name,
-                    "runs at",
+                    "is already running at",
                     &peer,
                     "stop it first",
-                    "name of its own",
+                    "a different name",
                 ],
             );
             assert!(node.is_running());
@@ -79,7 +79,7 @@ fn node_with_wrong_join_token_waits_and_leaves_no_record() {
         node.set_join_tokens("the join token of another cluster", None);
         // Neither side can tell which token is the right one, so the node does not exit.
         let line = await_log(&sim, &node.start(), &["waiting to be admitted"]).await;
-        assert_contains(&line, &["another cluster", "join token", "first members"]);
+        assert_contains(&line, &["another cluster", "join token", "initial members"]);
         assert_eq!(rows(&first.admin(&["node", "list"]).await).len(), 1);
         node.kill();
         cluster.add("n2", "eu");

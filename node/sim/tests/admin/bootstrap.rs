@@ -50,7 +50,11 @@ fn assert_not_bootstrapped(nodes: &[Node]) {
             "{}",
             node.name
         );
-        assert!(!node.log().contains("has its number"), "{}", node.name);
+        assert!(
+            !node.log().contains("node number assigned"),
+            "{}",
+            node.name
+        );
     }
 }
 
@@ -64,8 +68,8 @@ fn h_2_bootstrap_waits_for_all_initial_members() {
         let cluster = Cluster::new(&sim, &Cluster::ONE_REGION);
         let started = &cluster.nodes()[..2];
         for process in [started[0].start(), started[1].start()] {
-            let line = await_log(&sim, &process, &["first boot", "not met yet"]).await;
-            let (_, missing) = line.split_once("not met yet:").expect("a list");
+            let line = await_log(&sim, &process, &["first boot", "not reached yet"]).await;
+            let (_, missing) = line.split_once("not reached yet:").expect("a list");
             let named = ["n1 (", "n2 (", "n3 ("].map(|name| missing.contains(name));
             assert_eq!(named, [false, false, true], "{line}");
         }
@@ -81,7 +85,7 @@ fn h_2_disk_lost_before_bootstrap_is_detected() {
         let cluster = Cluster::new(&sim, &Cluster::THREE_REGIONS);
         let nodes = cluster.nodes();
         for process in [nodes[0].start(), nodes[1].start()] {
-            await_log(&sim, &process, &["first boot", "not met yet"]).await;
+            await_log(&sim, &process, &["first boot", "not reached yet"]).await;
         }
         nodes[1].kill();
         nodes[1].wipe();
@@ -89,7 +93,7 @@ fn h_2_disk_lost_before_bootstrap_is_detected() {
         await_log(
             &sim,
             &process,
-            &["another data folder had this node's name before"],
+            &["name was previously used with another data directory"],
         )
         .await;
         await_log(&sim, &process, &["waiting to be admitted"]).await;
@@ -129,11 +133,11 @@ fn h_2_different_member_list_is_another_cluster() {
             &[other.clone(), cluster.node("n1"), cluster.node("n2")],
         );
         let process = other.start();
-        await_log(&sim, &process, &["not met yet", "n1", "n2"]).await;
+        await_log(&sim, &process, &["not reached yet", "n1", "n2"]).await;
         await_log(
             &sim,
             &process,
-            &["another cluster", "join token", "first members"],
+            &["another cluster", "join token", "initial members"],
         )
         .await;
         assert_not_bootstrapped(&[other]);
@@ -144,7 +148,7 @@ fn h_2_different_member_list_is_another_cluster() {
 fn o_liv_1_node_is_live_but_not_ready_before_bootstrap() {
     run(async |sim| {
         let node = Cluster::new(&sim, &Cluster::ONE_REGION).node("n1");
-        await_log(&sim, &node.start(), &["first boot", "not met yet"]).await;
+        await_log(&sim, &node.start(), &["first boot", "not reached yet"]).await;
         assert_eq!(node.page("/livez").await.expect("a response").0, 200);
         let (status, page) = node.page("/readyz").await.expect("a response");
         assert_eq!(status, 503, "{page}");

@@ -70,7 +70,10 @@ fn restored_backup_is_rejected_and_empty_directory_catches_up() {
             backup.restore(&node);
             for _ in 0..2 {
                 let error = start_rejected(&sim, &node).await;
-                assert_contains(&error, &["is an old copy", "Give it an empty folder"]);
+                assert_contains(
+                    &error,
+                    &["is an old copy", "Start it with an empty directory"],
+                );
             }
         }
 
@@ -105,12 +108,12 @@ fn start_copy_beside_original(starts: usize, expected: &[&str]) {
 
 #[test]
 fn copy_with_same_boot_epoch_is_rejected() {
-    start_copy_beside_original(1, &["n2", "data folder", "empty folder"]);
+    start_copy_beside_original(1, &["n2", "data ", "empty"]);
 }
 
 #[test]
 fn copy_with_older_boot_epoch_is_rejected() {
-    start_copy_beside_original(3, &["n2", "data folder"]);
+    start_copy_beside_original(3, &["n2", "data "]);
 }
 
 #[test]
@@ -129,14 +132,14 @@ fn directory_of_a_replaced_incarnation_is_rejected() {
         let error = start_rejected(&sim, &old).await;
         assert_contains(
             &error,
-            &["n2", "came back with another data folder", "out of date"],
+            &["n2", "rejoined with another data directory", "out of date"],
         );
         assert_contains(
             &error,
             &[
                 &old.directory().to_string_lossy(),
                 "empty",
-                "name of its own",
+                "a different name",
             ],
         );
 

@@ -87,7 +87,7 @@ fn only_the_new_token_admits_nodes_after_rotation() {
         await_log(
             &sim,
             &outsider,
-            &["waiting to be admitted", "the cluster's was replaced"],
+            &["waiting to be admitted", "the cluster's token was rotated"],
         )
         .await;
     });
@@ -105,7 +105,7 @@ fn node_that_missed_the_rotation_needs_both_tokens() {
         await_log(
             &sim,
             &absent.start(),
-            &["refuses this one", "the cluster's was replaced"],
+            &["rejects this node", "the cluster's token was rotated"],
         )
         .await;
         absent.kill();

@@ -112,7 +112,7 @@ fn paused_autopilot_adds_no_members() {
         node.admin(&["cluster", "autopilot", "pause"]).await;
         assert_eq!(node.admin(&["cluster", "show"]).await["autopilot"], false);
         let joining = cluster.add("n2", "eu").start();
-        await_log(&sim, &joining, &["this data folder has its number"]).await;
+        await_log(&sim, &joining, &["node number assigned"]).await;
         assert_eq!(node.admin(&["node", "show", "n2"]).await["name"], "n2");
         sim.advance(secs(20)).await;
         for group in rows(&node.admin(&["group", "list"]).await) {
@@ -156,11 +156,7 @@ fn h_24_removed_node_cannot_rejoin() {
             let error = start_rejected(&sim, &removed).await;
             assert_contains(
                 &error,
-                &[
-                    "eu-central-1",
-                    "was removed from the cluster",
-                    "empty data folder",
-                ],
+                &["eu-central-1", "was removed from the cluster", "empty data"],
             );
         }
         let is_without =

@@ -60,12 +60,7 @@ fn sidecar_at_wrong_node_port_names_the_worker_port() {
                 node.address(listener).to_string(),
             );
             let sidecar = Sidecar::start(&cluster, &function, &worker, &["--nodes", &address]);
-            await_log(
-                &sim,
-                &sidecar.process,
-                &["not the port for sidecars", "10086"],
-            )
-            .await;
+            await_log(&sim, &sidecar.process, &["not the worker port", "10086"]).await;
         }
     });
 }

@@ -196,7 +196,10 @@ fn c_key_6_unusable_key_file_creates_no_trust() {
                 "not a JWK Set",
             ),
             (provider.jwks()[..40].to_owned(), "not a JWK Set"),
-            (json!({"keys": [{"kty": "EC"}]}).to_string(), "no key"),
+            (
+                json!({"keys": [{"kty": "EC"}]}).to_string(),
+                "no signing key",
+            ),
             (String::new(), "empty"),
             (" ".repeat(200_000), "larger than"),
         ] {

@@ -140,7 +140,7 @@ fn s_8_running_node_is_removed_under_load() {
             exit.text.contains("was removed from the cluster"),
             "{exit:?}"
         );
-        assert!(exit.text.contains("empty data folder"), "{exit:?}");
+        assert!(exit.text.contains("empty data"), "{exit:?}");
         assert_audited(cluster, &format!("remove node {}", removed.name)).await;
         scenario.finish(&[&removed]).await;
     });

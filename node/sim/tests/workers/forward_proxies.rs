@@ -59,7 +59,7 @@ fn k_con_1_errors_of_an_http_proxy_omit_its_password() {
         for worker in [rejecting, closed] {
             let sidecar = offline_sidecar(&sim, &worker, &["--proxy", &url]);
             sim.advance(secs(3)).await;
-            assert!(sidecar.process.log().contains("the proxy: "));
+            assert!(sidecar.process.log().contains("proxy error: "));
         }
         assert_no_password(&sim.log());
     });

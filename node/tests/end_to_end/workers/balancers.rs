@@ -74,7 +74,7 @@ fn k_att_1_k_con_3_tls_reaches_through_a_load_balancer_from_sidecar_and_client_t
     assert!(relayed(&cluster) > 0.0, "nothing was relayed");
     // The balancer sees nothing, so it can't stand in for a node either.
     wait::until(RECOVERED_WITHIN, "a sidecar sees a foreign CA", || {
-        let seen = "not signed by a CA that we trust";
+        let seen = "not signed by a trusted CA";
         astray.output().contains(seen).then_some(())
     });
     assert_eq!(find(&cluster, "astray"), None);

@@ -308,5 +308,5 @@ async fn a_snapshot_of_another_kind_of_machine_is_refused() {
         .unwrap();
     let meta = replica.meta();
     let refused = replica.install_snapshot(&meta, file).await.unwrap_err();
-    assert!(refused.to_string().contains("kind"), "{refused}");
+    assert!(refused.to_string().contains("another type"), "{refused}");
 }

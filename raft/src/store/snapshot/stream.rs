@@ -77,7 +77,7 @@ impl Write for SnapshotWriter {
         self.chunk.extend_from_slice(&bytes[..fits]);
         if self.chunk.len() == CHUNK {
             if self.total + CHUNK as u64 > STATE_MAX {
-                return Err(invalid("the state is longer than any may be"));
+                return Err(invalid("the state exceeds the size limit"));
             }
             self.flush_chunk()?;
         }
@@ -108,7 +108,7 @@ impl SnapshotReader {
         let mut file = File::open(path)?;
         let (header, mut meta) = next_frame(&mut file)?;
         if header.role != Role::SnapshotMeta as u8 {
-            return Err(invalid("it doesn't begin like a snapshot"));
+            return Err(invalid("it has no snapshot header"));
         }
         let format = meta.try_get_u16_le().map_err(invalid)?;
         if format != FORMAT {
@@ -135,7 +135,7 @@ impl SnapshotReader {
     /// Checks that the state was read to its end, and that nothing follows.
     pub fn finish(mut self) -> io::Result<()> {
         match self.fill()? {
-            true => Err(invalid("bytes follow the state")),
+            true => Err(invalid("trailing bytes after the state")),
             false => Ok(()),
         }
     }
@@ -162,7 +162,7 @@ impl SnapshotReader {
             } else if header.role == Role::SnapshotEnd as u8 {
                 self.end(&body)?;
             } else {
-                return Err(invalid("a record of another kind is in it"));
+                return Err(invalid("it contains a record of another kind"));
             }
         }
         Ok(!self.chunk.is_empty())
@@ -173,7 +173,7 @@ impl SnapshotReader {
             return Err(invalid("its length is wrong"));
         }
         if self.file.read(&mut [0])? != 0 {
-            return Err(invalid("bytes follow its end"));
+            return Err(invalid("it has trailing bytes"));
         }
         self.ended = true;
         Ok(())
@@ -194,7 +194,7 @@ impl Read for SnapshotReader {
 fn next_frame(file: &mut File) -> io::Result<(Header, Bytes)> {
     // A file that was cut is as damaged as one with other bytes in it.
     let cut = |error: io::Error| match error.kind() {
-        io::ErrorKind::UnexpectedEof => invalid("it ends too early"),
+        io::ErrorKind::UnexpectedEof => invalid("it is truncated"),
         _ => error,
     };
     let mut bytes = [0; HEADER];

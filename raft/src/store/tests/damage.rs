@@ -55,7 +55,10 @@ async fn h_33_a_log_that_lost_synced_batches_is_damaged_however_sound_it_looks()
         let Err(StoreError::Damaged { why, .. }) = refused else {
             panic!("{refused:?}")
         };
-        assert!(why.contains(&format!("last {syncs} batches")), "{why}");
+        assert!(
+            why.contains(&format!("last {syncs} durable batches")),
+            "{why}"
+        );
     }
 }
 

@@ -33,7 +33,7 @@ async fn a_full_disk_stops_the_store_and_says_what_to_do() {
         acknowledged += 1;
     }
     let why = store.failure().unwrap();
-    assert!(why.contains("make room"), "{why}");
+    assert!(why.contains("free up disk space"), "{why}");
     assert!(acknowledged > 10);
     platter.limit(None);
     assert_eq!(found(&platter).await.unwrap().count, acknowledged);

@@ -111,7 +111,7 @@ async fn fill(folder: &Path) -> u64 {
         acknowledged += 1;
     }
     let why = store.failure().unwrap();
-    assert!(why.contains("make room"), "{why}");
+    assert!(why.contains("free up disk space"), "{why}");
     eprintln!("{acknowledged} acknowledged, then: {why}");
     store.close().await;
     acknowledged
