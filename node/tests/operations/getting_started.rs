@@ -15,7 +15,7 @@ const SECONDS_MAX: &str = "180";
 /// What an operator does not plan: the second node is killed, and the session goes on through the third.
 const LOSS: &str = "
 ssh root@$B 'kill -KILL $(cat /var/lib/pontoon.pid)'
-pontoon call --endpoint https://$C --request-id $(awk '{ print $6 }' answer) --x 100
+pontoon call --endpoint https://$C --request-id $(awk '{ print $6 }' response) --x 100
 ";
 
 /// Keys of a unit that differ where there is no image, no volume and no secrets manager.
