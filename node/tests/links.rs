@@ -5,8 +5,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Prefixes of references outside Markdown, and the directory of the repository that each stands for.
-const PREFIXES: [(&str, &str); 2] = [("docs/", "docs"), ("/usr/share/doc/pontoon/", "docs")];
+/// The names of the manual's directory: in the repository, and in the Debian package.
+const PREFIXES: [&str; 2] = ["docs/", "/usr/share/doc/pontoon/"];
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
@@ -104,11 +104,11 @@ fn references(text: &str) -> Vec<String> {
         if !word.ends_with(".md") && !word.contains(".md#") {
             continue;
         }
-        for (prefix, directory) in PREFIXES {
+        for prefix in PREFIXES {
             if let Some((before, page)) = word.split_once(prefix)
                 && before.chars().all(|c| c == '.' || c == '/')
             {
-                references.push(format!("{directory}/{page}"));
+                references.push(format!("docs/{page}"));
             }
         }
     }
