@@ -5,7 +5,7 @@ rule_files:
 evaluation_interval: 1m
 
 tests:
-  - name: a healthy cluster wakes nobody
+  - name: a healthy cluster has no alerts
     interval: 1m
     input_series:
       - series: up{job="pontoon", instance="a"}
@@ -48,7 +48,7 @@ tests:
       - expr: ALERTS{alertstate="firing"}
         eval_time: 29m
 
-  - name: nobody answers
+  - name: no node responds
     interval: 1m
     input_series:
       - series: up{job="pontoon", instance="a"}
@@ -61,7 +61,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: page, job: pontoon }
             exp_annotations:
-              summary: No node of pontoon answers.
+              summary: No node of pontoon responds.
               runbook: docs/alerts.md#pontoondown
 
   - name: a group has lost its quorum
@@ -96,7 +96,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: page, job: pontoon }
             exp_annotations:
-              summary: More than 1 % of the calls to pontoon fail, and neither clients nor workers can mend it.
+              summary: More than 1 % of the calls to pontoon fail because of the cluster.
               runbook: docs/alerts.md#pontooncallsfail
 
   - name: a node is gone, and the group that it voted in is at its limit
@@ -125,7 +125,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket, job: pontoon, node: c }
             exp_annotations:
-              summary: Node c of pontoon doesn't answer the others.
+              summary: Node c of pontoon does not respond to the others.
               runbook: docs/alerts.md#pontoonnodesilent
       - alertname: PontoonNoLossOutlived
         eval_time: 9m
@@ -135,7 +135,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket, job: pontoon, group: us-east }
             exp_annotations:
-              summary: Group us-east of pontoon would stop with the next node that fails.
+              summary: Group us-east of pontoon has no fault tolerance left.
               runbook: docs/alerts.md#pontoonnolossoutlived
 
   - name: callers wait, and nothing is free
@@ -151,7 +151,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket, job: pontoon, function_id: f, function_version_id: v }
             exp_annotations:
-              summary: 7 callers wait for version v, which has no free slot.
+              summary: 7 calls wait for version v, which has no free slot.
               runbook: docs/alerts.md#pontooncallerswait
 
   - name: a certificate ends, and a disk fills
@@ -179,3 +179,27 @@ tests:
           - { labels: '{alertname="PontoonDiskFills", severity="ticket", instance="a"}', value: 1 }
           - { labels: '{alertname="PontoonDiskFills", severity="ticket", instance="b"}', value: 1 }
           - { labels: '{alertname="PontoonDiskFills", severity="page", instance="b"}', value: 1 }
+
+  - name: only the function whose calls fail without a worker pages
+    interval: 15s
+    input_series:
+      - series: pontoon_function_calls_total{job="pontoon", tenant="acme", instance="a", function="llm", function_id="1", status="unavailable"}
+        values: 0+5x20
+      # Overloaded, with a worker that another node reports.
+      - series: pontoon_function_calls_total{job="pontoon", tenant="acme", instance="a", function="busy", function_id="2", status="unavailable"}
+        values: 0+5x20
+      - series: pontoon_function_workers_ready{job="pontoon", tenant="acme", instance="b", function="busy", function_id="2"}
+        values: 1x20
+      # One failed call.
+      - series: pontoon_function_calls_total{job="pontoon", tenant="acme", instance="a", function="once", function_id="3", status="unavailable"}
+        values: 0x6 1x14
+    alert_rule_test:
+      - alertname: PontoonFunctionDown
+        eval_time: 1m
+      - alertname: PontoonFunctionDown
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {severity: page, job: pontoon, tenant: acme, function: llm, function_id: "1"}
+            exp_annotations:
+              summary: Function llm of tenant acme has no ready worker, and its calls fail.
+              runbook: docs/alerts.md#pontoonfunctiondown

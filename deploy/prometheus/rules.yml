@@ -1,5 +1,5 @@
-# `page`: somebody is woken, because calls fail or soon will. `ticket`: somebody looks in the morning.
-# docs/alerts.md says of each what it means and what to do.
+# `page`: calls fail, or soon will. `ticket`: it can wait until morning.
+# docs/alerts.md has a runbook for each alert.
 groups:
   - name: pontoon
     rules:
@@ -9,7 +9,7 @@ groups:
         labels:
           severity: page
         annotations:
-          summary: No node of {{ $labels.job }} answers.
+          summary: No node of {{ $labels.job }} responds.
           runbook: docs/alerts.md#pontoondown
 
       - alert: PontoonGroupWithoutQuorum
@@ -29,10 +29,24 @@ groups:
         labels:
           severity: page
         annotations:
-          summary: More than 1 % of the calls to {{ $labels.job }} fail, and neither clients nor workers can mend it.
+          summary: More than 1 % of the calls to {{ $labels.job }} fail because of the cluster.
           runbook: docs/alerts.md#pontooncallsfail
 
-      # A group of one or two voters outlives no loss by design.
+      # Calls that only wait, as for a worker that starts on demand, are PontoonCallersWait.
+      - alert: PontoonFunctionDown
+        expr: |
+          sum by (job, tenant, function, function_id) (
+            rate(pontoon_function_calls_total{status=~"unavailable|abandoned", function_id!=""}[1m])
+          ) > 0
+            unless max by (job, tenant, function, function_id) (pontoon_function_workers_ready) > 0
+        for: 1m
+        labels:
+          severity: page
+        annotations:
+          summary: Function {{ $labels.function }} of tenant {{ $labels.tenant }} has no ready worker, and its calls fail.
+          runbook: docs/alerts.md#pontoonfunctiondown
+
+      # A group of one or two voters tolerates no failure by design.
       - alert: PontoonNoLossOutlived
         expr: |
           max by (job, group) (pontoon_group_failure_tolerance) == 0
@@ -41,17 +55,17 @@ groups:
         labels:
           severity: ticket
         annotations:
-          summary: Group {{ $labels.group }} of {{ $labels.job }} would stop with the next node that fails.
+          summary: Group {{ $labels.group }} of {{ $labels.job }} has no fault tolerance left.
           runbook: docs/alerts.md#pontoonnolossoutlived
 
-      # Half of the nodes have to agree: one that is cut off reaches nobody, and is the only silent one.
+      # Half of the nodes have to agree: a partitioned node reports all others as unreachable.
       - alert: PontoonNodeSilent
         expr: avg by (job, node) (pontoon_node_reachable) <= 0.5
         for: 5m
         labels:
           severity: ticket
         annotations:
-          summary: Node {{ $labels.node }} of {{ $labels.job }} doesn't answer the others.
+          summary: Node {{ $labels.node }} of {{ $labels.job }} does not respond to the others.
           runbook: docs/alerts.md#pontoonnodesilent
 
       - alert: PontoonCallersWait
@@ -63,7 +77,7 @@ groups:
           severity: ticket
         annotations:
           summary: |-
-            {{ $value }} callers wait for version {{ $labels.function_version_id }}, which has no free slot.
+            {{ $value }} calls wait for version {{ $labels.function_version_id }}, which has no free slot.
           runbook: docs/alerts.md#pontooncallerswait
 
       - alert: PontoonCertificateExpires
@@ -72,7 +86,7 @@ groups:
           severity: ticket
         annotations:
           summary: |-
-            The {{ $labels.certificate }} certificate of {{ $labels.instance }} is good for {{ $value | humanizeDuration }}.
+            The {{ $labels.certificate }} certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.
           runbook: docs/alerts.md#pontooncertificateexpires
 
       - alert: PontoonCertificateExpires
@@ -81,7 +95,7 @@ groups:
           severity: page
         annotations:
           summary: |-
-            The {{ $labels.certificate }} certificate of {{ $labels.instance }} is good for {{ $value | humanizeDuration }}.
+            The {{ $labels.certificate }} certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.
           runbook: docs/alerts.md#pontooncertificateexpires
 
       - alert: PontoonDiskFills

@@ -1,8 +1,8 @@
 //! One node of Pontoon, and everything that is started with the `pontoon` command.
 //!
 //! The way of a call is in the package `proxy`, the process beside a worker in `sidecar`, the operators' verbs in `ctl`;
-//! all of them stand on `net`. Here they become a program: [`cli`] reads the command, and `manual` tells shells and man(1)
-//! of it; [`config`] is what a node is told, [`boot`] starts one. [`admin`] is what operators ask of it, [`ops`] what probes
+//! all of them stand on `net`. Here they become a program: [`cli`] reads the command;
+//! [`config`] is what a node is told, [`boot`] starts one. [`admin`] is what operators ask of it, [`ops`] what probes
 //! do, [`dns`] what resolvers do. [`waits`] tells whoever starts workers that they are missing. [`dev`] runs a whole cluster on
 //! one machine, with the function in [`demo`].
 
@@ -13,7 +13,6 @@ pub mod config;
 pub mod demo;
 pub mod dev;
 pub mod dns;
-mod manual;
 pub mod ops;
 mod spelling;
 mod stdout;

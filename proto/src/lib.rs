@@ -7,7 +7,7 @@
 //! [`trace`] for the trace that a call is a part of, [`cluster`] for what a cluster is called. The
 //! generated gRPC types are in [`admin`], [`peer`], [`worker`], [`inference`] and [`nvcf`];
 //! [`grpc`] is what their clients and servers share. [`backoff`] spaces out retries.
-//! [`websocket`] frames a byte stream, so that it passes HTTP proxies.
+//! [`websocket`] frames a byte stream, so that it passes HTTP proxies. [`metrics`] has counters and their text format.
 //!
 //! All modules here are pure: they take bytes, time and randomness as arguments.
 
@@ -22,6 +22,7 @@ pub mod head;
 pub mod id;
 pub mod key;
 pub mod link;
+pub mod metrics;
 mod names;
 pub mod protocols;
 pub mod proxy_header;

@@ -73,6 +73,7 @@ pub(super) async fn create_version(
     policy: pb::VersionPolicy,
 ) -> Result<String, Error> {
     let request = timed(pb::CreateVersionRequest {
+        name: String::new(),
         function_id: function_id.to_owned(),
         id: String::new(),
         policy: Some(policy),

@@ -629,6 +629,7 @@ impl World {
         for region in &self.regions {
             let request = timed(pb::ListWorkersRequest {
                 region: region.clone(),
+                ..Default::default()
             });
             let list = self.admin(node).list_workers(request).await?;
             all.extend(list.into_inner().workers);

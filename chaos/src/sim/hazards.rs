@@ -1,4 +1,4 @@
-//! Counts the hazards of `ARCHITECTURE.md` that a run reaches. The checks decide whether the cluster handles them correctly.
+//! Counts the hazards of `docs/internals/hazards.md` that a run reaches. The checks decide whether the cluster handles them correctly.
 //!
 //! [`Detector`] finds those that only show in the state of several nodes. The others are counted where they are caused.
 

@@ -1,6 +1,6 @@
 //! The arguments of `pontoon tenant`, `key`, `function` and `version`.
 
-use super::args::{ApiArgs, ListArgs};
+use super::args::{ApiArgs, ListArgs, Output};
 use super::values::{count, duration, lifetime, rate, weight};
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand, ValueEnum};
@@ -178,7 +178,11 @@ pub enum KeyVerb {
         #[arg(long, value_name = "NAME|UUID")]
         function: Vec<String>,
         /// Version whose workers a worker key can attach.
-        #[arg(long, value_name = "UUID", required_if_eq("kind", "worker"))]
+        #[arg(
+            long,
+            value_name = "FUNCTION/NAME|UUID",
+            required_if_eq("kind", "worker")
+        )]
         version: Option<String>,
         /// Lifetime of the key, for example 12h or 90d [default: unlimited].
         #[arg(long, value_name = "DURATION", value_parser = lifetime)]
@@ -192,6 +196,17 @@ pub enum KeyVerb {
         may_mint: bool,
         #[command(flatten)]
         api: ApiArgs,
+    },
+    /// Generates a secret and its SHA-256 for a catalog file. Needs no cluster.
+    ///
+    /// Example: pontoon key generate --kind worker -o json
+    Generate {
+        /// The kind of key that the secret is for.
+        #[arg(long, value_enum, default_value_t = KeyKind::Client)]
+        kind: KeyKind,
+        /// Output format.
+        #[arg(short, long, value_enum, default_value_t = Output::Table)]
+        output: Output,
     },
     /// Lists all keys, without their secrets.
     List(ListArgs),
@@ -232,7 +247,7 @@ pub enum FunctionVerb {
     Weigh {
         /// Name or id of the function.
         id: String,
-        /// Id of a version and its weight, for example 95; versions that are not listed get 0.
+        /// Name or id of a version and its weight, for example 95; versions that are not listed get 0.
         #[arg(value_name = "VERSION=WEIGHT", value_parser = weight, required_unless_present = "none")]
         weights: Vec<(String, u32)>,
         /// Remove all weights: a new session goes to the first version with a free slot.
@@ -346,6 +361,82 @@ pub struct Policy {
     /// Query parameter or header whose value is the name of the session to get or create, such as query:room.
     #[arg(long, value_name = "query:NAME|header:NAME", conflicts_with = "no_sessions", value_parser = NonEmptyStringValueParser::new())]
     pub session_key: Option<String>,
+    /// The worker that a new session or call goes to [default: spread].
+    #[arg(long, value_enum)]
+    pub placement: Option<Placement>,
+}
+
+/// The worker that a new session or call goes to.
+#[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Placement {
+    /// The least busy one.
+    Spread,
+    /// The busiest one with a free slot, so that other workers become empty and can be stopped.
+    Pack,
+}
+
+/// The arguments of `pontoon version set`.
+#[derive(Args, Clone, Debug)]
+#[command(group = clap::ArgGroup::new("change").args(["slots", "window", "window_max", "idle", "wait", "placement"]).multiple(true).required(true))]
+pub struct SetVersion {
+    /// Id, name or FUNCTION/NAME of the version.
+    pub id: String,
+    /// Concurrent sessions or stateless calls per worker. Applies to attached workers within 10 s, and ends nothing.
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=16384))]
+    pub slots: Option<u32>,
+    /// Reconnect window of new sessions.
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    pub window: Option<Duration>,
+    /// Longest reconnect window that a client may request.
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    pub window_max: Option<Duration>,
+    /// How long a connection without calls keeps its session in use.
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    pub idle: Option<Duration>,
+    /// How long a call may wait for a free slot.
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    pub wait: Option<Duration>,
+    /// The worker that a new session or call goes to.
+    #[arg(long, value_enum)]
+    pub placement: Option<Placement>,
+    /// Check the request, but change nothing.
+    #[arg(long)]
+    pub dry_run: bool,
+    #[command(flatten)]
+    pub api: ApiArgs,
+}
+
+/// The arguments of `pontoon apply`.
+#[derive(Args, Clone, Debug)]
+pub struct Apply {
+    /// The catalog file, or - for standard input.
+    #[arg(short, long, value_name = "PATH")]
+    pub file: PathBuf,
+    /// Print the diff, but change nothing.
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Also remove the functions, versions, keys and trusts of the file's tenants that are not in the file. Needs --yes.
+    #[arg(long)]
+    pub prune: bool,
+    /// Confirm --prune.
+    #[arg(long)]
+    pub yes: bool,
+    #[command(flatten)]
+    pub api: ApiArgs,
+}
+
+#[derive(Subcommand, Clone, Debug)]
+pub enum CatalogVerb {
+    /// Prints tenants, functions, versions, trusts and the hashes of keys as TOML.
+    ///
+    /// Example: pontoon catalog show --tenant acme > catalog.toml
+    Show {
+        /// Print only this tenant, and no keys of operators.
+        #[arg(long, value_name = "NAME|UUID")]
+        tenant: Option<String>,
+        #[command(flatten)]
+        api: ApiArgs,
+    },
 }
 
 /// The API that a version's workers serve.
@@ -421,6 +512,9 @@ pub enum VersionVerb {
         /// Function of the version.
         #[arg(long, value_name = "NAME|UUID")]
         function: String,
+        /// Name of the version, unique within its function. Commands take it in place of the id.
+        #[arg(long, value_parser = NonEmptyStringValueParser::new())]
+        name: Option<String>,
         /// Id to use [default: a new one].
         #[arg(long, value_name = "UUID")]
         id: Option<String>,
@@ -429,11 +523,17 @@ pub enum VersionVerb {
         #[command(flatten)]
         api: ApiArgs,
     },
+    /// Changes the slots, timeouts or placement of a version. Its workers and their keys stay.
+    ///
+    /// Example: pontoon version set llm/v1 --slots 16
+    Set(SetVersion),
+    /// Gives a version a name or another one; its id stays.
+    Rename(Rename),
     /// Limits a version's new sessions on all nodes, or shows the limits if no flag is given.
     ///
     /// Limits without a flag keep their values. Resumed sessions are not limited.
     Limit {
-        /// Id of the version.
+        /// Id, name or FUNCTION/NAME of the version.
         id: String,
         #[command(flatten)]
         limit: LimitArgs,
@@ -445,7 +545,7 @@ pub enum VersionVerb {
     },
     /// Sets the regions for a version's new sessions; open sessions stay where they are.
     Regions {
-        /// Id of the version.
+        /// Id, name or FUNCTION/NAME of the version.
         id: String,
         /// Allowed regions, tried in this order.
         #[arg(value_name = "REGION", required_unless_present_any = ["any", "home"])]
@@ -466,7 +566,7 @@ pub enum VersionVerb {
     ///
     /// A session can be resumed for longer: until somebody waits for its slot, or for 10 minutes.
     Protect {
-        /// Id of the version.
+        /// Id, name or FUNCTION/NAME of the version.
         id: String,
         /// Time, for example 5s; 0s lets each slot go as soon as somebody waits for it.
         #[arg(value_name = "DURATION", value_parser = duration)]
@@ -481,7 +581,7 @@ pub enum VersionVerb {
     ///
     /// It applies to attached workers within seconds. A worker that is unreachable already keeps its deadline.
     Grace {
-        /// Id of the version.
+        /// Id, name or FUNCTION/NAME of the version.
         id: String,
         /// Time from the last byte received, 5s to 1h, for example 60s.
         #[arg(value_name = "DURATION", value_parser = duration)]
@@ -502,7 +602,7 @@ pub enum VersionVerb {
     },
     /// Deletes a version without workers, sessions and valid worker keys.
     Delete {
-        /// Id of the version.
+        /// Id, name or FUNCTION/NAME of the version.
         id: String,
         /// Check the request, but change nothing.
         #[arg(long)]
@@ -512,7 +612,7 @@ pub enum VersionVerb {
     },
     /// Activates or deactivates a version; open sessions continue.
     SetState {
-        /// Id of the version.
+        /// Id, name or FUNCTION/NAME of the version.
         id: String,
         /// The new state.
         #[arg(value_enum)]

@@ -90,7 +90,7 @@ async fn of_cluster(api: &ApiArgs, files: &mut Files) -> Result<(), Failure> {
     add("versions", said(client.list_versions(versions).await));
     add(
         "tenants",
-        said(client.list_tenants(pb::ListTenantsRequest {}).await),
+        said(client.list_tenants(pb::ListTenantsRequest::default()).await),
     );
     let closes = pb::ListClosesRequest {
         limit: LISTED,

@@ -6,19 +6,21 @@
 use super::client::Client;
 use super::exit::{Code, Failure};
 use super::nouns::ApiArgs;
+use super::pages;
 use super::reply::into_reply;
 use pontoon_proto::admin as pb;
 use pontoon_proto::id::FunctionId;
 use pontoon_proto::key;
 use tonic::{Response, Status};
+use uuid::Uuid;
 
 /// How many ids are tried. An id is taken if a record that had the name was renamed.
 const ATTEMPTS_MAX: u32 = 100;
 
 /// A UUID that depends only on `parts`.
-pub(super) fn derived_id(parts: &[&str]) -> String {
+pub fn derived_id(parts: &[&str]) -> Uuid {
     let hash = key::hash(&parts.join("\0"));
-    FunctionId::from_random(std::array::from_fn(|at| hash[at])).to_string()
+    FunctionId::from_random(std::array::from_fn(|at| hash[at])).0
 }
 
 pub(super) async fn tenant(
@@ -27,13 +29,16 @@ pub(super) async fn tenant(
     name: &str,
 ) -> Result<pb::Tenant, Failure> {
     for attempt in 0..ATTEMPTS_MAX {
-        let all = into_reply(api, client.list_tenants(pb::ListTenantsRequest {}).await)?.tenants;
+        let all = into_reply(
+            api,
+            pages::tenants(client, pb::ListTenantsRequest::default()).await,
+        )?;
         if let Some(tenant) = all.into_iter().find(|tenant| tenant.name == name) {
             return Ok(tenant);
         }
         let request = pb::CreateTenantRequest {
             name: name.to_owned(),
-            id: derived_id(&["tenant", name, &attempt.to_string()]),
+            id: derived_id(&["tenant", name, &attempt.to_string()]).to_string(),
         };
         if let Some(tenant) = unless_taken(api, client.create_tenant(request).await)? {
             return Ok(tenant);
@@ -69,7 +74,8 @@ pub(super) async fn function(
                 &tenant_id.to_ascii_lowercase(),
                 name,
                 &attempt.to_string(),
-            ]),
+            ])
+            .to_string(),
         };
         if let Some(function) = unless_taken(api, client.create_function(request).await)? {
             return Ok(function);
@@ -87,8 +93,9 @@ pub(super) async fn functions_named(
 ) -> Result<Vec<pb::Function>, Failure> {
     let request = pb::ListFunctionsRequest {
         tenant_id: tenant_id.to_owned(),
+        ..Default::default()
     };
-    let mut functions = into_reply(api, client.list_functions(request).await)?.functions;
+    let mut functions = into_reply(api, pages::functions(client, request).await)?;
     functions.retain(|function| {
         function.name == name && function.tenant_id.eq_ignore_ascii_case(tenant_id)
     });

@@ -4,6 +4,7 @@ use super::client;
 use super::exit::{Code, Failure};
 use super::findings::{Problem, Seen, is_drained};
 use super::nouns::{ApiArgs, Output};
+use super::pages;
 use super::reply::{CommandResult, into_reply, not_found, note};
 use super::table::{json, printable};
 use pontoon_proto::admin as pb;
@@ -17,7 +18,7 @@ pub(super) async fn run(without: Option<String>, strict: bool, api: &ApiArgs) ->
     let request = pb::ListGroupsRequest::default();
     let groups = into_reply(api, client.list_groups(request).await)?.groups;
     let request = pb::ListWorkersRequest::default();
-    let workers = into_reply(api, client.list_workers(request).await)?.workers;
+    let workers = into_reply(api, pages::workers(&mut client, request).await)?;
     let cluster = into_reply(api, client.get_cluster(pb::GetClusterRequest {}).await)?;
     if let Some(name) = &without
         && !nodes.iter().any(|node| node.name == *name)

@@ -8,8 +8,9 @@
 //! explains errors, `watch` repeats lists, `explain` tells what became of a session, [`findings`] judges what is wrong with a
 //! cluster, also for the nodes' console, `table` formats records, `aside` writes files, and [`exit`] has the exit codes.
 //! [`cert`] is `pontoon cert`, which needs no cluster. [`init`] sets up a cluster, `publish` a function, and `ensure` creates
-//! what does not exist yet. `policy` has the settings of a new version.
+//! what does not exist yet. `policy` has the settings of a version, [`apply`] handles catalog files, and `pages` reads long lists.
 
+pub mod apply;
 mod args;
 pub mod aside;
 mod catalog;
@@ -32,6 +33,7 @@ mod links;
 pub mod members;
 mod names;
 mod nouns;
+mod pages;
 mod policy;
 mod publish;
 mod reply;
@@ -45,5 +47,6 @@ pub mod verbs;
 mod watch;
 mod workers;
 
+pub use ensure::derived_id;
 pub use nouns::{NodeVerb, Noun};
 pub use values::duration;

@@ -2,6 +2,7 @@
 
 use super::client;
 use super::nouns::{ApiArgs, LimitArgs};
+use super::pages;
 use super::reply::{CommandResult, TENANT, VERSION, into_reply, not_found, note_dry_run};
 use super::table::show;
 use pontoon_proto::admin as pb;
@@ -15,10 +16,13 @@ pub(super) async fn tenant(
 ) -> CommandResult {
     let mut client = client::connect(&api).await?;
     let Some(change) = change(limit) else {
-        let reply = into_reply(&api, client.list_tenants(pb::ListTenantsRequest {}).await)?;
-        let mut all = reply.tenants.iter();
+        let reply = into_reply(
+            &api,
+            pages::tenants(&mut client, pb::ListTenantsRequest::default()).await,
+        )?;
+        let mut all = reply.iter();
         let found = all.find(|one| one.name == name || one.id == name);
-        let names = reply.tenants.iter().map(|one| one.name.as_str());
+        let names = reply.iter().map(|one| one.name.as_str());
         let found = found.ok_or_else(|| not_found("tenant", &name, names))?;
         return Ok(show(api.output, found, TENANT));
     };
@@ -41,10 +45,14 @@ pub(super) async fn version(
 ) -> CommandResult {
     let mut client = client::connect(&api).await?;
     let Some(change) = change(limit) else {
-        let all = client.list_versions(pb::ListVersionsRequest::default());
+        let all = pages::versions(&mut client, pb::ListVersionsRequest::default());
         let reply = into_reply(&api, all.await)?;
-        let found = reply.versions.iter().find(|one| one.id == id);
-        let ids = reply.versions.iter().map(|one| one.id.as_str());
+        let found = reply
+            .iter()
+            .find(|one| one.id == id || format!("{}/{}", one.function, one.name) == id);
+        let mut named = reply.iter().filter(|one| one.name == id);
+        let found = found.or_else(|| named.next().filter(|_| named.next().is_none()));
+        let ids = reply.iter().map(|one| one.id.as_str());
         let found = found.ok_or_else(|| not_found("version", &id, ids))?;
         return Ok(show(api.output, found, VERSION));
     };

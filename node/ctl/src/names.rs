@@ -3,6 +3,7 @@
 use super::client::Client;
 use super::exit::{Code, Failure};
 use super::nouns::ApiArgs;
+use super::pages;
 use super::reply::{into_reply, not_found};
 use pontoon_proto::admin as pb;
 use pontoon_proto::id::FunctionId;
@@ -16,8 +17,11 @@ pub(super) async fn tenant(
     if is_id(&text) {
         return Ok(text);
     }
-    let reply = into_reply(api, client.list_tenants(pb::ListTenantsRequest {}).await)?;
-    let all = reply.tenants.into_iter().map(|one| (one.name, one.id));
+    let reply = into_reply(
+        api,
+        pages::tenants(client, pb::ListTenantsRequest::default()).await,
+    )?;
+    let all = reply.into_iter().map(|one| (one.name, one.id));
     the_one("tenant", &text, all.collect())
 }
 
@@ -31,8 +35,8 @@ pub(super) async fn function(
         return Ok(text);
     }
     let request = pb::ListFunctionsRequest::default();
-    let reply = into_reply(api, client.list_functions(request).await)?;
-    let all = reply.functions.into_iter().map(|one| (one.name, one.id));
+    let reply = into_reply(api, pages::functions(client, request).await)?;
+    let all = reply.into_iter().map(|one| (one.name, one.id));
     the_one("function", &text, all.collect())
 }
 

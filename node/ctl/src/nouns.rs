@@ -36,7 +36,7 @@ pub enum Noun {
     /// Gathers what a report of a problem needs.
     #[command(subcommand)]
     Debug(DebugVerb),
-    /// Lists and evicts workers, and shows how their connections ended.
+    /// Lists, drains and evicts workers, and shows how their connections ended.
     #[command(subcommand)]
     Worker(WorkerVerb),
     /// Lists, shows and ends sessions between clients and workers.
@@ -58,6 +58,13 @@ pub enum Noun {
     ///
     /// A second run creates only what is missing. Example: pontoon publish llm --api openai --slots 8
     Publish(Publish),
+    /// Makes tenants, functions, versions, keys and trusts match a catalog file, and prints the diff.
+    ///
+    /// A file with errors changes nothing. Example: pontoon apply -f catalog.toml --dry-run
+    Apply(Apply),
+    /// Prints the catalog as a file for `apply`.
+    #[command(subcommand)]
+    Catalog(CatalogVerb),
     /// Prints a URL with which a browser can open a function. Needs an admin key, or a client key with --may-mint.
     ///
     /// Example: pontoon link notebook --expires-in 8h --subject ada
@@ -401,6 +408,34 @@ pub enum WorkerVerb {
         #[command(flatten)]
         list: ListArgs,
     },
+    /// Stops placing new sessions and calls on a worker. Existing ones continue.
+    ///
+    /// The drain lasts as long as the worker's id. Example: pontoon worker drain gpu-7 --wait
+    Drain {
+        /// Id or name of the worker.
+        id: String,
+        /// Wait until the worker has no sessions and no calls.
+        #[arg(long)]
+        wait: bool,
+        /// Stop waiting after this time, and exit with 75; the drain continues [default: none].
+        #[arg(long, value_name = "DURATION", value_parser = duration, requires = "wait")]
+        timeout: Option<Duration>,
+        /// Show the worker, but change nothing.
+        #[arg(long, conflicts_with = "wait")]
+        dry_run: bool,
+        #[command(flatten)]
+        api: ApiArgs,
+    },
+    /// Returns a drained worker to service.
+    Undrain {
+        /// Id or name of the worker.
+        id: String,
+        /// Show the worker, but change nothing.
+        #[arg(long)]
+        dry_run: bool,
+        #[command(flatten)]
+        api: ApiArgs,
+    },
     /// Closes a worker's tunnels and ends its sessions. Revoke its key first, or its sidecar attaches again.
     Evict {
         /// Id of the worker, as `worker list` shows it.
@@ -438,7 +473,7 @@ pub enum SessionVerb {
         #[arg(long)]
         name: Option<String>,
         /// Maximum number of sessions.
-        #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+        #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..))]
         limit: u32,
         #[command(flatten)]
         list: ListArgs,

@@ -1,10 +1,11 @@
-//! Creates a version with the settings from the command line.
+//! Creates and changes versions with the settings from the command line.
 
-use super::client::Client;
+use super::client::{self, Client};
 use super::exit::{Code, Failure};
 use super::format;
-use super::nouns::{Api, ApiArgs, Pin, Policy};
-use super::reply::into_reply;
+use super::nouns::{Api, ApiArgs, Pin, Placement, Policy, SetVersion};
+use super::reply::{CommandResult, VERSION, into_reply, note_dry_run};
+use super::table::show;
 use pontoon_proto::admin as pb;
 use std::time::Duration;
 
@@ -21,6 +22,7 @@ impl Policy {
             ("--api", self.api.is_some()),
             ("--session-header", self.session_header.is_some()),
             ("--session-key", self.session_key.is_some()),
+            ("--placement", self.placement.is_some()),
         ];
         match newer.iter().find(|(_, is_set)| *is_set) {
             Some((flag, _)) => format::require_access(api, client, flag).await,
@@ -35,10 +37,12 @@ impl Policy {
         client: &mut Client,
         function_id: String,
         id: String,
+        name: String,
     ) -> Result<pb::Version, Failure> {
         let request = pb::CreateVersionRequest {
             function_id,
             id,
+            name,
             policy: Some(self.message()),
         };
         let version = into_reply(api, client.create_version(request).await)?;
@@ -88,6 +92,7 @@ impl Policy {
             ),
             ("--affinity", text(&wanted.affinity, &existing.affinity)),
             ("--api", text(&wanted.api, &existing.api)),
+            ("--placement", text(&wanted.placement, &existing.placement)),
             (
                 "--session-header",
                 text(&wanted.session_header, &existing.session_header),
@@ -103,7 +108,6 @@ impl Policy {
     }
 
     fn message(&self) -> pb::VersionPolicy {
-        let ms = |span: Option<Duration>| span.map(|span| span.as_millis() as u64);
         pb::VersionPolicy {
             slots: self.slots,
             window_ms: ms(self.window),
@@ -124,6 +128,44 @@ impl Policy {
             session_header: self.session_header.clone().unwrap_or_default(),
             session_key: self.session_key.clone().unwrap_or_default(),
             affinity: self.affinity.clone().unwrap_or_default(),
+            placement: placement(self.placement),
         }
     }
+}
+
+/// `pontoon version set`.
+pub(super) async fn set(options: SetVersion) -> CommandResult {
+    let SetVersion {
+        id,
+        slots,
+        dry_run,
+        api,
+        ..
+    } = options;
+    let request = pb::UpdateVersionRequest {
+        id,
+        slots,
+        window_ms: ms(options.window),
+        window_max_ms: ms(options.window_max),
+        idle_ms: ms(options.idle),
+        wait_ms: ms(options.wait),
+        placement: placement(options.placement),
+        dry_run,
+    };
+    let mut client = client::connect(&api).await?;
+    let version = into_reply(&api, client.update_version(request).await)?;
+    note_dry_run(dry_run, "change this version");
+    Ok(show(api.output, &version, VERSION))
+}
+
+fn ms(span: Option<Duration>) -> Option<u64> {
+    span.map(|span| span.as_millis() as u64)
+}
+
+fn placement(placement: Option<Placement>) -> String {
+    let name = placement.map(|placement| match placement {
+        Placement::Spread => "spread",
+        Placement::Pack => "pack",
+    });
+    name.unwrap_or_default().to_owned()
 }

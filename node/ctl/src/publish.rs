@@ -3,6 +3,7 @@
 use super::client::{self, Client};
 use super::exit::{Code, Failure};
 use super::nouns::{ApiArgs, Output, Publish};
+use super::pages;
 use super::reply::{CommandResult, into_reply, not_found, note};
 use super::table::{json, printable};
 use super::target::Target;
@@ -118,12 +119,13 @@ async fn version(
     let (api, policy) = (&options.api, &options.policy);
     let request = pb::ListVersionsRequest {
         function_id: function.id.clone(),
+        ..Default::default()
     };
-    let mut versions = into_reply(api, client.list_versions(request).await)?.versions;
+    let mut versions = into_reply(api, pages::versions(client, request).await)?;
     if versions.is_empty() {
-        let id = ensure::derived_id(&["version", &function.id]);
+        let id = ensure::derived_id(&["version", &function.id]).to_string();
         return policy
-            .create_version(api, client, function.id.clone(), id)
+            .create_version(api, client, function.id.clone(), id, "v1".to_owned())
             .await;
     }
     versions.retain(|version| version.state == "active");
@@ -137,7 +139,7 @@ async fn version(
             "has several active versions: repeat the flags that only one of them has, or use `pontoon key create`".to_owned()
         }
         (_, Some(flag)) => format!(
-            "exists with another value for {flag}: omit that flag, or add a version with `pontoon version create --function {name}`"
+            "exists with another value for {flag}: omit that flag, change it with `pontoon version set`, or add a version with `pontoon version create --function {name}`"
         ),
         (_, None) => "has no active version: activate one with `pontoon version set-state`".to_owned(),
     };
@@ -157,7 +159,10 @@ async fn keys(
     let api = &options.api;
     let existing = match options.new_keys {
         true => Vec::new(),
-        false => into_reply(api, client.list_keys(pb::ListKeysRequest {}).await)?.keys,
+        false => into_reply(
+            api,
+            pages::keys(client, pb::ListKeysRequest::default()).await,
+        )?,
     };
     let now = clock::unix_seconds();
     let common = pb::CreateKeyRequest {

@@ -47,6 +47,9 @@ pub(super) const VERSION: &[&str] = &[
     "weight",
     "spill",
     "regions",
+    "policy.placement",
+    "function",
+    "name",
 ];
 
 pub(super) const FUNCTION: &[&str] = &[

@@ -4,6 +4,7 @@
 use super::client::Client;
 use super::exit::Failure;
 use super::nouns::{ApiArgs, Share};
+use super::pages;
 use super::reply::{CommandResult, FUNCTION, VERSION, into_reply, note, note_dry_run};
 use super::table::show;
 use super::{client, names, unchanged};
@@ -41,8 +42,9 @@ pub(super) async fn note_unweighted(
     }
     let request = pb::ListVersionsRequest {
         function_id: version.function_id.clone(),
+        ..Default::default()
     };
-    let versions = into_reply(api, client.list_versions(request).await)?.versions;
+    let versions = into_reply(api, pages::versions(client, request).await)?;
     let takes_calls = |one: &pb::Version| one.state == "active" && one.weight > Some(0);
     if !versions.iter().any(takes_calls) {
         note(&format!(

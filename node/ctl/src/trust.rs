@@ -3,6 +3,7 @@
 use super::client::Client;
 use super::exit::{Code, Failure};
 use super::nouns::{ApiArgs, NewTrust, Trust};
+use super::pages;
 use super::reply::{CommandResult, into_reply, note, note_dry_run};
 use super::table::{list, printable, show};
 use super::{client, format, names, unchanged};
@@ -115,6 +116,9 @@ fn read_jwks(path: &Path) -> Result<String, Failure> {
 /// Lists everybody who speaks for a tenant.
 pub(super) async fn all(api: ApiArgs) -> CommandResult {
     let mut client = client::connect(&api).await?;
-    let reply = into_reply(&api, client.list_trusts(pb::ListTrustsRequest {}).await)?;
-    Ok(list(api.output, &reply.trusts, TRUST))
+    let reply = into_reply(
+        &api,
+        pages::trusts(&mut client, pb::ListTrustsRequest::default()).await,
+    )?;
+    Ok(list(api.output, &reply, TRUST))
 }

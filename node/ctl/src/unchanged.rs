@@ -3,6 +3,7 @@
 //! Each function reads the state before its command runs. It returns no note if that fails: the command reports the error.
 
 use super::client::Client;
+use super::pages;
 use super::table::printable;
 use pontoon_net::clock;
 use pontoon_proto::admin as pb;
@@ -31,22 +32,18 @@ fn is_named(id: &str, name: &str, given: &str) -> bool {
 
 async fn tenants(client: &mut Client) -> Option<Vec<pb::Tenant>> {
     Some(
-        client
-            .list_tenants(pb::ListTenantsRequest {})
+        pages::tenants(client, pb::ListTenantsRequest::default())
             .await
             .ok()?
-            .into_inner()
-            .tenants,
+            .into_inner(),
     )
 }
 
 pub(super) async fn distrust(client: &mut Client, request: &pb::SetTrustRequest) -> Option<String> {
-    let mut trusts = client
-        .list_trusts(pb::ListTrustsRequest {})
+    let mut trusts = pages::trusts(client, pb::ListTrustsRequest::default())
         .await
         .ok()?
-        .into_inner()
-        .trusts;
+        .into_inner();
     let meant = (&request.issuer, &request.audience, &request.account);
     if trusts
         .iter()
@@ -63,12 +60,10 @@ pub(super) async fn distrust(client: &mut Client, request: &pb::SetTrustRequest)
 }
 
 pub(super) async fn unshare(client: &mut Client, request: &pb::SetShareRequest) -> Option<String> {
-    let functions = client
-        .list_functions(pb::ListFunctionsRequest::default())
+    let functions = pages::functions(client, pb::ListFunctionsRequest::default())
         .await
         .ok()?
-        .into_inner()
-        .functions;
+        .into_inner();
     let function = functions
         .iter()
         .find(|function| function.id.eq_ignore_ascii_case(&request.function_id))?;
@@ -117,10 +112,9 @@ pub(super) async fn revoke(client: &mut Client, id: &str) -> Option<String> {
     if !key.revoked {
         return None;
     }
-    let keys = client
-        .list_keys(pb::ListKeysRequest {})
+    let keys = pages::keys(client, pb::ListKeysRequest::default())
         .await
-        .map(|reply| reply.into_inner().keys);
+        .map(|reply| reply.into_inner());
     let now = clock::unix_seconds();
     let valid = keys.ok()?.into_iter().filter(|other| {
         let is_valid = !other.revoked && (other.expires_unix == 0 || other.expires_unix > now);
@@ -135,12 +129,10 @@ pub(super) async fn revoke(client: &mut Client, id: &str) -> Option<String> {
 }
 
 pub(super) async fn deactivate(client: &mut Client, id: &str) -> Option<String> {
-    let versions = client
-        .list_versions(pb::ListVersionsRequest::default())
+    let versions = pages::versions(client, pb::ListVersionsRequest::default())
         .await
         .ok()?
-        .into_inner()
-        .versions;
+        .into_inner();
     let version = versions
         .iter()
         .find(|version| version.state == "inactive" && version.id.eq_ignore_ascii_case(id))?;

@@ -7,7 +7,10 @@ pub(super) fn weight(text: &str) -> Result<(String, u32), String> {
     let (version, weight) = text.split_once('=').unwrap_or((text, ""));
     match weight.parse::<u32>() {
         Ok(weight) if weight <= 10_000 && !version.is_empty() => Ok((version.into(), weight)),
-        _ => Err("write VERSION=WEIGHT, with the version's id and a weight from 0 to 10000".into()),
+        _ => Err(
+            "write VERSION=WEIGHT, with the version's name or id and a weight from 0 to 10000"
+                .into(),
+        ),
     }
 }
 

@@ -6,6 +6,7 @@ use super::nouns::{
     ApiArgs, FunctionVerb, GroupVerb, KeyKind, KeyVerb, ListArgs, Noun, Output, SessionVerb,
     TenantVerb, VersionState, VersionVerb,
 };
+use super::pages;
 use super::reply::{
     CommandResult, FUNCTION, TENANT, VERSION, into_reply, not_found, note, note_dry_run,
 };
@@ -14,8 +15,9 @@ use super::{
     context, debug, ensure, entities, explain, format, limits, members, names, routes, trust,
     unchanged, watch, workers,
 };
-use pontoon_net::clock;
+use pontoon_net::{clock, random, text};
 use pontoon_proto::admin as pb;
+use pontoon_proto::key::{self, KeyClass};
 use std::time::Duration;
 
 const GROUP: &[&str] = &[
@@ -98,6 +100,8 @@ async fn once(noun: Noun) -> CommandResult {
         Noun::Function(verb) => function(verb).await,
         Noun::Version(verb) => version(verb).await,
         Noun::Publish(publish) => super::publish::run(publish).await,
+        Noun::Apply(options) => super::apply::apply(options).await,
+        Noun::Catalog(verb) => super::apply::catalog(verb).await,
         Noun::Link(link) => super::links::link(link).await,
     }
 }
@@ -159,10 +163,11 @@ async fn session(verb: SessionVerb) -> CommandResult {
                 region: region.unwrap_or_default(),
                 name: name.unwrap_or_default(),
                 limit,
+                ..Default::default()
             };
             let mut client = client::connect(&api).await?;
             let name = request.name.clone();
-            let mut reply = into_reply(&api, client.list_sessions(request).await)?;
+            let mut reply = into_reply(&api, pages::sessions(&mut client, request).await)?;
             // Nodes up to 0.2.0 ignore the name.
             reply
                 .sessions
@@ -221,8 +226,11 @@ async fn tenant(verb: TenantVerb) -> CommandResult {
         TenantVerb::List(args) => {
             let api = args.api;
             let mut client = client::connect(&api).await?;
-            let reply = into_reply(&api, client.list_tenants(pb::ListTenantsRequest {}).await)?;
-            Ok(list(api.output, &reply.tenants, TENANT))
+            let reply = into_reply(
+                &api,
+                pages::tenants(&mut client, pb::ListTenantsRequest::default()).await,
+            )?;
+            Ok(list(api.output, &reply, TENANT))
         }
         TenantVerb::Limit {
             name,
@@ -299,15 +307,19 @@ async fn key(verb: KeyVerb) -> CommandResult {
                 ),
             })
         }
+        KeyVerb::Generate { kind, output } => Ok(generate_key(kind, output)),
         KeyVerb::List(args) => {
             let api = args.api;
             let mut client = client::connect(&api).await?;
-            let reply = into_reply(&api, client.list_keys(pb::ListKeysRequest {}).await)?;
+            let reply = into_reply(
+                &api,
+                pages::keys(&mut client, pb::ListKeysRequest::default()).await,
+            )?;
             let columns = match api.output {
                 Output::Wide => KEY,
                 _ => KEY_SHORT,
             };
-            Ok(list(api.output, &reply.keys, columns))
+            Ok(list(api.output, &reply, columns))
         }
         KeyVerb::Revoke { id, dry_run, api } => {
             let mut client = client::connect(&api).await?;
@@ -319,6 +331,17 @@ async fn key(verb: KeyVerb) -> CommandResult {
             Ok(show(api.output, &key, KEY))
         }
     }
+}
+
+fn generate_key(kind: KeyKind, output: Output) -> String {
+    let class = match kind {
+        KeyKind::Client => KeyClass::Client,
+        KeyKind::Worker => KeyClass::Worker,
+        KeyKind::Viewer | KeyKind::Operator | KeyKind::Admin => KeyClass::Admin,
+    };
+    let secret = key::mint(class, random::bytes());
+    let generated = serde_json::json!({ "secret": secret.expose(), "sha256": text::hex(&key::hash(secret.expose())) });
+    show(output, &generated, &["secret", "sha256"])
 }
 
 async fn function(verb: FunctionVerb) -> CommandResult {
@@ -376,9 +399,10 @@ async fn function(verb: FunctionVerb) -> CommandResult {
             let tenant = tenant.unwrap_or_default();
             let request = pb::ListFunctionsRequest {
                 tenant_id: names::tenant(&api, &mut client, tenant).await?,
+                ..Default::default()
             };
-            let reply = into_reply(&api, client.list_functions(request).await)?;
-            Ok(list(api.output, &reply.functions, FUNCTION))
+            let reply = into_reply(&api, pages::functions(&mut client, request).await)?;
+            Ok(list(api.output, &reply, FUNCTION))
         }
     }
 }
@@ -387,6 +411,7 @@ async fn version(verb: VersionVerb) -> CommandResult {
     match verb {
         VersionVerb::Create {
             function,
+            name,
             id,
             policy,
             api,
@@ -394,8 +419,17 @@ async fn version(verb: VersionVerb) -> CommandResult {
             let mut client = client::connect(&api).await?;
             let function = names::function(&api, &mut client, function).await?;
             policy.require_support(&api, &mut client).await?;
+            if name.is_some() {
+                format::require_access(&api, &mut client, "--name").await?;
+            }
             let version = policy
-                .create_version(&api, &mut client, function, id.unwrap_or_default())
+                .create_version(
+                    &api,
+                    &mut client,
+                    function,
+                    id.unwrap_or_default(),
+                    name.unwrap_or_default(),
+                )
                 .await?;
             Ok(show(api.output, &version, VERSION))
         }
@@ -408,9 +442,10 @@ async fn version(verb: VersionVerb) -> CommandResult {
             let function = function.unwrap_or_default();
             let request = pb::ListVersionsRequest {
                 function_id: names::function(&api, &mut client, function).await?,
+                ..Default::default()
             };
-            let reply = into_reply(&api, client.list_versions(request).await)?;
-            Ok(list(api.output, &reply.versions, VERSION))
+            let reply = into_reply(&api, pages::versions(&mut client, request).await)?;
+            Ok(list(api.output, &reply, VERSION))
         }
         VersionVerb::Limit {
             id,
@@ -418,6 +453,8 @@ async fn version(verb: VersionVerb) -> CommandResult {
             dry_run,
             api,
         } => limits::version(id, limit, dry_run, api).await,
+        VersionVerb::Set(options) => super::policy::set(options).await,
+        VersionVerb::Rename(of) => entities::rename_version(of).await,
         VersionVerb::Delete { id, dry_run, api } => {
             entities::delete_version(id, dry_run, api).await
         }

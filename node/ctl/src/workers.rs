@@ -1,10 +1,19 @@
-//! `pontoon worker`: lists and evicts workers.
+//! `pontoon worker`: lists, drains and evicts workers.
 
-use super::client;
-use super::nouns::{Output, WorkerVerb};
+use super::client::{self, Client};
+use super::exit::{Code, Failure};
+use super::nouns::{ApiArgs, Output, WorkerVerb};
+use super::pages;
 use super::reply::{CommandResult, into_reply, note, note_dry_run};
 use super::table::{json, list, show};
+use pontoon_net::clock;
 use pontoon_proto::admin as pb;
+use std::time::Duration;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How many consecutive polls must find a worker empty: the counts of stateless calls at other nodes are up to a second old.
+const EMPTY_POLLS: u32 = 3;
 
 const WORKER: &[&str] = &[
     "id",
@@ -37,10 +46,11 @@ pub(super) async fn run(verb: WorkerVerb) -> CommandResult {
             let api = args.api;
             let request = pb::ListWorkersRequest {
                 region: region.unwrap_or_default(),
+                ..Default::default()
             };
             let mut client = client::connect(&api).await?;
-            let reply = into_reply(&api, client.list_workers(request).await)?;
-            Ok(list(api.output, &reply.workers, WORKER))
+            let reply = into_reply(&api, pages::workers(&mut client, request).await)?;
+            Ok(list(api.output, &reply, WORKER))
         }
         WorkerVerb::Closes {
             worker,
@@ -64,6 +74,45 @@ pub(super) async fn run(verb: WorkerVerb) -> CommandResult {
             }
             Ok(list(api.output, &reply.closes, CLOSE))
         }
+        WorkerVerb::Drain {
+            id,
+            wait,
+            timeout,
+            dry_run,
+            api,
+        } => {
+            let mut client = client::connect(&api).await?;
+            let mut worker = into_reply(
+                &api,
+                client
+                    .drain_worker(pb::DrainWorkerRequest {
+                        id,
+                        drain: true,
+                        dry_run,
+                    })
+                    .await,
+            )?;
+            note_dry_run(dry_run, "drain this worker");
+            if wait {
+                worker = await_empty(&api, &mut client, worker, timeout).await?;
+            }
+            Ok(show(api.output, &worker, WORKER))
+        }
+        WorkerVerb::Undrain { id, dry_run, api } => {
+            let mut client = client::connect(&api).await?;
+            let worker = into_reply(
+                &api,
+                client
+                    .drain_worker(pb::DrainWorkerRequest {
+                        id,
+                        drain: false,
+                        dry_run,
+                    })
+                    .await,
+            )?;
+            note_dry_run(dry_run, "return this worker to service");
+            Ok(show(api.output, &worker, WORKER))
+        }
         WorkerVerb::Evict { id, dry_run, api } => {
             let mut client = client::connect(&api).await?;
             let reply = into_reply(
@@ -84,4 +133,49 @@ pub(super) async fn run(verb: WorkerVerb) -> CommandResult {
             })
         }
     }
+}
+
+/// Polls a draining worker until it is empty or lost, and returns its last state.
+async fn await_empty(
+    api: &ApiArgs,
+    client: &mut Client,
+    mut worker: pb::Worker,
+    timeout: Option<Duration>,
+) -> Result<pb::Worker, Failure> {
+    let (began, mut empty_polls, mut reported) = (clock::now(), 0, 0);
+    while empty_polls < EMPTY_POLLS {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let request = pb::ListWorkersRequest {
+            region: worker.region.clone(),
+            ..Default::default()
+        };
+        let workers = into_reply(api, pages::workers(client, request).await)?;
+        let Some(now) = workers.into_iter().find(|one| one.id == worker.id) else {
+            note("the worker is no longer attached, and its sessions have ended");
+            return Ok(pb::Worker {
+                state: "lost".to_owned(),
+                slots_used: 0,
+                ..worker
+            });
+        };
+        worker = now;
+        let used = worker.slots_used;
+        if worker.state != "unreachable" && !worker.state.contains("operator") {
+            return Err(Failure::new(
+                Code::Other,
+                "the worker was undrained meanwhile",
+            ));
+        }
+        if used > 0 && timeout.is_some_and(|timeout| began.elapsed() >= timeout) {
+            let text = format!(
+                "the worker still has {used} slot(s) in use, and keeps draining: wait again, or end them with `pontoon worker evict`"
+            );
+            return Err(Failure::new(Code::NotNow, text));
+        }
+        if std::mem::replace(&mut reported, used) != used && used > 0 {
+            note(&format!("waiting for {used} slot(s) in use"));
+        }
+        empty_polls = if used == 0 { empty_polls + 1 } else { 0 };
+    }
+    Ok(worker)
 }

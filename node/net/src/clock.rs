@@ -77,6 +77,11 @@ pub fn utc(seconds: u64) -> String {
     Timestamp { seconds, nanos: 0 }.to_string()
 }
 
+/// Reads an RFC 3339 date or time as seconds since 1970. Without an offset it is in UTC.
+pub fn parse_utc(text: &str) -> Option<u64> {
+    text.parse::<Timestamp>().ok()?.seconds.try_into().ok()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

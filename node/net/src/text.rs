@@ -21,6 +21,11 @@ pub fn secret(text: &str) -> &str {
     text.trim_start_matches(MARK).trim()
 }
 
+/// Bytes as lower-case hexadecimal digits.
+pub fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
 /// Quotes a text so that a POSIX shell reads it as one word.
 pub fn shell_word(word: &str) -> String {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_./:=,@%+".contains(&byte);
@@ -31,7 +36,7 @@ pub fn shell_word(word: &str) -> String {
 }
 
 /// The same bytes without a byte-order mark, as UTF-8 where the mark says that they are UTF-16.
-pub(crate) fn unmarked(mut bytes: Vec<u8>) -> Vec<u8> {
+pub fn unmarked(mut bytes: Vec<u8>) -> Vec<u8> {
     let unit: fn([u8; 2]) -> u16 = match &bytes[..] {
         [0xff, 0xfe, ..] => u16::from_le_bytes,
         [0xfe, 0xff, ..] => u16::from_be_bytes,

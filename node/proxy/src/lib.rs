@@ -36,6 +36,7 @@ pub mod session;
 pub mod session_token;
 mod timeouts;
 pub mod tokens;
+pub mod traffic;
 pub mod tunnel;
 pub mod upstream;
 pub mod window;

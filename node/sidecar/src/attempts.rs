@@ -1,7 +1,7 @@
 //! Calls that were sent through another node, and whether they have reached the worker.
 //!
 //! When that node dies, only the sidecar can tell whether such a call may be sent once more (hazard H-37 in
-//! `ARCHITECTURE.md`).
+//! `docs/internals/hazards.md`).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

@@ -86,6 +86,7 @@ pub(super) async fn run(
         life,
         events,
         sender,
+        drained: None,
         reported: WorkerStatus {
             serving,
             ..WorkerStatus::default()
@@ -211,6 +212,8 @@ struct Stream<'a, K> {
     events: &'a K,
     sender: mpsc::Sender<SidecarMessage>,
     reported: WorkerStatus,
+    /// Whether an operator has drained the worker, by this node's last ping.
+    drained: Option<bool>,
 }
 
 impl<K: StreamEvents> Stream<'_, K> {
@@ -397,6 +400,7 @@ impl<K: StreamEvents> Stream<'_, K> {
                 self.life.join_incarnation(&ping.incarnation);
                 self.life.contact().set_grace_ms(ping.grace_ms);
                 self.life.contact().connected_sessions = ping.connected_sessions;
+                self.note_drain(ping.drained);
                 if ping.round_trip_us != 0 {
                     self.number
                         .set_round_trip(Duration::from_micros(ping.round_trip_us));
@@ -423,6 +427,23 @@ impl<K: StreamEvents> Stream<'_, K> {
             From::Welcome(_) => {}
         }
         None
+    }
+
+    /// Applies only changes, so that a node whose replica lags does not undo another node's report.
+    fn note_drain(&mut self, drained: Option<bool>) {
+        if let Some(is_drained) = drained
+            && self.drained.replace(is_drained) != drained
+            && self.life.drains.send_if_modified(|drains| {
+                std::mem::replace(&mut drains.operator, is_drained) != is_drained
+            })
+        {
+            match is_drained {
+                true => tracing::info!(
+                    "an operator has drained this worker: it gets no new sessions or calls"
+                ),
+                false => tracing::info!("an operator has returned this worker to service"),
+            }
+        }
     }
 
     fn learn(&self, nodes: NodeList) {

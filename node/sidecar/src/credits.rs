@@ -93,6 +93,9 @@ impl Credits {
 
     /// Takes what a node says. `now` is the time since any fixed moment.
     pub fn hear(&mut self, node: u64, demand: &Demand, now: Duration) {
+        if demand.slots > 0 {
+            self.slots = demand.slots;
+        }
         if let Some(node) = self.nodes.get_mut(&node) {
             node.granted = node.granted.saturating_sub(demand.returned);
             node.active = demand.active.min(node.granted);
@@ -144,11 +147,14 @@ impl Credits {
             .map(|node| node.active + node.carried)
             .sum();
         let lacking = self.nodes.values().filter(|node| node.lacks()).count() as u32;
+        // Above 0 after the slots were lowered.
+        let excess = self.granted().saturating_sub(self.slots);
         let mut tell = Vec::new();
         for (number, node) in self.nodes.iter_mut().filter(|(_, node)| !node.gone) {
             let credits = granted.get(number).copied().unwrap_or(0);
             let wanted = match self.closed {
                 true => node.granted,
+                false if excess > 0 => excess.min(node.granted),
                 false if waiting > 0 => waiting - node.waiting,
                 false => lacking.min(node.idle().saturating_sub(1)),
             };
@@ -291,6 +297,41 @@ mod tests {
         all.hear(1, &says(1, 5, 9), MS);
         let told = all.settle(MS);
         assert_eq!((told[0].1.credits, told[0].1.wanted), (0, 4));
+    }
+
+    #[test]
+    fn a_change_of_slots_recalls_or_grants_the_difference() {
+        let mut all = Credits::default();
+        all.join(1, 4);
+        all.hear(1, &says(0, 9, 0), MS);
+        assert_eq!(credits(&all.settle(MS), 1), 4);
+        all.hear(
+            1,
+            &Demand {
+                slots: 1,
+                ..says(4, 5, 0)
+            },
+            MS,
+        );
+        assert_eq!(all.settle(MS)[0].1.wanted, 3);
+        all.hear(
+            1,
+            &Demand {
+                returned: 3,
+                ..says(1, 5, 0)
+            },
+            MS,
+        );
+        assert_eq!(credits(&all.settle(MS), 1), 0);
+        all.hear(
+            1,
+            &Demand {
+                slots: 3,
+                ..says(1, 5, 0)
+            },
+            MS,
+        );
+        assert_eq!(credits(&all.settle(MS), 1), 2);
     }
 
     /// Node 1 has all 4 credits and has reported one call. Node 2 has 4 waiting calls.

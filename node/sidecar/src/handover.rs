@@ -1,7 +1,7 @@
 //! How a slot goes from one session to the next: the next one waits until the tunnels of the last one are closed.
 //!
 //! They are cut, but for those of a client that had come back when the slot was given away (hazard H-36 in
-//! `ARCHITECTURE.md`). What that client has begun is finished; the next session doesn't wait for long, is refused, and gets
+//! `docs/internals/hazards.md`). What that client has begun is finished; the next session doesn't wait for long, is refused, and gets
 //! another slot.
 
 use crate::timeouts;

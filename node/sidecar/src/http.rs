@@ -1,8 +1,8 @@
-//! The sidecar's own HTTP requests, for health checks and `--on-end`. Over HTTP/1.1 each has its own connection.
+//! The sidecar's own HTTP requests, for health checks, `--on-end` and `--on-drain`. Over HTTP/1.1 each has its own connection.
 
 use super::target::Target;
 use bytes::Bytes;
-use http::{Request, StatusCode, header};
+use http::{Method, Request, StatusCode, header};
 use pontoon_net::{http1, socket};
 use pontoon_proto::connect::Speaks;
 use std::io;
@@ -32,12 +32,19 @@ pub(super) async fn get_over_http2(
     Ok(response.map_err(io::Error::other)?.status())
 }
 
-/// Sends JSON to an `http` URL with a POST request; returns the status.
-pub(super) async fn post(to: &http::Uri, json: String, within: Duration) -> io::Result<StatusCode> {
+/// Sends JSON to an `http` URL; returns the status.
+pub(super) async fn send_json(
+    method: Method,
+    to: &http::Uri,
+    json: String,
+    within: Duration,
+) -> io::Result<StatusCode> {
     let host = to.host().unwrap_or_default();
     let address = format!("{host}:{}", to.port_u16().unwrap_or(80));
     let path = to.path_and_query().map_or("/", |path| path.as_str());
-    let request = Request::post(path)
+    let request = Request::builder()
+        .method(method)
+        .uri(path)
         .header(header::HOST, &address)
         .header(header::CONTENT_TYPE, "application/json")
         .body(Bytes::from(json))

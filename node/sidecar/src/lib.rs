@@ -12,7 +12,7 @@
 //! [`health`], [`listener`] and [`processes`] detect that the worker has died or restarted, [`protocol`] whether it speaks
 //! HTTP/2; [`target`] connects to it.
 //! [`transport`] makes all connections to nodes, and [`check`] tests them for the operator.
-//! [`child`] runs the worker where the sidecar is given its command, and [`ops`] serves the metrics.
+//! [`child`] runs the worker where the sidecar is given its command, [`drain_hook`] notifies it of drains, and [`ops`] serves the metrics.
 //!
 //! Open tunnels outlive the control streams: a sidecar that has lost all nodes keeps forwarding.
 
@@ -27,6 +27,7 @@ mod control;
 mod credentials;
 pub mod credits;
 mod dial;
+mod drain_hook;
 pub mod handover;
 pub mod health;
 mod http;
@@ -354,6 +355,11 @@ async fn live(
         "sidecar-readiness",
         readiness::run(Arc::clone(life)),
     );
+    tasks::spawn(
+        tasks::Kind::Worker,
+        "sidecar-drain-hook",
+        drain_hook::run(Arc::clone(life)),
+    );
     let mut attach = pin!(attachment.run(life).fuse());
     let mut leaving = drain.clone();
     let (ended, cause) = tokio::select! {
@@ -512,6 +518,7 @@ async fn leave(life: &Life, drain: &mut Draining) {
     let keeps_sessions = life.contact().restartable && life.settings.on_end.is_none();
     life.status
         .send_modify(|status| (status.draining, status.keeps_sessions) = (true, keeps_sessions));
+    life.drains.send_modify(|drains| drains.sidecar = true);
     let mut quiet = clock::now();
     loop {
         let connected = life.contact().connected_sessions;

@@ -9,6 +9,7 @@ use super::Counters;
 use super::attempts::{Attempt, Attempts};
 use super::callers::Callers;
 use super::contact::Contact;
+
 use super::handover::{Handover, Handovers, SessionTunnels};
 use super::health::Found;
 use super::http;
@@ -17,6 +18,7 @@ use super::options::Settings;
 use super::quorum::Quorums;
 use super::routes::Routes;
 use super::slots::{Decision, Fence, Slots};
+use super::status::Drains;
 use super::status::WorkerStatus;
 use crate::timeouts;
 use bytes::Bytes;
@@ -61,6 +63,8 @@ pub(super) struct Life {
     pub(super) counters: Arc<Counters>,
     /// The status that every control stream reports to its node.
     pub(super) status: watch::Sender<WorkerStatus>,
+    /// The reasons for a drain, for `--on-drain`.
+    pub(super) drains: watch::Sender<Drains>,
     /// The worker as its health check found it.
     pub(super) worker: Found,
     /// Cancelled when the worker is dead; ends idle links, which belong to no session.
@@ -163,6 +167,7 @@ impl Life {
             settings,
             counters,
             status: watch::Sender::new(status),
+            drains: watch::Sender::default(),
             worker,
             over: CancellationToken::new(),
             spent: CancellationToken::new(),
@@ -555,7 +560,8 @@ impl Life {
                 return;
             }
             let json = serde_json::json!({ "request_id": id.to_string(), "reason": reason });
-            match http::post(url, json.to_string(), ON_END_WITHIN).await {
+            match http::send_json(::http::Method::POST, url, json.to_string(), ON_END_WITHIN).await
+            {
                 Ok(status) if status.is_success() => return,
                 told => {
                     tracing::warn!(session = %id, ?told, attempt, "the POST to --on-end failed")

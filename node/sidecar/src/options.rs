@@ -73,6 +73,9 @@ pub struct Options {
     /// URL that gets a POST of {"request_id", "reason"} when a session has ended
     #[arg(long, value_name = "http://HOST:PORT/PATH")]
     pub on_end: Option<String>,
+    /// URL that gets a POST of {"worker_id", "reason"} when the worker begins to drain, and a DELETE when it is undrained
+    #[arg(long, value_name = "http://HOST:PORT/PATH")]
+    pub on_drain: Option<String>,
     /// Address on which to serve /livez, /readyz and /metrics
     #[arg(long, value_name = "HOST:PORT")]
     pub ops: Option<String>,
@@ -164,6 +167,8 @@ pub struct Settings {
     pub silence: Duration,
     /// The URL that is told of ended sessions.
     pub on_end: Option<http::Uri>,
+    /// The URL that is notified of drains.
+    pub on_drain: Option<http::Uri>,
     /// The address of the ops port.
     pub ops: Option<String>,
     /// How long a draining sidecar waits for its sessions.
@@ -267,7 +272,16 @@ impl Options {
                 "--dead-after must be 2 or more, because the worker is checked every 2 s",
             ));
         }
-        let on_end = self.on_end.as_deref().map(end_url).transpose()?;
+        let on_end = self
+            .on_end
+            .as_deref()
+            .map(|url| hook_url("--on-end", url))
+            .transpose()?;
+        let on_drain = self
+            .on_drain
+            .as_deref()
+            .map(|url| hook_url("--on-drain", url))
+            .transpose()?;
         if let Some(ops) = &self.ops {
             address("--ops", ops)?;
         }
@@ -296,6 +310,7 @@ impl Options {
             health_port,
             silence: Duration::from_secs(self.dead_after),
             on_end,
+            on_drain,
             ops: self.ops,
             drain_timeout: Duration::from_secs(self.drain_timeout),
             worker_wait: self.worker_wait.map(Duration::from_secs),
@@ -350,8 +365,8 @@ fn health(text: &str, ca: Option<&Path>) -> Result<(Check, Option<Target>), Stop
     Ok((Check::parse(&check).ok_or_else(bad)?, Some(target)))
 }
 
-fn end_url(text: &str) -> Result<http::Uri, Stop> {
-    let bad = || usage(&format!("--on-end {text:?} is not http://HOST:PORT/PATH"));
+fn hook_url(flag: &str, text: &str) -> Result<http::Uri, Stop> {
+    let bad = || usage(&format!("{flag} {text:?} is not http://HOST:PORT/PATH"));
     let uri: http::Uri = text.parse().map_err(|_| bad())?;
     let plain = uri.scheme_str() == Some("http") && uri.authority().is_some();
     plain.then_some(uri).ok_or_else(bad)
@@ -467,6 +482,7 @@ mod tests {
             health: "auto".to_owned(),
             dead_after: 300,
             on_end: None,
+            on_drain: None,
             ops: None,
             dns: Vec::new(),
             drain_timeout: 300,
@@ -482,7 +498,7 @@ mod tests {
     #[test]
     fn each_malformed_option_is_one_clear_line() {
         type Spoil = fn(&mut Options);
-        let cases: [(&str, Spoil); 21] = [
+        let cases: [(&str, Spoil); 22] = [
             ("--grpc-worker", |o| o.grpc_worker = Some("8002".to_owned())),
             ("--grpc-worker", |o| o.grpc_worker = Some(o.worker.clone())),
             ("--host", |o| o.host = Some("a b".to_owned())),
@@ -504,6 +520,7 @@ mod tests {
             ("--slots", |o| (o.slots, o.recycle) = (Some(2), true)),
             ("--health", |o| o.health = "icmp".to_owned()),
             ("--on-end", |o| o.on_end = Some("https://x/".to_owned())),
+            ("--on-drain", |o| o.on_drain = Some("/drain".to_owned())),
             ("--worker-key-file", |_| {}),
             ("--ca-file", |o| o.ca_file = Some("/nowhere/ca".into())),
         ];

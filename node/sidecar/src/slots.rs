@@ -1,4 +1,4 @@
-//! Which session each slot has: fencing by the order of bindings, not by timers (hazard H-4 in `ARCHITECTURE.md`).
+//! Which session each slot has: fencing by the order of bindings, not by timers (hazard H-4 in `docs/internals/hazards.md`).
 //!
 //! Pure. Requests may come in any order and more than once. A slot belongs to the newest binding that was ever
 //! requested, by (generation, binding index); older ones are refused for good, and so are sessions that have ended.

@@ -28,3 +28,20 @@ impl WorkerStatus {
         self.serving && !self.draining && self.dead.is_none()
     }
 }
+
+/// The reasons for a drain that are reported to the worker.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Drains {
+    /// `pontoon worker drain`.
+    pub(super) operator: bool,
+    /// The sidecar has received SIGTERM or SIGINT.
+    pub(super) sidecar: bool,
+}
+
+impl Drains {
+    pub(super) fn reason(self) -> Option<&'static str> {
+        [(self.sidecar, "sidecar"), (self.operator, "operator")]
+            .into_iter()
+            .find_map(|(is_set, reason)| is_set.then_some(reason))
+    }
+}

@@ -1,4 +1,4 @@
-//! Slow disks delay writes. ARCHITECTURE.md ("What is left out") has the limit.
+//! Slow disks delay writes. docs/internals/storage.md ("Slow disks") has the limit.
 
 use futures::future::join_all;
 use pontoon_raft::catalog::Catalog;

@@ -3,6 +3,7 @@
 use super::access::Caller;
 use super::{Context, GROUP_WAIT};
 use pontoon_proto::admin as pb;
+use pontoon_proto::grpc::strip_code;
 use pontoon_proto::id::NodeId;
 use pontoon_proto::peer::NodeState;
 use pontoon_proto::peer::node_state::Stage;
@@ -96,7 +97,7 @@ impl Context {
             .await
             .map_err(|error| {
                 let text = error.cause.clone();
-                match text.strip_prefix("FailedPrecondition: ") {
+                match strip_code(&text, tonic::Code::FailedPrecondition) {
                     Some(why) => Status::failed_precondition(why.to_owned()),
                     None => Status::unavailable(format!(
                         "node {} doesn't answer ({text}): try again, or use its own admin address",

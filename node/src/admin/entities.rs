@@ -5,7 +5,7 @@ use super::read::parse;
 use super::write::unknown;
 use super::{Context, view};
 use pontoon_proto::admin as pb;
-use pontoon_proto::id::{FunctionId, VersionId};
+use pontoon_proto::id::FunctionId;
 use pontoon_raft::catalog::command::{Command, Entity, Setting};
 use tonic::{Response, Status};
 
@@ -92,7 +92,7 @@ impl Context {
         caller: Caller,
         request: pb::DeleteRequest,
     ) -> Result<Response<pb::Version>, Status> {
-        let id: VersionId = parse("id", &request.id)?;
+        let id = self.version_named("id", &request.id)?;
         let catalog = self.catalog();
         let version = catalog.version(id);
         let version = version.ok_or_else(|| unknown("version", &request.id))?;

@@ -1,7 +1,7 @@
 //! The limits of tenants and versions: how many sessions, and how fast they may come.
 
 use super::access::Caller;
-use super::read::parse;
+
 use super::write::{Written, unknown};
 use super::{Context, view};
 use pontoon_proto::admin as pb;
@@ -31,7 +31,7 @@ impl Context {
         caller: Caller,
         request: pb::SetVersionLimitRequest,
     ) -> Result<Response<pb::Version>, Status> {
-        let id: VersionId = parse("id", &request.id)?;
+        let id = self.version_named("id", &request.id)?;
         let of = Limited::Version(id);
         let written = self
             .set_limit(caller, of, request.change, request.dry_run)

@@ -1,8 +1,8 @@
 //! Mints links for browsers (C-LNK-1), and rotates the secret of session tokens (C-TOK-4).
 
 use super::access::{Caller, bearer};
-use super::read::hex;
 use super::{Context, GROUP_WAIT};
+use pontoon_net::text::hex;
 use pontoon_net::{clock, random};
 use pontoon_proto::admin as pb;
 use pontoon_proto::head;

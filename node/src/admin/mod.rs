@@ -1,14 +1,15 @@
-//! The admin API, by which operators look at a cluster and change it.
+//! The admin API.
 //!
-//! Any node answers: lists come from its own replicas, writes are forwarded to the catalog's leader,
-//! and one session is asked of its home group. [`access`] says who may do what, [`view`] how records
-//! look on the wire, [`read`], [`write`] and [`members`] do the work; [`service`] has the methods with their roles.
-//! [`advice`] says what to do without a leader, [`explain`] what became of a session, in the words of [`words`]. [`backup`] takes the catalog into a file, and into another cluster.
+//! Any node responds: [`lists`] and [`read`] use its own replicas, and [`write`] forwards to the catalog's leader. [`service`] has
+//! the methods with their roles, [`access`] authorizes them, and [`view`] converts records to messages. [`apply`] handles catalog
+//! files, and [`backup`] exports and imports. [`functions`] and [`warnings`] report what callers experience, [`explain`] the
+//! history of a session, and [`advice`] what to do without a leader.
 //!
-//! Every refusal says what to do about it, and none repeats a secret.
+//! Every error says what to do, and none repeats a secret.
 
 mod access;
 mod advice;
+mod apply;
 mod audit;
 mod backup;
 mod closes;
@@ -16,19 +17,24 @@ mod debug;
 mod drain;
 mod entities;
 mod explain;
+mod functions;
 mod interface;
 mod leaders;
 mod limits;
 mod links;
+mod lists;
 mod members;
 mod names;
 mod read;
 mod removal;
 mod routes;
 mod service;
+mod steps;
 #[cfg(test)]
 mod tests;
 mod trust;
+mod version_settings;
+mod versions;
 mod view;
 mod warnings;
 mod words;
@@ -36,6 +42,8 @@ mod workers;
 mod write;
 
 pub(crate) use backup::save;
+pub use functions::FunctionStatus;
+pub(crate) use functions::function_statuses;
 pub(crate) use read::show_session;
 
 use futures::future::BoxFuture;

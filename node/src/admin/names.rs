@@ -2,7 +2,7 @@
 
 use super::{Context, GROUP_WAIT};
 use pontoon_proto::admin as pb;
-use pontoon_proto::id::{RequestId, VersionId};
+use pontoon_proto::id::{FunctionId, RequestId};
 use pontoon_proto::peer::ClosesRequest;
 use pontoon_raft::catalog::command::Command;
 use pontoon_raft::directory::command::{self as directory, Reply};
@@ -52,18 +52,14 @@ impl Context {
         })
     }
 
-    /// The command that releases the names of a version's function from their region, if there are none. Unless this is a dry run,
+    /// The command that releases the names of a function from their region, if there are none. Unless this is a dry run,
     /// that region rejects new names from now on, so the command must be written (H-43).
     pub(super) async fn release_names(
         &self,
-        version: VersionId,
+        function: FunctionId,
         dry_run: bool,
     ) -> Result<Option<Command>, Status> {
-        let catalog = self.catalog();
-        let function = catalog.version(version).map(|version| version.function);
-        let Some((function, lock)) =
-            function.and_then(|function| Some((function, catalog.name_region(function)?)))
-        else {
+        let Some(lock) = self.catalog().name_region(function) else {
             return Ok(None);
         };
         let unavailable = || {

@@ -1,10 +1,11 @@
-//! The requests that only read: lists from this node's replicas, one session from its home group.
+//! Reads the cluster, its nodes and its groups from this node's replicas, and one session from its home group.
 
 use super::{Context, GROUP_WAIT, drain, view};
+use pontoon_net::text::hex;
 use pontoon_proto::admin as pb;
 use pontoon_proto::cluster::shown;
-use pontoon_proto::id::{FunctionId, GroupId, RegionId, RequestId, TenantId};
-use pontoon_proxy::peer::Counted;
+use pontoon_proto::id::{GroupId, RegionId, RequestId};
+
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::{Node, Region};
 use pontoon_raft::directory::{Directory, Session};
@@ -13,10 +14,6 @@ use pontoon_raft::machine::Machine;
 use std::str::FromStr;
 use std::sync::Arc;
 use tonic::Status;
-
-/// Number of sessions in a list, unless the request says otherwise, and its maximum.
-const SESSIONS: usize = 1_000;
-const SESSIONS_MAX: usize = 10_000;
 
 impl Context {
     pub(crate) fn catalog(&self) -> Arc<Catalog> {
@@ -130,50 +127,6 @@ impl Context {
         Ok(view)
     }
 
-    pub(crate) fn list_workers(&self, region: &str) -> Result<pb::ListWorkersReply, Status> {
-        let catalog = self.catalog();
-        let mut workers = Vec::new();
-        for (name, directory) in self.directories(region)? {
-            for worker in directory.workers() {
-                let mut shown = view::worker(&catalog, &name, &directory, worker);
-                let calls = self.peers.usage().total(Counted::Worker(worker.id));
-                shown.slots_used += calls as u32;
-                workers.push(shown);
-            }
-        }
-        Ok(pb::ListWorkersReply { workers })
-    }
-
-    pub(super) fn list_sessions(
-        &self,
-        request: &pb::ListSessionsRequest,
-    ) -> Result<pb::ListSessionsReply, Status> {
-        let limit = match request.limit as usize {
-            0 => SESSIONS,
-            asked => asked.min(SESSIONS_MAX),
-        };
-        let catalog = self.catalog();
-        let mut sessions = Vec::new();
-        for (name, directory) in self.directories(&request.region)? {
-            let room = limit + 1 - sessions.len();
-            let is_wanted = |session: &&Session| {
-                request.name.is_empty()
-                    || directory
-                        .name_of(session.id)
-                        .is_some_and(|name| name.text == request.name)
-            };
-            for session in directory.sessions().filter(is_wanted).take(room) {
-                sessions.push(view::session(&catalog, &name, &directory, session));
-            }
-        }
-        let truncated = sessions.len() > limit;
-        sessions.truncate(limit);
-        Ok(pb::ListSessionsReply {
-            sessions,
-            truncated,
-        })
-    }
-
     /// One session by its id, certain: a linearizable read at its home group.
     pub(super) async fn get_session(&self, text: &str) -> Result<pb::Session, Status> {
         let id: RequestId = parse("request_id", text)?;
@@ -203,50 +156,6 @@ impl Context {
             ))),
         }
     }
-
-    /// The directories of all regions, or of the named one.
-    fn directories(&self, only: &str) -> Result<Vec<(String, Arc<Directory>)>, Status> {
-        let catalog = self.catalog();
-        if !only.is_empty() && catalog.region_by_name(only).is_none() {
-            return Err(Status::not_found(format!(
-                "there is no region {only:?}; regions: {}",
-                names(catalog.regions())
-            )));
-        }
-        Ok(self
-            .cluster
-            .regions()
-            .into_iter()
-            .map(|(number, group)| (region_name(&catalog, number), group.state()))
-            .filter(|(name, _)| only.is_empty() || name == only)
-            .collect())
-    }
-
-    pub(super) fn list_functions(&self, tenant: &str) -> Result<pb::ListFunctionsReply, Status> {
-        let tenant: Option<TenantId> = parse_or_none("tenant_id", tenant)?;
-        let catalog = self.catalog();
-        Ok(pb::ListFunctionsReply {
-            functions: catalog
-                .functions()
-                .filter(|function| {
-                    tenant.is_none_or(|tenant| catalog.may_call(tenant, function.id))
-                })
-                .map(|function| view::function(&catalog, function))
-                .collect(),
-        })
-    }
-
-    pub(super) fn list_versions(&self, function: &str) -> Result<pb::ListVersionsReply, Status> {
-        let function: Option<FunctionId> = parse_or_none("function_id", function)?;
-        let catalog = self.catalog();
-        Ok(pb::ListVersionsReply {
-            versions: catalog
-                .versions()
-                .filter(|version| function.is_none_or(|function| version.function == function))
-                .map(|version| self.show_version(&catalog, version))
-                .collect(),
-        })
-    }
 }
 
 /// A session as lists have it.
@@ -274,10 +183,6 @@ fn digest<M: Machine>(group: &Group<M>) -> (u64, [u8; 32]) {
     }
 }
 
-pub(super) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 pub(super) fn region_name(catalog: &Catalog, number: RegionId) -> String {
     catalog.region(number).map_or_else(
         || GroupId::Region(number).to_string(),
@@ -285,7 +190,7 @@ pub(super) fn region_name(catalog: &Catalog, number: RegionId) -> String {
     )
 }
 
-fn names<'a>(regions: impl Iterator<Item = &'a Arc<Region>>) -> String {
+pub(super) fn names<'a>(regions: impl Iterator<Item = &'a Arc<Region>>) -> String {
     let names: Vec<&str> = regions.map(|region| region.name.as_str()).collect();
     if names.is_empty() {
         return "none yet".into();

@@ -7,7 +7,7 @@ use super::write::{Written, unknown};
 use super::{Context, view};
 use pontoon_net::clock;
 use pontoon_proto::admin as pb;
-use pontoon_proto::id::{FunctionId, VersionId};
+use pontoon_proto::id::FunctionId;
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::{Command, Spill};
 
@@ -24,8 +24,11 @@ impl Context {
         request: pb::SetWeightsRequest,
     ) -> Result<Response<pb::Function>, Status> {
         let id: FunctionId = parse("function_id", &request.function_id)?;
+        let catalog = self.catalog();
         let weights = request.weights.iter().map(|one| {
-            let version: VersionId = parse("version_id", &one.version_id)?;
+            let version = catalog
+                .version_named(id, &one.version_id)
+                .map_or_else(|| self.version_named("version_id", &one.version_id), Ok)?;
             Ok((version, one.weight))
         });
         let command = Command::SetWeights {
@@ -86,7 +89,7 @@ impl Context {
         caller: Caller,
         request: pb::SetVersionRegionsRequest,
     ) -> Result<Response<pb::Version>, Status> {
-        let id: VersionId = parse("id", &request.id)?;
+        let id = self.version_named("id", &request.id)?;
         let command = Command::SetSpill {
             version: id,
             spill: spill(&self.catalog(), &request.spill, &request.regions)?,
@@ -98,8 +101,10 @@ impl Context {
             None => command.clone(),
         };
         self.newest_format().await;
-        self.check_command(with_release(self.release_names(id, true).await?))?;
-        let command = with_release(self.release_names(id, request.dry_run).await?);
+        let function = self.catalog().version(id).map(|version| version.function);
+        let function = function.ok_or_else(|| unknown("version", &request.id))?;
+        self.check_command(with_release(self.release_names(function, true).await?))?;
+        let command = with_release(self.release_names(function, request.dry_run).await?);
         let written = self.write_newer(&caller, command, &request.id, request.dry_run);
         self.version_written(written.await?, id)
     }

@@ -1,6 +1,6 @@
 //! The methods of the admin API, each with the role that it takes.
 
-use super::{Context, view};
+use super::Context;
 use pb::admin_server::Admin;
 use pontoon_proto::admin as pb;
 use pontoon_proto::grpc::Replies;
@@ -109,9 +109,7 @@ impl Admin for Service {
         request: Request<pb::ListWorkersRequest>,
     ) -> RpcResult<pb::ListWorkersReply> {
         self.0.admit(&request, Role::Viewer).await?;
-        Ok(Response::new(
-            self.0.list_workers(&request.get_ref().region)?,
-        ))
+        Ok(Response::new(self.0.list_workers(request.get_ref())?))
     }
 
     async fn evict_worker(
@@ -121,6 +119,16 @@ impl Admin for Service {
         let caller = self.0.admit(&request, Role::Operator).await?;
         let reply = self.0.evict_worker(caller, request.into_inner()).await?;
         Ok(Response::new(reply))
+    }
+
+    async fn drain_worker(
+        &self,
+        request: Request<pb::DrainWorkerRequest>,
+    ) -> RpcResult<pb::Worker> {
+        let caller = self.0.admit(&request, Role::Operator).await?;
+        Ok(Response::new(
+            self.0.drain_worker(caller, request.into_inner()).await?,
+        ))
     }
 
     async fn list_closes(
@@ -177,12 +185,7 @@ impl Admin for Service {
         request: Request<pb::ListTenantsRequest>,
     ) -> RpcResult<pb::ListTenantsReply> {
         self.0.admit(&request, Role::Viewer).await?;
-        let catalog = self.0.catalog();
-        let tenants = catalog
-            .tenants()
-            .map(|tenant| self.0.show_tenant(&catalog, tenant))
-            .collect();
-        Ok(Response::new(pb::ListTenantsReply { tenants }))
+        Ok(Response::new(self.0.list_tenants(request.get_ref())?))
     }
 
     async fn set_tenant_limit(
@@ -242,6 +245,19 @@ impl Admin for Service {
         self.0.set_version_grace(caller, request.into_inner()).await
     }
 
+    async fn update_version(
+        &self,
+        request: Request<pb::UpdateVersionRequest>,
+    ) -> RpcResult<pb::Version> {
+        let caller = self.0.admit(&request, Role::Operator).await?;
+        self.0.update_version(caller, request.into_inner()).await
+    }
+
+    async fn rename_version(&self, request: Request<pb::RenameRequest>) -> RpcResult<pb::Version> {
+        let caller = self.0.admit(&request, Role::Admin).await?;
+        self.0.rename_version(caller, request.into_inner()).await
+    }
+
     async fn set_tenant_suspended(
         &self,
         request: Request<pb::SetTenantSuspendedRequest>,
@@ -292,7 +308,7 @@ impl Admin for Service {
         request: Request<pb::ListTrustsRequest>,
     ) -> RpcResult<pb::ListTrustsReply> {
         self.0.admit(&request, Role::Viewer).await?;
-        Ok(Response::new(self.0.list_trusts()))
+        Ok(Response::new(self.0.list_trusts(request.get_ref())?))
     }
 
     async fn create_key(
@@ -308,9 +324,7 @@ impl Admin for Service {
         request: Request<pb::ListKeysRequest>,
     ) -> RpcResult<pb::ListKeysReply> {
         self.0.admit(&request, Role::Viewer).await?;
-        let catalog = self.0.catalog();
-        let keys = catalog.keys().map(|key| view::key(&catalog, key)).collect();
-        Ok(Response::new(pb::ListKeysReply { keys }))
+        Ok(Response::new(self.0.list_keys(request.get_ref())?))
     }
 
     async fn revoke_key(&self, request: Request<pb::RevokeKeyRequest>) -> RpcResult<pb::Key> {
@@ -350,8 +364,7 @@ impl Admin for Service {
         request: Request<pb::ListFunctionsRequest>,
     ) -> RpcResult<pb::ListFunctionsReply> {
         self.0.admit(&request, Role::Viewer).await?;
-        let tenant = &request.get_ref().tenant_id;
-        Ok(Response::new(self.0.list_functions(tenant)?))
+        Ok(Response::new(self.0.list_functions(request.get_ref())?))
     }
 
     async fn create_version(
@@ -367,8 +380,7 @@ impl Admin for Service {
         request: Request<pb::ListVersionsRequest>,
     ) -> RpcResult<pb::ListVersionsReply> {
         self.0.admit(&request, Role::Viewer).await?;
-        let function = &request.get_ref().function_id;
-        Ok(Response::new(self.0.list_versions(function)?))
+        Ok(Response::new(self.0.list_versions(request.get_ref())?))
     }
 
     async fn set_version_state(
@@ -385,6 +397,22 @@ impl Admin for Service {
     ) -> RpcResult<Replies<pb::ExportCatalogPart>> {
         let caller = self.0.admit(&request, Role::Admin).await?;
         self.0.export_catalog(caller, request.get_ref().stale).await
+    }
+
+    async fn apply_catalog(
+        &self,
+        request: Request<Streaming<pb::ApplyCatalogPart>>,
+    ) -> RpcResult<pb::ApplyCatalogReply> {
+        let caller = self.0.admit(&request, Role::Admin).await?;
+        self.0.apply_catalog(caller, request.into_inner()).await
+    }
+
+    async fn show_catalog(
+        &self,
+        request: Request<pb::ShowCatalogRequest>,
+    ) -> RpcResult<Replies<pb::ShowCatalogPart>> {
+        self.0.admit(&request, Role::Admin).await?;
+        self.0.show_catalog(&request.get_ref().tenant).await
     }
 
     async fn import_catalog(

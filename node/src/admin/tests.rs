@@ -110,6 +110,7 @@ impl World {
         };
         let function = root.create_function(function).await.unwrap().into_inner();
         let version = pb::CreateVersionRequest {
+            name: String::new(),
             function_id: function.id.clone(),
             id: String::new(),
             policy: Some(pb::VersionPolicy {
@@ -225,7 +226,7 @@ async fn what_is_created_is_listed_and_a_key_shows_its_secret_once() {
     assert_eq!(known.id.to_string(), created.key.as_ref().unwrap().id);
 
     let keys = root
-        .list_keys(pb::ListKeysRequest {})
+        .list_keys(pb::ListKeysRequest::default())
         .await
         .unwrap()
         .into_inner();
@@ -237,15 +238,20 @@ async fn what_is_created_is_listed_and_a_key_shows_its_secret_once() {
     let text = format!("{keys:?}");
     assert!(!text.contains(&created.secret) && !text.contains(&hash));
 
-    let tenants = root.list_tenants(pb::ListTenantsRequest {}).await.unwrap();
+    let tenants = root
+        .list_tenants(pb::ListTenantsRequest::default())
+        .await
+        .unwrap();
     assert_eq!(tenants.into_inner().tenants[0].id, tenant.to_string());
     let mine = pb::ListFunctionsRequest {
         tenant_id: tenant.to_string(),
+        ..Default::default()
     };
     let functions = root.list_functions(mine).await.unwrap().into_inner();
     assert_eq!(functions.functions[0].id, function.to_string());
     let nobodys = pb::ListFunctionsRequest {
         tenant_id: TenantId::from_random([0; 16]).to_string(),
+        ..Default::default()
     };
     let functions = root.list_functions(nobodys).await.unwrap().into_inner();
     assert!(functions.functions.is_empty());
@@ -274,7 +280,7 @@ async fn a_dry_run_changes_nothing_and_the_real_run_does() {
         };
         let key = root.revoke_key(request).await.unwrap().into_inner();
         assert_eq!(key.revoked, revoked);
-        let listed = viewer.list_tenants(pb::ListTenantsRequest {}).await;
+        let listed = viewer.list_tenants(pb::ListTenantsRequest::default()).await;
         assert_eq!(listed.is_err(), revoked);
     }
     for (dry_run, state) in [(true, "active"), (false, "inactive")] {
@@ -317,6 +323,7 @@ async fn a_function_is_shared_by_an_admin_and_listed_for_its_guest() {
     let listed = async |root: &mut Client| {
         let theirs = pb::ListFunctionsRequest {
             tenant_id: guest.clone(),
+            ..Default::default()
         };
         let functions = root.list_functions(theirs).await.unwrap().into_inner();
         functions.functions

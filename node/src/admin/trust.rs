@@ -36,7 +36,7 @@ impl Context {
             .as_ref()
             .map(|asked| restrictions(&catalog, tenant, asked))
             .transpose()?;
-        let keys = self.signing_keys(&request)?;
+        let keys = signing_keys(&request, self.clear_text)?;
         let discovers =
             *keys.as_ref().unwrap_or(&catalog.trust_rules(&voucher).keys) == SigningKeys::Discovery;
         if let (Voucher::Issuer { issuer, .. }, true) = (&voucher, request.trusted && discovers) {
@@ -82,35 +82,28 @@ impl Context {
         }
         Ok(written.with(trust))
     }
+}
 
-    /// The source of signing keys that a request names, if it names one.
-    fn signing_keys(&self, request: &pb::SetTrustRequest) -> Result<Option<SigningKeys>, Status> {
-        let keys = match (request.jwks_uri.as_str(), request.jwks.as_str()) {
-            ("", "") => return Ok(None),
-            (uri, "") => Outside::parse(uri, self.clear_text)
-                .map(|_| SigningKeys::Uri(uri.to_owned()))
-                .map_err(|why| format!("the URL of the JWK Set {why}")),
-            ("", set) => tokens::public_keys(set)
-                .map(|set| SigningKeys::Jwks(set.into()))
-                .map_err(|why| format!("the key file {why}")),
-            _ => Err("give the URL of a JWK Set or the set itself, not both".to_owned()),
-        };
-        keys.map(Some).map_err(Status::invalid_argument)
-    }
-
-    pub(super) fn list_trusts(&self) -> pb::ListTrustsReply {
-        let catalog = self.catalog();
-        let trusts = catalog.vouchers();
-        pb::ListTrustsReply {
-            trusts: trusts
-                .map(|(voucher, tenant)| view(&catalog, voucher, tenant))
-                .collect(),
-        }
-    }
+/// The source of signing keys that a request names, if it names one.
+pub(super) fn signing_keys(
+    request: &pb::SetTrustRequest,
+    clear_text: bool,
+) -> Result<Option<SigningKeys>, Status> {
+    let keys = match (request.jwks_uri.as_str(), request.jwks.as_str()) {
+        ("", "") => return Ok(None),
+        (uri, "") => Outside::parse(uri, clear_text)
+            .map(|_| SigningKeys::Uri(uri.to_owned()))
+            .map_err(|why| format!("the URL of the JWK Set {why}")),
+        ("", set) => tokens::public_keys(set)
+            .map(|set| SigningKeys::Jwks(set.into()))
+            .map_err(|why| format!("the key file {why}")),
+        _ => Err("give the URL of a JWK Set or the set itself, not both".to_owned()),
+    };
+    keys.map(Some).map_err(Status::invalid_argument)
 }
 
 /// Whom a request names: an issuer with an audience, or an account.
-fn voucher(request: &pb::SetTrustRequest) -> Result<Voucher, Status> {
+pub(super) fn voucher(request: &pb::SetTrustRequest) -> Result<Voucher, Status> {
     let texts = [&request.issuer, &request.audience, &request.account];
     match texts.map(String::as_str) {
         [issuer, audience, ""] if !issuer.is_empty() && !audience.is_empty() => {
@@ -194,7 +187,7 @@ pub(super) fn warning(
     })
 }
 
-fn view(catalog: &Catalog, voucher: &Voucher, tenant: TenantId) -> pb::Trust {
+pub(super) fn view(catalog: &Catalog, voucher: &Voucher, tenant: TenantId) -> pb::Trust {
     let known = catalog.tenant(tenant);
     let rules = catalog.trust_rules(voucher);
     let Restrictions {

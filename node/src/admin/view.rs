@@ -166,10 +166,18 @@ pub(super) fn version(
         spill: spill.into(),
         regions: regions.iter().map(name).collect(),
         waiting,
+        name: catalog
+            .version_name(version.id)
+            .unwrap_or_default()
+            .to_owned(),
+        function: catalog
+            .function(version.function)
+            .map(|function| function.name.clone())
+            .unwrap_or_default(),
     }
 }
 
-fn policy(catalog: &Catalog, version: &Version) -> pb::VersionPolicy {
+pub(super) fn policy(catalog: &Catalog, version: &Version) -> pb::VersionPolicy {
     let policy = &version.policy;
     let stateless = catalog.stateless(version.id);
     let interface = catalog
@@ -194,6 +202,12 @@ fn policy(catalog: &Catalog, version: &Version) -> pb::VersionPolicy {
         protect_ms: of_sessions(catalog.protect(version.id).as_millis() as u64),
         stateless,
         private: catalog.private(version.id),
+        placement: if catalog.packs(version.id) {
+            "pack"
+        } else {
+            "spread"
+        }
+        .into(),
         api: interface.api.map_or("", |Api::Openai| "openai").into(),
         session_header: interface.session_header.unwrap_or_default(),
         session_key: interface

@@ -1,11 +1,10 @@
 //! The warnings of `pontoon cluster health` and the console: conditions that need attention although the nodes work.
 
-use super::{Context, trust};
+use super::{Context, FunctionStatus, function_statuses, trust};
 use pontoon_proto::admin as pb;
-use pontoon_proto::id::FunctionId;
+
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::directory::command::DrainReason;
-use std::collections::BTreeMap;
 
 impl Context {
     /// The warnings of all nodes that respond, of trusts, of functions, and of workers.
@@ -22,7 +21,7 @@ impl Context {
         let of_trusts = catalog
             .vouchers()
             .filter_map(|(voucher, tenant)| trust::warning(catalog, voucher, tenant));
-        let mut warnings: Vec<pb::Warning> = self.unserved_functions(catalog);
+        let mut warnings: Vec<pb::Warning> = self.function_warnings(catalog);
         warnings.extend(of_nodes.chain(of_trusts));
         for (_, group) in self.cluster.regions() {
             let directory = group.state();
@@ -43,26 +42,88 @@ impl Context {
         warnings
     }
 
-    /// One warning for each function whose calls wait for a version without a ready worker.
-    fn unserved_functions(&self, catalog: &Catalog) -> Vec<pb::Warning> {
-        let regions = self.cluster.regions().into_iter();
-        let directories: Vec<_> = regions.map(|(_, group)| group.state()).collect();
-        let mut waiting: BTreeMap<FunctionId, u64> = BTreeMap::new();
-        for version in catalog.versions() {
-            if !directories.iter().any(|one| one.has_worker(version.id)) {
-                *waiting.entry(version.function).or_default() += self.waiting(version.id);
-            }
+    /// One warning for each function whose calls wait or fail.
+    fn function_warnings(&self, catalog: &Catalog) -> Vec<pb::Warning> {
+        let statuses = function_statuses(&self.cluster, &self.peers);
+        statuses
+            .iter()
+            .filter_map(|(id, status)| of_function(&catalog.function(*id)?.name, status))
+            .collect()
+    }
+}
+
+fn of_function(name: &str, status: &FunctionStatus) -> Option<pb::Warning> {
+    const START_WORKER: &str =
+        "start a worker, or check its sidecar with `pontoon sidecar --check`";
+    let (problem, cure) = if status.is_down() {
+        ("has no ready worker", START_WORKER)
+    } else if status.lacks_worker {
+        ("has a version without a ready worker", START_WORKER)
+    } else if status.waiting > 0 {
+        (
+            "has no free slot",
+            "start more workers, or raise the slots with `pontoon version set --slots`",
+        )
+    } else if status.is_failing() {
+        (
+            "has failed calls",
+            "see the `call` lines in the nodes' logs, and the workers' logs",
+        )
+    } else {
+        return None;
+    };
+    let wait = if status.waiting == 1 {
+        "call waits"
+    } else {
+        "calls wait"
+    };
+    Some(pb::Warning {
+        what: format!(
+            "function {name} {problem}: {} {wait}, {} failed in 5 min",
+            status.waiting, status.failed
+        ),
+        cure: cure.to_owned(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn o_wrn_1_a_function_is_named_if_its_calls_wait_or_fail() {
+        for ((workers_ready, waiting, failed, calls), expected) in [
+            ((0, 0, 0, 0), None),
+            (
+                (0, 3, 77, 77),
+                Some("has no ready worker: 3 calls wait, 77 failed"),
+            ),
+            (
+                (0, 0, 1, 9_000),
+                Some("has no ready worker: 0 calls wait, 1 failed"),
+            ),
+            (
+                (2, 1, 0, 0),
+                Some("has no free slot: 1 call waits, 0 failed"),
+            ),
+            (
+                (2, 0, 1, 100),
+                Some("has failed calls: 0 calls wait, 1 failed"),
+            ),
+            ((2, 0, 1, 101), None),
+        ] {
+            let status = FunctionStatus {
+                workers_ready,
+                waiting,
+                failed,
+                calls,
+                ..FunctionStatus::default()
+            };
+            let warning = of_function("llm", &status).map(|warning| warning.what);
+            assert_eq!(
+                warning,
+                expected.map(|text| format!("function llm {text} in 5 min"))
+            );
         }
-        let waiting = waiting.into_iter().filter(|(_, calls)| *calls > 0);
-        let warnings = waiting.filter_map(|(id, calls)| {
-            let name = &catalog.function(id)?.name;
-            let noun = if calls == 1 { "call" } else { "calls" };
-            Some(pb::Warning {
-                what: format!("function {name} has no ready worker for {calls} waiting {noun}"),
-                cure: "start a worker, or check its sidecar with `pontoon sidecar --check`"
-                    .to_owned(),
-            })
-        });
-        warnings.collect()
     }
 }

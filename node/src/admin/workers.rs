@@ -1,4 +1,4 @@
-//! Evicting a worker.
+//! Drains and evicts workers.
 
 use super::access::Caller;
 use super::read::{parse, region_name};
@@ -9,11 +9,70 @@ use pontoon_proto::admin as pb;
 use pontoon_proto::id::{KeyId, VersionId, WorkerId};
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::KeyKind;
-use pontoon_raft::directory::command::Command;
+use pontoon_raft::directory::Directory;
+use pontoon_raft::directory::command::{Command, DrainReason};
+use pontoon_raft::group::Group;
 use pontoon_raft::machine::ACCESS_FORMAT;
 use tonic::Status;
 
 impl Context {
+    pub(super) async fn drain_worker(
+        &self,
+        caller: Caller,
+        request: pb::DrainWorkerRequest,
+    ) -> Result<pb::Worker, Status> {
+        let (group, id) = self.worker_named(&request.id)?;
+        let mut directory = group.state();
+        if !request.dry_run {
+            let command = Command::DrainWorker {
+                worker: id,
+                reason: DrainReason::Operator,
+                on: request.drain,
+            };
+            let unconfirmed = || {
+                Status::unavailable(
+                    "the group of the worker's region did not confirm the change: see `pontoon worker list`, and retry",
+                )
+            };
+            let proposed = group
+                .propose(command, GROUP_WAIT)
+                .await
+                .map_err(|_| unconfirmed())?;
+            directory = group
+                .applied_at_least(proposed.index, GROUP_WAIT)
+                .await
+                .map_err(|_| unconfirmed())?;
+            let verb = if request.drain { "drain" } else { "undrain" };
+            self.record(format!("{verb} worker {id}"), &request.id, &caller)
+                .await;
+        }
+        let worker = directory
+            .worker(id)
+            .ok_or_else(|| unknown("worker", &request.id))?;
+        Ok(self.show_worker(&self.catalog(), &directory, worker))
+    }
+
+    /// The worker with this id, or the only one with this name, and the group of its region.
+    fn worker_named(&self, text: &str) -> Result<(Group<Directory>, WorkerId), Status> {
+        let id = text.parse().ok();
+        let mut found = Vec::new();
+        for (_, group) in self.cluster.regions() {
+            let directory = group.state();
+            let named = directory
+                .workers()
+                .filter(|worker| id == Some(worker.id) || *worker.name == *text);
+            found.extend(named.map(|worker| (group.clone(), worker.id)));
+        }
+        match (found.pop(), found.len()) {
+            (None, _) => Err(unknown("worker", &format!("{text:?}"))),
+            (Some(only), 0) => Ok(only),
+            (_, others) => Err(Status::invalid_argument(format!(
+                "{} workers are named {text:?}: give the id from `pontoon worker list`",
+                others + 1
+            ))),
+        }
+    }
+
     pub(super) async fn evict_worker(
         &self,
         caller: Caller,

@@ -1,28 +1,26 @@
 //! The requests that change something: proposals to the catalog, and the end of sessions.
 
 use super::access::Caller;
-use super::interface::request_header;
+
 use super::read::{parse, parse_or_none};
 use super::{Context, GROUP_WAIT, view};
 use futures::future::join_all;
-use http::HeaderName;
 
 use pontoon_net::{clock, random};
 use pontoon_proto::LAGGARDS;
 use pontoon_proto::admin as pb;
 use pontoon_proto::backoff::Backoff;
 use pontoon_proto::fault::Fault;
-use pontoon_proto::head::AFFINITY;
-use pontoon_proto::id::{FunctionId, KeyId, RequestId, TenantId, VersionId};
+
+use pontoon_proto::id::{FunctionId, KeyId, RequestId, TenantId};
 use pontoon_proto::key::{self, KeyClass};
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::{
-    Command, Function, Key, KeyKind, Pin, Reply, Role, Setting, Tenant, Version, VersionPolicy,
-    VersionState,
+    Command, Function, Key, KeyKind, Reply, Role, Setting, Tenant,
 };
 use pontoon_raft::group::ProposeError;
 use pontoon_raft::machine::Machine as _;
-use std::str::FromStr as _;
+
 use std::time::Duration;
 use tonic::{Response, Status};
 
@@ -67,122 +65,16 @@ impl Context {
         Ok(written.with(answer))
     }
 
-    pub(super) async fn create_version(
-        &self,
-        caller: Caller,
-        request: pb::CreateVersionRequest,
-    ) -> Result<Response<pb::Version>, Status> {
-        let mut asked = request.policy.unwrap_or_default();
-        let interface = super::interface::read(&mut asked)?;
-        let protect = asked.protect_ms.filter(|protect| *protect != 0);
-        let (private, grace) = (asked.private, asked.grace_ms);
-        let affinity = affinity(&asked)?;
-        if affinity.is_some() {
-            without_sessions(&asked)?;
-        }
-        let version = Version {
-            id: parse_or_none("id", &request.id)?
-                .unwrap_or_else(|| VersionId::from_random(random::bytes())),
-            function: parse("function_id", &request.function_id)?,
-            state: VersionState::Active,
-            policy: policy(asked)?,
-            actor: caller.actor.clone(),
-        };
-        let create = Command::CreateVersion(version.clone());
-        let (id, actor) = (version.id, || caller.actor.clone());
-        let mut commands = vec![create];
-        commands.extend(protect.map(|protect| protection(id, protect, actor())));
-        commands.extend(affinity.map(|affinity| Command::SetStateless {
-            version: id,
-            affinity,
-            actor: actor(),
-        }));
-        commands.extend(private.then(|| Command::Set {
-            setting: Setting::Private(id),
-            value: 1,
-            actor: actor(),
-        }));
-        commands.extend(grace.map(|value| Command::Set {
-            setting: Setting::Grace(id),
-            value,
-            actor: actor(),
-        }));
-        commands.extend(interface.map(|interface| Command::SetInterface {
-            version: id,
-            interface,
-            actor: actor(),
-        }));
-        let written = match commands.len() {
-            1 => {
-                self.write(&caller, commands.remove(0), &id.to_string())
-                    .await?
-            }
-            _ => {
-                self.write_newer(&caller, Command::All(commands), &id.to_string(), false)
-                    .await?
-            }
-        };
-        Ok(written.with(self.show_version(&self.catalog(), &version)))
-    }
-
-    pub(super) async fn set_version_protect(
-        &self,
-        caller: Caller,
-        request: pb::SetVersionProtectRequest,
-    ) -> Result<Response<pb::Version>, Status> {
-        let id: VersionId = parse("id", &request.id)?;
-        let command = protection(id, request.protect_ms, caller.actor.clone());
-        let written = self.write_newer(&caller, command, &request.id, request.dry_run);
-        self.version_written(written.await?, id)
-    }
-
-    pub(super) async fn set_version_grace(
-        &self,
-        caller: Caller,
-        request: pb::SetVersionGraceRequest,
-    ) -> Result<Response<pb::Version>, Status> {
-        let id: VersionId = parse("id", &request.id)?;
-        let command = Command::Set {
-            setting: Setting::Grace(id),
-            value: request.grace_ms,
-            actor: caller.actor.clone(),
-        };
-        let written = self.write_newer(&caller, command, &request.id, request.dry_run);
-        self.version_written(written.await?, id)
-    }
-
-    pub(super) async fn set_version_state(
-        &self,
-        caller: Caller,
-        request: pb::SetVersionStateRequest,
-    ) -> Result<Response<pb::Version>, Status> {
-        let id: VersionId = parse("id", &request.id)?;
-        let state = match request.state.as_str() {
-            "active" => VersionState::Active,
-            "inactive" => VersionState::Inactive,
-            _ => {
-                return Err(Status::invalid_argument(
-                    "state must be `active` or `inactive`",
-                ));
-            }
-        };
-        let mut written = Written::default();
-        if !request.dry_run {
-            let command = Command::SetVersionState {
-                id,
-                state,
-                actor: caller.actor.clone(),
-            };
-            written = self.write(&caller, command, &request.id).await?;
-        }
-        self.version_written(written, id)
-    }
-
     pub(super) async fn create_key(
         &self,
         caller: Caller,
-        request: pb::CreateKeyRequest,
+        mut request: pb::CreateKeyRequest,
     ) -> Result<Response<pb::CreateKeyReply>, Status> {
+        if request.kind == "worker" && !request.version_id.is_empty() {
+            request.version_id = self
+                .version_named("version_id", &request.version_id)?
+                .to_string();
+        }
         let (class, kind) = key_kind(&request)?;
         if request.expires_unix != 0 && request.expires_unix <= clock::unix_seconds() {
             return Err(Status::invalid_argument(
@@ -429,59 +321,6 @@ pub(super) fn unknown(what: &str, id: &str) -> Status {
     ))
 }
 
-/// The header that says which calls of a version without sessions belong together; none for a version with them.
-fn affinity(asked: &pb::VersionPolicy) -> Result<Option<String>, Status> {
-    let named = asked.affinity.as_str();
-    match (asked.stateless, named) {
-        (false, "") => return Ok(None),
-        (false, _) => {
-            return Err(Status::invalid_argument(
-                "affinity is for stateless versions, others have sessions: leave it out, or make the version stateless",
-            ));
-        }
-        (true, "") => return Ok(Some(AFFINITY.to_owned())),
-        (true, _) => {}
-    }
-    let Some(name) = named
-        .strip_prefix("header:")
-        .filter(|name| HeaderName::from_str(name).is_ok())
-    else {
-        return Err(Status::invalid_argument(format!(
-            "affinity must be `header:` and the name of a request header, as in `header:x-user`, not {named:?}"
-        )));
-    };
-    request_header("affinity", name).map(Some)
-}
-
-/// Refuses what only sessions have, in the policy of a version without them.
-fn without_sessions(asked: &pb::VersionPolicy) -> Result<(), Status> {
-    let set = [
-        ("window_ms", asked.window_ms.is_some()),
-        ("window_max_ms", asked.window_max_ms.is_some()),
-        ("idle_ms", asked.idle_ms.is_some()),
-        ("protect_ms", asked.protect_ms.is_some()),
-        ("private", asked.private),
-        ("session_header", !asked.session_header.is_empty()),
-        ("session_key", !asked.session_key.is_empty()),
-        ("pin", !matches!(asked.pin.as_str(), "" | "connection")),
-    ];
-    match set.iter().find(|(_, set)| *set) {
-        None => Ok(()),
-        Some((name, _)) => Err(Status::invalid_argument(format!(
-            "a stateless version has no sessions, so {name} means nothing: leave it out"
-        ))),
-    }
-}
-
-/// Sets how long a version protects sessions that were left.
-fn protection(version: VersionId, value: u64, actor: String) -> Command {
-    Command::Set {
-        setting: Setting::Protect(version),
-        value,
-        actor,
-    }
-}
-
 fn key_kind(request: &pb::CreateKeyRequest) -> Result<(KeyClass, KeyKind), Status> {
     let admin = |role| Ok((KeyClass::Admin, KeyKind::Admin(role)));
     let needless = |wrong: bool, text: &str| match wrong {
@@ -537,86 +376,9 @@ fn key_kind(request: &pb::CreateKeyRequest) -> Result<(KeyClass, KeyKind), Statu
     }
 }
 
-fn policy(asked: pb::VersionPolicy) -> Result<VersionPolicy, Status> {
-    let usual = VersionPolicy::default();
-    let window_ms = asked.window_ms.unwrap_or(usual.window_ms);
-    let window_max_ms = asked
-        .window_max_ms
-        .unwrap_or(usual.window_max_ms.max(window_ms));
-    if window_ms > window_max_ms {
-        return Err(Status::invalid_argument(format!(
-            "window_ms is {window_ms}, above window_max_ms, which is {window_max_ms}: raise the one \
-             or lower the other"
-        )));
-    }
-    Ok(VersionPolicy {
-        slots: asked.slots.max(1),
-        window_ms,
-        window_max_ms,
-        idle_ms: asked.idle_ms.unwrap_or(usual.idle_ms),
-        wait_ms: asked.wait_ms.unwrap_or(usual.wait_ms),
-        forward_credentials: asked.forward_credentials,
-        pin: match asked.pin.as_str() {
-            "" | "connection" => Pin::Connection,
-            "never" => Pin::Never,
-            _ => {
-                return Err(Status::invalid_argument(
-                    "pin must be `connection` or `never`",
-                ));
-            }
-        },
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn what_a_version_does_not_say_is_as_usual() {
-        assert_eq!(
-            policy(pb::VersionPolicy::default()).unwrap(),
-            VersionPolicy::default()
-        );
-    }
-
-    #[test]
-    fn calls_are_kept_together_by_a_header_that_clients_choose() {
-        let asked = |stateless, header: &str| {
-            affinity(&pb::VersionPolicy {
-                stateless,
-                affinity: header.to_owned(),
-                ..pb::VersionPolicy::default()
-            })
-        };
-        let header = |text| asked(true, text).unwrap().unwrap();
-        assert_eq!(header(""), "x-pontoon-affinity");
-        assert_eq!(header("header:X-User"), "x-user");
-        assert_eq!(asked(false, "").unwrap(), None);
-        for (stateless, wrong, why) in [
-            (false, "header:x-user", "stateless"),
-            (true, "x-user", "`header:x-user`"),
-            (true, "header:", "`header:x-user`"),
-            (true, "header:x user", "`header:x-user`"),
-            (true, "header:Keep-Alive", "can't follow keep-alive"),
-        ] {
-            let status = asked(stateless, wrong).unwrap_err();
-            assert!(status.message().contains(why), "{status}");
-        }
-    }
-
-    #[test]
-    fn a_long_window_raises_its_own_maximum_and_a_contradiction_names_both_sides() {
-        let mut asked = pb::VersionPolicy {
-            window_ms: Some(900_000),
-            ..pb::VersionPolicy::default()
-        };
-        assert_eq!(policy(asked.clone()).unwrap().window_max_ms, 900_000);
-        asked.window_max_ms = Some(1_000);
-        let status = policy(asked).unwrap_err();
-        assert!(status.message().contains("window_ms"), "{status}");
-        assert!(status.message().contains("window_max_ms"), "{status}");
-    }
 
     #[test]
     fn a_key_that_lacks_what_its_kind_needs_is_refused_by_field() {

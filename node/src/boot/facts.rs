@@ -1,15 +1,18 @@
 //! What the ops port reports about this node.
 
 use super::parts::Parts;
+use crate::admin::function_statuses;
 use crate::dns;
 use crate::ops::Sources;
 use crate::ops::console::Console;
 use crate::ops::overview::{
-    DiskFacts, NodeFacts, Overview, VERSIONS_MAX, VersionFacts, WORKERS_MAX, WorkerFacts,
+    DiskFacts, FunctionFacts, NodeFacts, Overview, VERSIONS_MAX, VersionFacts, WORKERS_MAX,
+    WorkerFacts,
 };
 use crate::ops::ready::{DirectoryFacts, Facts, GroupFacts};
 use pontoon_net::clock;
 use pontoon_net::drain::{DrainControl, Draining, Stage};
+use pontoon_net::metrics::Histogram;
 use pontoon_net::tls::explain;
 use pontoon_net::tls::frontend::FrontendTls;
 use pontoon_net::tls::{Certificate, Tls};
@@ -17,6 +20,7 @@ use pontoon_proto::id::{NodeId, VersionId};
 use pontoon_proto::peer::Warning;
 use pontoon_proxy::authority::{Authority, Expiry};
 use pontoon_proxy::peer::{Counted, Peers};
+use pontoon_proxy::traffic::function_labels;
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::Standing;
 use pontoon_raft::cluster::Cluster;
@@ -24,6 +28,7 @@ use pontoon_raft::directory::Directory;
 use pontoon_raft::directory::session::State;
 use pontoon_raft::group::Group;
 use pontoon_raft::machine::Machine;
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -42,6 +47,10 @@ pub(super) fn sources(
 ) -> Sources {
     let storing = parts.cluster.clone();
     let counters = parts.counters.clone();
+    let (traffic, catalog) = (
+        parts.peers.traffic().clone(),
+        parts.cluster.catalog().clone(),
+    );
     let tls = parts.peers.tls().cloned();
     let front = parts.clients.front.clone();
     Sources {
@@ -59,6 +68,7 @@ pub(super) fn sources(
         metrics: parts.metrics.clone(),
         clients: Arc::new(move |page| {
             counters.render(page);
+            traffic.render(&catalog.state(), page);
             if let Some(questions) = &questions {
                 questions.render(page);
             }
@@ -277,8 +287,36 @@ fn overview(parts: &Parts) -> Arc<dyn Fn() -> Overview + Send + Sync> {
             versions: versions(),
             workers: workers(&cluster),
             disk: disk(&data),
+            functions: functions(&cluster, &peers, &catalog),
+            commits: commits(&cluster, &catalog),
+            syncs: cluster.sync_durations(),
         }
     })
+}
+
+fn functions(cluster: &Cluster, peers: &Peers, catalog: &Catalog) -> Vec<FunctionFacts> {
+    let statuses = function_statuses(cluster, peers)
+        .into_iter()
+        .take(VERSIONS_MAX);
+    let facts = statuses.map(|(id, status)| FunctionFacts {
+        labels: function_labels(catalog, id, &id.to_string())
+            .map(|(label, value)| (label, value.to_owned())),
+        status,
+    });
+    facts.collect()
+}
+
+fn commits(cluster: &Cluster, catalog: &Catalog) -> Vec<(String, Arc<Histogram>)> {
+    let regions = cluster.regions().into_iter();
+    let regions = regions.filter_map(|(number, group)| {
+        Some((
+            catalog.region(number)?.name.clone(),
+            group.commit_durations(),
+        ))
+    });
+    regions
+        .chain([("catalog".to_owned(), cluster.catalog().commit_durations())])
+        .collect()
 }
 
 fn workers(cluster: &Cluster) -> Vec<WorkerFacts> {
@@ -321,8 +359,23 @@ fn count_versions(cluster: &Cluster, peers: &Peers, catalog: &Catalog) -> Vec<Ve
         let counts = directories.iter().map(|one| count(one, version));
         counts.map(u64::from).sum::<u64>()
     };
-    let versions = catalog.versions().filter_map(|version| {
-        let id = version.id;
+    // Only versions in use are visited, so that the webhook's polling costs nothing for a large catalog.
+    let mut in_use: BTreeSet<VersionId> = directories
+        .iter()
+        .flat_map(|one| one.versions_in_use())
+        .collect();
+    in_use.extend(
+        peers
+            .usage()
+            .totals()
+            .into_keys()
+            .filter_map(|counted| match counted {
+                Counted::Waiting(version) => Some(version),
+                _ => None,
+            }),
+    );
+    let versions = in_use.into_iter().filter_map(|id| {
+        let version = catalog.version(id)?;
         // Calls without sessions are in no directory.
         let stateless = catalog.stateless(id);
         let calls = |of| match stateless {

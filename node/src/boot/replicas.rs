@@ -119,6 +119,17 @@ impl Directories for Replicas {
         self.cluster.catalog().state().grace(version)
     }
 
+    fn slots(&self, version: VersionId) -> Option<u32> {
+        Some(
+            self.cluster
+                .catalog()
+                .state()
+                .version(version)?
+                .policy
+                .slots,
+        )
+    }
+
     fn incarnation(&self) -> Option<[u8; 16]> {
         Some(self.cluster.catalog().state().incarnation()?.id)
     }

@@ -54,7 +54,7 @@ impl Parts {
             ahead.map_or_else(memory::window_bytes, |bytes| bytes as usize),
         );
         let metrics: Arc<Metrics> = Arc::default();
-        let counters: Arc<Counters> = Arc::default();
+        let counters = Arc::new(Counters::new(peers.traffic().clone()));
         let freshness = Freshness::new(cluster.clone(), config.credentials_without_quorum);
         tasks::spawn(Kind::Critical, "freshness", freshness.clone().watch());
         let replicas = Replicas {

@@ -445,10 +445,7 @@ mod tests {
             ),
         ] {
             let error = with(name, value).unwrap_err();
-            assert!(
-                error.0.starts_with(name) && error.0.contains(right),
-                "{error}"
-            );
+            assert!(error.0.contains(name) && error.0.contains(right), "{error}");
         }
         for (name, value) in [
             ("PONTOON_CLUSTER_NAME", "c"),

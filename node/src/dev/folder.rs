@@ -2,7 +2,7 @@
 //! was a temporary one.
 
 use super::Error;
-use super::plan::{self, Layout};
+use super::plan::Layout;
 use super::saved::write_private;
 use pontoon_net::random;
 use std::fs::{self, DirBuilder, File, TryLockError};
@@ -38,7 +38,10 @@ impl Folder {
                 fs::canonicalize(path).map_err(|error| Error::file("open", path, &error))?
             }
             None => {
-                let name = format!("pontoon-dev-{}", plan::hex(&random::bytes::<6>()));
+                let name = format!(
+                    "pontoon-dev-{}",
+                    pontoon_net::text::hex(&random::bytes::<6>())
+                );
                 let path = std::env::temp_dir().join(name);
                 make(&path)?;
                 path

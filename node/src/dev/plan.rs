@@ -325,11 +325,6 @@ pub(super) fn script(program: &Path, arguments: &[String]) -> String {
     format!("#!/bin/sh\nexec {} \"$@\"\n", words.join(" "))
 }
 
-/// Bytes as hex digits.
-pub(super) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 fn text(path: &Path) -> String {
     path.to_string_lossy().into_owned()
 }

@@ -4,8 +4,8 @@
 //! The file is readable by its owner only. The secrets of a real cluster are never kept like this;
 //! a development cluster's are, so that the lines that were pasted yesterday work today.
 
+use super::Error;
 use super::plan::{Layout, Node, Ports, Size, Worker};
-use super::{Error, plan};
 use pontoon_ctl::aside;
 use pontoon_net::random;
 use pontoon_proto::id::{FunctionId, TenantId, VersionId};
@@ -114,7 +114,7 @@ impl Saved {
 
 /// 32 hex digits: 128 random bits.
 fn token() -> String {
-    plan::hex(&random::bytes::<16>())
+    pontoon_net::text::hex(&random::bytes::<16>())
 }
 
 /// Writes a file that only its owner may read: aside, then renamed, so that nobody ever sees half.

@@ -172,6 +172,7 @@ impl Admins {
             // An existing version keeps its grace period.
             let list = ListVersionsRequest {
                 function_id: function.clone(),
+                ..Default::default()
             };
             let existing = client
                 .clone()
@@ -181,6 +182,7 @@ impl Admins {
                 .versions;
             let is_new = existing.iter().all(|one| one.id != version);
             let request = CreateVersionRequest {
+                name: String::new(),
                 function_id: function.clone(),
                 id: version.clone(),
                 policy: Some(VersionPolicy {
@@ -341,12 +343,13 @@ impl Admins {
                 }
                 let request = ListVersionsRequest {
                     function_id: function.clone(),
+                    ..Default::default()
                 };
                 let versions = match client.list_versions(timed(request)).await {
                     Ok(reply) => reply.into_inner().versions,
                     Err(status) => return Ok(Check::Missing(status_text(&status))),
                 };
-                let keys = match client.list_keys(timed(ListKeysRequest {})).await {
+                let keys = match client.list_keys(timed(ListKeysRequest::default())).await {
                     Ok(reply) => reply.into_inner().keys,
                     Err(status) => return Ok(Check::Missing(status_text(&status))),
                 };

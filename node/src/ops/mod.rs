@@ -219,6 +219,7 @@ pub fn verdict(sources: &Sources) -> ready::Verdict {
 pub fn metrics_page(sources: &Sources) -> String {
     let mut text = sources.metrics.render(pontoon_net::clock::now());
     (sources.clients)(&mut text);
+    metrics::process(&mut text);
     render_groups(&(sources.facts)().groups, &mut text);
     (sources.overview)().render(&mut text);
     let certificates = (sources.certificates)();

@@ -1,7 +1,9 @@
 //! What this node knows of the other nodes, of versions, of workers and of its disk, as `/metrics` shows it.
 
-use pontoon_net::metrics::{header, sample};
+use crate::admin::FunctionStatus;
+use pontoon_net::metrics::{Histogram, header, sample};
 use pontoon_proto::id::{FunctionId, VersionId, WorkerId};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Versions with series of their own; two of them are 300 bytes in each scrape, so a full table is 3 MB. Beyond it, the first
@@ -18,6 +20,12 @@ pub struct Overview {
     pub nodes: Vec<NodeFacts>,
     /// Versions that have a ready worker, or callers that wait for one.
     pub versions: Vec<VersionFacts>,
+    /// The functions that have workers, waiting calls or recent failures.
+    pub functions: Vec<FunctionFacts>,
+    /// The durations of this node's proposals, by the name of the group.
+    pub commits: Vec<(String, Arc<Histogram>)>,
+    /// The durations of its log syncs.
+    pub syncs: Arc<Histogram>,
     /// The workers of all regions.
     pub workers: Vec<WorkerFacts>,
     /// The file system of the data folder; none where it can't be asked.
@@ -32,6 +40,15 @@ pub struct NodeFacts {
     pub region: String,
     /// Whether it answered its last ping.
     pub reachable: bool,
+}
+
+/// One function in all regions.
+#[derive(Clone, Debug)]
+pub struct FunctionFacts {
+    /// The labels of its series.
+    pub labels: [(&'static str, String); 3],
+    /// Their values.
+    pub status: FunctionStatus,
 }
 
 /// One version in all regions.
@@ -108,6 +125,63 @@ impl Overview {
         }
     }
 
+    fn render_functions(&self, out: &mut String) {
+        type Count = fn(&FunctionStatus) -> u64;
+        let gauges: [(&str, &str, Count); 4] = [
+            (
+                "pontoon_function_workers_ready",
+                "A function's workers that accept new sessions.",
+                |status| status.workers_ready,
+            ),
+            (
+                "pontoon_function_slots",
+                "The slots of those workers.",
+                |status| status.slots,
+            ),
+            (
+                "pontoon_function_slots_used",
+                "A function's slots that are in use.",
+                |status| status.slots_used,
+            ),
+            (
+                "pontoon_function_waiting",
+                "A function's calls that wait for a slot.",
+                |status| status.waiting,
+            ),
+        ];
+        for (name, help, count) in gauges {
+            header(out, name, help, "gauge");
+            for function in &self.functions {
+                let labels = function
+                    .labels
+                    .each_ref()
+                    .map(|(label, value)| (*label, value.as_str()));
+                sample(out, name, &labels, count(&function.status) as f64);
+            }
+        }
+    }
+
+    fn render_latencies(&self, out: &mut String) {
+        let name = "pontoon_commit_seconds";
+        header(
+            out,
+            name,
+            "From a proposal at this node to its result.",
+            "histogram",
+        );
+        for (group, commits) in &self.commits {
+            commits.render(out, name, &[("group", group)]);
+        }
+        let name = "pontoon_fsync_seconds";
+        header(
+            out,
+            name,
+            "The time to write and sync a batch of the log.",
+            "histogram",
+        );
+        self.syncs.render(out, name, &[]);
+    }
+
     /// Writes all of it in the text format.
     pub fn render(&self, out: &mut String) {
         let name = "pontoon_node_reachable";
@@ -148,7 +222,9 @@ impl Overview {
                 sample(out, name, &labels, count(version));
             }
         }
+        self.render_functions(out);
         self.render_workers(out);
+        self.render_latencies(out);
         type Bytes = fn(&DiskFacts) -> u64;
         let sizes: [(&str, &str, Bytes); 2] = [
             (
@@ -196,6 +272,7 @@ mod tests {
                 slots_free: 0,
             }],
             disk: Some(DiskFacts { free: 5, size: 10 }),
+            ..Overview::default()
         };
         let mut page = String::new();
         overview.render(&mut page);

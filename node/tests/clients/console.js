@@ -22,18 +22,30 @@ const { CASE_CONSOLE, CASE_SESSION, CASE_MARKUP, CASE_NODE, CASE_NODE_PID } = pr
   const cases = {
     async a_whole_cluster_is_healthy() {
       await page.goto(CASE_CONSOLE);
-      await page.locator("#verdict", { hasText: /^Healthy: 3 nodes, 4 groups, \d+ workers$/ }).waitFor();
+      await page.locator("#verdict.good", { hasText: /^Calls are being served$/ }).waitFor();
+      await page.locator("#summary", { hasText: /^\d+ functions?, \d+ workers, 3 nodes$/ }).waitFor();
       assert.strictEqual(await page.locator("#nodes tbody tr").count(), 3);
       assert.ok(await page.locator("#start").isHidden());
     },
+    async functions_workers_and_sessions_link_to_each_other() {
+      await page.locator("#graphs .rate .line[d^=M]").waitFor({ state: "attached" });
+      const session = page.locator("#sessions tbody tr", { hasText: CASE_SESSION });
+      await session.getByTitle("Show workers").click();
+      await page.locator("#workers-title", { hasText: "1 of" }).waitFor();
+      await page.locator("#workers").getByTitle("Show functions").click();
+      await page.locator("#functions-title", { hasText: "1 of" }).waitFor();
+      await page.locator("#functions").getByTitle("Show sessions").click();
+      await session.waitFor();
+      for (const field of await page.getByLabel("Find").all()) await field.fill("");
+    },
     async names_stay_text() {
-      await page.getByLabel("Find").first().fill(CASE_MARKUP);
+      await page.locator("#find-workers").fill(CASE_MARKUP);
       await page.locator("#workers tbody tr", { hasText: CASE_MARKUP }).waitFor();
       await page.locator("#workers-title", { hasText: "1 of" }).waitFor();
       assert.strictEqual(await page.locator("#workers img").count(), 0);
     },
     async a_session_is_explained_by_keyboard_alone() {
-      await page.getByLabel("Find").nth(1).focus();
+      await page.locator("#find-sessions").focus();
       await page.keyboard.type(CASE_SESSION);
       await page.locator("#sessions tbody tr", { hasText: CASE_SESSION }).waitFor();
       await page.keyboard.press("Enter");
@@ -54,7 +66,12 @@ const { CASE_CONSOLE, CASE_SESSION, CASE_MARKUP, CASE_NODE, CASE_NODE_PID } = pr
     async a_dead_node_is_named_with_what_to_do() {
       process.kill(Number(CASE_NODE_PID), "SIGKILL");
       await page.getByText(`node ${CASE_NODE} is not reachable`).waitFor();
-      await page.locator("#verdict.bad").waitFor();
+      await page.locator("#verdict.warn").waitFor();
+    },
+    async data_is_marked_as_stale_without_a_response() {
+      await page.context().setOffline(true);
+      await page.locator("#verdict.bad", { hasText: "Status unknown" }).waitFor();
+      await page.locator("#stale", { hasText: "The data on this page is from" }).waitFor();
     },
   };
   const code = await require("./cases")(cases);

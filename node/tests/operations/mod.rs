@@ -1,6 +1,6 @@
 //! Operator tasks that need real processes, TLS or third-party programs. `node/sim/tests/admin` has the others.
 //!
-//! * Starting clusters: [`starts`], [`getting_started`], and [`released`] with the data of older builds.
+//! * Starting clusters: [`starts`], [`getting_started`], [`guides`], and [`released`] with the data of older builds.
 //! * The command line: [`cli`], [`publish`], [`reports`], [`bad_input`].
 //! * Observability: [`bad_day`], [`console`], [`metrics`], [`prometheus`], [`traces`], [`secrets`].
 //! * TLS: [`tls`], [`listener`].
@@ -12,6 +12,7 @@ mod cli;
 mod console;
 mod demo_worker;
 mod getting_started;
+mod guides;
 mod listener;
 mod metrics;
 mod prometheus;

@@ -357,11 +357,17 @@ pub struct DebugInfoPart {
 pub struct ListWorkersRequest {
     #[prost(string, tag = "1")]
     pub region: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "2")]
+    pub page_size: u32,
+    #[prost(string, tag = "3")]
+    pub page_token: ::prost::alloc::string::String,
 }
 #[derive(serde::Serialize, Clone, PartialEq, ::prost::Message)]
 pub struct ListWorkersReply {
     #[prost(message, repeated, tag = "1")]
     pub workers: ::prost::alloc::vec::Vec<Worker>,
+    #[prost(string, tag = "2")]
+    pub next_page_token: ::prost::alloc::string::String,
 }
 #[derive(serde::Serialize, Clone, PartialEq, ::prost::Message)]
 pub struct Worker {
@@ -396,6 +402,17 @@ pub struct Worker {
     /// The number of tunnels that its sidecar has resumed since its start.
     #[prost(uint64, tag = "13")]
     pub resumed_tunnels: u64,
+}
+#[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DrainWorkerRequest {
+    /// Its id, or its name if no other worker has it.
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    /// False returns it to service.
+    #[prost(bool, tag = "2")]
+    pub drain: bool,
+    #[prost(bool, tag = "3")]
+    pub dry_run: bool,
 }
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct EvictWorkerRequest {
@@ -477,6 +494,9 @@ pub struct ListSessionsRequest {
     /// Only sessions with this name. Releases up to 0.2.0 ignore it.
     #[prost(string, tag = "3")]
     pub name: ::prost::alloc::string::String,
+    /// The `next_page_token` of the previous response.
+    #[prost(string, tag = "4")]
+    pub page_token: ::prost::alloc::string::String,
 }
 #[derive(serde::Serialize, Clone, PartialEq, ::prost::Message)]
 pub struct ListSessionsReply {
@@ -485,6 +505,9 @@ pub struct ListSessionsReply {
     /// Whether the limit cut the list.
     #[prost(bool, tag = "2")]
     pub truncated: bool,
+    /// Set if it did.
+    #[prost(string, tag = "3")]
+    pub next_page_token: ::prost::alloc::string::String,
 }
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Session {
@@ -685,12 +708,19 @@ pub struct SetTenantLimitRequest {
     #[prost(bool, tag = "3")]
     pub dry_run: bool,
 }
-#[derive(serde::Serialize, Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListTenantsRequest {}
+#[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListTenantsRequest {
+    #[prost(uint32, tag = "1")]
+    pub page_size: u32,
+    #[prost(string, tag = "2")]
+    pub page_token: ::prost::alloc::string::String,
+}
 #[derive(serde::Serialize, Clone, PartialEq, ::prost::Message)]
 pub struct ListTenantsReply {
     #[prost(message, repeated, tag = "1")]
     pub tenants: ::prost::alloc::vec::Vec<Tenant>,
+    #[prost(string, tag = "2")]
+    pub next_page_token: ::prost::alloc::string::String,
 }
 /// Who says that callers act for a tenant: an issuer in its tokens for an audience, or an account.
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -763,12 +793,19 @@ pub struct SetTrustRequest {
     #[prost(string, tag = "9")]
     pub jwks: ::prost::alloc::string::String,
 }
-#[derive(serde::Serialize, Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListTrustsRequest {}
+#[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListTrustsRequest {
+    #[prost(uint32, tag = "1")]
+    pub page_size: u32,
+    #[prost(string, tag = "2")]
+    pub page_token: ::prost::alloc::string::String,
+}
 #[derive(serde::Serialize, Clone, PartialEq, ::prost::Message)]
 pub struct ListTrustsReply {
     #[prost(message, repeated, tag = "1")]
     pub trusts: ::prost::alloc::vec::Vec<Trust>,
+    #[prost(string, tag = "2")]
+    pub next_page_token: ::prost::alloc::string::String,
 }
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CreateKeyRequest {
@@ -839,12 +876,19 @@ pub struct CreateKeyReply {
     #[prost(string, tag = "2")]
     pub secret: ::prost::alloc::string::String,
 }
-#[derive(serde::Serialize, Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListKeysRequest {}
+#[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListKeysRequest {
+    #[prost(uint32, tag = "1")]
+    pub page_size: u32,
+    #[prost(string, tag = "2")]
+    pub page_token: ::prost::alloc::string::String,
+}
 #[derive(serde::Serialize, Clone, PartialEq, ::prost::Message)]
 pub struct ListKeysReply {
     #[prost(message, repeated, tag = "1")]
     pub keys: ::prost::alloc::vec::Vec<Key>,
+    #[prost(string, tag = "2")]
+    pub next_page_token: ::prost::alloc::string::String,
 }
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RevokeKeyRequest {
@@ -961,11 +1005,17 @@ pub struct SetShareRequest {
 pub struct ListFunctionsRequest {
     #[prost(string, tag = "1")]
     pub tenant_id: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "2")]
+    pub page_size: u32,
+    #[prost(string, tag = "3")]
+    pub page_token: ::prost::alloc::string::String,
 }
 #[derive(serde::Serialize, Clone, PartialEq, ::prost::Message)]
 pub struct ListFunctionsReply {
     #[prost(message, repeated, tag = "1")]
     pub functions: ::prost::alloc::vec::Vec<Function>,
+    #[prost(string, tag = "2")]
+    pub next_page_token: ::prost::alloc::string::String,
 }
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CreateVersionRequest {
@@ -975,6 +1025,9 @@ pub struct CreateVersionRequest {
     pub id: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "3")]
     pub policy: ::core::option::Option<VersionPolicy>,
+    /// Optional, and unique within the function. Needs format 7.
+    #[prost(string, tag = "4")]
+    pub name: ::prost::alloc::string::String,
 }
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct VersionPolicy {
@@ -1028,6 +1081,9 @@ pub struct VersionPolicy {
     /// The part of a request that has the name of its session: `query:NAME` or `header:NAME`.
     #[prost(string, tag = "15")]
     pub session_key: ::prost::alloc::string::String,
+    /// `spread` (default): new sessions and calls go to the least busy worker. `pack`: to the busiest one with a free slot.
+    #[prost(string, tag = "16")]
+    pub placement: ::prost::alloc::string::String,
 }
 #[derive(serde::Serialize, Clone, PartialEq, ::prost::Message)]
 pub struct Version {
@@ -1058,6 +1114,32 @@ pub struct Version {
     /// Calls that wait for a slot, in all regions.
     #[prost(uint64, tag = "10")]
     pub waiting: u64,
+    /// Empty if it has none.
+    #[prost(string, tag = "11")]
+    pub name: ::prost::alloc::string::String,
+    /// The name of its function.
+    #[prost(string, tag = "12")]
+    pub function: ::prost::alloc::string::String,
+}
+/// Unset fields keep their values. The others are as in VersionPolicy.
+#[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UpdateVersionRequest {
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    #[prost(uint32, optional, tag = "2")]
+    pub slots: ::core::option::Option<u32>,
+    #[prost(uint64, optional, tag = "3")]
+    pub window_ms: ::core::option::Option<u64>,
+    #[prost(uint64, optional, tag = "4")]
+    pub window_max_ms: ::core::option::Option<u64>,
+    #[prost(uint64, optional, tag = "5")]
+    pub idle_ms: ::core::option::Option<u64>,
+    #[prost(uint64, optional, tag = "6")]
+    pub wait_ms: ::core::option::Option<u64>,
+    #[prost(string, tag = "7")]
+    pub placement: ::prost::alloc::string::String,
+    #[prost(bool, tag = "8")]
+    pub dry_run: bool,
 }
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetVersionRegionsRequest {
@@ -1105,11 +1187,17 @@ pub struct SetVersionLimitRequest {
 pub struct ListVersionsRequest {
     #[prost(string, tag = "1")]
     pub function_id: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "2")]
+    pub page_size: u32,
+    #[prost(string, tag = "3")]
+    pub page_token: ::prost::alloc::string::String,
 }
 #[derive(serde::Serialize, Clone, PartialEq, ::prost::Message)]
 pub struct ListVersionsReply {
     #[prost(message, repeated, tag = "1")]
     pub versions: ::prost::alloc::vec::Vec<Version>,
+    #[prost(string, tag = "2")]
+    pub next_page_token: ::prost::alloc::string::String,
 }
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetVersionStateRequest {
@@ -1189,6 +1277,83 @@ pub struct ImportCatalogReply {
     /// There was no time for all of it: send the same again, and it goes on.
     #[prost(bool, tag = "5")]
     pub unfinished: bool,
+}
+#[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ApplyCatalogPart {
+    /// The next bytes of the file, in UTF-8; at most 32 MiB in all.
+    #[prost(bytes = "vec", tag = "1")]
+    pub file: ::prost::alloc::vec::Vec<u8>,
+    /// This and the next field are read from the first part.
+    #[prost(bool, tag = "2")]
+    pub dry_run: bool,
+    /// Remove the functions, versions, keys and trusts of the file's tenants that the file does not have.
+    #[prost(bool, tag = "3")]
+    pub prune: bool,
+}
+#[derive(serde::Serialize, Clone, PartialEq, ::prost::Message)]
+pub struct ApplyCatalogReply {
+    /// The first 100 errors. If there are any, nothing was changed.
+    #[prost(message, repeated, tag = "1")]
+    pub errors: ::prost::alloc::vec::Vec<FileError>,
+    /// The first 10,000 changes; on a dry run, those that would be made.
+    #[prost(message, repeated, tag = "2")]
+    pub changes: ::prost::alloc::vec::Vec<Change>,
+    /// The number of further changes.
+    #[prost(uint64, tag = "3")]
+    pub more_changes: u64,
+    /// The number of records that `prune` would remove.
+    #[prost(uint64, tag = "4")]
+    pub unlisted: u64,
+    /// The request timed out between two steps: send the same file again.
+    #[prost(bool, tag = "5")]
+    pub unfinished: bool,
+}
+#[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FileError {
+    /// From 1.
+    #[prost(uint32, tag = "1")]
+    pub line: u32,
+    /// As in `tenants.acme.functions.llm.aliases`; empty for a syntax error.
+    #[prost(string, tag = "2")]
+    pub key: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub text: ::prost::alloc::string::String,
+}
+#[derive(serde::Serialize, Clone, PartialEq, ::prost::Message)]
+pub struct Change {
+    /// create, update, remove
+    #[prost(string, tag = "1")]
+    pub action: ::prost::alloc::string::String,
+    /// tenant, function, version, key, trust
+    #[prost(string, tag = "2")]
+    pub kind: ::prost::alloc::string::String,
+    /// As in `acme/llm/v1`.
+    #[prost(string, tag = "3")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(message, repeated, tag = "4")]
+    pub fields: ::prost::alloc::vec::Vec<FieldChange>,
+}
+#[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FieldChange {
+    #[prost(string, tag = "1")]
+    pub field: ::prost::alloc::string::String,
+    /// TOML values; empty for the default.
+    #[prost(string, tag = "2")]
+    pub before: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub after: ::prost::alloc::string::String,
+}
+#[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShowCatalogRequest {
+    /// The name or id of one tenant; empty for all tenants and the operators' keys.
+    #[prost(string, tag = "1")]
+    pub tenant: ::prost::alloc::string::String,
+}
+#[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShowCatalogPart {
+    /// The next bytes of the file.
+    #[prost(bytes = "vec", tag = "1")]
+    pub file: ::prost::alloc::vec::Vec<u8>,
 }
 pub mod admin_client {
     use crate::grpc::{self, Answer, Caller};
@@ -1332,6 +1497,15 @@ pub mod admin_client {
         ) -> Answer<super::EvictWorkerReply> {
             self.0.unary(
                 "/pontoon.admin.v1.Admin/EvictWorker",
+                request.into_request(),
+            )
+        }
+        pub fn drain_worker(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DrainWorkerRequest>,
+        ) -> Answer<super::Worker> {
+            self.0.unary(
+                "/pontoon.admin.v1.Admin/DrainWorker",
                 request.into_request(),
             )
         }
@@ -1608,6 +1782,24 @@ pub mod admin_client {
                 request.into_request(),
             )
         }
+        pub fn update_version(
+            &mut self,
+            request: impl tonic::IntoRequest<super::UpdateVersionRequest>,
+        ) -> Answer<super::Version> {
+            self.0.unary(
+                "/pontoon.admin.v1.Admin/UpdateVersion",
+                request.into_request(),
+            )
+        }
+        pub fn rename_version(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RenameRequest>,
+        ) -> Answer<super::Version> {
+            self.0.unary(
+                "/pontoon.admin.v1.Admin/RenameVersion",
+                request.into_request(),
+            )
+        }
         pub fn export_catalog(
             &mut self,
             request: impl tonic::IntoRequest<super::ExportCatalogRequest>,
@@ -1629,6 +1821,28 @@ pub mod admin_client {
         ) -> Answer<super::ImportCatalogReply> {
             self.0
                 .client_streaming("/pontoon.admin.v1.Admin/ImportCatalog", request)
+        }
+        pub fn apply_catalog(
+            &mut self,
+            request: impl tonic::IntoStreamingRequest<Message = super::ApplyCatalogPart>,
+        ) -> Answer<super::ApplyCatalogReply> {
+            self.apply_catalog_boxed(grpc::boxed(request))
+        }
+        fn apply_catalog_boxed(
+            &self,
+            request: tonic::Request<BoxStream<'static, super::ApplyCatalogPart>>,
+        ) -> Answer<super::ApplyCatalogReply> {
+            self.0
+                .client_streaming("/pontoon.admin.v1.Admin/ApplyCatalog", request)
+        }
+        pub fn show_catalog(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ShowCatalogRequest>,
+        ) -> Answer<tonic::Streaming<super::ShowCatalogPart>> {
+            self.0.server_streaming(
+                "/pontoon.admin.v1.Admin/ShowCatalog",
+                request.into_request(),
+            )
         }
     }
 }
@@ -1700,6 +1914,10 @@ pub mod admin_server {
             &self,
             request: tonic::Request<super::EvictWorkerRequest>,
         ) -> Result<tonic::Response<super::EvictWorkerReply>, tonic::Status>;
+        async fn drain_worker(
+            &self,
+            request: tonic::Request<super::DrainWorkerRequest>,
+        ) -> Result<tonic::Response<super::Worker>, tonic::Status>;
         async fn list_closes(
             &self,
             request: tonic::Request<super::ListClosesRequest>,
@@ -1832,6 +2050,14 @@ pub mod admin_server {
             &self,
             request: tonic::Request<super::SetVersionGraceRequest>,
         ) -> Result<tonic::Response<super::Version>, tonic::Status>;
+        async fn update_version(
+            &self,
+            request: tonic::Request<super::UpdateVersionRequest>,
+        ) -> Result<tonic::Response<super::Version>, tonic::Status>;
+        async fn rename_version(
+            &self,
+            request: tonic::Request<super::RenameRequest>,
+        ) -> Result<tonic::Response<super::Version>, tonic::Status>;
         async fn export_catalog(
             &self,
             request: tonic::Request<super::ExportCatalogRequest>,
@@ -1840,6 +2066,14 @@ pub mod admin_server {
             &self,
             request: tonic::Request<tonic::Streaming<super::ImportCatalogPart>>,
         ) -> Result<tonic::Response<super::ImportCatalogReply>, tonic::Status>;
+        async fn apply_catalog(
+            &self,
+            request: tonic::Request<tonic::Streaming<super::ApplyCatalogPart>>,
+        ) -> Result<tonic::Response<super::ApplyCatalogReply>, tonic::Status>;
+        async fn show_catalog(
+            &self,
+            request: tonic::Request<super::ShowCatalogRequest>,
+        ) -> Result<tonic::Response<grpc::Replies<super::ShowCatalogPart>>, tonic::Status>;
     }
     #[derive(Clone)]
     pub struct AdminServer {
@@ -1945,6 +2179,11 @@ pub mod admin_server {
                 "/pontoon.admin.v1.Admin/EvictWorker" => {
                     grpc::serve_unary(self.limits, request, move |request| {
                         Box::pin(async move { inner.evict_worker(request).await })
+                    })
+                }
+                "/pontoon.admin.v1.Admin/DrainWorker" => {
+                    grpc::serve_unary(self.limits, request, move |request| {
+                        Box::pin(async move { inner.drain_worker(request).await })
                     })
                 }
                 "/pontoon.admin.v1.Admin/ListCloses" => {
@@ -2112,6 +2351,16 @@ pub mod admin_server {
                         Box::pin(async move { inner.set_version_grace(request).await })
                     })
                 }
+                "/pontoon.admin.v1.Admin/UpdateVersion" => {
+                    grpc::serve_unary(self.limits, request, move |request| {
+                        Box::pin(async move { inner.update_version(request).await })
+                    })
+                }
+                "/pontoon.admin.v1.Admin/RenameVersion" => {
+                    grpc::serve_unary(self.limits, request, move |request| {
+                        Box::pin(async move { inner.rename_version(request).await })
+                    })
+                }
                 "/pontoon.admin.v1.Admin/ExportCatalog" => {
                     grpc::serve_server_streaming(self.limits, request, move |request| {
                         Box::pin(async move { inner.export_catalog(request).await })
@@ -2120,6 +2369,16 @@ pub mod admin_server {
                 "/pontoon.admin.v1.Admin/ImportCatalog" => {
                     grpc::serve_client_streaming(self.limits, request, move |request| {
                         Box::pin(async move { inner.import_catalog(request).await })
+                    })
+                }
+                "/pontoon.admin.v1.Admin/ApplyCatalog" => {
+                    grpc::serve_client_streaming(self.limits, request, move |request| {
+                        Box::pin(async move { inner.apply_catalog(request).await })
+                    })
+                }
+                "/pontoon.admin.v1.Admin/ShowCatalog" => {
+                    grpc::serve_server_streaming(self.limits, request, move |request| {
+                        Box::pin(async move { inner.show_catalog(request).await })
                     })
                 }
                 _ => grpc::unimplemented(),

@@ -367,6 +367,20 @@ pub struct PingReply {
     /// Who leads the catalog, as far as it knows: a new node has to reach that one before it knows all nodes.
     #[prost(message, optional, tag = "13")]
     pub catalog_leader: ::core::option::Option<NodePlace>,
+    /// The functions with failed calls there; at most 100.
+    #[prost(message, repeated, tag = "14")]
+    pub failures: ::prost::alloc::vec::Vec<RecentCalls>,
+}
+/// A function's calls at one node in the last five minutes.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecentCalls {
+    /// 16 bytes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub function: ::prost::bytes::Bytes,
+    #[prost(uint64, tag = "2")]
+    pub calls: u64,
+    #[prost(uint64, tag = "3")]
+    pub failed: u64,
 }
 /// How many calls without sessions a node has.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -588,6 +602,43 @@ pub struct Closed {
     pub lasted_ms: u64,
     #[prost(uint64, tag = "7")]
     pub ago_ms: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TrafficRequest {
+    #[prost(message, optional, tag = "1")]
+    pub envelope: ::core::option::Option<Envelope>,
+    /// At most 100 function ids, 16 bytes each.
+    #[prost(bytes = "bytes", repeated, tag = "2")]
+    pub functions: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TrafficReply {
+    /// All calls.
+    #[prost(message, optional, tag = "1")]
+    pub total: ::core::option::Option<TrafficHistory>,
+    /// In the order of the request.
+    #[prost(message, repeated, tag = "2")]
+    pub functions: ::prost::alloc::vec::Vec<TrafficHistory>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TrafficHistory {
+    /// Only minutes with calls, oldest first.
+    #[prost(message, repeated, tag = "1")]
+    pub minutes: ::prost::alloc::vec::Vec<TrafficMinute>,
+}
+/// The calls that ended in one minute.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TrafficMinute {
+    /// Minutes since 1970.
+    #[prost(uint64, tag = "1")]
+    pub minute: u64,
+    #[prost(uint32, tag = "2")]
+    pub calls: u32,
+    #[prost(uint32, tag = "3")]
+    pub failed: u32,
+    /// The number of responses in each histogram bucket of the time to the first byte.
+    #[prost(uint32, repeated, tag = "4")]
+    pub first_byte: ::prost::alloc::vec::Vec<u32>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HandOverRequest {
@@ -1309,6 +1360,13 @@ pub mod peer_client {
             self.0
                 .server_streaming("/pontoon.peer.v1.Peer/Diagnose", request.into_request())
         }
+        pub fn traffic(
+            &mut self,
+            request: impl tonic::IntoRequest<super::TrafficRequest>,
+        ) -> Answer<super::TrafficReply> {
+            self.0
+                .unary("/pontoon.peer.v1.Peer/Traffic", request.into_request())
+        }
     }
 }
 pub mod peer_server {
@@ -1355,6 +1413,10 @@ pub mod peer_server {
             &self,
             request: tonic::Request<super::DiagnoseRequest>,
         ) -> Result<tonic::Response<grpc::Replies<super::DiagnosePart>>, tonic::Status>;
+        async fn traffic(
+            &self,
+            request: tonic::Request<super::TrafficRequest>,
+        ) -> Result<tonic::Response<super::TrafficReply>, tonic::Status>;
     }
     #[derive(Clone)]
     pub struct PeerServer {
@@ -1430,6 +1492,11 @@ pub mod peer_server {
                 "/pontoon.peer.v1.Peer/Diagnose" => {
                     grpc::serve_server_streaming(self.limits, request, move |request| {
                         Box::pin(async move { inner.diagnose(request).await })
+                    })
+                }
+                "/pontoon.peer.v1.Peer/Traffic" => {
+                    grpc::serve_unary(self.limits, request, move |request| {
+                        Box::pin(async move { inner.traffic(request).await })
                     })
                 }
                 _ => grpc::unimplemented(),

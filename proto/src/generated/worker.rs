@@ -302,6 +302,9 @@ pub struct Ping {
     /// The worker's sessions that have a client connection. Set once the directory shows a drain with `keeps_sessions`.
     #[prost(uint32, optional, tag = "6")]
     pub connected_sessions: ::core::option::Option<u32>,
+    /// Whether an operator has drained the worker; unset if the node can't tell.
+    #[prost(bool, optional, tag = "7")]
+    pub drained: ::core::option::Option<bool>,
 }
 /// Dial back and splice (contract K-CON-1).
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -403,6 +406,9 @@ pub struct Demand {
     /// resets them.
     #[prost(bytes = "bytes", repeated, tag = "8")]
     pub abandoned: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// The worker's current number of slots; 0 up to 0.2.0.
+    #[prost(uint32, tag = "9")]
+    pub slots: u32,
 }
 /// On a credit stream, from the sidecar, in the same form.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -115,9 +115,10 @@ pub(super) fn check(catalog: &Catalog) -> Result<(), String> {
     )?;
     let known = records.more.iter().all(|(setting, value)| {
         let known = match setting {
-            Setting::Protect(version) | Setting::Private(version) | Setting::Grace(version) => {
-                records.versions.contains_key(version)
-            }
+            Setting::Protect(version)
+            | Setting::Private(version)
+            | Setting::Grace(version)
+            | Setting::Pack(version) => records.versions.contains_key(version),
             Setting::OneSession(key) | Setting::MayMint(key) => records.keys.contains_key(key),
             Setting::Suspended(tenant) => records.tenants.contains_key(tenant),
             Setting::Generation(_) | Setting::Skipped(_) => true,
@@ -152,6 +153,7 @@ pub(super) fn check(catalog: &Catalog) -> Result<(), String> {
             && routing
                 .interfaces
                 .keys()
+                .chain(routing.version_names.keys())
                 .all(|id| records.versions.contains_key(id)),
         "a routing record has no function or version",
     )?;

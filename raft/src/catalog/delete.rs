@@ -23,7 +23,7 @@ impl Catalog {
         match entity {
             Entity::Tenant(id) => self.rename_tenant(index, id, name, actor),
             Entity::Function(id) => self.rename_function(index, id, name, actor),
-            Entity::Version(_) => Err(Reply::Invalid("versions have no names".to_owned())),
+            Entity::Version(id) => self.rename_version(index, id, &name, actor),
         }
     }
 
@@ -173,6 +173,8 @@ impl Catalog {
         self.put_setting(Setting::Protect(id), 0);
         self.put_setting(Setting::Private(id), 0);
         self.put_setting(Setting::Grace(id), 0);
+        self.put_setting(Setting::Pack(id), 0);
+        self.records.routing.version_names.remove(&id);
         self.indexes.versions_of.remove(version.function, (), id);
         self.records.versions.remove(&id);
         Ok(())

@@ -12,6 +12,7 @@ mod audit;
 mod check;
 pub mod command;
 mod delete;
+mod entities;
 mod function;
 mod image;
 mod interface;
@@ -19,6 +20,7 @@ mod key;
 mod limit;
 mod name_region;
 mod node;
+mod policy;
 pub mod recovery;
 mod region;
 pub mod route;
@@ -31,6 +33,7 @@ mod token_secret;
 mod trust;
 mod trust_rules;
 mod valid;
+mod version_name;
 
 #[cfg(test)]
 mod tests;
@@ -44,6 +47,7 @@ pub use settings::Settings;
 pub use share::GUESTS_MAX;
 pub use trust::VOUCHERS_MAX;
 pub use trust_rules::JWKS_MAX;
+pub use valid::SPAN_MS_MAX;
 
 use crate::machine::{Clock, Machine};
 use crate::maps::{ByOwner, SortedMap};
@@ -56,6 +60,7 @@ use imbl::{OrdMap, OrdSet};
 use pontoon_proto::id::{FunctionId, KeyId, NodeId, RegionId, TenantId, VersionId};
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
+use std::ops::Bound;
 use std::sync::Arc;
 
 /// The catalog.
@@ -130,6 +135,7 @@ struct Routing {
     /// Sorted, and never empty.
     aliases: OrdMap<FunctionId, Arc<[String]>>,
     name_regions: OrdMap<FunctionId, NameRegion>,
+    version_names: OrdMap<VersionId, Arc<str>>,
 }
 
 /// What follows from the records.
@@ -317,6 +323,11 @@ impl Machine for Catalog {
             Command::SetTokenSecret { secret, rotated_by } => {
                 self.set_token_secret(index, secret, rotated_by.as_deref())
             }
+            Command::ChangePolicy {
+                version,
+                change,
+                actor,
+            } => self.change_policy(index, version, change, &actor),
         };
         outcome.err().unwrap_or(Reply::Done)
     }
@@ -355,6 +366,11 @@ impl Catalog {
         self.records.tenants.values()
     }
 
+    /// The same after an id, for paging.
+    pub fn tenants_after(&self, id: Option<TenantId>) -> impl Iterator<Item = &Arc<Tenant>> {
+        after(&self.records.tenants, id)
+    }
+
     /// A key by its public name.
     pub fn key(&self, id: KeyId) -> Option<&Arc<Key>> {
         self.records.keys.get(&id)
@@ -370,6 +386,11 @@ impl Catalog {
         self.records.keys.values()
     }
 
+    /// The same after an id, for paging.
+    pub fn keys_after(&self, id: Option<KeyId>) -> impl Iterator<Item = &Arc<Key>> {
+        after(&self.records.keys, id)
+    }
+
     /// Something to invoke.
     pub fn function(&self, id: FunctionId) -> Option<&Arc<Function>> {
         self.records.functions.get(&id)
@@ -378,6 +399,11 @@ impl Catalog {
     /// All functions, in id order.
     pub fn functions(&self) -> impl Iterator<Item = &Arc<Function>> {
         self.records.functions.values()
+    }
+
+    /// The same after an id, for paging.
+    pub fn functions_after(&self, id: Option<FunctionId>) -> impl Iterator<Item = &Arc<Function>> {
+        after(&self.records.functions, id)
     }
 
     /// The functions of an account, in id order.
@@ -394,6 +420,11 @@ impl Catalog {
     /// All versions, in id order.
     pub fn versions(&self) -> impl Iterator<Item = &Arc<Version>> {
         self.records.versions.values()
+    }
+
+    /// The same after an id, for paging.
+    pub fn versions_after(&self, id: Option<VersionId>) -> impl Iterator<Item = &Arc<Version>> {
+        after(&self.records.versions, id)
     }
 
     /// The revisions of a function, active or not, in id order.
@@ -441,4 +472,9 @@ impl Catalog {
     pub fn nodes(&self) -> impl Iterator<Item = &Arc<Node>> {
         self.records.nodes.values()
     }
+}
+
+fn after<K: Ord + Clone, V: Clone>(map: &OrdMap<K, V>, key: Option<K>) -> impl Iterator<Item = &V> {
+    let from = key.map_or(Bound::Unbounded, Bound::Excluded);
+    map.range((from, Bound::Unbounded)).map(|(_, value)| value)
 }

@@ -83,7 +83,8 @@ impl Catalog {
                 Setting::Skipped(_)
                 | Setting::Private(_)
                 | Setting::Grace(_)
-                | Setting::MayMint(_) => {}
+                | Setting::MayMint(_)
+                | Setting::Pack(_) => {}
                 Setting::Generation(generation) => generations.push(*generation),
                 Setting::Protect(_) | Setting::OneSession(_) | Setting::Suspended(_) => break,
             }

@@ -76,6 +76,15 @@ impl Catalog {
                 }
                 format!("set the grace period of version {version} to {grace:?}")
             }
+            Setting::Pack(version) => {
+                self.in_format(ACCESS_FORMAT, "a placement needs")?;
+                if self.version(version).is_none() {
+                    return Err(Reply::NotFound(format!("there is no version {version}")));
+                }
+                ensure(value <= 1, || "pack is 0 or 1".to_owned())?;
+                let placement = if value == 1 { "pack" } else { "spread" };
+                format!("set the placement of version {version} to {placement}")
+            }
             Setting::Generation(_) | Setting::Skipped(_) => {
                 return Err(Reply::Refused("only a recovery sets this".to_owned()));
             }
@@ -151,6 +160,11 @@ impl Catalog {
     /// Whether only their owners may resume or end the sessions of a version.
     pub fn private(&self, version: VersionId) -> bool {
         self.setting(Setting::Private(version)) == 1
+    }
+
+    /// Whether new sessions and calls of a version go to its busiest worker with a free slot.
+    pub fn packs(&self, version: VersionId) -> bool {
+        self.setting(Setting::Pack(version)) == 1
     }
 
     /// How long an unreachable worker of a version keeps its sessions and streams.

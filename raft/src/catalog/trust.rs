@@ -7,6 +7,7 @@ use super::valid::{self, ensure};
 use super::{Catalog, Outcome};
 use crate::machine::ACCESS_FORMAT;
 use pontoon_proto::id::TenantId;
+use std::ops::Bound;
 use std::sync::{Arc, LazyLock};
 
 /// Maximum number of vouchers. One has at most 512 bytes, so a full table is 5 MB.
@@ -121,6 +122,18 @@ impl Catalog {
     pub fn vouchers(&self) -> impl Iterator<Item = (&Voucher, TenantId)> {
         let all = self.records.vouchers.iter();
         all.map(|(voucher, tenant)| (voucher, *tenant))
+    }
+
+    /// The same after one of them, for paging.
+    pub fn vouchers_after(
+        &self,
+        last: Option<Voucher>,
+    ) -> impl Iterator<Item = (&Voucher, TenantId)> {
+        let from = last.map_or(Bound::Unbounded, Bound::Excluded);
+        self.records
+            .vouchers
+            .range((from, Bound::Unbounded))
+            .map(|(voucher, tenant)| (voucher, *tenant))
     }
 
     /// Everybody who speaks for this tenant, issuers first.

@@ -12,7 +12,7 @@ const NAME_MAX: usize = 128;
 const TEXT_MAX: usize = 256;
 
 /// Maximum wait, window and idle time, in milliseconds: a week. A longer one is likely a mistake in units.
-pub(super) const SPAN_MS_MAX: u64 = 7 * 24 * 3_600_000;
+pub const SPAN_MS_MAX: u64 = 7 * 24 * 3_600_000;
 
 /// Maximum number of functions that a key may be limited to.
 const KEY_FUNCTIONS_MAX: usize = 1_000;

@@ -35,6 +35,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use pontoon_proto::id::{GroupId, NodeBoot, NodeId, RegionId};
+use pontoon_proto::metrics::Histogram;
 use pontoon_proto::peer as pb;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -285,6 +286,11 @@ impl Cluster {
     /// The numbers that the first members have, with their regions.
     pub fn founders(&self) -> &[NodeLocation] {
         &self.0.founders
+    }
+
+    /// The durations of this node's log syncs.
+    pub fn sync_durations(&self) -> Arc<Histogram> {
+        self.0.keeper.store.written().syncs
     }
 
     /// Why nothing more is written to this node's disk, if so: the process must be started again.

@@ -180,17 +180,3 @@ async fn set_recovering(identity: &Arc<Identity>, recovering: bool) -> Result<()
     let marked = marked.unwrap_or_else(|source| Err(IdentityError::Files { dir, source }));
     marked.map_err(StartError::from)
 }
-
-impl std::fmt::Display for Reply {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Reply::Done => f.write_str("done"),
-            Reply::Stale => f.write_str("the catalog has a newer record of this node"),
-            Reply::Admitted { node, .. } => write!(f, "admitted as node {node}"),
-            Reply::Conflict(text)
-            | Reply::NotFound(text)
-            | Reply::Invalid(text)
-            | Reply::Refused(text) => f.write_str(text),
-        }
-    }
-}

@@ -2,11 +2,12 @@
 //!
 //! Both are kept beside the records of sessions and workers, whose stored form is fixed.
 
-use super::command::{AttachRefusal, DrainReason, Effect, Owner, Reply, SidecarInfo};
+use super::command::{AttachRefusal, Credential, DrainReason, Effect, Owner, Reply, SidecarInfo};
 use super::contact::Contact;
 use super::names::Names;
 use super::worker::{Attaching, Worker};
 use super::{Directory, Step};
+use crate::machine::SLOTS_MAX;
 use imbl::OrdMap;
 use pontoon_proto::id::{KeyId, RequestId, WorkerId};
 use serde::{Deserialize, Serialize};
@@ -27,6 +28,9 @@ pub(super) struct Access {
     #[serde(with = "super::records")]
     pub(super) subjects: OrdMap<RequestId, Owner>,
     pub(super) names: Names,
+    /// The credential that has opened each session.
+    #[serde(with = "super::records")]
+    pub(super) credentials: OrdMap<RequestId, Credential>,
 }
 
 impl Directory {
@@ -69,10 +73,21 @@ impl Step<'_> {
         }
     }
 
+    /// As [`Self::own`], for the credential.
+    pub(super) fn record_credential(&mut self, id: RequestId, credential: Credential) {
+        if self.state.sessions.contains_key(&id) {
+            self.state
+                .access
+                .credentials
+                .entry(id)
+                .or_insert(credential);
+        }
+    }
+
     /// Attaches a worker with its key, its health and its sidecar.
     pub(super) fn admit(
         &mut self,
-        attaching: Attaching,
+        mut attaching: Attaching,
         (key, key_valid): (KeyId, bool),
         serving: bool,
         sidecar: SidecarInfo,
@@ -85,7 +100,17 @@ impl Step<'_> {
             Ok(arrival) => arrival,
             Err(refusal) => return Reply::AttachRefused(refusal),
         };
+        let slots = attaching.slots;
+        if let Some(known) = self
+            .state
+            .worker(id)
+            .filter(|_| (1..=SLOTS_MAX).contains(&slots))
+        {
+            // The version's slots may have changed.
+            attaching.slots = known.slots;
+        }
         let reply = self.attach(attaching, |worker: &mut Worker| {
+            worker.slots = slots;
             arrival.prepare(worker);
             match key_valid {
                 true => worker.draining.remove(&DrainReason::Key),

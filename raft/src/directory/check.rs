@@ -4,6 +4,7 @@ use super::Directory;
 use super::image::Image;
 use super::index::{Indexes, Load};
 use super::session::State;
+use crate::machine::SLOTS_MAX;
 use imbl::OrdMap;
 use pontoon_proto::id::{RequestId, VersionId, WorkerId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,7 +27,8 @@ pub(super) fn check(state: &Directory) -> Result<(), String> {
         .access
         .owners
         .keys()
-        .chain(state.access.subjects.keys());
+        .chain(state.access.subjects.keys())
+        .chain(state.access.credentials.keys());
     let mut keyed = state.access.keys.keys();
     ensure(
         owned.all(|id| state.sessions.contains_key(id))
@@ -62,7 +64,9 @@ fn slots(state: &Directory) -> Result<(), String> {
         ensure(worker.version == session.version, || {
             format!("1: session {id} is on another version")
         })?;
-        ensure(binding.slot < worker.slots, || {
+        // Only a worker with a contact may have lost slots.
+        let slots = state.contact(worker.id).map_or(worker.slots, |_| SLOTS_MAX);
+        ensure(binding.slot < slots, || {
             format!("2: session {id} has a slot beyond capacity")
         })?;
         ensure(indices.insert(binding.index), || {

@@ -23,7 +23,7 @@ pub enum Command {
         function: FunctionId,
         /// What the worker runs.
         version: VersionId,
-        /// min(the version's, the sidecar's), 1..=16384; fixed for a worker id.
+        /// min(the version's, the sidecar's), 1..=16384. Only `Admit` and `ResizeWorker` change it.
         slots: u32,
         /// Where, and in which life of that node.
         at: NodeBoot,
@@ -248,6 +248,49 @@ pub enum Command {
         /// The epoch of its lock in the catalog.
         epoch: u64,
     },
+    /// Changes a worker's number of slots. Sessions beyond the new number continue.
+    ResizeWorker {
+        /// The worker.
+        worker: WorkerId,
+        /// 1..=16384.
+        slots: u32,
+    },
+    /// Runs an open, and binds it to the busiest worker that has a slot for it.
+    Pack {
+        /// The open.
+        open: Box<Command>,
+    },
+    /// Runs an open, and records its credential for the log line at the session's end.
+    WithCredential {
+        /// The open.
+        open: Box<Command>,
+        /// The session that it opens.
+        id: RequestId,
+        /// The caller's credential.
+        credential: Credential,
+    },
+}
+
+/// The credential that has opened a session, without any secret.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Credential {
+    /// The client key, or the key that has minted the session token.
+    pub key: Option<KeyId>,
+    /// The subject of a token. The catalog has that of a key.
+    pub subject: Option<Arc<str>>,
+}
+
+/// The account that an ended session is billed to.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Account {
+    /// The caller's tenant.
+    pub tenant: TenantId,
+    /// The function called.
+    pub function: FunctionId,
+    /// Its version.
+    pub version: VersionId,
+    /// The credential of the first call.
+    pub credential: Credential,
 }
 
 /// The name of a session.
@@ -420,6 +463,8 @@ pub enum Effect {
         lasted_ms: u64,
         /// Its name, if it had one.
         name: Option<Arc<Name>>,
+        /// Known for sessions that were opened in format 7 or later.
+        account: Option<Arc<Account>>,
     },
     /// A worker was lost.
     WorkerLost {

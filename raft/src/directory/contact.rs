@@ -110,13 +110,12 @@ impl Directory {
         &self,
         process: ProcessId,
         version: VersionId,
-        slots: u32,
     ) -> impl Iterator<Item = WorkerId> {
         let contacts = self.access.contacts.iter();
         let same = contacts.filter(move |(_, contact)| contact.process == Some(process));
         same.map(|(id, _)| *id).filter(move |id| {
             self.worker(*id)
-                .is_some_and(|worker| (worker.version, worker.slots) == (version, slots))
+                .is_some_and(|worker| worker.version == version)
         })
     }
 

@@ -5,12 +5,14 @@
 //! clock 0 and is taken up again by each following tick, at most [`super::TOUCHES_MAX`] sessions at
 //! a time.
 
+use super::command::Account;
 use super::command::{Effect, EndReason, Reply};
 use super::due::{Due, Life};
 use super::index::Stake;
 use super::session::{State, TOMBSTONE};
 use super::worker::LOST_MEMORY;
 use super::{Directory, Step, Tomb};
+use std::sync::Arc;
 
 use pontoon_proto::id::{NodeBoot, NodeId, RequestId, WorkerId};
 
@@ -158,6 +160,7 @@ impl Step<'_> {
     /// Ends a session: its slot is free, its id is buried. Whoever waits is served by the caller.
     pub(super) fn finish(&mut self, id: RequestId, reason: EndReason) {
         let name = self.state.name_of(id).cloned();
+        let credential = self.state.access.credentials.get(&id).cloned();
         if let Some(session) = self.state.drop_session(id) {
             let binding = session.binding();
             self.effects.push(Effect::Ended {
@@ -166,6 +169,14 @@ impl Step<'_> {
                 binding,
                 lasted_ms: self.now().0.saturating_sub(session.opened.0),
                 name,
+                account: credential.map(|credential| {
+                    Arc::new(Account {
+                        tenant: session.tenant,
+                        function: session.function,
+                        version: session.version,
+                        credential,
+                    })
+                }),
             });
             self.bury(id, reason);
             if let Some(turn) = session.turn() {

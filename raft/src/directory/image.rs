@@ -5,7 +5,7 @@
 //! ever made, and refuses keys that don't rise: there is one way to write a state.
 
 use super::access::Access;
-use super::command::Owner;
+use super::command::{Credential, Owner};
 use super::contact::Contact;
 use super::index::Indexes;
 use super::names::Scoped;
@@ -211,4 +211,4 @@ macro_rules! pairs {
 }
 
 pairs!(RequestId => Tomb, RequestId => Owner, WorkerId => Clock, WorkerId => KeyId, WorkerId => Contact);
-pairs!(RequestId => Scoped, FunctionId => u64);
+pairs!(RequestId => Scoped, RequestId => Credential, FunctionId => u64);

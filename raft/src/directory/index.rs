@@ -131,6 +131,11 @@ impl Load {
         self.used - self.takeable
     }
 
+    /// Whether its slots were lowered so far that ending a left session makes no room.
+    fn is_overfull(&self) -> bool {
+        self.used > self.slots && self.in_use() >= self.slots
+    }
+
     /// The load without what depends on how it came about.
     pub(super) fn without_past(&self) -> Load {
         Load {
@@ -144,7 +149,10 @@ impl Load {
 /// How a worker stands in the indexes of its version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Shown {
+    has_free: bool,
     used: u32,
+    /// Its share of the pool's sums.
+    free_slots: u32,
     takeable: u32,
     yields: Option<Precedence>,
 }
@@ -376,6 +384,7 @@ impl Indexes {
         let leaving = after.is_some_and(Worker::is_leaving);
         if let Some(load) = self.loads.get_mut(&id) {
             (load.ready, load.leaving) = (ready, leaving);
+            load.slots = after.map_or(load.slots, |worker| worker.slots);
         } else if let Some(worker) = after {
             let load = Load {
                 version: worker.version,
@@ -440,10 +449,13 @@ impl Indexes {
             return;
         };
         let (version, slots, before) = (load.version, load.slots, load.shown);
+        let free_slots = slots.saturating_sub(load.in_use());
         let shown = load.ready.then_some(Shown {
+            has_free: load.used < slots,
             used: load.used,
-            takeable: load.takeable,
-            yields,
+            free_slots,
+            takeable: load.takeable.min(free_slots),
+            yields: yields.filter(|_| !load.is_overfull()),
         });
         let ends = (Clock(0), Due::Leaving(worker));
         match load.leaving && load.takeable > 0 {
@@ -460,18 +472,18 @@ impl Indexes {
                 self.yielding_workers.remove(version, place, worker);
             }
             pool.ready -= 1;
-            pool.free_slots -= slots - old.used + old.takeable;
+            pool.free_slots -= old.free_slots;
             pool.takeable -= old.takeable;
         }
         if let Some(new) = shown {
-            if new.used < slots {
+            if new.has_free {
                 self.free.insert(version, new.used, worker);
             }
             if let Some(place) = new.yields {
                 self.yielding_workers.insert(version, place, worker);
             }
             pool.ready += 1;
-            pool.free_slots += slots - new.used + new.takeable;
+            pool.free_slots += new.free_slots;
             pool.takeable += new.takeable;
         }
         if let Some(load) = self.loads.get_mut(&worker) {
@@ -550,7 +562,10 @@ impl Indexes {
     }
 
     /// The ready workers of a version that have a free slot, those with the fewest sessions first.
-    pub(super) fn free_workers(&self, version: VersionId) -> impl Iterator<Item = WorkerId> + '_ {
+    pub(super) fn free_workers(
+        &self,
+        version: VersionId,
+    ) -> impl DoubleEndedIterator<Item = WorkerId> + '_ {
         self.free.of(version).map(|(_, worker)| worker)
     }
 
@@ -585,6 +600,13 @@ impl Indexes {
     /// Whether a worker takes new sessions.
     pub(super) fn is_ready(&self, worker: WorkerId) -> bool {
         self.loads.get(&worker).is_some_and(|load| load.ready)
+    }
+
+    /// Whether a new session may replace a left one at a worker.
+    pub(super) fn may_replace_at(&self, worker: WorkerId) -> bool {
+        self.loads
+            .get(&worker)
+            .is_some_and(|load| load.ready && !load.is_overfull())
     }
 
     /// Whether a worker gets no more sessions.

@@ -17,6 +17,7 @@ mod expiry;
 mod image;
 mod index;
 mod names;
+mod pack;
 mod precedence;
 pub mod queue;
 mod read;
@@ -113,6 +114,8 @@ struct Step<'a> {
     touches: u32,
     /// The workers that the open of this command must not be bound to.
     avoided: BTreeSet<WorkerId>,
+    /// Whether this command binds to the busiest worker, not to the least busy one.
+    packs: bool,
     effects: &'a mut Vec<Effect>,
 }
 
@@ -162,6 +165,22 @@ impl Step<'_> {
                 self.record_subject(id, subject);
                 reply
             }
+            Command::Pack { open } => {
+                self.packs = true;
+                let reply = self.run(*open);
+                self.packs = false;
+                reply
+            }
+            Command::WithCredential {
+                open,
+                id,
+                credential,
+            } => {
+                let reply = self.run(*open);
+                self.record_credential(id, credential);
+                reply
+            }
+            Command::ResizeWorker { worker, slots } => self.resize(worker, slots),
             Command::Named { open, id, claim } => self.open_named(*open, id, claim),
             Command::RetireNames { function, epoch } => self.retire_names(function, epoch),
             Command::DetachWorker { worker, at, stream } => {
@@ -307,6 +326,7 @@ impl Machine for Directory {
             index,
             touches,
             avoided: BTreeSet::new(),
+            packs: false,
             effects,
         };
         let reply = step.run(command);
@@ -356,6 +376,7 @@ impl Directory {
         let before = self.sessions.remove(&id);
         self.access.owners.remove(&id);
         self.access.subjects.remove(&id);
+        self.access.credentials.remove(&id);
         self.access.names.remove(id);
         self.indexes.session_changed(before.as_deref(), None);
         before

@@ -43,7 +43,7 @@ const LONGEST_LEFT: usize = 16;
 
 /// Maximum number of a tenant's left sessions that are looked at: those whose worker has no node at the moment are
 /// passed over.
-const OWN_MAX: usize = 64;
+pub(super) const OWN_MAX: usize = 64;
 
 impl Step<'_> {
     /// Gives slots to the waiting opens of a version until either runs out, or the step has touched
@@ -118,6 +118,11 @@ impl Step<'_> {
         tenant: TenantId,
         avoided: &BTreeSet<WorkerId>,
     ) -> Option<WorkerId> {
+        if self.packs
+            && let Some(worker) = self.make_room_packed(version, tenant, avoided)
+        {
+            return Some(worker);
+        }
         let free = self.pick(version, avoided);
         if self.state.format < LEFT_FORMAT || free.is_some_and(|worker| !self.fails(worker)) {
             return free;
@@ -146,7 +151,7 @@ impl Step<'_> {
             let own = own.filter_map(|(place, id)| {
                 let session = self.state.sessions.get(&id)?;
                 let worker = session.binding()?.worker;
-                let fits = session.version == version && indexes.is_ready(worker);
+                let fits = session.version == version && indexes.may_replace_at(worker);
                 (fits && !avoided.contains(&worker)).then_some((place, id, worker))
             });
             let others = indexes
@@ -199,7 +204,7 @@ impl Step<'_> {
     }
 
     /// Whether a worker's last open got no tunnel.
-    fn fails(&self, id: WorkerId) -> bool {
+    pub(super) fn fails(&self, id: WorkerId) -> bool {
         let worker = self.state.workers.get(&id);
         worker.is_some_and(|worker| worker.failed_links > 0)
     }
@@ -251,7 +256,7 @@ impl Step<'_> {
     }
 
     /// Removes what lost nodes left in a worker's record; false when there was nothing.
-    fn settle_worker(&mut self, id: WorkerId) -> bool {
+    pub(super) fn settle_worker(&mut self, id: WorkerId) -> bool {
         let settled = self
             .state
             .workers

@@ -154,6 +154,11 @@ impl Directory {
         })
     }
 
+    /// The versions that have a ready worker or a waiting open here.
+    pub fn versions_in_use(&self) -> impl Iterator<Item = VersionId> {
+        self.indexes.pools.keys().copied()
+    }
+
     /// Whether a version has a ready worker here, be it full. A hint as above.
     pub fn has_worker(&self, version: VersionId) -> bool {
         self.indexes.pool(version).ready > 0

@@ -52,7 +52,7 @@ pub struct Worker {
     pub function: FunctionId,
     /// What it runs.
     pub version: VersionId,
-    /// Maximum number of its sessions, 1..=16384.
+    /// Maximum number of its sessions, 1..=16384. It may have more after this was lowered.
     pub slots: u32,
     /// The newest control stream at each node, in node order. Those of a boot that is over don't
     /// count; closed ones stay, so that an older message is recognised.
@@ -285,6 +285,18 @@ impl Step<'_> {
         }
         let version = worker.version;
         self.state.put_worker(worker);
+        self.serve(version);
+        Reply::Done
+    }
+
+    /// Changes the number of slots, and serves waiting opens.
+    pub(super) fn resize(&mut self, id: WorkerId, slots: u32) -> Reply {
+        let is_valid = (1..=SLOTS_MAX).contains(&slots) && self.state.contact(id).is_some();
+        let Some(worker) = self.settled_worker(id).filter(|_| is_valid) else {
+            return Reply::NotFound;
+        };
+        let version = worker.version;
+        self.state.put_worker(Worker { slots, ..worker });
         self.serve(version);
         Reply::Done
     }

@@ -15,6 +15,7 @@ use crate::member::{Pace, node_of};
 use bytes::Bytes;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use pontoon_proto::id::{GroupId, NodeId};
+use pontoon_proto::metrics::Histogram;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,6 +45,7 @@ struct Inner<M: Machine> {
     published: Arc<Published<M>>,
     beats: Arc<Beats>,
     empty: M,
+    commits: Arc<Histogram>,
 }
 
 impl<M: Machine> Clone for Group<M> {
@@ -65,6 +67,7 @@ impl<M: Machine> Group<M> {
             published,
             beats,
             empty: machine,
+            commits: Arc::default(),
         })))
     }
 
@@ -172,10 +175,16 @@ impl<M: Machine> Group<M> {
         let command: Bytes = codec::encode(&command)
             .map_err(|_| ProposeError::Unavailable)?
             .into();
-        let deadline = clock::now() + within;
-        let (reply, index) = self.0.current.propose(command, deadline).await?;
+        let began = clock::now();
+        let (reply, index) = self.0.current.propose(command, began + within).await?;
+        self.0.commits.observe(began.elapsed());
         let reply = codec::decode(&reply).map_err(|_| ProposeError::Unknown)?;
         Ok(Proposed { reply, index })
+    }
+
+    /// The durations of this node's successful proposals.
+    pub fn commit_durations(&self) -> Arc<Histogram> {
+        Arc::clone(&self.0.commits)
     }
 
     /// The state as of now or later: whatever was answered before this call is in it.

@@ -97,7 +97,7 @@ impl<O: Id, R: Rank, I: Id> ByOwner<O, R, I> {
     }
 
     /// The items of an owner with their ranks, the lowest first.
-    pub(crate) fn of(&self, owner: O) -> impl Iterator<Item = (R, I)> + '_ {
+    pub(crate) fn of(&self, owner: O) -> impl DoubleEndedIterator<Item = (R, I)> + '_ {
         let owner = owner.uuid();
         let all = (owner, 0, Uuid::nil())..=(owner, u64::MAX, Uuid::max());
         let items = self.items.range(all);

@@ -19,6 +19,7 @@ use super::recover;
 use crate::maps::SortedMap;
 use bytes::Bytes;
 use pontoon_proto::id::GroupId;
+use pontoon_proto::metrics::Histogram;
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::path::Path;
@@ -58,6 +59,8 @@ pub struct Written {
     pub at_open: Option<u64>,
     /// As it is now: so much is on the disk for certain.
     pub now: Arc<AtomicU64>,
+    /// The durations of syncs that a caller waited for.
+    pub syncs: Arc<Histogram>,
 }
 
 /// The owner of the engine.
@@ -211,7 +214,9 @@ impl Core {
 
     /// Makes durable what was taken, and answers.
     pub(super) fn commit(&mut self) {
+        let began = crate::clock::now();
         let result = self.sync();
+        self.written.syncs.observe(began.elapsed());
         self.note(result);
         let failure = self.failure.borrow().clone();
         for done in self.waiting.drain(..) {

@@ -23,6 +23,7 @@ use super::{cert, client, ensure};
 use config::{Cluster, Node, Paths};
 use files::NewFiles;
 use options::{SYSTEM_DATA, SYSTEM_DIRECTORY};
+use pontoon_net::text::hex;
 use pontoon_net::text::shell_word;
 use pontoon_net::tls::make::{self, Authority, Validity};
 use pontoon_net::{clock, random, text};
@@ -288,10 +289,6 @@ fn api(target: &Target) -> ApiArgs {
         token_file: target.token_file.clone(),
         output: Output::Table,
     }
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 fn usage(text: String) -> Failure {

@@ -4,7 +4,7 @@ use crate::tunnel::CallKind;
 use pontoon_net::clock;
 use pontoon_proto::id::{FunctionId, TenantId, VersionId};
 use pontoon_raft::catalog::command::Version;
-use pontoon_raft::directory::command::{Name, Owner};
+use pontoon_raft::directory::command::{Credential, Name, Owner};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,6 +17,8 @@ pub struct CallRequest {
     pub tenant: TenantId,
     /// The caller, as the owner of private sessions.
     pub owner: Owner,
+    /// The caller's credential, for the log line at the end of a new session.
+    pub credential: Credential,
     /// The sessions that its credential may use.
     pub reach: Reach,
     /// Whether any of `versions` has private sessions.

@@ -51,7 +51,7 @@ enum Terms {
 }
 
 /// Keeps a credit stream to a worker open.
-pub(super) async fn run(link: &StatelessWorker, version: &Arc<Version>, slots: u32) {
+pub(super) async fn run(link: &StatelessWorker, version: &Arc<Version>) {
     let (id, worker) = (u64::from_le_bytes(random::bytes()), link.to.worker);
     let mut lease = Lease {
         link,
@@ -68,6 +68,9 @@ pub(super) async fn run(link: &StatelessWorker, version: &Arc<Version>, slots: u
             sent_ms: lease.clock(),
             carried: version.lock().carried(worker),
         });
+        let Some(slots) = version.lock().slots(worker) else {
+            return;
+        };
         match link.dial_credit_stream(slots, request).await {
             Ok(transport) => {
                 let Some(number) = version.lock().join(worker) else {
@@ -109,7 +112,7 @@ impl Lease<'_> {
         let worker = link.to.worker;
         let mut read = BytesMut::new();
         let mut renew = wakes::ticks(timeouts::RENEW_INTERVAL);
-        // The active, waiting and carried calls of the last report.
+        // The active, waiting and carried calls and the slots of the last report.
         let mut told = None;
         // The time of the next report.
         let mut due: Option<Instant> = None;
@@ -156,7 +159,7 @@ impl Lease<'_> {
                 let mut pool = version.lock();
                 (pool.demand(worker, clock::now()), pool.has_waiting())
             };
-            let calls = Some((demand.active, demand.waiting, demand.carried));
+            let calls = Some((demand.active, demand.waiting, demand.carried, demand.slots));
             if renews
                 || !abandoned.is_empty()
                 || calls != told

@@ -217,18 +217,19 @@ impl Balancer {
         } = &*self.0;
         let known = workers::list(&limiter.cluster, &*upstream.port.nodes, region, version.id);
         version.lock().list(&known);
+        version.lock().packs = limiter.cluster.catalog().state().packs(version.id);
         let mut links = version.links();
         links.retain(|id, _| version.lock().has(*id));
         for (&worker, one) in known.iter().filter(|(_, known)| known.open) {
             links.entry(worker).or_insert_with(|| {
-                let (region, slots) = (one.region, one.slots);
+                let region = one.region;
                 let link = Arc::new(StatelessWorker::new(
                     Arc::clone(upstream),
                     WorkerRef { worker, region },
                 ));
                 let (kept, version) = (Arc::clone(&link), Arc::clone(version));
                 let task = tasks::spawn(tasks::Kind::Worker, "worker-link", async move {
-                    credit_stream::run(&kept, &version, slots).await;
+                    credit_stream::run(&kept, &version).await;
                 });
                 Linked { link, task }
             });

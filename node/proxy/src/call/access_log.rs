@@ -5,15 +5,18 @@
 
 use super::counters::Counters;
 use super::exchange::End;
+use super::identity::Caller;
 use super::log_limiter::LogLimiter;
+use crate::traffic::{Finished, Status};
 use http::{HeaderMap, request};
 use pontoon_net::clock;
 use pontoon_net::log;
 use pontoon_net::traces::{self, Span};
 use pontoon_proto::fault::Fault;
-use pontoon_proto::id::{FunctionId, RequestId, TenantId, VersionId};
+use pontoon_proto::id::{FunctionId, RequestId, VersionId};
 use pontoon_proto::trace::Trace;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::time::Instant;
 
 /// How much of a path is logged: gRPC paths are shorter, and a log line has to stay one.
@@ -22,6 +25,9 @@ const PATH_MAX: usize = 256;
 /// How much of a method is logged: clients may make up their own.
 const METHOD_MAX: usize = 32;
 
+/// A client that leaves after waiting this long for a worker has probably timed out, so its call counts as failed.
+const ABANDONED_AFTER: Duration = Duration::from_secs(1);
+
 /// The entry of one call, filled in as the call proceeds.
 pub(super) struct AccessLog {
     connection: u64,
@@ -29,8 +35,12 @@ pub(super) struct AccessLog {
     response_at: Option<Instant>,
     /// What the client says that the call is a part of.
     pub(super) trace: Option<Trace>,
-    pub(super) tenant: Option<TenantId>,
+    pub(super) caller: Option<Caller>,
     pub(super) function: Option<FunctionId>,
+    /// When the wait for a worker began; set once the caller is authorized for the function.
+    pub(super) admitted_at: Option<Instant>,
+    /// The time from then to the first attempt.
+    queued: Option<Duration>,
     pub(super) version: Option<VersionId>,
     pub(super) session: Option<RequestId>,
     /// The session that the client has named.
@@ -65,7 +75,9 @@ impl AccessLog {
             started_at: clock::now(),
             response_at: None,
             trace: Trace::read(&request.headers),
-            tenant: None,
+            caller: None,
+            admitted_at: None,
+            queued: None,
             function: None,
             version: None,
             session: None,
@@ -88,6 +100,7 @@ impl AccessLog {
         self.attempts += 1;
         self.tunnel = Some(tunnel);
         if self.attempts == 1 {
+            self.queued = self.admitted_at.map(|at| at.elapsed());
             let mut span = self.span.first_part("tunnel");
             span.set("pontoon.tunnel", tunnel as i64);
         }
@@ -127,6 +140,18 @@ impl AccessLog {
                 ("broken", None, None)
             }
         };
+        let total = self.started_at.elapsed();
+        let first_byte = self
+            .response_at
+            .map(|at| at.saturating_duration_since(self.started_at));
+        let queued = self.queued.or_else(|| Some(self.admitted_at?.elapsed()));
+        counters.traffic.record(&Finished {
+            function: self.admitted_at.and(self.function),
+            status: self.status(ending, queued),
+            duration: total,
+            first_byte,
+            queued,
+        });
         // A method is a token, so each byte is a character.
         let method = request.method.as_str();
         let method = &method[..method.len().min(METHOD_MAX)];
@@ -136,7 +161,10 @@ impl AccessLog {
         if self.span.is_recorded() {
             self.describe(method, path, outcome, ending);
         }
-        let fault = fault.map(|fault| fault.row().label);
+        let (fault, error) = fault
+            .map(Fault::row)
+            .map(|row| (row.label, row.text))
+            .unzip();
         let is_logged = match self.session {
             None => log_limiter.allows(fault.unwrap_or(outcome), counters),
             Some(_) => !is_whole || log_limiter.samples(),
@@ -144,44 +172,62 @@ impl AccessLog {
         if !is_logged || !tracing::enabled!(target: log::CALLS, tracing::Level::INFO) {
             return;
         }
-        let total = clock::now().saturating_duration_since(self.started_at);
-        let first = self
-            .response_at
-            .map(|at| at.saturating_duration_since(self.started_at).as_micros() as u64);
         // A copy: the head's own bytes would keep its connection's buffer.
         let (both, between) = ([method, path].concat(), method.len());
         log::defer(move || {
             let (method, path) = both.split_at(between);
+            let other_session = self.wanted.filter(|wanted| self.session != Some(*wanted));
+            let caller = self.caller.as_ref();
             tracing::info!(
-                            target: log::CALLS,
-                            connection = self.connection,
-                            method,
-                            path,
-                            tenant = self.tenant.map(tracing::field::display),
-                            function = self.function.map(tracing::field::display),
-                            version = self.version.map(tracing::field::display),
-                            session = self.session.map(tracing::field::display),
-                            // Only where it got none, or another one.
-                            wanted = self
-                                .wanted
-                                .filter(|wanted| self.session != Some(*wanted))
-                                .map(tracing::field::display),
-                            trace = self.trace.map(tracing::field::display),
-                            span = self
-                                .trace
-                                .map(|trace| tracing::field::display(trace.span())),
-                            attempts = self.attempts,
-                            tunnel = self.tunnel,
-                            outcome,
-                            fault,
-            reason = self.reason,
-            status, bytes_up = bytes.0,
-                            bytes_down = bytes.1,
-                            first_byte_us = first,
-                            total_us = total.as_micros() as u64,
-                            "call"
-                        );
+                target: log::CALLS,
+                connection = self.connection,
+                method,
+                path,
+                tenant = caller.map(|caller| display(caller.tenant)),
+                function = self.function.map(display),
+                version = self.version.map(display),
+                session = self.session.map(display),
+                wanted = other_session.map(display),
+                trace = self.trace.map(display),
+                span = self.trace.map(|trace| display(trace.span())),
+                attempts = self.attempts,
+                tunnel = self.tunnel,
+                outcome,
+                fault,
+                reason = self.reason,
+                status,
+                bytes_up = bytes.0,
+                bytes_down = bytes.1,
+                first_byte_us = first_byte.map(|time| time.as_micros() as u64),
+                total_us = total.as_micros() as u64,
+                subject = caller.map(Caller::subject),
+                key = caller.and_then(Caller::billed_key).map(display),
+                error,
+                "call"
+            );
         });
+    }
+
+    fn status(&self, ending: &Ending, queued: Option<Duration>) -> Status {
+        match ending {
+            Ending::Here => Status::Ok,
+            Ending::LeftEarly if self.attempts == 0 && queued >= Some(ABANDONED_AFTER) => {
+                Status::Abandoned
+            }
+            Ending::LeftEarly | Ending::Carried(End::Cancelled) => Status::Cancelled,
+            Ending::Fault(fault) => match fault.row().http_status {
+                429 => Status::Limited,
+                500.. => Status::Unavailable,
+                _ => Status::ClientError,
+            },
+            Ending::Carried(End::Whole(status)) => match (status.as_u16(), self.grpc_status) {
+                (500.., _) => Status::WorkerError,
+                (_, Some(code)) if GRPC_SERVER_ERRORS.contains(&code) => Status::WorkerError,
+                (400.., _) | (_, Some(1..)) => Status::ClientError,
+                _ => Status::Ok,
+            },
+            Ending::Carried(_) => Status::WorkerError,
+        }
     }
 
     /// Tells its span what the log says. The names outside `pontoon.` are those of OpenTelemetry's conventions.
@@ -189,7 +235,10 @@ impl AccessLog {
         let span = &mut self.span;
         span.show("http.request.method", Some(method));
         span.show("url.path", Some(path));
-        span.show("pontoon.tenant", self.tenant);
+        span.show(
+            "pontoon.tenant",
+            self.caller.as_ref().map(|caller| caller.tenant),
+        );
         span.show("pontoon.function", self.function);
         span.show("pontoon.version", self.version);
         span.show("pontoon.session", self.session.or(self.wanted));

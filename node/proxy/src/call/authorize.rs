@@ -45,7 +45,7 @@ impl<J: SessionService> Call<'_, J> {
             let (caller, redirect) = Box::pin(self.open_link(token))
                 .await
                 .map_err(|rejected| self.log_rejection(rejected))?;
-            self.log.tenant = Some(caller.tenant);
+            self.log.caller = Some(caller.clone());
             return Ok(Authorized::Local(Box::new(LocalStep::Respond(redirect))));
         }
         let (catalog, now) = (cx.catalog.state(), clock::unix_seconds());
@@ -54,7 +54,7 @@ impl<J: SessionService> Call<'_, J> {
             .as_ref()
             .and_then(|cached| cached.get(head, &catalog, now))
         {
-            (self.log.tenant, self.log.function) = (Some(caller.tenant), Some(terms.function.id));
+            (self.log.caller, self.log.function) = (Some(caller.clone()), Some(terms.function.id));
             if let Some(key) = caller.key() {
                 cx.counters.key_uses.note(key);
             }
@@ -75,7 +75,7 @@ impl<J: SessionService> Call<'_, J> {
             .identify(head)
             .await
             .map_err(|rejected| self.log_rejection(rejected))?;
-        self.log.tenant = Some(caller.tenant);
+        self.log.caller = Some(caller.clone());
         let catalog = self.cx.catalog.state();
         if catalog.suspended(caller.tenant) {
             return Err(Fault::TenantSuspended);

@@ -3,6 +3,7 @@
 
 use crate::call::KeyUses;
 use crate::call::close::CloseReason;
+use crate::traffic::Traffic;
 
 use pontoon_net::metrics::{Counter, Gauge, Histogram, PREFIX, header, sample};
 use pontoon_proto::fault::Fault;
@@ -42,9 +43,18 @@ pub struct Counters {
     /// The keys that were used lately.
     pub key_uses: Arc<KeyUses>,
     faults: [Counter; Fault::ALL.len()],
+    pub(super) traffic: Traffic,
 }
 
 impl Counters {
+    /// Counters that record each finished call in `traffic`.
+    pub fn new(traffic: Traffic) -> Self {
+        Self {
+            traffic,
+            ..Self::default()
+        }
+    }
+
     /// Counts the end of a client connection.
     pub fn closed(&self, reason: CloseReason) {
         self.closed[reason as usize].add();

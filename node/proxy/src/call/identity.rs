@@ -12,7 +12,7 @@ use pontoon_proto::id::{FunctionId, KeyId, TenantId, VersionId};
 use pontoon_proto::key;
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::{Key, KeyKind, Role, SigningKeys, TrustRules};
-use pontoon_raft::directory::command::Owner;
+use pontoon_raft::directory::command::{self as directory, Owner};
 use ring::digest::{Context, SHA256};
 use std::sync::Arc;
 
@@ -223,6 +223,24 @@ impl Caller {
         match &self.credential {
             Credential::Key(key) => Some(key.id),
             Credential::Token(..) | Credential::Approved(..) | Credential::Session(..) => None,
+        }
+    }
+
+    /// The key that its calls are billed to: its own, or the one that has minted its session token.
+    pub(super) fn billed_key(&self) -> Option<KeyId> {
+        self.key().or_else(|| self.session_token()?.key)
+    }
+
+    /// Its credential, as the directory records it with a new session.
+    pub(super) fn recorded(&self) -> directory::Credential {
+        let subject = match &self.credential {
+            Credential::Key(_) => None,
+            Credential::Token(subject, _) => Some(Arc::clone(subject)),
+            Credential::Approved(..) | Credential::Session(..) => Some(self.subject().into()),
+        };
+        directory::Credential {
+            key: self.billed_key(),
+            subject,
         }
     }
 

@@ -154,10 +154,10 @@ pub(crate) fn serve<J: SessionService>(
             call.run(&mut exchange, &mut draining).await
         };
         match &ending {
-            Ending::Fault(fault) if log.tenant.is_none() && fault.row().blame == Blame::Client => {
+            Ending::Fault(fault) if log.caller.is_none() && fault.row().blame == Blame::Client => {
                 connection.debt.grows();
             }
-            _ if log.tenant.is_some() => connection.debt.shrinks(),
+            _ if log.caller.is_some() => connection.debt.shrinks(),
             _ => {}
         }
         // A reset after the response has begun is ordinary use.

@@ -99,11 +99,13 @@ impl<J: SessionService> Call<'_, J> {
             } else {
                 self.log.started_at()
             };
+            self.log.admitted_at = Some(began);
             let (reach, is_named) = (caller.reach(), name.is_some());
             let private = admit::any_private(&catalog, &terms.versions);
             let request = CallRequest {
                 tenant: caller.tenant,
                 owner: caller.owner,
+                credential: caller.recorded(),
                 reach,
                 private,
                 client: self.origin.peer.ip(),

@@ -34,6 +34,7 @@ pub use serve::{
 };
 
 use crate::relay;
+use crate::traffic::Traffic;
 use arc_swap::ArcSwap;
 use catalogs::Catalogs;
 use copies::Copies;
@@ -46,6 +47,7 @@ use pontoon_net::clock;
 use pontoon_net::tls::Tls;
 use pontoon_proto::cluster::JoinTokens;
 use pontoon_proto::grpc::code_name;
+use pontoon_proto::grpc::strip_code;
 use pontoon_proto::id::{GroupId, NodeBoot, NodeId};
 use pontoon_proto::peer as pb;
 use pontoon_raft::group::Group;
@@ -138,6 +140,7 @@ struct Inner {
     pings: Pings,
     copies: Copies,
     usage: Usage,
+    traffic: Traffic,
     catalogs: Catalogs,
     records: second_cluster::Records,
 }
@@ -160,6 +163,7 @@ impl Peers {
             pings: Pings::default(),
             copies: Copies::new(),
             usage: Usage::default(),
+            traffic: Traffic::default(),
             records: second_cluster::Records::default(),
             catalogs: Catalogs::default(),
         }));
@@ -353,6 +357,24 @@ impl Peers {
         })
     }
 
+    /// The calls of each function here, and the recent failures at other nodes.
+    pub fn traffic(&self) -> &Traffic {
+        &self.0.traffic
+    }
+
+    /// Requests a node's calls of the last hour. The envelope is filled in here.
+    pub fn traffic_at(
+        &self,
+        to: NodeId,
+        mut request: pb::TrafficRequest,
+        within: Duration,
+    ) -> BoxFuture<'static, Result<pb::TrafficReply, Unreachable>> {
+        request.envelope = Some(self.envelope());
+        self.call(to, Class::Rest, within, |channel| async move {
+            peer_client(channel).traffic(request).await
+        })
+    }
+
     /// Passes a message on to a sidecar that is attached to `to`. The envelope is filled in here.
     pub fn pass(
         &self,
@@ -405,7 +427,10 @@ impl Peers {
         let answered = opened.map(|opened| match opened {
             Ok(frames) => frames.boxed(),
             // An older build doesn't know the wish.
-            Err(error) if error.unsent || error.cause.starts_with("InvalidArgument") => {
+            Err(error)
+                if error.unsent
+                    || strip_code(&error.cause, tonic::Code::InvalidArgument).is_some() =>
+            {
                 let refused = pb::RelayAnswer {
                     refused: error.cause,
                     ..pb::RelayAnswer::default()

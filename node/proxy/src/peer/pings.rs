@@ -5,6 +5,7 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use pontoon_net::clock;
 use pontoon_net::tasks;
+use pontoon_proto::grpc::strip_code;
 use pontoon_proto::id::NodeId;
 use pontoon_proto::peer::NodeState;
 use pontoon_raft::group::network::Unreachable;
@@ -147,7 +148,8 @@ impl Peers {
             said.clear(&peer.name);
             return;
         };
-        let refused = error.cause.starts_with("FailedPrecondition") && self.0.me.at.boot > 0;
+        let refused = strip_code(&error.cause, tonic::Code::FailedPrecondition).is_some()
+            && self.0.me.at.boot > 0;
         if refused && said.is_new(&peer.name, &error.cause) {
             tracing::warn!(
                 node = peer.name,
@@ -203,7 +205,7 @@ pub(super) fn start(peers: &Peers) {
             let peers = Peers(inner);
             let known = peers.known();
             peers.0.pings.table().retain(|node, _| known.contains(node));
-            join_all(known.into_iter().map(|node| {
+            let failures = join_all(known.into_iter().map(|node| {
                 let peers = &peers;
                 async move {
                     let asked = clock::now();
@@ -218,14 +220,20 @@ pub(super) fn start(peers: &Peers) {
                             asked,
                             state: reply.state,
                         };
-                        (beat, reply.calls)
+                        (beat, (reply.calls, reply.failures))
                     });
-                    let (beat, calls) = beat.ok().unzip();
-                    peers.0.usage.hear(node, calls.unwrap_or_default());
+                    let (beat, counts) = beat.ok().unzip();
+                    let (calls, failures) = counts.unwrap_or_default();
+                    peers.0.usage.hear(node, calls);
                     peers.0.pings.note(node, beat);
+                    (node, failures)
                 }
             }))
             .await;
+            peers
+                .0
+                .traffic
+                .set_failures_elsewhere(failures.into_iter().collect());
         }
     });
 }

@@ -323,6 +323,7 @@ impl Peer for PeerService {
                 .and_then(|(node, age)| self.peers.0.copies.hear(node, age)),
             says_regions: true,
             calls: self.peers.0.usage.own(),
+            failures: self.peers.0.traffic.own_failures(),
             regions_applied: self
                 .cluster
                 .as_ref()
@@ -440,6 +441,18 @@ impl Peer for PeerService {
         self.peers
             .admit(caller, request.get_ref().envelope.as_ref())?;
         Ok(Response::new((self.handlers.closes)(request.get_ref())))
+    }
+
+    async fn traffic(
+        &self,
+        request: Request<pb::TrafficRequest>,
+    ) -> Result<Response<pb::TrafficReply>, Status> {
+        let caller = request.extensions().get::<Caller>();
+        self.peers
+            .admit(caller, request.get_ref().envelope.as_ref())?;
+        Ok(Response::new(
+            self.peers.0.traffic.history(request.get_ref()),
+        ))
     }
 
     async fn hand_over(

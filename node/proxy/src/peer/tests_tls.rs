@@ -46,7 +46,7 @@ impl Node {
         loop {
             let cause = peers.ping(OTHER, WITHIN).await.unwrap_err().cause;
             // A connection in clear text breaks under the first messages before its cause is known.
-            if !cause.starts_with("Un") && !cause.starts_with("Cancelled") {
+            if !cause.starts_with("UN") && !cause.starts_with("CANCELLED") {
                 return cause;
             }
             assert!(clock::now() < give_up, "{cause}");

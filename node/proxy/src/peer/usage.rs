@@ -113,6 +113,22 @@ impl Usage {
         u64::from(here) + self.elsewhere(of)
     }
 
+    /// All counts above 0, summed over all nodes.
+    pub fn totals(&self) -> BTreeMap<Counted, u64> {
+        let state = self.lock();
+        let own = state.own.iter().map(|(of, count)| (of, count.now));
+        let others = state
+            .others
+            .values()
+            .flatten()
+            .map(|(of, said)| (of, said.now));
+        let mut totals = BTreeMap::new();
+        for (of, count) in own.chain(others).filter(|(_, count)| *count > 0) {
+            *totals.entry(*of).or_default() += u64::from(count);
+        }
+        totals
+    }
+
     /// What has begun at other nodes since the last question.
     pub(crate) fn begun_elsewhere(&self) -> BTreeMap<Counted, u64> {
         std::mem::take(&mut self.lock().fresh)

@@ -254,47 +254,48 @@ impl<'a> Control<'a> {
         port.close_links(self.hello.worker);
         loop {
             tokio::select! {
-                () = port.stop.cancelled() => return Ok(StreamEnd::NodeStopping),
-                () = self.sender.closed() => return Ok(StreamEnd::SidecarClosed),
-                () = replaced.cancelled() => return Ok(StreamEnd::Replaced),
-                () = silence.expired() => return Ok(StreamEnd::Silent),
-                received = inbound.message() => match received {
-                    Ok(Some(received)) => {
-                        (self.received, silence) = (clock::now(), self.silence_timer());
-                        if let Some(end) = received.message.and_then(|message| self.handle(message)) {
-                            return Ok(end);
+                            () = port.stop.cancelled() => return Ok(StreamEnd::NodeStopping),
+                            () = self.sender.closed() => return Ok(StreamEnd::SidecarClosed),
+                            () = replaced.cancelled() => return Ok(StreamEnd::Replaced),
+                            () = silence.expired() => return Ok(StreamEnd::Silent),
+                            received = inbound.message() => match received {
+                                Ok(Some(received)) => {
+                                    (self.received, silence) = (clock::now(), self.silence_timer());
+                                    if let Some(end) = received.message.and_then(|message| self.handle(message)) {
+                                        return Ok(end);
+                                    }
+                                }
+                                Ok(None) => return Ok(StreamEnd::SidecarClosed),
+                                Err(_) => return Ok(StreamEnd::Broken),
+                            },
+                            Ok(()) = boots.changed() => {
+                                port.tickets.set_boot(*boots.borrow_and_update());
+                                attaching = Some(self.propose_attach());
+                            }
+                            Some(attached) = OptionFuture::from(attaching.as_mut()) => {
+                                attaching = None;
+                                match attached {
+                                    Err((Reason::Unavailable, _)) => check.reset_after(ATTACH_RETRY_DELAY),
+                                    attached => attached?,
+                                }
+                            }
+                            _ = ping.tick() => self.send_ping(),
+                            _ = sync.tick() => {
+                                if self.key.check(&port.directories, port.at().node, &self.hello) {
+                                    return Ok(StreamEnd::KeyInvalid);
+                                }
+                                self.sync_status();
+                                self.sync_slots();
+            self.sync_contact();
+                                port.keep_links(self.hello.worker, self.hello.idle_links);
+                            }
+                            _ = check.tick() => {
+                                self.send_nodes();
+                                if attaching.is_none() && !self.is_in_replica() {
+                                    attaching = Some(self.propose_attach());
+                                }
+                            }
                         }
-                    }
-                    Ok(None) => return Ok(StreamEnd::SidecarClosed),
-                    Err(_) => return Ok(StreamEnd::Broken),
-                },
-                Ok(()) = boots.changed() => {
-                    port.tickets.set_boot(*boots.borrow_and_update());
-                    attaching = Some(self.propose_attach());
-                }
-                Some(attached) = OptionFuture::from(attaching.as_mut()) => {
-                    attaching = None;
-                    match attached {
-                        Err((Reason::Unavailable, _)) => check.reset_after(ATTACH_RETRY_DELAY),
-                        attached => attached?,
-                    }
-                }
-                _ = ping.tick() => self.send_ping(),
-                _ = sync.tick() => {
-                    if self.key.check(&port.directories, port.at().node, &self.hello) {
-                        return Ok(StreamEnd::KeyInvalid);
-                    }
-                    self.sync_status();
-                    self.sync_contact();
-                    port.keep_links(self.hello.worker, self.hello.idle_links);
-                }
-                _ = check.tick() => {
-                    self.send_nodes();
-                    if attaching.is_none() && !self.is_in_replica() {
-                        attaching = Some(self.propose_attach());
-                    }
-                }
-            }
         }
     }
 
@@ -315,8 +316,19 @@ impl<'a> Control<'a> {
             grace_ms: self.grace().unwrap_or_default().as_millis() as u64,
             round_trip_us: self.heartbeat.round_trip().as_micros() as u64,
             connected_sessions: self.connected_sessions().filter(|_| has_quorum),
+            drained: self.is_drained().filter(|_| has_quorum),
         };
         try_send(&self.sender, node_message::Message::Ping(ping));
+    }
+
+    /// Whether an operator has drained the worker.
+    fn is_drained(&self) -> Option<bool> {
+        Some(
+            self.replica()?
+                .worker(self.hello.worker)?
+                .draining
+                .contains(&DrainReason::Operator),
+        )
     }
 
     /// The number of sessions that have a client connection, if the sidecar waits for those to drain.
@@ -441,6 +453,26 @@ impl<'a> Control<'a> {
                 }
             };
             self.probe = Some(tasks::spawn(tasks::Kind::Worker, "link-probe", probe));
+        }
+    }
+
+    /// Proposes the version's number of slots if the worker has another. Only the first of the worker's nodes does.
+    fn sync_slots(&mut self) {
+        self.hello.refresh_slots(&*self.port.directories);
+        let (worker, slots, Some(replica)) = (self.hello.worker, self.hello.slots, self.replica())
+        else {
+            return;
+        };
+        if let Some(known) = replica.worker(worker)
+            && known.slots != slots
+            && replica.contact(worker).is_some()
+            && replica.attached(known).next() == self.attached
+        {
+            propose::once(
+                &self.port.directories,
+                self.hello.region,
+                Command::ResizeWorker { worker, slots },
+            );
         }
     }
 

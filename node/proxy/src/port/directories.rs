@@ -63,6 +63,9 @@ pub trait Directories: Send + Sync + 'static {
     /// How long an unreachable worker of a version keeps its sessions and streams, by the local replica.
     fn grace(&self, version: VersionId) -> Duration;
 
+    /// A version's current slots per worker, by the local replica.
+    fn slots(&self, version: VersionId) -> Option<u32>;
+
     /// The cluster's incarnation. If there is one, the entry format has workers' keys, health and grace periods.
     fn incarnation(&self) -> Option<[u8; 16]>;
 

@@ -28,7 +28,10 @@ pub(super) struct AcceptedHello {
     pub(super) worker: WorkerId,
     pub(super) region: RegionId,
     pub(super) name: String,
+    /// The smaller of the version's slots and `slots_max`.
     pub(super) slots: u32,
+    /// The sidecar's own limit.
+    slots_max: u32,
     /// The number of idle links to keep ready.
     pub(super) idle_links: u32,
     pub(super) grant: Grant,
@@ -47,6 +50,13 @@ pub(super) struct AcceptedHello {
 }
 
 impl AcceptedHello {
+    /// Applies the version's current number of slots.
+    pub(super) fn refresh_slots(&mut self, directories: &dyn Directories) {
+        if let Some(slots) = directories.slots(self.grant.version) {
+            self.slots = slots.clamp(1, self.slots_max);
+        }
+    }
+
     /// The command that records the attach.
     pub(super) fn attach(&self, at: NodeBoot, stream: u64) -> Command {
         Command::AttachWorker {
@@ -181,9 +191,9 @@ pub(super) async fn accept_hello(
             .ok_or_else(|| malformed(MALFORMED_SESSION))?;
         held.insert(id, (session.generation, session.binding_index));
     }
-    let wanted = match hello.slots {
-        0 => grant.slots,
-        slots => slots.min(grant.slots),
+    let slots_max = match hello.slots {
+        0 => SLOTS_MAX,
+        slots => slots.min(SLOTS_MAX),
     };
     let mut name = printable(&hello.name);
     name.truncate(NAME_MAX);
@@ -196,7 +206,8 @@ pub(super) async fn accept_hello(
         worker,
         region,
         name,
-        slots: wanted.clamp(1, SLOTS_MAX),
+        slots: grant.slots.clamp(1, slots_max),
+        slots_max,
         // Stateless calls share their tunnels, and rarely need a new one.
         idle_links: match grant.stateless {
             true => 0,

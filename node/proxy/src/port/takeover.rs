@@ -30,7 +30,7 @@ pub(super) async fn predecessor(
     let deadline = clock::now() + PREDECESSOR_WAIT;
     let mut directory = read_directory(directories, hello.region).await?;
     let mut candidates: Vec<WorkerId> = directory
-        .workers_of_process(process, hello.grant.version, hello.slots)
+        .workers_of_process(process, hello.grant.version)
         .collect();
     loop {
         candidates.retain(|id| directory.worker(*id).is_some());

@@ -179,12 +179,28 @@ impl Sessions {
                 binding,
                 lasted_ms,
                 name,
+                account,
             } => {
-                // One node of all says so.
+                // Only the leader logs it, so that each session has one line.
                 if let Some(Binding { worker, .. }) = binding
                     && group.leads()
                 {
-                    tracing::info!(session = %id, ?reason, lasted_ms, %worker, "a session has ended");
+                    let catalog = self.0.cluster.catalog().state();
+                    let account = account.as_deref();
+                    let key = account.and_then(|account| account.credential.key);
+                    let subject = account.and_then(|account| account.credential.subject.as_deref());
+                    tracing::info!(
+                        session = %id,
+                        ?reason,
+                        lasted_ms,
+                        %worker,
+                        tenant = account.map(|account| display(account.tenant)),
+                        function = account.map(|account| display(account.function)),
+                        version = account.map(|account| display(account.version)),
+                        subject = subject.or_else(|| Some(&*catalog.key(key?)?.subject)),
+                        key = key.map(display),
+                        "a session has ended"
+                    );
                 }
                 let lasted = Duration::from_millis(lasted_ms);
                 self.note_end(

@@ -1,9 +1,10 @@
 //! The files and the data of the console (O-CON-1). Simulated nodes listen beyond loopback, so it requires a token.
 
 use crate::support::{
-    HttpResponse, assert_contains, body, create_key, deploy, header, single_node,
+    HttpResponse, assert_contains, body, create_key, deploy, header, open_session, rows,
+    single_node,
 };
-use pontoon_sim::{Client, Cluster, Node, Sidecar, Sim, run};
+use pontoon_sim::{Client, Cluster, Node, Sidecar, Sim, run, secs};
 use serde_json::Value;
 
 /// A client of the console of one node.
@@ -47,7 +48,7 @@ fn o_con_1_page_and_assets_are_served() {
             .split('"')
             .filter(|part| part.starts_with("/console/"))
             .collect();
-        assert_eq!(assets.len(), 3, "{assets:?}");
+        assert_eq!(assets.len(), 4, "{assets:?}");
         for asset in assets {
             assert_eq!(console.request("GET", asset).await.status(), 200, "{asset}");
         }
@@ -68,6 +69,51 @@ fn o_con_1_overview_filters_workers() {
         assert_eq!(overview["nodes"]["total"], 3, "{overview}");
         assert_eq!(overview["workers"]["total"], 2, "{overview}");
         assert_eq!(overview["workers"]["found"], 1, "{overview}");
+    });
+}
+
+#[test]
+fn o_con_1_headline_and_graphs_cover_the_whole_cluster() {
+    run(async |sim| {
+        let cluster = Cluster::start(&sim, &Cluster::ONE_REGION).await;
+        let (function, _sidecar) = deploy(&cluster).await;
+        let console = Console::as_viewer(&sim, cluster.node("n1")).await;
+        let get = async |path| {
+            serde_json::from_str::<Value>(body(&console.request("GET", path).await)).expect("JSON")
+        };
+        let await_headline = async |level: &str, text: &str| {
+            let check = async || {
+                let verdict = get("/console/look").await["verdict"].take();
+                let matches = verdict["level"] == level
+                    && verdict["text"]
+                        .as_str()
+                        .is_some_and(|all| all.starts_with(text));
+                if matches { Ok(verdict) } else { Err(verdict) }
+            };
+            sim.retry(secs(15), text, check).await
+        };
+        open_session(&sim, &cluster.node("n2"), &function.headers(&[])).await;
+        await_headline("good", "Calls are being served").await;
+        let graphs = get("/console/graphs").await;
+        let points = rows(&graphs["functions"][&function.function]);
+        assert_eq!(
+            points
+                .iter()
+                .filter(|point| point[0].as_f64() > Some(0.0))
+                .count(),
+            1,
+            "{graphs}"
+        );
+
+        cluster.node("n2").kill();
+        assert_eq!(
+            await_headline("warn", "Calls are being served, but").await["stale"],
+            ""
+        );
+        sim.advance(secs(10)).await;
+        assert_eq!(get("/console/graphs").await["missing"][0], "n2");
+        cluster.node("n3").kill();
+        assert_ne!(await_headline("bad", "No quorum").await["stale"], "");
     });
 }
 

@@ -30,29 +30,35 @@ fn o_liv_1_running_nodes_are_live_and_ready() {
 }
 
 #[test]
-fn o_wrn_1_health_names_a_function_while_its_calls_wait_without_a_worker() {
+fn o_wrn_1_health_names_a_function_while_its_calls_wait_or_fail() {
     run(async |sim| {
         let cluster = Cluster::start(&sim, &Cluster::THREE_REGIONS).await;
         let (entry, other) = (cluster.node("us-east-1"), cluster.node("us-west-1"));
         let client = Client::new(&sim);
-        for (name, flag) in [("sessions", "--private"), ("calls", "--stateless")] {
-            let function = Function::create(&cluster, name, &[flag, "--wait", "8s"]).await;
-            let headers = function.headers(&[]);
-            let call = client.http1(entry.address("client"), "GET", "/", &headers, "");
+        let await_warning = async |name: &str, counts: &str| {
             let warning =
-                format!("warning: function {name} has no ready worker for 1 waiting call: ");
+                format!("warning: function {name} has no ready worker: {counts} in 5 min");
             let is_named = async || {
                 await_healthy(&sim, &other)
                     .await
                     .contains(&warning)
                     .then_some(())
             };
-            let (response, ()) =
-                tokio::join!(call, sim.within(secs(5), "the function is named", is_named));
+            sim.within(secs(5), &warning, is_named).await;
+        };
+        for (name, flag) in [("sessions", "--private"), ("calls", "--stateless")] {
+            let function = Function::create(&cluster, name, &[flag, "--wait", "8s"]).await;
+            let headers = function.headers(&[]);
+            let call = client.http1(entry.address("client"), "GET", "/", &headers, "");
+            let (response, ()) = tokio::join!(call, await_warning(name, "1 call waits, 0 failed"));
             assert_eq!(response.expect("a response").status(), 504);
-            let is_over = async || other.command(&["cluster", "health", "--strict"]).await;
-            sim.retry(secs(5), "the warning has ended", is_over).await;
+            await_warning(name, "0 calls wait, 1 failed").await;
         }
+        sim.advance(secs(6 * 60)).await;
+        other
+            .command(&["cluster", "health", "--strict"])
+            .await
+            .expect("the warnings have ended");
     });
 }
 
@@ -93,7 +99,7 @@ fn health_reports_a_dead_node_until_it_restarts() {
         await_log(
             &sim,
             &node.process(),
-            &["another node is silent node=us-east-1"],
+            &["peer is unresponsive node=us-east-1"],
         )
         .await;
 

@@ -15,8 +15,8 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use std::collections::BTreeSet;
 
-/// The newest format that this build reads. Format 2 added the rules of trusts, private versions, grace periods, interfaces, aliases and keys that mint; an export
-/// without them is written in format 1, which 0.2.0 reads.
+/// The newest format that this build reads. Format 2 added the rules of trusts, private versions, grace periods, interfaces,
+/// aliases, names and placements of versions, and keys that mint. An export without them is written in format 1, which 0.2.0 reads.
 const FORMAT: u32 = 2;
 
 /// The first field. Its value is the format, and no other file has it.
@@ -125,6 +125,10 @@ pub(super) struct Version {
     pub(super) regions: Regions,
     #[serde(default, skip_serializing_if = "is_default")]
     pub(super) interface: Option<Interface>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(super) name: Option<String>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(super) packs: bool,
 }
 
 /// Where sessions of a version may live: [`Spill`] with names.
@@ -162,11 +166,11 @@ pub(super) struct Key {
 /// A hash, in hexadecimal digits.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub(super) struct Hash(pub(super) [u8; 32]);
+pub(in crate::admin) struct Hash(pub(in crate::admin) [u8; 32]);
 
 impl From<Hash> for String {
     fn from(Hash(bytes): Hash) -> String {
-        bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+        pontoon_net::text::hex(&bytes)
     }
 }
 
@@ -235,6 +239,8 @@ impl Version {
             protect_ms: catalog.protect(version.id).as_millis() as u64,
             affinity: catalog.affinity(version.id).map(str::to_owned),
             private: catalog.private(version.id),
+            name: catalog.version_name(version.id).map(str::to_owned),
+            packs: catalog.packs(version.id),
             interface: catalog
                 .interface(version.id)
                 .map(|one| Interface::clone(one)),
@@ -297,7 +303,11 @@ impl Export {
             .iter()
             .any(|tenant| !tenant.trust_rules.is_empty());
         let is_newer = |version: &Version| {
-            version.private || version.grace_ms.is_some() || version.interface.is_some()
+            version.private
+                || version.grace_ms.is_some()
+                || version.interface.is_some()
+                || version.name.is_some()
+                || version.packs
         };
         let has_aliases = self
             .functions

@@ -7,35 +7,29 @@ mod plan;
 #[cfg(test)]
 mod tests;
 
+pub(super) use file::Hash;
+
 use super::access::Caller;
-use super::read::hex;
-use super::write::Written;
+use super::steps::{PART, in_background};
 use super::{Context, GROUP_WAIT};
 use file::Export;
 use futures::StreamExt as _;
 use plan::Plan;
 use pontoon_ctl::aside;
 use pontoon_net::clock;
+use pontoon_net::text::hex;
 use pontoon_proto::admin as pb;
 use pontoon_proto::cluster::shown;
 use pontoon_proto::grpc::Replies;
 use pontoon_raft::catalog::Catalog;
-use pontoon_raft::catalog::command::{Command, SETTINGS_FORMAT};
+use pontoon_raft::catalog::command::SETTINGS_FORMAT;
 use std::io;
 use std::path::Path;
-use std::time::Duration;
-use tokio::time::Instant;
-use tonic::{Response, Status, Streaming};
 
-/// Bytes of the file in one message, far below the 4 MiB that clients take.
-const PART: usize = 64 << 10;
+use tonic::{Response, Status, Streaming};
 
 /// The largest file that is taken, in bytes: a key takes 300, so about 800,000 keys.
 const FILE_MAX: usize = 256 << 20;
-
-/// How long after its beginning an import takes a further step; the client sends the file again for the rest. The last
-/// step may take 7 s, and all of it has to fit into `ANSWER_MAX`.
-const STEPS_WITHIN: Duration = Duration::from_secs(15);
 
 /// Number of conflicts in an answer: whoever has more must look at something else than single records.
 const CONFLICTS_MAX: usize = 1_000;
@@ -114,41 +108,9 @@ impl Context {
         if first.dry_run || !reply.conflicts.is_empty() {
             return Ok(Response::new(reply));
         }
-        let (written, finished) = self.take(&caller, plan.steps, began).await?;
+        let (written, finished) = self.write_steps(&caller, plan.steps, began).await?;
         reply.unfinished = !finished;
         Ok(written.with(reply))
-    }
-
-    /// Writes the steps of a plan, as far as there is time; whether that was enough.
-    async fn take(
-        &self,
-        caller: &Caller,
-        steps: Vec<Vec<Command>>,
-        began: Instant,
-    ) -> Result<(Written, bool), Status> {
-        let all = steps.len();
-        let mut last = None;
-        for (taken, step) in steps.into_iter().enumerate() {
-            if taken > 0 && began.elapsed() > STEPS_WITHIN {
-                break;
-            }
-            let index = self.propose(caller, Command::All(step), "catalog").await;
-            let index = index.map_err(|status| match taken {
-                0 => status,
-                _ => Status::new(
-                    status.code(),
-                    format!(
-                        "{taken} of {all} steps are done, and importing the same file again goes on from there; {}",
-                        status.message()
-                    ),
-                ),
-            })?;
-            last = Some((index, taken + 1 == all));
-        }
-        match last {
-            Some((index, finished)) => Ok((self.spread(caller, index).await, finished)),
-            None => Ok((Written::default(), true)),
-        }
     }
 }
 
@@ -179,15 +141,6 @@ fn planned(
     let plan = Plan::new(catalog, &export, actor);
     let reply = reply(&plan, &export);
     Ok((plan, reply))
-}
-
-/// Runs something that takes long for a large catalog, and must not hold up anybody's call.
-async fn in_background<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, Status> + Send + 'static,
-) -> Result<T, Status> {
-    pontoon_net::tasks::blocking(work)
-        .await
-        .map_err(|_| Status::internal("a bug: see the node's log"))?
 }
 
 fn part(file: &[u8]) -> pb::ExportCatalogPart {

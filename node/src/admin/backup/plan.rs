@@ -8,24 +8,18 @@
 //! before its limits, weights and regions are set.
 
 use super::file::{self, Export, Regions};
+use crate::admin::steps::Steps;
 use pontoon_proto::id::{FunctionId, TenantId, VersionId};
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::{
-    Command, Function, Key, KeyKind, KeyTimes, Limit, LimitChange, Limited, Reply, Setting, Spill,
-    Tenant, Version, VersionState,
+    Command, Entity, Function, Key, KeyKind, KeyTimes, Limit, LimitChange, Limited, Reply, Setting,
+    Spill, Tenant, Version, VersionState,
 };
-use pontoon_raft::codec;
 use pontoon_raft::machine::Machine as _;
 use serde::Serialize;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
-
-/// Number of commands and bytes in a step, beyond which no further group is added: as many commands as the log puts into
-/// one entry, and a quarter of its bytes. The largest group, a function with 1,000 guests and 100 weighted versions, has
-/// about 200 KB.
-const STEP_COMMANDS: usize = 256;
-const STEP_BYTES: usize = 128 << 10;
 
 /// Maximum length of a value in the text of a conflict, in characters.
 const VALUE_MAX: usize = 100;
@@ -56,10 +50,11 @@ impl Plan {
             actor: actor.to_owned(),
             absent: BTreeSet::new(),
             regions: BTreeMap::new(),
-            bytes: 0,
+            steps: Steps::default(),
             plan: Plan::default(),
         };
         planner.run(export);
+        planner.plan.steps = planner.steps.into_entries();
         let word = |text: &str| {
             text.chars()
                 .filter(char::is_ascii_graphic)
@@ -85,8 +80,7 @@ struct Planner {
     absent: BTreeSet<Uuid>,
     /// Regions that this cluster doesn't have, with the number of versions that name them.
     regions: BTreeMap<String, usize>,
-    /// Size of the last step.
-    bytes: usize,
+    steps: Steps,
     plan: Plan,
 }
 
@@ -276,6 +270,16 @@ impl Planner {
                     actor: self.actor.clone(),
                 }),
         );
+        group.extend(
+            version
+                .packs
+                .then(|| self.set(Setting::Pack(version.id), 1)),
+        );
+        group.extend(version.name.clone().map(|name| Command::Rename {
+            entity: Entity::Version(version.id),
+            name,
+            actor: self.actor.clone(),
+        }));
         let stateless = version.affinity.iter();
         group.extend(stateless.map(|affinity| Command::SetStateless {
             version: version.id,
@@ -409,7 +413,7 @@ impl Planner {
         let all = Command::All(group.clone());
         let text = match self.catalog.apply(0, now, all, &mut Vec::new()) {
             Reply::Done => {
-                self.put(group);
+                self.steps.push(group);
                 return true;
             }
             Reply::Conflict(text) => {
@@ -420,28 +424,11 @@ impl Planner {
                 format!("{text}: {instead}")
             }
             Reply::NotFound(text) | Reply::Invalid(text) | Reply::Refused(text) => text,
-            reply @ (Reply::Stale | Reply::Admitted { .. }) => format!("{reply:?}"),
+            reply @ (Reply::Stale | Reply::Admitted { .. }) => reply.to_string(),
         };
         self.absent.insert(id);
         self.plan.conflicts.push(format!("{noun} {id}: {text}"));
         false
-    }
-
-    fn put(&mut self, group: Vec<Command>) {
-        let bytes = codec::encode(&group).map_or(STEP_BYTES, |group| group.len());
-        let room = self.plan.steps.last().is_some_and(|step| {
-            step.len() + group.len() <= STEP_COMMANDS && self.bytes + bytes <= STEP_BYTES
-        });
-        match self.plan.steps.last_mut() {
-            Some(step) if room => {
-                step.extend(group);
-                self.bytes += bytes;
-            }
-            _ => {
-                self.plan.steps.push(group);
-                self.bytes = bytes;
-            }
-        }
     }
 
     /// Adds a conflict for each field in which a record that is there differs from the file.
@@ -524,7 +511,7 @@ fn shown(value: Option<&Value>) -> String {
 /// What to do about a field that differs.
 fn remedy(noun: &str, field: &str) -> String {
     let verbs = match (noun, field) {
-        ("tenant" | "function", "name") => "rename",
+        ("tenant" | "function" | "version", "name") => "rename",
         ("tenant", "suspended") => "suspend` or `resume",
         ("tenant" | "version", "limit") => "limit",
         ("tenant", "trusts" | "trust_rules") => "trust` or `distrust",
@@ -535,6 +522,7 @@ fn remedy(noun: &str, field: &str) -> String {
         ("version", "grace_ms") => "grace",
         ("version", "regions") => "regions",
         ("version", "state") => "set-state",
+        ("version", "policy" | "packs") => "set",
         _ => return "it can't be changed: import into a cluster that lacks this one".to_owned(),
     };
     format!("make it the same with `pontoon {noun} {verbs}`, and import again")

@@ -1,10 +1,11 @@
 //! The cluster as the page shows it: all of it in sums, and a bounded part of it in lists.
 
-use crate::admin;
+use super::verdict::{Facts, Verdict};
+use crate::admin::{self, FunctionStatus};
 use pontoon_ctl::findings::{Problem, Seen};
 use pontoon_net::clock;
 use pontoon_proto::admin as pb;
-use pontoon_proto::id::{RequestId, VersionId, WorkerId};
+use pontoon_proto::id::{FunctionId, RequestId, VersionId, WorkerId};
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::directory::{Directory, Session};
 use serde::Serialize;
@@ -28,6 +29,27 @@ pub(super) struct Look {
     warnings: Vec<Finding>,
     regions: Vec<Region>,
     missing: Option<&'static str>,
+    verdict: Verdict,
+    /// Those that need attention come first, then those with workers.
+    functions: Vec<FunctionRow>,
+}
+
+#[derive(Serialize)]
+struct FunctionRow {
+    id: FunctionId,
+    name: String,
+    tenant: String,
+    /// `down`, `failing`, `busy`, `serving` or `no worker`.
+    state: &'static str,
+    #[serde(flatten)]
+    status: FunctionStatus,
+}
+
+/// The texts in the page's search fields.
+pub(super) struct Searches<'a> {
+    pub(super) functions: &'a str,
+    pub(super) workers: &'a str,
+    pub(super) sessions: &'a str,
 }
 
 /// What one cure is for.
@@ -63,6 +85,8 @@ pub(super) struct Page<'a> {
     unix_ms: u64,
     /// The first thing that a cluster without workers still needs: tenant, function, version, worker.
     missing: Option<&'a str>,
+    verdict: &'a Verdict,
+    functions: Rows<&'a FunctionRow>,
     problems: Rows<&'a Finding>,
     warnings: Rows<&'a Finding>,
     regions: &'a [Region],
@@ -114,7 +138,9 @@ impl Look {
         let catalog = admin.catalog();
         let mut nodes = admin.list_nodes().nodes;
         nodes.retain(|node| node.standing != "removed");
-        let mut workers = admin.list_workers("")?.workers;
+        let mut workers = admin
+            .list_workers(&pb::ListWorkersRequest::default())?
+            .workers;
         // Those that somebody may have to look at come first, then the fullest.
         workers.sort_by_key(|worker| {
             let free = worker.slots.saturating_sub(worker.slots_used);
@@ -126,10 +152,13 @@ impl Look {
             workers,
         };
         let cluster = admin.show_cluster();
+        let (functions, problems) = (functions(admin, &catalog), findings(seen.problems(None)));
         Ok(Look {
+            verdict: verdict(&seen, &functions, problems.len()),
+            functions,
             regions: regions(admin, &catalog, &cluster, &seen),
             missing: missing(&catalog, &seen),
-            problems: findings(seen.problems(None)),
+            problems,
             warnings: findings(cluster.warnings.iter().map(Problem::from).collect()),
             unix_ms: clock::unix_ms(),
             cluster,
@@ -138,7 +167,7 @@ impl Look {
     }
 
     /// The page's part of it, with the workers and sessions that fit these searches.
-    pub(super) fn page(&self, admin: &admin::Context, workers: &str, sessions: &str) -> Page<'_> {
+    pub(super) fn page(&self, admin: &admin::Context, searches: &Searches<'_>) -> Page<'_> {
         let catalog = admin.catalog();
         let directories: Vec<_> = admin.cluster.regions();
         let directories: Vec<_> = directories.iter().map(|(_, group)| group.state()).collect();
@@ -152,8 +181,37 @@ impl Look {
             regions: &self.regions,
             nodes: Rows::first(self.seen.nodes.iter(), ROWS),
             groups: Rows::first(self.seen.groups.iter(), ROWS),
-            workers: self.workers(&catalog, workers),
-            sessions: self.sessions(&catalog, &directories, sessions),
+            workers: self.workers(&catalog, searches.workers),
+            verdict: &self.verdict,
+            functions: self.functions(searches.functions),
+            sessions: self.sessions(&catalog, &directories, searches.sessions),
+        }
+    }
+
+    /// The functions that the page shows for a search.
+    pub(super) fn function_ids(&self, search: &str) -> Vec<FunctionId> {
+        self.functions(search)
+            .rows
+            .iter()
+            .map(|row| row.id)
+            .collect()
+    }
+
+    fn functions(&self, search: &str) -> Rows<&FunctionRow> {
+        let (search, id) = (search.trim().to_lowercase(), search.trim().parse().ok());
+        let fits = |row: &&FunctionRow| {
+            id == Some(row.id)
+                || [&*row.name, &row.tenant, row.state]
+                    .iter()
+                    .any(|text| text.to_lowercase().contains(&search))
+        };
+        let mut rows: Vec<&FunctionRow> = self.functions.iter().filter(fits).collect();
+        let found = Some(rows.len());
+        rows.truncate(ROWS);
+        Rows {
+            total: self.functions.len(),
+            found,
+            rows,
         }
     }
 
@@ -167,6 +225,7 @@ impl Look {
                     .iter()
                     .any(|text| text.to_lowercase().contains(&search))
                 || worker.version_id.starts_with(&search)
+                || worker.function_id == search
                 || function(worker).to_lowercase().contains(&search)
         };
         let found: Vec<&pb::Worker> = self.seen.workers.iter().filter(fits).collect();
@@ -181,7 +240,7 @@ impl Look {
         }
     }
 
-    /// The sessions whose ids begin so, and those of workers whose name or id has it. Neither walks all sessions.
+    /// The sessions whose ids begin with the search, and those of workers with that name, id or function. Neither walks all sessions.
     fn sessions(
         &self,
         catalog: &Catalog,
@@ -195,8 +254,12 @@ impl Look {
             .iter()
             .map(|worker| (&*worker.id, &*worker.name))
             .collect();
-        let fits = |(id, name): &(&&str, &&str)| {
-            id.starts_with(&search) || name.to_lowercase().contains(&search)
+        let fits = |worker: &&pb::Worker| {
+            worker.id.starts_with(&search)
+                || worker.function_id == search
+                || [&worker.name, &worker.function]
+                    .iter()
+                    .any(|name| name.to_lowercase().contains(&search))
         };
         let mut rows = Vec::new();
         for directory in directories {
@@ -217,8 +280,8 @@ impl Look {
             let room = ROWS - rows.len();
             rows.extend(by_id(directory, &search).take(room).map(row));
             if !search.is_empty() {
-                let workers = names.iter().filter(fits);
-                let workers = workers.filter_map(|(id, _)| id.parse::<WorkerId>().ok());
+                let workers = self.seen.workers.iter().filter(fits);
+                let workers = workers.filter_map(|worker| worker.id.parse::<WorkerId>().ok());
                 let theirs = workers.flat_map(|worker| directory.sessions_of(worker));
                 rows.extend(theirs.take(ROWS - rows.len()).map(row));
             }
@@ -230,6 +293,69 @@ impl Look {
             rows,
         }
     }
+}
+
+fn functions(admin: &admin::Context, catalog: &Catalog) -> Vec<FunctionRow> {
+    const STATES: [&str; 5] = ["down", "failing", "busy", "serving", "no worker"];
+    let statuses = admin::function_statuses(&admin.cluster, &admin.peers);
+    let rows = catalog.functions().map(|function| {
+        let status = statuses.get(&function.id).copied().unwrap_or_default();
+        let applies = [
+            status.is_down(),
+            status.is_failing(),
+            status.waiting > 0,
+            status.workers_ready > 0,
+        ];
+        let rank = applies
+            .iter()
+            .position(|applies| *applies)
+            .unwrap_or(applies.len());
+        let tenant = catalog
+            .tenant(function.tenant)
+            .map(|tenant| tenant.name.clone())
+            .unwrap_or_default();
+        (
+            rank,
+            FunctionRow {
+                id: function.id,
+                name: function.name.clone(),
+                tenant,
+                state: STATES[rank],
+                status,
+            },
+        )
+    });
+    let mut rows: Vec<_> = rows.collect();
+    rows.sort_by(|(rank, row), (other_rank, other)| {
+        (rank, &row.name).cmp(&(other_rank, &other.name))
+    });
+    rows.into_iter().map(|(_, row)| row).collect()
+}
+
+fn verdict(seen: &Seen, functions: &[FunctionRow], problems: usize) -> Verdict {
+    let (catalog, regions): (Vec<_>, Vec<_>) =
+        seen.groups.iter().partition(|group| group.number == 0);
+    let named = |state| {
+        functions
+            .iter()
+            .filter(|row| row.state == state)
+            .map(|row| row.name.as_str())
+            .collect()
+    };
+    let facts = Facts {
+        regions: regions.len(),
+        regions_without_quorum: regions
+            .iter()
+            .filter(|group| !group.connected)
+            .map(|group| group.name.as_str())
+            .collect(),
+        catalog_lacks_quorum: catalog.iter().any(|group| !group.connected),
+        functions_down: named("down"),
+        functions_failing: named("failing"),
+        workers_ready: functions.iter().map(|row| row.status.workers_ready).sum(),
+        problems,
+    };
+    facts.verdict()
 }
 
 /// Problems with the same cure are one finding.

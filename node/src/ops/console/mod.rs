@@ -1,20 +1,23 @@
 //! The console: one page that shows the cluster, live and read only (contract O-CON-1).
 //!
 //! The page, its style and its script are in the binary, beside this file. They ask for JSON: [`look`] has the cluster's
-//! state, `lately` what has happened, `explain` what became of one session. Each answer is bounded, whatever the cluster's
+//! state with its [`verdict`], [`graphs`] the calls of the last hour, `lately` what has happened, `explain` what became of one session. Each answer is bounded, whatever the cluster's
 //! size. [`door`] says who may see it.
 
 mod door;
+mod graphs;
 mod look;
+mod verdict;
 
 use crate::admin;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use door::{Door, Verdict};
+use graphs::Graphs;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, Uri, header, request};
 use http_body_util::Full;
-use look::Look;
+use look::{Look, Searches};
 use pontoon_proto::admin as pb;
 use serde::Serialize;
 use std::collections::HashMap;
@@ -25,7 +28,7 @@ use tokio::time::Instant;
 use tonic::{Code, Status};
 
 /// What belongs to the page, by its path.
-const FILES: [(&str, &str, &str); 4] = [
+const FILES: [(&str, &str, &str); 5] = [
     ("/", "text/html; charset=utf-8", include_str!("page.html")),
     (
         "/console/page.css",
@@ -36,6 +39,11 @@ const FILES: [(&str, &str, &str); 4] = [
         "/console/page.js",
         "text/javascript; charset=utf-8",
         include_str!("page.js"),
+    ),
+    (
+        "/console/graphs.mjs",
+        "text/javascript; charset=utf-8",
+        include_str!("graphs.mjs"),
     ),
     (
         "/console/icon.svg",
@@ -63,6 +71,8 @@ pub struct Console {
     door: Door,
     look: Shared<Look>,
     lately: Shared<Lately>,
+    /// With the search whose functions they have.
+    graphs: Shared<(String, Graphs)>,
 }
 
 /// An answer that all viewers share while it is fresh. Who comes while it is made waits for it.
@@ -88,6 +98,7 @@ impl Console {
             door,
             look: Mutex::default(),
             lately: Mutex::default(),
+            graphs: Mutex::default(),
         }
     }
 
@@ -147,9 +158,22 @@ impl Console {
                 let look = shared(&self.look, FRESH, Look::at(&self.admin)).await;
                 look.map_or_else(
                     |status| failure(&status),
-                    |look| json(&look.page(&self.admin, asked("workers"), asked("sessions"))),
+                    |look| {
+                        json(&look.page(
+                            &self.admin,
+                            &Searches {
+                                functions: asked("functions"),
+                                workers: asked("workers"),
+                                sessions: asked("sessions"),
+                            },
+                        ))
+                    },
                 )
             }
+            "/console/graphs" => self
+                .graphs(asked("functions"))
+                .await
+                .map_or_else(|status| failure(&status), |graphs| json(&graphs.1)),
             "/console/lately" => {
                 let lately = shared(&self.lately, LATELY_FRESH, self.ask_lately()).await;
                 lately.map_or_else(|status| failure(&status), |lately| json(&*lately))
@@ -160,6 +184,23 @@ impl Console {
             }
             _ => text(StatusCode::NOT_FOUND, "not found"),
         }
+    }
+
+    async fn graphs(&self, search: &str) -> Result<Arc<(String, Graphs)>, Status> {
+        self.graphs
+            .lock()
+            .await
+            .take_if(|(_, last)| last.0 != search);
+        let gather = async {
+            let functions = shared(&self.look, FRESH, Look::at(&self.admin))
+                .await?
+                .function_ids(search);
+            Ok((
+                search.to_owned(),
+                Graphs::gather(&self.admin, &functions).await,
+            ))
+        };
+        shared(&self.graphs, LATELY_FRESH, gather).await
     }
 
     async fn ask_lately(&self) -> Result<Lately, Status> {

@@ -1,11 +1,13 @@
-// Shows the cluster, and looks again every two seconds while somebody can see it.
+// Shows the cluster, and refreshes it every two seconds while the page is visible.
 //
-// Names and reasons come from anybody: they are only ever set as text, never as markup.
-"use strict";
+// Names and reasons are untrusted: they are only ever set as text, never as markup.
+import { graph, sparkline } from "/console/graphs.mjs";
 
 const EVERY = 2000;
 const LATELY_EVERY = 10000;
+const GRAPHS_EVERY = 5000;
 const ANSWER_WITHIN = 10000;
+const LISTS = ["functions", "workers", "sessions"];
 
 const $ = (id) => document.getElementById(id);
 
@@ -26,8 +28,8 @@ const count = (number) => number.toLocaleString("en");
 const several = (number, noun) => `${count(number)} ${noun}${number === 1 ? "" : "s"}`;
 
 function trip(us) {
-  if (us === null) return "no answer";
-  if (us === 0) return "here";
+  if (us === null) return "no response";
+  if (us === 0) return "local";
   return us < 10000 ? `${(us / 1000).toFixed(1)} ms` : `${Math.round(us / 1000)} ms`;
 }
 
@@ -93,6 +95,32 @@ function amount({ total, found, rows }) {
   return found !== null && found < total ? `${count(found)} of ${count(total)}${shown}` : count(total) + shown;
 }
 
+/** A cell that links to a section, and searches there. */
+function link(text, section, search) {
+  return [[text, search], () => {
+    const anchor = make("a", "link", text);
+    anchor.href = `#${section}`;
+    anchor.title = `Show ${section}`;
+    anchor.addEventListener("click", () => {
+      $(`find-${section}`).value = search;
+      turn();
+    });
+    return anchor;
+  }];
+}
+
+const slots = ({ slots_used, slots }) => [[slots_used, slots], ([used, all]) => use(used, all)];
+
+/** The slots in use, which link to their sessions. */
+function slotsLink(row) {
+  const [values, maker] = link("", "sessions", row.id);
+  return [[values, row.slots_used, row.slots], () => {
+    const anchor = maker();
+    anchor.append(use(row.slots_used, row.slots));
+    return anchor;
+  }];
+}
+
 function standing(node) {
   if (node.standing === "dead") return ["dead", , "bad"];
   if (!node.reachable) return ["not reachable", , "bad"];
@@ -100,17 +128,24 @@ function standing(node) {
   return node.ready ? ["ready", , "good"] : ["not ready", , "warn"];
 }
 
-function health({ problems, warnings, nodes, workers, groups }) {
-  const all = problems.total;
+function health({ verdict: { level, text, stale }, problems, warnings, functions, nodes, workers }) {
   const verdict = $("verdict");
-  const sums = [several(nodes.total, "node"), several(groups.total, "group"), several(workers.total, "worker")];
-  if (warnings.total) sums.push(several(warnings.total, "warning"));
-  const text = all ? `${several(all, "thing")} to do` : `Healthy: ${sums.join(", ")}`;
   if (verdict.textContent !== text) verdict.textContent = text;
-  verdict.className = all ? "bad" : "good";
-  document.title = all ? `(${all}) Pontoon` : "Pontoon";
+  verdict.className = level;
+  const sums = [several(functions.total, "function"), several(workers.total, "worker"), several(nodes.total, "node")];
+  if (problems.total) sums.push(several(problems.total, "problem"));
+  if (warnings.total) sums.push(several(warnings.total, "warning"));
+  $("summary").textContent = sums.join(", ");
+  document.title = level === "good" ? "Pontoon" : `${text} – Pontoon`;
+  markStale(stale);
   findings($("problems"), problems);
   findings($("warnings"), warnings);
+}
+
+/** Dims the data and shows the reason; an empty reason means that the data is current. */
+function markStale(reason) {
+  document.body.classList.toggle("stale", reason !== "");
+  if ($("stale").textContent !== reason) $("stale").textContent = reason;
 }
 
 /** Fills a list of problems or warnings, if they have changed. */
@@ -125,7 +160,7 @@ function findings(list, { rows }) {
   }));
 }
 
-/** A group of fewer than three voters outlives nothing by design. */
+/** A group of fewer than three voters tolerates no failure by design. */
 function lossesLeft({ failure_tolerance: left, voters }) {
   if (left < 0) return ["no quorum", , "bad"];
   return [left, , left || voters.length < 3 ? "" : "warn"];
@@ -133,37 +168,61 @@ function lossesLeft({ failure_tolerance: left, voters }) {
 
 /** What a cluster without workers needs next. */
 function firstSteps(missing) {
-  const steps = ["tenant", "function", "version", "worker"];
   $("start").hidden = missing === null;
-  steps.forEach((step, at) => {
-    const next = steps.indexOf(missing);
-    $(`step-${step}`).className = at < next ? "done" : at === next ? "next" : "";
-  });
+  $("step-publish").className = missing === "worker" ? "done" : "next";
+  $("step-worker").className = missing === "worker" ? "next" : "";
 }
 
 const state = (text) => [text, , ["ready", "bound", "held"].includes(text) ? "" : "warn"];
 const id = (text) => [text, , "id soft"];
 
+const FUNCTION_STATES = { down: "bad", failing: "warn", busy: "warn", serving: "good", "no worker": "soft" };
+
+/** The last response of each kind. They arrive separately, and the functions' section needs both. */
+const latest = { look: null, graphs: null };
+
+function showFunctions() {
+  const { look: { functions }, graphs } = latest;
+  title("functions", "Functions", amount(functions));
+  fill("functions", functions.rows.map((row) => [
+    link(row.name, "functions", row.id),
+    row.tenant,
+    [row.state, , FUNCTION_STATES[row.state]],
+    link(`${count(row.workers_ready)} of ${count(row.workers)}`, "workers", row.id),
+    slotsLink(row),
+    [count(row.waiting), , row.waiting ? "warn" : "soft"],
+    ...["rate", "errors", "latency"].map((kind) => [graphs?.functions[row.id] ?? [], (points) => sparkline(kind, points)]),
+  ]), functions.total ? "No function matches this search." : "No functions yet.");
+  if (!graphs) return;
+  const only = functions.total > 1 && functions.found === 1 ? functions.rows[0] : null;
+  const points = only ? graphs.functions[only.id] ?? graphs.total.map(() => [0, 0, null, null]) : graphs.total;
+  for (const figure of $("graphs").children) graph(figure, points, graphs.from_unix_ms);
+  const missing = graphs.missing.length ? ` Calls at ${graphs.missing.join(", ")} are missing: no response.` : "";
+  $("graphs-scope").replaceChildren(`Last hour, ${only ? only.name : "all functions"}, all nodes.`, make("span", "warn", missing));
+}
+
 function show(look) {
   health(look);
   firstSteps(look.missing);
+  latest.look = look;
+  showFunctions();
   title("regions", "Regions", count(look.regions.length));
   fill("regions", look.regions.map((region) => [
     region.name,
     [trip(region.rtt_us), , region.rtt_us === null ? "bad" : ""],
-    [[region.slots_used, region.slots], ([used, all]) => use(used, all)],
+    slots(region),
     count(region.sessions),
     [count(region.waiting), , region.waiting ? "warn" : "soft"],
     `${count(region.workers_ready)} of ${count(region.workers)}`,
     region.survive === "region" ? "a region" : "a zone",
-  ]), "No region yet: the first nodes are finding each other.");
+  ]), "No regions yet: the initial members are discovering each other.");
   title("groups", "Groups", count(look.groups.total));
   fill("groups", look.groups.rows.map((group) => [
     group.name,
     group.leader || ["none", , "bad"],
     lossesLeft(group),
     group.voters.join(", "),
-  ]), "No group yet.");
+  ]), "No groups yet.");
   title("nodes", "Nodes", amount(look.nodes));
   const told = (node, values) => values.map((value) => (node.reachable ? value : ""));
   fill("nodes", look.nodes.rows.map((node) => [
@@ -180,31 +239,31 @@ function show(look) {
       count(node.groups_led),
       node.build,
     ]),
-  ]), "No node yet.");
+  ]), "No nodes yet.");
   title("workers", "Workers", amount(look.workers));
   fill("workers", look.workers.rows.map((worker) => [
     worker.name || worker.id,
     state(worker.state),
-    [[worker.slots_used, worker.slots], ([used, all]) => use(used, all)],
-    worker.function,
+    slotsLink(worker),
+    link(worker.function, "functions", worker.function_id),
     worker.region,
     worker.attached_at.join(", "),
     worker.round_trip_ms === null ? "" : trip(Math.max(100, 1000 * worker.round_trip_ms)),
     count(worker.resumed_tunnels),
     id(worker.id),
-  ]), look.workers.total ? "No worker fits this search." : "No worker is attached.");
+  ]), look.workers.total ? "No worker matches this search." : "No worker is attached.");
   title("sessions", "Sessions", amount(look.sessions));
   fill("sessions", look.sessions.rows.map((session) => [
     [session.request_id, explainer, "id"],
     state(session.state),
-    session.worker || session.worker_id,
+    session.worker_id ? link(session.worker || session.worker_id, "workers", session.worker_id) : "",
     session.worker_id ? session.slot : "",
-    session.function,
+    link(session.function, "functions", session.function_id),
     session.tenant,
     session.region,
     session.entered_at.join(", "),
-  ]), look.sessions.total ? "No session fits this search. One that has ended can still be explained by its whole id." : "No session is open.");
-  $("from").textContent = `Cluster ${look.cluster.slice(0, 8)}, as node ${look.node} sees it.`;
+  ]), look.sessions.total ? "No session matches this search. To explain a session that has ended, enter its full ID." : "No session is open.");
+  $("from").textContent = `Cluster ${look.cluster.slice(0, 8)}, as seen by node ${look.node}.`;
 }
 
 function explainer(request) {
@@ -215,12 +274,12 @@ function explainer(request) {
 }
 
 function showLately({ audit, closes, unheard }, now) {
-  title("lately", "Changes", "by operators and the autopilot");
+  title("lately", "Audit log", "changes by operators and the autopilot");
   fill("lately", audit.reverse().map((entry) => [
     entry.time_unix_ms ? [entry.time_unix_ms, clock] : "",
     entry.subject || entry.actor,
     entry.what,
-  ]), "Nothing has changed yet.");
+  ]), "No changes yet.");
   title("closes", "Closed connections", unheard.length ? `without ${unheard.join(", ")}` : "of workers and sidecars");
   fill("closes", closes.map((close) => [
     // Whole seconds, so that an entry stays as it is from one look to the next.
@@ -228,7 +287,7 @@ function showLately({ audit, closes, unheard }, now) {
     close.request_id ? [close.request_id, explainer, "id"] : "a sidecar's control stream",
     [close.reason.replaceAll("_", " ") + (close.text ? `: ${close.text}` : "")],
     close.node,
-  ]), "Nothing has closed lately.");
+  ]), "No recently closed connections.");
 }
 
 /** Asks the node; fails with a text for people. */
@@ -242,7 +301,7 @@ async function ask(what, search) {
 async function explain(request) {
   const dialog = $("explain");
   $("explain-id").textContent = request;
-  $("explain-summary").textContent = "Asking all nodes";
+  $("explain-summary").textContent = "Querying all nodes";
   for (const part of ["facts", "happenings", "unheard"]) $(`explain-${part}`).replaceChildren();
   if (!dialog.open) dialog.showModal();
   try {
@@ -262,7 +321,7 @@ async function explain(request) {
     $("explain-happenings").append(...told.happenings.map((one) =>
       make("li", "", clock(one.time_unix_ms), make("span", "soft", one.node), make("span", "", one.text))));
     if (told.unheard.length) {
-      $("explain-unheard").textContent = `These nodes did not answer, and what they know is missing: ${told.unheard.join(", ")}`;
+      $("explain-unheard").textContent = `These nodes did not respond, so their events are missing: ${told.unheard.join(", ")}`;
     }
   } catch (error) {
     $("explain-summary").textContent = error.message;
@@ -272,34 +331,53 @@ async function explain(request) {
 let timer;
 let heard = Date.now();
 let latelyAt = 0;
+let graphsAt = 0;
+let graphsSearch = "";
 
-/** One look, and the next one later. A search begins another turn at once. */
+const searchFields = () => Object.fromEntries(LISTS.map((list) => [list, $(`find-${list}`).value]));
+
+async function refreshGraphs(functions) {
+  if (functions === graphsSearch && Date.now() - graphsAt < GRAPHS_EVERY) return;
+  [graphsAt, graphsSearch] = [Date.now(), functions];
+  const graphs = await ask("graphs", { functions });
+  if (functions !== graphsSearch) return;
+  latest.graphs = graphs;
+  if (latest.look) showFunctions();
+}
+
+/** Refreshes the page and schedules the next refresh. A search starts another turn immediately. */
 async function turn() {
   clearTimeout(timer);
-  const searches = { workers: $("find-workers").value, sessions: $("find-sessions").value };
+  const searches = searchFields();
   const live = $("live");
   try {
     const look = await ask("look", searches);
     heard = Date.now();
-    // A later turn shows what is searched now.
-    const isNewest = searches.workers === $("find-workers").value && searches.sessions === $("find-sessions").value;
-    if (isNewest) show(look);
+    // If a search has changed meanwhile, a later turn shows its result.
+    if (JSON.stringify(searches) === JSON.stringify(searchFields())) show(look);
     if (live.className || live.textContent !== "Live") [live.className, live.textContent] = ["", "Live"];
+    refreshGraphs(searches.functions).catch(() => (graphsAt = 0));
     if (Date.now() - latelyAt > LATELY_EVERY) {
       latelyAt = Date.now();
       ask("lately").then((lately) => showLately(lately, look.unix_ms), () => (latelyAt = 0));
     }
   } catch (error) {
-    const text = `No answer since ${new Date(heard).toLocaleTimeString("en-GB")}`;
+    const time = new Date(heard).toLocaleTimeString("en-GB");
+    const text = `No response since ${time}`;
     [live.className, live.title] = ["late", error.message];
-    if (live.textContent !== text) live.textContent = text;
+    if (live.textContent !== text) {
+      live.textContent = text;
+      [$("verdict").className, $("verdict").textContent] = ["bad", "Status unknown: this node does not respond"];
+      document.title = "Status unknown – Pontoon";
+      markStale(`The data on this page is from ${time}. Try the console of another node.`);
+    }
   }
   clearTimeout(timer);
   if (!document.hidden) timer = setTimeout(turn, EVERY);
 }
 
-for (const field of ["find-workers", "find-sessions"]) {
-  $(field).addEventListener("input", () => {
+for (const list of LISTS) {
+  $(`find-${list}`).addEventListener("input", () => {
     clearTimeout(timer);
     timer = setTimeout(turn, 200);
   });

@@ -105,7 +105,6 @@ fn a_renamed_tenant_keeps_its_id_and_frees_its_name() {
     assert_eq!(world.say(rename(function, "sum")), Reply::Done);
     assert_eq!(world.state.function(FUNCTION).unwrap().name, "sum");
     assert!(refused(world.say(rename(function, ""))).contains("1 to 128"));
-    assert!(refused(world.say(rename(Entity::Version(VERSION), "x"))).contains("no names"));
 }
 
 #[test]

@@ -289,6 +289,15 @@ fn commands() -> Vec<Command> {
             secret: TokenSecret([8; 32]),
             rotated_by: Some(actor()),
         },
+        Command::ChangePolicy {
+            version: VersionId(id(4)),
+            change: PolicyChange {
+                slots: Some(8),
+                wait_ms: Some(1_000),
+                ..PolicyChange::default()
+            },
+            actor: actor(),
+        },
     ]
 }
 
@@ -302,6 +311,7 @@ fn needs_access_format(command: &Command) -> bool {
             | Command::LockNames { .. }
             | Command::UnlockNames { .. }
             | Command::SetTokenSecret { .. }
+            | Command::ChangePolicy { .. }
     )
 }
 
@@ -560,6 +570,7 @@ fn values_keep_their_places_in_the_log() {
         Setting::Private(VersionId(id(1))),
         Setting::Grace(VersionId(id(1))),
         Setting::MayMint(KeyId(id(1))),
+        Setting::Pack(VersionId(id(1))),
     ]);
     assert_variant_order(&[
         SessionKey::Query("a".into()),

@@ -35,6 +35,7 @@ fn h_4_a_slot_that_changes_hands_in_one_entry_does_so_under_a_higher_binding_ind
     assert_eq!(third.index >> 16, entry);
     let ended = Effect::Ended {
         name: None,
+        account: None,
         id: session(1),
         reason: EndReason::Released,
         binding: Some(first),

@@ -12,6 +12,7 @@ mod model;
 mod names;
 mod oracle;
 mod pins;
+mod placement;
 mod rules;
 mod script;
 mod turns;

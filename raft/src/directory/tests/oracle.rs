@@ -249,9 +249,13 @@ impl Oracle {
             Command::Share { open, .. }
             | Command::Own { open, .. }
             | Command::OpenedBy { open, .. }
+            | Command::WithCredential { open, .. }
             | Command::Named { open, .. } => self.run(&open),
             // The model's scripts avoid no workers; `avoid.rs` tests that.
             Command::Avoid { open, .. } => self.run(&open),
+            // `placement.rs` tests these.
+            Command::Pack { open } => self.run(&open),
+            Command::ResizeWorker { .. } => Reply::Done,
             // The model's scripts have no keys; `access.rs` tests them.
             Command::Admit { attach, .. } => self.run(&attach),
             Command::SetWorkerKey { .. }

@@ -146,6 +146,18 @@ fn commands() -> Vec<Command> {
             function: super::names::FUNCTION,
             epoch: 7,
         },
+        Command::ResizeWorker { worker, slots: 8 },
+        Command::Pack {
+            open: Box::new(Command::Tick),
+        },
+        Command::WithCredential {
+            open: Box::new(Command::Tick),
+            id,
+            credential: Credential {
+                key: Some(OLD),
+                subject: Some("alice".into()),
+            },
+        },
     ]
 }
 

@@ -4,6 +4,7 @@ use crate::admission::{CallRequest, Reach};
 use pontoon_proto::id::{RequestId, VersionId};
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::directory::command::{Command, NameClaim};
+use pontoon_raft::machine::ACCESS_FORMAT;
 use std::sync::Arc;
 
 /// Wraps the `Open` of session `id` in the commands that record them.
@@ -34,6 +35,18 @@ pub(super) fn wrap(
             open: Box::new(open),
             id,
             subject: owner,
+        };
+    }
+    if catalog.packs(version) {
+        open = Command::Pack {
+            open: Box::new(open),
+        };
+    }
+    if catalog.format() >= ACCESS_FORMAT {
+        open = Command::WithCredential {
+            open: Box::new(open),
+            id,
+            credential: request.credential.clone(),
         };
     }
     if let Some(name) = &request.name {

@@ -207,6 +207,10 @@ impl Directories for Seen {
         pontoon_raft::machine::GRACE_DEFAULT
     }
 
+    fn slots(&self, _version: VersionId) -> Option<u32> {
+        None
+    }
+
     fn incarnation(&self) -> Option<[u8; 16]> {
         Some([5; 16])
     }

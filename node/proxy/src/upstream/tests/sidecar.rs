@@ -149,6 +149,7 @@ pub(super) fn settings(worker: &Worker, nodes: &[&Node]) -> Settings {
         health_port: None,
         silence: Duration::from_secs(300),
         on_end: None,
+        on_drain: None,
         ops: None,
         drain_timeout: Duration::from_secs(60),
         worker_wait: None,

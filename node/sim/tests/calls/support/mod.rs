@@ -13,6 +13,7 @@ pub use authority::Authority;
 pub use fixture::{Fixture, Key};
 pub use http2::{Http, Reply};
 pub use provider::{Provider, trust};
+pub use server::serve;
 
 use pontoon_sim::{Function, Response, millis};
 use serde_json::Value;

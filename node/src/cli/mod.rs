@@ -3,7 +3,11 @@
 //!
 //! Only results go to stdout; everything else goes to stderr.
 
-use crate::{boot, demo, dev, manual};
+mod manual;
+#[cfg(test)]
+mod reference;
+
+use crate::{boot, demo, dev};
 use clap::{CommandFactory as _, Parser};
 use clap_complete::Shell;
 use pontoon_ctl::exit::{Code, Failure};

@@ -8,7 +8,7 @@ use roff::{Roff, bold, roman};
 const NAME: &str = "pontoon";
 
 /// The script with which a shell completes the command.
-pub(crate) fn completion(shell: Shell, command: &Command) -> String {
+pub(super) fn completion(shell: Shell, command: &Command) -> String {
     let mut shown = Command::new(NAME).subcommands(visible(command).cloned());
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut shown, NAME, &mut script);
@@ -16,7 +16,7 @@ pub(crate) fn completion(shell: Shell, command: &Command) -> String {
 }
 
 /// The manual page: each command with a line. Their options are many, and `pontoon help` has them.
-pub(crate) fn page(command: &Command) -> String {
+pub(super) fn page(command: &Command) -> String {
     let mut page = Roff::new();
     page.control("TH", ["PONTOON", "1"])
         .control("SH", ["NAME"])
@@ -45,7 +45,7 @@ fn list(page: &mut Roff, path: &str, command: &Command) {
 }
 
 /// The commands that people are told of.
-fn visible(command: &Command) -> impl Iterator<Item = &Command> {
+pub(super) fn visible(command: &Command) -> impl Iterator<Item = &Command> {
     command.get_subcommands().filter(|one| !one.is_hide_set())
 }
 

@@ -1,0 +1,170 @@
+//! `pontoon apply` and `pontoon catalog show`. The node validates the file and computes the diff.
+
+use super::exit::{Code, Failure};
+use super::nouns::{Apply, CatalogVerb, Output};
+use super::reply::{CommandResult, into_reply, note};
+use super::table::{json, printable};
+use super::{aside, client};
+use futures::stream;
+use pontoon_net::text;
+use pontoon_proto::admin as pb;
+use std::io::{self, Read};
+use std::path::Path;
+
+/// The maximum size of a catalog file: about 200,000 keys.
+pub const FILE_MAX: usize = 32 << 20;
+
+/// The bytes of the file in one message: half of what nodes accept.
+const PART: usize = 128 << 10;
+
+pub(super) async fn apply(options: Apply) -> CommandResult {
+    let (api, name) = (&options.api, options.file.display().to_string());
+    let file = read(&options.file)
+        .map_err(|error| Failure::new(Code::Usage, format!("cannot read {name}: {error}")))?;
+    let lacks_consent = options.prune && !options.yes && !options.dry_run;
+    let first = pb::ApplyCatalogPart {
+        file: Vec::new(),
+        dry_run: options.dry_run || lacks_consent,
+        prune: options.prune,
+    };
+    let mut client = client::connect(api).await?;
+    let mut send = async || {
+        let rest = file.chunks(PART).map(|file| pb::ApplyCatalogPart {
+            file: file.to_vec(),
+            ..Default::default()
+        });
+        let parts: Vec<_> = [first.clone()].into_iter().chain(rest).collect();
+        into_reply(api, client.apply_catalog(stream::iter(parts)).await)
+    };
+    // The first response has the whole diff.
+    let mut reply = send().await?;
+    while reply.unfinished && reply.errors.is_empty() {
+        note("a part of the file is applied; continuing with the rest");
+        let rest = send().await?;
+        (reply.unfinished, reply.errors) = (rest.unfinished, rest.errors);
+    }
+    let answer = match api.output {
+        Output::Json => json(&reply),
+        Output::Table | Output::Wide if reply.errors.is_empty() => diff(&reply),
+        Output::Table | Output::Wide => String::new(),
+    };
+    if !reply.errors.is_empty() {
+        let outcome = if reply.changes.is_empty() {
+            "nothing was changed"
+        } else {
+            "it is applied only in part"
+        };
+        let errors = reply
+            .errors
+            .iter()
+            .map(|pb::FileError { line, key, text }| {
+                let key = if key.is_empty() {
+                    String::new()
+                } else {
+                    format!("{key}: ")
+                };
+                format!("\n{}", printable(&format!("{name}:{line}: {key}{text}")))
+            });
+        let text = format!(
+            "{name} is invalid, so {outcome}:{}",
+            errors.collect::<String>()
+        );
+        return Err(Failure {
+            answer,
+            ..Failure::new(Code::Usage, text)
+        });
+    }
+    if lacks_consent {
+        let text = "nothing was changed: --prune revokes keys and deletes records permanently, so it needs --yes";
+        return Err(Failure {
+            answer,
+            ..Failure::new(Code::Usage, text)
+        });
+    }
+    if reply.unlisted > 0 {
+        note(&format!(
+            "{} record(s) of these tenants are not in the file; --prune --dry-run lists them",
+            reply.unlisted
+        ));
+    }
+    if options.dry_run {
+        note("dry run: nothing was changed");
+    }
+    Ok(answer)
+}
+
+/// Reads a file or standard input as UTF-8 without a byte-order mark.
+fn read(path: &Path) -> io::Result<Vec<u8>> {
+    let source: Box<dyn Read> = match aside::is_stream(path) {
+        true => Box::new(io::stdin()),
+        false => Box::new(std::fs::File::open(path)?),
+    };
+    let mut file = Vec::new();
+    match source.take(FILE_MAX as u64 + 1).read_to_end(&mut file)? {
+        0..=FILE_MAX => Ok(text::unmarked(file)),
+        _ => Err(io::Error::other(format!(
+            "it exceeds {} MiB: split it by tenant",
+            FILE_MAX >> 20
+        ))),
+    }
+}
+
+fn diff(reply: &pb::ApplyCatalogReply) -> String {
+    let mut lines = Vec::new();
+    for change in &reply.changes {
+        let sign = match change.action.as_str() {
+            "create" => '+',
+            "remove" => '-',
+            _ => '~',
+        };
+        lines.push(format!("{sign} {} {}", change.kind, change.name));
+        for pb::FieldChange {
+            field,
+            before,
+            after,
+        } in &change.fields
+        {
+            let [old, new] =
+                [before, after].map(|value| if value.is_empty() { "(default)" } else { value });
+            lines.push(match sign {
+                '~' => format!("    {field}: {old} -> {new}"),
+                _ => format!("    {field} = {before}{after}"),
+            });
+        }
+    }
+    match (reply.changes.len(), reply.more_changes) {
+        (0, _) => lines.push("no changes".to_owned()),
+        (_, 0) => {}
+        (_, more) => lines.push(format!("and {more} more changes")),
+    }
+    lines.iter().map(|line| printable(line) + "\n").collect()
+}
+
+pub(super) async fn catalog(CatalogVerb::Show { tenant, api }: CatalogVerb) -> CommandResult {
+    let mut client = client::connect(&api).await?;
+    let request = pb::ShowCatalogRequest {
+        tenant: tenant.unwrap_or_default(),
+    };
+    let mut parts = into_reply(&api, client.show_catalog(request).await)?;
+    let mut file = Vec::new();
+    while let Some(part) = parts
+        .message()
+        .await
+        .map_err(|status| client::failure(&api, &status))?
+    {
+        file.extend(part.file);
+    }
+    let text = String::from_utf8_lossy(&file).into_owned();
+    match api.output {
+        Output::Table | Output::Wide => Ok(text),
+        Output::Json => {
+            let table = text.parse::<toml::Table>().map_err(|error| {
+                Failure::new(
+                    Code::Bug,
+                    format!("the node sent invalid TOML: {}", error.message()),
+                )
+            })?;
+            Ok(json(&table))
+        }
+    }
+}

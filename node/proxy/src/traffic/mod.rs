@@ -1,0 +1,309 @@
+//! The calls of each function, as its callers experience them: for `/metrics`, `cluster health` and the console.
+//!
+//! Each node counts its own calls in memory. Pings carry the recent failures to the other nodes, and the console requests their
+//! [`history`]. [`render`] writes the metrics.
+
+mod history;
+mod render;
+
+pub use history::{MINUTES, Recent};
+pub use render::function_labels;
+
+use history::History;
+use parking_lot::{Mutex, MutexGuard};
+use pontoon_net::clock;
+use pontoon_net::metrics::Histogram;
+use pontoon_proto::id::{FunctionId, NodeId};
+use pontoon_proto::peer as pb;
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The maximum number of functions that are counted separately: up to 6 KB of memory each, and 1 KB in each scrape. A function
+/// leaves after an hour without calls.
+const FUNCTIONS_MAX: usize = 2_000;
+
+/// The maximum number of them with histograms of their own, which take 10 KB in each scrape.
+const HISTOGRAMS_MAX: usize = 200;
+
+/// The maximum number of functions in one message to another node.
+pub const REPORTED_MAX: usize = 100;
+
+/// The result of a call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Status {
+    Ok,
+    /// A 4xx status or its gRPC equivalent, from the node or the worker.
+    ClientError,
+    /// Rejected by a limit or a full queue.
+    Limited,
+    Cancelled,
+    /// The client left after it had waited for a worker.
+    Abandoned,
+    /// The node responded with a 5xx status: no worker in time, a lost worker, no quorum.
+    Unavailable,
+    /// The worker responded with a 5xx status or its gRPC equivalent, or its response broke off.
+    WorkerError,
+}
+
+impl Status {
+    /// In the order of the variants.
+    const LABELS: [&str; 7] = [
+        "ok",
+        "client_error",
+        "limited",
+        "cancelled",
+        "abandoned",
+        "unavailable",
+        "worker_error",
+    ];
+
+    fn is_failure(self) -> bool {
+        matches!(
+            self,
+            Status::Abandoned | Status::Unavailable | Status::WorkerError
+        )
+    }
+}
+
+/// A call that has ended.
+pub(crate) struct Finished {
+    /// Set once the caller is authorized for it, so that clients can't make up label values.
+    pub(crate) function: Option<FunctionId>,
+    pub(crate) status: Status,
+    pub(crate) duration: Duration,
+    /// The time until the worker's response headers.
+    pub(crate) first_byte: Option<Duration>,
+    /// The time that it waited for a slot and a tunnel.
+    pub(crate) queued: Option<Duration>,
+}
+
+/// The counts of one node. Clones share them.
+#[derive(Clone, Debug, Default)]
+pub struct Traffic(Arc<Mutex<State>>);
+
+#[derive(Debug, Default)]
+struct State {
+    functions: BTreeMap<FunctionId, Box<Counts>>,
+    /// Calls beyond [`FUNCTIONS_MAX`], and failures before the function was known.
+    other_calls: [u64; Status::LABELS.len()],
+    /// Calls of functions without histograms of their own.
+    other_histograms: Arc<Histograms>,
+    total: History,
+    /// The minute in which idle functions were last removed.
+    minute: u64,
+    /// The last report of each other node.
+    failures_elsewhere: BTreeMap<NodeId, Vec<pb::RecentCalls>>,
+}
+
+#[derive(Debug, Default)]
+struct Counts {
+    calls: [u64; Status::LABELS.len()],
+    histograms: Option<Arc<Histograms>>,
+    history: History,
+}
+
+#[derive(Debug, Default)]
+struct Histograms {
+    duration: Histogram,
+    first_byte: Histogram,
+    queued: Histogram,
+}
+
+impl State {
+    fn add_function(&mut self, id: FunctionId) {
+        if self.functions.len() < FUNCTIONS_MAX {
+            let with_histograms = self
+                .functions
+                .values()
+                .filter(|one| one.histograms.is_some())
+                .count();
+            let histograms = (with_histograms < HISTOGRAMS_MAX).then(Arc::default);
+            self.functions.insert(
+                id,
+                Box::new(Counts {
+                    histograms,
+                    ..Counts::default()
+                }),
+            );
+        }
+    }
+}
+
+impl Traffic {
+    pub(crate) fn record(&self, call: &Finished) {
+        let has_failed = call.status.is_failure();
+        if call.function.is_none() && !has_failed {
+            return;
+        }
+        let state = &mut *self.lock();
+        if let Some(id) = call.function.filter(|id| !state.functions.contains_key(id)) {
+            state.add_function(id);
+        }
+        state
+            .total
+            .record(state.minute, has_failed, call.first_byte);
+        let (calls, histograms) = match call.function.and_then(|id| state.functions.get_mut(&id)) {
+            Some(counts) => {
+                counts
+                    .history
+                    .record(state.minute, has_failed, call.first_byte);
+                (&mut counts.calls, counts.histograms.as_ref())
+            }
+            None => (&mut state.other_calls, None),
+        };
+        calls[call.status as usize] += 1;
+        let histograms = histograms.unwrap_or(&state.other_histograms);
+        histograms.duration.observe(call.duration);
+        call.first_byte
+            .inspect(|time| histograms.first_byte.observe(*time));
+        call.queued.inspect(|time| histograms.queued.observe(*time));
+    }
+
+    /// The functions with recent failures at this node, those with the most first.
+    pub(crate) fn own_failures(&self) -> Vec<pb::RecentCalls> {
+        let state = self.lock();
+        let recent = state
+            .functions
+            .iter()
+            .map(|(id, counts)| (id, counts.history.recent(state.minute)));
+        let mut failures: Vec<_> = recent.filter(|(_, recent)| recent.failed > 0).collect();
+        failures.sort_by_key(|(_, recent)| Reverse(recent.failed));
+        let reports = failures.into_iter().take(REPORTED_MAX);
+        reports
+            .map(|(id, Recent { calls, failed })| pb::RecentCalls {
+                function: id.to_bytes().to_vec().into(),
+                calls,
+                failed,
+            })
+            .collect()
+    }
+
+    /// Replaces the reports of other nodes with those of the latest round of pings.
+    pub(crate) fn set_failures_elsewhere(&self, reports: BTreeMap<NodeId, Vec<pb::RecentCalls>>) {
+        self.0.lock().failures_elsewhere = reports;
+    }
+
+    /// The functions with recent failures, summed over the nodes at which they have any.
+    pub fn failures(&self) -> BTreeMap<FunctionId, Recent> {
+        let own = self.own_failures();
+        let mut sums: BTreeMap<FunctionId, Recent> = BTreeMap::new();
+        for report in self
+            .0
+            .lock()
+            .failures_elsewhere
+            .values()
+            .flatten()
+            .chain(&own)
+        {
+            if let Some(sum) =
+                FunctionId::from_slice(&report.function).map(|id| sums.entry(id).or_default())
+            {
+                *sum = Recent {
+                    calls: sum.calls.saturating_add(report.calls),
+                    failed: sum.failed.saturating_add(report.failed),
+                };
+            }
+        }
+        sums
+    }
+
+    /// This node's calls of the last hour.
+    pub fn history(&self, request: &pb::TrafficRequest) -> pb::TrafficReply {
+        let state = self.lock();
+        let functions = request.functions.iter().take(REPORTED_MAX).map(|id| {
+            let counts = FunctionId::from_slice(id).and_then(|id| state.functions.get(&id));
+            counts
+                .map(|counts| counts.history.to_proto())
+                .unwrap_or_default()
+        });
+        pb::TrafficReply {
+            total: Some(state.total.to_proto()),
+            functions: functions.collect(),
+        }
+    }
+
+    /// Locks the state, and advances it to the current minute.
+    fn lock(&self) -> MutexGuard<'_, State> {
+        let minute = clock::unix_seconds() / 60;
+        let mut state = self.0.lock();
+        // Another thread may have read the clock later and locked first.
+        if minute != state.minute && minute + 1 != state.minute {
+            state.minute = minute;
+            state.total.expire(minute);
+            state
+                .functions
+                .retain(|_, counts| counts.history.expire(minute));
+        }
+        state
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use pontoon_raft::catalog::Catalog;
+
+    fn call(function: u128, status: Status) -> Finished {
+        let time = Duration::from_millis(2);
+        Finished {
+            function: Some(FunctionId(uuid::Uuid::from_u128(function))),
+            status,
+            duration: time,
+            first_byte: Some(time),
+            queued: None,
+        }
+    }
+
+    #[test]
+    fn label_values_are_bounded_and_no_call_is_lost() {
+        let traffic = Traffic::default();
+        for function in 0..FUNCTIONS_MAX + 7 {
+            traffic.record(&call(function as u128, Status::Ok));
+        }
+        let mut page = String::new();
+        traffic.render(&Catalog::new(), &mut page);
+        for (metric, series) in [
+            (
+                "pontoon_function_calls_total{",
+                (FUNCTIONS_MAX + 1) * Status::LABELS.len(),
+            ),
+            (
+                "pontoon_function_call_duration_seconds_count{",
+                HISTOGRAMS_MAX + 1,
+            ),
+        ] {
+            let samples = page.lines().filter(|line| line.starts_with(metric));
+            let values: Vec<usize> = samples
+                .map(|line| line.rsplit(' ').next().unwrap().parse().unwrap())
+                .collect();
+            assert_eq!(
+                (values.len(), values.iter().sum()),
+                (series, FUNCTIONS_MAX + 7),
+                "{metric}"
+            );
+        }
+    }
+
+    #[test]
+    fn failures_are_summed_over_nodes() {
+        let [here, there] = [(); 2].map(|()| Traffic::default());
+        for (traffic, function, status) in [
+            (&here, 1, Status::Unavailable),
+            (&there, 1, Status::Abandoned),
+            (&there, 1, Status::Ok),
+            (&there, 2, Status::ClientError),
+        ] {
+            traffic.record(&call(function, status));
+        }
+        here.set_failures_elsewhere([(NodeId(2), there.own_failures())].into());
+        assert_eq!(
+            Vec::from_iter(here.failures().into_values()),
+            [Recent {
+                calls: 3,
+                failed: 2
+            }]
+        );
+    }
+}

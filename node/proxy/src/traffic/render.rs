@@ -1,0 +1,100 @@
+//! The metrics of calls by function.
+
+use super::{Histograms, Status, Traffic};
+use pontoon_net::metrics::{Histogram, header, sample};
+use pontoon_proto::id::FunctionId;
+use pontoon_raft::catalog::Catalog;
+
+/// The value of `function` for calls that are not counted by their own.
+const OTHER: &str = "(other)";
+
+/// The labels of a function's series. A function that was deleted is named by its id.
+pub fn function_labels<'a>(
+    catalog: &'a Catalog,
+    id: FunctionId,
+    id_text: &'a str,
+) -> [(&'static str, &'a str); 3] {
+    let function = catalog.function(id);
+    let tenant = function.and_then(|function| catalog.tenant(function.tenant));
+    [
+        (
+            "function",
+            function.map_or(id_text, |function| &function.name),
+        ),
+        ("tenant", tenant.map_or("", |tenant| &tenant.name)),
+        ("function_id", id_text),
+    ]
+}
+
+impl Traffic {
+    /// Writes the metrics, with the names that the catalog has now.
+    pub fn render(&self, catalog: &Catalog, out: &mut String) {
+        // Calls wait for the lock, so nothing is formatted while it is held.
+        let rows: Vec<_> = {
+            let state = self.lock();
+            let functions = state
+                .functions
+                .iter()
+                .map(|(id, counts)| (Some(*id), counts.calls, counts.histograms.clone()));
+            functions
+                .chain([(
+                    None,
+                    state.other_calls,
+                    Some(state.other_histograms.clone()),
+                )])
+                .collect()
+        };
+        let ids: Vec<String> = rows
+            .iter()
+            .map(|(id, ..)| id.map(|id| id.to_string()).unwrap_or_default())
+            .collect();
+        let labels = |row: usize| match rows[row].0 {
+            Some(id) => function_labels(catalog, id, &ids[row]),
+            None => [("function", OTHER), ("tenant", ""), ("function_id", "")],
+        };
+        let name = "pontoon_function_calls_total";
+        header(
+            out,
+            name,
+            "Calls that have ended, by function and status.",
+            "counter",
+        );
+        for (row, (_, calls, _)) in rows.iter().enumerate() {
+            let [function, tenant, id] = labels(row);
+            for (status, count) in Status::LABELS.iter().zip(calls) {
+                sample(
+                    out,
+                    name,
+                    &[function, tenant, id, ("status", status)],
+                    *count as f64,
+                );
+            }
+        }
+        type Select = fn(&Histograms) -> &Histogram;
+        let families: [(&str, &str, Select); 3] = [
+            (
+                "pontoon_function_call_duration_seconds",
+                "From the request headers to the end of the call.",
+                |all| &all.duration,
+            ),
+            (
+                "pontoon_function_first_byte_seconds",
+                "From the request headers to the worker's response headers.",
+                |all| &all.first_byte,
+            ),
+            (
+                "pontoon_function_queue_seconds",
+                "The time that a call waited for a slot and a tunnel.",
+                |all| &all.queued,
+            ),
+        ];
+        for (name, help, select) in families {
+            header(out, name, help, "histogram");
+            for (row, (_, _, histograms)) in rows.iter().enumerate() {
+                if let Some(histograms) = histograms {
+                    select(histograms).render(out, name, &labels(row));
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,117 @@
+//! `pontoon apply` and `pontoon catalog show` against a cluster. `node/src/admin/apply/tests.rs` tests the format.
+
+use crate::support::{Fixture, ONE_NODE, text};
+use pontoon_ctl::exit::{Code, Failure};
+use pontoon_net::random;
+use pontoon_net::text::hex;
+use pontoon_proto::key::{self, KeyClass};
+use pontoon_sim::{Cluster, Function, run};
+use serde_json::Value;
+use std::collections::BTreeSet;
+
+async fn apply(fixture: &Fixture, content: &str, flags: &[&str]) -> Result<String, Failure> {
+    let path = fixture.file("catalog.toml", content);
+    fixture.nodes[0]
+        .command(&[&["apply", "-f", &path], flags].concat())
+        .await
+}
+
+/// A secret and its hash.
+fn generate(class: KeyClass) -> (String, String) {
+    let secret = key::mint(class, random::bytes()).expose().to_owned();
+    let hash = hex(&key::hash(&secret));
+    (secret, hash)
+}
+
+#[test]
+fn o_apl_1_an_applied_file_serves_calls_and_changes_nothing_the_second_time() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &Cluster::THREE_REGIONS).await;
+        let ((client_key, client_hash), (worker_key, worker_hash)) =
+            (generate(KeyClass::Client), generate(KeyClass::Worker));
+        let without_client = format!(
+            "[tenants.acme.functions.llm.versions.v1]\nslots = 2\nworker_keys = [{{ sha256 = '{worker_hash}' }}]\n"
+        );
+        let file = format!("{without_client}[[tenants.acme.keys]]\nsha256 = '{client_hash}'\n");
+
+        let diff = apply(&fixture, &file, &["--dry-run"])
+            .await
+            .expect("a valid file");
+        assert!(diff.contains("+ version acme/llm/v1\n"), "{diff}");
+        assert_eq!(apply(&fixture, &file, &[]).await.expect("applied"), diff);
+        assert_eq!(
+            apply(&fixture, &file, &[]).await.expect("applied"),
+            "no changes\n"
+        );
+        let shown = fixture.nodes[1]
+            .command(&["catalog", "show"])
+            .await
+            .expect("a file");
+        assert_eq!(
+            apply(&fixture, &shown, &["--prune", "--yes"])
+                .await
+                .expect("applied"),
+            "no changes\n"
+        );
+
+        let version = &fixture.admin(&["version", "list"]).await[0];
+        let function = Function {
+            tenant: "acme".to_owned(),
+            function: "llm".to_owned(),
+            version: text(&version["id"]),
+            worker_key,
+            worker_key_id: String::new(),
+            bearer: format!("Bearer {client_key}"),
+            key_id: String::new(),
+        };
+        let _sidecar = fixture.attach(&function, "gpu-1").await;
+        let status = async || fixture.post(2, &function.headers(&[])).await.status;
+        assert_eq!(status().await, 200);
+
+        let refused = apply(&fixture, &without_client, &["--prune"])
+            .await
+            .expect_err("no --yes");
+        assert!(
+            refused.answer.starts_with("- key of clients of acme\n"),
+            "{refused:?}"
+        );
+        assert_eq!(status().await, 200);
+        apply(&fixture, &without_client, &["--prune", "--yes"])
+            .await
+            .expect("pruned");
+        assert_eq!(status().await, 401);
+
+        let revoked = apply(&fixture, &file.replace("slots = 2", "slots = 3"), &[])
+            .await
+            .expect_err("a revoked hash");
+        assert_eq!(revoked.code, Code::Usage);
+        assert!(
+            revoked.text.contains("catalog.toml:5: tenants.acme.keys"),
+            "{revoked:?}"
+        );
+        assert_eq!(
+            fixture.admin(&["version", "list"]).await[0]["policy"]["slots"],
+            2
+        );
+    });
+}
+
+#[test]
+fn a_large_file_is_applied_in_steps_and_listed_in_pages() {
+    const KEYS: usize = 4_100;
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let file: String = (0..KEYS)
+            .map(|n| format!("[[tenants.acme.keys]]\nsha256 = '{n:064x}'\nsubject = 'user {n}'\n"))
+            .collect();
+        apply(&fixture, &file, &[]).await.expect("applied");
+        let keys = fixture.admin(&["key", "list"]).await;
+        let keys = keys.as_array().expect("one array");
+        let subjects: BTreeSet<_> = keys
+            .iter()
+            .map(|key| &key["subject"])
+            .map(Value::to_string)
+            .collect();
+        assert_eq!((keys.len(), subjects.len()), (KEYS, KEYS));
+    });
+}

@@ -1,0 +1,337 @@
+//! Describes the records of a catalog as the keys and values of a catalog file. Defaults are left out.
+
+use super::file::GRACE_MS;
+use crate::admin::view;
+use pontoon_net::clock;
+use pontoon_net::text::hex;
+use pontoon_proto::head::AFFINITY;
+use pontoon_proto::id::{FunctionId, KeyId, TenantId, VersionId};
+use pontoon_raft::catalog::Catalog;
+use pontoon_raft::catalog::command::{
+    KeyKind, Limited, SigningKeys, Spill, VersionPolicy, VersionState, Voucher,
+};
+use serde_json::Value;
+use uuid::Uuid;
+
+/// The last second that RFC 3339 can express.
+const YEAR_9999: u64 = 253_402_300_799;
+
+/// A record that a file describes.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Record {
+    Tenant(TenantId),
+    Function(FunctionId),
+    Version(VersionId),
+    Key(KeyId),
+    Trust(TenantId, Voucher),
+}
+
+/// Keys with their values in TOML.
+#[derive(Debug, Default, PartialEq)]
+pub(super) struct Fields(pub(super) Vec<(&'static str, String)>);
+
+impl Fields {
+    /// Adds a value unless it is null, false or empty.
+    fn put(&mut self, key: &'static str, value: impl Into<Value>) {
+        let text = match value.into() {
+            Value::Null | Value::Bool(false) => return,
+            Value::String(text) if text.is_empty() => return,
+            Value::Array(items) if items.is_empty() => return,
+            Value::Array(items) => format!(
+                "[{}]",
+                items
+                    .iter()
+                    .map(Value::to_string)
+                    .collect::<Vec<_>>()
+                    .join(", ")
+            ),
+            other => other.to_string(),
+        };
+        self.0.push((key, text));
+    }
+
+    fn put_limit(&mut self, catalog: &Catalog, of: Limited) {
+        let limit = catalog.limit(of);
+        self.put("limit.sessions", limit.sessions);
+        self.put(
+            "limit.rate",
+            limit.rate.map(|rate| rate.per_1000s as f64 / 1000.0),
+        );
+        self.put("limit.burst", limit.rate.map(|rate| rate.burst));
+    }
+
+    fn put_functions(&mut self, catalog: &Catalog, tenant: TenantId, functions: &[FunctionId]) {
+        let name = |id: &FunctionId| {
+            let function = catalog
+                .function(*id)
+                .filter(|one| find_function(catalog, tenant, &one.name) == Ok(*id));
+            function.map_or_else(|| id.to_string(), |function| function.name.clone())
+        };
+        self.put("functions", functions.iter().map(name).collect::<Vec<_>>());
+    }
+
+    pub(super) fn get(&self, key: &str) -> &str {
+        self.0
+            .iter()
+            .find(|(name, _)| *name == key)
+            .map_or("", |(_, value)| value)
+    }
+}
+
+/// Milliseconds in the largest unit that divides them.
+pub(super) fn duration(ms: u64) -> String {
+    let units = [
+        (86_400_000, "d"),
+        (3_600_000, "h"),
+        (60_000, "m"),
+        (1_000, "s"),
+    ];
+    match units.into_iter().find(|(unit, _)| ms.is_multiple_of(*unit)) {
+        _ if ms == 0 => "0s".to_owned(),
+        Some((unit, name)) => format!("{}{name}", ms / unit),
+        None => format!("{ms}ms"),
+    }
+}
+
+/// The tenant's own functions with this name, not counting aliases.
+pub(super) fn own_functions(catalog: &Catalog, tenant: TenantId, name: &str) -> Vec<FunctionId> {
+    catalog
+        .functions_named(tenant, name)
+        .filter(|id| catalog.function(*id).is_some_and(|one| one.name == name))
+        .collect()
+}
+
+/// The function that a key or trust means by an id or a name. Own functions win over shared ones.
+pub(super) fn find_function(
+    catalog: &Catalog,
+    tenant: TenantId,
+    name: &str,
+) -> Result<FunctionId, String> {
+    if let Ok(id) = Uuid::try_parse(name) {
+        return Ok(FunctionId(id));
+    }
+    let mut found = own_functions(catalog, tenant, name);
+    if found.is_empty() {
+        found.extend(
+            catalog
+                .functions_shared_with(tenant)
+                .filter(|one| one.name == name)
+                .map(|one| one.id),
+        );
+    }
+    match found[..] {
+        [only] => Ok(only),
+        [] => Err(format!(
+            "this tenant has no function {name:?}, and none of that name is shared with it"
+        )),
+        _ => Err(ambiguous(name, &found)),
+    }
+}
+
+pub(super) fn ambiguous(name: &str, ids: &[FunctionId]) -> String {
+    let ids: Vec<String> = ids.iter().map(ToString::to_string).collect();
+    format!(
+        "the name {name:?} is ambiguous; give the id of one of these functions: {}",
+        ids.join(", ")
+    )
+}
+
+/// The value of a version's `regions`.
+pub(super) fn regions(catalog: &Catalog, id: VersionId) -> Value {
+    match catalog.spill(id) {
+        Spill::Any => "any".into(),
+        Spill::Home => "home".into(),
+        Spill::Only(numbers) => numbers
+            .iter()
+            .map(|number| crate::admin::read::region_name(catalog, *number))
+            .collect(),
+    }
+}
+
+impl Record {
+    pub(super) fn kind(&self) -> &'static str {
+        match self {
+            Record::Tenant(_) => "tenant",
+            Record::Function(_) => "function",
+            Record::Version(_) => "version",
+            Record::Key(_) => "key",
+            Record::Trust(..) => "trust",
+        }
+    }
+
+    /// Its name in a diff, such as `acme/llm/v1`.
+    pub(super) fn name(&self, catalog: &Catalog) -> Option<String> {
+        Some(match self {
+            Record::Tenant(id) => catalog.tenant(*id)?.name.clone(),
+            Record::Function(id) => {
+                let function = catalog.function(*id)?;
+                format!(
+                    "{}/{}",
+                    catalog.tenant(function.tenant)?.name,
+                    function.name
+                )
+            }
+            Record::Version(id) => {
+                let function = Record::Function(catalog.version(*id)?.function).name(catalog)?;
+                format!(
+                    "{function}/{}",
+                    catalog
+                        .version_name(*id)
+                        .map_or_else(|| id.to_string(), str::to_owned)
+                )
+            }
+            Record::Key(id) => match &catalog.key(*id)?.kind {
+                KeyKind::Client { tenant, .. } => {
+                    format!("of clients of {}", catalog.tenant(*tenant)?.name)
+                }
+                KeyKind::Worker { version, .. } => {
+                    format!("of workers of {}", Record::Version(*version).name(catalog)?)
+                }
+                KeyKind::Admin(_) => "of an operator".to_owned(),
+            },
+            Record::Trust(tenant, voucher) => {
+                format!("of {} in {voucher}", catalog.tenant(*tenant)?.name)
+            }
+        })
+    }
+
+    /// Its fields; `None` if it does not exist or is revoked.
+    pub(super) fn fields(&self, catalog: &Catalog) -> Option<Fields> {
+        let mut fields = Fields::default();
+        match self {
+            Record::Tenant(id) => {
+                catalog.tenant(*id)?;
+                fields.put("suspended", catalog.suspended(*id));
+                fields.put_limit(catalog, Limited::Tenant(*id));
+            }
+            Record::Function(id) => {
+                fields.put("name", catalog.function(*id)?.name.as_str());
+                fields.put("aliases", catalog.aliases(*id));
+                let mut guests: Vec<&str> = catalog
+                    .guests(*id)
+                    .filter_map(|guest| Some(catalog.tenant(guest)?.name.as_str()))
+                    .collect();
+                guests.sort_unstable();
+                fields.put("shared_with", guests);
+            }
+            Record::Version(id) => version(catalog, *id, &mut fields)?,
+            Record::Key(id) => {
+                let key = catalog.key(*id).filter(|key| !key.revoked)?;
+                fields.put("sha256", hex(&key.hash));
+                fields.put("subject", key.subject.as_str());
+                match &key.kind {
+                    KeyKind::Client { tenant, functions } => {
+                        fields.put_functions(catalog, *tenant, functions)
+                    }
+                    KeyKind::Worker { .. } => {}
+                    KeyKind::Admin(role) => fields.put("role", role.name()),
+                }
+                fields.put(
+                    "expires",
+                    key.expires_unix.map(|time| {
+                        if time <= YEAR_9999 {
+                            Value::from(clock::utc(time))
+                        } else {
+                            time.into()
+                        }
+                    }),
+                );
+                fields.put("one_session", catalog.one_session(*id));
+                fields.put("may_mint", catalog.may_mint(*id));
+            }
+            Record::Trust(tenant, voucher) => {
+                catalog
+                    .vouched(voucher)
+                    .filter(|vouched| vouched == tenant)?;
+                trust(catalog, *tenant, voucher, &mut fields);
+            }
+        }
+        Some(fields)
+    }
+}
+
+fn version(catalog: &Catalog, id: VersionId, fields: &mut Fields) -> Option<()> {
+    let version = catalog.version(id)?;
+    let (policy, default) = (view::policy(catalog, version), VersionPolicy::default());
+    // A session header changes the defaults of `window`, `protect` and `pin`.
+    let has_defaults = policy.session_header.is_empty();
+    let unless = |text: String, default: &str| Some(text).filter(|text| text != default);
+    fields.put("name", catalog.version_name(id));
+    fields.put(
+        "state",
+        (version.state == VersionState::Inactive).then_some("inactive"),
+    );
+    fields.put("slots", policy.slots);
+    fields.put("stateless", policy.stateless && policy.api.is_empty());
+    fields.put("api", policy.api);
+    fields.put(
+        "affinity",
+        unless(policy.affinity, &format!("header:{AFFINITY}")),
+    );
+    fields.put("session_header", policy.session_header);
+    fields.put("session_key", policy.session_key);
+    fields.put(
+        "pin",
+        unless(policy.pin, "connection").filter(|_| has_defaults),
+    );
+    fields.put("private", policy.private);
+    fields.put("forward_credentials", policy.forward_credentials);
+    fields.put("placement", unless(policy.placement, "spread"));
+    for (key, ms, default) in [
+        (
+            "window",
+            policy.window_ms,
+            has_defaults.then_some(default.window_ms),
+        ),
+        (
+            "window_max",
+            policy.window_max_ms,
+            Some(default.window_max_ms.max(version.policy.window_ms)),
+        ),
+        ("idle", policy.idle_ms, Some(default.idle_ms)),
+        ("wait", policy.wait_ms, Some(default.wait_ms)),
+        ("protect", policy.protect_ms, has_defaults.then_some(0)),
+        ("grace", policy.grace_ms, Some(GRACE_MS)),
+    ] {
+        fields.put(key, ms.filter(|_| ms != default).map(duration));
+    }
+    fields.put(
+        "regions",
+        Some(regions(catalog, id)).filter(|regions| regions != "any"),
+    );
+    fields.put(
+        "weight",
+        catalog
+            .weight(version.function, id)
+            .filter(|weight| *weight > 0),
+    );
+    fields.put_limit(catalog, Limited::Version(id));
+    Some(())
+}
+
+fn trust(catalog: &Catalog, tenant: TenantId, voucher: &Voucher, fields: &mut Fields) {
+    match voucher {
+        Voucher::Issuer { issuer, audience } => {
+            fields.put("issuer", issuer.as_str());
+            fields.put("audience", audience.as_str());
+        }
+        Voucher::Account(account) => fields.put("account", account.as_str()),
+    }
+    let rules = catalog.trust_rules(voucher);
+    fields.put("subjects", rules.restrictions.subjects.as_slice());
+    fields.put(
+        "claims",
+        rules
+            .restrictions
+            .claims
+            .iter()
+            .map(|(name, value)| format!("{name}={value}"))
+            .collect::<Vec<_>>(),
+    );
+    fields.put_functions(catalog, tenant, &rules.restrictions.functions);
+    match &rules.keys {
+        SigningKeys::Discovery => {}
+        SigningKeys::Uri(uri) => fields.put("jwks_uri", uri.as_str()),
+        SigningKeys::Jwks(set) => fields.put("jwks", &**set),
+    }
+}

@@ -1,0 +1,205 @@
+//! Plans keys and trusts.
+
+use super::{Outcome, Planner, free_id};
+use crate::admin::apply::fields::{Record, find_function};
+use crate::admin::apply::file::{self, File};
+use crate::admin::apply::table::Place;
+use crate::admin::trust;
+use pontoon_net::outside::Outside;
+use pontoon_net::text::hex;
+use pontoon_proto::id::{FunctionId, KeyId, TenantId, VersionId};
+use pontoon_raft::catalog::Catalog;
+use pontoon_raft::catalog::command::{
+    Command, Key, KeyKind, Restrictions, Setting, SigningKeys, Voucher,
+};
+use std::collections::BTreeSet;
+
+impl Planner<'_> {
+    pub(super) fn keys_and_trusts(
+        &mut self,
+        file: &File,
+        tenants: &[(TenantId, &file::Tenant)],
+        versions: &[(VersionId, &file::Version)],
+    ) {
+        for &(version, of) in versions {
+            let function = self
+                .catalog
+                .version(version)
+                .and_then(|version| self.catalog.function(version.function));
+            let Some(tenant) = function.map(|function| function.tenant) else {
+                continue;
+            };
+            for key in &of.worker_keys {
+                self.record(|this| this.key(key, KeyKind::Worker { tenant, version }));
+            }
+        }
+        for &(tenant, of) in tenants {
+            for key in &of.keys {
+                self.record(|this| {
+                    this.key(
+                        key,
+                        KeyKind::Client {
+                            tenant,
+                            functions: this.function_ids(&key.place, tenant, &key.functions)?,
+                        },
+                    )
+                });
+            }
+            for trust in &of.trusts {
+                self.record(|this| this.trust(tenant, trust));
+            }
+        }
+        for (role, key) in &file.operator_keys {
+            self.record(|this| this.key(key, KeyKind::Admin(*role)));
+        }
+    }
+
+    fn function_ids(
+        &self,
+        place: &Place,
+        tenant: TenantId,
+        names: &[String],
+    ) -> Outcome<Vec<FunctionId>> {
+        names
+            .iter()
+            .map(|name| {
+                find_function(&self.catalog, tenant, name)
+                    .map_err(|text| place.error("functions", text))
+            })
+            .collect()
+    }
+
+    fn key(&mut self, key: &file::Key, kind: KeyKind) -> Outcome {
+        let place = &key.place;
+        if let Some(known) = self.catalog.key_by_hash(&key.hash).cloned() {
+            self.list(Record::Key(known.id), place, "sha256")?;
+            if known.revoked {
+                return Err(place.error(
+                    "sha256",
+                    format!(
+                        "key {} has this hash and is revoked: remove it, or generate a new key",
+                        known.id
+                    ),
+                ));
+            }
+            return match difference(&self.catalog, &known, key, &kind) {
+                Some(name) => Err(place.error(name, format!("key {} has this hash with another scope or other settings, and keys can't be changed: generate a new key", known.id))),
+                None => Ok(()),
+            };
+        }
+        let id = KeyId(free_id(&["key", &hex(&key.hash)], |id| {
+            self.catalog.key(KeyId(id)).is_some()
+        }));
+        self.list(Record::Key(id), place, "sha256")?;
+        let new = Key {
+            id,
+            hash: key.hash,
+            kind,
+            subject: key.subject.clone(),
+            expires_unix: key.expires_unix,
+            revoked: false,
+            actor: self.actor(),
+        };
+        self.run_command(place, "", Command::CreateKey(new))?;
+        for (name, setting, is_set) in [
+            ("one_session", Setting::OneSession(id), key.one_session),
+            ("may_mint", Setting::MayMint(id), key.may_mint),
+        ] {
+            if is_set {
+                self.set(place, name, setting, 1)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn trust(&mut self, tenant: TenantId, wanted: &file::Trust) -> Outcome {
+        let (place, request, clear_text) =
+            (&wanted.place, &wanted.request, self.options.clear_text);
+        let voucher =
+            trust::voucher(request).map_err(|status| place.error("", status.message()))?;
+        self.list(Record::Trust(tenant, voucher.clone()), place, "")?;
+        let keys_key = if place.has("jwks") {
+            "jwks"
+        } else {
+            "jwks_uri"
+        };
+        let keys = trust::signing_keys(request, clear_text)
+            .map_err(|status| place.error(keys_key, status.message()))?;
+        if let (Voucher::Issuer { issuer, .. }, None) = (&voucher, &keys) {
+            Outside::parse(issuer, clear_text).map_err(|why| place.error("issuer", why))?;
+        }
+        let functions = self.function_ids(place, tenant, &wanted.functions)?;
+        let present = &self.catalog.trust_rules(&voucher).restrictions.functions;
+        if let Some(id) = functions
+            .iter()
+            .find(|id| !self.catalog.may_call(tenant, **id) && !present.contains(id))
+        {
+            return Err(place.error(
+                "functions",
+                format!("this tenant may not call function {id}"),
+            ));
+        }
+        let restrictions = Restrictions {
+            subjects: wanted.subjects.clone(),
+            claims: wanted.claims.clone(),
+            functions,
+        };
+        self.run_command(
+            place,
+            "",
+            Command::SetTrust {
+                voucher: voucher.clone(),
+                tenant,
+                trusted: true,
+                actor: self.actor(),
+            },
+        )?;
+        let keys = Some(keys.unwrap_or(SigningKeys::Discovery));
+        self.run_command(
+            place,
+            "",
+            Command::SetTrustRules {
+                voucher,
+                restrictions: Some(restrictions),
+                keys,
+                actor: self.actor(),
+            },
+        )
+    }
+}
+
+/// The first key of the file in which an existing key differs.
+fn difference(
+    catalog: &Catalog,
+    known: &Key,
+    wanted: &file::Key,
+    kind: &KeyKind,
+) -> Option<&'static str> {
+    let scope = match (&known.kind, kind) {
+        (
+            KeyKind::Client { tenant, functions },
+            KeyKind::Client {
+                tenant: other,
+                functions: others,
+            },
+        ) if tenant == other => (
+            "functions",
+            BTreeSet::from_iter(functions) != BTreeSet::from_iter(others),
+        ),
+        (KeyKind::Admin(role), KeyKind::Admin(other)) => ("role", role != other),
+        (present, other) => ("sha256", present != other),
+    };
+    let differences = [
+        scope,
+        ("subject", known.subject != wanted.subject),
+        ("expires", known.expires_unix != wanted.expires_unix),
+        (
+            "one_session",
+            catalog.one_session(known.id) != wanted.one_session,
+        ),
+        ("may_mint", catalog.may_mint(known.id) != wanted.may_mint),
+    ];
+    differences
+        .into_iter()
+        .find_map(|(key, differs)| differs.then_some(key))
+}

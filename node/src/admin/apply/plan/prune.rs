@@ -1,0 +1,131 @@
+//! Plans the removal of records that belong to the file's tenants and are not in the file. Tenants and operators' keys are never
+//! removed.
+
+use super::{Outcome, Planner};
+use crate::admin::apply::fields::Record;
+use crate::admin::apply::file;
+use crate::admin::apply::table::Place;
+use crate::admin::trust;
+use pontoon_proto::id::{TenantId, VersionId};
+use pontoon_raft::catalog::command::{Command, Entity, KeyKind};
+use std::collections::{BTreeMap, BTreeSet};
+
+impl Planner<'_> {
+    /// The unlisted records, each with the place of its tenant, in an order in which they can be removed.
+    pub(super) fn unlisted<'f>(
+        &self,
+        tenants: &[(TenantId, &'f file::Tenant)],
+    ) -> Vec<(Record, &'f Place)> {
+        let places: BTreeMap<_, _> = tenants
+            .iter()
+            .map(|(id, tenant)| (*id, &tenant.place))
+            .collect();
+        // Keys and trusts are planned later, so they are not in `listed` yet.
+        let (mut hashes, mut trusts) = (BTreeSet::new(), BTreeSet::new());
+        for (id, tenant) in tenants {
+            let worker_keys = tenant
+                .functions
+                .iter()
+                .flat_map(|function| &function.versions)
+                .flat_map(|version| &version.worker_keys);
+            hashes.extend(tenant.keys.iter().chain(worker_keys).map(|key| key.hash));
+            trusts.extend(
+                tenant
+                    .trusts
+                    .iter()
+                    .filter_map(|one| Some(Record::Trust(*id, trust::voucher(&one.request).ok()?))),
+            );
+        }
+        let catalog = &self.catalog;
+        let keys = catalog
+            .keys()
+            .filter(|key| !key.revoked && !hashes.contains(&key.hash))
+            .filter_map(|key| match key.kind {
+                KeyKind::Client { tenant, .. } | KeyKind::Worker { tenant, .. } => {
+                    Some((Record::Key(key.id), tenant))
+                }
+                KeyKind::Admin(_) => None,
+            });
+        let vouchers = catalog
+            .vouchers()
+            .map(|(voucher, tenant)| (Record::Trust(tenant, voucher.clone()), tenant));
+        let functions = places
+            .keys()
+            .flat_map(|tenant| catalog.functions_of(*tenant))
+            .flat_map(|function| {
+                let versions = catalog
+                    .versions_of(function.id)
+                    .map(|version| Record::Version(version.id));
+                versions
+                    .chain([Record::Function(function.id)])
+                    .map(|record| (record, function.tenant))
+            });
+        let all = keys
+            .chain(vouchers)
+            .chain(functions)
+            .filter(|(record, _)| !self.listed.contains(record) && !trusts.contains(record));
+        all.filter_map(|(record, tenant)| Some((record, *places.get(&tenant)?)))
+            .collect()
+    }
+
+    pub(super) fn remove(&mut self, record: &Record, place: &Place) -> Outcome {
+        self.compared.push(record.clone());
+        let actor = self.actor();
+        let entity = match record.clone() {
+            Record::Key(id) => {
+                return self.run_command(place, "", Command::RevokeKey { id, actor });
+            }
+            Record::Trust(tenant, voucher) => {
+                return self.run_command(
+                    place,
+                    "",
+                    Command::SetTrust {
+                        voucher,
+                        tenant,
+                        trusted: false,
+                        actor,
+                    },
+                );
+            }
+            Record::Tenant(_) => return Ok(()),
+            Record::Function(id) => {
+                self.share(place, id, &BTreeSet::new())?;
+                Entity::Function(id)
+            }
+            Record::Version(id) => {
+                self.release_version(id, place)?;
+                Entity::Version(id)
+            }
+        };
+        self.run_command(place, "", Command::Delete { entity, actor })
+    }
+
+    /// Checks that a version is unused, and takes it out of its function's weights.
+    fn release_version(&mut self, id: VersionId, place: &Place) -> Outcome {
+        let mut directories = self.options.directories.iter();
+        if directories.any(|directory| {
+            directory.queued(id) > 0 || directory.workers().any(|worker| worker.version == id)
+        }) {
+            let name = Record::Version(id).name(&self.catalog).unwrap_or_default();
+            return Err(place.error("", format!("version {name} is not in the file, but has workers or waiting calls: stop its workers before you prune it")));
+        }
+        let Some(function) = self.catalog.version(id).map(|version| version.function) else {
+            return Ok(());
+        };
+        let mut weights = self.catalog.weights(function).to_vec();
+        let count = weights.len();
+        weights.retain(|(version, _)| self.listed.contains(&Record::Version(*version)));
+        match weights.len() == count {
+            true => Ok(()),
+            false => self.run_command(
+                place,
+                "",
+                Command::SetWeights {
+                    function,
+                    weights,
+                    actor: self.actor(),
+                },
+            ),
+        }
+    }
+}
