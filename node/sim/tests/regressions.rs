@@ -91,6 +91,28 @@ fn rejoining_node_gets_no_membership_by_heartbeats_of_its_previous_life() {
 }
 
 #[test]
+fn removed_node_exits_if_it_returns_after_the_catalog_has_dropped_it() {
+    run(async |sim| {
+        let cluster = Cluster::start(&sim, &Cluster::ONE_REGION).await;
+        let (node, removed, id) = (cluster.node("n1"), cluster.node("n3"), NodeId(3));
+        removed.kill();
+        sim.advance(secs(5)).await;
+        node.admin(&["node", "remove", "n3", "--force"]).await;
+        sim.until("the catalog has dropped the node", async || {
+            let status = node.groups()?.catalog().status();
+            (!status.voters.contains(&id) && !status.learners.contains(&id)).then_some(())
+        })
+        .await;
+        sim.advance(secs(5)).await;
+
+        let process = removed.start();
+
+        let exit = sim.until("the node exits", async || process.exit()).await;
+        assert!(exit.text.contains("was removed"), "{exit:?}");
+    });
+}
+
+#[test]
 fn h_15_acknowledged_session_survives_its_node_if_the_response_to_connect_is_lost() {
     run(async |sim| {
         let cluster = Cluster::start(&sim, &Cluster::ONE_REGION).await;

@@ -170,11 +170,16 @@ impl View {
         self.learners.iter().find(gone).copied().map(Step::Drop)
     }
 
-    /// A node that is heard of as a member which the group does not have.
+    /// A responsive node that the group does not have. The catalog also adds a removed one: it was down or still joining at its
+    /// removal, and exits only once it has applied that entry.
     fn add_learner(&self, voters: &BTreeSet<u64>) -> Option<Step> {
         self.seats
             .values()
-            .filter(|seat| seat.standing == Standing::Member)
+            .filter(|seat| match seat.standing {
+                Standing::Member => true,
+                Standing::Removed => self.home.is_none(),
+                Standing::Dead => false,
+            })
             .filter_map(|seat| seat.heard)
             .map(|(member, _)| member)
             .find(|member| !voters.contains(member) && !self.learners.contains(member))

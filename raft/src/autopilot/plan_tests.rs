@@ -387,6 +387,18 @@ fn a_removed_node_listens_to_the_catalog_until_it_has_ended() {
 }
 
 #[test]
+fn only_the_catalog_adds_a_removed_node_that_still_runs() {
+    for (home, is_added) in [(None, true), (Some(1), false)] {
+        let mut view = world(home, Survive::Region, &[1, 2, 4, 5, 7]);
+        view.seat(9).standing = Standing::Removed;
+        view.learners.remove(&m(9));
+        view.place(Survive::Region);
+        view.settle();
+        assert_eq!(view.learners.contains(&m(9)), is_added);
+    }
+}
+
+#[test]
 fn h_23_a_recovered_group_goes_home_without_a_moment_on_one_voter_elsewhere() {
     let mut view = world(Some(1), Survive::Zone, &[4]);
     view.me = m(4);
