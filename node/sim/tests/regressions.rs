@@ -233,6 +233,26 @@ fn h_12_late_copy_of_an_open_does_not_revive_its_session() {
 }
 
 #[test]
+fn h_16_reconnect_window_ends_after_the_clock_of_the_leader_jumps_back() {
+    run(async |sim| {
+        let cluster = Cluster::start(&sim, &Cluster::ONE_REGION).await;
+        let policy = ["--window", "10s", "--wait", "30s"];
+        let function = Function::create(&cluster, "sums", &policy).await;
+        Sidecar::attach(&cluster, &function, "worker", "eu", &[]).await;
+        let (client, leader) = (Client::new(&sim), cluster.leader("eu").await);
+        leader.process().host().set_ahead(secs(600));
+        // An absorbed session holds the only slot for its window.
+        let absorb = function.headers(&[("x-nvcf-absorb", "true")]);
+        let held = client.http1(leader.address("client"), "POST", "/", &absorb, "");
+        assert!(held.await.unwrap().headers().contains_key("nvcf-reqid"));
+
+        leader.process().host().set_ahead(Duration::ZERO);
+
+        assert_eq!(client.sum(&leader, &function, &[]).await.sum(), 1);
+    });
+}
+
+#[test]
 fn c_any_1_nodes_that_compete_for_one_slot_use_it_in_turn() {
     run(async |sim| {
         let cluster = Cluster::start(&sim, &Cluster::ONE_REGION).await;

@@ -193,6 +193,8 @@ impl Stamper {
                 at: now,
             };
         }
+        // After a backward jump the state clock would otherwise stop for the length of the jump (H-16).
+        self.at = self.at.min(now);
         let elapsed = now.saturating_duration_since(self.at);
         if elapsed >= Clock::STEP_MAX {
             self.last = self.last.after(Clock::STEP_MAX);
@@ -297,7 +299,8 @@ impl Proposer {
             return None;
         }
         let now = clock::stamping();
-        let since = now.saturating_duration_since(self.ticked);
+        // A backward jump makes a tick due, which rebases both `ticked` and the stamper (H-16).
+        let since = now.checked_duration_since(self.ticked).unwrap_or(TICK);
         if since < TICK && (since < TICK_MIN || self.stamper.peek(now) < due) {
             return None;
         }
@@ -462,6 +465,23 @@ mod tests {
         let much_later = later + Duration::from_secs(3600);
         assert_eq!(
             stamper.stamp(leader(2), Clock(10_700), much_later),
+            Clock(10_700)
+        );
+    }
+
+    #[test]
+    fn h_16_state_clock_advances_after_a_backward_jump() {
+        let start = clock::now();
+        let ahead = start + Duration::from_secs(600);
+        let mut stamper = Stamper::new(ahead);
+        stamper.stamp(leader(1), Clock(10_000), ahead);
+        assert_eq!(
+            stamper.stamp(leader(1), Clock(10_000), start),
+            Clock(10_000)
+        );
+        let later = start + Duration::from_millis(700);
+        assert_eq!(
+            stamper.stamp(leader(1), Clock(10_000), later),
             Clock(10_700)
         );
     }
