@@ -25,6 +25,10 @@ const SHORT_OUTAGE: Range<u64> = 100..4000;
 /// The minimum time between the starts of two such outages, so that together they don't exceed the grace period.
 const OUTAGE_INTERVAL: Duration = secs(12);
 
+/// How long a node may keep the calls of an HTTP/2 client whose connection was dropped silently (C-LSN-4): 15 s until its next
+/// PING, and a TCP user timeout of 120 s. The PING's own timeout is longer after a large response.
+const VANISHED_CLIENT_KEPT: Duration = secs(135);
+
 /// A fault that lasts. Numbers are indexes of nodes or of instances.
 pub(super) enum Fault {
     NodeDown(usize),
@@ -79,6 +83,8 @@ pub(super) struct Nemesis {
     damaged: Option<usize>,
     /// The earliest time of the next short outage.
     next_outage: Duration,
+    /// The time by which the nodes must have closed all client connections that were dropped silently.
+    pub(super) vanished_clients_closed: Duration,
 }
 
 #[derive(Clone, Copy)]
@@ -124,6 +130,7 @@ impl Nemesis {
             crashed: BTreeMap::new(),
             damaged: None,
             next_outage: Duration::ZERO,
+            vanished_clients_closed: Duration::ZERO,
         }
     }
 
@@ -549,6 +556,10 @@ impl Nemesis {
                 }
                 2 => {
                     connection.drop_silently();
+                    let to = connection.to();
+                    if self.nodes.iter().any(|node| node.address("client") == to) {
+                        self.vanished_clients_closed = self.world.now() + VANISHED_CLIENT_KEPT;
+                    }
                     self.report("connections dropped", &name);
                 }
                 _ => {

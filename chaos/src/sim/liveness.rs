@@ -24,17 +24,20 @@ const IDLE_GAUGES: [&str; 3] = [
     "nvcf_grpc_proxy_service_worker_connections_active",
 ];
 
-/// Polls `probe` until it succeeds, and fails the check with its last error after [`LIMIT`].
+/// Polls `probe` until it succeeds. The check fails with its last error [`LIMIT`] after `excused_until`, or after its start if that
+/// is later.
 async fn eventually(
     world: &World,
     check: &str,
+    excused_until: Duration,
     mut probe: impl AsyncFnMut() -> Result<(), String>,
 ) {
     let start = world.now();
+    let limit = LIMIT + excused_until.saturating_sub(start);
     while let Err(problem) = probe().await {
         let waited = world.now() - start;
-        if waited > LIMIT {
-            return world.fail(check, format!("after {LIMIT:?}, {problem}"));
+        if waited > limit {
+            return world.fail(check, format!("after {limit:?}, {problem}"));
         }
         world
             .sim
@@ -72,7 +75,7 @@ pub(super) async fn check_groups(world: &World, check: &str, nodes: &[Node]) {
         }
         Ok(())
     };
-    eventually(world, check, probe).await;
+    eventually(world, check, Duration::ZERO, probe).await;
 }
 
 /// `applied` has the generation and index of the replicas that were checked before.
@@ -94,18 +97,32 @@ fn check_replica<M: Machine>(
     }
 }
 
-/// Checks that all slots of each version can be used concurrently, the stateless ones through a single node.
-pub(super) async fn check_capacity(world: &World, deployment: &Deployment, clients: &Clients) {
+/// Checks that all slots of each version can be used concurrently, the stateless ones through a single node. Calls of
+/// vanished clients may keep their slots until `excused_until`.
+pub(super) async fn check_capacity(
+    world: &World,
+    deployment: &Deployment,
+    clients: &Clients,
+    excused_until: Duration,
+) {
     let sessions = fill(
         world,
         &deployment.stateful,
         deployment.slots(false),
         &deployment.nodes,
+        excused_until,
     );
     let stateless = async {
         if let Some(function) = &deployment.stateless {
             let node = world.random.pick(&deployment.nodes).clone();
-            fill(world, function, deployment.slots(true), &[node]).await;
+            fill(
+                world,
+                function,
+                deployment.slots(true),
+                &[node],
+                excused_until,
+            )
+            .await;
         }
     };
     let (sessions, ()) = tokio::join!(sessions, stateless);
@@ -118,7 +135,13 @@ pub(super) async fn check_capacity(world: &World, deployment: &Deployment, clien
 }
 
 /// Starts streaming calls until `slots` of them are in flight. Then it ends them, and returns their request ids.
-async fn fill(world: &World, function: &Function, slots: usize, nodes: &[Node]) -> Vec<String> {
+async fn fill(
+    world: &World,
+    function: &Function,
+    slots: usize,
+    nodes: &[Node],
+    excused_until: Duration,
+) -> Vec<String> {
     let confirm = async |mut call: Call| {
         timeout(CALL_TIMEOUT, call.exchange("ping"))
             .await
@@ -148,7 +171,7 @@ async fn fill(world: &World, function: &Function, slots: usize, nodes: &[Node]) 
             )),
         }
     };
-    eventually(world, "capacity", probe).await;
+    eventually(world, "capacity", excused_until, probe).await;
     let finish = async |mut call: Call| {
         let id = call.session().await;
         call.close();
@@ -162,8 +185,9 @@ async fn fill(world: &World, function: &Function, slots: usize, nodes: &[Node]) 
         .collect()
 }
 
-/// Checks that the nodes have no connections, calls or tunnels, and relay only idle links.
-pub(super) async fn check_idle(world: &World, nodes: &[Node]) {
+/// Checks that the nodes have no connections, calls or tunnels, and relay only idle links. Connections of vanished clients
+/// may stay open until `excused_until`.
+pub(super) async fn check_idle(world: &World, nodes: &[Node], excused_until: Duration) {
     let probe = async || {
         let (mut relays, mut spares) = (0, 0);
         for node in nodes {
@@ -195,5 +219,5 @@ pub(super) async fn check_idle(world: &World, nodes: &[Node]) {
             )),
         }
     };
-    eventually(world, "idle", probe).await;
+    eventually(world, "idle", excused_until, probe).await;
 }

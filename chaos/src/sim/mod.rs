@@ -208,9 +208,10 @@ impl Run {
         }
 
         liveness::check_groups(world, "liveness", &self.nodes).await;
-        liveness::check_capacity(world, deployment, clients).await;
+        let excused_until = self.nemesis.borrow().vanished_clients_closed;
+        liveness::check_capacity(world, deployment, clients, excused_until).await;
         self.nemesis.borrow_mut().stop_stateless_sidecars();
-        liveness::check_idle(world, &self.nodes).await;
+        liveness::check_idle(world, &self.nodes, excused_until).await;
     }
 
     /// Injects the faults that all streams must survive, and heals them.
