@@ -66,6 +66,12 @@ impl Cutter {
         }
     }
 
+    /// Cancels the pending cuts. The keepalives of an idle link could reach one a minute after healing.
+    pub(super) fn cancel_cuts(&self) {
+        let state = self.state.lock();
+        state.links.iter().for_each(TcpConnection::cancel_cuts);
+    }
+
     /// Counts the resumes that a node has accepted. Call it at the end of a run.
     pub(super) fn count_resumes(&self) {
         for link in &self.state.lock().links {

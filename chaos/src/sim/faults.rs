@@ -201,6 +201,7 @@ impl Nemesis {
     }
 
     pub(super) fn undo_all(&mut self) {
+        self.cutter.cancel_cuts();
         self.active
             .iter_mut()
             .for_each(|active| active.until = Duration::ZERO);

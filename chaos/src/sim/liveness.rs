@@ -14,6 +14,9 @@ use tokio::time::timeout;
 /// The time limit of each check. The slowest recoveries take 30 s: a node drains, or probes a worker that it has set aside.
 pub(super) const LIMIT: Duration = secs(60);
 
+/// How long a node keeps a relay that its entry node has closed, if the sidecar's side stays silent: `LEFT_MAX` of the proxy's relays.
+const RELAY_LINGER: Duration = secs(60);
+
 /// The timeout of a call that takes a slot. It is longer than the version's `--wait`.
 const CALL_TIMEOUT: Duration = secs(4);
 
@@ -185,32 +188,29 @@ async fn fill(
         .collect()
 }
 
-/// Checks that the nodes have no connections, calls or tunnels, and relay only idle links. Connections of vanished clients
-/// may stay open until `excused_until`.
+/// Checks that the nodes have no connections, calls or tunnels, and then that they relay only idle links. Connections of vanished
+/// clients may stay open until `excused_until`.
 pub(super) async fn check_idle(world: &World, nodes: &[Node], excused_until: Duration) {
-    let probe = async || {
+    let has_no_work = async || {
+        for node in nodes {
+            let values = gauges(node, IDLE_GAUGES).await?;
+            if let Some((name, value)) =
+                IDLE_GAUGES.iter().zip(values).find(|(_, value)| *value > 0)
+            {
+                return Err(format!("{name} of {} is {value}", node.name));
+            }
+        }
+        Ok(())
+    };
+    eventually(world, "idle", excused_until, has_no_work).await;
+
+    let relays_only_idle_links = async || {
         let (mut relays, mut spares) = (0, 0);
         for node in nodes {
-            let (_, page) = node
-                .page("/metrics")
-                .await
-                .ok_or(format!("{} has no metrics", node.name))?;
-            let gauge = |name: &str| {
-                let value = page.lines().find_map(|line| {
-                    line.strip_prefix(name)?
-                        .strip_prefix(' ')?
-                        .parse::<u64>()
-                        .ok()
-                });
-                value.ok_or(format!("{} has no {name}", node.name))
-            };
-            for name in IDLE_GAUGES {
-                if let value @ 1.. = gauge(name)? {
-                    return Err(format!("{name} of {} is {value}", node.name));
-                }
-            }
-            relays += gauge("pontoon_relays_active")?;
-            spares += gauge("pontoon_spare_tunnels")?;
+            let [active, idle] =
+                gauges(node, ["pontoon_relays_active", "pontoon_spare_tunnels"]).await?;
+            relays += active;
+            spares += idle;
         }
         match relays <= spares {
             true => Ok(()),
@@ -219,5 +219,30 @@ pub(super) async fn check_idle(world: &World, nodes: &[Node], excused_until: Dur
             )),
         }
     };
-    eventually(world, "idle", excused_until, probe).await;
+    eventually(
+        world,
+        "idle",
+        world.now() + RELAY_LINGER,
+        relays_only_idle_links,
+    )
+    .await;
+}
+
+/// The values of these gauges at a node.
+async fn gauges<const N: usize>(node: &Node, names: [&str; N]) -> Result<[u64; N], String> {
+    let (_, page) = node
+        .page("/metrics")
+        .await
+        .ok_or(format!("{} has no metrics", node.name))?;
+    let mut values = [0; N];
+    for (value, name) in values.iter_mut().zip(names) {
+        let found = page.lines().find_map(|line| {
+            line.strip_prefix(name)?
+                .strip_prefix(' ')?
+                .parse::<u64>()
+                .ok()
+        });
+        *value = found.ok_or(format!("{} has no {name}", node.name))?;
+    }
+    Ok(values)
 }

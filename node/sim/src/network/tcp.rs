@@ -619,6 +619,13 @@ impl TcpConnection {
         self.0.state.lock().ends[usize::from(!cut.is_from_client)].cut = Some(cut);
     }
 
+    /// Cancels the cuts that have not happened yet.
+    pub fn cancel_cuts(&self) {
+        for end in &mut self.0.state.lock().ends {
+            end.cut = None;
+        }
+    }
+
     /// Sets an additional one-way latency.
     pub fn set_delay(&self, delay: Duration) {
         self.0.state.lock().delay = delay;
