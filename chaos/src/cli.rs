@@ -3,12 +3,13 @@
 //! Results go to stdout, everything else to stderr. Every process that a command starts ends with it, even after Ctrl-C
 //! and errors.
 
-use crate::bench::{balance, calls, distance, failover, floods, idle, opens, sessions};
+use crate::bench::{balance, calls, cost, distance, failover, floods, idle, opens, sessions};
 use crate::error::Error;
 use crate::part::Part;
 use crate::{run, sim};
 use clap::Parser;
 use std::io::Write as _;
+use std::net::SocketAddr;
 use std::os::unix::process::CommandExt as _;
 use std::process::ExitCode;
 use tokio::runtime::Builder;
@@ -41,7 +42,9 @@ enum Command {
 
 #[derive(clap::Subcommand, Debug)]
 enum Bench {
-    /// Cost of a proxied call, compared with other proxies and minimal baselines
+    /// CPU and memory goals under load and when idle, compared with nginx, rathole and HAProxy
+    Cost(cost::Options),
+    /// CPU time, latency, throughput and memory of proxied calls
     Calls(calls::Options),
     /// Load balancing across workers of different speeds, compared with Envoy
     Balance(balance::Options),
@@ -57,6 +60,12 @@ enum Bench {
     Failover(failover::Options),
     /// Idle CPU usage, and the time for many sidecars to reattach after all nodes restart
     Idle(idle::Options),
+    /// Run the HTTP/1.1 worker of `bench cost`
+    #[command(hide = true)]
+    EventWorker {
+        /// Address to listen on
+        listen: SocketAddr,
+    },
 }
 
 /// Runs the command in this process's arguments.
@@ -70,8 +79,10 @@ pub fn main() -> ExitCode {
         options.namespaces = std::env::var_os(ENTERED).is_some_and(|entered| entered == "network");
     }
     let mut runtime = match cli.command {
+        Command::Bench(Bench::EventWorker { .. }) | Command::Part(_) | Command::Sim(_) => {
+            Builder::new_current_thread()
+        }
         Command::Bench(_) | Command::Run(_) => Builder::new_multi_thread(),
-        Command::Part(_) | Command::Sim(_) => Builder::new_current_thread(),
     };
     let runtime = runtime.enable_all().build();
     let ended = match runtime {
@@ -149,6 +160,10 @@ async fn perform(command: Command) -> Result<Option<String>, Error> {
             Command::Sim(options) => sim::command(&options),
             Command::Part(part) => part.run().await.map(|()| String::new()),
             Command::Run(options) => run::run(&options).await,
+            Command::Bench(Bench::Cost(options)) => cost::run(&options).await,
+            Command::Bench(Bench::EventWorker { listen }) => {
+                cost::worker::run(listen).await.map(|()| String::new())
+            }
             Command::Bench(Bench::Calls(options)) => calls::run(&options).await,
             Command::Bench(Bench::Balance(options)) => balance::run(&options).await,
             Command::Bench(Bench::Sessions(options)) => sessions::run(&options).await,

@@ -28,14 +28,14 @@ const PLACES: u32 = 4;
 /// The arguments of this benchmark.
 #[derive(clap::Args, Clone, Debug)]
 pub struct Options {
-    /// Numbers of callers with one call at a time each, one result for each
+    /// Numbers of concurrent clients, one result for each
     #[arg(long, value_delimiter = ',', default_values_t = [1, 4, 16, 64, 400],
           value_parser = clap::value_parser!(u32).range(1..=2_000))]
     pub callers: Vec<u32>,
     /// Number of rounds; results are medians over all rounds
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=50))]
     pub rounds: u32,
-    /// Length of each measurement, in milliseconds
+    /// Duration of each measurement, in milliseconds
     #[arg(long, default_value_t = 4_000, value_name = "MS",
           value_parser = clap::value_parser!(u64).range(100..=60_000))]
     pub span_ms: u64,
@@ -235,7 +235,7 @@ fn goals(rows: &[Row]) -> Vec<Goal> {
             ("p99", ours.p99_ms / envoy.p99_ms),
             ("calls at the busiest worker", ours.crowd / envoy.crowd),
         ] {
-            let what = format!("{what}, of envoy's, {} callers", ours.callers);
+            let what = format!("{what} / envoy, {} callers", ours.callers);
             goals.push(Goal::at_most("balance", what, value, 1.0));
         }
     }
@@ -260,11 +260,11 @@ impl Figures {
             "calls/s",
             "p50 ms",
             "p99 ms",
-            "most calls for a place",
+            "peak calls per slot",
         ];
         let rows: Vec<_> = rows.collect();
         format!(
-            "{}, {}; median of {} x {} ms; {PLACES} places each at workers that take {WORKERS:?} ms\n\n{}\n{}",
+            "{}, {}; median of {} x {} ms; workers with {PLACES} slots each and service times of {WORKERS:?} ms\n\n{}\n{}",
             self.date,
             self.machine,
             self.rounds,

@@ -42,7 +42,7 @@ pub struct Options {
     /// Number of sessions to open and resume; results are medians
     #[arg(long, default_value_t = 9, value_parser = clap::value_parser!(u32).range(1..=1_000))]
     pub rounds: u32,
-    /// Length of each stream, in milliseconds
+    /// Duration of each stream, in milliseconds
     #[arg(long, default_value_t = 5_000, value_name = "MS",
           value_parser = clap::value_parser!(u64).range(100..=60_000))]
     pub span_ms: u64,
@@ -87,10 +87,10 @@ struct Memory {
 
 /// The calls of a round, each timed from the request to the end of the answer on an established connection.
 const STEPS: [&str; 4] = [
-    "first call, worker near",
-    "first call, worker far",
+    "first call, local worker",
+    "first call, remote worker",
     "next call",
-    "resumed far away",
+    "remote resume",
 ];
 
 /// Runs the benchmark, and returns its results as text.
@@ -254,12 +254,12 @@ impl Figures {
         let held: Vec<String> = held
             .map(|held| format!("{} streams", held.streams))
             .collect();
-        let heads = ["round trip, ms", "straight, MB/s", "pontoon, MB/s"];
+        let heads = ["round trip, ms", "direct, MB/s", "pontoon, MB/s"];
         let heads: Vec<&str> = heads
             .into_iter()
             .chain(held.iter().map(|head| &**head))
             .collect();
-        text += "\none stream both ways; memory of the caller's node with open streams, MiB\n";
+        text += "\none bidirectional stream; memory of the caller's node with open streams, MiB\n";
         text + &report::table(&heads, &streams.collect::<Vec<_>>())
     }
 }

@@ -35,7 +35,7 @@ pub struct Options {
     /// Number of rounds; results are medians over all rounds
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=50))]
     pub rounds: u32,
-    /// Length of each measurement, in milliseconds
+    /// Duration of each measurement, in milliseconds
     #[arg(long, default_value_t = 2_000, value_name = "MS",
           value_parser = clap::value_parser!(u64).range(100..=60_000))]
     pub span_ms: u64,
@@ -79,7 +79,7 @@ pub async fn run(options: &Options) -> Result<String, Error> {
     }
     sink.process.check_running()?;
     let goals = rows.iter().map(|row| {
-        let what = format!("p99 of calls, of the control's, {:?}", row.flood);
+        let what = format!("p99 latency / control, {:?}", row.flood);
         Goal::at_most("S-9", what, row.p99_us / row.control_p99_us, 1.5)
     });
     let figures = Figures {

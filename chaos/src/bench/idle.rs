@@ -1,4 +1,4 @@
-//! What a cluster does while nobody calls, and how soon many sidecars are back after all of its nodes were gone.
+//! The CPU usage of an idle cluster, and the time for many sidecars to reattach after all nodes restart.
 
 use super::CommonOptions;
 use super::report::{self, Goal};
@@ -24,11 +24,11 @@ const ATTACHED: u64 = 2;
 /// The arguments of this benchmark.
 #[derive(clap::Args, Clone, Debug)]
 pub struct Options {
-    /// Length of each measurement of CPU time, in seconds
+    /// Duration of each measurement of CPU time, in seconds
     #[arg(long, default_value_t = 15, value_name = "SECONDS",
           value_parser = clap::value_parser!(u64).range(2..=600))]
     pub span: u64,
-    /// Number of sidecars that come back at once; 0 leaves that out
+    /// Number of sidecars that reattach concurrently; 0 skips that measurement
     #[arg(long, default_value_t = 300, value_parser = clap::value_parser!(u32).range(0..=2_000))]
     pub sidecars: u32,
     /// Options of all benchmarks.
@@ -161,7 +161,7 @@ fn goals(rows: &[Row]) -> Vec<Goal> {
             let what = format!("CPU of a {who}, percent of a core, timing = {}", row.timing);
             goals.push(Goal::at_most("idle", what, value, most));
         }
-        let what = format!("entries of the log, timing = {}", row.timing);
+        let what = format!("log entries, timing = {}", row.timing);
         goals.push(Goal::at_most("idle", what, row.entries as f64, 0.0));
     }
     goals
@@ -183,7 +183,7 @@ impl Figures {
         let mut text = format!("{}, {}\n\n{table}", self.date, self.machine);
         if let (Some(attached), Some(back)) = (self.attached_s, self.back_s) {
             text += &format!(
-                "\n{} sidecars were attached {attached:.1} s after their start, and {back:.1} s after that of all nodes\n",
+                "\n{} sidecars attached in {attached:.1} s, and reattached {back:.1} s after all nodes restarted\n",
                 self.sidecars
             );
         }

@@ -1,14 +1,16 @@
 //! Benchmarks.
 //!
+//! [`cost`] checks the CPU and memory goals against nginx, rathole and HAProxy.
 //! [`calls`] measures the cost of a proxied call, [`balance`] how calls spread over workers, [`sessions`] the latency of
 //! opening and resuming sessions, [`distance`] both with regions far apart, [`floods`] the latency of calls during a flood,
-//! [`opens`] durable writes per second, [`failover`] the time without a leader, and [`idle`] what happens when nobody calls.
+//! [`opens`] durable writes per second, [`failover`] the time without a leader, and [`idle`] an idle cluster.
 //!
 //! They measure in rounds, in which all systems take turns, so that a busy moment of the machine affects all of them
 //! alike. Results are medians over the rounds. [`load`] has the clients for durable writes, [`report`] formats results.
 
 pub mod balance;
 pub mod calls;
+pub mod cost;
 pub mod disk;
 pub mod distance;
 pub mod failover;
@@ -36,6 +38,8 @@ pub enum Other {
     Haproxy,
     /// nginx.
     Nginx,
+    /// rathole.
+    Rathole,
     /// Envoy.
     Envoy,
 }
@@ -43,14 +47,14 @@ pub enum Other {
 /// Options of all benchmarks.
 #[derive(clap::Args, Clone, Debug)]
 pub struct CommonOptions {
-    /// Systems to leave out
+    /// Systems to skip
     #[arg(long, value_enum, value_delimiter = ',', value_name = "SYSTEM")]
     pub skip: Vec<Other>,
-    /// `pontoon` binary to measure [default: the one beside this one]
+    /// `pontoon` binary to measure [default: `pontoon` in this binary's directory]
     #[arg(long, value_name = "PATH")]
     pub pontoon: Option<PathBuf>,
-    /// Folder for data and for the other systems' binaries; its disk is the one that is measured [default: a folder
-    /// beside this binary]
+    /// Directory for data and for downloaded binaries; disk benchmarks measure its disk [default: `bench` in this
+    /// binary's directory]
     #[arg(long, value_name = "PATH")]
     pub dir: Option<PathBuf>,
     /// Output format

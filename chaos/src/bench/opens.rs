@@ -41,7 +41,7 @@ pub struct Options {
     /// Number of connections to each node that the clients share; 0 gives each client its own
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(0..=1_024))]
     pub connections: u32,
-    /// Length of each measurement, in milliseconds
+    /// Duration of each measurement, in milliseconds
     #[arg(long, default_value_t = 2_000, value_name = "MS",
           value_parser = clap::value_parser!(u64).range(100..=60_000))]
     pub span_ms: u64,
@@ -61,7 +61,7 @@ pub struct Figures {
     pub disk: Disk,
     /// Number of rounds.
     pub rounds: u32,
-    /// Length of each measurement, in milliseconds.
+    /// Duration of each measurement, in milliseconds.
     pub span_ms: u64,
     /// Number of connections to each node that the clients share; 0: each has its own.
     pub connections: u32,
@@ -309,13 +309,13 @@ fn goals(rows: &[Row]) -> Vec<Goal> {
     let mut goals = Vec::new();
     for (other, least) in [("nats", 1.0), ("etcd", 2.5)] {
         if let (Some(ours), Some(theirs)) = (find("pontoon", 256), find(other, 256)) {
-            let what = format!("writes/s at 256 clients, of {other}'s");
+            let what = format!("writes/s at 256 clients / {other}");
             let value = ours.per_second / theirs.per_second;
             goals.push(Goal::at_least("P-5", what, value, least));
         }
     }
     if let (Some(ours), Some(theirs)) = (find("pontoon", 1), find("nats", 1)) {
-        let (what, value) = ("p50 at 1 client, of nats'", ours.p50_us / theirs.p50_us);
+        let (what, value) = ("p50 at 1 client / nats", ours.p50_us / theirs.p50_us);
         goals.push(Goal::at_most("P-5", what, value, 1.0));
     }
     goals

@@ -49,7 +49,7 @@ impl Goal {
         }
     }
 
-    /// Marks a bound that is wished for, beyond what is required.
+    /// Marks the limit as an aim, which is not required.
     pub(super) fn aim(mut self) -> Self {
         self.reach.insert_str(0, "aim ");
         self
@@ -97,7 +97,7 @@ pub(super) fn goals(goals: &[Goal]) -> String {
         .collect();
     match rows.is_empty() {
         true => String::new(),
-        false => table(&["goal", "measured", "to reach", ""], &rows),
+        false => table(&["goal", "measured", "limit", "result"], &rows),
     }
 }
 

@@ -80,12 +80,12 @@ enum Step {
 }
 
 const STEPS: [(Step, &str); 7] = [
-    (Step::Open, "a session is opened"),
-    (Step::Pinned, "the next call in it"),
+    (Step::Open, "open"),
+    (Step::Pinned, "next call"),
     (Step::Here, "resumed at the same node"),
-    (Step::Again, "resumed there once more"),
+    (Step::Again, "resumed again at the same node"),
     (Step::Elsewhere, "resumed at another node"),
-    (Step::Dial, "a TCP dial"),
+    (Step::Dial, "TCP connect"),
     (Step::Failover, "resumed just after the leader was killed"),
 ];
 
@@ -205,7 +205,7 @@ fn goals(rows: &[Row], disk: Disk) -> Vec<Goal> {
         Goal::at_most("P-6", "open, p99 ms", slow_open, 25.0),
     ];
     for (step, which) in [(Step::Here, "first"), (Step::Again, "later")] {
-        let what = format!("{which} resume here, p50 ms beyond a call");
+        let what = format!("{which} resume at the same node, p50 ms beyond a call");
         let added = p50(step) - p50(Step::Pinned);
         goals.push(Goal::at_most("P-7", what, added, 0.3));
     }

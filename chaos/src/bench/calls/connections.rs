@@ -1,9 +1,8 @@
 //! Clients that connect, make one call and close, again and again.
 
-use super::grpc_go::GrpcGo;
 use super::load::{self, Caller, Endpoint, WARM};
-use super::systems::System;
-use super::{LONGER, Options, in_turns};
+use super::systems::{Route, System};
+use super::{Options, in_turns};
 use crate::bench::numbers::median;
 use crate::bench::report::Goal;
 use crate::clock;
@@ -15,16 +14,11 @@ use std::time::Duration;
 /// Numbers of clients at once.
 const AT_ONCE: [u32; 2] = [1, 8];
 
-/// The name of [`Client::Own`].
-const OWN: &str = "hyper";
-
 /// Calls that each have a connection of their own.
 #[derive(Clone, Debug, Serialize)]
 pub struct Connections {
     /// The name of the system between client and worker.
     pub system: &'static str,
-    /// The clients' library.
-    pub client: &'static str,
     /// Number of clients.
     pub at_once: u32,
     /// Number of answered calls per second.
@@ -35,67 +29,47 @@ pub struct Connections {
     pub entries: f64,
 }
 
-/// Who makes the calls.
-pub(super) enum Client {
-    /// This process, whose dial is cheap.
-    Own,
-    /// A program as users have it.
-    GrpcGo(GrpcGo),
-}
-
-impl Client {
-    fn name(&self) -> &'static str {
-        match self {
-            Client::Own => OWN,
-            Client::GrpcGo(_) => "grpc-go",
+/// Makes calls for a span, and returns their number.
+async fn run(endpoint: &Endpoint, at_once: u32, span: Duration) -> Result<u32, Error> {
+    let (message, until) = (load::message(16), clock::now() + span);
+    let each = (0..at_once).map(|_| async {
+        let mut calls = 0;
+        while clock::now() < until {
+            Caller::connect(endpoint).await?.call(&message).await?;
+            calls += 1;
         }
-    }
-
-    /// Makes calls for a span, and returns their number.
-    async fn run(&self, endpoint: &Endpoint, at_once: u32, span: Duration) -> Result<u32, Error> {
-        if let Client::GrpcGo(program) = self {
-            return program.run(endpoint, at_once, span).await;
-        }
-        let (message, until) = (load::message(16), clock::now() + span);
-        let each = (0..at_once).map(|_| async {
-            let mut calls = 0;
-            while clock::now() < until {
-                Caller::connect(endpoint).await?.call(&message).await?;
-                calls += 1;
-            }
-            Ok::<u32, Error>(calls)
-        });
-        Ok(try_join_all(each).await?.into_iter().sum())
-    }
+        Ok::<u32, Error>(calls)
+    });
+    Ok(try_join_all(each).await?.into_iter().sum())
 }
 
 /// Measures how many such calls are answered per second, and what each costs.
 pub(super) async fn measure(
     options: &Options,
     systems: &[System],
-    client: &Client,
 ) -> Result<Vec<Connections>, Error> {
     let span = Duration::from_millis(options.span_ms);
     let compared = |system: &&System| {
-        let is_spoken = system.endpoint.tls.is_none() || matches!(client, Client::Own);
-        is_spoken && !LONGER.contains(&system.route)
+        !matches!(
+            system.route,
+            Route::Chain | Route::Other(_) | Route::PontoonRelayed
+        )
     };
     let systems: Vec<&System> = systems.iter().filter(compared).collect();
-    eprintln!("connections: {}", client.name());
+    eprintln!("connections");
     let mut rows = Vec::new();
     for at_once in AT_ONCE {
         let once = async |system: &System| {
-            client.run(&system.endpoint, at_once, WARM).await?;
+            run(&system.endpoint, at_once, WARM).await?;
             let (entries, before) = (system.log_entries().await?, system.cpu_us());
-            let calls = f64::from(client.run(&system.endpoint, at_once, span).await?);
+            let calls = f64::from(run(&system.endpoint, at_once, span).await?);
             let cpu_us = system.cpu_us() - before;
             let entries = (system.log_entries().await? - entries) as f64;
             Ok((calls, cpu_us / calls, entries / calls))
         };
         let seen = in_turns(options.rounds, &systems, once).await?;
         rows.extend(systems.iter().zip(seen).map(|(system, seen)| Connections {
-            system: system.route.name(),
-            client: client.name(),
+            system: system.name,
             at_once,
             per_second: median(seen.iter().map(|one| one.0)) / span.as_secs_f64(),
             cpu_us: median(seen.iter().map(|one| one.1)),
@@ -109,26 +83,21 @@ pub(super) async fn measure(
 pub(super) fn goals(rows: &[Connections]) -> Vec<Goal> {
     let mut goals = Vec::new();
     for direct in rows.iter().filter(|row| row.system == "direct") {
-        let (client, at_once) = (direct.client, direct.at_once);
+        let at_once = direct.at_once;
         let find = |system| {
             let mut rows = rows.iter();
-            rows.find(|row| (row.system, row.client, row.at_once) == (system, client, at_once))
+            rows.find(|row| (row.system, row.at_once) == (system, at_once))
         };
         let rate = |row: &Connections, with, least| {
-            let what = format!("connections/s {with} a session, of direct, {at_once} x {client}");
+            let what = format!("connections/s {with} a session / direct, concurrency {at_once}");
             Goal::at_least("P-12", what, row.per_second / direct.per_second, least)
         };
         if let Some(row) = find("pontoon") {
-            let (must, aim) = if client == OWN {
-                (0.17, 0.3)
-            } else {
-                (0.3, 0.5)
-            };
-            goals.extend([rate(row, "with", must), rate(row, "with", aim).aim()]);
-            let what = format!("CPU ms of node and sidecar per session, {at_once} x {client}");
+            goals.extend([rate(row, "with", 0.17), rate(row, "with", 0.3).aim()]);
+            let what = format!("CPU ms of node and sidecar per session, concurrency {at_once}");
             goals.push(Goal::at_most("P-6", what, row.cpu_us / 1e3, 2.0));
             // A tenth is left for ticks, and for leaves that no open followed within 5 ms.
-            let what = format!("entries of the log per session, {at_once} x {client}");
+            let what = format!("log entries per session, concurrency {at_once}");
             goals.push(Goal::at_most("P-6", what, row.entries, 1.1));
         }
         goals.extend(find("pontoon, stateless").map(|row| rate(row, "without", 0.4)));

@@ -1,14 +1,17 @@
 //! The results as text, and the goals.
 
+use super::systems::BASELINE;
 use super::{Cost, Figures, Latency, connections, memory, tokens};
 use crate::bench::report::{self, Goal};
 
-/// The CPU time of another system under the same load as ours, if it was measured.
-fn beside(rows: &[Cost], ours: &Cost, name: &str) -> Option<f64> {
+/// The row of another system under the same load as ours, if it was measured.
+fn beside<'a>(rows: &'a [Cost], ours: &Cost, name: &str) -> Option<&'a Cost> {
     let mut rows = rows.iter();
-    let found = rows.find(|row| row.system == name && row.load == ours.load);
-    found.map(|row| row.cpu_us).filter(|cost| *cost > 0.0)
+    rows.find(|row| row.system == name && row.load == ours.load && row.cpu_us > 0.0)
 }
+
+/// The message size from which CPU goals are checked here. `bench cost` has the goals for small messages.
+const LARGE: u32 = 65_536;
 
 impl Figures {
     /// The goals, as far as both sides of them were measured.
@@ -26,18 +29,17 @@ impl Figures {
     fn of_cost(&self) -> Vec<Goal> {
         let mut goals = Vec::new();
         for ours in self.cost.iter().filter(|row| row.system == "pontoon") {
-            let goal = |(who, cpu_us): (&str, f64), name: &str, most| {
-                let what = format!("CPU of the {who}, of {name}'s, {}", ours.load);
-                let value = cpu_us / beside(&self.cost, ours, name)?;
-                Some(Goal::at_most("P-1", what, value, most))
-            };
-            let (node, sidecar) = (("node", ours.cpu_us), ("sidecar", ours.second_us));
-            let of_haproxy = if ours.load.bytes < 65_536 { 1.0 } else { 0.6 };
-            goals.extend(goal(node, "forwarder", 1.25));
-            goals.extend(goal(node, "nginx", 0.9));
-            goals.extend(goal(node, "envoy", 0.6));
-            goals.extend(goal(node, "haproxy", of_haproxy).map(Goal::aim));
-            goals.extend(goal(sidecar, "tcp copy", 1.2));
+            if let Some(baseline) = beside(&self.cost, ours, BASELINE) {
+                let what = format!("CPU, node + sidecar / baseline, {}", ours.load);
+                let value = (ours.cpu_us + ours.second_us) / (baseline.cpu_us + baseline.second_us);
+                goals.push(Goal::at_most("P-1", what, value, 1.1));
+            }
+            if ours.load.bytes >= LARGE
+                && let Some(haproxy) = beside(&self.cost, ours, "haproxy")
+            {
+                let what = format!("CPU, node / haproxy, {}", ours.load);
+                goals.push(Goal::at_most("P-1", what, ours.cpu_us / haproxy.cpu_us, 0.6).aim());
+            }
         }
         goals
     }
@@ -48,27 +50,22 @@ impl Figures {
             rows.find(|row| row.system == name && row.load == load)
         };
         let mut goals = Vec::new();
-        for (ours, floor, called) in self.latency.iter().filter_map(|row| match row.system {
-            "pontoon" => Some((row, "forwarder + tcp copy", "the chain's")),
-            "pontoon, relayed" => Some((row, "forwarder + 2 copies", "the longer chain's")),
-            _ => None,
-        }) {
+        for ours in self.latency.iter().filter(|row| row.system == "pontoon") {
             let Some(direct) = find("direct", ours.load) else {
                 continue;
             };
-            if let Some(chain) = find(floor, ours.load) {
-                let of = |part: &str| format!("{part} added, of {called}, {}", ours.load);
+            if let Some(chain) = find("forwarder + tcp copy", ours.load) {
+                let of =
+                    |part: &str| format!("added {part} latency / minimal proxies, {}", ours.load);
                 let p50 = (ours.p50_us - direct.p50_us) / (chain.p50_us - direct.p50_us);
                 // Tails are too noisy to be taken from each other: the median call is what is added to.
                 let p99 = (ours.p99_us - direct.p50_us) / (chain.p99_us - direct.p50_us);
                 goals.push(Goal::at_most("P-2", of("p50"), p50, 1.3));
                 goals.push(Goal::at_most("P-2", of("p99"), p99, 2.0));
             }
-            if ours.system == "pontoon" {
-                let added = (ours.p50_us - direct.p50_us) / 1e3;
-                let what = format!("p50 added, ms, {}", ours.load);
-                goals.push(Goal::at_most("P-2", what, added, 0.2).aim());
-            }
+            let added = (ours.p50_us - direct.p50_us) / 1e3;
+            let what = format!("added p50 latency, ms, {}", ours.load);
+            goals.push(Goal::at_most("P-2", what, added, 0.2).aim());
         }
         goals
     }
@@ -76,7 +73,7 @@ impl Figures {
     fn of_stream(&self) -> impl Iterator<Item = Goal> {
         let find = |name: &str| self.stream.iter().find(|row| row.system == name);
         let goal = |name: &str, least| {
-            let what = format!("MB/s, of {name}");
+            let what = format!("throughput / {name}");
             let value = find("pontoon")?.mb_per_second / find(name)?.mb_per_second;
             Some(Goal::at_least("P-3", what, value, least))
         };
@@ -86,17 +83,13 @@ impl Figures {
 
     fn of_http1(&self) -> impl Iterator<Item = Goal> {
         let ours = self.http1.iter().filter(|row| row.system == "pontoon");
-        let goals = ours.filter_map(|ours| {
+        let large = ours.filter(|row| row.load.bytes >= LARGE);
+        let goals = large.filter_map(|ours| {
             let bytes = ours.load.bytes;
-            let what = format!("CPU of the node, of nginx's, HTTP/1.1, {bytes} B");
-            let value = ours.cpu_us / beside(&self.http1, ours, "nginx")?;
-            let (must, aim) = if bytes < 65_536 {
-                (2.0, 1.2)
-            } else {
-                (1.2, 1.0)
-            };
+            let what = format!("CPU, node / nginx, HTTP/1.1, {bytes} B");
+            let value = ours.cpu_us / beside(&self.http1, ours, "nginx")?.cpu_us;
             let goal = |most| Goal::at_most("P-13", &what, value, most);
-            Some([goal(must), goal(aim).aim()])
+            Some([goal(1.2), goal(1.0).aim()])
         });
         goals.flatten()
     }
@@ -112,7 +105,7 @@ impl Figures {
                 text += &report::table(heads, &rows);
             }
         };
-        let behind = |name: &str, cost: f64| match name.starts_with("pontoon") {
+        let behind = |name: &str, cost: f64| match name.starts_with("pontoon") || name == BASELINE {
             true => format!("{cost:.1}"),
             false => String::new(),
         };
@@ -151,13 +144,12 @@ impl Figures {
         let rows = self.connections_with_a_call.iter().map(|row| {
             vec![
                 row.system.to_owned(),
-                row.client.to_owned(),
                 row.at_once.to_string(),
                 format!("{:.0}", row.per_second),
                 format!("{:.0}", row.cpu_us),
             ]
         });
-        let heads = ["system", "client", "at once", "connections/s", "cpu us"];
+        let heads = ["system", "clients", "connections/s", "cpu us"];
         add(&heads, rows.collect());
         let rows = self.stream.iter().map(|row| {
             vec![
@@ -186,7 +178,13 @@ impl Figures {
                 format!("{:.1}", row.cpu_us),
             ]
         });
-        let heads = ["tokens", "answers", "node KiB", "sidecar KiB", "cpu us"];
+        let heads = [
+            "protocol",
+            "streams",
+            "node KiB",
+            "sidecar KiB",
+            "cpu us/token",
+        ];
         add(&heads, rows.collect());
         let goals = report::goals(&self.goals);
         match goals.is_empty() {
@@ -216,19 +214,17 @@ mod tests {
     }
 
     #[test]
-    fn ours_is_compared_with_the_same_load_only_and_with_what_was_measured() {
+    fn baseline_is_compared_under_the_same_load() {
         let figures = Figures {
             cost: vec![
-                cost("tcp copy", 32, 10.0, 0.0),
-                cost("forwarder", 32, 20.0, 0.0),
-                cost("forwarder", 256, 1.0, 0.0),
-                cost("pontoon", 32, 30.0, 11.0),
+                cost(BASELINE, 256, 1.0, 1.0),
+                cost(BASELINE, 32, 15.0, 5.0),
+                cost("pontoon", 32, 20.0, 10.0),
             ],
-            http1: vec![cost("nginx", 32, 10.0, 0.0), cost("pontoon", 32, 15.0, 0.0)],
             ..Figures::default()
         };
         let goals = figures.goals();
         let seen: Vec<_> = goals.iter().map(|goal| (goal.value, goal.met)).collect();
-        assert_eq!(seen, [(1.5, false), (1.1, true), (1.5, true), (1.5, false)]);
+        assert_eq!(seen, [(1.5, false)]);
     }
 }

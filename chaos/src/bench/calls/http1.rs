@@ -3,7 +3,8 @@
 use super::http1_client::Caller;
 use super::load;
 use super::systems::{Launcher, Route, System};
-use super::{Cost, Load, Options, in_turns, others};
+use super::{Cost, Load, Options, in_turns};
+use crate::bench::Other;
 use crate::cluster::proxies::Proxy;
 use crate::error::Error;
 use bytes::Bytes;
@@ -17,10 +18,10 @@ const SIZES: [u32; 2] = [5, 65_536];
 
 /// Measures CPU time per call, beside nginx.
 pub(super) async fn measure(options: &Options, launcher: &Launcher) -> Result<Vec<Cost>, Error> {
-    let beside = others(&options.common).any(|route| route == Route::Other(Proxy::Nginx));
-    let beside = beside.then_some(Route::Other(Proxy::NginxHttp1));
+    let nginx = options.common.wants(Other::Nginx);
+    let nginx = nginx.then_some(Route::Other(Proxy::NginxHttp1));
     let mut systems = Vec::new();
-    for route in beside.into_iter().chain([Route::PontoonHttp1]) {
+    for route in nginx.into_iter().chain([Route::PontoonHttp1]) {
         eprintln!("starting {}, HTTP/1.1", route.name());
         systems.push(launcher.start(route).await?);
     }

@@ -11,13 +11,13 @@ use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
 
 /// A client's connection.
-pub(super) struct Caller {
+pub(in crate::bench) struct Caller {
     sender: SendRequest<Full<Bytes>>,
     headers: HeaderMap,
 }
 
 impl Caller {
-    pub(super) async fn connect(endpoint: &Endpoint) -> Result<Self, Error> {
+    pub(in crate::bench) async fn connect(endpoint: &Endpoint) -> Result<Self, Error> {
         let stream = net::dial(local(endpoint.port)).await.map_err(failed)?;
         let made = http1::handshake(TokioIo::new(stream)).await;
         let (sender, connection) = made.map_err(failed)?;
@@ -29,7 +29,7 @@ impl Caller {
     }
 
     /// Makes a call, and returns the body of its answer as soon as that begins.
-    pub(super) async fn ask(&mut self, message: &Bytes) -> Result<Incoming, Error> {
+    pub(in crate::bench) async fn ask(&mut self, message: &Bytes) -> Result<Incoming, Error> {
         let mut request = Request::post("/echo").body(Full::new(message.clone()));
         if let Ok(request) = &mut request {
             *request.headers_mut() = self.headers.clone();
@@ -39,7 +39,7 @@ impl Caller {
         let (head, body) = answer.map_err(failed)?.into_parts();
         match head.status.is_success() {
             true => Ok(body),
-            false => Err(Error(format!("the answer is {}", head.status))),
+            false => Err(Error(format!("the response status is {}", head.status))),
         }
     }
 }
@@ -49,7 +49,7 @@ impl Calls for Caller {
         let answer = self.ask(message).await?.collect().await;
         match answer.map_err(failed)?.to_bytes() == message {
             true => Ok(()),
-            false => Err(Error("the answer differs from the message".to_owned())),
+            false => Err(Error("the response differs from the request".to_owned())),
         }
     }
 }

@@ -147,7 +147,7 @@ impl Caller {
         answer.into_body().collect().await.map_err(failed)?;
         match status.is_success() {
             true => Ok(()),
-            false => Err(Error(format!("the health of a node is {status}"))),
+            false => Err(Error(format!("the node's health check returned {status}"))),
         }
     }
 
@@ -168,7 +168,7 @@ impl Caller {
         check_status(answer.trailers().unwrap_or(&HeaderMap::new()))?;
         match answer.to_bytes().len() == message.len() {
             true => Ok(head.headers),
-            false => Err(Error("the answer differs from the message".to_owned())),
+            false => Err(Error("the response differs from the request".to_owned())),
         }
     }
 
@@ -189,7 +189,7 @@ impl Caller {
             let headers = self.exchange(message).await?;
             let calls = headers.get(CALLS).and_then(|calls| calls.to_str().ok());
             let calls = calls.and_then(|calls| calls.parse().ok());
-            let calls = calls.ok_or_else(|| Error(format!("an answer has no {CALLS}")))?;
+            let calls = calls.ok_or_else(|| Error(format!("a response has no {CALLS}")))?;
             if began >= from {
                 seen.push((micros(began), calls));
             }
@@ -204,7 +204,7 @@ impl Caller {
         let began = clock::now();
         let id = self.call(message).await?;
         let took = micros(began);
-        let id = id.ok_or_else(|| Error("an answer has no session id".to_owned()))?;
+        let id = id.ok_or_else(|| Error("a response has no session id".to_owned()))?;
         Ok((took, id))
     }
 
@@ -449,5 +449,5 @@ fn check_status(headers: &HeaderMap) -> Result<(), Error> {
 }
 
 pub(in crate::bench) fn failed(error: impl std::fmt::Display) -> Error {
-    Error(format!("a client of the benchmark: {error}"))
+    Error(format!("benchmark client: {error}"))
 }

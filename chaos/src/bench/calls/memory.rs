@@ -1,10 +1,9 @@
 //! The memory of a client connection, before its first call and after it.
 
+use super::Options;
 use super::load;
 use super::systems::{Launcher, Route};
-use super::{Options, others};
 use crate::bench::report::Goal;
-use crate::cluster::proxies::Proxy;
 use crate::error::Error;
 use serde::Serialize;
 use std::time::Duration;
@@ -27,9 +26,13 @@ pub struct Memory {
 
 /// Measures once for each system and number, in new processes: memory that was freed before would hide the growth.
 pub(super) async fn measure(options: &Options, launcher: &Launcher) -> Result<Vec<Memory>, Error> {
-    let haproxy = others(&options.common).filter(|route| *route == Route::Other(Proxy::Haproxy));
-    let routes = [Route::Direct, Route::Forward].into_iter().chain(haproxy);
-    let routes = routes.chain([Route::Pontoon, Route::PontoonTls, Route::PontoonStateless]);
+    let routes = [
+        Route::Direct,
+        Route::Pontoon,
+        Route::PontoonTls,
+        Route::PontoonStateless,
+    ]
+    .into_iter();
     let all = routes.flat_map(|route| options.idle.iter().map(move |idle| (route, *idle)));
     let mut rows = Vec::new();
     for (route, connections) in all {
@@ -73,14 +76,20 @@ pub(super) fn goals(rows: &[Memory]) -> Vec<Goal> {
         return Vec::new();
     };
     let of_bare = |which: &str, kib: f64, most| {
-        let what = format!("KiB of {which} connection, of a bare server's idle one");
+        let what = format!("memory, {which} connection / idle connection of a bare server");
         Goal::at_most("P-4", what, kib / bare.idle_kib, most)
     };
     vec![
-        of_bare("an idle", ours.idle_kib, 1.15),
-        of_bare("a session's", ours.called_kib, 2.5),
+        of_bare("idle", ours.idle_kib, 1.15),
+        of_bare("session", ours.called_kib, 2.5),
         Goal::at_most("P-4", "KiB, idle", ours.idle_kib, 8.0).aim(),
         Goal::at_most("P-4", "KiB, with session and tunnel", ours.called_kib, 32.0).aim(),
-        Goal::at_most("P-4", "KiB, the same over TLS", tls.called_kib, 80.0).aim(),
+        Goal::at_most(
+            "P-4",
+            "KiB, with session and tunnel, TLS",
+            tls.called_kib,
+            80.0,
+        )
+        .aim(),
     ]
 }

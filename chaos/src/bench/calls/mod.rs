@@ -6,9 +6,8 @@
 
 mod connections;
 mod figures;
-mod grpc_go;
 mod http1;
-mod http1_client;
+pub(super) mod http1_client;
 pub(super) mod load;
 mod memory;
 pub(super) mod systems;
@@ -20,14 +19,13 @@ use super::{CommonOptions, Other};
 use crate::clock;
 use crate::cluster::proxies::Proxy;
 use crate::error::Error;
-use connections::Client;
 pub use connections::Connections;
 use futures::future::try_join_all;
-use grpc_go::GrpcGo;
 use load::{Caller, Counted};
 pub use memory::Memory;
 use serde::Serialize;
 use std::fmt;
+use std::path::PathBuf;
 use std::time::Duration;
 use systems::{Launcher, Route, System};
 pub use tokens::Tokens;
@@ -41,9 +39,6 @@ const ONE_BY_ONE: &str = "one at a time";
 /// The name of the load with [`RATE`] calls per second.
 const OPEN_LOOP: &str = "2,000/s";
 
-/// Routes with one more hop, for which only the latency is measured.
-const LONGER: [Route; 2] = [Route::LongChain, Route::PontoonRelayed];
-
 /// Size of a message in a stream.
 const STREAMED: usize = 64 << 10;
 
@@ -54,24 +49,22 @@ pub enum Measurement {
     Cost,
     /// Latency
     Latency,
-    /// Calls per second that each have a connection of their own
+    /// Calls per second with a new connection for each call
     Connections,
-    /// The same with grpc-go's client; needs Debian's golang-go and golang-google-grpc-dev
-    GrpcGo,
     /// Throughput of a stream of 64 KiB messages in both directions
     Stream,
     /// Memory per connection
     Memory,
     /// CPU time per call over HTTP/1.1
     Http1,
-    /// Memory and CPU time of many slow answers at once, as LLMs give them
+    /// Memory and CPU time of many concurrent slow streams, like LLM responses
     Tokens,
 }
 
 /// The arguments of this benchmark.
 #[derive(clap::Args, Clone, Debug)]
 pub struct Options {
-    /// Measurements to make
+    /// Measurements to run
     #[arg(long, value_enum, value_delimiter = ',',
           default_values_t = [Measurement::Cost, Measurement::Latency, Measurement::Connections, Measurement::Stream, Measurement::Memory, Measurement::Http1, Measurement::Tokens])]
     pub only: Vec<Measurement>,
@@ -90,21 +83,24 @@ pub struct Options {
     #[arg(long, value_delimiter = ',', default_values_t = [4],
           value_parser = clap::value_parser!(u32).range(1..=4_096))]
     pub connections: Vec<u32>,
-    /// Length of each measurement, in milliseconds
+    /// Duration of each measurement, in milliseconds
     #[arg(long, default_value_t = 1_000, value_name = "MS",
           value_parser = clap::value_parser!(u64).range(100..=60_000))]
     pub span_ms: u64,
-    /// Numbers of connections for the measurement of memory, one result for each, as far as the limit on open files allows
+    /// Connection counts for the memory measurement, one result for each; skipped if above the open file limit
     #[arg(long, value_delimiter = ',', default_values_t = [5_000],
           value_parser = clap::value_parser!(u32).range(10..=25_000))]
     pub idle: Vec<u32>,
-    /// Numbers of slow answers at once, one result for each, as far as the limit on open files allows
+    /// Numbers of concurrent slow streams, one result for each; skipped if above the open file limit
     #[arg(long, value_delimiter = ',', default_values_t = [1_000, 10_000],
           value_parser = clap::value_parser!(u32).range(100..=25_000))]
     pub answers: Vec<u32>,
-    /// Share of calls for which a node writes a line of its log, 1 by default in `pontoon`; the other proxies write none
+    /// Fraction of calls that a node logs (`pontoon` defaults to 1); the other proxies log none
     #[arg(long, default_value_t = 0.0, value_name = "SHARE")]
     pub log_calls: f64,
+    /// Second `pontoon` binary to measure in the same rounds, for cost, latency, connections and stream
+    #[arg(long, value_name = "PATH")]
+    pub baseline: Option<PathBuf>,
     /// Options of all benchmarks.
     #[command(flatten)]
     pub common: CommonOptions,
@@ -119,7 +115,7 @@ pub struct Figures {
     pub machine: String,
     /// Number of rounds.
     pub rounds: u32,
-    /// Length of each measurement, in milliseconds.
+    /// Duration of each measurement, in milliseconds.
     pub span_ms: u64,
     /// Number of connections in the open loop.
     pub connections: u32,
@@ -164,7 +160,7 @@ pub struct Cost {
     pub per_second: f64,
     /// CPU time of the process with the client's connection.
     pub cpu_us: f64,
-    /// CPU time of the process behind it: the sidecar, or the TCP copy.
+    /// CPU time of the process behind it: the sidecar.
     pub second_us: f64,
 }
 
@@ -196,6 +192,7 @@ pub struct Stream {
 pub async fn run(options: &Options) -> Result<String, Error> {
     let mut launcher = Launcher::new(&options.common)?;
     launcher.log_calls = options.log_calls;
+    launcher.baseline.clone_from(&options.baseline);
     let wants = |part| options.only.contains(&part);
     let mut figures = Figures {
         date: clock::today(),
@@ -205,11 +202,6 @@ pub async fn run(options: &Options) -> Result<String, Error> {
         connections: options.open_loop_connections(),
         ..Figures::default()
     };
-    let mut clients = Vec::from_iter(wants(Measurement::Connections).then_some(Client::Own));
-    if wants(Measurement::GrpcGo) {
-        let program = GrpcGo::build(&options.common.home()?).await?;
-        clients.push(Client::GrpcGo(program));
-    }
     let with_own = [Measurement::Memory, Measurement::Http1, Measurement::Tokens];
     if options.only.iter().any(|part| !with_own.contains(part)) {
         let mut systems = Vec::new();
@@ -217,15 +209,15 @@ pub async fn run(options: &Options) -> Result<String, Error> {
             eprintln!("starting {}", route.name());
             systems.push(launcher.start(route).await?);
         }
+        systems.extend(launcher.start_baseline(Route::Pontoon).await?);
         if wants(Measurement::Cost) {
             figures.cost = cost(options, &systems).await?;
         }
         if wants(Measurement::Latency) {
             figures.latency = latency(options, &systems).await?;
         }
-        for client in &clients {
-            let rows = connections::measure(options, &systems, client).await?;
-            figures.connections_with_a_call.extend(rows);
+        if wants(Measurement::Connections) {
+            figures.connections_with_a_call = connections::measure(options, &systems).await?;
         }
         if wants(Measurement::Stream) {
             figures.stream = stream(options, &systems).await?;
@@ -244,38 +236,22 @@ pub async fn run(options: &Options) -> Result<String, Error> {
     Ok(options.common.format(&figures, figures.text()))
 }
 
-/// The routes through other proxies that are not skipped.
-fn others(common: &CommonOptions) -> impl Iterator<Item = Route> {
-    let all = [
-        (Other::Haproxy, Proxy::Haproxy),
-        (Other::Nginx, Proxy::Nginx),
-        (Other::Envoy, Proxy::Envoy),
-    ];
-    let wanted = all.into_iter().filter(|(other, _)| common.wants(*other));
-    wanted.map(|(_, proxy)| Route::Other(proxy))
-}
-
 fn routes(common: &CommonOptions) -> Vec<Route> {
-    let floors = [
-        Route::Direct,
-        Route::Copy,
-        Route::Forward,
-        Route::Chain,
-        Route::LongChain,
-    ];
-    let floors = floors.into_iter().chain(others(common));
-    floors
-        .chain([
-            Route::Pontoon,
-            Route::PontoonTls,
-            Route::PontoonStateless,
-            Route::PontoonRelayed,
-        ])
-        .collect()
+    let mut routes = vec![Route::Direct, Route::Chain];
+    if common.wants(Other::Haproxy) {
+        routes.push(Route::Other(Proxy::Haproxy));
+    }
+    routes.extend([
+        Route::Pontoon,
+        Route::PontoonTls,
+        Route::PontoonStateless,
+        Route::PontoonRelayed,
+    ]);
+    routes
 }
 
 /// Measures each system once in every round, in turns. Returns what was seen of each.
-async fn in_turns<T>(
+pub(super) async fn in_turns<T>(
     rounds: u32,
     systems: &[&System],
     once: impl AsyncFn(&System) -> Result<T, Error>,
@@ -292,8 +268,10 @@ async fn in_turns<T>(
 /// Measures CPU time per call.
 async fn cost(options: &Options, systems: &[System]) -> Result<Vec<Cost>, Error> {
     let through = |system: &&System| {
-        let otherwise = Route::Direct == system.route || LONGER.contains(&system.route);
-        !otherwise && system.route != Route::Chain
+        !matches!(
+            system.route,
+            Route::Direct | Route::Chain | Route::PontoonRelayed
+        )
     };
     let systems: Vec<&System> = systems.iter().filter(through).collect();
     let mut rows = Vec::new();
@@ -357,7 +335,7 @@ impl Cost {
             used.unwrap_or_default().as_secs_f64() * 1e6 / (counted.calls as f64).max(1.0)
         };
         Self {
-            system: system.route.name(),
+            system: system.name,
             load,
             per_second: counted.calls as f64 / span.as_secs_f64(),
             cpu_us: per_call(0),
@@ -380,13 +358,7 @@ impl Cost {
 async fn latency(options: &Options, systems: &[System]) -> Result<Vec<Latency>, Error> {
     let span = Duration::from_millis(options.span_ms);
     let message = load::message(16);
-    let compared = |system: &&System| {
-        let short = matches!(
-            system.route,
-            Route::Direct | Route::Chain | Route::Pontoon | Route::PontoonStateless
-        );
-        short || LONGER.contains(&system.route)
-    };
+    let compared = |system: &&System| !matches!(system.route, Route::Other(_) | Route::PontoonTls);
     let systems: Vec<&System> = systems.iter().filter(compared).collect();
     let mut rows = Vec::new();
     for load in [ONE_BY_ONE, OPEN_LOOP] {
@@ -404,7 +376,7 @@ async fn latency(options: &Options, systems: &[System]) -> Result<Vec<Latency>, 
         rows.extend(systems.iter().zip(&seen).map(|(system, seen)| {
             let part = |part| median(seen.iter().map(|took| f64::from(percentile(took, part))));
             Latency {
-                system: system.route.name(),
+                system: system.name,
                 load,
                 p50_us: part(0.5),
                 p99_us: part(0.99),
@@ -419,11 +391,8 @@ async fn stream(options: &Options, systems: &[System]) -> Result<Vec<Stream>, Er
     let span = Duration::from_millis(options.span_ms);
     // With the five bytes of the gRPC header.
     let message = load::message(STREAMED - 5);
-    let compared = |system: &&System| {
-        let envoy = Route::Other(Proxy::Envoy);
-        matches!(system.route, Route::Direct | Route::Chain | Route::Pontoon)
-            || system.route == envoy
-    };
+    let compared =
+        |system: &&System| matches!(system.route, Route::Direct | Route::Chain | Route::Pontoon);
     let systems: Vec<&System> = systems.iter().filter(compared).collect();
     eprintln!("stream");
     let once = async |system: &System| {
@@ -439,7 +408,7 @@ async fn stream(options: &Options, systems: &[System]) -> Result<Vec<Stream>, Er
     };
     let seen = in_turns(options.rounds, &systems, once).await?;
     let rows = systems.iter().zip(&seen).map(|(system, seen)| Stream {
-        system: system.route.name(),
+        system: system.name,
         mb_per_second: median(seen.iter().map(|one| one.0)),
         cpu_us_per_mb: median(seen.iter().map(|one| one.1)),
     });

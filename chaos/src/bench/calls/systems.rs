@@ -4,7 +4,7 @@ use super::http1_client;
 use super::load::{Caller, Calls, Endpoint};
 use crate::bench::CommonOptions;
 use crate::cluster::certificates::{Certificates, VALID_FOR};
-use crate::cluster::folder::Folder;
+use crate::cluster::folder::{Folder, write};
 use crate::cluster::pontoon::{self, Options, Pontoon};
 use crate::cluster::process::Process;
 use crate::cluster::proxies::Proxy;
@@ -12,7 +12,7 @@ use crate::cluster::wait_for;
 use crate::error::Error;
 use crate::net::{Ports, local};
 use pontoon_net::descriptors;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,21 +22,20 @@ const SLOTS: u32 = 16_384;
 /// Idle timeout of client connections, so that no node closes one during a measurement.
 const IDLE_MS: u64 = 3_600_000;
 
+/// The name of the system that runs the baseline binary.
+pub(super) const BASELINE: &str = "baseline";
+
 /// A route from a client to the worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::bench) enum Route {
     /// A direct connection.
     Direct,
-    /// The minimal sidecar.
-    Copy,
-    /// The minimal node.
-    Forward,
     /// Minimal node and sidecar: the same two hops as with Pontoon.
     Chain,
-    /// The same with one more copy, like a relayed tunnel.
-    LongChain,
     /// Another proxy.
     Other(Proxy),
+    /// nginx in front of a rathole tunnel, with HTTP/1.1 on both sides.
+    NginxRathole,
     /// A node and a sidecar.
     Pontoon,
     /// The same, and the function has no sessions.
@@ -47,33 +46,40 @@ pub(in crate::bench) enum Route {
     PontoonRelayed,
     /// With sessions, and HTTP/1.1 on both sides.
     PontoonHttp1,
+    /// Without sessions, and HTTP/1.1 on both sides.
+    PontoonHttp1Stateless,
 }
 
 impl Route {
-    /// Whether client and worker speak HTTP/1.1.
+    /// Whether client and worker use HTTP/1.1.
     pub(super) fn is_http1(self) -> bool {
-        matches!(self, Route::PontoonHttp1 | Route::Other(Proxy::NginxHttp1))
+        matches!(
+            self,
+            Route::PontoonHttp1
+                | Route::PontoonHttp1Stateless
+                | Route::NginxRathole
+                | Route::Other(Proxy::NginxHttp1)
+        )
     }
 
     pub(in crate::bench) fn name(self) -> &'static str {
         match self {
             Route::Direct => "direct",
-            Route::Copy => "tcp copy",
-            Route::Forward => "forwarder",
             Route::Chain => "forwarder + tcp copy",
-            Route::LongChain => "forwarder + 2 copies",
+            Route::NginxRathole => "nginx + rathole",
             Route::Other(Proxy::Haproxy) => "haproxy",
             Route::Other(Proxy::Nginx | Proxy::NginxHttp1) => "nginx",
             Route::Other(Proxy::Envoy) => "envoy",
             Route::Pontoon | Route::PontoonHttp1 => "pontoon",
-            Route::PontoonStateless => "pontoon, stateless",
+            Route::PontoonStateless | Route::PontoonHttp1Stateless => "pontoon, stateless",
             Route::PontoonTls => "pontoon, TLS",
             Route::PontoonRelayed => "pontoon, relayed",
         }
     }
 }
 
-/// Starts systems: the folder for their data, and the programs.
+/// Starts systems: their data directory, binaries and settings.
+#[derive(Clone)]
 pub(in crate::bench) struct Launcher {
     home: PathBuf,
     pontoon: PathBuf,
@@ -84,11 +90,19 @@ pub(in crate::bench) struct Launcher {
     pub(in crate::bench) spares: u32,
     /// The share of calls for which a node writes a line of its log.
     pub(in crate::bench) log_calls: f64,
+    /// A second `pontoon` binary to compare with.
+    pub(in crate::bench) baseline: Option<PathBuf>,
+    /// The rathole binary; `None` searches `PATH`.
+    pub(in crate::bench) rathole: Option<PathBuf>,
+    /// Whether HTTP/1.1 routes use [`crate::bench::cost::worker`].
+    pub(in crate::bench) use_event_worker: bool,
 }
 
 /// A system with a worker of its own.
 pub(in crate::bench) struct System {
     pub(in crate::bench) route: Route,
+    /// Its name in the results.
+    pub(in crate::bench) name: &'static str,
     pub(in crate::bench) endpoint: Endpoint,
     worker: Process,
     hops: Vec<Process>,
@@ -114,23 +128,26 @@ impl Launcher {
             descriptors: descriptors::raise().unwrap_or(u64::MAX),
             spares: 1,
             log_calls: 1.0,
+            baseline: None,
+            rathole: None,
+            use_event_worker: false,
         })
     }
 
-    /// Whether a system can hold so many client connections on this machine; says why not.
+    /// Whether a system can hold this many client connections on this machine; logs the reason if not.
     pub(super) fn has_room(&self, route: Route, connections: u32) -> bool {
         let clients = u64::from(connections);
         let files = match route {
             // A node gives clients four fifths of its descriptors.
             Route::Direct | Route::PontoonStateless => (clients + 100) * 5 / 4,
             _ if connections >= SLOTS => {
-                eprintln!("left out: the worker has {SLOTS} slots");
+                eprintln!("skipped: the worker has {SLOTS} slots");
                 return false;
             }
             _ => (clients + 100) * 2,
         };
         if files > self.descriptors {
-            eprintln!("left out: raise the limit on open files (ulimit -Hn) to {files}");
+            eprintln!("skipped: raise the limit on open files (ulimit -Hn) to {files}");
         }
         files <= self.descriptors
     }
@@ -153,43 +170,97 @@ impl Launcher {
         })
     }
 
-    /// Starts a system, and waits for its first answer.
+    /// Starts a rathole server and client that forward the port `listen` to the worker over plain TCP.
+    fn start_rathole(
+        &self,
+        folder: &Folder,
+        listen: u16,
+        control: u16,
+        worker: u16,
+    ) -> Result<[Process; 2], Error> {
+        let [listen, control, worker] = [listen, control, worker].map(local);
+        let config = format!(
+            r#"[server]
+bind_addr = "{control}"
+transport = {{ type = "tcp", tcp = {{ nodelay = true }} }}
+services.worker = {{ token = "bench", bind_addr = "{listen}", nodelay = true }}
+
+[client]
+remote_addr = "{control}"
+transport = {{ type = "tcp", tcp = {{ nodelay = true }} }}
+services.worker = {{ token = "bench", local_addr = "{worker}", nodelay = true }}
+"#
+        );
+        let file = folder.path().join("rathole.toml");
+        write(&file, &config)?;
+        let program = self.rathole.as_deref().unwrap_or(Path::new("rathole"));
+        let start = |side: &str| {
+            let arguments = [format!("--{side}"), file.display().to_string()];
+            let started = Process::start(
+                &format!("rathole-{side}"),
+                folder.path(),
+                program,
+                arguments,
+            );
+            started.map_err(|error| {
+                Error(format!(
+                    "{error}; run `cargo install rathole`, or use --rathole PATH or --skip rathole"
+                ))
+            })
+        };
+        Ok([start("server")?, start("client")?])
+    }
+
+    /// Starts a Pontoon route with the baseline binary, if there is one.
+    pub(in crate::bench) async fn start_baseline(
+        &self,
+        route: Route,
+    ) -> Result<Option<System>, Error> {
+        let Some(pontoon) = self.baseline.clone() else {
+            return Ok(None);
+        };
+        let launcher = Self {
+            pontoon,
+            ..self.clone()
+        };
+        let mut system = Box::pin(launcher.start(route)).await?;
+        system.name = BASELINE;
+        Ok(Some(system))
+    }
+
+    /// Starts a system, and waits for its first response.
     pub(in crate::bench) async fn start(&self, route: Route) -> Result<System, Error> {
         let folder = Folder::inside(&self.home)?;
         let mut ports = Ports::default();
         let worker = ports.take()?;
         let part = |name: &str, ports: &[u16]| self.start_part(name, &folder, ports);
-        let echo = if route.is_http1() {
-            "echo-http1"
-        } else {
-            "echo"
+        let started = match (route.is_http1(), self.use_event_worker) {
+            (false, _) => part("echo", &[worker])?,
+            (true, false) => part("echo-http1", &[worker])?,
+            (true, true) => {
+                let listen = local(worker).to_string();
+                let arguments = ["bench", "event-worker", listen.as_str()];
+                Process::start("event-worker", folder.path(), &self.own, arguments)?
+            }
         };
-        let started = part(echo, &[worker])?;
         let (mut endpoint, mut hops, mut cluster) = (plain(worker), Vec::new(), None);
         match route {
             Route::Direct => {}
-            Route::Copy | Route::Forward => {
-                let port = ports.take()?;
-                let name = if route == Route::Copy {
-                    "copy"
-                } else {
-                    "forward"
-                };
-                hops.push(part(name, &[port, worker])?);
-                endpoint = plain(port);
-            }
             Route::Chain => {
                 let (near, far) = (ports.take()?, ports.take()?);
                 hops.push(part("forward", &[near, far])?);
                 hops.push(part("copy", &[far, worker])?);
                 endpoint = plain(near);
             }
-            Route::LongChain => {
-                let (near, middle, far) = (ports.take()?, ports.take()?, ports.take()?);
-                hops.push(part("forward", &[near, middle])?);
-                hops.push(part("copy", &[middle, far])?);
-                hops.push(part("copy", &[far, worker])?);
-                endpoint = plain(near);
+            Route::NginxRathole => {
+                let (port, tunnel, control) = (ports.take()?, ports.take()?, ports.take()?);
+                hops.push(
+                    Proxy::NginxHttp1
+                        .start(&self.home, &folder, port, &[tunnel])
+                        .await?,
+                );
+                hops.extend(self.start_rathole(&folder, tunnel, control, worker)?);
+                endpoint = plain(port);
             }
             Route::Other(proxy) => {
                 let port = ports.take()?;
@@ -201,10 +272,14 @@ impl Launcher {
             | Route::PontoonStateless
             | Route::PontoonTls
             | Route::PontoonRelayed
-            | Route::PontoonHttp1 => {
+            | Route::PontoonHttp1
+            | Route::PontoonHttp1Stateless => {
                 let mut options = Options {
                     relayed: route == Route::PontoonRelayed,
-                    stateless: route == Route::PontoonStateless,
+                    stateless: matches!(
+                        route,
+                        Route::PontoonStateless | Route::PontoonHttp1Stateless
+                    ),
                     spares: self.spares,
                     ..Options::default()
                 };
@@ -237,6 +312,7 @@ impl Launcher {
         }
         let mut system = System {
             route,
+            name: route.name(),
             endpoint,
             worker: started,
             hops,
@@ -270,7 +346,7 @@ impl System {
             };
             match tokio::time::timeout(Duration::from_secs(20), call).await {
                 Ok(called) => called,
-                Err(_) => Err(Error("no answer".to_owned())),
+                Err(_) => Err(Error("no response".to_owned())),
             }
         });
         let first = first.await;

@@ -52,7 +52,7 @@ pub(super) async fn measure(options: &Options, launcher: &Launcher) -> Result<Ve
         (Route::PontoonHttp1, HTTP1, 1),
     ] {
         for &answers in &options.answers {
-            eprintln!("tokens: {protocol}, {answers} answers");
+            eprintln!("tokens: {protocol}, {answers} streams");
             if launcher.has_room(route, answers / sharing) {
                 rows.push(once(launcher.start(route).await?, protocol, answers).await?);
             }
@@ -111,14 +111,14 @@ async fn read(mut answer: Incoming, tokens: Arc<AtomicU64>) -> Result<Infallible
         token.map_err(failed)?;
         tokens.fetch_add(1, Ordering::Relaxed);
     }
-    Err(Error("an answer ended early".to_owned()))
+    Err(Error("a stream ended early".to_owned()))
 }
 
 /// The goals: bounds by which operators can size a node.
 pub(super) fn goals(rows: &[Tokens]) -> impl Iterator<Item = Goal> {
     rows.iter().map(|row| {
         let what = format!(
-            "KiB of the node per answer, {} over {}",
+            "node KiB per stream, {} streams over {}",
             row.answers, row.protocol
         );
         let most = if row.protocol == HTTP1 { 100.0 } else { 16.0 };

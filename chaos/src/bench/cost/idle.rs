@@ -1,0 +1,272 @@
+//! The cost of idle nodes: memory, and CPU time with a large catalog or many sidecars.
+
+use super::{Figures, Options, Row};
+use crate::bench::numbers::median;
+use crate::cluster::admin::{Admin, timed};
+use crate::cluster::plan::{Direct, Plan, Region};
+use crate::cluster::world::World;
+use crate::cluster::{NODES, pontoon, wait_for};
+use crate::error::Error;
+use clap::Parser;
+use futures::future::try_join_all;
+use pontoon_net::drain::Drain;
+use pontoon_proto::admin as pb;
+use std::os::unix::net::UnixListener;
+use std::time::Duration;
+use tokio::runtime::{Builder, Runtime};
+use tokio::time::sleep;
+
+const REGION: &str = "home";
+
+/// Time between the last change to a cluster and the first measurement.
+const SETTLE: Duration = Duration::from_secs(5);
+
+/// Number of tenants in the full catalog. They are filled concurrently.
+const TENANTS: u32 = 100;
+const FUNCTIONS: u32 = 5_000;
+const KEYS: u32 = 20_000;
+
+/// Number of sidecars attached to the measured node.
+const SIDECARS: u64 = 2_000;
+
+/// Number of sidecars that attach concurrently.
+const SIDECAR_BATCH: u64 = 200;
+
+/// Number of nodes to which each sidecar attaches.
+const ATTACHMENTS: usize = 2;
+
+/// Measures [`Row::IdleMemory`]: the largest node of a new cluster.
+pub(super) async fn memory(options: &Options, figures: &mut Figures) -> Result<(), Error> {
+    eprintln!("measuring idle memory");
+    let world = start(options).await?;
+    sleep(SETTLE).await;
+    let mut samples = Vec::new();
+    for _ in 0..options.rounds {
+        sleep(options.span()).await;
+        let sizes = world.nodes.iter().map(|node| node.process.memory());
+        let sizes: Vec<u64> = sizes.collect::<Option<_>>().ok_or_else(node_exited)?;
+        samples.push(sizes.into_iter().max().unwrap_or_default() as f64 / 1e6);
+    }
+    figures.record(Row::IdleMemory.goal(median(samples)));
+    Ok(())
+}
+
+/// Measures [`Row::IdleCatalog`]. Both clusters are sampled over the same intervals.
+pub(super) async fn catalog(options: &Options, figures: &mut Figures) -> Result<(), Error> {
+    eprintln!("creating {FUNCTIONS} functions and {KEYS} keys");
+    let (empty, full) = (start(options).await?, start(options).await?);
+    try_join_all((0..TENANTS).map(|number| fill_tenant(full.admin(0), number))).await?;
+    sleep(SETTLE).await;
+    let mean = |nodes: Vec<f64>| nodes.iter().sum::<f64>() / NODES as f64;
+    let mut rounds = Vec::new();
+    for _ in 0..options.rounds {
+        let span = options.span();
+        let (empty, full) = tokio::try_join!(cpu_percent(&empty, span), cpu_percent(&full, span))?;
+        rounds.push((mean(empty), mean(full)));
+    }
+    figures.details.push(format!(
+        "idle-catalog: a node uses {:.2} % of a core with an empty catalog, {:.2} % with {FUNCTIONS} functions and {KEYS} keys",
+        median(rounds.iter().map(|round| round.0)),
+        median(rounds.iter().map(|round| round.1)),
+    ));
+    let ratio = median(rounds.iter().map(|(empty, full)| full / empty));
+    figures.record(Row::IdleCatalog.goal(ratio));
+    Ok(())
+}
+
+/// Measures [`Row::IdleSidecars`]: the busiest node, once one node has [`SIDECARS`] sidecars.
+pub(super) async fn sidecars(options: &Options, figures: &mut Figures) -> Result<(), Error> {
+    eprintln!("attaching {SIDECARS} sidecars");
+    let world = start(options).await?;
+    // A sidecar identifies the process of a local TCP worker by scanning /proc, which is too slow for thousands of them.
+    // The path of a Unix socket is limited to 107 bytes, so it is not in the data directory.
+    let directory = tempfile::tempdir()?;
+    let socket = directory.path().join("worker");
+    let fleet = Fleet::new(UnixListener::bind(&socket)?)?;
+    let nodes = world.nodes.iter().take(ATTACHMENTS);
+    let nodes: Vec<String> = nodes.map(|node| node.listen.worker.to_string()).collect();
+    let flags = [
+        format!("--worker=unix:{}", socket.display()),
+        format!("--nodes={}", nodes.join(",")),
+        format!("--region={REGION}"),
+        format!(
+            "--worker-key-file={}",
+            world.folder().join("worker-key").display()
+        ),
+        "--health=tcp".to_owned(),
+    ];
+    let mut started = 0;
+    while attached(&world)
+        .await?
+        .iter()
+        .all(|count| *count < SIDECARS)
+    {
+        for number in started..started + SIDECAR_BATCH {
+            fleet.start_sidecar(number, &flags)?;
+        }
+        started += SIDECAR_BATCH;
+        let expected = started * ATTACHMENTS as u64;
+        wait_for("attaching the sidecars", async || {
+            match attached(&world).await?.iter().sum::<u64>() {
+                count if count >= expected => Ok(()),
+                count => Err(Error(format!("{count} of {expected} attachments"))),
+            }
+        })
+        .await?;
+    }
+    sleep(SETTLE).await;
+    let mut samples = Vec::new();
+    for _ in 0..options.rounds {
+        let nodes = cpu_percent(&world, options.span()).await?;
+        samples.push(nodes.into_iter().fold(0.0, f64::max));
+    }
+    let counts = attached(&world).await?;
+    if counts.iter().all(|count| *count < SIDECARS) {
+        return Err(Error(format!(
+            "sidecars detached during the measurement: {counts:?} remain"
+        )));
+    }
+    figures.details.push(format!(
+        "idle-sidecars: {started} sidecars; attachments per node: {counts:?}"
+    ));
+    figures.record(Row::IdleSidecars.goal(median(samples)));
+    Ok(())
+}
+
+/// Starts three nodes without workers. The catalog has one function and three keys.
+async fn start(options: &Options) -> Result<World, Error> {
+    let region = Region {
+        name: REGION.to_owned(),
+        nodes: NODES,
+        workers: 0,
+    };
+    let plan = Plan {
+        direct: Some(Direct::default()),
+        ..Plan::new(vec![region])
+    };
+    let program = pontoon::program(options.common.pontoon.clone())?;
+    World::start(&options.common.home()?, &program, &plan).await
+}
+
+fn node_exited() -> Error {
+    Error("a node exited during the measurement".to_owned())
+}
+
+/// The CPU usage of each node over the next `span`, in percent of a core.
+async fn cpu_percent(world: &World, span: Duration) -> Result<Vec<f64>, Error> {
+    let read = || {
+        let times = world.nodes.iter().map(|node| node.process.cpu());
+        times
+            .collect::<Option<Vec<Duration>>>()
+            .ok_or_else(node_exited)
+    };
+    let before = read()?;
+    sleep(span).await;
+    let used = read()?.into_iter().zip(before);
+    Ok(used
+        .map(|(after, before)| 100.0 * after.saturating_sub(before).div_duration_f64(span))
+        .collect())
+}
+
+/// Creates a tenant with its share of the functions, each with one version, and of the client keys.
+async fn fill_tenant(mut admin: Admin, number: u32) -> Result<(), Error> {
+    let tenant = pb::CreateTenantRequest {
+        name: format!("tenant-{number}"),
+        id: String::new(),
+    };
+    let tenant_id = admin.create_tenant(timed(tenant)).await?.into_inner().id;
+    for index in 0..FUNCTIONS / TENANTS {
+        let function = pb::CreateFunctionRequest {
+            tenant_id: tenant_id.clone(),
+            name: format!("function-{number}-{index}"),
+            id: String::new(),
+        };
+        let version = pb::CreateVersionRequest {
+            function_id: admin
+                .create_function(timed(function))
+                .await?
+                .into_inner()
+                .id,
+            policy: Some(pb::VersionPolicy::default()),
+            ..Default::default()
+        };
+        admin.create_version(timed(version)).await?;
+    }
+    for index in 0..KEYS / TENANTS {
+        let key = pb::CreateKeyRequest {
+            kind: "client".to_owned(),
+            tenant_id: tenant_id.clone(),
+            subject: format!("client-{index}"),
+            ..Default::default()
+        };
+        admin.create_key(timed(key)).await?;
+    }
+    Ok(())
+}
+
+/// The number of sidecars attached to each node, as reported by that node.
+async fn attached(world: &World) -> Result<Vec<u64>, Error> {
+    let mut counts = Vec::new();
+    for (index, node) in world.nodes.iter().enumerate() {
+        let request = timed(pb::ListNodesRequest::default());
+        let list = world.admin(index).list_nodes(request).await?.into_inner();
+        let own = list.nodes.iter().find(|listed| listed.name == node.name);
+        counts.push(own.map_or(0, |own| own.sidecars));
+    }
+    Ok(counts)
+}
+
+/// The command line of a sidecar.
+#[derive(Parser)]
+struct SidecarCommand {
+    #[command(flatten)]
+    options: pontoon_sidecar::Options,
+}
+
+/// Sidecars in this process. They have their own runtime, so that dropping this ends all their tasks.
+struct Fleet {
+    runtime: Option<Runtime>,
+    drain: Drain,
+}
+
+impl Fleet {
+    /// Starts a worker that closes each connection, which passes a TCP health check. Its thread ends with the process.
+    fn new(listener: UnixListener) -> Result<Self, Error> {
+        let runtime = Builder::new_multi_thread()
+            .worker_threads(1)
+            .enable_all()
+            .build()?;
+        std::thread::spawn(move || listener.incoming().map_while(Result::ok).for_each(drop));
+        Ok(Self {
+            runtime: Some(runtime),
+            drain: Drain::default(),
+        })
+    }
+
+    fn start_sidecar(&self, number: u64, flags: &[String]) -> Result<(), Error> {
+        let words = ["sidecar".to_owned(), format!("--name=worker-{number}")];
+        let command = SidecarCommand::try_parse_from(words.iter().chain(flags));
+        let mut options = command.map_err(|error| Error(error.to_string()))?.options;
+        // PONTOON_CA_FILE would enable TLS.
+        options.ca_file = None;
+        let settings = options.settings().map_err(|stop| Error(stop.text))?;
+        let drain = self.drain.listener();
+        if let Some(runtime) = &self.runtime {
+            runtime.spawn(async move {
+                if let Err(stop) = pontoon_sidecar::serve(settings, drain).await {
+                    eprintln!("sidecar {number} stopped: {stop}");
+                }
+            });
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Fleet {
+    fn drop(&mut self) {
+        // Dropping a runtime blocks, which panics in an async context.
+        if let Some(runtime) = self.runtime.take() {
+            runtime.shutdown_background();
+        }
+    }
+}

@@ -1,0 +1,192 @@
+//! The cost of Pontoon, compared with the proxies and the tunnel that it replaces.
+//!
+//! Each [`Row`] has a goal. `traffic` measures CPU time under load, `idle` the cost of stored state, and `churn` memory
+//! over hours. [`worker`] is the HTTP/1.1 worker.
+
+mod churn;
+mod idle;
+mod traffic;
+pub mod worker;
+
+use super::CommonOptions;
+use super::calls::systems::Launcher;
+use super::report::{self, Goal};
+use crate::clock;
+use crate::error::Error;
+use serde::Serialize;
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// A measurement with a goal.
+#[derive(clap::ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Row {
+    /// CPU per small HTTP/1.1 request: node plus sidecar, relative to nginx plus rathole
+    Http1Chain,
+    /// CPU per small HTTP/1.1 request: node, relative to nginx
+    Http1Node,
+    /// CPU per token of 200 event streams: node plus sidecar, relative to nginx plus rathole
+    Tokens,
+    /// CPU per small gRPC call: node, relative to HAProxy
+    Grpc,
+    /// Resident memory of an idle node
+    IdleMemory,
+    /// Idle CPU with 5,000 functions and 20,000 keys, relative to an empty catalog
+    IdleCatalog,
+    /// Idle CPU of a node with 2,000 attached sidecars
+    IdleSidecars,
+    /// Memory growth under session churn
+    Churn,
+}
+
+impl Row {
+    /// Compares a measured value with the row's required limit.
+    fn goal(self, value: f64) -> Goal {
+        let (id, what, must, aim) = match self {
+            Row::Http1Chain => (
+                "http1-chain",
+                "CPU, node + sidecar / nginx + rathole",
+                0.7,
+                Some(0.55),
+            ),
+            Row::Http1Node => ("http1-node", "CPU, node / nginx", 1.4, Some(1.0)),
+            Row::Tokens => (
+                "tokens",
+                "CPU, node + sidecar / nginx + rathole",
+                0.8,
+                Some(0.67),
+            ),
+            Row::Grpc => ("grpc", "CPU, node / haproxy", 1.5, Some(1.0)),
+            Row::IdleMemory => ("idle-memory", "RSS of a node, MB", 35.0, Some(20.0)),
+            Row::IdleCatalog => ("idle-catalog", "CPU, full / empty catalog", 1.2, Some(1.0)),
+            Row::IdleSidecars => (
+                "idle-sidecars",
+                "CPU of a node, % of a core",
+                10.0,
+                Some(3.0),
+            ),
+            Row::Churn => (
+                "churn",
+                "RSS growth in the second half, MB/h",
+                churn::GROWTH_MAX,
+                None,
+            ),
+        };
+        let mut goal = Goal::at_most(id, what, value, must);
+        if let Some(aim) = aim {
+            goal.reach += &format!(" (aim {aim:.2})");
+        }
+        goal
+    }
+}
+
+/// The arguments of this benchmark.
+#[derive(clap::Args, Clone, Debug)]
+pub struct Options {
+    /// Rows to measure [default: all; churn takes --churn-minutes]
+    #[arg(long, value_enum, value_delimiter = ',', value_name = "ROW")]
+    pub only: Vec<Row>,
+    /// Number of interleaved rounds; results are medians over all rounds
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=50))]
+    pub rounds: u32,
+    /// Duration of each measurement in a round, in seconds
+    #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u64).range(1..=600))]
+    pub seconds: u64,
+    /// Duration of the churn row, in minutes; its goal needs at least 24
+    #[arg(long, default_value_t = 120, value_name = "MINUTES",
+          value_parser = clap::value_parser!(u32).range(4..=2_880))]
+    pub churn_minutes: u32,
+    /// rathole binary, from `cargo install rathole` [default: rathole on PATH]
+    #[arg(long, value_name = "PATH")]
+    pub rathole: Option<PathBuf>,
+    /// Second `pontoon` binary to measure in the same rounds, for the HTTP/1.1, token and gRPC rows
+    #[arg(long, value_name = "PATH")]
+    pub baseline: Option<PathBuf>,
+    /// Options of all benchmarks.
+    #[command(flatten)]
+    pub common: CommonOptions,
+}
+
+impl Options {
+    fn wants(&self, row: Row) -> bool {
+        self.only.is_empty() || self.only.contains(&row)
+    }
+
+    fn span(&self) -> Duration {
+        Duration::from_secs(self.seconds)
+    }
+}
+
+/// The results.
+#[derive(Debug, Default, Serialize)]
+struct Figures {
+    date: String,
+    machine: String,
+    rounds: u32,
+    seconds: u64,
+    cpu: Vec<traffic::Cpu>,
+    /// The measurements behind the idle and churn goals, one line each.
+    details: Vec<String>,
+    goals: Vec<Goal>,
+}
+
+/// Runs the benchmark, and returns its results as text.
+pub async fn run(options: &Options) -> Result<String, Error> {
+    let mut launcher = Launcher::new(&options.common)?;
+    launcher.log_calls = 0.0;
+    launcher.use_event_worker = true;
+    launcher.baseline.clone_from(&options.baseline);
+    launcher.rathole.clone_from(&options.rathole);
+    let mut figures = Figures {
+        date: clock::today(),
+        machine: report::machine(),
+        rounds: options.rounds,
+        seconds: options.seconds,
+        ..Figures::default()
+    };
+    Box::pin(traffic::http1(options, &launcher, &mut figures)).await?;
+    if options.wants(Row::Grpc) {
+        Box::pin(traffic::grpc(options, &launcher, &mut figures)).await?;
+    }
+    if options.wants(Row::IdleMemory) {
+        Box::pin(idle::memory(options, &mut figures)).await?;
+    }
+    if options.wants(Row::IdleCatalog) {
+        Box::pin(idle::catalog(options, &mut figures)).await?;
+    }
+    if options.wants(Row::IdleSidecars) {
+        Box::pin(idle::sidecars(options, &mut figures)).await?;
+    }
+    if options.wants(Row::Churn) {
+        Box::pin(churn::measure(
+            options.churn_minutes,
+            &launcher,
+            &mut figures,
+        ))
+        .await?;
+    }
+    Ok(options.common.format(&figures, figures.text()))
+}
+
+impl Figures {
+    /// Adds a goal, and logs it so that an interrupted run keeps its finished rows.
+    fn record(&mut self, goal: Goal) {
+        eprintln!("{} {}: {:.2}", goal.id, goal.what, goal.value);
+        self.goals.push(goal);
+    }
+
+    fn text(&self) -> String {
+        let header = format!(
+            "{}, {}; median of {} x {} s\n",
+            self.date, self.machine, self.rounds, self.seconds
+        );
+        let details = self.details.iter().flat_map(|line| [line.as_str(), "\n"]);
+        let mut sections = vec![
+            header,
+            traffic::table(&self.cpu),
+            details.collect::<String>(),
+            report::goals(&self.goals),
+        ];
+        sections.retain(|section| !section.is_empty());
+        sections.join("\n")
+    }
+}
