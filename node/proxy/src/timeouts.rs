@@ -64,7 +64,7 @@ const _: () = assert!(ms(TUNNEL) < ms(ticket::LIFE));
 const _: () = assert!(ms(OPEN_HEAD_START) + ms(PASS_RESEND) < ms(FIRST_TUNNEL));
 const _: () = assert!(ms(PASS_STAGGER) < ms(PASS_RESEND));
 const _: () = assert!(ms(RELAY_OPEN) < ms(FIRST_TUNNEL) && ms(REMOTE_TUNNEL) < ms(FIRST_TUNNEL));
-const _: () = assert!(ms(GROUP) < ms(REMOTE_BINDING));
+const _: () = assert!(ms(FIRST_TUNNEL) <= ms(GROUP) && ms(GROUP) < ms(REMOTE_BINDING));
 
 // Control streams.
 

@@ -277,7 +277,8 @@ struct Remote {
 }
 
 impl Remote {
-    async fn start(sim: &Sim) -> Remote {
+    /// `policy` has the flags of `pontoon version create`.
+    async fn start(sim: &Sim, policy: &[&str]) -> Remote {
         for (one, other) in [
             ("us-east", "us-west"),
             ("us-east", "eu-central"),
@@ -286,7 +287,7 @@ impl Remote {
             sim.network().set_latency(one, other, LATENCY);
         }
         let cluster = Cluster::start(sim, &Cluster::THREE_REGIONS).await;
-        let function = Function::create(&cluster, "sums", &[]).await;
+        let function = Function::create(&cluster, "sums", policy).await;
         let sidecar = Sidecar::attach(&cluster, &function, "worker", "us-east", &[]).await;
         let (local, remote) = (cluster.node("us-east-1"), cluster.node("us-west-1"));
         let leads = async || (cluster.leader("us-east").await.name == local.name).then_some(());
@@ -309,7 +310,7 @@ fn h_36_resumed_call_finishes_alone_when_its_slot_is_reassigned() {
             sidecar,
             local,
             remote,
-        } = Remote::start(&sim).await;
+        } = Remote::start(&sim, &[]).await;
         let (client, worker) = (Client::new(&sim), &sidecar.worker);
         // This also opens the connection between the two nodes, so the next call takes one trip.
         let id = client.sum(&remote, &function, &[]).await.session();
@@ -337,7 +338,7 @@ fn h_37_call_that_reached_the_worker_is_resumed_when_its_relay_is_killed() {
             sidecar,
             local,
             remote,
-        } = Remote::start(&sim).await;
+        } = Remote::start(&sim, &[]).await;
         let (client, worker) = (Client::new(&sim), &sidecar.worker);
         let id = client.sum(&local, &function, &[]).await.session();
         sim.advance(secs(1)).await;
@@ -357,6 +358,24 @@ fn h_37_call_that_reached_the_worker_is_resumed_when_its_relay_is_killed() {
         assert_eq!(remote.metric("pontoon_calls_retried_total").await, 0.0);
         let resumed_tunnels = "pontoon_sidecar_tunnels_resumed_total";
         assert_eq!(sidecar.metric(resumed_tunnels).await, 1.0);
+    });
+}
+
+#[test]
+fn c_err_7_speculative_call_finishes_if_its_wait_ends_before_the_confirmation() {
+    run(async |sim| {
+        // The wait is longer than the trip to the worker, and shorter than a round trip.
+        let Remote {
+            function,
+            sidecar,
+            remote,
+            ..
+        } = Remote::start(&sim, &["--wait", "70ms"]).await;
+
+        let response = Client::new(&sim).sum(&remote, &function, &[]).await;
+
+        assert_eq!(response.sum(), 1);
+        assert_eq!(sidecar.worker.received().len(), 1);
     });
 }
 

@@ -375,7 +375,13 @@ impl Sessions {
             &self.0.cluster.catalog().state(),
         );
         let open = self.avoid_http1(open, request, group, version.id);
-        let within = request.left().min(timeouts::GROUP);
+        // A speculative call reaches its worker once the open is committed, so the deadline must not cancel it in flight.
+        let within = match guard.speculative {
+            Some(_) => request
+                .left()
+                .clamp(timeouts::FIRST_TUNNEL, timeouts::GROUP),
+            None => request.left().min(timeouts::GROUP),
+        };
         let mut company = self.company(region, group);
         let proposed = group.propose(company.with(open), within).await;
         if proposed.is_ok() {

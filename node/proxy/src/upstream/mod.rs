@@ -26,6 +26,7 @@ pub(crate) use stateless::StatelessWorker;
 use crate::coalescer::Coalescer;
 use crate::port::{WorkerPort, session_order};
 use crate::relay::Rejection;
+use crate::timeouts;
 use crate::tunnel::close::{Close, CloseReason};
 use crate::tunnel::{
     CallKind, Destination, Target, Transport, Tunnel, TunnelError, TunnelState, driver,
@@ -91,18 +92,23 @@ impl Upstream {
     }
 
     /// The first tunnel of a new session, once it is confirmed. If the first call was sent on a `speculative` tunnel, that one
-    /// is tried first.
+    /// is tried first, and its outcome is awaited beyond the request's timeout: the worker may have begun the call (C-ERR-7).
     pub(crate) async fn first_tunnel(
         self: &Arc<Self>,
         target: &Target,
         request: TunnelRequest,
         speculative: Option<SpeculativeTunnel>,
     ) -> Result<Tunnel, TunnelError> {
-        let tunnel = match &speculative {
-            Some(speculative) => speculative.bind(*target),
-            None => self.tunnel(target, request).await?,
+        let (tunnel, confirm_timeout) = match &speculative {
+            Some(speculative) => {
+                let dial = self
+                    .port
+                    .dial_timeout(target.worker(), timeouts::FIRST_TUNNEL);
+                (speculative.bind(*target), request.timeout.max(dial))
+            }
+            None => (self.tunnel(target, request).await?, request.timeout),
         };
-        match timeout(request.timeout, tunnel.state.delivery.settled()).await {
+        match timeout(confirm_timeout, tunnel.state.delivery.settled()).await {
             Ok(Ok(())) => {
                 if let Some(speculative) = speculative {
                     speculative.keep();
