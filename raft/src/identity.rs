@@ -111,7 +111,7 @@ pub enum IdentityError {
     },
     /// It has founded a second cluster.
     #[error(
-        "data directory {dir} has founded a second cluster: node {name} already belongs to an older one, with another \
+        "data directory {dir} has bootstrapped a second cluster: node {name} already belongs to an older one, with another \
          data directory. This node's catalog is saved in {dir}/{SECOND_CLUSTER_EXPORT}. Move the directory aside, \
          start the node with an empty one and cluster.bootstrap = false, and keep the saved changes with `pontoon \
          cluster import`. If the older cluster was abandoned, stop its nodes instead, and remove the file \

@@ -159,7 +159,7 @@ impl Catalog {
             &[
                 named("revoke key", self.valid_keys(of)),
                 named(
-                    "take it out of the weights of function",
+                    "remove it from the weights of function",
                     weighed.map(|_| version.function),
                 ),
             ],

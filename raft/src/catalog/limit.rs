@@ -46,7 +46,7 @@ impl Catalog {
             let room = self.records.limits.len() < LIMITS_MAX;
             if !room && !self.records.limits.contains_key(&of) {
                 return Err(Reply::Refused(format!(
-                    "there are {LIMITS_MAX} limits already: lift one first"
+                    "the maximum of {LIMITS_MAX} limits is reached: remove one first"
                 )));
             }
             self.records.limits.insert(of, after);
@@ -83,7 +83,7 @@ fn changed(before: Limit, change: LimitChange) -> Result<Limit, Reply> {
     let rate = match (per_1000s, burst) {
         (0, None | Some(0)) => None,
         (0, Some(_)) => {
-            let text = "a burst needs a rate: say how many sessions may come per second, too";
+            let text = "a burst needs a rate: also set the number of new sessions per second";
             return Err(Reply::Invalid(text.into()));
         }
         (per_1000s, burst) => Some(Rate {
@@ -95,7 +95,7 @@ fn changed(before: Limit, change: LimitChange) -> Result<Limit, Reply> {
     };
     ensure(
         rate.is_none_or(|rate| (1..=BURST_MAX).contains(&rate.burst)),
-        || format!("the burst must be 1 to {BURST_MAX}: with less no session could ever begin"),
+        || format!("the burst must be 1 to {BURST_MAX}: a lower value would reject every session"),
     )?;
     Ok(Limit {
         sessions: (sessions > 0).then_some(sessions),

@@ -33,8 +33,8 @@ impl Catalog {
         } = admission;
         if node.format < self.format() {
             return Err(Reply::Refused(format!(
-                "this build reads entries up to format {}, and the cluster writes format {}: start \
-                 a newer build",
+                "this build supports entry formats up to {}, but the cluster uses format {}: \
+                 upgrade this node",
                 node.format,
                 self.format()
             )));
@@ -50,8 +50,8 @@ impl Catalog {
                 let home = self.region(known.region);
                 let home = home.map_or_else(|| known.region.to_string(), |home| home.name.clone());
                 return Err(Reply::Conflict(format!(
-                    "node {} belongs to region {home}, not to {region}: correct its region, or give \
-                     it a name of its own",
+                    "node {} belongs to region {home}, not to {region}: correct its region, or \
+                     give it a unique name",
                     node.name
                 )));
             }
@@ -112,7 +112,7 @@ impl Catalog {
             if known.standing == Standing::Removed {
                 return Err(Reply::Refused(format!(
                     "node {} was removed from the cluster: to use this machine again, give it an \
-                     empty data folder",
+                     empty data directory",
                     known.name
                 )));
             }
@@ -132,8 +132,9 @@ impl Catalog {
             }
             if node.at.boot == known.at.boot && known.peer != node.peer {
                 return Err(Reply::Conflict(format!(
-                    "node {} runs at {} with the same data: two processes use copies of one data \
-                     folder; stop one of them, and give it an empty folder and a name of its own",
+                    "node {} is running at {} with the same data: two processes use copies of one \
+                     data directory; stop one of them, and give it an empty data directory and a \
+                     unique name",
                     known.name, known.peer
                 )));
             }
@@ -144,7 +145,7 @@ impl Catalog {
             )));
         } else if self.skipped(Skipped::Regions) > 0 && self.region(node.region).is_none() {
             return Err(Reply::Refused(format!(
-                "the catalog was recovered, and knows neither node {} nor its region: give it an empty data folder",
+                "the catalog was recovered, and knows neither node {} nor its region: give it an empty data directory",
                 node.name
             )));
         }
@@ -178,8 +179,8 @@ impl Catalog {
             && dead
         {
             return Err(Reply::Refused(format!(
-                "node {} of region {} is dead already: only nodes of one region are given up at a \
-                 time; remove one by hand if it will not come back",
+                "node {} of region {} is already dead: nodes can be marked dead in only one \
+                 region at a time; remove a node manually if it is permanently lost",
                 other.name, other.region
             )));
         }
@@ -212,7 +213,7 @@ impl Catalog {
             .filter(|one| one.at.node != id && one.standing == Standing::Member);
         if others.count() == 0 {
             return Err(Reply::Refused(format!(
-                "node {} is the last one alive: a cluster without nodes holds nothing",
+                "node {} is the last live node: a cluster needs at least one",
                 known.name
             )));
         }

@@ -113,7 +113,7 @@ impl Catalog {
         let from = begun_from(generation).and_then(|node| self.node(node));
         let Some(from) = from.map(|node| node.name.clone()) else {
             return Err(Reply::NotFound(
-                "a recovery begins from a node that the catalog knows".to_owned(),
+                "a recovery must start from a node that is in the catalog".to_owned(),
             ));
         };
         // Builds that don't read it can't follow either.

@@ -38,7 +38,7 @@ impl Catalog {
         let distinct = voters.len() == region.voters.len() && !voters.contains(&NodeId(0));
         valid::ensure(
             distinct && (1..=FIRST_VOTERS_MAX).contains(&voters.len()),
-            || format!("a region must name 1 to {FIRST_VOTERS_MAX} different first voters"),
+            || format!("a region must name 1 to {FIRST_VOTERS_MAX} distinct initial voters"),
         )?;
         if let Some(other) = self.region_by_name(&region.name) {
             return Err(Reply::Conflict(format!(
@@ -182,8 +182,8 @@ impl Catalog {
         }
         if self.next_generation(&region) != generation {
             return Err(Reply::Conflict(format!(
-                "region {} is at generation {}: somebody recovered it meanwhile; look at it before \
-                 you try again",
+                "region {} is at generation {}: it was recovered concurrently; check its state \
+                 before you retry",
                 region.name, region.generation
             )));
         }
@@ -229,7 +229,7 @@ impl Catalog {
         }
         if self.regions().count() == 1 {
             return Err(Reply::Refused(
-                "it is the last region: a cluster without regions serves nobody".to_owned(),
+                "it is the last region: a cluster needs at least one".to_owned(),
             ));
         }
         self.log(

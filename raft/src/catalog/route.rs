@@ -71,8 +71,8 @@ impl Catalog {
             serves |= weight > 0 && version.state == VersionState::Active;
         }
         ensure(serves, || {
-            "no active version has a weight above 0: calls that name no version would find none; \
-             give one a weight, or lift all weights"
+            "no active version has a weight above 0: calls that name no version would fail; set a \
+             weight, or remove all weights"
                 .to_owned()
         })
     }

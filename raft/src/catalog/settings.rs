@@ -63,8 +63,8 @@ impl Catalog {
             return Ok(());
         }
         Err(Reply::Refused(format!(
-            "{what} entry format {needed}, and the cluster writes {format}: it rises within seconds after \
-             every node's build knows it; see `pontoon cluster show`"
+            "{what} entry format {needed}, and the cluster writes {format}: the format is raised \
+             within seconds once all nodes support it; see `pontoon cluster show`"
         )))
     }
 
@@ -80,14 +80,14 @@ impl Catalog {
     pub(super) fn record(&mut self, index: u64, what: String, actor: &str) -> Outcome {
         if self.format() < RECORDS_FORMAT {
             return Err(Reply::Refused(format!(
-                "records of what operators do to processes need entry format {RECORDS_FORMAT}, and \
-                 the cluster writes {}: it rises within seconds after every node's build knows it",
+                "audit entries for node operations need entry format {RECORDS_FORMAT}, and the \
+                 cluster writes {}: the format is raised within seconds once all nodes support it",
                 self.format()
             )));
         }
         if what.is_empty() || what.len() > RECORD_MAX {
             return Err(Reply::Invalid(format!(
-                "what was done takes 1 to {RECORD_MAX} bytes"
+                "an audit entry must be 1 to {RECORD_MAX} bytes"
             )));
         }
         self.log(index, actor, what);
@@ -101,7 +101,7 @@ impl Catalog {
         }
         if let Some(node) = self.members().find(|node| node.format < format) {
             return Err(Reply::Refused(format!(
-                "node {} reads entries up to format {} only: upgrade or remove it first",
+                "node {} only supports entry formats up to {}: upgrade or remove it first",
                 node.name, node.format
             )));
         }

@@ -28,7 +28,9 @@ impl Catalog {
         let owner = known.tenant;
         self.tenant_exists(guest)?;
         ensure(owner != guest, || {
-            format!("function {function} is tenant {guest}'s own: share it with another one")
+            format!(
+                "function {function} is owned by tenant {guest}: share it with a different tenant"
+            )
         })?;
         if self.records.shares.contains(function, (), guest) == shared {
             return Ok(());
@@ -36,8 +38,8 @@ impl Catalog {
         let what = if shared {
             if self.guests(function).count() >= GUESTS_MAX {
                 return Err(Reply::Refused(format!(
-                    "function {function} is shared with {GUESTS_MAX} tenants already: unshare it \
-                     with one first"
+                    "function {function} is already shared with the maximum of {GUESTS_MAX} \
+                     tenants: unshare it with one first"
                 )));
             }
             self.records.shares.insert(function, (), guest);

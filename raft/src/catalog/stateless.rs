@@ -12,11 +12,11 @@ impl Catalog {
         affinity: &str,
         actor: &str,
     ) -> Outcome {
-        self.in_format(SETTINGS_FORMAT, "versions without sessions need")?;
+        self.in_format(SETTINGS_FORMAT, "stateless versions need")?;
         if self.version(version).is_none() {
             return Err(Reply::NotFound(format!("there is no version {version}")));
         }
-        valid::name("the name of an affinity's header", affinity)?;
+        valid::name("the name of the affinity header", affinity)?;
         if self.affinity(version) == Some(affinity) {
             return Ok(());
         }

@@ -43,5 +43,5 @@ impl Catalog {
 
 /// An id that was created with other content.
 pub(super) fn taken(noun: &str, id: impl std::fmt::Display) -> String {
-    format!("{noun} {id} exists with other content")
+    format!("{noun} {id} already exists with different content")
 }

@@ -37,7 +37,7 @@ impl Catalog {
         let known = self.vouched(&voucher);
         if !trusted {
             ensure(known.is_none_or(|known| known == tenant), || {
-                format!("{voucher} speaks for another tenant than {tenant}")
+                format!("{voucher} is trusted by a tenant other than {tenant}")
             })?;
             if known.is_some() {
                 self.log(
@@ -54,14 +54,15 @@ impl Catalog {
             Some(known) if known == tenant => return Ok(()),
             Some(known) => {
                 return Err(Reply::Conflict(format!(
-                    "{voucher} speaks for tenant {known} already: distrust it there first"
+                    "{voucher} is already trusted by tenant {known}: distrust it there first"
                 )));
             }
             None => {}
         }
         if self.records.vouchers.len() >= VOUCHERS_MAX {
             return Err(Reply::Refused(format!(
-                "there are {VOUCHERS_MAX} issuers and accounts already: distrust one first"
+                "the maximum of {VOUCHERS_MAX} trusted issuers and accounts is reached: distrust \
+                 one first"
             )));
         }
         self.log(

@@ -145,7 +145,10 @@ fn h_3_a_new_region_is_born_with_its_first_node_as_its_only_voter() {
 fn a_build_that_is_too_old_is_not_admitted_and_formats_only_rise_when_all_read_them() {
     let mut world = founded();
     let text = refused(world.say(Command::RaiseFormat { format: 2 }));
-    assert!(text.contains("n1 reads entries up to format 1"), "{text}");
+    assert!(
+        text.contains("n1 only supports entry formats up to 1"),
+        "{text}"
+    );
     for number in 1..=3u16 {
         let Command::PutNode(mut put) = node(number.into(), 6, &format!("n{number}"), 1) else {
             panic!("a node announces itself");
@@ -160,7 +163,7 @@ fn a_build_that_is_too_old_is_not_admitted_and_formats_only_rise_when_all_read_t
     let mut old = admission("old", "r1", 40, None);
     old.node.format = 1;
     let text = refused(world.say(Command::AdmitNode(old)));
-    assert!(text.contains("start a newer build"), "{text}");
+    assert!(text.contains("upgrade this node"), "{text}");
 }
 
 #[test]
@@ -173,7 +176,7 @@ fn h_30_nodes_of_one_region_at_a_time_are_given_up() {
     assert_eq!(world.say(mark(3, true)), Reply::Done);
     assert_eq!(world.state.dead(), [NodeId(3)].into());
     let text = refused(world.say(mark(2, true)));
-    assert!(text.contains("n3 of region 3 is dead already"), "{text}");
+    assert!(text.contains("n3 of region 3 is already dead"), "{text}");
     assert_eq!(world.say(mark(3, false)), Reply::Done);
     assert_eq!(world.say(mark(2, true)), Reply::Done);
 }
@@ -240,7 +243,7 @@ fn the_last_node_and_the_last_region_stay() {
     assert_eq!(world.say(remove(1)), Reply::Done);
     assert_eq!(world.say(remove(2)), Reply::Done);
     let text = refused(world.say(remove(3)));
-    assert!(text.contains("the last one alive"), "{text}");
+    assert!(text.contains("the last live node"), "{text}");
 }
 
 #[test]

@@ -106,7 +106,7 @@ fn a_forgotten_node_is_taken_in_again_unless_its_region_is_forgotten_too() {
     recover(&mut survivor, 1, Held::default());
     let mut node = Node::clone(lost.state.node_by_name("new").unwrap());
     let put = survivor.say(Command::PutNode(node.clone()));
-    assert!(matches!(put, Reply::Refused(text) if text.contains("empty data folder")));
+    assert!(matches!(put, Reply::Refused(text) if text.contains("empty data directory")));
     node.region = RegionId(1);
     assert_eq!(survivor.say(Command::PutNode(node)), Reply::Done);
 }
