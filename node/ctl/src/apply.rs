@@ -39,7 +39,7 @@ pub(super) async fn apply(options: Apply) -> CommandResult {
     // The first response has the whole diff.
     let mut reply = send().await?;
     while reply.unfinished && reply.errors.is_empty() {
-        note("a part of the file is applied; continuing with the rest");
+        note("part of the file was applied; continuing with the rest");
         let rest = send().await?;
         (reply.unfinished, reply.errors) = (rest.unfinished, rest.errors);
     }
@@ -52,7 +52,7 @@ pub(super) async fn apply(options: Apply) -> CommandResult {
         let outcome = if reply.changes.is_empty() {
             "nothing was changed"
         } else {
-            "it is applied only in part"
+            "it was only partially applied"
         };
         let errors = reply
             .errors

@@ -9,11 +9,12 @@ use std::time::Duration;
 /// Arguments of every command: the cluster to talk to, and the output format.
 #[derive(Args, Clone, Debug)]
 pub struct ApiArgs {
-    /// Admin address of any node, or several: the first that answers is asked. With an SRV name as the host, leave out the
-    /// port [default: the context in use, else http://127.0.0.1:10080].
+    /// Admin addresses of one or more nodes; the first that responds is used. Omit the port if the host is an
+    /// SRV name [default: the current context, else http://127.0.0.1:10080].
     #[arg(long, env = "PONTOON_ENDPOINT", value_name = "URL,...")]
     pub endpoint: Option<String>,
-    /// Context with the endpoint and the files to use; see `pontoon context`. It counts before --endpoint.
+    /// Context that provides the endpoint and credentials; see `pontoon context`. Takes precedence over
+    /// --endpoint.
     #[arg(long, env = "PONTOON_CONTEXT", value_name = "NAME")]
     pub context: Option<String>,
     /// DNS servers to use [default: those in /etc/resolv.conf].
@@ -38,7 +39,7 @@ pub struct ApiArgs {
 /// Arguments of every list.
 #[derive(Args, Clone, Debug)]
 pub struct ListArgs {
-    /// Show the list again every 2s, or at another interval of 1s or more, until the command is stopped.
+    /// Refresh the list every 2s, or at the given interval (at least 1s), until interrupted.
     #[arg(
         long,
         value_name = "INTERVAL",
@@ -48,7 +49,7 @@ pub struct ListArgs {
         value_parser = interval
     )]
     pub watch: Option<Duration>,
-    /// The cluster to talk to.
+    /// The cluster to connect to.
     #[command(flatten)]
     pub api: ApiArgs,
 }
@@ -58,7 +59,7 @@ pub struct ListArgs {
 pub enum Output {
     /// Aligned columns.
     Table,
-    /// The same, with all that is known.
+    /// Aligned columns, with all fields.
     Wide,
     /// JSON, for scripts.
     Json,

@@ -10,6 +10,8 @@ use std::time::Duration;
 #[derive(Subcommand, Clone, Debug)]
 pub enum TenantVerb {
     /// Creates a tenant.
+    ///
+    /// Example: pontoon tenant create acme --if-not-exists
     Create {
         /// Name of the tenant; must be unique.
         name: String,
@@ -25,13 +27,13 @@ pub enum TenantVerb {
     },
     /// Lists all tenants, with their limits and number of sessions.
     List(ListArgs),
-    /// Refuses all new calls for a tenant; open ones continue, and everything that it has stays.
+    /// Suspends a tenant: new calls are rejected. Calls in flight continue, and nothing is deleted.
     Suspend(Named),
-    /// Takes calls for a suspended tenant again.
+    /// Resumes a suspended tenant.
     Resume(Named),
-    /// Gives a tenant another name; its id stays.
+    /// Renames a tenant; its id does not change.
     Rename(Rename),
-    /// Deletes a tenant without functions, sessions and valid keys.
+    /// Deletes a tenant that has no functions, sessions or valid keys.
     Delete(Named),
     /// Limits a tenant's new sessions on all nodes, or shows the limits if no flag is given.
     ///
@@ -41,20 +43,21 @@ pub enum TenantVerb {
         name: String,
         #[command(flatten)]
         limit: LimitArgs,
-        /// Check the request, but change nothing.
+        /// Validate the request, but change nothing.
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
         api: ApiArgs,
     },
-    /// Accepts tokens of an identity provider, or another system's keys, for calls of a tenant.
+    /// Accepts tokens from an identity provider, or keys of an external authority, for a tenant's calls.
     ///
-    /// Repeated with --subject, --claim or --function, the command replaces all of the trust's restrictions; without any of them,
-    /// it keeps them. The source of the signing keys stays until --jwks-uri or --jwks-file names another.
+    /// Repeated with --subject, --claim or --function, the command replaces all of the trust's restrictions;
+    /// without any of them, it keeps them. The source of the signing keys changes only with --jwks-uri or
+    /// --jwks-file.
     Trust(NewTrust),
-    /// Ends what `trust` has begun. Calls that run go on.
+    /// Removes a trust that `trust` added. Calls in flight continue.
     Distrust(Trust),
-    /// Lists who is trusted, and with which tenant.
+    /// Lists the trusted issuers and accounts of each tenant.
     Trusts(ListArgs),
 }
 
@@ -63,7 +66,7 @@ pub enum TenantVerb {
 pub struct Trust {
     /// Name or id of the tenant.
     pub name: String,
-    /// Identity provider (OpenID Connect), as its tokens name it in `iss`.
+    /// Issuer URL of the OpenID Connect provider: the `iss` claim of its tokens.
     #[arg(
         long,
         value_name = "URL",
@@ -71,13 +74,13 @@ pub struct Trust {
         required_unless_present = "account"
     )]
     pub issuer: Option<String>,
-    /// Audience for which it issues tokens for this tenant, as they name it in `aud`.
+    /// Audience of this tenant's tokens: their `aud` claim.
     #[arg(long, value_name = "TEXT", requires = "issuer")]
     pub audience: Option<String>,
-    /// Account of the authority that `[authority]` in the nodes' configuration names.
+    /// Account at the external authority that is configured under `[authority]` on the nodes.
     #[arg(long, value_name = "ID", conflicts_with_all = ["issuer", "audience"])]
     pub account: Option<String>,
-    /// Check the request, but change nothing.
+    /// Validate the request, but change nothing.
     #[arg(long)]
     pub dry_run: bool,
     #[command(flatten)]
@@ -109,9 +112,9 @@ pub struct NewTrust {
 /// A tenant or a function.
 #[derive(Args, Clone, Debug)]
 pub struct Named {
-    /// Its name or id.
+    /// Name or id.
     pub name: String,
-    /// Check the request, but change nothing.
+    /// Validate the request, but change nothing.
     #[arg(long)]
     pub dry_run: bool,
     #[command(flatten)]
@@ -121,11 +124,11 @@ pub struct Named {
 /// A tenant or a function, and what it is called from now on.
 #[derive(Args, Clone, Debug)]
 pub struct Rename {
-    /// Its name or id.
+    /// Name or id.
     pub name: String,
-    /// Its new name.
+    /// New name.
     pub to: String,
-    /// Check the request, but change nothing.
+    /// Validate the request, but change nothing.
     #[arg(long)]
     pub dry_run: bool,
     #[command(flatten)]
@@ -141,7 +144,7 @@ pub struct LimitArgs {
     /// New sessions per second, for example 20 or 0.5; 0 or `none` for no limit.
     #[arg(long, value_name = "R", value_parser = rate, allow_negative_numbers = true)]
     pub rate: Option<f64>,
-    /// Maximum number of new sessions at once, after a pause [default: one second's worth of the rate].
+    /// Maximum burst of new sessions [default: one second's worth of the rate].
     #[arg(long, value_name = "B", value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
     pub burst: Option<u64>,
 }
@@ -164,14 +167,16 @@ pub enum KeyKind {
 #[derive(Subcommand, Clone, Debug)]
 pub enum KeyVerb {
     /// Creates a key, and prints its secret, which can't be shown again.
+    ///
+    /// Example: pontoon key create --kind client --tenant acme --subject ada --expires-in 90d
     Create {
-        /// What the key gives access to.
+        /// Kind of key, which determines its permissions.
         #[arg(long, value_enum)]
         kind: KeyKind,
         /// Tenant of a client or worker key.
         #[arg(long, value_name = "NAME|UUID", required_if_eq_any([("kind", "client"), ("kind", "worker")]))]
         tenant: Option<String>,
-        /// Name of the key's holder; workers get it as `nvcf-sub`.
+        /// Name of the key's holder; workers receive it as `nvcf-sub`.
         #[arg(long, default_value = "")]
         subject: String,
         /// Function that a client key may call; can be repeated [default: all that the tenant may call].
@@ -187,8 +192,9 @@ pub enum KeyVerb {
         /// Lifetime of the key, for example 12h or 90d [default: unlimited].
         #[arg(long, value_name = "DURATION", value_parser = lifetime)]
         expires_in: Option<Duration>,
-        /// Give all calls with this client key the same session, one at a time, for programs that use several connections
-        /// for one conversation. Their function's versions need one region: see `version regions`.
+        /// Route all calls with this client key to one session at a time, for clients that use several
+        /// connections for one conversation. The function's versions must be restricted to one region: see
+        /// `version regions`.
         #[arg(long)]
         one_session: bool,
         /// Let this client key mint session tokens and links, for a backend that must keep its key out of browsers.
@@ -225,8 +231,10 @@ pub enum KeyVerb {
 #[derive(Subcommand, Clone, Debug)]
 pub enum FunctionVerb {
     /// Creates a function.
+    ///
+    /// Example: pontoon function create llm --tenant acme
     Create {
-        /// Name of the function; workers get it as `nvcf-function-name`.
+        /// Name of the function; workers receive it as `nvcf-function-name`.
         name: String,
         /// Tenant that owns the function.
         #[arg(long, value_name = "NAME|UUID")]
@@ -241,7 +249,7 @@ pub enum FunctionVerb {
         #[command(flatten)]
         api: ApiArgs,
     },
-    /// Splits new sessions between a function's versions by weight; open sessions stay where they are.
+    /// Splits new sessions between a function's versions by weight; open sessions are unaffected.
     ///
     /// The weights replace all earlier ones. They apply to calls that name no version.
     Weigh {
@@ -253,19 +261,20 @@ pub enum FunctionVerb {
         /// Remove all weights: a new session goes to the first version with a free slot.
         #[arg(long, conflicts_with = "weights")]
         none: bool,
-        /// Check the request, but change nothing.
+        /// Validate the request, but change nothing.
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
         api: ApiArgs,
     },
-    /// Lets another tenant call a function, on the owner's workers. The sessions belong to the caller.
+    /// Shares a function with another tenant. Its calls run on the owner's workers, and its sessions belong to
+    /// the caller.
     Share(Share),
-    /// Stops sharing a function: the other tenant's new calls fail, open ones continue.
+    /// Stops sharing a function: the other tenant's new calls are rejected. Calls in flight continue.
     Unshare(Share),
-    /// Gives a function another name, which workers get as `nvcf-function-name`; its id stays.
+    /// Renames a function; its id does not change. Workers receive the name as `nvcf-function-name`.
     Rename(Rename),
-    /// Adds a further name by which calls find a function, such as the `model` that OpenAI's clients send.
+    /// Adds an alias for a function, such as the `model` that OpenAI clients send.
     ///
     /// Example: pontoon function alias llm meta-llama/Llama-3.1-8B-Instruct
     Alias {
@@ -276,13 +285,14 @@ pub enum FunctionVerb {
         /// Remove the alias.
         #[arg(long)]
         remove: bool,
-        /// Check the request, but change nothing.
+        /// Validate the request, but change nothing.
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
         api: ApiArgs,
     },
-    /// Deletes a function without versions and guests, to which no valid key is limited.
+    /// Deletes a function. It must have no versions, must not be shared, and no valid key may be restricted to
+    /// it.
     Delete(Named),
     /// Lists all functions.
     List {
@@ -302,7 +312,7 @@ pub struct Share {
     /// Name or id of the other tenant.
     #[arg(long, value_name = "TENANT")]
     pub tenant: String,
-    /// Check the request, but change nothing.
+    /// Validate the request, but change nothing.
     #[arg(long)]
     pub dry_run: bool,
     #[command(flatten)]
@@ -322,17 +332,18 @@ pub struct Policy {
     /// Longest reconnect window that a client may request [default: 300s].
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     pub window_max: Option<Duration>,
-    /// Time after the last call for which a connection still keeps its session in use [default: 30s].
+    /// Idle timeout: how long a connection without calls keeps its session in use [default: 30s].
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     pub idle: Option<Duration>,
-    /// Time for which a new session may wait for a free worker [default: 30s].
+    /// How long a new session may wait for a free worker [default: 30s].
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     pub wait: Option<Duration>,
-    /// Time for which a session keeps its slot after its client has left; later it goes to whoever waits [default: 0s].
+    /// How long a session keeps its slot after its client disconnects; after that, a waiting call can preempt
+    /// it [default: 0s].
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     pub protect: Option<Duration>,
-    /// Time for which an unreachable worker keeps its sessions and streams, 5s to 1h. A longer one also delays "not found" for a
-    /// machine that has died [default: 9s].
+    /// How long an unreachable worker keeps its sessions and streams, 5s to 1h. A longer period also delays
+    /// "not found" for a machine that has died [default: 9s].
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     pub grace: Option<Duration>,
     /// Forward the clients' credentials to the worker.
@@ -341,17 +352,17 @@ pub struct Policy {
     /// Only the caller that opened a session may resume or end it; other callers of the tenant get "not found".
     #[arg(long, conflicts_with = "stateless")]
     pub private: bool,
-    /// Which session calls without a request id belong to.
+    /// How calls without a request id are assigned to sessions.
     #[arg(long, value_enum, default_value_t = Pin::Connection)]
     pub pin: Pin,
-    /// The workers keep nothing between calls: each call goes to whichever is free, and a slot is one call.
+    /// The workers keep no state between calls: each call goes to any free worker, and a slot is one call.
     #[arg(long, conflicts_with_all = ["pin", "window", "window_max", "idle", "protect"])]
     pub stateless: bool,
-    /// Calls with the same value of this request header meet the same worker while it has a free slot, so that prompt caches
-    /// work [default: header:x-pontoon-affinity].
+    /// Calls with the same value of this request header are routed to the same worker while it has a free
+    /// slot, so that prompt caches work [default: header:x-pontoon-affinity].
     #[arg(long, value_name = "header:NAME", requires = "no_sessions")]
     pub affinity: Option<String>,
-    /// The workers' API. Requests under /v1/ then find the function by their `model`. Implies --stateless.
+    /// The workers' API. Requests under /v1/ are then routed by their `model`. Implies --stateless.
     #[arg(id = "worker_api", long = "api", value_name = "API", value_enum, conflicts_with_all = ["pin", "window", "window_max", "idle", "protect", "private"])]
     pub api: Option<Api>,
     /// Header in which the workers issue their own session ids, such as mcp-session-id. Requests with such an id reach the same
@@ -361,7 +372,7 @@ pub struct Policy {
     /// Query parameter or header whose value is the name of the session to get or create, such as query:room.
     #[arg(long, value_name = "query:NAME|header:NAME", conflicts_with = "no_sessions", value_parser = NonEmptyStringValueParser::new())]
     pub session_key: Option<String>,
-    /// The worker that a new session or call goes to [default: spread].
+    /// How a worker is selected for a new session or call [default: spread].
     #[arg(long, value_enum)]
     pub placement: Option<Placement>,
 }
@@ -381,7 +392,8 @@ pub enum Placement {
 pub struct SetVersion {
     /// Id, name or FUNCTION/NAME of the version.
     pub id: String,
-    /// Concurrent sessions or stateless calls per worker. Applies to attached workers within 10 s, and ends nothing.
+    /// Concurrent sessions or stateless calls per worker. Applies to attached workers within 10 s, without
+    /// ending sessions or calls.
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=16384))]
     pub slots: Option<u32>,
     /// Reconnect window of new sessions.
@@ -396,10 +408,10 @@ pub struct SetVersion {
     /// How long a call may wait for a free slot.
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     pub wait: Option<Duration>,
-    /// The worker that a new session or call goes to.
+    /// How a worker is selected for a new session or call.
     #[arg(long, value_enum)]
     pub placement: Option<Placement>,
-    /// Check the request, but change nothing.
+    /// Validate the request, but change nothing.
     #[arg(long)]
     pub dry_run: bool,
     #[command(flatten)]
@@ -427,11 +439,11 @@ pub struct Apply {
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum CatalogVerb {
-    /// Prints tenants, functions, versions, trusts and the hashes of keys as TOML.
+    /// Prints tenants, functions, versions, trusts and key hashes as TOML.
     ///
     /// Example: pontoon catalog show --tenant acme > catalog.toml
     Show {
-        /// Print only this tenant, and no keys of operators.
+        /// Print only this tenant, without operator keys.
         #[arg(long, value_name = "NAME|UUID")]
         tenant: Option<String>,
         #[command(flatten)]
@@ -457,10 +469,11 @@ pub struct Publish {
     /// Name of the tenant that owns it; created if missing.
     #[arg(long, value_name = "NAME", default_value = DEFAULT_TENANT)]
     pub tenant: String,
-    /// Further name of the function, such as the `model` that OpenAI's clients send; can be repeated.
+    /// Alias for the function, such as the `model` that OpenAI clients send; can be repeated.
     #[arg(long, value_name = "MODEL")]
     pub alias: Vec<String>,
-    /// Create a further worker token and client key. The earlier ones stay valid until `pontoon key revoke`.
+    /// Create an additional worker token and client key. The earlier ones stay valid until `pontoon key
+    /// revoke`.
     #[arg(long)]
     pub new_keys: bool,
     /// Home region of the workers [default: that of the node that responds].
@@ -480,7 +493,8 @@ pub struct Link {
     /// Lifetime of the link, at most 24h.
     #[arg(long, value_name = "DURATION", value_parser = super::values::interval, default_value = "1h")]
     pub expires_in: Duration,
-    /// Name of the link's user; workers get it as `nvcf-sub`. A link reaches only sessions of its subject [default: a random one].
+    /// Name of the link's user; workers receive it as `nvcf-sub`. A link reaches only sessions of its subject
+    /// [default: a random one].
     #[arg(long, value_name = "NAME")]
     pub subject: Option<String>,
     #[command(flatten)]
@@ -499,15 +513,17 @@ pub enum Pin {
 /// Whether a version can be called.
 #[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
 pub enum VersionState {
-    /// It can be called.
+    /// The version accepts calls.
     Active,
-    /// Callers get `function not found`.
+    /// Calls fail with `function not found`.
     Inactive,
 }
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum VersionVerb {
-    /// Creates a version of a function; it is active at once.
+    /// Creates a version of a function; it is active immediately.
+    ///
+    /// Example: pontoon version create --function llm --name v2 --slots 8
     Create {
         /// Function of the version.
         #[arg(long, value_name = "NAME|UUID")]
@@ -523,11 +539,11 @@ pub enum VersionVerb {
         #[command(flatten)]
         api: ApiArgs,
     },
-    /// Changes the slots, timeouts or placement of a version. Its workers and their keys stay.
+    /// Changes the slots, timeouts or placement of a version. Its workers and their keys are unaffected.
     ///
     /// Example: pontoon version set llm/v1 --slots 16
     Set(SetVersion),
-    /// Gives a version a name or another one; its id stays.
+    /// Names or renames a version; its id does not change.
     Rename(Rename),
     /// Limits a version's new sessions on all nodes, or shows the limits if no flag is given.
     ///
@@ -537,41 +553,42 @@ pub enum VersionVerb {
         id: String,
         #[command(flatten)]
         limit: LimitArgs,
-        /// Check the request, but change nothing.
+        /// Validate the request, but change nothing.
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
         api: ApiArgs,
     },
-    /// Sets the regions for a version's new sessions; open sessions stay where they are.
+    /// Sets the regions for a version's new sessions; open sessions are unaffected.
     Regions {
         /// Id, name or FUNCTION/NAME of the version.
         id: String,
         /// Allowed regions, tried in this order.
         #[arg(value_name = "REGION", required_unless_present_any = ["any", "home"])]
         regions: Vec<String>,
-        /// Allow all regions: first that of the node that gets the call, then the nearest with a free slot.
+        /// Allow all regions: first that of the node that receives the call, then the nearest with a free
+        /// slot.
         #[arg(long, conflicts_with_all = ["regions", "home"])]
         any: bool,
-        /// Allow only the region of the node that gets the call.
+        /// Allow only the region of the node that receives the call.
         #[arg(long, conflicts_with = "regions")]
         home: bool,
-        /// Check the request, but change nothing.
+        /// Validate the request, but change nothing.
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
         api: ApiArgs,
     },
-    /// Sets how long a version's sessions keep their slots after their clients have left.
+    /// Sets how long a version's sessions keep their slots after their clients disconnect.
     ///
-    /// A session can be resumed for longer: until somebody waits for its slot, or for 10 minutes.
+    /// After that, a session can still be resumed until another call needs its slot, for up to 10 minutes.
     Protect {
         /// Id, name or FUNCTION/NAME of the version.
         id: String,
-        /// Time, for example 5s; 0s lets each slot go as soon as somebody waits for it.
+        /// Duration, for example 5s; with 0s, a slot is released as soon as another call needs it.
         #[arg(value_name = "DURATION", value_parser = duration)]
         time: Duration,
-        /// Check the request, but change nothing.
+        /// Validate the request, but change nothing.
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
@@ -579,14 +596,14 @@ pub enum VersionVerb {
     },
     /// Sets how long an unreachable worker of a version keeps its sessions and streams.
     ///
-    /// It applies to attached workers within seconds. A worker that is unreachable already keeps its deadline.
+    /// It applies to attached workers within seconds. A worker that is already unreachable keeps its deadline.
     Grace {
         /// Id, name or FUNCTION/NAME of the version.
         id: String,
         /// Time from the last byte received, 5s to 1h, for example 60s.
         #[arg(value_name = "DURATION", value_parser = duration)]
         time: Duration,
-        /// Check the request, but change nothing.
+        /// Validate the request, but change nothing.
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
@@ -600,11 +617,11 @@ pub enum VersionVerb {
         #[command(flatten)]
         list: ListArgs,
     },
-    /// Deletes a version without workers, sessions and valid worker keys.
+    /// Deletes a version that has no workers, sessions or valid worker keys.
     Delete {
         /// Id, name or FUNCTION/NAME of the version.
         id: String,
-        /// Check the request, but change nothing.
+        /// Validate the request, but change nothing.
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
@@ -617,7 +634,7 @@ pub enum VersionVerb {
         /// The new state.
         #[arg(value_enum)]
         state: VersionState,
-        /// Check the request, but change nothing.
+        /// Validate the request, but change nothing.
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]

@@ -24,9 +24,9 @@ const NODE_KEY: &str = "node.key";
 /// Makes certificates for development: a CA, and one for each node.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum Verb {
-    /// Makes a development CA: ca.pem and ca.key
+    /// Creates a development CA: ca.pem and ca.key
     Ca {
-        /// Folder for the two files; created if missing
+        /// Directory for the two files; created if missing
         #[arg(long, value_name = "DIR")]
         out: PathBuf,
         /// Name of the cluster, as `cluster.name` in its nodes' configuration
@@ -39,18 +39,18 @@ pub enum Verb {
         #[arg(long)]
         force: bool,
     },
-    /// Makes a node's certificate with a development CA: node.pem and node.key
+    /// Creates a node's certificate with a development CA: node.pem and node.key
     Node {
-        /// Folder of the CA, as made by `pontoon cert ca`
+        /// Directory of the CA that `pontoon cert ca` created
         #[arg(long, value_name = "DIR")]
         ca: PathBuf,
         /// Name of the node, as `name` in its configuration
         #[arg(long, value_name = "NAME")]
         name: String,
-        /// Further host name or IP address of the node, beside localhost; can be repeated
+        /// Additional host name or IP address of the node, besides localhost; can be repeated
         #[arg(long, value_name = "HOST_OR_IP")]
         san: Vec<String>,
-        /// Folder for the two files; created if missing. Each node needs its own
+        /// Directory for the two files; created if missing. Each node needs its own
         #[arg(long, value_name = "DIR")]
         out: PathBuf,
         /// Days until the certificate expires; it never outlives the CA
@@ -190,7 +190,7 @@ pub(super) fn read_authority(folder: &Path) -> Result<Authority, Error> {
         let path = folder.join(name);
         text::read(&path).map_err(|error| {
             Error::Usage(format!(
-                "--ca: cannot read {}: {error}; `pontoon cert ca --out {}` makes a CA",
+                "--ca: cannot read {}: {error}; `pontoon cert ca --out {}` creates a CA",
                 path.display(),
                 folder.display()
             ))
@@ -211,7 +211,7 @@ fn store(folder: &Path, names: [&str; 2], made: &Pair, force: bool) -> Result<Pa
         let path = folder.join(name);
         if !force && path.exists() {
             return Err(Error::Usage(format!(
-                "{} exists already: choose another folder, or overwrite it with --force",
+                "{} already exists: choose another directory, or overwrite it with --force",
                 path.display()
             )));
         }

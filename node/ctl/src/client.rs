@@ -69,8 +69,8 @@ pub(super) fn endpoint(to: &Target) -> Result<(Scheme, Authority), Failure> {
             Failure::new(
                 Code::Usage,
                 format!(
-                    "{:?} is not an endpoint: write the admin address of a node as http://HOST:PORT \
-                     or https://HOST:PORT",
+                    "{:?} is not an endpoint: specify the admin address of a node as \
+                     http://HOST:PORT or https://HOST:PORT",
                     to.endpoint
                 ),
             )
@@ -140,13 +140,13 @@ pub(super) fn failure(api: &ApiArgs, status: &Status) -> Failure {
             no_answer(&endpoint, text.into())
         }
         tonic::Code::Cancelled | tonic::Code::DeadlineExceeded if status.source().is_some() => {
-            no_answer(&endpoint, format!("no answer within {ANSWER_MAX:?}"))
+            no_answer(&endpoint, format!("no response within {ANSWER_MAX:?}"))
         }
         tonic::Code::Unavailable => Failure::new(Code::Unreachable, text),
         tonic::Code::Cancelled | tonic::Code::DeadlineExceeded => Failure::new(
             Code::Unreachable,
             format!(
-                "{endpoint} timed out: the request may have taken effect or not; check, and try again"
+                "{endpoint} timed out: the request may or may not have taken effect; check before you retry"
             ),
         ),
         // What a call without a good key is told.
@@ -154,7 +154,7 @@ pub(super) fn failure(api: &ApiArgs, status: &Status) -> Failure {
             Failure::new(
                 Code::Usage,
                 format!(
-                    "{endpoint} is where clients call, and not the admin address of a node: the usual port is 10080"
+                    "{endpoint} is a client port, not the admin address of a node: the default admin port is 10080"
                 ),
             )
         }
@@ -183,8 +183,9 @@ fn no_answer(endpoint: &str, cause: String) -> Failure {
     Failure::new(
         Code::Unreachable,
         format!(
-            "no node answers at {endpoint}: {cause}; check that the node is running, or choose another one with \
-             --endpoint or PONTOON_ENDPOINT (`pontoon dev` starts a cluster on this machine){tls}"
+            "cannot connect to a node at {endpoint}: {cause}; check that the node is running, or \
+             choose another one with --endpoint or PONTOON_ENDPOINT (`pontoon dev` starts a \
+             cluster on this machine){tls}"
         ),
     )
 }
@@ -221,7 +222,7 @@ fn token(to: &Target) -> Result<MetadataValue<Ascii>, Failure> {
         .ok_or_else(|| {
             Failure::new(
                 Code::Usage,
-                format!("{from} must hold one admin token on one line"),
+                format!("{from} must contain one admin token on one line"),
             )
         })
 }

@@ -83,8 +83,7 @@ fn readable(file: Option<PathBuf>) -> Result<Option<PathBuf>, Failure> {
     // The error does not repeat the path: it may be the secret itself.
     let read = text::read(&file).and_then(|_| std::path::absolute(&file));
     read.map(Some).map_err(|error| {
-        let text =
-            format!("--ca-file and --token-file take the path of a file that can be read: {error}");
+        let text = format!("--ca-file and --token-file must be readable files: {error}");
         Failure::new(Code::Usage, text)
     })
 }

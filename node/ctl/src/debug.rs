@@ -26,7 +26,7 @@ pub(super) async fn run(verb: DebugVerb) -> CommandResult {
     let name = format!("pontoon-debug-{}", clock::utc(now).replace(':', ""));
     let path = file.unwrap_or_else(|| PathBuf::from(format!("{name}.tar.gz")));
     if !aside::is_stream(&path) && path.exists() {
-        let text = format!("{} exists: choose another name", path.display());
+        let text = format!("{} already exists: choose another name", path.display());
         return Err(Failure::new(Code::Usage, text));
     }
     let mut files = Files::new();
@@ -34,7 +34,7 @@ pub(super) async fn run(verb: DebugVerb) -> CommandResult {
     of_cluster(&api, &mut files).await?;
     if !missing.is_empty() {
         let text = missing.join("\n");
-        note(&format!("not everything is in it:\n{text}"));
+        note(&format!("the archive is incomplete:\n{text}"));
         files.insert("missing.txt".to_owned(), (text + "\n").into_bytes());
     }
     // Only its owner can read it.

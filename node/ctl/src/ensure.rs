@@ -115,7 +115,7 @@ fn unless_taken<R>(
 
 fn no_free_id(what: &str) -> Failure {
     let text = format!(
-        "{ATTEMPTS_MAX} ids for this name are taken: create the {what} with `pontoon {what} create`, without --if-not-exists"
+        "{ATTEMPTS_MAX} ids for this name are already in use: create the {what} with `pontoon {what} create`, without --if-not-exists"
     );
     Failure::new(Code::Other, text)
 }

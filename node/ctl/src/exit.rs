@@ -85,7 +85,7 @@ pub(super) fn not_found<'a>(
     Failure::new(
         Code::Other,
         format!(
-            "there is no {what} {name:?}; there are: {}",
+            "there is no {what} {name:?}; available: {}",
             known.join(", ")
         ),
     )

@@ -15,7 +15,7 @@ pub(super) async fn run(id: String, api: &ApiArgs) -> CommandResult {
     if !told.unheard.is_empty() {
         let unheard = told.unheard.join(", ");
         note(&format!(
-            "these nodes did not answer, and what they know is missing: {unheard}"
+            "these nodes did not respond, so their events are missing: {unheard}"
         ));
     }
     match api.output {

@@ -73,7 +73,7 @@ async fn repeat(what: &Export, every: Duration) -> CommandResult {
             Err(failure) => {
                 if said != failure.text {
                     note(&format!(
-                        "no export, trying again every {retry_after:?}: {failure}"
+                        "export failed, retrying every {retry_after:?}: {failure}"
                     ));
                     said = failure.text;
                 }
@@ -89,14 +89,22 @@ async fn repeat(what: &Export, every: Duration) -> CommandResult {
 }
 
 fn stopped(ended: io::Result<()>) -> CommandResult {
-    let failed = |error| Failure::new(Code::Other, format!("signals can't be received: {error}"));
+    let failed = |error| {
+        Failure::new(
+            Code::Other,
+            format!("cannot install signal handlers: {error}"),
+        )
+    };
     ended.map(|()| String::new()).map_err(failed)
 }
 
 /// Refuses what would fail or destroy something.
 fn check_target(what: &Export) -> Result<(), Failure> {
     if let Some(folder) = what.to.as_ref().filter(|folder| !folder.is_dir()) {
-        let text = format!("there is no folder {}: create it first", folder.display());
+        let text = format!(
+            "the directory {} does not exist: create it first",
+            folder.display()
+        );
         return Err(Failure::new(Code::Usage, text));
     }
     // Whoever takes `export` for `import` keeps his file.
@@ -106,7 +114,7 @@ fn check_target(what: &Export) -> Result<(), Failure> {
         .filter(|file| !what.force && !aside::is_stream(file) && file.exists())
     {
         let text = format!(
-            "{} exists already: choose another name, or overwrite it with --force",
+            "{} already exists: choose another name, or overwrite it with --force",
             file.display()
         );
         return Err(Failure::new(Code::Usage, text));
@@ -119,7 +127,7 @@ async fn save(what: &Export) -> Result<Saved, Failure> {
     let (content, summary) = fetch(what).await?;
     if summary.stale {
         note(
-            "the catalog has no quorum: this is what the queried node has, and the latest changes may be missing",
+            "the catalog has no quorum: exporting the queried node's replica, and the latest changes may be missing",
         );
     }
     let folder = what.to.as_deref();
@@ -150,7 +158,7 @@ async fn fetch(what: &Export) -> Result<(Vec<u8>, pb::CatalogSummary), Failure> 
         let cut = || {
             Failure::new(
                 Code::Unreachable,
-                "the node stopped amid the export: try again",
+                "the node stopped during the export: retry",
             )
         };
         let part = clock::within(client::ANSWER_MAX, parts.message()).await;

@@ -81,7 +81,7 @@ impl Seen {
                         "worker {} is attached to {attached} of {wanted} nodes",
                         worker.id
                     ),
-                    "its sidecar looks for another one; its log says why it finds none",
+                    "its sidecar is trying to attach to another node; check the sidecar's log",
                 )
             })
         }));
@@ -100,18 +100,18 @@ fn of_node(node: &pb::Node) -> Option<Problem> {
             why: node.trouble.clone(),
             ..Problem::new(
                 format!("node {name} is not reachable"),
-                "start it, or look at the network between the nodes",
+                "start it, or check the network between the nodes",
             )
         }),
         "member" if !node.trouble.is_empty() => Some(Problem::new(
-            format!("node {name} is in trouble"),
-            format!("{}; its log says what to do", node.trouble),
+            format!("node {name} reports an error"),
+            format!("{}; check its log", node.trouble),
         )),
         // DNS and load balancers send nobody there.
         "member" if node.stage == "serving" && !node.ready => Some(Problem::new(
             format!("node {name} is not ready"),
             format!(
-                "`curl {}/readyz` says what it waits for; after a start it takes some seconds",
+                "`curl {}/readyz` shows the cause; a node needs a few seconds after it starts",
                 node.ops
             ),
         )),
@@ -123,8 +123,8 @@ fn of_group(group: &pb::Group, is_broken: bool) -> Option<Problem> {
     let name = &group.name;
     if !group.failed.is_empty() {
         return Some(Problem::new(
-            format!("group {name} has failed here: {}", group.failed),
-            "start the node that answered again, with an empty data folder if its disk is broken",
+            format!("group {name} has failed on this node: {}", group.failed),
+            "restart the queried node, with an empty data directory if its disk has failed",
         ));
     }
     if !group.connected {
@@ -135,7 +135,7 @@ fn of_group(group: &pb::Group, is_broken: bool) -> Option<Problem> {
         return Some(Problem::new(
             format!("group {name} has no quorum"),
             format!(
-                "start its nodes ({}); if most are lost for good, see `{recover} --help`",
+                "start its nodes ({}); if most are permanently lost, see `{recover} --help`",
                 group.voters.join(", ")
             ),
         ));
@@ -143,14 +143,14 @@ fn of_group(group: &pb::Group, is_broken: bool) -> Option<Problem> {
     if group.leader.is_empty() {
         return Some(Problem::new(
             format!("group {name} has no leader"),
-            "an election takes a second; look again",
+            "an election takes about a second; check again",
         ));
     }
     let outlives = is_broken || group.voters.len() < OUTLIVES || group.failure_tolerance >= 1;
     (!outlives).then(|| {
         Problem::new(
-            format!("group {name} would not outlive a loss"),
-            "start the nodes that are missing, or add one; a node that has just come needs some seconds",
+            format!("group {name} has no fault tolerance left"),
+            "start the missing nodes, or add one; a new node needs a few seconds to become a voter",
         )
     })
 }
@@ -160,9 +160,9 @@ fn of_last_vote(group: &pb::Group, goes: &str) -> Option<Problem> {
     let votes = group.connected && group.voters.iter().any(|voter| voter == goes);
     (votes && group.voters.len() < OUTLIVES).then(|| {
         Problem::new(
-            format!("group {} would stop with {goes}", group.name),
+            format!("group {} would lose its quorum without {goes}", group.name),
             format!(
-                "only {} can vote in it: give it another node, or let it survive a region (`pontoon region survive --help`)",
+                "only {} can vote in it: add a node, or make it tolerate a region failure (`pontoon region survive --help`)",
                 group.voters.join(", ")
             ),
         )
@@ -178,8 +178,11 @@ fn of_last_server<'a>(
     let drained = drained.next().filter(|_| goes.ready)?;
     (!others.any(|node| node.ready)).then(|| {
         Problem::new(
-            "no other node takes clients".to_owned(),
-            format!("`pontoon node undrain {}` brings one back", drained.name),
+            "no other node accepts clients".to_owned(),
+            format!(
+                "`pontoon node undrain {}` returns one to service",
+                drained.name
+            ),
         )
     })
 }
@@ -218,7 +221,7 @@ mod tests {
         let mut node = node("a", true, "member");
         node.trouble = "its certificate expired on 2026-12-20".to_owned();
         let problem = of_node(&node).unwrap();
-        assert_eq!(problem.what, "node a is in trouble");
+        assert_eq!(problem.what, "node a reports an error");
         assert!(
             problem
                 .cure
@@ -253,7 +256,7 @@ mod tests {
         seen.groups.push(group(3, 0));
         assert_eq!(
             whats(&seen, None),
-            ["group us-east would not outlive a loss"]
+            ["group us-east has no fault tolerance left"]
         );
         seen.groups = vec![group(3, -1)];
         assert_eq!(whats(&seen, None), ["group us-east has no quorum"]);
@@ -269,7 +272,7 @@ mod tests {
         assert_eq!(whats(&seen, Some("b")), [""; 0]);
         let both = [
             "node b is not reachable",
-            "group us-east would not outlive a loss",
+            "group us-east has no fault tolerance left",
         ];
         assert_eq!(whats(&seen, Some("a")), both);
         seen.nodes[1].standing = "dead".to_owned();
@@ -293,12 +296,15 @@ mod tests {
         };
         assert_eq!(whats(&seen, None), [""; 0]);
         assert_eq!(whats(&seen, Some("b")), [""; 0]);
-        assert_eq!(whats(&seen, Some("a")), ["no other node takes clients"]);
+        assert_eq!(whats(&seen, Some("a")), ["no other node accepts clients"]);
         seen.nodes[1] = serves("b", "serving");
         assert_eq!(whats(&seen, Some("a")), [""; 0]);
         seen.groups = vec![group(1, 0)];
         assert_eq!(whats(&seen, Some("b")), [""; 0]);
-        assert_eq!(whats(&seen, Some("a")), ["group us-east would stop with a"]);
+        assert_eq!(
+            whats(&seen, Some("a")),
+            ["group us-east would lose its quorum without a"]
+        );
         // Nothing can be done about that.
         seen.nodes.truncate(1);
         assert_eq!(whats(&seen, Some("a")), [""; 0]);

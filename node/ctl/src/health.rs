@@ -30,7 +30,7 @@ pub(super) async fn run(without: Option<String>, strict: bool, api: &ApiArgs) ->
     for node in nodes.iter().filter(|node| is_drained(node)) {
         let name = &node.name;
         note(&format!(
-            "node {name} is {}: `pontoon node undrain {name}` lets it take clients again",
+            "node {name} is {}: `pontoon node undrain {name}` returns it to service",
             node.stage
         ));
     }
@@ -64,7 +64,7 @@ pub(super) async fn run(without: Option<String>, strict: bool, api: &ApiArgs) ->
         return Ok(answer);
     }
     let text = match without {
-        Some(name) => format!("{name} has to stay for now"),
+        Some(name) => format!("{name} cannot be stopped safely now"),
         None => "the cluster needs attention".to_owned(),
     };
     Err(Failure {

@@ -41,7 +41,7 @@ pub(super) async fn run(what: Import) -> CommandResult {
         // The first answer counts all; those after it count what was left.
         let reply = first.get_or_insert(reply);
         if unfinished {
-            note("a part of the file is imported, going on with the rest");
+            note("part of the file was imported; continuing with the rest");
             continue;
         }
         if reply.added.as_ref().is_some_and(|export| export.stale) {
@@ -49,7 +49,7 @@ pub(super) async fn run(what: Import) -> CommandResult {
                 "the file was exported without a quorum: the latest changes before it, such as revoked keys, may be missing",
             );
         }
-        note_dry_run(what.dry_run, "add this");
+        note_dry_run(what.dry_run, "import these records");
         return Ok(show(what.api.output, reply, IMPORTED));
     }
 }
@@ -78,7 +78,8 @@ fn conflicts(output: Output, reply: &pb::ImportCatalogReply) -> Failure {
         note(&printable(conflict));
     }
     let count = reply.conflicts.len() as u64 + reply.more_conflicts;
-    let text = format!("{count} conflict(s), so nothing was imported; see above for what to do");
+    let text =
+        format!("{count} conflict(s), so nothing was imported; see the suggested fixes above");
     Failure {
         answer: match output {
             Output::Json => json(reply),

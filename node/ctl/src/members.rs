@@ -179,7 +179,7 @@ pub async fn node(verb: NodeVerb) -> CommandResult {
             api,
         } => {
             let mut client = client::connect(&api).await?;
-            let what = format!("remove {name} for good");
+            let what = format!("remove {name} permanently");
             let unchanged = super::unchanged::remove_node(&mut client, &name).await;
             let request = pb::RemoveNodeRequest {
                 name,
@@ -191,7 +191,7 @@ pub async fn node(verb: NodeVerb) -> CommandResult {
             note_dry_run(dry_run, &what);
             for outlook in &node.outlook {
                 note(&format!(
-                    "{}: the number of nodes that it can lose goes from {} to {}",
+                    "{}: the number of node failures that it tolerates changes from {} to {}",
                     outlook.group, outlook.before, outlook.after
                 ));
             }
@@ -227,9 +227,8 @@ async fn drained(api: &ApiArgs, begun: pb::Node) -> Result<pb::Node, Failure> {
         match node.stage.as_str() {
             "drained" => return Ok(node),
             "drained (cut)" => {
-                let text = format!(
-                    "{name} is drained, but the deadline passed first, with this left: {left}"
-                );
+                let text =
+                    format!("{name} is drained, but the deadline expired with work left: {left}");
                 return Err(Failure::new(Code::Other, text));
             }
             "serving" if began.elapsed() > STALE => {
@@ -240,7 +239,7 @@ async fn drained(api: &ApiArgs, begun: pb::Node) -> Result<pb::Node, Failure> {
             "unknown" => {
                 let since = *silent.get_or_insert_with(clock::now);
                 if since.elapsed() > SILENT_MAX {
-                    let text = format!("{name} no longer answers: was it stopped?");
+                    let text = format!("{name} no longer responds: check whether it was stopped");
                     return Err(Failure::new(Code::Unreachable, text));
                 }
             }
@@ -317,7 +316,7 @@ pub(super) async fn region(verb: RegionVerb) -> CommandResult {
                 region: name.clone(),
                 dry_run: *dry_run,
             };
-            let what = format!("remove {name} for good");
+            let what = format!("remove {name} permanently");
             (client.remove_region(request).await, dry_run, what)
         }
     };

@@ -18,22 +18,22 @@ use std::time::Duration;
 )]
 #[derive(Subcommand, Clone, Debug)]
 pub enum Noun {
-    /// Shows the cluster; saves its tenants, functions and keys, and brings them into another one; pauses the autopilot.
+    /// Shows the cluster, exports and imports its catalog, and pauses the autopilot.
     #[command(subcommand)]
     Cluster(ClusterVerb),
     /// Shows the Raft groups: the catalog and one per region.
     #[command(subcommand)]
     Group(GroupVerb),
-    /// Lists, recovers and removes regions, and changes which failures they survive.
+    /// Lists, recovers and removes regions, and changes which failures they tolerate.
     #[command(subcommand)]
     Region(RegionVerb),
-    /// Shows the changes that operators and the autopilot have made.
+    /// Shows the audit log of changes by operators and the autopilot.
     #[command(subcommand)]
     Audit(AuditVerb),
-    /// Names clusters, so that commands need no endpoint and no files.
+    /// Manages contexts: saved endpoints and credentials of clusters.
     #[command(subcommand)]
     Context(ContextVerb),
-    /// Gathers what a report of a problem needs.
+    /// Collects diagnostics for a bug report.
     #[command(subcommand)]
     Debug(DebugVerb),
     /// Lists, drains and evicts workers, and shows how their connections ended.
@@ -42,7 +42,8 @@ pub enum Noun {
     /// Lists, shows and ends sessions between clients and workers.
     #[command(subcommand)]
     Session(SessionVerb),
-    /// Creates, lists, limits, suspends and deletes tenants, the accounts that clients call for, and says who speaks for them.
+    /// Creates, lists, limits, suspends and deletes tenants (client accounts), and manages their trusted
+    /// identity providers.
     #[command(subcommand)]
     Tenant(TenantVerb),
     /// Creates, lists and revokes the keys of clients, workers and operators.
@@ -73,14 +74,15 @@ pub enum Noun {
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum ClusterVerb {
-    /// Lists what is wrong with the cluster now, and what to do about it.
+    /// Lists the cluster's current problems, with suggested fixes.
     ///
-    /// The exit code is 0 if nothing is, 75 if anything is, and 69 if no node answers. Warnings don't change it without --strict.
+    /// The exit code is 0 if there are none, 75 if there are any, and 69 if no node responds. Warnings affect
+    /// it only with --strict. Example: pontoon cluster health --strict
     Health {
         /// Exit with 75 on warnings, too.
         #[arg(long)]
         strict: bool,
-        /// Node that is about to stop: says whether the cluster can do without it.
+        /// Check whether this node can be stopped safely.
         #[arg(long, value_name = "NODE")]
         without: Option<String>,
         #[command(flatten)]
@@ -93,7 +95,7 @@ pub enum ClusterVerb {
         /// The new state.
         #[arg(value_enum)]
         state: AutopilotState,
-        /// Show the present state, but change nothing.
+        /// Show the current state, but change nothing.
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
@@ -101,15 +103,16 @@ pub enum ClusterVerb {
     },
     /// Saves tenants, functions, versions and keys to a file, for `cluster import`.
     ///
-    /// The file has no secrets, only the hashes of keys. Sessions and workers are not in it.
+    /// The file contains key hashes, but no secrets, sessions or workers. Example: pontoon cluster export
+    /// catalog.json
     Export(Export),
-    /// Adds what an export has and this cluster lacks, so that all keys work here, too.
+    /// Adds the records of an export that this cluster lacks, including its keys.
     ///
-    /// If anything conflicts, nothing is changed. An import can be repeated.
+    /// If any record conflicts, nothing is changed. An import is safe to repeat.
     Import(Import),
     /// Replaces the secret that signs session tokens. All existing tokens and links stop working; calls in flight continue.
     RotateTokenSecret {
-        /// Check the request, but change nothing.
+        /// Validate the request, but change nothing.
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
@@ -127,22 +130,22 @@ pub struct Export {
         conflicts_with = "to"
     )]
     pub file: Option<PathBuf>,
-    /// Folder to write to instead; the file gets a name with the time.
+    /// Directory to write to instead; the file name contains a timestamp.
     #[arg(long, value_name = "DIR")]
     pub to: Option<PathBuf>,
     /// Repeat the export at this interval, for example 1h, until the command is stopped.
     #[arg(long, value_name = "DURATION", value_parser = interval, requires = "to")]
     pub every: Option<Duration>,
-    /// Number of exports to keep in the folder; older ones are deleted [default: all].
+    /// Number of exports to keep in the directory; older ones are deleted [default: all].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..), requires = "to")]
     pub keep: Option<u32>,
     /// Overwrite an existing file.
     #[arg(long, conflicts_with = "to")]
     pub force: bool,
-    /// Without a quorum, export what the queried node has; the latest changes may be missing.
+    /// Without a quorum, export the queried node's replica; the latest changes may be missing.
     #[arg(long)]
     pub stale: bool,
-    /// The cluster to talk to.
+    /// The cluster to connect to.
     #[command(flatten)]
     pub api: ApiArgs,
 }
@@ -152,13 +155,13 @@ pub struct Export {
 pub struct Import {
     /// File that `cluster export` has written, or - for standard input.
     pub file: PathBuf,
-    /// Region of this cluster that stands for one in the file; can be repeated.
+    /// Map a region in the file to a region of this cluster; can be repeated.
     #[arg(long, value_name = "OLD=NEW", value_parser = region)]
     pub region: Vec<(String, String)>,
     /// Show what would be added, but change nothing.
     #[arg(long)]
     pub dry_run: bool,
-    /// The cluster to talk to.
+    /// The cluster to connect to.
     #[command(flatten)]
     pub api: ApiArgs,
 }
@@ -166,7 +169,7 @@ pub struct Import {
 /// Whether the autopilot acts.
 #[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AutopilotState {
-    /// The voters stay as they are.
+    /// Voters are not moved.
     Pause,
     /// The autopilot moves voters where needed.
     Resume,
@@ -185,20 +188,20 @@ pub enum Survive {
 pub enum RegionVerb {
     /// Lists all regions.
     List(ListArgs),
-    /// Changes which failures a region's group survives; its voters are then moved step by step.
+    /// Changes which failures a region's group tolerates; its voters are then moved one at a time.
     Survive {
         /// Name of the region.
         name: String,
-        /// The failure to survive.
+        /// The failure to tolerate.
         #[arg(value_enum)]
         what: Survive,
-        /// Show the present setting, but change nothing.
+        /// Show the current setting, but change nothing.
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
         api: ApiArgs,
     },
-    /// Recovers a region's group that has lost its quorum for good, from one node's replica.
+    /// Recovers a region's group that has permanently lost its quorum, from one node's replica.
     ///
     /// Changes that this replica does not have are lost, and the replicas of all other nodes are discarded.
     Recover {
@@ -210,13 +213,13 @@ pub enum RegionVerb {
         /// Confirm that changes which the seed does not have may be lost.
         #[arg(long, required = true)]
         accept_loss: bool,
-        /// Check the request, but change nothing.
+        /// Validate the request, but change nothing.
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
         api: ApiArgs,
     },
-    /// Removes a region without nodes for good, with its sessions.
+    /// Permanently removes a region that has no nodes, including its sessions.
     Remove {
         /// Name of the region.
         name: String,
@@ -232,15 +235,15 @@ pub enum RegionVerb {
 pub enum AuditVerb {
     /// Lists the latest changes and autopilot steps, oldest first.
     ///
-    /// The catalog remembers 1,000 of them; the log of the node that was asked has all.
+    /// The catalog keeps the last 1,000. Each change is also logged by the node that handled it.
     List {
-        /// Maximum number of entries, of which the newest are shown.
+        /// Maximum number of entries; the newest are shown.
         #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=1_000))]
         limit: u32,
-        /// Show only what was done in the last so much time, for example 1h.
+        /// Show only entries newer than this, for example 1h.
         #[arg(long, value_name = "DURATION", value_parser = duration)]
         since: Option<Duration>,
-        /// Show only what was done by this one: the subject or id of a key, `bootstrap`, `autopilot` or `cluster`.
+        /// Show only entries by this actor: the subject or id of a key, `bootstrap`, `autopilot` or `cluster`.
         #[arg(long, value_name = "NAME")]
         by: Option<String>,
         /// Show only entries that contain this text, for example the name or id of a tenant.
@@ -257,28 +260,29 @@ pub enum AuditVerb {
 )]
 #[derive(Subcommand, Clone, Debug)]
 pub enum NodeVerb {
-    /// Lists all nodes, and whether the queried one reaches them.
+    /// Lists all nodes, and whether the queried node can reach them.
     List(ListArgs),
     /// Shows one node.
     #[command(alias = "describe")]
     Show {
         /// Name of the node.
         name: String,
-        /// The cluster to talk to.
+        /// The cluster to connect to.
         #[command(flatten)]
         api: ApiArgs,
     },
-    /// Drains a node, so that it can be stopped without cutting calls.
+    /// Drains a node, so that it can be stopped without aborting calls.
     ///
-    /// It takes no new work, finishes its calls, and hands clients, sidecars and the leadership of groups over to other
-    /// nodes. Then it is `drained`, and keeps running until it is stopped. The request can go to any node.
+    /// It accepts no new work, finishes its calls, and hands clients, sidecars and the leadership of groups
+    /// over to other nodes. Then it is `drained`, and keeps running until it is stopped. The request can go to
+    /// any node. Example: pontoon node drain eu-1 --wait
     Drain {
         /// Name of the node.
         name: String,
-        /// Time for calls to finish; what is left then is cut [default: 30s].
+        /// Timeout for calls in flight; the remaining ones are aborted [default: 30s].
         #[arg(long, value_name = "DURATION", value_parser = duration)]
         deadline: Option<Duration>,
-        /// Wait until the node is drained, and print the progress; exit with 1 if calls were cut.
+        /// Wait until the node is drained, and print the progress; exit with 1 if calls were aborted.
         #[arg(long)]
         wait: bool,
         /// Drain even if no other node is ready.
@@ -287,7 +291,7 @@ pub enum NodeVerb {
         /// Show the node, but change nothing.
         #[arg(long)]
         dry_run: bool,
-        /// The cluster to talk to.
+        /// The cluster to connect to.
         #[command(flatten)]
         api: ApiArgs,
     },
@@ -295,21 +299,23 @@ pub enum NodeVerb {
     Undrain {
         /// Name of the node.
         name: String,
-        /// The cluster to talk to.
+        /// The cluster to connect to.
         #[command(flatten)]
         api: ApiArgs,
     },
-    /// Removes a node for good; other nodes take its place in all groups. Stop or drain it first.
+    /// Removes a node permanently; other nodes replace it in all groups. Stop or drain it first.
+    ///
+    /// Example: pontoon node remove eu-1 --dry-run
     Remove {
         /// Name of the node.
         name: String,
-        /// Remove it also while it serves, or if a group can lose no further node then.
+        /// Remove it even if it is serving, or if a group would have no fault tolerance left.
         #[arg(long)]
         force: bool,
         /// Show what would be removed, but change nothing.
         #[arg(long)]
         dry_run: bool,
-        /// The cluster to talk to.
+        /// The cluster to connect to.
         #[command(flatten)]
         api: ApiArgs,
     },
@@ -326,14 +332,14 @@ pub enum GroupVerb {
         #[command(flatten)]
         api: ApiArgs,
     },
-    /// Lets another node lead a group, for example before a test of its old leader.
+    /// Transfers a group's leadership to another node, for example before maintenance on the leader.
     TransferLeader {
         /// `catalog`, or the name of a region.
         name: String,
-        /// Node that shall lead; it needs a vote in the group.
+        /// The new leader; it must be a voter of the group.
         #[arg(long, value_name = "NODE")]
         to: String,
-        /// Check the request, but change nothing.
+        /// Validate the request, but change nothing.
         #[arg(long)]
         dry_run: bool,
         #[command(flatten)]
@@ -351,12 +357,14 @@ pub enum ContextVerb {
         #[arg(short, long, value_enum, default_value_t = Output::Table)]
         output: Output,
     },
-    /// Sends all further commands to a context, unless they name an endpoint or another context.
+    /// Sets the current context. Commands use it unless they specify an endpoint or another context.
     Use {
         /// Name of the context.
         name: String,
     },
-    /// Creates or changes a context. What has no flag stays as it is.
+    /// Creates or changes a context. Omitted flags keep their values.
+    ///
+    /// Example: pontoon context set prod --endpoint https://gw.example.com:10080 --ca-file ca.pem
     Set(SetContext),
     /// Deletes a context.
     Delete {
@@ -386,10 +394,11 @@ pub struct SetContext {
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum DebugVerb {
-    /// Saves configurations, states, metrics and latest log lines of all nodes that answer to one .tar.gz file.
+    /// Saves the configuration, state, metrics and latest log lines of all reachable nodes to one .tar.gz
+    /// file.
     ///
-    /// There is no secret in it: of tokens, keys and certificates it has at most the paths of their files. It names tenants,
-    /// functions, operators and addresses.
+    /// It contains no secrets: only the file paths of tokens, keys and certificates. It does contain addresses
+    /// and the names of tenants, functions and operators.
     Bundle {
         /// File to write, or - for standard output [default: pontoon-debug-TIME.tar.gz].
         file: Option<PathBuf>,
@@ -478,14 +487,17 @@ pub enum SessionVerb {
         #[command(flatten)]
         list: ListArgs,
     },
-    /// Shows one session, as its home region's group has it.
+    /// Shows one session, read from its home region's group.
     Show {
         /// The session's request id.
         id: String,
         #[command(flatten)]
         api: ApiArgs,
     },
-    /// Says what became of a session, for an hour after its end: where it was, who was in it, how it ended and why.
+    /// Shows the history of a session, for up to an hour after it ends: its worker, its clients, and how and
+    /// why it ended.
+    ///
+    /// Example: pontoon session explain $ID
     Explain {
         /// The session's request id or name, or the id that a rejected call has sent.
         id: String,

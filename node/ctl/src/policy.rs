@@ -48,8 +48,9 @@ impl Policy {
         let version = into_reply(api, client.create_version(request).await)?;
         if self.stateless && !version.policy.as_ref().is_some_and(|made| made.stateless) {
             let text = format!(
-                "this node's build doesn't know --stateless, and made version {} with sessions: make it inactive, \
-                 and create another one once all nodes are of 0.2.0 or later",
+                "this node's build doesn't support --stateless, and created version {} with \
+                 sessions: deactivate it, and create another one once all nodes run 0.2.0 or \
+                 later",
                 version.id
             );
             return Err(Failure::new(Code::Other, text));

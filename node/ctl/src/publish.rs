@@ -75,7 +75,7 @@ pub(super) async fn run(options: Publish) -> CommandResult {
     };
     match (&published.worker_token, &published.api_key) {
         (Some(_), Some(_)) => note("save the token and the key: they can't be shown again"),
-        _ => note("existing secrets can't be shown again; --new-keys creates further ones"),
+        _ => note("existing secrets can't be shown again; --new-keys creates additional ones"),
     }
     Ok(match api.output {
         Output::Json => json(&published),

@@ -48,8 +48,8 @@ pub(super) async fn note_unweighted(
     let takes_calls = |one: &pb::Version| one.state == "active" && one.weight > Some(0);
     if !versions.iter().any(takes_calls) {
         note(&format!(
-            "no active version of this function has a weight now, so calls that name none get `function not found`: \
-             see `pontoon function weigh {}`",
+            "no active version of this function has a weight now, so calls that name no version \
+             fail with `function not found`: see `pontoon function weigh {}`",
             version.function_id
         ));
     }

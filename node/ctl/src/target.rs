@@ -85,7 +85,8 @@ impl Contexts {
 
     pub(super) fn write(&self, path: &Path) -> Result<(), Failure> {
         if path.as_os_str().is_empty() {
-            let text = "there is no folder for contexts: set HOME, or PONTOON_CONTEXTS to a file";
+            let text =
+                "there is no directory for contexts: set HOME, or set PONTOON_CONTEXTS to a file";
             return Err(Failure::new(Code::Usage, text));
         }
         let text = toml::to_string(self).map_err(|error| unusable(path, &error))?;
@@ -147,10 +148,7 @@ pub(super) fn path() -> PathBuf {
 }
 
 fn unusable(path: &Path, error: &dyn std::fmt::Display) -> Failure {
-    let text = format!(
-        "the file with contexts, {}, can't be used: {error}",
-        path.display()
-    );
+    let text = format!("cannot use the contexts file {}: {error}", path.display());
     Failure::new(Code::Usage, text)
 }
 

@@ -44,14 +44,14 @@ pub(super) async fn trust(rules: NewTrust) -> CommandResult {
     let trust = into_reply(&of.api, client.set_trust(request).await)?;
     if !trust.problem.is_empty() {
         note(&format!(
-            "the queried node gets no keys from this issuer, so its tokens will be refused: {}",
+            "the queried node cannot fetch this issuer's keys, so its tokens will be rejected: {}",
             trust.problem
         ));
     }
     if !trust.warning.is_empty() {
         note(&format!("warning: {}", printable(&trust.warning)));
     }
-    note_dry_run(of.dry_run, "trust this one");
+    note_dry_run(of.dry_run, "add this trust");
     Ok(show(of.api.output, &trust, TRUST))
 }
 
@@ -62,7 +62,7 @@ pub(super) async fn distrust(of: Trust) -> CommandResult {
     let unchanged = unchanged::distrust(&mut client, &request).await;
     let trust = into_reply(&of.api, client.set_trust(request).await)?;
     unchanged.inspect(|text| note(text));
-    note_dry_run(of.dry_run, "distrust this one");
+    note_dry_run(of.dry_run, "remove this trust");
     Ok(show(of.api.output, &trust, TRUST))
 }
 
@@ -104,7 +104,7 @@ fn read_jwks(path: &Path) -> Result<String, Failure> {
         )
     };
     if path.metadata().is_ok_and(|file| file.len() > JWKS_FILE_MAX) {
-        return Err(bad("it is larger than 128 KiB: is it a JWK Set?"));
+        return Err(bad("it is larger than 128 KiB: check that it is a JWK Set"));
     }
     match text::read(path) {
         Ok(set) if set.trim().is_empty() => Err(bad("it is empty")),

@@ -96,7 +96,7 @@ pub(super) async fn suspend(client: &mut Client, given: &str) -> Option<String> 
         .filter(|tenant| !tenant.suspended)
         .map(|tenant| tenant.name.clone());
     note(
-        &format!("tenant {} was suspended already", tenant.name),
+        &format!("tenant {} was already suspended", tenant.name),
         "Tenants that are not suspended",
         active,
     )
@@ -122,7 +122,7 @@ pub(super) async fn revoke(client: &mut Client, id: &str) -> Option<String> {
     });
     let shown = valid.map(|key| format!("{} {}", key.id, key.subject).trim_end().to_owned());
     note(
-        &format!("key {id} was revoked already"),
+        &format!("key {id} was already revoked"),
         "Valid keys of the same kind and tenant",
         shown,
     )
@@ -140,7 +140,7 @@ pub(super) async fn deactivate(client: &mut Client, id: &str) -> Option<String> 
         .iter()
         .filter(|other| other.state == "active" && other.function_id == version.function_id);
     note(
-        &format!("version {id} was inactive already"),
+        &format!("version {id} was already inactive"),
         "Active versions of its function",
         active.map(|version| version.id.clone()),
     )

@@ -8,7 +8,7 @@ pub(super) fn weight(text: &str) -> Result<(String, u32), String> {
     match weight.parse::<u32>() {
         Ok(weight) if weight <= 10_000 && !version.is_empty() => Ok((version.into(), weight)),
         _ => Err(
-            "write VERSION=WEIGHT, with the version's name or id and a weight from 0 to 10000"
+            "expected VERSION=WEIGHT, with the version's name or id and a weight from 0 to 10000"
                 .into(),
         ),
     }
@@ -28,21 +28,21 @@ pub fn duration(text: &str) -> Result<Duration, String> {
         "m" => 60 * 1000,
         "h" => 3600 * 1000,
         "d" => 24 * 3600 * 1000,
-        _ => return Err("write a number and a unit (ms, s, m, h or d), for example 90s".into()),
+        _ => return Err("expected a number and a unit (ms, s, m, h or d), for example 90s".into()),
     };
     number
         .parse::<u64>()
         .ok()
         .and_then(|number| number.checked_mul(unit))
         .map(Duration::from_millis)
-        .ok_or_else(|| "write a number and a unit (ms, s, m, h or d), for example 90s".into())
+        .ok_or_else(|| "expected a number and a unit (ms, s, m, h or d), for example 90s".into())
 }
 
 /// Reads the lifetime of a key.
 pub(super) fn lifetime(text: &str) -> Result<Duration, String> {
     let lifetime = duration(text)?;
     match lifetime.is_zero() {
-        true => Err("write more than 0: such a key would never be good".into()),
+        true => Err("must be greater than 0".into()),
         false => Ok(lifetime),
     }
 }
@@ -52,7 +52,7 @@ pub(super) fn interval(text: &str) -> Result<Duration, String> {
     let interval = duration(text)?;
     match interval >= Duration::from_secs(1) {
         true => Ok(interval),
-        false => Err("write 1s or more".into()),
+        false => Err("must be at least 1s".into()),
     }
 }
 
@@ -60,7 +60,7 @@ pub(super) fn interval(text: &str) -> Result<Duration, String> {
 pub(super) fn region(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((old, new)) if !old.is_empty() && !new.is_empty() => Ok((old.into(), new.into())),
-        _ => Err("write OLD=NEW, with the names of two regions".into()),
+        _ => Err("expected OLD=NEW, with the names of two regions".into()),
     }
 }
 
@@ -70,7 +70,7 @@ pub(super) fn count(text: &str) -> Result<u64, String> {
         "none" => Ok(0),
         _ => text
             .parse()
-            .map_err(|_| "write a whole number, or none for no limit".into()),
+            .map_err(|_| "expected a whole number, or none for no limit".into()),
     }
 }
 
@@ -81,7 +81,7 @@ pub(super) fn rate(text: &str) -> Result<f64, String> {
         _ => text.parse().ok(),
     };
     rate.filter(|rate| *rate == 0.0 || (0.001..=1e6).contains(rate))
-        .ok_or_else(|| "write a number from 0.001 to 1000000, or none for no limit".into())
+        .ok_or_else(|| "expected a number from 0.001 to 1000000, or none for no limit".into())
 }
 
 #[cfg(test)]

@@ -130,7 +130,7 @@ async fn group(verb: GroupVerb) -> CommandResult {
             dry_run,
             api,
         } => {
-            let what = format!("let {to} lead {name}");
+            let what = format!("transfer to {to} the leadership of {name}");
             let request = pb::TransferLeaderRequest {
                 group: name,
                 to,

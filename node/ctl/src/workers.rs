@@ -69,7 +69,7 @@ pub(super) async fn run(verb: WorkerVerb) -> CommandResult {
             if !reply.unheard.is_empty() {
                 let unheard = reply.unheard.join(", ");
                 note(&format!(
-                    "these nodes did not answer, and their entries are missing: {unheard}"
+                    "these nodes did not respond, so their entries are missing: {unheard}"
                 ));
             }
             Ok(list(api.output, &reply.closes, CLOSE))
@@ -163,7 +163,7 @@ async fn await_empty(
         if worker.state != "unreachable" && !worker.state.contains("operator") {
             return Err(Failure::new(
                 Code::Other,
-                "the worker was undrained meanwhile",
+                "the worker was undrained in the meantime",
             ));
         }
         if used > 0 && timeout.is_some_and(|timeout| began.elapsed() >= timeout) {

@@ -180,7 +180,7 @@ impl Metrics {
         let histograms: [(&str, &str, &[Series<'_>]); 3] = [
             (
                 "session_init_seconds_total",
-                "From a call's head to its session and tunnel.",
+                "Time from a call's request headers until it has a session and a tunnel.",
                 &[
                     (&[("is_reconnect", "false")], &self.session_opens),
                     (&[("is_reconnect", "true")], &self.session_resumes),
@@ -188,12 +188,12 @@ impl Metrics {
             ),
             (
                 "worker_connection_duration_seconds",
-                "How long tunnels lived.",
+                "Lifetime of tunnels.",
                 &[(&[], &self.worker_connection_duration)],
             ),
             (
                 "worker_connect_token_age_seconds",
-                "How old tickets were when they were used.",
+                "Age of tickets at use.",
                 &ages,
             ),
         ];
@@ -234,12 +234,12 @@ impl Metrics {
         let help = "Tunnels that this node relays to other nodes.";
         single(&mut out, name, help, "gauge", self.relays_active.get());
         let name = "pontoon_spare_tunnels";
-        let help = "Idle links, which wait for a tunnel.";
+        let help = "Idle links available for tunnels.";
         single(&mut out, name, help, "gauge", self.spares_idle.get());
         let families = [
             (
                 "pontoon_opens_refused_total",
-                "New sessions refused, by limit.",
+                "New sessions rejected, by limit.",
                 &self.opens_refused,
             ),
             (

@@ -189,7 +189,7 @@ impl Attachment {
                 if outage.is_lost() && !self.rejections.is_new(address, cause) => {}
             StreamEnd::Lost(cause) => tracing::info!(address, cause, "not attached to this node"),
             StreamEnd::Refused(reason, text) if self.rejections.is_new(address, text) => {
-                tracing::warn!(address, ?reason, text, "a node refused this sidecar");
+                tracing::warn!(address, reason = %reason.as_str_name(), text, "a node rejected this sidecar");
             }
             StreamEnd::Refused(..)
             | StreamEnd::Redirected(_)

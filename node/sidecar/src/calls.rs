@@ -350,7 +350,7 @@ impl Caller {
                 Ok(_) => {}
                 Err(cause) => {
                     life.counters.dials_failed.add();
-                    tracing::warn!(cause, "a tunnel for calls could not be made");
+                    tracing::warn!(cause, "cannot open a tunnel for calls");
                     state.tell(number, |told| told.failed.push(order.ticket));
                 }
             }

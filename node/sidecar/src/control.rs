@@ -36,8 +36,8 @@ const TIMER_BOUNDS: (Duration, Duration) = (Duration::from_millis(100), Duration
 
 /// Why a node answers with such a status: its admin port knows no sidecars, and its client port takes no worker keys. The
 /// port for sidecars refuses a key in the stream.
-const NO_WORKER_PORT: &str = "this is not the port for sidecars: give --nodes the nodes' worker addresses, whose port is \
-                              10086 unless `listen.worker` says otherwise";
+const NO_WORKER_PORT: &str = "this is not a worker port: set --nodes to the nodes' worker addresses (`listen.worker`, port \
+ 10086 by default)";
 
 /// Receives the events of control streams.
 pub(super) trait StreamEvents: Send + Sync {
@@ -152,7 +152,7 @@ async fn attach<'a>(
         grpc::channel(stream, &authority, |endpoint| endpoint),
     )
     .await
-    .map_err(|_| "no connection in time".to_owned())??;
+    .map_err(|_| "connection timed out".to_owned())??;
     let (sender, receiver) = mpsc::channel(QUEUE);
     let (value, live_streams) = life.contact().open();
     let mut number = StreamNumber {
@@ -187,12 +187,12 @@ async fn attach<'a>(
     let _room = sender.try_send(message(Message::Hello(hello)));
     let mut request = Request::new(ReceiverStream::new(receiver));
     let mut bearer = MetadataValue::try_from(format!("Bearer {}", settings.current_key().0))
-        .map_err(|_| "the worker key can't be sent".to_owned())?;
+        .map_err(|_| "the worker key is not a valid header value".to_owned())?;
     bearer.set_sensitive(true);
     request.metadata_mut().insert("authorization", bearer);
     let response = timeout(within, WorkerClient::new(channel).attach(request))
         .await
-        .map_err(|_| "no answer in time".to_owned())?
+        .map_err(|_| "request timed out".to_owned())?
         .map_err(|status| match status.code() {
             Code::Unimplemented | Code::Unauthenticated | Code::PermissionDenied => {
                 NO_WORKER_PORT.to_owned()
@@ -222,7 +222,7 @@ impl<K: StreamEvents> Stream<'_, K> {
         let first = timeout(timeouts::WELCOME, inbound.message())
             .await
             .map_err(|_| {
-                StreamEnd::Lost("the node did not accept the worker in time".to_owned())
+                StreamEnd::Lost("timed out waiting for the node to accept the worker".to_owned())
             })?;
         let welcome = match first {
             Ok(Some(NodeMessage {
@@ -239,7 +239,7 @@ impl<K: StreamEvents> Stream<'_, K> {
             }
             Ok(_) => {
                 return Err(StreamEnd::Lost(
-                    "the node did not answer with a welcome".to_owned(),
+                    "the node did not respond with a welcome".to_owned(),
                 ));
             }
             Err(status) => return Err(StreamEnd::Lost(printable(status.message()))),
@@ -310,7 +310,7 @@ impl<K: StreamEvents> Stream<'_, K> {
         self.report(&status.borrow_and_update().clone());
         loop {
             tokio::select! {
-                () = silence.expired() => return self.end("the node has sent nothing for too long"),
+                () = silence.expired() => return self.end("the node stopped sending heartbeats"),
                 () = late.expired(), if !is_suspect => {
                     is_suspect = true;
                     self.set_suspect(true);

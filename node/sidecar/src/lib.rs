@@ -87,7 +87,7 @@ const CHECK_EVERY: Duration = Duration::from_secs(2);
 const TRY_EVERY: Duration = Duration::from_millis(500);
 
 /// What the log says of a worker that answers, but not as `--health` wants it.
-const NOT_SERVING: &str = "the worker lives, but its health check says that it takes no new sessions: calls wait until it does";
+const NOT_SERVING: &str = "the worker is running, but its health check reports that it accepts no new sessions: calls wait until it does";
 
 /// How often waiting for the worker is logged while the cause stays the same.
 const LOG_EVERY: Duration = Duration::from_secs(10);
@@ -177,7 +177,7 @@ pub async fn serve_until_signal(settings: Settings) -> Result<(), Stop> {
     let listener = drain.listener();
     let mut signals = Signals::new().map_err(|error| Stop {
         code: 71,
-        text: format!("signals can't be received: {error}"),
+        text: format!("cannot install signal handlers: {error}"),
     })?;
     tasks::spawn(tasks::Kind::Worker, "sidecar-signals", async move {
         for stage in [Stage::Draining, Stage::Stopped] {
@@ -375,7 +375,7 @@ async fn live(
             Err(stop) => (LifeEnd::Refused(stop), String::new()),
         },
         () = life.spent.cancelled() => (LifeEnd::Died, "its session has ended".to_owned()),
-        () = leave(life, &mut leaving) => (LifeEnd::Left, "the sidecar stops".to_owned()),
+        () = leave(life, &mut leaving) => (LifeEnd::Left, "the sidecar is stopping".to_owned()),
     };
     let stopped = matches!(ended, LifeEnd::Left) && life.status.borrow().keeps_sessions;
     life.status.send_modify(|status| status.stopped = stopped);
@@ -419,7 +419,7 @@ fn refused(reason: Reason, text: &str) -> Stop {
         Reason::Key => 77,
         _ => 78,
     };
-    let text = format!("the nodes refuse this sidecar: {text}");
+    let text = format!("the nodes rejected this sidecar: {text}");
     Stop { code, text }
 }
 
@@ -482,7 +482,7 @@ async fn watch_worker(life: &Arc<Life>, probe: &mut Probe) -> String {
                     std::mem::replace(&mut status.serving, serving) != serving
                 });
                 match serving {
-                    true if changed => tracing::info!("the worker takes new sessions again"),
+                    true if changed => tracing::info!("the worker accepts new sessions again"),
                     false if changed => tracing::warn!("{NOT_SERVING}"),
                     _ => {}
                 }
@@ -512,7 +512,7 @@ async fn leave(life: &Life, drain: &mut Draining) {
     let started = clock::now();
     tracing::info!(
         sessions = life.sessions(),
-        "draining: no new sessions; a second signal ends those that are left"
+        "draining: no new sessions; a second signal ends the remaining ones"
     );
     // With `--on-end` the worker must be notified of each session's end, which no sidecar could do after a final stop.
     let keeps_sessions = life.contact().restartable && life.settings.on_end.is_none();
@@ -532,7 +532,7 @@ async fn leave(life: &Life, drain: &mut Draining) {
             let sessions = life.sessions();
             tracing::warn!(
                 sessions,
-                "the drain timeout has passed: cutting the remaining sessions"
+                "the drain timeout has expired: aborting the remaining sessions"
             );
             return;
         }

@@ -563,8 +563,12 @@ impl Life {
             match http::send_json(::http::Method::POST, url, json.to_string(), ON_END_WITHIN).await
             {
                 Ok(status) if status.is_success() => return,
-                told => {
-                    tracing::warn!(session = %id, ?told, attempt, "the POST to --on-end failed")
+                result => {
+                    let told = result.map_or_else(
+                        |error| error.to_string(),
+                        |status| format!("status {status}"),
+                    );
+                    tracing::warn!(session = %id, told, attempt, "the POST to --on-end failed")
                 }
             }
             let pause = backoff.next_delay().mul_f64(1.0 + random::fraction());

@@ -51,7 +51,7 @@ pub struct Options {
     /// Home region of the worker [default: the token's]
     #[arg(long, value_name = "NAME")]
     pub region: Option<String>,
-    /// Id of the function version that the worker runs; if given, a key for another version is refused
+    /// Id of the function version that the worker runs; if given, a key for another version is rejected
     #[arg(long, value_name = "UUID")]
     pub version_id: Option<String>,
     /// Maximum number of concurrent sessions, 1 to 16384; the version's own limit applies too
@@ -63,23 +63,26 @@ pub struct Options {
     /// Name of the worker in lists [default: its address]
     #[arg(long, value_name = "NAME")]
     pub name: Option<String>,
-    /// Health check of the worker: auto (any response, once GET /health has stopped returning 503), grpc, grpc:SERVICE, http:/PATH (a 2xx) or tcp. On another port:
-    /// http://HOST:PORT/PATH, https://HOST:PORT/PATH (needs --worker-ca-file) or grpc://HOST:PORT[/SERVICE]
+    /// Health check for the worker: auto (any response, once GET /health has stopped returning 503), grpc,
+    /// grpc:SERVICE, http:/PATH (a 2xx) or tcp. On another port: http://HOST:PORT/PATH, https://HOST:PORT/PATH
+    /// (needs --worker-ca-file) or grpc://HOST:PORT[/SERVICE]
     #[arg(long, value_name = "HOW", default_value = "auto")]
     pub health: String,
-    /// Time after which a worker counts as dead that accepts connections, but answers no health check and sends nothing
+    /// Time after which a worker is considered dead if it accepts connections, but responds to no health check
+    /// and sends no data
     #[arg(long, value_name = "SECONDS", default_value_t = 300)]
     pub dead_after: u64,
-    /// URL that gets a POST of {"request_id", "reason"} when a session has ended
+    /// URL that receives a POST of {"request_id", "reason"} when a session has ended
     #[arg(long, value_name = "http://HOST:PORT/PATH")]
     pub on_end: Option<String>,
-    /// URL that gets a POST of {"worker_id", "reason"} when the worker begins to drain, and a DELETE when it is undrained
+    /// URL that receives a POST of {"worker_id", "reason"} when the worker begins to drain, and a DELETE when
+    /// it is undrained
     #[arg(long, value_name = "http://HOST:PORT/PATH")]
     pub on_drain: Option<String>,
     /// Address on which to serve /livez, /readyz and /metrics
     #[arg(long, value_name = "HOST:PORT")]
     pub ops: Option<String>,
-    /// Time for sessions to end after SIGTERM; what is left then is cut
+    /// Timeout for sessions to end after SIGTERM; the remaining ones are aborted
     #[arg(long, value_name = "SECONDS", default_value_t = 300)]
     pub drain_timeout: u64,
     /// Exit if the worker isn't healthy within this time [default: wait forever]
@@ -91,10 +94,12 @@ pub struct Options {
     /// File with the worker key
     #[arg(long, value_name = "PATH")]
     pub worker_key_file: Option<PathBuf>,
-    /// File with the CA of the nodes' certificates; enables TLS to nodes [default: the token's CA, else clear text, or the system's CAs for https://]
+    /// File with the CA of the nodes' certificates; enables TLS to nodes [default: the token's CA, else
+    /// plaintext, or the system's CAs for https://]
     #[arg(long, env = "PONTOON_CA_FILE", value_name = "PATH")]
     pub ca_file: Option<PathBuf>,
-    /// HTTP proxy for the connections to nodes, except for hosts in NO_PROXY [default: HTTPS_PROXY, where the direct way fails]
+    /// HTTP proxy for the connections to nodes, except for hosts in NO_PROXY [default: HTTPS_PROXY, if a
+    /// direct connection fails]
     #[arg(long, value_name = "http://[USER:PASSWORD@]HOST:PORT")]
     pub proxy: Option<String>,
     /// Use the system's TCP congestion control on connections to nodes [default: BBR, if the kernel allows it]
@@ -115,7 +120,7 @@ pub struct Options {
         value_delimiter = ','
     )]
     pub dns: Vec<SocketAddr>,
-    /// Exit at once when standard input closes, as when the parent process dies
+    /// Exit immediately when standard input closes, for example when the parent process dies
     #[arg(long)]
     pub exit_with_stdin: bool,
     /// Restart the worker after each session, so that each has a process of its own; one session at a time
@@ -403,7 +408,7 @@ impl Settings {
             return self.key.clone();
         };
         read_key(Some(file)).map(Secret).unwrap_or_else(|stop| {
-            tracing::warn!(cause = stop.text, "the worker key can't be read again");
+            tracing::warn!(cause = stop.text, "cannot reload the worker key");
             self.key.clone()
         })
     }

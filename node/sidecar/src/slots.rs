@@ -47,9 +47,9 @@ impl Refusal {
     /// The text for logs and for the node.
     pub fn text(self) -> &'static str {
         match self {
-            Refusal::Older => "the slot has carried a newer binding",
+            Refusal::Older => "the slot already had a newer binding",
             Refusal::Ended => "the session has ended",
-            Refusal::Conflict => "the slot carries another session of the same binding",
+            Refusal::Conflict => "the slot has another session with the same binding",
         }
     }
 }

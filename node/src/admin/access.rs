@@ -84,13 +84,14 @@ impl Context {
             Ok(KeyClass::Admin) => {}
             Ok(_) => {
                 return Err(Status::permission_denied(
-                    "this key is for calls or workers: the admin API takes admin tokens (pnt_a_...)",
+                    "this is a client or worker key: the admin API requires admin tokens (pnt_a_...)",
                 ));
             }
             Err(Garbage::Prefix) => {
                 return Err(Status::unauthenticated(
-                    "this is not an admin token: those of admin keys begin with pnt_a_, and the first one counts where its hash is \
-                     in the node's cluster.admin_token_sha256",
+                    "this is not an admin token: admin keys begin with pnt_a_, and the bootstrap \
+                     token is accepted only by nodes that have its hash in \
+                     cluster.admin_token_sha256",
                 ));
             }
             Err(garbage) => {
@@ -101,7 +102,7 @@ impl Context {
         }
         if let Some(why) = (self.stale)() {
             return Err(Status::unavailable(format!(
-                "this node can't tell whether the token was revoked, because {why}. Use another node, or the token of cluster.admin_token_sha256"
+                "this node cannot check whether the token was revoked, because {why}. Use another node, or the token of cluster.admin_token_sha256"
             )));
         }
         if let Some(key) = self.cluster.catalog().state().key_by_hash(&hash) {
@@ -112,8 +113,8 @@ impl Context {
         // It may have been created a moment ago: only the leader knows for certain.
         let catalog = self.cluster.catalog().read(GROUP_WAIT).await.map_err(|_| {
             Status::unavailable(
-                "this node doesn't know the token, and can't reach a leader of the catalog to look it up: \
-                 try again, or use another node",
+                "this node doesn't recognize the token, and can't reach a leader of the catalog \
+                 to look it up: retry, or use another node",
             )
         })?;
         match catalog.key_by_hash(&hash) {
@@ -173,7 +174,7 @@ fn authorize(key: &Key, least: Role, now: u64) -> Result<Caller, Status> {
             role.name()
         ))),
         KeyKind::Client { .. } | KeyKind::Worker { .. } => Err(Status::permission_denied(
-            "this key is for calls or workers: the admin API takes admin tokens (pnt_a_...)",
+            "this is a client or worker key: the admin API requires admin tokens (pnt_a_...)",
         )),
     }
 }

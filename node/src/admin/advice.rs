@@ -22,12 +22,12 @@ impl Context {
 /// `silence` is since the last word of a quorum, `silent` are those of the voters that don't answer.
 fn advice(silence: Duration, voters: usize, silent: &[String]) -> String {
     if silence < LOST_AFTER || 2 * silent.len() < voters {
-        return "try again, or see `pontoon group show catalog`".to_owned();
+        return "retry, or see `pontoon group show catalog`".to_owned();
     }
     format!(
-        "it has had no quorum for a minute, because these of its {voters} voters don't answer: {}. Start them. If they are \
-         lost for good, stop one of the nodes that are left, and recover the catalog from it: see `pontoon node \
-         recover-catalog --help`",
+        "it has had no quorum for a minute, because these of its {voters} voters are not \
+         responding: {}. Start them. If they are permanently lost, stop one of the remaining \
+         nodes, and recover the catalog from it: see `pontoon node recover-catalog --help`",
         silent.join(", ")
     )
 }

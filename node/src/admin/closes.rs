@@ -49,7 +49,9 @@ impl Context {
     ) -> Vec<(NodeId, Option<ClosesReply>)> {
         let own = self.peers.at().node;
         let mut answers = vec![(own, Some((self.closes)(question)))];
-        let others = self.peers.known().into_iter().map(|node| {
+        let mut nodes = self.peers.known();
+        nodes.retain(|node| !view::is_removed(&self.catalog(), *node));
+        let others = nodes.into_iter().map(|node| {
             let asked = self.peers.closes(node, question.clone(), ANSWER_WITHIN);
             async move { (node, asked.await.ok()) }
         });

@@ -38,8 +38,8 @@ impl Context {
         }
         if !request.force && !self.others_are_ready(node.at.node) {
             return Err(Status::failed_precondition(format!(
-                "no other node is ready, so nobody would take calls without {}: start another one first, or \
-                 force the drain",
+                "no other node is ready, so no node would accept calls without {}: start another \
+                 one first, or force the drain",
                 node.name
             )));
         }
@@ -100,7 +100,7 @@ impl Context {
                 match strip_code(&text, tonic::Code::FailedPrecondition) {
                     Some(why) => Status::failed_precondition(why.to_owned()),
                     None => Status::unavailable(format!(
-                        "node {} doesn't answer ({text}): try again, or use its own admin address",
+                        "node {} is not responding ({text}): retry, or use its own admin address",
                         node.name
                     )),
                 }
@@ -118,15 +118,15 @@ impl Context {
         if self.check_command(command.clone()).is_err() {
             // Nodes of an older build can't read such a line.
             return tracing::warn!(
-                "the command is missing from the audit trail, because the cluster is still being upgraded"
+                "the command is missing from the audit log, because the cluster is still being upgraded"
             );
         }
         let command = self.catalog().with_origin(command, caller.origin(target));
         let written = self.cluster.catalog().propose(command, GROUP_WAIT).await;
         match written.map(|written| written.reply) {
             Ok(Reply::Done) => {}
-            Ok(reply) => tracing::warn!(?reply, "the command is missing from the audit trail"),
-            Err(error) => tracing::warn!(%error, "the command is missing from the audit trail"),
+            Ok(reply) => tracing::warn!(%reply, "the command is missing from the audit log"),
+            Err(error) => tracing::warn!(%error, "the command is missing from the audit log"),
         }
     }
 

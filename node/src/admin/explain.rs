@@ -123,7 +123,7 @@ impl Known {
         let (state, summary) = match (&home, &self.ended) {
             (Home::Lives(session), _) => {
                 set_tenant(&mut told, catalog, session.tenant_id.parse().ok());
-told.name.clone_from(&session.name);
+                told.name.clone_from(&session.name);
                 set_version(&mut told, catalog, session.version_id.parse().ok());
                 if let Ok(worker) = session.worker_id.parse::<WorkerId>() {
                     set_worker(&mut told, &worker.to_bytes(), session.slot);
@@ -133,13 +133,13 @@ told.name.clone_from(&session.name);
             (_, Some(ended)) => ("ended", words::ended(ended, self.lasted_ms(ended))),
             (Home::Silent, None) => (
                 "unknown",
-                "Whether there is such a session can't be told now: its region's group has no leader. See `pontoon cluster \
-                 health`."
+                "The session's state is unknown, because its region's group has no leader. See \
+                 `pontoon cluster health`."
                     .into(),
             ),
             (Home::None, None) if !self.visits.is_empty() => (
                 "ended",
-                "It has ended, and no node that answers remembers how.".into(),
+                "It has ended, and no reachable node has a record of the reason.".into(),
             ),
             (Home::None, None) => self.no_session(id, region.is_some()),
         };
@@ -150,10 +150,8 @@ told.name.clone_from(&session.name);
 
     fn lives(&self, session: &pb::Session) -> String {
         match &*session.state {
-            "queued" => "It waits for a free slot: its client has no answer yet.".into(),
-            "held" => {
-                "It lives, and no client is in it: it is kept for one that comes back.".into()
-            }
+            "queued" => "It is waiting for a free slot: its client has no response yet.".into(),
+            "held" => "It is open, with no client connected: it can be resumed.".into(),
             _ => {
                 let visits = self.visits.iter();
                 let present = visits.filter(|(_, visit)| visit.left_ms.is_none());
@@ -164,7 +162,7 @@ told.name.clone_from(&session.name);
                     count => format!("{count} client connections"),
                 };
                 let nodes = session.entered_at.join(", ");
-                format!("It lives, with {present} at {nodes}.")
+                format!("It is open, with {present} at {nodes}.")
             }
         }
     }
@@ -173,23 +171,24 @@ told.name.clone_from(&session.name);
     fn no_session(&self, id: RequestId, is_of_region: bool) -> (&'static str, String) {
         let (state, refused) = match self.refused.len() {
             0 => ("unknown", String::new()),
-            1 => ("refused", "A call that named it was refused. ".to_owned()),
+            1 => ("refused", "A call that named it was rejected. ".to_owned()),
             count => (
                 "refused",
-                format!("{count} calls that named it were refused. "),
+                format!("{count} calls that named it were rejected. "),
             ),
         };
         let why = match (id.region(), is_of_region) {
             (None, _) => {
-                "No session has an id of this form: the client made it up, or it is the id of a call without a session, \
-                 which only the log of its node knows."
+                "This is not a session id: the client generated it, or it belongs to a call \
+                 without a session, which appears only in its node's log."
             }
             (_, false) => {
-                "This cluster has no region of its number: the id comes from another cluster, or is mistyped."
+                "The id names a region that this cluster does not have: it comes from another cluster, or is mistyped."
             }
             _ => {
-                "No node that answers knows such a session: it ended more than an hour ago, or before the nodes of its \
-                 region were started, or it was never open; or the id comes from another cluster, or is mistyped."
+                "No reachable node has a record of this session: it ended more than an hour ago, \
+                 or before the nodes of its region were started, or it was never opened; or the \
+                 id comes from another cluster, or is mistyped."
             }
         };
         (state, refused + why)
@@ -214,7 +213,7 @@ told.name.clone_from(&session.name);
             if let Some(left) = visit.left_ms {
                 let stayed = words::span(visit.came_ms.saturating_sub(left));
                 let (reason, how) = match visit.broken {
-                    true => ("broken", "was cut off"),
+                    true => ("broken", "lost its connection"),
                     false => ("closed", "left"),
                 };
                 let text = format!("the client at {client} {how} after {stayed}");
@@ -227,7 +226,7 @@ told.name.clone_from(&session.name);
         }
         for (node, refused) in &self.refused {
             let Refused { client, text, .. } = refused;
-            let text = format!("a call from {client} was refused: {text}");
+            let text = format!("a call from {client} was rejected: {text}");
             let reason = &refused.fault;
             add(refused.ago_ms, node, "refused", client, reason, text);
         }

@@ -46,7 +46,7 @@ pub(super) fn read(policy: &mut pb::VersionPolicy) -> Result<Option<Interface>, 
     };
     if session_header.is_some() && session_key == session_header.clone().map(SessionKey::Header) {
         return Err(Status::invalid_argument(
-            "session_header and session_key name the same header: leave one out",
+            "session_header and session_key name the same header: omit one",
         ));
     }
     policy.stateless |= api.is_some();
@@ -99,8 +99,8 @@ pub(super) fn request_header(field: &str, name: &str) -> Result<String, Status> 
     ];
     if of_connections.contains(&header) {
         return Err(Status::invalid_argument(format!(
-            "{field} can't follow {header}, which is about a connection, and which calls over HTTP/2 don't have: name a \
-             header that clients set for each call"
+            "{field} can't use {header}, a connection-specific header that HTTP/2 calls don't \
+             have: name a header that clients set for each call"
         )));
     }
     Ok(header.as_str().to_owned())

@@ -25,7 +25,7 @@ impl Context {
         let shown = self.show_group(name).await?;
         if !shown.voters.contains(&to.name) {
             return Err(Status::failed_precondition(format!(
-                "node {} has no vote in group {name}: choose one of {}",
+                "node {} is not a voter of group {name}: choose one of {}",
                 to.name,
                 shown.voters.join(", ")
             )));
@@ -36,7 +36,7 @@ impl Context {
         }
         let Some(leader) = self.leader(id) else {
             return Err(Status::unavailable(format!(
-                "group {name} has no leader now: an election takes a second; try again"
+                "group {name} has no leader now: an election takes a second; retry"
             )));
         };
         let asked = match leader == self.peers.at().node {
@@ -53,8 +53,8 @@ impl Context {
         while self.leader(id) != Some(to.at.node) {
             if clock::now() > give_up {
                 return Err(Status::unavailable(format!(
-                    "node {} was asked to lead group {name}, and does not yet: it may lack the last entries; see \
-                     `pontoon group list`, and try again",
+                    "the leadership transfer to node {} in group {name} is not complete: its log \
+                     may be behind; see `pontoon group list`, and retry",
                     to.name
                 )));
             }
@@ -91,7 +91,8 @@ impl Context {
         let stage = self.state_of(to.at.node).map(|state| state.stage());
         if matches!(stage, Some(Stage::Draining | Stage::Drained)) {
             return Err(Status::failed_precondition(format!(
-                "node {0} drains, and hands over what it leads: `pontoon node undrain {0}` first",
+                "node {0} is draining, and hands over its leaderships: run `pontoon node undrain \
+                 {0}` first",
                 to.name
             )));
         }
@@ -99,8 +100,8 @@ impl Context {
         let away = matches!(group, GroupId::Region(home) if home != to.region);
         if away && catalog.settings().autopilot {
             return Err(Status::failed_precondition(format!(
-                "node {} is of another region, and the autopilot would bring the leader home again: `pontoon cluster \
-                 autopilot pause` first",
+                "node {} is in another region, and the autopilot would move the leader back: run \
+                 `pontoon cluster autopilot pause` first",
                 to.name
             )));
         }

@@ -52,7 +52,7 @@ impl Context {
             seconds @ ..=LIFETIME_MAX => seconds,
             _ => {
                 return Err(Status::invalid_argument(
-                    "a link lives at most 24 hours: give a shorter time",
+                    "a link is valid for at most 24 hours: specify a shorter lifetime",
                 ));
             }
         };

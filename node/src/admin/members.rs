@@ -51,7 +51,7 @@ impl Context {
         let seed = self.node_named(&request.seed)?;
         if !request.accept_loss {
             return Err(Status::invalid_argument(
-                "everything that the seed's replica lacks is lost for good: set accept_loss to accept that",
+                "entries missing from the seed's replica are permanently lost: set accept_loss to confirm",
             ));
         }
         // This node's last beat may be old, or the node new: only a quorum knows.
@@ -98,7 +98,7 @@ impl Context {
         let answers: Vec<(Option<u64>, String)> = answers.into_iter().flatten().collect();
         let Some((has, _)) = answers.iter().find(|(_, name)| *name == seed.name) else {
             return Err(Status::failed_precondition(format!(
-                "node {} does not answer, and its replica would replace all others: start it, or name another seed",
+                "node {} is not responding, and its replica would replace all others: start it, or name another seed",
                 seed.name
             )));
         };

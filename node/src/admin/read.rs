@@ -131,7 +131,7 @@ impl Context {
     pub(super) async fn get_session(&self, text: &str) -> Result<pb::Session, Status> {
         let id: RequestId = parse("request_id", text)?;
         let home = id.region().ok_or_else(|| {
-            Status::not_found("this request id is not one of Pontoon's: it names no region")
+            Status::not_found("this is not a Pontoon request id: it names no region")
         })?;
         let catalog = self.catalog();
         let name = region_name(&catalog, home);
@@ -143,7 +143,7 @@ impl Context {
         })?;
         let directory = group.read(GROUP_WAIT).await.map_err(|_| {
             Status::unavailable(format!(
-                "this node can't reach a leader of region {name}'s group: try again, or see `pontoon group list`"
+                "this node can't reach a leader of region {name}'s group: retry, or see `pontoon group list`"
             ))
         })?;
         if let Some(session) = directory.session(id) {

@@ -67,7 +67,7 @@ impl Context {
             return Ok(());
         }
         Err(Status::failed_precondition(format!(
-            "without {name} the next lost node would stop {}: start another node first, or force the removal",
+            "without {name}, one more node failure would stop {}: start another node first, or force the removal",
             last.join(", ")
         )))
     }

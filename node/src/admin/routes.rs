@@ -145,7 +145,7 @@ fn spill(catalog: &Catalog, spill: &str, regions: &[String]) -> Result<Spill, St
     let alone = |spill| match regions {
         [] => Ok(spill),
         _ => Err(Status::invalid_argument(
-            "regions need spill `only`: leave them out, or set spill to `only`",
+            "regions need spill `only`: omit them, or set spill to `only`",
         )),
     };
     match spill {

@@ -53,7 +53,7 @@ impl Context {
         if restrictions.is_some() || keys.is_some() {
             if !request.trusted {
                 return Err(Status::invalid_argument(
-                    "a trust is removed as a whole: leave out restrictions and keys",
+                    "a trust is removed as a whole: omit restrictions and keys",
                 ));
             }
             let rules = Command::SetTrustRules {
@@ -114,7 +114,7 @@ pub(super) fn voucher(request: &pb::SetTrustRequest) -> Result<Voucher, Status> 
         }
         ["", "", account] if !account.is_empty() => Ok(Voucher::Account(account.to_owned())),
         _ => Err(Status::invalid_argument(
-            "name an issuer and an audience, or an account alone",
+            "specify either an issuer and an audience, or only an account",
         )),
     }
 }

@@ -88,7 +88,7 @@ fn affinity(asked: &pb::VersionPolicy) -> Result<Option<String>, Status> {
         (false, "") => return Ok(None),
         (false, _) => {
             return Err(Status::invalid_argument(
-                "affinity is for stateless versions, others have sessions: leave it out, or make the version stateless",
+                "affinity applies only to stateless versions: omit it, or make the version stateless",
             ));
         }
         (true, "") => return Ok(Some(AFFINITY.to_owned())),
@@ -120,7 +120,7 @@ fn without_sessions(asked: &pb::VersionPolicy) -> Result<(), Status> {
     match set.iter().find(|(_, set)| *set) {
         None => Ok(()),
         Some((name, _)) => Err(Status::invalid_argument(format!(
-            "a stateless version has no sessions, so {name} means nothing: leave it out"
+            "a stateless version has no sessions, so {name} does not apply: omit it"
         ))),
     }
 }
@@ -133,8 +133,8 @@ fn policy(asked: pb::VersionPolicy) -> Result<VersionPolicy, Status> {
         .unwrap_or(usual.window_max_ms.max(window_ms));
     if window_ms > window_max_ms {
         return Err(Status::invalid_argument(format!(
-            "window_ms is {window_ms}, above window_max_ms, which is {window_max_ms}: raise the one \
-             or lower the other"
+            "window_ms is {window_ms}, above window_max_ms, which is {window_max_ms}: lower \
+             window_ms, or raise window_max_ms"
         )));
     }
     Ok(VersionPolicy {
@@ -186,7 +186,7 @@ mod tests {
             (true, "x-user", "`header:x-user`"),
             (true, "header:", "`header:x-user`"),
             (true, "header:x user", "`header:x-user`"),
-            (true, "header:Keep-Alive", "can't follow keep-alive"),
+            (true, "header:Keep-Alive", "can't use keep-alive"),
         ] {
             let status = asked(stateless, wrong).unwrap_err();
             assert!(status.message().contains(why), "{status}");

@@ -94,7 +94,7 @@ impl Context {
         } = request;
         if self.catalog().stateless(id) && window_ms.or(window_max_ms).or(idle_ms).is_some() {
             return Err(Status::invalid_argument(
-                "a stateless version has no sessions, so it has no windows and no idle time: leave them out",
+                "a stateless version has no sessions, so it has no windows and no idle time: omit them",
             ));
         }
         let change = PolicyChange {

@@ -18,6 +18,13 @@ pub(super) fn node_name(catalog: &Catalog, node: NodeId) -> String {
         .map_or_else(|| format!("node {node}"), |known| known.name.clone())
 }
 
+/// Whether a node was removed from the cluster. Its address stays known, but it is not expected to respond.
+pub(super) fn is_removed(catalog: &Catalog, node: NodeId) -> bool {
+    catalog
+        .node(node)
+        .is_some_and(|known| known.standing == Standing::Removed)
+}
+
 pub(super) fn region(catalog: &Catalog, region: &Region) -> pb::Region {
     let name = |number: &RegionId| {
         let known = catalog.region(*number);

@@ -31,7 +31,7 @@ impl Context {
             warnings.extend(drained.map(|worker| {
                 pb::Warning {
                     what: format!(
-                        "worker {} drains, because its key is revoked or expired",
+                        "worker {} is draining, because its key is revoked or expired",
                         worker.id
                     ),
                     cure: "give its sidecar a valid key, or remove it with `pontoon worker evict`"

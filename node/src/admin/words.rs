@@ -7,13 +7,15 @@ use pontoon_proto::peer::{Closed, Ended};
 /// Why a session ended, by its label.
 pub(super) fn why(reason: &str) -> &str {
     match reason {
-        "released" => "its client was done with it",
-        "expired" => "its client left, and nobody came back within its reconnect window",
-        "worker_lost" => "its worker was lost: it died, or its sidecar reached no node any more",
-        "cancelled" => "its client gave up before it was open",
-        "no_link" => "no tunnel to its worker came up",
-        "preempted" => "its client had left, and another call needed its slot",
-        "timed_out" => "no slot was free in time",
+        "released" => "its client closed it",
+        "expired" => "its client disconnected, and did not resume it within the reconnect window",
+        "worker_lost" => {
+            "its worker was lost: it died, or its sidecar could no longer reach any node"
+        }
+        "cancelled" => "its client cancelled the call before the session was open",
+        "no_link" => "no tunnel to its worker could be opened",
+        "preempted" => "its client had disconnected, and another call needed its slot",
+        "timed_out" => "it timed out waiting for a free slot",
         "node_lost" => "the node at which it waited for a slot was lost",
         "operator" => "an operator ended it",
         other => other,
@@ -33,10 +35,10 @@ pub(super) fn tunnel(closed: &Closed) -> String {
         "node_stopping" => "the tunnel to the worker closed, because this node stopped",
         "worker_closed" => "the worker closed the connection",
         "worker_goaway" => "the worker ended the connection with an error",
-        "protocol" => "the worker broke the HTTP/2 protocol",
-        "broken" => "the connection to the worker broke",
-        "silent" => "the worker gave no sign of life any more",
-        "relay_leaving" => "the node that relayed the tunnel was about to leave",
+        "protocol" => "the worker violated the HTTP/2 protocol",
+        "broken" => "the connection to the worker was lost",
+        "silent" => "the worker stopped responding",
+        "relay_leaving" => "the node that relayed the tunnel was shutting down",
         other => other,
     }
     .to_owned();

@@ -12,7 +12,7 @@ use pontoon_proto::admin as pb;
 use pontoon_proto::backoff::Backoff;
 use pontoon_proto::fault::Fault;
 
-use pontoon_proto::id::{FunctionId, KeyId, RequestId, TenantId};
+use pontoon_proto::id::{FunctionId, KeyId, NodeId, RequestId, TenantId};
 use pontoon_proto::key::{self, KeyClass};
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::{
@@ -153,7 +153,7 @@ impl Context {
         let session = self.get_session(&request.request_id).await?;
         if session.state.starts_with("ended") {
             return Err(Status::not_found(format!(
-                "session {id} is over already: {}",
+                "session {id} has already ended: {}",
                 session.state
             )));
         }
@@ -161,11 +161,11 @@ impl Context {
             tracing::info!(actor = caller.actor, session = %id, "an operator ends a session");
             (self.end)(id).await.map_err(|fault| match fault {
                 Fault::SessionNotFound => {
-                    Status::not_found(format!("session {id} ended by itself a moment ago"))
+                    Status::not_found(format!("session {id} has just ended for another reason"))
                 }
                 Fault::DirectoryUnavailable => Status::unavailable(
-                    "the session's home group or its worker's sidecar gave no answer, so the session may or may not \
-                     have ended: see `pontoon session show`, and try again",
+                    "the session's home group or its worker's sidecar did not respond, so the \
+                     session may or may not have ended: see `pontoon session show`, and retry",
                 ),
                 other => Status::internal(other.row().text),
             })?;
@@ -203,8 +203,8 @@ impl Context {
                 self.advice()
             )),
             ProposeError::Unknown => Status::unavailable(format!(
-                "the catalog did not answer in time, so this may or may not have been done to {target:?}: look at \
-                 the list before you try again"
+                "the catalog request timed out, so the change may or may not have been applied to \
+                 {target:?}: check the list before you retry"
             )),
         })?;
         into_status(proposed.reply)?;
@@ -220,7 +220,13 @@ impl Context {
             group.applied_at_least(index, SPREAD_WAIT),
             self.laggards(index)
         );
-        let mut laggards = others;
+        // Read after the wait, because the entry itself may have removed one of these nodes.
+        let current = self.catalog();
+        let mut laggards: Vec<String> = others
+            .into_iter()
+            .filter(|node| !view::is_removed(&current, *node))
+            .map(|node| view::node_name(&current, node))
+            .collect();
         match own {
             Ok(catalog) => log_audit(&catalog, index, &caller.actor),
             Err(_) => laggards.push(self.peers.me().name.clone()),
@@ -238,7 +244,7 @@ impl Context {
 
     /// The nodes that have not applied the catalog's log up to an index when the wait is over. One
     /// that does not answer at all is not waited for.
-    async fn laggards(&self, index: u64) -> Vec<String> {
+    async fn laggards(&self, index: u64) -> Vec<NodeId> {
         let deadline = clock::now() + SPREAD_WAIT;
         let nodes = self.peers.known().into_iter();
         let asked = nodes.map(|node| async move {
@@ -254,9 +260,7 @@ impl Context {
             }
             Some(node)
         });
-        let late = join_all(asked).await.into_iter().flatten();
-        let catalog = self.catalog();
-        late.map(|node| view::node_name(&catalog, node)).collect()
+        join_all(asked).await.into_iter().flatten().collect()
     }
 }
 
@@ -290,7 +294,7 @@ fn into_status(reply: Reply) -> Result<(), Status> {
         Reply::Invalid(text) => Err(Status::invalid_argument(text)),
         Reply::Refused(text) => Err(Status::failed_precondition(text)),
         Reply::Stale | Reply::Admitted { .. } => {
-            Err(Status::internal("the catalog gave an unexpected answer"))
+            Err(Status::internal("unexpected response from the catalog"))
         }
     }
 }
@@ -330,23 +334,23 @@ fn key_kind(request: &pb::CreateKeyRequest) -> Result<(KeyClass, KeyKind), Statu
     if request.kind != "client" {
         needless(
             !request.function_ids.is_empty(),
-            "only client keys can be limited to functions: leave function_ids out",
+            "only client keys can be limited to functions: omit function_ids",
         )?;
         needless(
             request.may_mint,
-            "only client keys mint session tokens: leave may_mint out",
+            "only client keys mint session tokens: omit may_mint",
         )?;
     }
     if request.kind != "worker" {
         needless(
             !request.version_id.is_empty(),
-            "only worker keys have a version: leave version_id out",
+            "only worker keys have a version: omit version_id",
         )?;
     }
     if !matches!(request.kind.as_str(), "client" | "worker") {
         needless(
             !request.tenant_id.is_empty(),
-            "only client and worker keys belong to a tenant, others are for the whole cluster: leave tenant_id out",
+            "only client and worker keys belong to a tenant, others are for the whole cluster: omit tenant_id",
         )?;
     }
     match request.kind.as_str() {

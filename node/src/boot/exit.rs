@@ -43,7 +43,7 @@ pub(super) async fn second_cluster(peers: &Peers, cluster: &Cluster) -> String {
             Ok(()) => identity.set_second_cluster().to_string(),
             // Without the mark, the next start tries again.
             Err(error) => format!(
-                "this node has founded a second cluster, and cannot save its catalog in {}: {error}",
+                "this node has bootstrapped a second cluster, and cannot save its catalog in {}: {error}",
                 export.display()
             ),
         }

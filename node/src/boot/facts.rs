@@ -57,8 +57,8 @@ pub(super) fn sources(
         alive: Arc::new(move || match storing.storage_failure() {
             None => Ok(()),
             Some(error) => Err(format!(
-                "this node can't write to its data folder any more ({error}): free some space or replace the \
-                 disk, and start this node again"
+                "this node can no longer write to its data directory ({error}): free some space \
+                 or replace the disk, and restart this node"
             )),
         }),
         facts: facts(parts, draining, true),
@@ -102,7 +102,7 @@ fn trouble(parts: &Parts) -> impl Fn() -> Option<String> + Send + Sync + 'static
     let (freshness, authority) = (parts.replicas.freshness.clone(), parts.authority.clone());
     move || {
         let disk = cluster.storage_failure();
-        let disk = disk.map(|why| format!("it can't write to its data folder any more: {why}"));
+        let disk = disk.map(|why| format!("it can no longer write to its data directory: {why}"));
         let expired = || {
             let until = tls.as_ref()?.expiry().node;
             let is_over = until <= clock::unix_seconds();
@@ -112,7 +112,7 @@ fn trouble(parts: &Parts) -> impl Fn() -> Option<String> + Send + Sync + 'static
         let token = || match authority.as_ref()?.expiry()? {
             Expiry::Soon(_) => None,
             Expiry::Past(at) => Some(format!(
-                "its token at the authority expired at {}, so calls with that system's keys fail",
+                "its token for the authority expired at {}, so calls with that system's keys fail",
                 clock::utc(at)
             )),
         };
@@ -133,7 +133,7 @@ fn warnings(parts: &Parts) -> impl Fn() -> Vec<Warning> + Send + Sync + 'static 
         let (name, mut warnings) = (&config.name, Vec::new());
         if founds_alone && cluster.catalog().state().members().count() > 1 {
             warnings.push(Warning {
-                what: format!("node {name} would found a second cluster if it lost its data directory"),
+                what: format!("node {name} would bootstrap a second cluster if it lost its data directory"),
                 cure: "add `bootstrap = false` under [cluster] in its configuration (cluster.bootstrap = false), and restart it".to_owned(),
             });
         }
@@ -162,7 +162,7 @@ fn warnings(parts: &Parts) -> impl Fn() -> Vec<Warning> + Send + Sync + 'static 
         if let Some(Expiry::Soon(at)) = authority.as_ref().and_then(Authority::expiry) {
             warnings.push(Warning {
                 what: format!(
-                    "the token of node {name} at the authority expires at {}",
+                    "the token of node {name} for the authority expires at {}",
                     clock::utc(at)
                 ),
                 cure: "write a new token into authority.credential_file; no restart is needed"

@@ -203,7 +203,7 @@ async fn admit(config: &Config, identity: &Arc<Identity>, peers: &Peers) -> Resu
         }
         if log.is_due("admission") {
             if causes.is_empty() {
-                causes.push("cluster.bootstrap is false, and no node has contacted this one yet; remove that setting to found a new cluster".to_owned());
+                causes.push("cluster.bootstrap is false, and no node has contacted this one yet; remove that setting to bootstrap a new cluster".to_owned());
             }
 
             tracing::warn!(

@@ -206,7 +206,7 @@ impl Parts {
         let admin = admin::serve(listeners.admin, operators, stop.clone());
         tasks::spawn(Kind::Critical, "admin port", async move {
             if let Err(error) = admin.await {
-                tracing::error!(%error, "the admin port is broken");
+                tracing::error!(%error, "the admin listener failed");
             }
         });
         let context = call::Context {
@@ -232,7 +232,7 @@ impl Parts {
         };
         let clients =
             clients::ClientPorts::new(self, listeners.client, listeners.client_tls, cores)
-                .map_err(|error| Error::Start(format!("a client port is broken: {error}")))?;
+                .map_err(|error| Error::Start(format!("a client listener failed: {error}")))?;
         let listening = self.listening.clone();
         let serving = clients.serve(Arc::new(context), draining, listening);
         tasks::spawn(Kind::Critical, "client port", serving);
@@ -246,7 +246,7 @@ impl Parts {
         if connections_max < limits.connections_max {
             tracing::info!(
                 connections_max,
-                "client connections are limited to 80 % of the limit on open files, fewer than limits.connections_max"
+                "client connections are limited to 80 % of the open file limit, which is below limits.connections_max"
             );
         }
         let usual = Limits::default();

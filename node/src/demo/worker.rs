@@ -106,7 +106,7 @@ impl Worker {
                 }
                 Err(error) => {
                     // Out of descriptors, most likely: the pause keeps the loop from spinning.
-                    tracing::warn!(%error, "the demo worker could not accept a connection");
+                    tracing::warn!(%error, "the demo worker cannot accept a connection");
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
             }

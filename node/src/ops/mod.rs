@@ -94,14 +94,14 @@ pub async fn serve(listener: TcpListener, proxies: Proxies, sources: Sources) {
                     if let Err(why) = connection(stream, trusted, sources, &places).await
                         && said.is_new(&peer.ip().to_string(), &why.to_string())
                     {
-                        tracing::warn!(from = %peer.ip(), "a connection to the ops port was closed: {why}");
+                        tracing::warn!(from = %peer.ip(), "closed a connection to the ops port: {why}");
                     }
                     drop(permit);
                 }));
             }
             Err(error) => {
                 // Out of descriptors, most likely: the pause keeps the loop from spinning.
-                tracing::warn!(%error, "the ops port could not accept a connection");
+                tracing::warn!(%error, "cannot accept a connection on the ops port");
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
         }
@@ -164,7 +164,8 @@ async fn connection(
 
 fn respond(method: &Method, path: &str, sources: &Sources) -> Response<Full<Bytes>> {
     if !matches!(path, "/livez" | "/readyz" | "/metrics") {
-        let text = "not found; there are /livez, /readyz and /metrics, and the console at /\n";
+        let text =
+            "not found; available paths: /livez, /readyz and /metrics, and the console at /\n";
         return answer(StatusCode::NOT_FOUND, "text/plain", text.to_owned());
     }
     if !matches!(*method, Method::GET | Method::HEAD) {
@@ -259,7 +260,7 @@ fn render_groups(groups: &[GroupFacts], out: &mut String) {
     let gauges: [(&str, &str, Value); 8] = [
         (
             "pontoon_group_connected",
-            "Whether this node has a quorum-confirmed beat.",
+            "Whether a quorum has recently confirmed this node's heartbeat.",
             |group| f64::from(u8::from(group.connected)),
         ),
         (
@@ -272,17 +273,17 @@ fn render_groups(groups: &[GroupFacts], out: &mut String) {
         }),
         (
             "pontoon_group_last_log_index",
-            "The newest entry in this node's log.",
+            "Index of the last entry in this node's log.",
             |group| group.last_log as f64,
         ),
         (
             "pontoon_group_committed_index",
-            "The newest entry known to be committed.",
+            "Index of the last entry known to be committed.",
             |group| group.committed as f64,
         ),
         (
             "pontoon_group_applied_index",
-            "The newest entry applied to this node's replica.",
+            "Index of the last entry applied to this node's replica.",
             |group| group.applied as f64,
         ),
         ("pontoon_group_voters", "Voting members.", |group| {
@@ -290,7 +291,7 @@ fn render_groups(groups: &[GroupFacts], out: &mut String) {
         }),
         (
             "pontoon_group_failure_tolerance",
-            "Voters that the group may lose now; -1 without a quorum.",
+            "Voter failures that the group can tolerate now; -1 without a quorum.",
             |group| f64::from(group.failure_tolerance),
         ),
     ];

@@ -105,7 +105,7 @@ impl Overview {
             (
                 "pontoon_worker_resumed_tunnels_total",
                 "counter",
-                "Tunnels that a worker's sidecar has continued on another connection.",
+                "Tunnels that a worker's sidecar has resumed on another connection.",
                 |worker| Some(worker.resumed_tunnels as f64),
             ),
         ];
@@ -135,7 +135,7 @@ impl Overview {
             ),
             (
                 "pontoon_function_slots",
-                "The slots of those workers.",
+                "Slots of a function's workers that accept new sessions.",
                 |status| status.slots,
             ),
             (
@@ -166,7 +166,7 @@ impl Overview {
         header(
             out,
             name,
-            "From a proposal at this node to its result.",
+            "Latency of proposals made at this node.",
             "histogram",
         );
         for (group, commits) in &self.commits {
@@ -185,7 +185,7 @@ impl Overview {
     /// Writes all of it in the text format.
     pub fn render(&self, out: &mut String) {
         let name = "pontoon_node_reachable";
-        header(out, name, "Whether a node answers this one.", "gauge");
+        header(out, name, "Whether a peer responds to this node.", "gauge");
         for node in &self.nodes {
             let labels = [
                 ("node", node.name.as_str()),
@@ -197,12 +197,12 @@ impl Overview {
         let counts: [(&str, &str, Count); 3] = [
             (
                 "pontoon_version_waiting",
-                "New sessions, and calls without one, that wait for a free slot.",
+                "New sessions and stateless calls waiting for a free slot.",
                 |version| version.waiting as f64,
             ),
             (
                 "pontoon_version_waited_seconds",
-                "For how long somebody has waited for a free slot without a break.",
+                "How long the queue for a free slot has been continuously non-empty.",
                 |version| version.waited.as_secs_f64(),
             ),
             (
@@ -229,12 +229,12 @@ impl Overview {
         let sizes: [(&str, &str, Bytes); 2] = [
             (
                 "pontoon_disk_free_bytes",
-                "Free bytes of the data folder's file system.",
+                "Free bytes of the data directory's file system.",
                 |disk| disk.free,
             ),
             (
                 "pontoon_disk_size_bytes",
-                "Size of the data folder's file system.",
+                "Size of the data directory's file system.",
                 |disk| disk.size,
             ),
         ];

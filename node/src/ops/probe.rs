@@ -19,7 +19,7 @@ pub(super) enum Refused {
     Malformed(Malformed),
     #[error("its TLS handshake failed: {0}")]
     Handshake(String),
-    #[error("it speaks TLS, and this node has no certificate: set [tls], or use http://")]
+    #[error("the client uses TLS, but this node has no certificate: set [tls], or use http://")]
     NoCertificate,
 }
 

@@ -155,7 +155,7 @@ impl Readiness {
                 why_not.push(format!("{name}: no leader known"));
             } else if !group.connected {
                 why_not.push(format!(
-                    "{name}: no quorum has confirmed a heartbeat of this node lately"
+                    "{name}: no quorum has confirmed a heartbeat of this node recently"
                 ));
             } else if group.unreached {
                 why_not.push(format!("{name}: the leader has not reached this node yet"));

@@ -96,7 +96,7 @@ fn health_reports_a_full_disk_and_an_expired_certificate() {
     cluster.ask(&["tenant", "create", "one-more"]);
     health_says(
         &cluster,
-        &format!("node {SMALL} is in trouble: it can't write"),
+        &format!("node {SMALL} reports an error: it can no longer write"),
     );
     drop(file);
     fs::remove_file(&filler).expect("removed");
@@ -110,7 +110,7 @@ fn health_reports_a_full_disk_and_an_expired_certificate() {
     send(cluster.now().node("eu-central-1").pid, Signal::HUP);
     health_says(
         &cluster,
-        "node eu-central-1 is in trouble: its certificate expired on",
+        "node eu-central-1 reports an error: its certificate expired on",
     );
 }
 

@@ -124,7 +124,7 @@ pub(super) fn render(node: &Node, cluster: &Cluster, paths: &Paths<'_>) -> Strin
     let founding = match &cluster.admin_token_sha256 {
         _ if !is_member => "join = true".to_owned(),
         Some(hash) => format!("# Remove this line once you have created an admin key.\nadmin_token_sha256 = \"{hash}\""),
-        None => "# With an empty data directory, this node waits for its cluster and never founds another.\nbootstrap = false".to_owned(),
+        None => "# With an empty data directory, this node waits for its cluster and never bootstraps a new one.\nbootstrap = false".to_owned(),
     };
     format!(
         r#"# All keys are described in configuration.md. Check this file with: pontoon node --config FILE --check

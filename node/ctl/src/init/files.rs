@@ -54,7 +54,7 @@ impl NewFiles {
         self.create_directory(path)?;
         if !entries(path).map_err(failed(path))?.is_empty() {
             let text = format!(
-                "the data directory {} is not empty: move it away, or choose another place with --dir",
+                "the data directory {} is not empty: move it, or choose another directory with --dir",
                 path.display()
             );
             return Err(Failure::new(Code::Usage, text));
@@ -115,7 +115,7 @@ pub(super) fn require_absent(path: &Path) -> Result<(), Failure> {
         return Ok(());
     }
     let text = format!(
-        "{} exists, and nothing is overwritten: choose another place with --dir, or add a node with --join",
+        "{} already exists and is not overwritten: choose another directory with --dir, or add a node with --join",
         path.display()
     );
     Err(Failure::new(Code::Usage, text))

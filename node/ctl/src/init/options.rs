@@ -34,7 +34,7 @@ pub struct Options {
     /// Start the node, with systemd if the unit is installed, otherwise in the background, and wait until it is ready
     #[arg(long, conflicts_with = "join")]
     pub(super) start: bool,
-    /// Prepare further nodes for the cluster that was set up in --dir
+    /// Prepare additional nodes for the cluster that was set up in --dir
     #[arg(long)]
     pub(super) join: bool,
 }
@@ -75,7 +75,7 @@ impl Options {
             || ![0, 1, count].contains(&self.region.len())
         {
             return Err(usage(format!(
-                "--private-ip and --region must be given once for each --host, {count} times; one --region may stand for all"
+                "--private-ip and --region must be given once for each --host, {count} times; one --region may apply to all"
             )));
         }
         let (mut nodes, mut taken) = (Vec::new(), BTreeSet::new());

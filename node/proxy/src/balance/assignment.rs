@@ -122,7 +122,7 @@ impl Assignment {
                 active,
                 slots,
             } = self.balancer.counts(version);
-            tracing::info!(%function, %version, waiting, active, slots, "calls wait for a free worker");
+            tracing::info!(%function, %version, waiting, active, slots, "calls are waiting for a free worker");
         }
         self.balancer
             .wait(version, tenant, request.kind, request.deadline)

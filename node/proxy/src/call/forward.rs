@@ -322,7 +322,7 @@ impl<J: SessionService> Call<'_, J> {
         };
         tasks::spawn(tasks::Kind::Worker, "session end", async move {
             if let Err(Fault::DirectoryUnavailable) = cx.sessions.release(id, &request).await {
-                tracing::info!(session = %id, "the end of a session was not confirmed; at worst it ends with its reconnect window");
+                tracing::info!(session = %id, "the end of a session was not confirmed; at worst it ends when its reconnect window expires");
             }
         });
     }

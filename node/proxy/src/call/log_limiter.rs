@@ -73,7 +73,7 @@ impl LogLimiter {
                     target: "pontoon::call::chatter",
                     ending,
                     calls,
-                    "more calls that came to no session"
+                    "suppressed log lines of calls without a session"
                 );
             });
         }

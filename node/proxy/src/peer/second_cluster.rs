@@ -184,7 +184,7 @@ impl Peers {
 
     fn other_cluster(&self) -> Status {
         Status::failed_precondition(format!(
-            "node {} belongs to another cluster that was founded with the same configuration",
+            "node {} belongs to another cluster that was bootstrapped with the same configuration",
             self.0.me.name
         ))
     }

@@ -349,7 +349,7 @@ impl Peer for PeerService {
         let worker = WorkerId::from_slice(&request.worker)
             .ok_or_else(|| Status::invalid_argument("a worker id must have 16 bytes"))?;
         let message = NodeMessage::decode(request.message)
-            .map_err(|error| Status::invalid_argument(format!("not a NodeMessage: {error}")))?;
+            .map_err(|error| Status::invalid_argument(format!("invalid peer message: {error}")))?;
         let wait =
             (request.wait_ms > 0).then(|| Duration::from_millis(request.wait_ms).min(CONFIRM_MAX));
         let outcome = (self.handlers.pass)(worker, message, wait).await;

@@ -108,7 +108,7 @@ async fn accept(
         let stream = match listener.accept().await {
             Ok((stream, _)) => stream,
             Err(error) => {
-                tracing::warn!(%error, "the worker port could not take a connection");
+                tracing::warn!(%error, "cannot accept a connection on the worker port");
                 tokio::time::sleep(ACCEPT_PAUSE).await;
                 continue;
             }

@@ -75,7 +75,7 @@ async fn run(
         Err(rejection) => Some(rejection),
     };
     if let Some((reason, text)) = rejection {
-        tracing::info!(?reason, text, "a sidecar was refused");
+        tracing::info!(reason = %reason.as_str_name(), text, "rejected a sidecar");
         let refused = Refused {
             reason: reason.into(),
             text,
@@ -121,7 +121,8 @@ async fn attach<'a>(
         registration.welcome(welcome(port, &hello, &stale));
         let released = await_releases(request.get_mut(), stale, &registration);
         let released = timeout(timeouts::HELLO, released).await;
-        statuses = released.map_err(|_| unavailable("sessions were not released in time"))??;
+        statuses = released
+            .map_err(|_| unavailable("timed out waiting for sessions to be released"))??;
     }
     let mut control = Box::new(Control::new(port, hello, sender.clone(), registration));
     control.propose_attach().await?;
@@ -152,8 +153,8 @@ async fn authenticate(
             message: Some(Message::Hello(hello)),
         }))) => hello,
         Ok(Ok(_)) => return Err(malformed("the first message must be a hello")),
-        Ok(Err(_)) => return Err(unavailable("the stream broke")),
-        Err(_) => return Err(unavailable("no hello in time")),
+        Ok(Err(_)) => return Err(unavailable("the stream failed")),
+        Err(_) => return Err(unavailable("timed out waiting for the hello")),
     };
     let authorization = request.metadata().get("authorization");
     let secret = authorization.and_then(|value| connect::bearer(value.to_str().ok()?));
@@ -165,7 +166,7 @@ async fn authenticate(
             Reason::VersionUnknown,
             "the version of this worker key does not exist".to_owned(),
         ),
-        KeyRefused::Unavailable => unavailable("the catalog gave no answer"),
+        KeyRefused::Unavailable => unavailable("the catalog did not respond"),
     })?;
     let hello = accept_hello(directories, hello, grant).await?;
     if let Some(permit) = request.extensions().get::<ConnectionPermit>() {
@@ -250,7 +251,7 @@ async fn await_releases(
     let mut statuses = Vec::new();
     while !sessions.is_empty() {
         let Ok(Some(received)) = inbound.message().await else {
-            return Err(unavailable("the stream broke"));
+            return Err(unavailable("the stream failed"));
         };
         match received.message {
             Some(Message::SessionEnded(ended)) => {

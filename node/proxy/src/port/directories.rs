@@ -45,7 +45,7 @@ pub enum KeyRefused {
 
 /// No response: a proposal may or may not have been applied. All commands proposed here are idempotent, so callers retry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the group gave no answer in time")]
+#[error("the request to the group timed out")]
 pub struct Unanswered;
 
 /// The directories of all regions and the catalog, as one node sees them.

@@ -84,9 +84,9 @@ pub(super) fn attach_result(
         Ok(Reply::AttachRefused(AttachRefusal::Key)) => Err(invalid_key()),
         Ok(other) => {
             tracing::debug!(?other, "the directory did not accept a worker's attach");
-            Err(unavailable("the node is just starting"))
+            Err(unavailable("the node is still starting"))
         }
-        Err(Unanswered) => Err(unavailable("the worker's home group gave no answer")),
+        Err(Unanswered) => Err(unavailable("the worker's home group did not respond")),
     }
 }
 
@@ -96,7 +96,7 @@ pub(super) async fn read_directory(
     region: RegionId,
 ) -> Result<Arc<Directory>, Rejection> {
     let directory = directories.read(region, timeouts::SIDECAR_GROUP).await;
-    directory.map_err(|_| unavailable("the worker's home group gave no answer"))
+    directory.map_err(|_| unavailable("the worker's home group did not respond"))
 }
 
 pub(super) fn lost(version: VersionId) -> Rejection {
@@ -118,7 +118,7 @@ pub(super) fn invalid_key() -> Rejection {
 }
 
 pub(super) fn changed() -> Rejection {
-    let text = "this worker id is known with another number of slots or another version";
+    let text = "this worker id is registered with a different slot count or version";
     (Reason::WorkerId, text.to_owned())
 }
 
@@ -152,7 +152,7 @@ pub(super) async fn accept_hello(
     }
     if grant.stateless && !hello.stateless {
         return Err(malformed(&format!(
-            "version {version} is stateless: its sidecars must run without --recycle, and be of 0.2.0 or later"
+            "version {version} is stateless: its sidecars must run without --recycle, and be version 0.2.0 or later"
         )));
     }
     let region = match directories.region(&hello.region).await {
@@ -161,7 +161,7 @@ pub(super) async fn accept_hello(
             let name = printable(&hello.region);
             return Err(malformed(&format!("there is no region {name:?}")));
         }
-        Err(Unanswered) => return Err(unavailable("the catalog gave no answer")),
+        Err(Unanswered) => return Err(unavailable("the catalog did not respond")),
     };
 
     let incarnation = directories.incarnation();

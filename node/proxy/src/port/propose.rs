@@ -37,10 +37,8 @@ pub(super) fn with_retries(
         let propose = || directories.propose(region, command.clone(), timeouts::SIDECAR_GROUP);
         while propose().await.is_err() {
             if clock::now() >= deadline {
-                tracing::warn!(
-                    ?command,
-                    "the home group of a worker did not answer a proposal"
-                );
+                tracing::warn!("a proposal to a worker's home group got no response");
+                tracing::debug!(?command, "dropped a proposal");
                 return;
             }
             sleep(Duration::from_millis(100).mul_f64(1.0 + random::fraction())).await;

@@ -224,7 +224,7 @@ impl WorkerPort {
             let entry = request.envelope.as_ref().and_then(Envelope::sender);
             let permit = entry.and_then(|node| RelayPermit::acquire(&port, node));
             let dialed = match &permit {
-                None => Err((false, "this node relays no more".to_owned())),
+                None => Err((false, "this node no longer relays tunnels".to_owned())),
                 Some(_) => port.dial_for(&request).await,
             };
             let (is_unreachable, cause) = dialed.as_ref().err().cloned().unwrap_or_default();
@@ -245,7 +245,7 @@ impl WorkerPort {
         request: &RelayReach,
     ) -> Result<(RequestId, Transport), (bool, String)> {
         let other = |cause: &str| (false, cause.to_owned());
-        let malformed = || other("a malformed order");
+        let malformed = || other("malformed relay request");
         let order = OpenTunnel::decode(&request.order[..]).map_err(|_| malformed())?;
         let id = RequestId::from_slice(&order.request_id).ok_or_else(malformed)?;
         let region = id.region().ok_or_else(malformed)?;
@@ -294,7 +294,7 @@ impl WorkerPort {
         let host = transport.host.as_ref().map_or("", Authority::as_str);
         let speaks = transport.speaks.map_or("", Speaks::label);
         if (speaks, host) != (&request.speaks, &request.host) {
-            let cause = format!("the worker speaks {speaks:?}, for the host {host:?}");
+            let cause = format!("the worker uses {speaks:?}, for the host {host:?}");
             return Err((false, cause));
         }
         Ok((id, transport))
@@ -307,9 +307,9 @@ impl WorkerPort {
         region: RegionId,
     ) -> Result<Binding, &'static str> {
         let directories = &self.directories;
-        let mut applied = directories.applied(region).ok_or("an unknown region")?;
+        let mut applied = directories.applied(region).ok_or("unknown region")?;
         loop {
-            let replica = directories.replica(region).ok_or("an unknown region")?;
+            let replica = directories.replica(region).ok_or("unknown region")?;
             if let Some(binding) = binding(&replica, id) {
                 return Ok(binding);
             }

@@ -240,7 +240,7 @@ impl WorkerPort {
         match self.nodes.pass(node, request, left).await {
             Ok(reply) => (node, reply.outcome()),
             Err(error) => {
-                tracing::debug!(%error, "a message for a sidecar could not be passed to the node where it is attached");
+                tracing::debug!(%error, "cannot forward a message to the node that a sidecar is attached to");
                 (node, Outcome::NotAttached)
             }
         }

@@ -166,6 +166,6 @@ async fn resume(handle: &Handle, stream: Box<dyn link::Io>) -> io::Result<()> {
     let mut link = Link::accepted(stream, Duration::ZERO);
     match timeout(RESUME_TIMEOUT, link.next()).await?? {
         Frame::Resume(resume) => handle.accept(link, &resume),
-        _ => Err(Violation("a frame before the resume").into()),
+        _ => Err(Violation("received a frame before the resume").into()),
     }
 }

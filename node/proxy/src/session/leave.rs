@@ -186,7 +186,7 @@ impl Sessions {
         let sessions = self.clone();
         tasks::spawn(Kind::Worker, "session leave", async move {
             if let Err(error) = group.propose(leave, PATIENCE).await {
-                tracing::debug!(session = %id, %error, "leaving a session was not confirmed; the next reconciliation repeats it, and of a node that stops its end says so");
+                tracing::debug!(session = %id, %error, "leaving a session was not confirmed; the next reconciliation retries it, or this node's shutdown implies it");
             }
             sessions.0.leaves.under_way().remove(&id);
         });

@@ -414,7 +414,8 @@ impl Sessions {
                     return Ok(guard.abandon(RetryReason::Unavailable));
                 }
                 other => {
-                    tracing::error!(?other, "the directory gave an unexpected reply to an open");
+                    tracing::error!("unexpected response from the directory to a new session");
+                    tracing::debug!(?other, "the directory's unexpected response");
                     return Err(Fault::Internal);
                 }
             },
@@ -459,7 +460,7 @@ impl Sessions {
             (workers + 1, slots + worker.slots)
         });
         let waiting = state.queued(version);
-        tracing::info!(%function, %version, home = region.0, workers, slots, waiting, "calls wait for a free slot: all are in use. If these workers keep nothing between calls, create their version with --stateless: then idle callers need no slot");
+        tracing::info!(%function, %version, home = region.0, workers, slots, waiting, "calls are waiting for a free slot: all are in use. If these workers keep no state between calls, create their version with --stateless: then idle callers need no slot");
     }
 
     /// Cancels an open in the background, for as long as a late copy of it could be applied.
@@ -467,7 +468,7 @@ impl Sessions {
         self.0.waiters.forget(id);
         tasks::spawn(Kind::Worker, "open cancel", async move {
             if let Err(error) = group.propose(cancel, timeouts::CANCEL).await {
-                tracing::warn!(session = %id, %error, "cancelling the open of a session was not confirmed; the group refuses late copies of the open by their age");
+                tracing::warn!(session = %id, %error, "cancelling the open of a session was not confirmed; the group rejects late copies of the open by their age");
             }
         });
     }

@@ -133,7 +133,7 @@ impl Sessions {
         let visits = self.0.visits.take(region);
         if !carried.is_empty() || !visits.is_empty() {
             let (here, left) = (carried.len(), visits.len());
-            tracing::info!(group = %group.id(), here, left, "a directory has a quorum again, and hears of the sessions that went on without it");
+            tracing::info!(group = %group.id(), here, left, "quorum restored; reporting sessions resumed during the outage");
         }
         // First, so that an earlier stay of the same client changes nothing.
         self.reenter(carried).await;

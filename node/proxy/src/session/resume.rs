@@ -234,7 +234,7 @@ impl Sessions {
         tasks::spawn(tasks::Kind::Worker, "session enter", async move {
             let entered = sessions.enter(&group, id, seq, window, deadline).await;
             if let Err(fault) = entered {
-                tracing::info!(session = %id, fault = fault.row().label, "the directory did not enter this node in a resumed session");
+                tracing::info!(session = %id, fault = fault.row().label, "the directory did not register this node for a resumed session");
             }
             entered
         })

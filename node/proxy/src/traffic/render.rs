@@ -74,12 +74,12 @@ impl Traffic {
         let families: [(&str, &str, Select); 3] = [
             (
                 "pontoon_function_call_duration_seconds",
-                "From the request headers to the end of the call.",
+                "Time from the request headers to the end of the call.",
                 |all| &all.duration,
             ),
             (
                 "pontoon_function_first_byte_seconds",
-                "From the request headers to the worker's response headers.",
+                "Time from the request headers to the worker's response headers.",
                 |all| &all.first_byte,
             ),
             (

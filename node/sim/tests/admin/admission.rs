@@ -65,7 +65,7 @@ fn name_of_a_dead_node_in_another_region_is_rejected() {
             &error,
             &[
                 "node second belongs to region us-west, not to us-east",
-                "name of its own",
+                "a unique name",
             ],
         );
     });

@@ -167,8 +167,8 @@ fn damaged_file_is_not_imported() {
         let (_, node) = new_cluster(&sim, "eu").await;
         let file = path(&sim, "damaged.json");
         for (damaged, expected) in [
-            (&*content.replace("acme", "evil"), "changed"),
-            (&content[..content.len() / 2], "cut"),
+            (&*content.replace("acme", "evil"), "modified"),
+            (&content[..content.len() / 2], "truncated"),
             (
                 &content.replacen("export\": 1,", "export\": 9,", 1),
                 "upgrade",
@@ -251,7 +251,7 @@ fn periodic_export_prunes_old_files_and_survives_a_restart() {
             let before = files();
             sim.advance(secs(5)).await;
             assert_eq!(files(), before);
-            assert_contains(&sim.process().log(), &["trying again"]);
+            assert_contains(&sim.process().log(), &["retrying every"]);
             cluster.start_all().await;
             replaced_in_two_periods().await;
             sim.process().terminate();

@@ -121,7 +121,7 @@ fn o_why_1_explain_classifies_unknown_ids() {
             ),
             (
                 "0ee5e93c-6a4c-4001-8f5d-000000000000",
-                "the client made it up",
+                "the client generated it",
             ),
             ("0ee5e93c-6a4c-8fff-8f5d-000000000000", "another cluster"),
         ] {

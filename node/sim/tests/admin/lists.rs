@@ -106,7 +106,7 @@ fn k_slot_1_session_is_listed_shown_and_ended() {
 
         sim.advance(secs(1)).await;
         for line in [
-            format!("a session has ended session={id} reason=Operator"),
+            format!("a session has ended session={id} reason=operator"),
             format!("wanted={id}"),
         ] {
             let counts = cluster

@@ -168,7 +168,7 @@ fn invalid_interface_is_rejected_with_the_reason() {
         for (flag, value, problem) in [
             ("--session-header", "mcp session", "the name of a header"),
             ("--session-header", "Cookie", "has another meaning"),
-            ("--session-header", "host", "about a connection"),
+            ("--session-header", "host", "connection-specific"),
             ("--session-key", "room", "`query:NAME` or `header:NAME`"),
             ("--session-key", "query:", "`query:NAME` or `header:NAME`"),
             (

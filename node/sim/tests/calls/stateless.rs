@@ -260,10 +260,7 @@ fn hop_by_hop_affinity_header_is_rejected() {
             .await
             .expect_err("a failure");
         assert_eq!(failure.code, Code::Usage);
-        assert!(
-            failure.text.contains("can't follow keep-alive"),
-            "{failure}"
-        );
+        assert!(failure.text.contains("can't use keep-alive"), "{failure}");
     });
 }
 

@@ -366,7 +366,7 @@ fn k_att_4_eviction_after_revocation_aborts_stateless_calls_and_is_final() {
                 .sidecar
                 .process
                 .log()
-                .contains("reason=Key")
+                .contains("reason=REASON_KEY")
                 .then_some(())
         };
         sim.until("the sidecar's key is rejected", is_rejected)

@@ -59,7 +59,7 @@ async fn readiness(node: &Node) -> (u16, Value) {
 async fn drain_past_deadline(node: &Node) {
     let drain = ["node", "drain", &node.name, "--deadline", "1s", "--wait"];
     let error = command_error(node, ExitCode::Other, &drain).await;
-    assert!(error.contains("the deadline passed first"), "{error}");
+    assert!(error.contains("the deadline expired"), "{error}");
 }
 
 #[test]

@@ -143,7 +143,10 @@ fn h_41_second_cluster_stops_permanently_and_its_writes_can_be_imported() {
         block_peer_port(&sim, founder);
         founder.start();
         let error = grown.founder_error().await;
-        assert!(error.contains("has founded a second cluster"), "{error}");
+        assert!(
+            error.contains("has bootstrapped a second cluster"),
+            "{error}"
+        );
 
         // The steps that the error message gives.
         let saved = sim.directory().join("second-cluster.json");
@@ -166,7 +169,10 @@ fn h_41_second_cluster_stops_if_peers_reach_it_from_its_start() {
         sim.network().heal();
         grown.founder.start();
         let error = grown.founder_error().await;
-        assert!(error.contains("has founded a second cluster"), "{error}");
+        assert!(
+            error.contains("has bootstrapped a second cluster"),
+            "{error}"
+        );
 
         grown.founder.wipe();
         grown.founder.set("cluster.bootstrap", false).start();

@@ -111,7 +111,7 @@ fn c_key_5_stuck_node_accepts_only_the_configured_admin_token() {
         revoke_behind(&sim, &leader, &stuck, &text(&key["key"]["id"])).await;
         let error = list().await.unwrap_err().text;
         assert!(
-            error.contains("can't tell whether the token was revoked"),
+            error.contains("cannot check whether the token was revoked"),
             "{error}"
         );
         let health = stuck.command(&["cluster", "health"]).await.unwrap_err();

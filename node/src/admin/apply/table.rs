@@ -149,10 +149,7 @@ impl<'a> Table<'a> {
                 .find(|known| name.len() < 32 && strsim::osa_distance(name, known) <= 2);
             let text = match close {
                 Some(known) => format!("unknown key; did you mean `{known}`?"),
-                None => format!(
-                    "unknown key; this table takes: {}",
-                    table.requested.join(", ")
-                ),
+                None => format!("unknown key; valid keys: {}", table.requested.join(", ")),
             };
             table.errors.push(Error {
                 offset: key.span().start,

@@ -29,27 +29,25 @@ const CHECKSUM: &str = "\"checksum\":";
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Unusable {
     /// Something else.
-    #[error(
-        "this is no export of a catalog: give a file that `pontoon cluster export` has written"
-    )]
+    #[error("this is not a catalog export: specify a file written by `pontoon cluster export`")]
     Foreign,
     /// Of a later build.
     #[error(
-        "the export has format {0}, and this node reads formats up to {FORMAT}: upgrade the nodes to the build that \
-         wrote the file, and import it then"
+        "the export has format {0}, and this node reads formats up to {FORMAT}: upgrade the nodes \
+         to the build that wrote the file, then retry"
     )]
     Newer(u32),
     /// Its end is missing.
-    #[error("the export is cut, its end is missing: use a whole copy of the file, or export again")]
+    #[error("the export is truncated: use a complete copy of the file, or export again")]
     Cut,
     /// The checksum is not that of the lines before it.
     #[error(
-        "the export was changed after it was written, its checksum is wrong: use an unchanged copy, or export again; \
-         what shall be different can be changed after the import"
+        "the export has a wrong checksum, so it was modified: use an unmodified copy, or export \
+         again; make changes after the import"
     )]
     Edited,
     /// The checksum is right, and the content is not.
-    #[error("the export has something that format {FORMAT} doesn't have: {0}; export again")]
+    #[error("the export is not valid in format {FORMAT}: {0}; export again")]
     Malformed(serde_json::Error),
 }
 

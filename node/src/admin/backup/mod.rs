@@ -45,8 +45,8 @@ impl Context {
             Err(_) if stale => (self.catalog(), true),
             Err(_) => {
                 return Err(Status::unavailable(
-                    "this node can't reach a leader of the catalog, so what it has may be old: try again, or export \
-                     it as it is with --stale",
+                    "this node can't reach a leader of the catalog, so its replica may be stale: \
+                     retry, or export it anyway with --stale",
                 ));
             }
         };
@@ -55,7 +55,7 @@ impl Context {
         let export = move || {
             let export = export_of(&catalog, &cluster, stale);
             let text = export.write().map_err(|error| {
-                Status::internal(format!("the catalog can't be written as JSON: {error}"))
+                Status::internal(format!("cannot serialize the catalog as JSON: {error}"))
             })?;
             Ok((text, summary(&export)))
         };
@@ -76,14 +76,14 @@ impl Context {
     ) -> Result<Response<pb::ImportCatalogReply>, Status> {
         let began = clock::now();
         let Some(first) = parts.message().await? else {
-            return Err(Status::invalid_argument("no file came"));
+            return Err(Status::invalid_argument("the request contains no file"));
         };
         let (mut file, regions) = (first.file, first.regions);
         while let Some(part) = parts.message().await? {
             file.extend(part.file);
             if file.len() > FILE_MAX {
                 return Err(Status::invalid_argument(format!(
-                    "the file has more than {} MiB: is it an export?",
+                    "the file exceeds {} MiB: check that it is an export",
                     FILE_MAX >> 20
                 )));
             }
@@ -97,8 +97,9 @@ impl Context {
         })?;
         if catalog.format() < SETTINGS_FORMAT {
             return Err(Status::failed_precondition(format!(
-                "an import needs entry format {SETTINGS_FORMAT}, and the cluster writes {}: it rises within seconds \
-                 after every node's build knows it; see `pontoon cluster show`",
+                "an import needs entry format {SETTINGS_FORMAT}, and the cluster writes {}: the \
+                 format is raised within seconds once all nodes support it; see `pontoon cluster \
+                 show`",
                 catalog.format()
             )));
         }

@@ -116,8 +116,9 @@ impl Planner {
                 .collect();
             let known = known.join(", ");
             self.plan.conflicts.push(format!(
-                "region {region:?}, where sessions of {count} version(s) may live, is not in this cluster, which has \
-                 {known}: name one of these for it with --region {region}=NAME, or start nodes there first"
+                "region {region:?}, where sessions of {count} version(s) may be placed, is not in \
+                 this cluster, which has {known}: map it to one of these with --region \
+                 {region}=NAME, or start nodes there first"
             ));
         }
     }

@@ -128,7 +128,7 @@ impl Console {
             Verdict::Elsewhere => {
                 return text(
                     StatusCode::MISDIRECTED_REQUEST,
-                    "this console is for its own machine: open it as http://localhost",
+                    "this console accepts only local requests: open it as http://localhost",
                 );
             }
             Verdict::OverTls => {
@@ -281,14 +281,14 @@ fn refusal(status: &Status) -> Response<Full<Bytes>> {
     let mut response = text(
         StatusCode::UNAUTHORIZED,
         &format!(
-            "{why}The console takes a viewer's token: reload this page, and enter the token as the password, with any user \
-             name.\n\nAn administrator makes one with: pontoon key create --kind viewer --subject NAME"
+            "{why}The console requires a viewer token: reload this page, and enter the token as the password, with any user \
+             name.\n\nAn administrator creates one with: pontoon key create --kind viewer --subject NAME"
         ),
     );
     set(
         &mut response,
         header::WWW_AUTHENTICATE,
-        "Basic realm=\"Pontoon: any user name, and a viewer's token as the password\", charset=\"UTF-8\"",
+        "Basic realm=\"Pontoon: any user name, and a viewer token as the password\", charset=\"UTF-8\"",
     );
     response
 }
