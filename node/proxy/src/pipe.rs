@@ -27,7 +27,7 @@ pub(crate) struct Reader(Arc<Shared>);
 
 /// The writer gave up before the end: the message must not look complete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the message was cut short")]
+#[error("the message was aborted")]
 pub(crate) struct Aborted;
 
 #[derive(Debug, Default)]

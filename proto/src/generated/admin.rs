@@ -23,13 +23,14 @@ pub struct Cluster {
     pub format: u32,
     #[prost(message, repeated, tag = "4")]
     pub regions: ::prost::alloc::vec::Vec<Region>,
-    /// Whether memberships may change.
+    /// Whether automatic membership changes are enabled.
     #[prost(bool, tag = "5")]
     pub autopilot: bool,
     /// The newest entry format that all nodes support; `format` rises to it within seconds. 0 from releases up to 0.2.0.
     #[prost(uint32, tag = "6")]
     pub format_supported: u32,
-    /// A random id of this founding of the cluster: a restore has another one, even with the same `id`. Empty before format 7.
+    /// A random id that is assigned when the cluster is bootstrapped. A restored cluster has a different one, even with
+    /// the same `id`. Empty before format 7.
     #[prost(string, tag = "7")]
     pub incarnation: ::prost::alloc::string::String,
     #[prost(message, repeated, tag = "8")]
@@ -40,7 +41,7 @@ pub struct Cluster {
 pub struct Warning {
     #[prost(string, tag = "1")]
     pub what: ::prost::alloc::string::String,
-    /// What to do; commands are between backticks.
+    /// The suggested fix. Commands are enclosed in backticks.
     #[prost(string, tag = "2")]
     pub cure: ::prost::alloc::string::String,
 }
@@ -54,13 +55,13 @@ pub struct Region {
     pub survive: ::prost::alloc::string::String,
     #[prost(uint64, tag = "4")]
     pub generation: u64,
-    /// How patient its group is: lan, wan.
+    /// The timeout profile of its group: lan, wan.
     #[prost(string, tag = "5")]
     pub pace: ::prost::alloc::string::String,
-    /// The other regions, the nearest first, where that was measured.
+    /// The other regions, nearest first, if round-trip times were measured.
     #[prost(string, repeated, tag = "6")]
     pub nearest: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// It was removed.
+    /// Whether the region was removed.
     #[prost(bool, tag = "7")]
     pub gone: bool,
 }
@@ -77,10 +78,10 @@ pub struct SetSurviveRequest {
 pub struct RecoverRegionRequest {
     #[prost(string, tag = "1")]
     pub region: ::prost::alloc::string::String,
-    /// The node whose replica the group goes on from.
+    /// The node from whose replica the group is recovered.
     #[prost(string, tag = "2")]
     pub seed: ::prost::alloc::string::String,
-    /// What that replica lacks is lost; must be true.
+    /// Must be true: confirms that entries missing from that replica are lost.
     #[prost(bool, tag = "3")]
     pub accept_loss: bool,
     #[prost(bool, tag = "4")]
@@ -102,13 +103,13 @@ pub struct SetAutopilotRequest {
 }
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListAuditRequest {
-    /// Bound on the answer, of which the newest count; 0 is all that are remembered, 1,000.
+    /// Maximum number of entries; the newest are returned. 0 returns all retained entries (1,000).
     #[prost(uint32, tag = "1")]
     pub limit: u32,
-    /// Only entries of the last so many milliseconds; 0: of any time. Those without a time of day are left out otherwise.
+    /// Only entries newer than this many milliseconds, which excludes entries without a timestamp. 0 disables the filter.
     #[prost(uint64, tag = "2")]
     pub within_ms: u64,
-    /// Only entries of this actor: as in Audit, the id of its key, or its subject.
+    /// Only entries by this actor: the actor as in Audit, its key id, or its subject.
     #[prost(string, tag = "3")]
     pub by: ::prost::alloc::string::String,
     /// Only entries whose `what` or `target` contains this.
@@ -124,30 +125,30 @@ pub struct ListAuditReply {
 pub struct Audit {
     #[prost(uint64, tag = "1")]
     pub index: u64,
-    /// The catalog's state clock, milliseconds: time during which it had a leader.
+    /// The catalog's state clock, in milliseconds. It advances only while the catalog has a leader.
     #[prost(uint64, tag = "2")]
     pub clock_ms: u64,
     #[prost(string, tag = "3")]
     pub actor: ::prost::alloc::string::String,
     #[prost(string, tag = "4")]
     pub what: ::prost::alloc::string::String,
-    /// What follows is empty in entries of builds before 0.2.0.
-    /// The time of day, milliseconds since 1970.
+    /// Wall-clock time, in milliseconds since 1970. This and the following fields are empty in entries written before
+    /// 0.2.0.
     #[prost(uint64, tag = "5")]
     pub time_unix_ms: u64,
-    /// The method that was called, as in CreateTenant; empty for what the cluster did by itself, as is the rest.
+    /// The method that was called, such as CreateTenant. This and the following fields are empty for automatic actions.
     #[prost(string, tag = "6")]
     pub action: ::prost::alloc::string::String,
-    /// The id or name of what the call was about.
+    /// The id or name of the request's target.
     #[prost(string, tag = "7")]
     pub target: ::prost::alloc::string::String,
     /// viewer, operator, admin
     #[prost(string, tag = "8")]
     pub role: ::prost::alloc::string::String,
-    /// Whom the caller's key was made for.
+    /// The subject of the caller's key.
     #[prost(string, tag = "9")]
     pub subject: ::prost::alloc::string::String,
-    /// Where the call came from: IP address and port.
+    /// The caller's IP address and port.
     #[prost(string, tag = "10")]
     pub address: ::prost::alloc::string::String,
 }
@@ -178,20 +179,20 @@ pub struct Node {
     pub admin: ::prost::alloc::string::String,
     #[prost(string, tag = "9")]
     pub ops: ::prost::alloc::string::String,
-    /// Whether the answering node reaches it at present.
+    /// Whether the responding node can currently reach it.
     #[prost(bool, tag = "10")]
     pub reachable: bool,
-    /// Round trip from the answering node, microseconds; 0 when not reachable.
+    /// Round-trip time from the responding node, in microseconds; 0 if unreachable.
     #[prost(uint64, tag = "11")]
     pub rtt_us: u64,
-    /// member, dead (its places were given to others), removed
+    /// member, dead (replaced in its groups), removed
     #[prost(string, tag = "12")]
     pub standing: ::prost::alloc::string::String,
-    /// Which of the data folders that it has had this is, from 1.
+    /// The node's incarnation: starts at 1, and increases with each new data directory.
     #[prost(uint32, tag = "13")]
     pub life: u32,
-    /// serving, draining, drained, drained (cut): its deadline came before all was done; unknown, while
-    /// it is not reachable or where its build is too old to say. What follows is 0 then.
+    /// serving, draining, drained, drained (cut): the deadline expired with work left; unknown: the node is unreachable,
+    /// or its build is too old to report it. The following counters are 0 if unknown.
     #[prost(string, tag = "14")]
     pub stage: ::prost::alloc::string::String,
     #[prost(bool, tag = "15")]
@@ -200,32 +201,33 @@ pub struct Node {
     pub calls: u64,
     #[prost(uint64, tag = "17")]
     pub connections: u64,
-    /// Those that client connections of this node are in.
+    /// Sessions in use by this node's client connections.
     #[prost(uint64, tag = "18")]
     pub sessions: u64,
-    /// To workers, for those.
+    /// Tunnels to workers for those sessions.
     #[prost(uint64, tag = "19")]
     pub tunnels: u64,
-    /// Tunnels of other nodes that it carries.
+    /// Tunnels that it relays for other nodes.
     #[prost(uint64, tag = "20")]
     pub relays: u64,
     #[prost(uint64, tag = "21")]
     pub groups_led: u64,
     #[prost(uint64, tag = "22")]
     pub sidecars: u64,
-    /// Sidecars that are attached nowhere else.
+    /// Sidecars that are attached to no other node.
     #[prost(uint64, tag = "23")]
     pub sidecars_only_here: u64,
-    /// While draining: how long what is left may still take.
+    /// While draining: the time until the deadline.
     #[prost(uint64, tag = "24")]
     pub drain_left_ms: u64,
-    /// Only in the answer to RemoveNode: the groups that it votes in.
+    /// Only in the response to RemoveNode: the groups in which it is a voter.
     #[prost(message, repeated, tag = "25")]
     pub outlook: ::prost::alloc::vec::Vec<Outlook>,
-    /// The version of its program; empty while it is not reachable, and where its build is too old to say.
+    /// Its software version; empty if it is unreachable, or too old to report it.
     #[prost(string, tag = "26")]
     pub build: ::prost::alloc::string::String,
-    /// What keeps it from working, as a full disk or an expired certificate; while it is not reachable, why not.
+    /// An error that prevents it from working, such as a full disk or an expired certificate. If it is unreachable, the
+    /// cause.
     #[prost(string, tag = "27")]
     pub trouble: ::prost::alloc::string::String,
 }
@@ -235,18 +237,18 @@ pub struct RemoveNodeRequest {
     pub name: ::prost::alloc::string::String,
     #[prost(bool, tag = "2")]
     pub dry_run: bool,
-    /// Refuse it while the node serves, and where a group would outlive no loss without it. Older command lines don't ask
-    /// for that.
+    /// Reject the request if the node is serving, or if a group would have no fault tolerance left. Older CLIs don't set
+    /// this.
     #[prost(bool, tag = "3")]
     pub careful: bool,
 }
-/// What the removal of a node does to a group.
+/// The effect of a node's removal on a group.
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Outlook {
     /// `catalog` or the region's name.
     #[prost(string, tag = "1")]
     pub group: ::prost::alloc::string::String,
-    /// How many nodes it can lose now, and without that node.
+    /// The number of node failures that the group tolerates now, and after the removal.
     #[prost(uint32, tag = "2")]
     pub before: u32,
     #[prost(uint32, tag = "3")]
@@ -256,10 +258,10 @@ pub struct Outlook {
 pub struct DrainNodeRequest {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// How long what it has may take to finish, milliseconds; 0: as long as after SIGTERM, 30 s.
+    /// Timeout for work in flight, in milliseconds; 0 is 30 s, as after SIGTERM.
     #[prost(uint64, tag = "2")]
     pub within_ms: u64,
-    /// Also when no other node is ready to take what comes.
+    /// Drain even if no other node is ready.
     #[prost(bool, tag = "3")]
     pub force: bool,
     #[prost(bool, tag = "4")]
@@ -272,7 +274,7 @@ pub struct UndrainNodeRequest {
 }
 #[derive(serde::Serialize, Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListGroupsRequest {
-    /// Also hash each group's state: work in proportion to its size, seconds for a full directory.
+    /// Also hash each group's state. The cost is proportional to its size: seconds for a full directory.
     #[prost(bool, tag = "1")]
     pub with_hash: bool,
 }
@@ -307,21 +309,20 @@ pub struct Group {
     pub applied: u64,
     #[prost(uint64, tag = "11")]
     pub snapshot: u64,
-    /// Whether this node counts itself connected to the group (a quorum-confirmed beat).
+    /// Whether this node is connected to the group: a quorum has recently confirmed its heartbeat.
     #[prost(bool, tag = "12")]
     pub connected: bool,
-    /// How many voters may fail now without losing the quorum, as the leader said a moment ago: a voter whose disk
-    /// was lost or has failed counts as failed, although its node answers. -1 without a quorum, or when no
-    /// leader is heard.
+    /// The number of voters that can fail without losing the quorum, as last reported by the leader. A voter with a lost
+    /// or failed disk counts as failed, even if its node responds. -1 without a quorum or a reachable leader.
     #[prost(int32, tag = "13")]
     pub failure_tolerance: i32,
-    /// Hash over the whole state at `applied`, hex; only when asked for.
+    /// Hash of the whole state at `applied`, in hex; only if requested.
     #[prost(string, tag = "14")]
     pub state_hash: ::prost::alloc::string::String,
-    /// How patient this node's replica is: lan, wan.
+    /// The timeout profile of this node's replica: lan, wan.
     #[prost(string, tag = "15")]
     pub pace: ::prost::alloc::string::String,
-    /// Why this node's replica has stopped; empty while it works.
+    /// The error that stopped this node's replica; empty while it is running.
     #[prost(string, tag = "16")]
     pub failed: ::prost::alloc::string::String,
 }
@@ -330,7 +331,7 @@ pub struct TransferLeaderRequest {
     /// `catalog` or the region's name.
     #[prost(string, tag = "1")]
     pub group: ::prost::alloc::string::String,
-    /// The name of a node that votes in it.
+    /// The name of a voter of the group.
     #[prost(string, tag = "2")]
     pub to: ::prost::alloc::string::String,
     #[prost(bool, tag = "3")]
@@ -338,10 +339,10 @@ pub struct TransferLeaderRequest {
 }
 #[derive(serde::Serialize, Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CollectDebugInfoRequest {}
-/// The next bytes of a file.
+/// The next chunk of a file.
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DebugInfoPart {
-    /// The node that it is from.
+    /// The source node.
     #[prost(string, tag = "1")]
     pub node: ::prost::alloc::string::String,
     /// The file's name.
@@ -349,7 +350,7 @@ pub struct DebugInfoPart {
     pub file: ::prost::alloc::string::String,
     #[prost(bytes = "vec", tag = "3")]
     pub content: ::prost::alloc::vec::Vec<u8>,
-    /// Why there is nothing of this node; then the rest is empty.
+    /// The reason why this node's data is missing. If set, the following fields are empty.
     #[prost(string, tag = "4")]
     pub missing: ::prost::alloc::string::String,
 }
@@ -423,7 +424,7 @@ pub struct EvictWorkerRequest {
 }
 #[derive(serde::Serialize, Clone, PartialEq, ::prost::Message)]
 pub struct EvictWorkerReply {
-    /// As it was before.
+    /// The worker before the eviction.
     #[prost(message, optional, tag = "1")]
     pub worker: ::core::option::Option<Worker>,
     /// False on a dry run.
@@ -436,21 +437,21 @@ pub struct EvictWorkerReply {
 }
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListClosesRequest {
-    /// Only of this worker, or of tunnels of this session; empty: of all.
+    /// Filters by worker, or by the session of a tunnel; empty for all.
     #[prost(string, tag = "1")]
     pub worker_id: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
     pub request_id: ::prost::alloc::string::String,
-    /// Bound on the answer; 0 is 100. Each node remembers its last 1,000, until it stops.
+    /// Maximum number of entries; 0 is 100. Each node keeps its last 1,000 in memory.
     #[prost(uint32, tag = "3")]
     pub limit: u32,
 }
 #[derive(serde::Serialize, Clone, PartialEq, ::prost::Message)]
 pub struct ListClosesReply {
-    /// The newest first.
+    /// Newest first.
     #[prost(message, repeated, tag = "1")]
     pub closes: ::prost::alloc::vec::Vec<Close>,
-    /// The nodes that gave no answer.
+    /// Nodes that did not respond.
     #[prost(string, repeated, tag = "2")]
     pub unheard: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
@@ -459,10 +460,10 @@ pub struct Close {
     /// tunnel, sidecar (its control stream)
     #[prost(string, tag = "1")]
     pub what: ::prost::alloc::string::String,
-    /// Where it ended.
+    /// The node at which it closed.
     #[prost(string, tag = "2")]
     pub node: ::prost::alloc::string::String,
-    /// How long ago, and how long it had lasted.
+    /// The time since it closed, and its duration.
     #[prost(uint64, tag = "3")]
     pub ago_ms: u64,
     #[prost(uint64, tag = "4")]
@@ -477,10 +478,10 @@ pub struct Close {
     /// replaced, sidecar_stopped, second_hello, worker_dead, key_invalid, refused.
     #[prost(string, tag = "7")]
     pub reason: ::prost::alloc::string::String,
-    /// The code of an HTTP/2 GOAWAY, where there was one.
+    /// The HTTP/2 GOAWAY error code, if any.
     #[prost(uint32, optional, tag = "8")]
     pub code: ::core::option::Option<u32>,
-    /// The other side's words, or the error's.
+    /// The peer's message, or the error text.
     #[prost(string, tag = "9")]
     pub text: ::prost::alloc::string::String,
 }
@@ -488,7 +489,7 @@ pub struct Close {
 pub struct ListSessionsRequest {
     #[prost(string, tag = "1")]
     pub region: ::prost::alloc::string::String,
-    /// Bound on the answer; 0 is 1,000.
+    /// Maximum number of sessions; 0 is 1,000.
     #[prost(uint32, tag = "2")]
     pub limit: u32,
     /// Only sessions with this name. Releases up to 0.2.0 ignore it.
@@ -502,10 +503,10 @@ pub struct ListSessionsRequest {
 pub struct ListSessionsReply {
     #[prost(message, repeated, tag = "1")]
     pub sessions: ::prost::alloc::vec::Vec<Session>,
-    /// Whether the limit cut the list.
+    /// Whether the list was truncated at the limit.
     #[prost(bool, tag = "2")]
     pub truncated: bool,
-    /// Set if it did.
+    /// Set if the list was truncated.
     #[prost(string, tag = "3")]
     pub next_page_token: ::prost::alloc::string::String,
 }
@@ -543,7 +544,7 @@ pub struct GetSessionRequest {
     #[prost(string, tag = "1")]
     pub request_id: ::prost::alloc::string::String,
 }
-/// Anything but a UUID is taken as the name of a session.
+/// A value that is not a UUID is treated as a session name.
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ExplainSessionRequest {
     #[prost(string, tag = "1")]
@@ -553,16 +554,16 @@ pub struct ExplainSessionRequest {
 pub struct Explanation {
     #[prost(string, tag = "1")]
     pub request_id: ::prost::alloc::string::String,
-    /// queued, bound, held, ended, refused: no session of this id is known, only calls that named it; unknown
+    /// queued, bound, held, ended, refused (only rejected calls with this id are known), unknown
     #[prost(string, tag = "2")]
     pub state: ::prost::alloc::string::String,
-    /// The answer in words.
+    /// A human-readable summary.
     #[prost(string, tag = "3")]
     pub summary: ::prost::alloc::string::String,
-    /// Why it ended, a label from a closed list.
+    /// The reason why it ended, from a fixed set of labels.
     #[prost(string, tag = "4")]
     pub reason: ::prost::alloc::string::String,
-    /// What is known of the place that it has or had, and of its caller; else empty.
+    /// Its current or last placement, and its caller; empty if unknown.
     #[prost(string, tag = "5")]
     pub region: ::prost::alloc::string::String,
     #[prost(string, tag = "6")]
@@ -577,10 +578,10 @@ pub struct Explanation {
     pub function: ::prost::alloc::string::String,
     #[prost(string, tag = "11")]
     pub version_id: ::prost::alloc::string::String,
-    /// In the order of time.
+    /// In chronological order.
     #[prost(message, repeated, tag = "12")]
     pub happenings: ::prost::alloc::vec::Vec<Happening>,
-    /// Nodes that did not answer: what they know is missing.
+    /// Nodes that did not respond. Their events are missing.
     #[prost(string, repeated, tag = "13")]
     pub unheard: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// The name of the session, if it has one.
@@ -589,10 +590,10 @@ pub struct Explanation {
 }
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Happening {
-    /// Milliseconds since 1970, by the clock of the node that was asked.
+    /// Milliseconds since 1970, by the clock of the responding node.
     #[prost(uint64, tag = "1")]
     pub time_unix_ms: u64,
-    /// Where it happened; empty for what the session's group decided.
+    /// The node that recorded the event; empty for decisions of the session's group.
     #[prost(string, tag = "2")]
     pub node: ::prost::alloc::string::String,
     /// entered, left, tunnel, refused, ended
@@ -601,10 +602,10 @@ pub struct Happening {
     /// The client's IP address.
     #[prost(string, tag = "4")]
     pub client: ::prost::alloc::string::String,
-    /// A label from a closed list.
+    /// One of a fixed set of labels.
     #[prost(string, tag = "5")]
     pub reason: ::prost::alloc::string::String,
-    /// All of it in words.
+    /// A human-readable description.
     #[prost(string, tag = "6")]
     pub text: ::prost::alloc::string::String,
 }
@@ -617,7 +618,7 @@ pub struct EndSessionRequest {
 }
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct EndSessionReply {
-    /// As it was before.
+    /// The session before it was ended.
     #[prost(message, optional, tag = "1")]
     pub session: ::core::option::Option<Session>,
     /// False on a dry run.
@@ -639,16 +640,16 @@ pub struct Tenant {
     pub name: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "3")]
     pub limit: ::core::option::Option<Limit>,
-    /// Sessions in all regions, waiting ones included, as the answering node's replicas have them.
+    /// Sessions in all regions, including queued ones, according to the responding node's replicas.
     #[prost(uint64, tag = "4")]
     pub sessions_now: u64,
-    /// Its calls are refused.
+    /// If true, its calls are rejected.
     #[prost(bool, tag = "5")]
     pub suspended: bool,
 }
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetTenantSuspendedRequest {
-    /// Its name or id.
+    /// The tenant's name or id.
     #[prost(string, tag = "1")]
     pub tenant: ::prost::alloc::string::String,
     #[prost(bool, tag = "2")]
@@ -672,20 +673,20 @@ pub struct DeleteRequest {
     #[prost(bool, tag = "2")]
     pub dry_run: bool,
 }
-/// What is unset is not limited.
+/// Unset fields mean no limit.
 #[derive(serde::Serialize, Clone, Copy, PartialEq, ::prost::Message)]
 pub struct Limit {
-    /// Sessions that may exist at once, waiting ones included.
+    /// Maximum number of concurrent sessions, including queued ones.
     #[prost(uint64, optional, tag = "1")]
     pub sessions_max: ::core::option::Option<u64>,
-    /// New sessions per second, in thousandths.
+    /// New sessions per second, with a precision of 0.001.
     #[prost(double, optional, tag = "2")]
     pub rate: ::core::option::Option<f64>,
-    /// How many may come at once after a pause; set when the rate is.
+    /// Maximum burst of new sessions; set if `rate` is set.
     #[prost(uint64, optional, tag = "3")]
     pub burst: ::core::option::Option<u64>,
 }
-/// What is unset stays as it is.
+/// Unset fields keep their values.
 #[derive(serde::Serialize, Clone, Copy, PartialEq, ::prost::Message)]
 pub struct LimitChange {
     /// 1..=1,000,000,000; 0: no limit.
@@ -694,13 +695,13 @@ pub struct LimitChange {
     /// 0.001..=1,000,000; 0: no limit, and no burst.
     #[prost(double, optional, tag = "2")]
     pub rate: ::core::option::Option<f64>,
-    /// 1..=1,000,000; left out with a first rate: what that gives in a second, rounded up.
+    /// 1..=1,000,000. If omitted when a rate is first set: one second's worth of the rate, rounded up.
     #[prost(uint64, optional, tag = "3")]
     pub burst: ::core::option::Option<u64>,
 }
 #[derive(serde::Serialize, Clone, PartialEq, ::prost::Message)]
 pub struct SetTenantLimitRequest {
-    /// Its name or id.
+    /// The tenant's name or id.
     #[prost(string, tag = "1")]
     pub tenant: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "2")]
@@ -722,23 +723,23 @@ pub struct ListTenantsReply {
     #[prost(string, tag = "2")]
     pub next_page_token: ::prost::alloc::string::String,
 }
-/// Who says that callers act for a tenant: an issuer in its tokens for an audience, or an account.
+/// A source of identities that a tenant trusts: a token issuer with an audience, or an account.
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Trust {
     #[prost(string, tag = "1")]
     pub tenant_id: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
     pub tenant_name: ::prost::alloc::string::String,
-    /// The `iss` of its tokens, which is also the URL below which it is asked for its keys.
+    /// The `iss` claim of its tokens. Also the base URL for key discovery.
     #[prost(string, tag = "3")]
     pub issuer: ::prost::alloc::string::String,
-    /// What they have in `aud`.
+    /// The `aud` claim of its tokens.
     #[prost(string, tag = "4")]
     pub audience: ::prost::alloc::string::String,
-    /// An account id of the authority that nodes ask.
+    /// An account id at the external authority.
     #[prost(string, tag = "5")]
     pub account: ::prost::alloc::string::String,
-    /// Why the answering node gets no keys from an issuer that was just trusted.
+    /// The error, if the responding node cannot fetch the keys of a newly trusted issuer.
     #[prost(string, tag = "6")]
     pub problem: ::prost::alloc::string::String,
     /// As in TrustRestrictions.
@@ -751,7 +752,7 @@ pub struct Trust {
     /// The source of the issuer's signing keys: `discovery`, `file`, or a URL; empty for an account.
     #[prost(string, tag = "10")]
     pub keys: ::prost::alloc::string::String,
-    /// Set if strangers can obtain tokens that this trust accepts.
+    /// Set if third parties can obtain tokens that this trust accepts.
     #[prost(string, tag = "11")]
     pub warning: ::prost::alloc::string::String,
 }
@@ -769,10 +770,10 @@ pub struct TrustRestrictions {
 }
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetTrustRequest {
-    /// Its name or id.
+    /// The tenant's name or id.
     #[prost(string, tag = "1")]
     pub tenant: ::prost::alloc::string::String,
-    /// An issuer and an audience, or an account alone.
+    /// Either an issuer and an audience, or only an account.
     #[prost(string, tag = "2")]
     pub issuer: ::prost::alloc::string::String,
     #[prost(string, tag = "3")]
@@ -815,10 +816,10 @@ pub struct CreateKeyRequest {
     /// Required for client and worker keys.
     #[prost(string, tag = "2")]
     pub tenant_id: ::prost::alloc::string::String,
-    /// Who the key is, for workers that read `nvcf-sub` and for the pin.
+    /// The key's holder. Workers receive it as `nvcf-sub`, and sessions are pinned by it.
     #[prost(string, tag = "3")]
     pub subject: ::prost::alloc::string::String,
-    /// Function ids that a client key may invoke; none: all that the tenant may call.
+    /// Function ids that a client key may invoke; empty: all that the tenant may call.
     #[prost(string, repeated, tag = "4")]
     pub function_ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// The version that a worker key covers; required for worker keys.
@@ -827,7 +828,7 @@ pub struct CreateKeyRequest {
     /// Seconds since 1970; 0: never.
     #[prost(uint64, tag = "6")]
     pub expires_unix: u64,
-    /// All calls with this client key that name no session share one at a time, for each function and version that they name.
+    /// Calls with this client key that name no session share one session at a time, per function and version.
     #[prost(bool, tag = "7")]
     pub one_session: bool,
     /// This client key may mint session tokens. Needs format 7.
@@ -854,13 +855,13 @@ pub struct Key {
     pub revoked: bool,
     #[prost(bool, tag = "9")]
     pub one_session: bool,
-    /// Seconds since 1970; 0: by a build before 0.2.0.
+    /// Seconds since 1970; 0 if created before 0.2.0.
     #[prost(uint64, tag = "10")]
     pub created_unix: u64,
-    /// Its last use, to the hour; 0: none since 0.2.0.
+    /// The time of its last use, with a precision of one hour; 0 if unused since 0.2.0.
     #[prost(uint64, tag = "11")]
     pub used_unix: u64,
-    /// Who created it: whom that one's key was made for, or the actor in the audit trail.
+    /// The subject of the key that created it, or the actor in the audit log.
     #[prost(string, tag = "12")]
     pub created_by: ::prost::alloc::string::String,
     /// The name of its tenant.
@@ -899,7 +900,7 @@ pub struct RevokeKeyRequest {
 }
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CreateLinkRequest {
-    /// Its name or id.
+    /// The function's name or id.
     #[prost(string, tag = "1")]
     pub function: ::prost::alloc::string::String,
     /// Workers receive it as `nvcf-sub`. Empty: a random one, so that no other link reaches the same sessions.
@@ -911,7 +912,7 @@ pub struct CreateLinkRequest {
 }
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Link {
-    /// It contains the token.
+    /// The link, including the token.
     #[prost(string, tag = "1")]
     pub url: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
@@ -948,13 +949,13 @@ pub struct Function {
     pub tenant_id: ::prost::alloc::string::String,
     #[prost(string, tag = "3")]
     pub name: ::prost::alloc::string::String,
-    /// None: each call that names no version goes to the first one with a free slot.
+    /// If empty, a call that names no version goes to the first version with a free slot.
     #[prost(message, repeated, tag = "4")]
     pub weights: ::prost::alloc::vec::Vec<Weight>,
     /// The ids of the other tenants whose keys may call it.
     #[prost(string, repeated, tag = "5")]
     pub shared_with: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Further names by which calls find it.
+    /// Additional names that calls can use.
     #[prost(string, repeated, tag = "6")]
     pub aliases: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
@@ -982,7 +983,7 @@ pub struct Weight {
 pub struct SetWeightsRequest {
     #[prost(string, tag = "1")]
     pub function_id: ::prost::alloc::string::String,
-    /// A version that is not named has 0; none: no weights.
+    /// Omitted versions get weight 0. An empty list removes all weights.
     #[prost(message, repeated, tag = "2")]
     pub weights: ::prost::alloc::vec::Vec<Weight>,
     #[prost(bool, tag = "3")]
@@ -1000,7 +1001,7 @@ pub struct SetShareRequest {
     #[prost(bool, tag = "4")]
     pub dry_run: bool,
 }
-/// With a tenant: those that its keys may call, its own and those that are shared with it.
+/// If a tenant is given, lists the functions that it owns or that are shared with it.
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListFunctionsRequest {
     #[prost(string, tag = "1")]
@@ -1039,28 +1040,28 @@ pub struct VersionPolicy {
     pub window_ms: ::core::option::Option<u64>,
     #[prost(uint64, optional, tag = "3")]
     pub window_max_ms: ::core::option::Option<u64>,
-    /// A connection without an open call of the session for so long counts as gone; unset: 30,000.
+    /// Idle timeout: a connection without an open call leaves the session after this time; unset: 30,000.
     #[prost(uint64, optional, tag = "4")]
     pub idle_ms: ::core::option::Option<u64>,
-    /// How long an open may wait for a worker; unset: 30,000.
+    /// How long a new session may wait for a worker; unset: 30,000.
     #[prost(uint64, optional, tag = "5")]
     pub wait_ms: ::core::option::Option<u64>,
-    /// Whether `authorization`, the cookie and the protocol items reach the worker.
+    /// Whether `authorization`, the cookie and credentials in WebSocket subprotocols are forwarded to the worker.
     #[prost(bool, tag = "6")]
     pub forward_credentials: bool,
     /// `connection` (default) or `never`.
     #[prost(string, tag = "7")]
     pub pin: ::prost::alloc::string::String,
-    /// How long a session keeps its slot after its client has left in good order, milliseconds; unset: 0. After that the
-    /// session lives on until somebody waits for the slot.
+    /// How long a session keeps its slot after its client disconnects cleanly, in milliseconds; unset: 0. After that, it
+    /// is preempted if another call needs the slot.
     #[prost(uint64, optional, tag = "8")]
     pub protect_ms: ::core::option::Option<u64>,
-    /// The workers keep nothing between calls: each call goes to a free one, and slots are calls under way. Windows, idle time,
-    /// protection and `pin` don't go with it.
+    /// The workers keep no state between calls: each call goes to a free worker, and a slot is one call in flight.
+    /// Incompatible with windows, the idle timeout, protection and `pin`.
     #[prost(bool, tag = "9")]
     pub stateless: bool,
-    /// Of stateless versions: calls with the same value of a request header meet the same worker while it has a free slot.
-    /// `header:NAME` says which header; empty: `header:x-pontoon-affinity`.
+    /// For stateless versions: calls with the same value of a request header are routed to the same worker while it has a
+    /// free slot. `header:NAME` selects the header; empty: `header:x-pontoon-affinity`.
     #[prost(string, tag = "10")]
     pub affinity: ::prost::alloc::string::String,
     /// Only the caller that opened a session may resume or end it. Releases up to 0.2.0 ignore this field: send it only if
@@ -1071,14 +1072,15 @@ pub struct VersionPolicy {
     /// format 7, like `private`.
     #[prost(uint64, optional, tag = "12")]
     pub grace_ms: ::core::option::Option<u64>,
-    /// `openai`: requests under /v1/ find the function by their `model`. Implies `stateless`. Needs format 7, like the fields below.
+    /// `openai`: requests under /v1/ are routed by their `model`. Implies `stateless`. Needs format 7, like the fields
+    /// below.
     #[prost(string, tag = "13")]
     pub api: ::prost::alloc::string::String,
     /// The header in which workers issue session ids of their own, such as `mcp-session-id`. `protect_ms` and `window_ms` then
     /// default to 30 minutes.
     #[prost(string, tag = "14")]
     pub session_header: ::prost::alloc::string::String,
-    /// The part of a request that has the name of its session: `query:NAME` or `header:NAME`.
+    /// The part of a request that contains the session name: `query:NAME` or `header:NAME`.
     #[prost(string, tag = "15")]
     pub session_key: ::prost::alloc::string::String,
     /// `spread` (default): new sessions and calls go to the least busy worker. `pack`: to the busiest one with a free slot.
@@ -1101,17 +1103,17 @@ pub struct Version {
     /// As in Tenant.
     #[prost(uint64, tag = "6")]
     pub sessions_now: u64,
-    /// Set where its function has weights.
+    /// Set if its function has weights.
     #[prost(uint32, optional, tag = "7")]
     pub weight: ::core::option::Option<u32>,
-    /// Where its new sessions may live: any, home (the region of the node that the call came to), only
-    /// (the ones listed).
+    /// The regions for its new sessions: any, home (the region of the node that received the call), only (those in
+    /// `regions`).
     #[prost(string, tag = "8")]
     pub spill: ::prost::alloc::string::String,
     /// With `only`: the names of the regions, in the order in which they are tried.
     #[prost(string, repeated, tag = "9")]
     pub regions: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Calls that wait for a slot, in all regions.
+    /// Calls waiting for a slot, in all regions.
     #[prost(uint64, tag = "10")]
     pub waiting: u64,
     /// Empty if it has none.
@@ -1148,7 +1150,7 @@ pub struct SetVersionRegionsRequest {
     /// As in Version.
     #[prost(string, tag = "2")]
     pub spill: ::prost::alloc::string::String,
-    /// Names; with `only`, and with nothing else.
+    /// Region names; allowed only if `spill` is `only`.
     #[prost(string, repeated, tag = "3")]
     pub regions: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(bool, tag = "4")]
@@ -1210,20 +1212,20 @@ pub struct SetVersionStateRequest {
 }
 #[derive(serde::Serialize, Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ExportCatalogRequest {
-    /// Where the catalog has no quorum: as the answering node's replica has it. The file says so.
+    /// If the catalog has no quorum, export the responding node's replica. The file is marked as stale.
     #[prost(bool, tag = "1")]
     pub stale: bool,
 }
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ExportCatalogPart {
-    /// The next bytes of the file.
+    /// The next chunk of the file.
     #[prost(bytes = "vec", tag = "1")]
     pub file: ::prost::alloc::vec::Vec<u8>,
     /// Only in the last part.
     #[prost(message, optional, tag = "2")]
     pub summary: ::core::option::Option<CatalogSummary>,
 }
-/// How many records there are of each kind.
+/// The number of records of each kind.
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CatalogSummary {
     #[prost(uint64, tag = "1")]
@@ -1234,7 +1236,7 @@ pub struct CatalogSummary {
     pub versions: u64,
     #[prost(uint64, tag = "4")]
     pub keys: u64,
-    /// When it was exported, as 2026-12-20T23:45:00Z.
+    /// The time of the export, such as 2026-12-20T23:45:00Z.
     #[prost(string, tag = "5")]
     pub time: ::prost::alloc::string::String,
     /// Whether it was exported without a quorum: the last changes may be missing.
@@ -1243,16 +1245,16 @@ pub struct CatalogSummary {
 }
 #[derive(serde::Serialize, Clone, PartialEq, ::prost::Message)]
 pub struct ImportCatalogPart {
-    /// The next bytes of the file.
+    /// The next chunk of the file.
     #[prost(bytes = "vec", tag = "1")]
     pub file: ::prost::alloc::vec::Vec<u8>,
-    /// What follows counts in the first part.
+    /// This and the following fields are read from the first part.
     #[prost(bool, tag = "2")]
     pub dry_run: bool,
     #[prost(message, repeated, tag = "3")]
     pub regions: ::prost::alloc::vec::Vec<RegionName>,
 }
-/// A region that has another name in this cluster.
+/// Maps a region of the export to a region of this cluster.
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RegionName {
     #[prost(string, tag = "1")]
@@ -1262,25 +1264,25 @@ pub struct RegionName {
 }
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ImportCatalogReply {
-    /// What conflicts, and what to do about it; nothing was changed then.
+    /// The conflicts, each with a suggested fix. If there are any, nothing was changed.
     #[prost(string, repeated, tag = "1")]
     pub conflicts: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Number of further conflicts.
+    /// Number of additional conflicts.
     #[prost(uint64, tag = "2")]
     pub more_conflicts: u64,
-    /// What the file added; on a dry run, what it would add.
+    /// The records that were added; on a dry run, those that would be added.
     #[prost(message, optional, tag = "3")]
     pub added: ::core::option::Option<CatalogSummary>,
-    /// Number of keys that this cluster had, and that were revoked because they are in the file.
+    /// The number of existing keys that were revoked because they are revoked in the file.
     #[prost(uint64, tag = "4")]
     pub revoked: u64,
-    /// There was no time for all of it: send the same again, and it goes on.
+    /// The request timed out between two steps: send the same file again to continue.
     #[prost(bool, tag = "5")]
     pub unfinished: bool,
 }
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ApplyCatalogPart {
-    /// The next bytes of the file, in UTF-8; at most 32 MiB in all.
+    /// The next chunk of the file, in UTF-8; at most 32 MiB in total.
     #[prost(bytes = "vec", tag = "1")]
     pub file: ::prost::alloc::vec::Vec<u8>,
     /// This and the next field are read from the first part.
@@ -1298,7 +1300,7 @@ pub struct ApplyCatalogReply {
     /// The first 10,000 changes; on a dry run, those that would be made.
     #[prost(message, repeated, tag = "2")]
     pub changes: ::prost::alloc::vec::Vec<Change>,
-    /// The number of further changes.
+    /// The number of additional changes.
     #[prost(uint64, tag = "3")]
     pub more_changes: u64,
     /// The number of records that `prune` would remove.
@@ -1310,10 +1312,10 @@ pub struct ApplyCatalogReply {
 }
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FileError {
-    /// From 1.
+    /// Starts at 1.
     #[prost(uint32, tag = "1")]
     pub line: u32,
-    /// As in `tenants.acme.functions.llm.aliases`; empty for a syntax error.
+    /// For example, `tenants.acme.functions.llm.aliases`; empty for a syntax error.
     #[prost(string, tag = "2")]
     pub key: ::prost::alloc::string::String,
     #[prost(string, tag = "3")]
@@ -1327,7 +1329,7 @@ pub struct Change {
     /// tenant, function, version, key, trust
     #[prost(string, tag = "2")]
     pub kind: ::prost::alloc::string::String,
-    /// As in `acme/llm/v1`.
+    /// For example, `acme/llm/v1`.
     #[prost(string, tag = "3")]
     pub name: ::prost::alloc::string::String,
     #[prost(message, repeated, tag = "4")]
@@ -1351,7 +1353,7 @@ pub struct ShowCatalogRequest {
 }
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ShowCatalogPart {
-    /// The next bytes of the file.
+    /// The next chunk of the file.
     #[prost(bytes = "vec", tag = "1")]
     pub file: ::prost::alloc::vec::Vec<u8>,
 }
