@@ -9,12 +9,12 @@ variable "regions" {
 }
 
 variable "survive" {
-  description = "What groups outlive: \"region\", where there are three, or \"zone\"."
+  description = "The failure that groups tolerate: \"region\", where there are three, or \"zone\"."
   type        = string
 }
 
 variable "running" {
-  description = "How many nodes run in each region now, to have a change refused that takes away too many."
+  description = "How many nodes run in each region now, so that a change that removes too many is rejected."
   type        = map(number)
   default     = {}
 }

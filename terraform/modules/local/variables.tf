@@ -50,7 +50,7 @@ variable "folder" {
 
   validation {
     condition     = startswith(var.folder, "/") && !strcontains(var.folder, "\n")
-    error_message = "folder is an absolute path, not \"${var.folder}\"."
+    error_message = "folder must be an absolute path, not \"${var.folder}\"."
   }
 }
 
@@ -77,12 +77,12 @@ variable "lost" {
       length([for name in var.lost : name if try(var.regions[name].nodes, 0) > 0]) == 1 && var.cluster.survive == "region" &&
       length([for region in values(var.regions) : region if region.nodes > 0]) >= 3
     )
-    error_message = "The loss of ${join(" and ", var.lost)} would lose the quorum: what groups outlive is one region of three or more, with survive = \"region\"."
+    error_message = "The loss of ${join(" and ", var.lost)} would lose the quorum: groups tolerate the loss of one region of three or more, with survive = \"region\"."
   }
 }
 
 variable "tls" {
-  description = "Whether nodes, sidecars and operators talk TLS, with certificates of a CA that is made in the folder."
+  description = "Whether nodes, sidecars and operators use TLS, with certificates from a CA that is created in the directory."
   type        = bool
   default     = true
   nullable    = false

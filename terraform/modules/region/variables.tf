@@ -179,7 +179,7 @@ variable "secrets" {
 }
 
 variable "deletion_protection" {
-  description = "Whether load balancers refuse to be deleted. Set it to false and apply before a region, or the one for DNS, is taken away."
+  description = "Whether load balancers have deletion protection. Set it to false and apply before a region, or the one for DNS, is removed."
   type        = bool
   default     = true
   nullable    = false

@@ -1,5 +1,5 @@
 variable "cluster" {
-  description = "The cluster's name and what its groups outlive, from modules/topology."
+  description = "The cluster's name and the failure that its groups tolerate, from modules/topology."
   type        = object({ name = string, survive = string })
   nullable    = false
 }

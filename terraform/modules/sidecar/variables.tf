@@ -25,7 +25,7 @@ variable "region" {
 }
 
 variable "known_regions" {
-  description = "The cluster's regions, to refuse a misspelled one; null: not checked."
+  description = "The cluster's regions, to reject a misspelled one; null: not checked."
   type        = set(string)
   default     = null
 }

@@ -1,5 +1,5 @@
 variable "cluster" {
-  description = "The cluster's name, which certificates carry, and what its groups outlive: the loss of any region, or only of nodes and zones at home."
+  description = "The cluster's name, which certificates carry, and the failure that its groups tolerate: the loss of any region, or only of nodes and zones at home."
   type = object({
     name    = string
     survive = optional(string, "region")
@@ -17,7 +17,7 @@ variable "cluster" {
 }
 
 variable "regions" {
-  description = "The regions by name. A node's place follows from its number, so zones are fixed once a region has nodes. subnets are ranges by zone where a network exists already. founding_nodes is how many of them were among the first members, null for all and 0 for a region that was added later; it never changes afterwards."
+  description = "The regions by name. A node's place follows from its number, so zones are fixed once a region has nodes. subnets are ranges by zone where a network exists already. founding_nodes is how many of them were initial members, null for all and 0 for a region that was added later; it never changes afterwards."
   type = map(object({
     cidr           = string
     zones          = list(string)
@@ -56,7 +56,7 @@ variable "regions" {
   }
   validation {
     condition     = sum(concat([0], [for region in values(var.regions) : region.founding_nodes == null ? region.nodes : region.founding_nodes])) > 0
-    error_message = "No region has a founding node: somebody must found the cluster. Only a region that was added later has founding_nodes = 0."
+    error_message = "No region has a founding node: the cluster needs initial members. Only a region that was added later has founding_nodes = 0."
   }
   validation {
     condition     = alltrue([for region in values(var.regions) : can(cidrhost(region.cidr, 0)) && can(regex("^[0-9.]+/(1[6-9]|2[0-2])$", region.cidr))])
@@ -96,17 +96,17 @@ variable "regions" {
     condition = alltrue([
       for region in values(var.regions) : var.cluster.survive == "region" && length(var.regions) >= 3 || region.nodes == 0 || region.nodes >= 5 || region.nodes % 2 == 1
     ])
-    error_message = "An even number of voters outlives no more losses than one fewer: where voters stay at home (survive = \"zone\", or fewer than three regions) a region has 1, 3 or at least 5 nodes. ${join(", ", [for name, region in var.regions : "${name} has ${region.nodes}" if contains([2, 4], region.nodes)])}."
+    error_message = "An even number of voters tolerates no more failures than one fewer: where voters stay at home (survive = \"zone\", or fewer than three regions) a region has 1, 3 or at least 5 nodes. ${join(", ", [for name, region in var.regions : "${name} has ${region.nodes}" if contains([2, 4], region.nodes)])}."
   }
   validation {
     # A node that starts with an empty folder takes its place in the list only when more than half of the others vouch for it: with two nodes that is "all others", for ever.
     condition     = sum(concat([0], [for region in values(var.regions) : region.founding_nodes == null ? region.nodes : region.founding_nodes])) != 2
-    error_message = "Two founding nodes are an even number of voters, and outlive the loss of neither: found the cluster with one, or with three."
+    error_message = "Two founding nodes are an even number of voters, and tolerate no failure: start the cluster with one, or with three."
   }
 }
 
 variable "running" {
-  description = "How many nodes run in each region now, as `pontoon node list` says, to have a change refused that takes away more than the groups outlive. Empty: unknown, not checked."
+  description = "How many nodes run in each region now, as `pontoon node list` says, so that a change that removes more than the groups tolerate is rejected. Empty: unknown, not checked."
   type        = map(number)
   default     = {}
   nullable    = false
@@ -122,12 +122,12 @@ variable "running" {
       sum([for name in scope : max(var.running[name] - try(var.regions[name].nodes, 0), 0)]) <=
       max(0, floor((min(5, sum([for name in scope : var.running[name]]) - (sum([for name in scope : var.running[name]]) + 1) % 2) - 1) / 2))
     ])
-    error_message = "This change takes away more nodes at once than the groups outlive: ${join(", ", [for name, n in var.running : "${name} from ${n} to ${try(var.regions[name].nodes, 0)}" if n > try(var.regions[name].nodes, 0)])}. Take them away in steps, and wait between them until `pontoon group list` shows a failure tolerance again."
+    error_message = "This change removes more nodes in one step than the groups tolerate: ${join(", ", [for name, n in var.running : "${name} from ${n} to ${try(var.regions[name].nodes, 0)}" if n > try(var.regions[name].nodes, 0)])}. Remove them in steps, and wait between them until `pontoon group list` shows a failure tolerance again."
   }
 }
 
 variable "ports" {
-  description = "The port of each listener, the same on every node. dns is for the nodes' own DNS answers, where they are switched on."
+  description = "The port of each listener, the same on every node. dns is for the nodes' own DNS service, if it is enabled."
   type = object({
     client     = optional(number, 10081)
     client_tls = optional(number, 10443)
