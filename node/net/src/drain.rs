@@ -6,6 +6,7 @@
 //!    └─────────────an operator────────────┴────────────────────┴────────────────────────────────────┘
 //! ```
 
+use crate::on_wake::OnWake;
 use pontoon_proto::peer::NodeState;
 use std::fmt;
 use std::sync::Arc;
@@ -71,6 +72,12 @@ impl Draining {
     /// Waits for this stage or a later one. Also returns when the [`Drain`] was dropped.
     pub async fn reached(&mut self, stage: Stage) {
         let _or_gone = self.0.wait_for(|now| *now >= stage).await;
+    }
+
+    /// As [`Self::reached`], for a hot task that polls the same future for a long time.
+    pub fn at(&self, stage: Stage) -> OnWake<dyn Future<Output = ()> + Send> {
+        let mut draining = self.clone();
+        OnWake::boxed(Box::pin(async move { draining.reached(stage).await }))
     }
 
     /// Waits until the process serves again; false when the [`Drain`] was dropped.

@@ -10,6 +10,8 @@
 //! open files. [`grpc`], [`http1`] and [`websocket`] run their protocols over connections that are already open. [`link`]
 //! carries resumable tunnels, and [`budget`] limits the memory of windows. A [`worker_token`] has what a sidecar needs to attach.
 //!
+//! [`on_wake`] makes the rare branches of a hot task cheap.
+//!
 //! In a simulated [`host`], time, randomness, tasks, TCP sockets and signals are the simulation's.
 
 pub mod budget;
@@ -27,6 +29,7 @@ pub mod link;
 pub mod log;
 pub mod messages;
 pub mod metrics;
+pub mod on_wake;
 pub mod outside;
 pub mod ports;
 pub mod random;

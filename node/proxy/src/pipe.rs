@@ -207,8 +207,10 @@ impl Body for Reader {
     ) -> Poll<Option<Result<Frame<Bytes>, Aborted>>> {
         let mut state = self.0.lock();
         if let Some(chunk) = state.chunks.pop_front() {
+            // A writer that only watches for the reader's end is not woken for each chunk.
+            let was_full = state.len >= ROOM;
             state.len -= chunk.len();
-            let writer = state.writer.take();
+            let writer = state.writer.take_if(|_| was_full);
             drop(state);
             wake(writer);
             return Poll::Ready(Some(Ok(Frame::data(chunk))));

@@ -25,6 +25,7 @@ use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use pontoon_net::clock;
 use pontoon_net::drain::{Draining, Stage};
+use pontoon_net::on_wake::OnWake;
 use pontoon_net::tasks::{self, Kind};
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -70,7 +71,7 @@ pub(super) async fn serve<J: SessionService>(
         .auto_date_header(false);
     let serving = builder.serve_connection(TokioIo::new(io), service);
     let serving = Box::pin(serving.with_upgrades());
-    let (result, going) = match run(serving, &connection, &signals, &mut draining, limits).await {
+    let (result, going) = match run(serving, &connection, &signals, &draining, limits).await {
         Ran::Over(result, going) => (result, going),
         Ran::Cut(reason) => return reason,
     };
@@ -110,7 +111,7 @@ async fn run<J: SessionService>(
     mut serving: Pin<Box<http1::UpgradeableConnection<TokioIo<Stream>, Calls<J>>>>,
     connection: &Connection<J::Handle>,
     signals: &Signals,
-    draining: &mut Draining,
+    draining: &Draining,
     limits: Limits,
 ) -> Ran {
     let heard = &signals.heard;
@@ -119,6 +120,7 @@ async fn run<J: SessionService>(
     let mut ends = None;
     let mut head_since = None;
     let mut sweep = clock::now();
+    let mut drained = draining.at(Stage::Draining);
     loop {
         let now = clock::now();
         let (calls, idle_since) = connection.idle();
@@ -158,10 +160,14 @@ async fn run<J: SessionService>(
             // The end of a call wakes nobody.
             None => ends.unwrap_or(now + limits.idle.min(patience)),
         };
-        let next_stage = match going {
-            Some(CloseReason::Drained) => Stage::Stopped,
-            _ => Stage::Draining,
-        };
+        let other = OnWake::new(async move {
+            tokio::select! {
+                biased;
+                () = signals.interim.news.notified() => Wake::Check,
+                () = connection.sweep_soon.notified() => Wake::Sweep,
+                () = tokio::time::sleep_until(due.min(sweep)) => Wake::Check,
+            }
+        });
         let expected = head_since.is_some();
         let turn = poll_fn(|task| {
             if let Poll::Ready(result) = serving.as_mut().poll(task) {
@@ -181,24 +187,33 @@ async fn run<J: SessionService>(
         });
         tokio::select! {
             biased;
-            () = draining.reached(next_stage), if ends.is_none() => {
-                if next_stage == Stage::Stopped {
+            () = &mut drained, if ends.is_none() => {
+                if going == Some(CloseReason::Drained) {
                     ends = Some(clock::now() + LAST_CALLS);
                     continue;
                 }
                 // Answers say `connection: close` from here on.
                 serving.as_mut().graceful_shutdown();
                 going = Some(CloseReason::Drained);
+                drained = draining.at(Stage::Stopped);
             }
             turn = turn => if let Some(result) = turn {
                 signals.cut.store(result.is_err(), Ordering::Relaxed);
                 return Ran::Over(result, going);
             },
-            () = signals.interim.news.notified() => {}
-            () = connection.sweep_soon.notified() => sweep = clock::now(),
-            () = tokio::time::sleep_until(due.min(sweep)) => {}
+            wake = other => if let Wake::Sweep = wake {
+                sweep = clock::now();
+            },
         }
     }
+}
+
+/// The reason, other than I/O and a drain, for which a connection's task has woken.
+enum Wake {
+    /// A timeout or a signal may need handling.
+    Check,
+    /// The connection's sessions are to be swept.
+    Sweep,
 }
 
 /// Makes calls of a connection's requests.

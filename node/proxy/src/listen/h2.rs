@@ -19,6 +19,7 @@ use h2::{Ping, PingPong, Reason, server};
 use pontoon_net::clock;
 use pontoon_net::drain::{Draining, Stage};
 use pontoon_net::http2;
+use pontoon_net::on_wake::OnWake;
 use pontoon_net::tasks::{self, Kind};
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -90,7 +91,7 @@ async fn run<J: SessionService>(
     connection: &Arc<Connection<J::Handle>>,
     mut h2: Box<Http2>,
     alarm: &Alarm,
-    mut draining: Draining,
+    draining: Draining,
     limits: Limits,
 ) -> CloseReason {
     let mut pings = h2.ping_pong();
@@ -111,6 +112,7 @@ async fn run<J: SessionService>(
     let mut coalescer = Coalescer::default();
     let timer = tokio::time::sleep_until(now);
     tokio::pin!(timer);
+    let (mut drained, mut raised) = (draining.at(Stage::Draining), OnWake::new(alarm.raised()));
     loop {
         let now = clock::now();
         let (calls, idle_since) = connection.idle();
@@ -153,23 +155,18 @@ async fn run<J: SessionService>(
         if timer.deadline() != due || timer.is_elapsed() {
             timer.as_mut().reset(due);
         }
-        let next_stage = if going == Some(CloseReason::Drained) {
-            Stage::Stopped
-        } else {
-            Stage::Draining
-        };
-
         tokio::select! {
             biased;
-            () = draining.reached(next_stage), if ends.is_none() => {
-                if next_stage == Stage::Stopped {
+            () = &mut drained, if ends.is_none() => {
+                if going == Some(CloseReason::Drained) {
                     ends = Some(clock::now() + LAST_CALLS);
                     continue;
                 }
                 h2.graceful_shutdown();
                 going = Some(CloseReason::Drained);
+                drained = draining.at(Stage::Stopped);
             }
-            violation = alarm.raised() => {
+            violation = &mut raised => {
                 cut(h2, Reason::ENHANCE_YOUR_CALM).await;
                 return match violation {
                     Violation::Flood => CloseReason::Flood,

@@ -8,6 +8,7 @@ use super::heartbeat::{self, Heartbeat};
 use super::hello::{AcceptedHello, Rejection, attach_result};
 use super::key_watch::KeyWatch;
 use super::sidecars::{Registration, Report, Sender, end_session, try_send};
+use pontoon_raft::wakes;
 
 use super::{WorkerPort, propose};
 use crate::timeouts;
@@ -254,48 +255,48 @@ impl<'a> Control<'a> {
         port.close_links(self.hello.worker);
         loop {
             tokio::select! {
-                            () = port.stop.cancelled() => return Ok(StreamEnd::NodeStopping),
-                            () = self.sender.closed() => return Ok(StreamEnd::SidecarClosed),
-                            () = replaced.cancelled() => return Ok(StreamEnd::Replaced),
-                            () = silence.expired() => return Ok(StreamEnd::Silent),
-                            received = inbound.message() => match received {
-                                Ok(Some(received)) => {
-                                    (self.received, silence) = (clock::now(), self.silence_timer());
-                                    if let Some(end) = received.message.and_then(|message| self.handle(message)) {
-                                        return Ok(end);
-                                    }
-                                }
-                                Ok(None) => return Ok(StreamEnd::SidecarClosed),
-                                Err(_) => return Ok(StreamEnd::Broken),
-                            },
-                            Ok(()) = boots.changed() => {
-                                port.tickets.set_boot(*boots.borrow_and_update());
-                                attaching = Some(self.propose_attach());
-                            }
-                            Some(attached) = OptionFuture::from(attaching.as_mut()) => {
-                                attaching = None;
-                                match attached {
-                                    Err((Reason::Unavailable, _)) => check.reset_after(ATTACH_RETRY_DELAY),
-                                    attached => attached?,
-                                }
-                            }
-                            _ = ping.tick() => self.send_ping(),
-                            _ = sync.tick() => {
-                                if self.key.check(&port.directories, port.at().node, &self.hello) {
-                                    return Ok(StreamEnd::KeyInvalid);
-                                }
-                                self.sync_status();
-                                self.sync_slots();
-            self.sync_contact();
-                                port.keep_links(self.hello.worker, self.hello.idle_links);
-                            }
-                            _ = check.tick() => {
-                                self.send_nodes();
-                                if attaching.is_none() && !self.is_in_replica() {
-                                    attaching = Some(self.propose_attach());
-                                }
-                            }
+                () = port.stop.cancelled() => return Ok(StreamEnd::NodeStopping),
+                () = self.sender.closed() => return Ok(StreamEnd::SidecarClosed),
+                () = replaced.cancelled() => return Ok(StreamEnd::Replaced),
+                () = silence.expired() => return Ok(StreamEnd::Silent),
+                received = inbound.message() => match received {
+                    Ok(Some(received)) => {
+                        (self.received, silence) = (clock::now(), self.silence_timer());
+                        if let Some(end) = received.message.and_then(|message| self.handle(message)) {
+                            return Ok(end);
                         }
+                    }
+                    Ok(None) => return Ok(StreamEnd::SidecarClosed),
+                    Err(_) => return Ok(StreamEnd::Broken),
+                },
+                Ok(()) = boots.changed() => {
+                    port.tickets.set_boot(*boots.borrow_and_update());
+                    attaching = Some(self.propose_attach());
+                }
+                Some(attached) = OptionFuture::from(attaching.as_mut()) => {
+                    attaching = None;
+                    match attached {
+                        Err((Reason::Unavailable, _)) => check.reset_after(ATTACH_RETRY_DELAY),
+                        attached => attached?,
+                    }
+                }
+                _ = ping.tick() => self.send_ping(),
+                _ = sync.tick() => {
+                    if self.key.check(&port.directories, port.at().node, &self.hello) {
+                        return Ok(StreamEnd::KeyInvalid);
+                    }
+                    self.sync_status();
+                    self.sync_slots();
+                    self.sync_contact();
+                    port.keep_links(self.hello.worker, self.hello.idle_links);
+                }
+                _ = check.tick() => {
+                    self.send_nodes();
+                    if attaching.is_none() && !self.is_in_replica() {
+                        attaching = Some(self.propose_attach());
+                    }
+                }
+            }
         }
     }
 
@@ -592,8 +593,9 @@ impl<'a> Control<'a> {
     }
 }
 
+/// Starts at a common moment, so that one wake-up of the node serves several of its sidecars.
 fn ticker(period: Duration) -> tokio::time::Interval {
-    let mut ticker = interval_at(clock::now() + period, period);
-    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut ticker = interval_at(wakes::next(period), period);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Skip);
     ticker
 }

@@ -27,6 +27,7 @@ use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use pontoon_net::clock;
 use pontoon_net::http2::{CONNECTION_WINDOW, FRAME_MAX, STREAM_WINDOW};
+use pontoon_net::on_wake::OnWake;
 use pontoon_proto::connect::Speaks;
 use std::future::poll_fn;
 use std::pin::pin;
@@ -160,9 +161,10 @@ impl Driver {
         let mut pings = connection.ping_pong();
         let mut watched = false;
         let mut look = pin!(tokio::time::sleep(LOOK_IDLE));
+        let mut closed = OnWake::new(state.close.cancelled());
         let ended = loop {
             tokio::select! {
-                () = state.close.cancelled() => break None,
+                () = &mut closed => break None,
                 step = poll_fn(|cx| match connection.poll_unpin(cx) {
                     Poll::Ready(result) => Poll::Ready(Step::Ended(result)),
                     Poll::Pending if !watched && state.is_active() => Poll::Ready(Step::Watch),
@@ -218,7 +220,7 @@ impl Driver {
         if let Some(result) = ended {
             record(state, result, self.sender.strong_count() == 0);
         }
-        drop(connection);
+        drop((connection, closed));
         self.closed()
     }
 
@@ -239,10 +241,10 @@ impl Driver {
                 self.retire();
             }
         };
+        let closed = OnWake::new(state.close.run_until_cancelled(retires));
         let ended = tokio::select! {
-            () = state.close.cancelled() => None,
+            _ = closed => None,
             result = connection => Some(result),
-            () = retires => None,
         };
         let released = self.sender.strong_count() == 0 && !state.meter.is_finished();
         match ended {

@@ -2,6 +2,7 @@
 
 use crate::burst::Burst;
 use crate::prefixed::ByteStream;
+use pontoon_net::on_wake::OnWake;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -40,7 +41,7 @@ pub(super) struct Metered {
     burst: Burst,
     meter: Arc<Meter>,
     /// Breaks the stream from outside, whoever holds it by then.
-    cut: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
+    cut: Option<OnWake<WaitForCancellationFutureOwned>>,
     gone: CancellationToken,
     _gone: DropGuard,
 }
@@ -62,7 +63,7 @@ impl Metered {
     /// The stream breaks when this is cancelled.
     pub(super) fn cut_by(self, cut: CancellationToken) -> Self {
         Self {
-            cut: Some(Box::pin(cut.cancelled_owned())),
+            cut: Some(OnWake::new(cut.cancelled_owned())),
             ..self
         }
     }
@@ -74,7 +75,7 @@ impl Metered {
 
     fn is_cut(&mut self, cx: &mut Context<'_>) -> bool {
         let cut = self.cut.as_mut();
-        cut.is_some_and(|cut| cut.as_mut().poll(cx).is_ready())
+        cut.is_some_and(|cut| Pin::new(cut).poll(cx).is_ready())
     }
 }
 

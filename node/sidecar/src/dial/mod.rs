@@ -7,6 +7,7 @@ mod splice;
 
 use super::life::Life;
 use futures::future::BoxFuture;
+use pontoon_net::on_wake::OnWake;
 
 use super::processes;
 use super::routes::Route;
@@ -187,7 +188,15 @@ impl<'a> Dialed<'a> {
     ) -> BoxFuture<'a, ()> {
         let copy = move |node| {
             let splice = splice::splice(life, node, self.worker, order.id, attempt);
-            cut.run_until_cancelled(splice.boxed()).map(closed)
+            let (splice, cancelled) = (splice.boxed(), OnWake::new(cut.cancelled()));
+            let delivered = async move {
+                tokio::select! {
+                    biased;
+                    delivered = splice, if !cut.is_cancelled() => Some(delivered),
+                    () = cancelled => None,
+                }
+            };
+            delivered.map(closed)
         };
         match self.node {
             NodeSide::Link(registration, first) => {
