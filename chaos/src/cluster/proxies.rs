@@ -13,10 +13,9 @@ use std::path::Path;
 pub enum Proxy {
     /// HAProxy, HTTP/2 on both sides.
     Haproxy,
-    /// nginx with `grpc_pass`.
-    Nginx,
+
     /// nginx with `proxy_pass`, HTTP/1.1 on both sides.
-    NginxHttp1,
+    Nginx,
     /// Envoy.
     Envoy,
 }
@@ -37,9 +36,8 @@ impl Proxy {
                 debian::binary(home, debian::HAPROXY).await?,
                 haproxy(listen, to),
             ),
-            Proxy::Nginx | Proxy::NginxHttp1 => {
-                let http1 = self == Proxy::NginxHttp1;
-                let config = nginx(listen, to, &inside.to_string(), http1);
+            Proxy::Nginx => {
+                let config = nginx(listen, to, &inside.to_string());
                 ("nginx", debian::binary(home, debian::NGINX).await?, config)
             }
             Proxy::Envoy => (
@@ -54,7 +52,7 @@ impl Proxy {
         let file = file.display().to_string();
         let arguments: Vec<&str> = match self {
             Proxy::Haproxy => vec!["-db", "-f", &file],
-            Proxy::Nginx | Proxy::NginxHttp1 => vec!["-c", &file, "-e", "stderr"],
+            Proxy::Nginx => vec!["-c", &file, "-e", "stderr"],
             Proxy::Envoy => vec![
                 "--config-path",
                 &file,
@@ -94,16 +92,10 @@ backend workers
     )
 }
 
-fn nginx(listen: u16, to: &[u16], folder: &str, http1: bool) -> String {
-    let (speaks, pass) = match http1 {
-        false => (" http2", "grpc_pass grpc://worker;"),
-        // With its default buffers, nginx writes a message of 64 KiB into a file.
-        true => (
-            "",
-            "proxy_pass http://worker; proxy_http_version 1.1; proxy_set_header Connection \"\";
-      client_body_buffer_size 128k; proxy_buffer_size 64k; proxy_buffers 4 64k; proxy_busy_buffers_size 128k;",
-        ),
-    };
+fn nginx(listen: u16, to: &[u16], folder: &str) -> String {
+    // With its default buffers, nginx writes a message of 64 KiB into a file.
+    let pass = "proxy_pass http://worker; proxy_http_version 1.1; proxy_set_header Connection \"\";
+      client_body_buffer_size 128k; proxy_buffer_size 64k; proxy_buffers 4 64k; proxy_busy_buffers_size 128k;";
     let servers = to
         .iter()
         .map(|port| format!("    server {};\n", local(*port)));
@@ -122,7 +114,6 @@ http {{
   uwsgi_temp_path {folder}/nginx-uwsgi;
   scgi_temp_path {folder}/nginx-scgi;
   client_max_body_size 0;
-  http2_max_concurrent_streams 1024;
   keepalive_requests 1000000000;
   keepalive_timeout 1h;
   upstream worker {{
@@ -131,7 +122,7 @@ http {{
     keepalive_requests 1000000000;
   }}
   server {{
-    listen {}{speaks};
+    listen {};
     location / {{ {pass} }}
   }}
 }}

@@ -81,6 +81,23 @@ pub(super) async fn apply(options: Apply) -> CommandResult {
             ..Failure::new(Code::Usage, text)
         });
     }
+    for change in reply
+        .changes
+        .iter()
+        .filter(|change| change.kind == "trust" && change.action == "update")
+    {
+        let is_restriction = |field: &str| ["subjects", "claims", "functions"].contains(&field);
+        for field in change
+            .fields
+            .iter()
+            .filter(|one| is_restriction(&one.field) && one.after.is_empty())
+        {
+            note(&format!(
+                "warning: the trust {} loses its `{}` restriction, so it admits more callers",
+                change.name, field.field
+            ));
+        }
+    }
     if reply.unlisted > 0 {
         note(&format!(
             "{} record(s) of these tenants are not in the file; --prune --dry-run lists them",

@@ -343,7 +343,7 @@ pub struct Policy {
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     pub protect: Option<Duration>,
     /// How long an unreachable worker keeps its sessions and streams, 5s to 1h. A longer period also delays
-    /// "not found" for a machine that has died [default: 9s].
+    /// "not found" for a machine that has died [default: 9s; 60s with `publish`].
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     pub grace: Option<Duration>,
     /// Forward the clients' credentials to the worker.

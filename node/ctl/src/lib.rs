@@ -49,4 +49,5 @@ mod workers;
 
 pub use ensure::derived_id;
 pub use nouns::{NodeVerb, Noun};
+pub use publish::GRACE as PUBLISHED_GRACE;
 pub use values::duration;

@@ -417,7 +417,7 @@ pub enum WorkerVerb {
         #[command(flatten)]
         list: ListArgs,
     },
-    /// Stops placing new sessions and calls on a worker. Existing ones continue.
+    /// Stops placing new sessions and calls on a worker. Those in use continue; sessions whose client has left end.
     ///
     /// The drain lasts as long as the worker's id. Example: pontoon worker drain gpu-7 --wait
     Drain {

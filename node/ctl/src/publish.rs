@@ -1,5 +1,6 @@
 //! `pontoon publish`: creates a function, a version and two keys, and prints how to use them.
 
+use super::catalog::Policy;
 use super::client::{self, Client};
 use super::exit::{Code, Failure};
 use super::nouns::{ApiArgs, Output, Publish};
@@ -15,6 +16,10 @@ use pontoon_net::worker_token::WorkerToken;
 use pontoon_proto::admin as pb;
 use serde::Serialize;
 use std::path::Path;
+use std::time::Duration;
+
+/// The default grace period of `publish` and of catalog files. `version create` keeps the shorter one of earlier releases.
+pub const GRACE: Duration = Duration::from_secs(60);
 
 /// The maximum number of addresses in a token. A sidecar learns of the other nodes when it has attached.
 const TOKEN_NODES_MAX: usize = 8;
@@ -124,6 +129,10 @@ async fn version(
     let mut versions = into_reply(api, pages::versions(client, request).await)?;
     if versions.is_empty() {
         let id = ensure::derived_id(&["version", &function.id]).to_string();
+        let policy = Policy {
+            grace: policy.grace.or(Some(GRACE)),
+            ..policy.clone()
+        };
         return policy
             .create_version(api, client, function.id.clone(), id, "v1".to_owned())
             .await;

@@ -44,7 +44,7 @@ pub(super) fn read_key(file: Option<&Path>) -> Result<String, Stop> {
     let key = text::secret(&text);
     if key.is_empty() || !key.bytes().all(|byte| byte.is_ascii_graphic()) {
         return Err(usage(
-            "the worker key is empty or has invalid characters".to_owned(),
+            "the worker key is empty or has invalid characters: give only the secret, which starts with pnt_w_".to_owned(),
         ));
     }
     Ok(key.to_owned())

@@ -55,7 +55,12 @@ impl Context {
 fn of_function(name: &str, status: &FunctionStatus) -> Option<pb::Warning> {
     const START_WORKER: &str =
         "start a worker, or check its sidecar with `pontoon sidecar --check`";
-    let (problem, cure) = if status.is_down() {
+    let (problem, cure) = if status.is_down() && status.workers > 0 {
+        (
+            "has no ready worker",
+            "see its workers' states in `pontoon worker list`; `pontoon worker undrain` returns a drained one to service",
+        )
+    } else if status.is_down() {
         ("has no ready worker", START_WORKER)
     } else if status.lacks_worker {
         ("has a version without a ready worker", START_WORKER)

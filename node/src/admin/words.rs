@@ -8,7 +8,9 @@ use pontoon_proto::peer::{Closed, Ended};
 pub(super) fn why(reason: &str) -> &str {
     match reason {
         "released" => "its client closed it",
-        "expired" => "its client disconnected, and did not resume it within the reconnect window",
+        "expired" => {
+            "its client disconnected, and did not resume it within the reconnect window, or before its worker drained"
+        }
         "worker_lost" => {
             "its worker was lost: it died, or its sidecar could no longer reach any node"
         }

@@ -55,6 +55,7 @@ fn a_second_publish_creates_only_what_is_missing() {
     let first = json(publish);
     assert_eq!(secrets(&first), [true, true]);
     assert_eq!(first["function"]["aliases"][0], "org/model");
+    assert_eq!(first["version"]["policy"]["grace_ms"], 60_000);
     let second = json(publish);
     assert_eq!(secrets(&second), [false, false]);
     assert_eq!(second["version"]["id"], first["version"]["id"]);

@@ -19,7 +19,7 @@ const SIZES: [u32; 2] = [5, 65_536];
 /// Measures CPU time per call, beside nginx.
 pub(super) async fn measure(options: &Options, launcher: &Launcher) -> Result<Vec<Cost>, Error> {
     let nginx = options.common.wants(Other::Nginx);
-    let nginx = nginx.then_some(Route::Other(Proxy::NginxHttp1));
+    let nginx = nginx.then_some(Route::Other(Proxy::Nginx));
     let mut systems = Vec::new();
     for route in nginx.into_iter().chain([Route::PontoonHttp1]) {
         eprintln!("starting {}, HTTP/1.1", route.name());

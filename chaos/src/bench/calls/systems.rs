@@ -58,7 +58,7 @@ impl Route {
             Route::PontoonHttp1
                 | Route::PontoonHttp1Stateless
                 | Route::NginxRathole
-                | Route::Other(Proxy::NginxHttp1)
+                | Route::Other(Proxy::Nginx)
         )
     }
 
@@ -68,7 +68,7 @@ impl Route {
             Route::Chain => "forwarder + tcp copy",
             Route::NginxRathole => "nginx + rathole",
             Route::Other(Proxy::Haproxy) => "haproxy",
-            Route::Other(Proxy::Nginx | Proxy::NginxHttp1) => "nginx",
+            Route::Other(Proxy::Nginx) => "nginx",
             Route::Other(Proxy::Envoy) => "envoy",
             Route::Pontoon | Route::PontoonHttp1 => "pontoon",
             Route::PontoonStateless | Route::PontoonHttp1Stateless => "pontoon, stateless",
@@ -255,7 +255,7 @@ services.worker = {{ token = "bench", local_addr = "{worker}", nodelay = true }}
             Route::NginxRathole => {
                 let (port, tunnel, control) = (ports.take()?, ports.take()?, ports.take()?);
                 hops.push(
-                    Proxy::NginxHttp1
+                    Proxy::Nginx
                         .start(&self.home, &folder, port, &[tunnel])
                         .await?,
                 );

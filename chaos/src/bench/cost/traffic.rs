@@ -32,7 +32,7 @@ const GRPC_CONNECTIONS: usize = 4;
 /// Time between opening the event streams and measuring, in which the previous system closes its streams.
 const STREAM_WARM_UP: Duration = Duration::from_secs(1);
 
-const NGINX: Route = Route::Other(Proxy::NginxHttp1);
+const NGINX: Route = Route::Other(Proxy::Nginx);
 const HAPROXY: Route = Route::Other(Proxy::Haproxy);
 
 /// The medians of one system under one load.

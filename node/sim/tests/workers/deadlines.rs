@@ -36,9 +36,16 @@ fn c_err_7_c_err_11_retryable_rejections_never_run_and_no_call_runs_twice() {
             let call = fixture.post(entry, &function, &path, &[("grpc-timeout", &timeout)]);
             (call.response().await.status().as_u16(), path)
         });
-        let results = join_all(calls).await;
+        // A speculative call outlasts its deadline by a few seconds, so only a longer stall rejects it.
+        let stall = async {
+            sim.advance(millis(800)).await;
+            sim.network().set_isolated(entry.ip(), true);
+            sim.advance(secs(5)).await;
+            sim.network().heal();
+        };
+        let (results, ()) = tokio::join!(join_all(calls), stall);
         // A call that is still on its way arrives within this time.
-        sim.advance(secs(3)).await;
+        sim.advance(secs(15)).await;
 
         for (status, path) in &results {
             let allowed = match status {

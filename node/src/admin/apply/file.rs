@@ -17,7 +17,7 @@ use toml::de::DeValue;
 use uuid::Uuid;
 
 /// The grace period of a version that names none.
-pub(super) const GRACE_MS: u64 = 60_000;
+pub(super) const GRACE_MS: u64 = pontoon_ctl::PUBLISHED_GRACE.as_millis() as u64;
 
 /// The keys of a version that only apply to sessions.
 const OF_SESSIONS: [&str; 8] = [

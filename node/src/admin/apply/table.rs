@@ -147,7 +147,9 @@ impl<'a> Table<'a> {
                 .requested
                 .iter()
                 .find(|known| name.len() < 32 && strsim::osa_distance(name, known) <= 2);
+            let is_number = name.starts_with(|first: char| first.is_ascii_digit());
             let text = match close {
+                _ if is_number => "unknown key; put a name that contains a dot in quotes, as in `functions.\"llama-3.1\"`".to_owned(),
                 Some(known) => format!("unknown key; did you mean `{known}`?"),
                 None => format!("unknown key; valid keys: {}", table.requested.join(", ")),
             };

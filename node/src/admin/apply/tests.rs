@@ -233,6 +233,7 @@ fn errors_name_line_and_key() {
             format!("11 {version}.slots: must be an integer from 1 to 16384"),
         ),
         ("slots = 8", "slots = 8 8", "11 : ".to_owned()),
+        ("functions.tools]", "functions.tools-1.5]", "28 tenants.acme.functions.tools-1.5: unknown key; put a name that contains a dot in quotes".to_owned()),
         (
             "slots = 8",
             "slots = 8\nslots = 9",
