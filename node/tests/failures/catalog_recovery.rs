@@ -169,7 +169,12 @@ fn two_recovered_catalogs_reject_each_other() {
         let tenants = await_tenants(node, ADMIN_TOKEN, &[own]);
         assert!(!tenants.contains(other), "{tenants}");
     }
-    assert_rejected(&folder, "n3", &[], "already has a catalog that was recovered from n1");
+    assert_rejected(
+        &folder,
+        "n3",
+        &[],
+        "already has a catalog that was recovered from n1",
+    );
 }
 
 /// Founds a cluster of one node, and kills the node.
