@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 /// A goal: a ratio or time to reach.
 #[derive(Clone, Debug, Serialize)]
 pub struct Goal {
-    /// Its id in docs/benchmarks.md.
+    /// Its id, which stays the same between runs.
     pub id: &'static str,
     /// What is measured.
     pub what: String,

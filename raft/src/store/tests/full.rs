@@ -90,7 +90,7 @@ async fn the_side_with_the_full_disk() {
 const SIZE: usize = 20_000;
 
 /// Opens the log again once sled's own threads have let go of it: after a failure they may still be at work.
-async fn open(folder: &Path) -> Store {
+pub(super) async fn open(folder: &Path) -> Store {
     for _ in 0..1_000 {
         match Store::open(&folder.join("log")) {
             Err(error) if error.to_string().contains("could not acquire lock") => {

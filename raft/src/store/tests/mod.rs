@@ -82,7 +82,7 @@ async fn long_records_come_back_whole_from_the_real_engine() {
         .await
         .unwrap();
     store.close().await;
-    let store = Store::open(&path).unwrap();
+    let store = full::open(dir.path()).await;
     let (log, found) = store.log(GROUP).await.unwrap();
     assert_eq!((found.first, found.count), (0, 6));
     assert!(found.vote.is_some());
