@@ -96,12 +96,6 @@ fn k_slot_2_changed_slots_apply_to_stateless_calls_and_end_none() {
             .serve("llm", &["--stateless", "--slots", "1", "--wait", "1m"])
             .await;
         let worker = &sidecar.worker;
-        let send = async |node| {
-            fixture
-                .http(node)
-                .await
-                .send("POST", SUM, &function.headers(&[HOLD]))
-        };
         let await_in_flight = async |count| {
             sim.within(secs(10), "the calls are in flight", async || {
                 (worker.in_flight() == count).then_some(())
@@ -112,7 +106,8 @@ fn k_slot_2_changed_slots_apply_to_stateless_calls_and_end_none() {
         };
         let mut replies = Vec::new();
         for node in [0, 1, 2, 0, 1, 2] {
-            replies.push(send(node).await);
+            let http = fixture.http(node).await;
+            replies.push(http.send("POST", SUM, &function.headers(&[HOLD])));
         }
         await_in_flight(1).await;
         set_slots(&fixture, &function, &sidecar, 4).await;
