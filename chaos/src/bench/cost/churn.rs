@@ -10,15 +10,15 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
-/// Sessions per second.
-const RATE: u32 = 50;
+/// Sessions per second: enough to fill a node's history of 100,000 sessions within the hour for which it keeps them.
+const RATE: u32 = 30;
 
-/// The largest growth that counts as flat, in MB per hour: 11 bytes per session at [`RATE`].
+/// The largest growth that counts as flat, in MB per hour: 19 bytes per session at [`RATE`].
 pub(super) const GROWTH_MAX: f64 = 2.0;
 
-/// Minutes until the directory stops growing: a session that its client left is resumable for the 30 s window plus
-/// `KEPT` (600 s), and its id is then remembered for `TOMBSTONE` (60 s).
-const RETENTION_MINUTES: u32 = 12;
+/// Minutes until a node stops growing: it keeps the history of its sessions for an hour. The directory forgets a session after
+/// 12 minutes.
+const RETENTION_MINUTES: u32 = 60;
 
 /// Timeout of one session. It limits the sessions in flight to 10 x [`RATE`].
 const SESSION_TIMEOUT: Duration = Duration::from_secs(10);

@@ -91,7 +91,7 @@ pub struct Options {
     /// Duration of each measurement in a round, in seconds
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u64).range(1..=600))]
     pub seconds: u64,
-    /// Duration of the churn row, in minutes; its goal needs at least 24
+    /// Duration of the churn row, in minutes; its goal needs at least 120
     #[arg(long, default_value_t = 120, value_name = "MINUTES",
           value_parser = clap::value_parser!(u32).range(4..=2_880))]
     pub churn_minutes: u32,
