@@ -15,6 +15,7 @@ use pontoon_proto::id::RequestId;
 use pontoon_proto::protocols::Protocols;
 use std::fmt::Write as _;
 use std::time::Duration;
+use uuid::Uuid;
 
 /// The header that names a session.
 pub(super) const SESSION: HeaderName = HeaderName::from_static(REQUEST_ID);
@@ -60,7 +61,11 @@ pub(crate) fn for_client(headers: &mut HeaderMap, session: RequestId, cookie: Op
 
 /// Names the session, in place of whatever was said of one.
 pub(super) fn name_session(headers: &mut HeaderMap, session: RequestId) {
-    put(headers, &SESSION, session.to_string().try_into().ok());
+    let mut buffer = Uuid::encode_buffer();
+    let text = Uuid::from_bytes(session.to_bytes())
+        .hyphenated()
+        .encode_lower(&mut buffer);
+    put(headers, &SESSION, HeaderValue::from_str(text).ok());
 }
 
 /// The length of an answer's body is what its framing says: a length beside `chunked` doesn't count, and one that is said
@@ -69,9 +74,14 @@ fn fix_length(headers: &mut HeaderMap) {
     if headers.contains_key(TRANSFER_ENCODING) {
         headers.remove(CONTENT_LENGTH);
     }
-    let Some(length) = headers.get(CONTENT_LENGTH) else {
+    let mut lengths = headers.get_all(CONTENT_LENGTH).iter();
+    let Some(length) = lengths.next() else {
         return;
     };
+    if lengths.next().is_none() && length.as_bytes().iter().all(u8::is_ascii_digit) {
+        return;
+    }
+
     let once = length.as_bytes().split(|&byte| byte == b',').next();
     let once = once.map(<[u8]>::trim_ascii).map(HeaderValue::from_bytes);
     if let Some(Ok(once)) = once {

@@ -123,8 +123,9 @@ pub(crate) fn for_worker(
 fn headers(said: &HeaderMap, call_info: &CallInfo) -> HeaderMap {
     let is_hop_by_hop = hop_by_hop(said);
     // Where our credential has a header of its own, the usual one is the worker's.
+    static OWN_HEADER: HeaderName = HeaderName::from_static(CREDENTIAL);
     let is_credential = call_info.credential == CredentialSource::Usual
-        && said.get(CREDENTIAL).is_none_or(HeaderValue::is_empty);
+        && said.get(&OWN_HEADER).is_none_or(HeaderValue::is_empty);
     let stays_behind = |name: &HeaderName, value: &HeaderValue| match name.as_str() {
         // Whoever expects `100 Continue` has it from us. HTTP/1.1 has the host beside the authority, HTTP/2 in its place.
         "expect" | "host" | CREDENTIAL | SESSION_NAME => true,

@@ -1,6 +1,7 @@
 //! The client's side of an exchange: where its answer goes, over either HTTP.
 
 use super::body::{self, Sink, Source};
+
 use super::interim::Interim;
 use crate::pipe::{self, Reader};
 use bytes::Bytes;
@@ -11,7 +12,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, Version};
 use hyper::upgrade::OnUpgrade;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
-use std::time::Duration;
+
 use tokio::sync::oneshot;
 
 /// An HTTP/1.1 answer; without one the connection is cut, which is how HTTP/1.1 resets a stream.
@@ -33,8 +34,8 @@ pub(crate) struct Http1 {
     pub(crate) upgrade: Option<OnUpgrade>,
     /// Takes interim answers; none for HTTP/1.0, which has none.
     pub(crate) interim: Option<Arc<Interim>>,
-    /// For how long the connection stays open without another request, where it does.
-    pub(crate) keep_alive: Option<Duration>,
+    /// The `keep-alive` header of the response, if the connection stays open.
+    pub(crate) keep_alive: Option<HeaderValue>,
 }
 
 /// Both ends of an upgraded exchange at the client, once the upgrade is through.
@@ -166,12 +167,11 @@ impl Http1 {
         let to = self.reply.take().ok_or(None)?;
         // What a worker speaks is its own matter.
         *reply.version_mut() = Version::HTTP_11;
-        if let Some(stays) = self.keep_alive
+        if let Some(timeout) = self.keep_alive.take()
             && reply.status() != StatusCode::SWITCHING_PROTOCOLS
-            && let Ok(timeout) = HeaderValue::from_str(&format!("timeout={}", stays.as_secs()))
         {
-            let name = HeaderName::from_static("keep-alive");
-            reply.headers_mut().insert(name, timeout);
+            const NAME: HeaderName = HeaderName::from_static("keep-alive");
+            reply.headers_mut().insert(NAME, timeout);
         }
         to.send(reply).map_err(|_gone| None)
     }

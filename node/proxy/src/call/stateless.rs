@@ -63,8 +63,9 @@ impl<J: SessionService> Call<'_, J> {
     /// A hash of the header by which a version groups calls. Nothing else of the header is kept.
     pub(super) fn affinity(&self, version: VersionId) -> Option<u64> {
         let catalog = self.cx.catalog.state();
+        let name = catalog.affinity(version).filter(|name| !name.is_empty())?;
         // Clients may split a cookie into several headers.
-        let values = self.parts.headers.get_all(catalog.affinity(version)?);
+        let values = self.parts.headers.get_all(name);
         let value: Vec<u8> = values
             .iter()
             .flat_map(HeaderValue::as_bytes)

@@ -61,6 +61,7 @@ pub(super) async fn serve<J: SessionService>(
         signals: Arc::clone(&signals),
         clear: !connection.origin.tls,
         http2: Arc::clone(&http2),
+        keep_alive: HeaderValue::try_from(format!("timeout={}", limits.idle_http1.as_secs())).ok(),
     };
     let mut builder = http1::Builder::new();
     builder
@@ -225,6 +226,7 @@ struct Calls<J: SessionService> {
     /// Whether it may go on in HTTP/2; over TLS that is agreed upon by ALPN.
     clear: bool,
     http2: Arc<Mutex<Option<Http2>>>,
+    keep_alive: Option<HeaderValue>,
 }
 
 /// What the connection goes on as: HTTP/2, with these frames in place of the request that asked.
@@ -306,7 +308,7 @@ impl<J: SessionService> Service<Request<Incoming>> for Calls<J> {
                 reply: Some(reply),
                 upgrade,
                 interim: (!http10).then(|| Arc::clone(&signals.interim)),
-                keep_alive: (!last).then_some(self.cx.limits.idle_http1),
+                keep_alive: self.keep_alive.clone().filter(|_| !last),
             }),
         );
         tasks::spawn_boxed(Kind::Worker, "call", call);

@@ -59,8 +59,7 @@ struct Count {
 }
 
 impl State {
-    fn add(&mut self, of: Counted) {
-        let last = clock::now();
+    fn add(&mut self, of: Counted, last: Instant) {
         let count = self.own.entry(of).or_insert(Count {
             now: 0,
             begun: 0,
@@ -93,8 +92,8 @@ pub struct CountedCall {
 impl Usage {
     /// Counts a call.
     pub fn count(&self, by: [Option<Counted>; BY]) -> CountedCall {
-        let mut state = self.lock();
-        by.iter().flatten().for_each(|of| state.add(*of));
+        let (now, mut state) = (clock::now(), self.lock());
+        by.iter().flatten().for_each(|of| state.add(*of, now));
         drop(state);
         let usage = self.clone();
         CountedCall { usage, by }
@@ -202,7 +201,7 @@ impl CountedCall {
         let mut state = self.usage.lock();
         if let Some(last) = self.by.iter_mut().flatten().last() {
             state.remove(std::mem::replace(last, Counted::Worker(worker)));
-            state.add(*last);
+            state.add(*last, clock::now());
         }
     }
 }

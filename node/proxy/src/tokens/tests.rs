@@ -160,7 +160,9 @@ async fn keys_are_fetched_again_for_a_new_one_and_what_was_taken_back_counts_no_
     assert_eq!(world.subject(&first).await.as_deref(), Ok("alice"));
     let new = SigningKey::new("new", Algorithm::EdDsa);
     world.issuer.publish(vec![new.clone()]);
+    idle_for_minutes(1).await;
     // Callers that come together cause one fetch.
+
     let second = new.sign(&claims);
     let (one, other) = tokio::join!(world.subject(&second), world.subject(&second));
     assert_eq!(
@@ -168,6 +170,7 @@ async fn keys_are_fetched_again_for_a_new_one_and_what_was_taken_back_counts_no_
         (Ok("alice"), Ok("alice"))
     );
     assert_eq!(world.fetched(), 2);
+    idle_for_minutes(1).await;
     assert_eq!(world.subject(&first).await, Err(Fault::InvalidCredential));
 }
 
@@ -196,6 +199,8 @@ async fn c_err_19_a_provider_that_is_down_stops_only_tokens_whose_key_is_not_kno
         Ok("bob")
     );
     let unknown = SigningKey::new("new", Algorithm::EdDsa).sign(&claims);
+    // The provider never responds, so no I/O races with the timeouts.
+    tokio::time::pause();
     assert_eq!(world.subject(&unknown).await, Err(Fault::Unchecked));
 }
 

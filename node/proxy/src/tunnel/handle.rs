@@ -5,9 +5,9 @@ use crate::pipe::Reader;
 use crate::relay::DeliveryState;
 use crate::window::Held;
 use bytes::Bytes;
-use http::HeaderMap;
+
 use http::uri::Authority;
-use http::{Request, Response};
+use http::{HeaderMap, HeaderName, Request, Response};
 use hyper::body::Incoming;
 use hyper::client::conn::TrySendError;
 use hyper::client::conn::http1;
@@ -77,10 +77,7 @@ impl Tunnel {
     pub(crate) async fn stream(&self, limit: &AtomicUsize) -> Option<WorkerStream> {
         match &*self.sender {
             Sender::H2(_) => self.h2_stream(self.h2()?, limit),
-            // Boxed to keep the future of an HTTP/2 call small.
-            Sender::H1(idle) => Box::pin(Lease::acquire(self, idle))
-                .await
-                .map(WorkerStream::H1),
+            Sender::H1(idle) => Lease::acquire(self, idle).await.map(WorkerStream::H1),
         }
     }
 
@@ -268,7 +265,12 @@ impl Lease {
     async fn acquire(tunnel: &Tunnel, idle: &IdleSender) -> Option<Self> {
         idle.expire();
         let (mut sender, _) = idle.sender.lock().take()?;
-        timeout(READY_TIMEOUT, sender.ready()).await.ok()?.ok()?;
+        if !sender.is_ready() {
+            // Boxed to keep the future of every call small.
+            let ready = Box::pin(timeout(READY_TIMEOUT, sender.ready()));
+            ready.await.ok()?.ok()?;
+        }
+
         tunnel.state.active.fetch_add(1, Ordering::Relaxed);
         Some(Self {
             sender: Some(sender),
@@ -290,7 +292,8 @@ impl Lease {
 
     /// Applies the `keep-alive: timeout=N` of a response.
     pub(crate) fn note_keep_alive(&self, headers: &HeaderMap) {
-        let seconds = headers.get("keep-alive").and_then(|value| {
+        static NAME: HeaderName = HeaderName::from_static("keep-alive");
+        let seconds = headers.get(&NAME).and_then(|value| {
             let mut parameters = value.to_str().ok()?.split(',');
             parameters.find_map(|one| one.trim().strip_prefix("timeout=")?.parse::<u32>().ok())
         });

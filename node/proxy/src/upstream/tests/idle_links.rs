@@ -27,13 +27,17 @@ async fn offered() -> (Arc<Group>, Node, Worker, Sidecar) {
 #[tokio::test]
 async fn open_takes_an_idle_link_and_another_one_is_dialed() {
     let (group, node, _worker, _sidecar) = offered().await;
+    // A tunnel that closed would add its link to the idle ones.
+    let mut tunnels = Vec::new();
     for opened in 1..=2 {
         let target = group.open(node.at);
         let tunnel = node
             .upstream
             .tunnel(&target, TunnelRequest::new(CallKind::Grpc, WITHIN))
             .await;
-        assert_eq!(call(&tunnel.unwrap(), "hello").await.unwrap(), "hello");
+        let tunnel = tunnel.unwrap();
+        assert_eq!(call(&tunnel, "hello").await.unwrap(), "hello");
+        tunnels.push(tunnel);
         let adopted = format!("pontoon_spare_tunnels_total{{result=\"adopted\"}} {opened}");
         assert!(node.shows(&adopted));
         shown(&node, "pontoon_spare_tunnels 2").await;
