@@ -12,7 +12,7 @@ use crate::catalog::Catalog;
 use crate::catalog::command::{self as catalog, Standing};
 use crate::clock;
 use crate::group::Group;
-use crate::group::beat::CONNECTED;
+use crate::group::liveness::CONNECTED;
 use crate::group::members::{Change, Members};
 use crate::machine::Machine;
 use crate::maps::SortedMap;

@@ -5,7 +5,7 @@ use crate::catalog::Catalog;
 use crate::catalog::command::{Command, Node, Reply, Standing};
 use crate::directory::Directory;
 use crate::group::Group;
-use crate::group::beat::CONNECTED;
+use crate::group::liveness::CONNECTED;
 use crate::machine::FORMAT;
 use crate::maps::SortedMap;
 use crate::placement::{self, Distance};

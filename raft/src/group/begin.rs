@@ -3,19 +3,20 @@
 //! Nothing here is generic, and the whole is boxed, so that it is compiled once, in this package: under it
 //! lies the whole consensus library.
 
-use super::beat::{self, Beats};
-use super::confirm::Asked;
-use super::core::{self, Core};
+use super::asked::Asked;
+use super::core::Core;
 use super::error::GroupError;
-use super::forward::{self, Forwards};
-use super::heartbeat::SlowSync;
+use super::lanes::Forwards;
+use super::liveness::Beats;
 use super::log::{GroupLog, invalid};
 use super::machine::{Applier, Published, Pulse, Replica, Typed};
 use super::peer::{Origin, Peers};
 use super::propose::{self, Proposer};
 use super::setup::{Birth, Setup};
+use super::slow_sync::SlowSync;
 use super::succession::Successor;
 use super::types::{self, TypeConfig};
+use super::{beat, confirm, forward};
 use crate::clock;
 use crate::codec;
 use crate::machine::Machine;
@@ -146,7 +147,7 @@ fn assemble(
     };
     let mut running = Vec::new();
     let core = Arc::new_cyclic(|core| {
-        let ((confirm, confirming), (reads, reading)) = core::questions(core.clone());
+        let ((confirm, confirming), (reads, reading)) = confirm::questions(core.clone());
         running.extend([confirming, reading]);
         Core {
             id: setup.id,

@@ -7,65 +7,42 @@
 
 use super::beat::spare;
 use super::core::{Core, Refused};
-use super::peer::{Peer, Peers};
+use super::peer::Peers;
+use super::read::Shared;
 use super::types::Vote;
 use crate::member::node_of;
 use crate::tasks;
-use futures::StreamExt;
+use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _};
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::{LinearizableReadError, RaftError};
 use openraft::raft::linearizable_read::LinearizerOption;
-use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
-use tokio::sync::Semaphore;
 
-/// How many members wait to be asked again: some for each question that may be in flight, in a group of five.
-const KEPT: usize = 16;
+/// One of a core's shared questions, and the loop that asks it.
+type Question = (Shared<Result<u64, Refused>>, BoxFuture<'static, ()>);
 
-/// How many questions may wait for members whose answers a quorum didn't need.
-const LATE_MAX: usize = 16;
-
-/// Members that were asked and have answered. Their streams stay open: a call for each question costs both nodes several
-/// times as much.
-pub(crate) struct Asked {
-    kept: Mutex<Vec<Peer>>,
-    late: Arc<Semaphore>,
-}
-
-impl Default for Asked {
-    fn default() -> Self {
-        Self {
-            kept: Mutex::default(),
-            late: Arc::new(Semaphore::new(LATE_MAX)),
+/// `confirm` and `reads` of a core that is being made.
+pub(crate) fn questions(core: Weak<Core>) -> (Question, Question) {
+    let leader = core.clone();
+    let confirm = Shared::new(move || confirm(leader.clone()).boxed());
+    let reads = Shared::new(move || {
+        let core = core.clone();
+        async move {
+            match core.upgrade() {
+                Some(core) => core.ask_index().await,
+                None => Err(Refused::Unavailable),
+            }
         }
-    }
-}
-
-impl Asked {
-    fn take(&self, member: u64) -> Option<Peer> {
-        let mut kept = self.lock();
-        let at = kept.iter().rposition(|peer| peer.member() == member)?;
-        Some(kept.remove(at))
-    }
-
-    /// Keeps a member; the one that was asked longest ago makes room.
-    fn keep(&self, peer: Peer) {
-        let mut kept = self.lock();
-        if kept.len() == KEPT {
-            kept.remove(0);
-        }
-        kept.push(peer);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Vec<Peer>> {
-        self.kept.lock()
-    }
+        .boxed()
+    });
+    ((confirm.0, confirm.1.boxed()), (reads.0, reads.1.boxed()))
 }
 
 /// The read index, confirmed by a quorum after this was called; only at the leader.
-pub(crate) async fn confirm(core: Weak<Core>) -> Result<u64, Refused> {
+async fn confirm(core: Weak<Core>) -> Result<u64, Refused> {
     let core = core.upgrade().ok_or(Refused::Unavailable)?;
     let within = core.timing.attempt();
     let vote = match core.raft.as_leader() {

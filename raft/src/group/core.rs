@@ -1,41 +1,37 @@
-//! One group on one node, untyped: finding the leader, proposing, reading, beating.
+//! One group on one node, untyped: its state, finding the leader, and reading.
 //!
 //! [`Core`] is what the typed handle and the serving side share. Everything here deals in encoded
 //! commands and answers.
 
-use super::beat::Beats;
-use super::confirm::{Asked, confirm};
-use super::forward::Forwards;
-use super::heartbeat::SlowSync;
+use super::asked::Asked;
+use super::lanes::Forwards;
+use super::liveness::Beats;
 use super::machine::Replica;
 use super::network::Transport;
 use super::peer::Origin;
-use super::propose::{self, Outcome, Proposal};
+use super::propose::Proposal;
 use super::read::Shared;
+use super::slow_sync::SlowSync;
 use super::types::{Timing, TypeConfig};
 use crate::clock::{self, Instant};
 use crate::member::{Pace, node_of};
 use crate::store::snapshot::Snapshots;
 use crate::tasks::Loops;
 use arc_swap::ArcSwap;
-use bytes::Bytes;
 use futures::FutureExt;
-use futures::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::{Raft, ServerState};
 use parking_lot::Mutex;
 use pontoon_proto::backoff::Backoff;
 use pontoon_proto::id::{GroupId, NodeId};
 use pontoon_proto::peer as pb;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 
 /// The delays between attempts. A failover takes several of the longest.
-const RETRY: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(200));
-
-/// Hints that are followed at once; more would be two nodes that point at each other.
-const HOPS: u32 = 2;
+pub(super) const RETRY: Backoff =
+    Backoff::new(Duration::from_millis(10), Duration::from_millis(200));
 
 /// Why a question to the leader has no answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -127,58 +123,6 @@ impl Core {
         *self.hint() = hint;
     }
 
-    /// Proposes a command wherever the leader is, again and again while that is safe and time
-    /// remains: commands are idempotent by their own ids.
-    pub(crate) async fn propose(&self, command: Bytes, within: Duration) -> Outcome {
-        let deadline = clock::now() + within;
-        let mut told = None;
-        let mut hops = HOPS;
-        let mut unknown = false;
-        let mut backoff = RETRY;
-        loop {
-            let leader = told.take().or_else(|| self.leader());
-            let mine = leader.is_none_or(|leader| leader == self.me);
-            let outcome = match leader {
-                // If another process leads under this number, it is where the catalog has it, and
-                // alone can say so; else this node refuses itself.
-                _ if mine && self.beats.claimed() && !self.leads() => {
-                    self.forwards
-                        .forward(self, self.me, command.clone(), deadline)
-                        .await
-                }
-                Some(node) if node == self.me => {
-                    propose::propose(&self.queue, command.clone(), deadline).await
-                }
-                Some(node) => {
-                    self.forwards
-                        .forward(self, node, command.clone(), deadline)
-                        .await
-                }
-                None => Outcome::NotLeader(None),
-            };
-            match outcome {
-                Outcome::Done { .. } => return outcome,
-                Outcome::NotLeader(Some(other)) if hops > 0 => {
-                    (told, hops) = (Some(other), hops - 1);
-                    continue;
-                }
-                Outcome::NotLeader(_) | Outcome::Unavailable => {}
-                Outcome::Unknown => unknown = true,
-            }
-            let wait = backoff.next_delay();
-            if clock::now() + wait >= deadline {
-                return if unknown {
-                    Outcome::Unknown
-                } else {
-                    Outcome::Unavailable
-                };
-            }
-            self.misses.send_modify(|misses| *misses += 1);
-            self.pause(wait).await;
-            hops = HOPS;
-        }
-    }
-
     /// The index that a replica must have applied to answer a read that starts now.
     pub(crate) async fn read_index(&self, within: Duration) -> Option<u64> {
         let deadline = clock::now() + within;
@@ -195,7 +139,7 @@ impl Core {
     }
 
     /// One attempt at a read index, by whoever leads.
-    async fn ask_index(&self) -> Result<u64, Refused> {
+    pub(super) async fn ask_index(&self) -> Result<u64, Refused> {
         match self.leader() {
             Some(node) if node == self.me => self.confirmed().await,
             Some(node) => {
@@ -250,7 +194,7 @@ impl Core {
     }
 
     /// Waits a little, or until the leader changes.
-    async fn pause(&self, wait: Duration) {
+    pub(super) async fn pause(&self, wait: Duration) {
         let mut metrics = self.raft.server_metrics();
         // A receiver is given out as if what it shows were news; without this nobody would ever wait.
         metrics.changed().now_or_never();
@@ -274,26 +218,6 @@ impl Core {
         self.loops.stop();
         self.raft.shutdown().await.ok();
     }
-}
-
-/// One of a core's shared questions, and the loop that asks it.
-type Question = (Shared<Result<u64, Refused>>, BoxFuture<'static, ()>);
-
-/// `confirm` and `reads` of a core that is being made.
-pub(crate) fn questions(core: Weak<Core>) -> (Question, Question) {
-    let leader = core.clone();
-    let confirm = Shared::new(move || confirm(leader.clone()).boxed());
-    let reads = Shared::new(move || {
-        let core = core.clone();
-        async move {
-            match core.upgrade() {
-                Some(core) => core.ask_index().await,
-                None => Err(Refused::Unavailable),
-            }
-        }
-        .boxed()
-    });
-    ((confirm.0, confirm.1.boxed()), (reads.0, reads.1.boxed()))
 }
 
 /// A node number from the wire; 0 is none.

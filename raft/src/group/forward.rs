@@ -1,89 +1,89 @@
 //! Commands on their way to the node that leads: those that wait together travel together.
 //!
-//! While fewer than [`PIPELINE`] messages are on their way, a command leaves at once, from its caller's
+//! While fewer than `lanes::PIPELINE` messages are on their way, a command leaves at once, from its caller's
 //! own task; while that many are, commands gather, so the busier a node is the more of them share a
 //! message. A message has one answer: when some of its commands were applied and some were not, all of
 //! them are unknown, and their callers repeat them.
 
-use super::core::{Core, node_number};
+use super::core::{Core, RETRY, node_number};
+use super::lanes::Addressed;
 use super::network::Unreachable;
-use super::propose::{BYTES_MAX, COMMANDS_MAX, LOOK, Outcome, Proposal, QUEUE, answer_all};
+use super::propose::{self, BYTES_MAX, COMMANDS_MAX, LOOK, Outcome, Proposal, answer_all};
 use crate::clock::{self, Instant};
 use crate::codec::{self, Role};
 use crate::tasks;
 use bytes::Bytes;
-use parking_lot::Mutex;
 use pontoon_proto::id::NodeId;
 use pontoon_proto::peer as pb;
-use std::sync::{Arc, Weak};
+use std::sync::Weak;
 use std::time::Duration;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
-
-/// Messages on their way to one node. One would leave the leader idle during a round trip; many would
-/// make messages of single commands out of a burst.
-const PIPELINE: usize = 4;
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
 /// The timeout of a message. Its callers normally stop waiting earlier, see [`Core::retry_due`], and that cancels it.
 const WITHIN: Duration = Duration::from_secs(5);
 
-/// A command and where it goes.
-type Addressed = (NodeId, Proposal);
+/// Hints that are followed at once; more would be two nodes that point at each other.
+const HOPS: u32 = 2;
 
-/// What waits to be forwarded, and how many messages may leave.
-#[derive(Debug)]
-pub(crate) struct Forwards {
-    queue: mpsc::Sender<Addressed>,
-    lane: Mutex<Lane>,
-}
-
-/// The way to the last node that was asked. Another one has another: messages to a node that does not
-/// answer hold up none to its successor.
-#[derive(Debug)]
-struct Lane {
-    to: NodeId,
-    permits: Arc<Semaphore>,
-}
-
-impl Forwards {
-    /// The handle, and the queue for [`run`].
-    pub(crate) fn new() -> (Self, mpsc::Receiver<Addressed>) {
-        let (queue, waiting) = mpsc::channel(QUEUE);
-        let lane = Mutex::new(Lane {
-            to: NodeId(0),
-            permits: Arc::new(Semaphore::new(0)),
-        });
-        (Self { queue, lane }, waiting)
-    }
-
-    fn permits(&self, to: NodeId) -> Arc<Semaphore> {
-        let mut lane = self.lane.lock();
-        if lane.to != to {
-            *lane = Lane {
-                to,
-                permits: Arc::new(Semaphore::new(PIPELINE)),
+impl Core {
+    /// Proposes a command wherever the leader is, again and again while that is safe and time
+    /// remains: commands are idempotent by their own ids.
+    pub(crate) async fn propose(&self, command: Bytes, within: Duration) -> Outcome {
+        let deadline = clock::now() + within;
+        let mut told = None;
+        let mut hops = HOPS;
+        let mut unknown = false;
+        let mut backoff = RETRY;
+        loop {
+            let leader = told.take().or_else(|| self.leader());
+            let mine = leader.is_none_or(|leader| leader == self.me);
+            let outcome = match leader {
+                // If another process leads under this number, it is where the catalog has it, and
+                // alone can say so; else this node refuses itself.
+                _ if mine && self.beats.claimed() && !self.leads() => {
+                    self.forward(self.me, command.clone(), deadline).await
+                }
+                Some(node) if node == self.me => {
+                    propose::propose(&self.queue, command.clone(), deadline).await
+                }
+                Some(node) => self.forward(node, command.clone(), deadline).await,
+                None => Outcome::NotLeader(None),
             };
+            match outcome {
+                Outcome::Done { .. } => return outcome,
+                Outcome::NotLeader(Some(other)) if hops > 0 => {
+                    (told, hops) = (Some(other), hops - 1);
+                    continue;
+                }
+                Outcome::NotLeader(_) | Outcome::Unavailable => {}
+                Outcome::Unknown => unknown = true,
+            }
+            let wait = backoff.next_delay();
+            if clock::now() + wait >= deadline {
+                return if unknown {
+                    Outcome::Unknown
+                } else {
+                    Outcome::Unavailable
+                };
+            }
+            self.misses.send_modify(|misses| *misses += 1);
+            self.pause(wait).await;
+            hops = HOPS;
         }
-        lane.permits.clone()
     }
 
     /// One attempt at another node.
-    pub(crate) async fn forward(
-        &self,
-        core: &Core,
-        to: NodeId,
-        command: Bytes,
-        deadline: Instant,
-    ) -> Outcome {
+    async fn forward(&self, to: NodeId, command: Bytes, deadline: Instant) -> Outcome {
         let (proposal, pending) = Proposal::new(command);
         let sending = async {
-            match self.permits(to).try_acquire_owned() {
-                Ok(permit) => send(core, to, vec![proposal], Some(permit)).await,
+            match self.forwards.permits(to).try_acquire_owned() {
+                Ok(permit) => send(self, to, vec![proposal], Some(permit)).await,
                 // A full queue drops the proposal, which then counts as not sent.
-                Err(_) => drop(self.queue.try_send((to, proposal))),
+                Err(_) => drop(self.forwards.queue.try_send((to, proposal))),
             }
             std::future::pending().await
         };
-        let expired = tokio::time::timeout_at(deadline, core.retry_due(to));
+        let expired = tokio::time::timeout_at(deadline, self.retry_due(to));
         tokio::select! {
             biased;
             never = sending => never,

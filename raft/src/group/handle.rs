@@ -1,10 +1,10 @@
 //! The typed face of a group.
 
-use super::beat::Beats;
 use super::begin::{self, Untyped};
 use super::core::Core;
 use super::current::Current;
 use super::error::{GroupError, ProposeError, Unavailable};
+use super::liveness::Beats;
 use super::machine::Published;
 use super::setup::Setup;
 use super::types::LogId;

@@ -9,36 +9,14 @@
 //! * The vote and the log up to `prev_log_id` are durable. This is read from the flush point.
 
 use super::core::Core;
-use super::peer::STALLED;
+use super::slow_sync::Flushed;
 use super::types::{LogId, TypeConfig, Vote};
-use crate::clock::{self, Instant};
+use crate::clock;
 use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
-use parking_lot::Mutex;
 use std::time::Duration;
 
 /// How long a heartbeat waits for the library's own response. With a healthy disk that comes first.
 const SYNC_WAIT: Duration = Duration::from_millis(10);
-
-/// The last durable write: the leader that sent it, and the last entry that is known to match that leader's log.
-type Flushed = (Vote, Option<LogId>);
-
-/// Tells a slow disk from one that hangs. A follower whose disk hangs must not count for a quorum.
-#[derive(Debug, Default)]
-pub(crate) struct SlowSync(Mutex<Option<(Flushed, Instant)>>);
-
-impl SlowSync {
-    /// Records that a heartbeat waits for a sync. Returns whether the log has been at `flushed` for [`STALLED`].
-    fn is_stalled(&self, flushed: Flushed, now: Instant) -> bool {
-        let mut waiting = self.0.lock();
-        waiting.take_if(|(before, _)| *before != flushed);
-        let (_, since) = waiting.get_or_insert((flushed, now));
-        now.saturating_duration_since(*since) >= STALLED
-    }
-
-    fn clear(&self) {
-        *self.0.lock() = None;
-    }
-}
 
 /// Whether a success response to `leader` would acknowledge only what is durable, and confirm no deposed leader. `voted` is the
 /// follower's latest vote, durable or not.
@@ -105,16 +83,5 @@ mod tests {
             let acknowledged = may_acknowledge(leader, prev, voted, flushed);
             assert_eq!(acknowledged, expected, "{case}");
         }
-    }
-
-    #[test]
-    fn sync_is_stalled_only_without_progress() {
-        let (sync, start) = (SlowSync::default(), clock::now());
-        let at = |index| (vote(2, true), Some(log_id(2, 1, index)));
-        assert!(!sync.is_stalled(at(1), start));
-        assert!(sync.is_stalled(at(1), start + STALLED));
-        assert!(!sync.is_stalled(at(2), start + STALLED));
-        sync.clear();
-        assert!(!sync.is_stalled(at(2), start + 2 * STALLED));
     }
 }

@@ -6,9 +6,11 @@
 //! follows), `beat` (who lives), `succession` (who leads next), `members` (who votes), `machine` and `log` (what the
 //! library drives and stores), `peer` and [`serve`] (what it sends and receives), `notices` (what need not be sent),
 //! `heartbeat` (responses during a slow sync), `abort` (what it sends ends in time), [`types`] (how it is set up),
-//! `stored` (what a folder has of it). The library's types do not leave this folder.
+//! `stored` (what a folder has of it). `core` holds the state of `beat`, `confirm`, `forward` and `heartbeat`:
+//! `liveness`, `asked`, `lanes` and `slow_sync`. The library's types do not leave this folder.
 
 mod abort;
+mod asked;
 pub(crate) mod beat;
 mod begin;
 mod confirm;
@@ -21,6 +23,8 @@ mod golden;
 mod handle;
 mod heartbeat;
 mod lag;
+mod lanes;
+pub(crate) mod liveness;
 mod log;
 mod machine;
 pub(crate) mod members;
@@ -32,6 +36,7 @@ mod read;
 mod runtime;
 pub mod serve;
 mod setup;
+mod slow_sync;
 pub(crate) mod stored;
 mod succession;
 #[cfg(test)]

@@ -5,7 +5,7 @@
 //! other stands for election, because two at a time would take each other's votes. They ask for a pre-vote: where the leader
 //! lives and only some can't reach it, the others still keep to its lease, and nothing changes.
 
-use super::beat::Beats;
+use super::liveness::Beats;
 use super::machine::Replica;
 use super::network::Transport;
 use super::types::{Timing, TypeConfig};

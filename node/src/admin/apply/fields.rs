@@ -1,6 +1,5 @@
 //! Describes the records of a catalog as the keys and values of a catalog file. Defaults are left out.
 
-use super::file::GRACE_MS;
 use crate::admin::view;
 use pontoon_net::clock;
 use pontoon_net::text::hex;
@@ -12,6 +11,9 @@ use pontoon_raft::catalog::command::{
 };
 use serde_json::Value;
 use uuid::Uuid;
+
+/// The grace period of a version that names none.
+pub(super) const GRACE_MS: u64 = pontoon_ctl::PUBLISHED_GRACE.as_millis() as u64;
 
 /// The last second that RFC 3339 can express.
 const YEAR_9999: u64 = 253_402_300_799;

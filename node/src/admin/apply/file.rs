@@ -1,6 +1,7 @@
 //! The content of a catalog file, validated as far as that is possible without the catalog. `docs/guides/catalog-file.md`
 //! describes the format.
 
+use super::fields::{self, GRACE_MS};
 use super::table::{self, Error, Place, Table};
 use crate::admin::backup::Hash;
 use crate::admin::version_settings::Settings;
@@ -15,9 +16,6 @@ use serde_json::Value;
 use std::time::Duration;
 use toml::de::DeValue;
 use uuid::Uuid;
-
-/// The grace period of a version that names none.
-pub(super) const GRACE_MS: u64 = pontoon_ctl::PUBLISHED_GRACE.as_millis() as u64;
 
 /// The keys of a version that only apply to sessions.
 const OF_SESSIONS: [&str; 8] = [
@@ -209,7 +207,7 @@ fn duration(
     least: Duration,
     most: Duration,
 ) -> Option<u64> {
-    let [from, to] = [least, most].map(|limit| super::fields::duration(limit.as_millis() as u64));
+    let [from, to] = [least, most].map(|limit| fields::duration(limit.as_millis() as u64));
     let expected = format!(
         "a duration from \"{from}\" to \"{to}\": an integer and ms, s, m, h or d, in quotes"
     );
