@@ -13,6 +13,7 @@ use pontoon_raft::wakes;
 use super::{WorkerPort, propose};
 use crate::timeouts;
 use futures::future::{BoxFuture, OptionFuture};
+use pontoon_net::on_wake::OnWake;
 use pontoon_net::{clock, tasks};
 use pontoon_proto::connect::printable;
 use pontoon_proto::id::{NodeBoot, RequestId};
@@ -244,7 +245,15 @@ impl<'a> Control<'a> {
     ) -> Result<StreamEnd, Rejection> {
         let port = self.port;
         let mut boots = port.directories.boots();
-        let replaced = self.registration.replaced.clone();
+        let (replaced, sender) = (self.registration.replaced.clone(), self.sender.clone());
+        let mut ended = OnWake::new(async move {
+            tokio::select! {
+                () = port.stop.cancelled() => StreamEnd::NodeStopping,
+                () = sender.closed() => StreamEnd::SidecarClosed,
+                () = replaced.cancelled() => StreamEnd::Replaced,
+            }
+        });
+
         let mut ping = ticker(timeouts::PING_INTERVAL);
         self.send_ping();
         let (mut sync, mut check) = (ticker(SYNC_INTERVAL), ticker(CHECK_INTERVAL));
@@ -255,9 +264,8 @@ impl<'a> Control<'a> {
         port.close_links(self.hello.worker);
         loop {
             tokio::select! {
-                () = port.stop.cancelled() => return Ok(StreamEnd::NodeStopping),
-                () = self.sender.closed() => return Ok(StreamEnd::SidecarClosed),
-                () = replaced.cancelled() => return Ok(StreamEnd::Replaced),
+                                end = &mut ended => return Ok(end),
+
                 () = silence.expired() => return Ok(StreamEnd::Silent),
                 received = inbound.message() => match received {
                     Ok(Some(received)) => {

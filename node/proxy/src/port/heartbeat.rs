@@ -15,15 +15,16 @@ const CHANGE_MIN: Duration = Duration::from_millis(5);
 /// Measures one control stream. `now` is the time since it began.
 #[derive(Debug)]
 pub(super) struct Heartbeat {
-    /// The estimate before the first pong.
-    initial: Duration,
+    /// The median of the samples, or an estimate before the first pong.
+    round_trip: Duration,
     samples: VecDeque<Duration>,
 }
 
 impl Heartbeat {
     pub(super) fn new(initial: Duration) -> Self {
         Self {
-            initial,
+            round_trip: initial,
+
             samples: VecDeque::new(),
         }
     }
@@ -39,13 +40,14 @@ impl Heartbeat {
         }
         self.samples
             .push_back(now.saturating_sub(Duration::from_micros(nonce)));
+
+        let mut sorted = Vec::from_iter(self.samples.iter().copied());
+        sorted.sort_unstable();
+        self.round_trip = sorted[sorted.len() / 2];
     }
 
     pub(super) fn round_trip(&self) -> Duration {
-        let mut sorted = Vec::from_iter(self.samples.iter().copied());
-        sorted.sort_unstable();
-        let median = sorted.get(sorted.len() / 2).copied();
-        median.unwrap_or(self.initial).min(ROUND_TRIP_MAX)
+        self.round_trip.min(ROUND_TRIP_MAX)
     }
 
     /// The silence after which the stream is closed. It leaves the directory the time to lose the worker at the end of `grace`.
