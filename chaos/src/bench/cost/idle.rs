@@ -26,14 +26,11 @@ const TENANTS: u32 = 100;
 const FUNCTIONS: u32 = 5_000;
 const KEYS: u32 = 20_000;
 
-/// Number of sidecars attached to the measured node.
+/// Number of sidecars. Each attaches to all three nodes.
 const SIDECARS: u64 = 2_000;
 
 /// Number of sidecars that attach concurrently.
 const SIDECAR_BATCH: u64 = 200;
-
-/// Number of nodes to which each sidecar attaches.
-const ATTACHMENTS: usize = 2;
 
 /// Measures [`Row::IdleMemory`]: the largest node of a new cluster.
 pub(super) async fn memory(options: &Options, figures: &mut Figures) -> Result<(), Error> {
@@ -74,7 +71,7 @@ pub(super) async fn catalog(options: &Options, figures: &mut Figures) -> Result<
     Ok(())
 }
 
-/// Measures [`Row::IdleSidecars`]: the busiest node, once one node has [`SIDECARS`] sidecars.
+/// Measures [`Row::IdleSidecars`]: the busiest node, once each has [`SIDECARS`] sidecars.
 pub(super) async fn sidecars(options: &Options, figures: &mut Figures) -> Result<(), Error> {
     eprintln!("attaching {SIDECARS} sidecars");
     let world = start(options).await?;
@@ -83,7 +80,8 @@ pub(super) async fn sidecars(options: &Options, figures: &mut Figures) -> Result
     let directory = tempfile::tempdir()?;
     let socket = directory.path().join("worker");
     let fleet = Fleet::new(UnixListener::bind(&socket)?)?;
-    let nodes = world.nodes.iter().take(ATTACHMENTS);
+    let nodes = world.nodes.iter();
+
     let nodes: Vec<String> = nodes.map(|node| node.listen.worker.to_string()).collect();
     let flags = [
         format!("--worker=unix:{}", socket.display()),
@@ -95,40 +93,30 @@ pub(super) async fn sidecars(options: &Options, figures: &mut Figures) -> Result
         ),
         "--health=tcp".to_owned(),
     ];
-    let mut started = 0;
-    while attached(&world)
-        .await?
-        .iter()
-        .all(|count| *count < SIDECARS)
-    {
-        for number in started..started + SIDECAR_BATCH {
+    let all_have = async |expected: u64| {
+        let counts = attached(&world).await?;
+        match counts.iter().all(|count| *count >= expected) {
+            true => Ok(()),
+            false => Err(Error(format!(
+                "the nodes have {counts:?} of {expected} sidecars"
+            ))),
+        }
+    };
+    for first in (0..SIDECARS).step_by(SIDECAR_BATCH as usize) {
+        let started = first + SIDECAR_BATCH;
+        for number in first..started {
             fleet.start_sidecar(number, &flags)?;
         }
-        started += SIDECAR_BATCH;
-        let expected = started * ATTACHMENTS as u64;
-        wait_for("attaching the sidecars", async || {
-            match attached(&world).await?.iter().sum::<u64>() {
-                count if count >= expected => Ok(()),
-                count => Err(Error(format!("{count} of {expected} attachments"))),
-            }
-        })
-        .await?;
+        wait_for("attaching the sidecars", || all_have(started)).await?;
     }
-    sleep(SETTLE).await;
+    // The round trips that were measured meanwhile are corrected within 15 s.
+    sleep(4 * SETTLE).await;
     let mut samples = Vec::new();
     for _ in 0..options.rounds {
         let nodes = cpu_percent(&world, options.span()).await?;
         samples.push(nodes.into_iter().fold(0.0, f64::max));
     }
-    let counts = attached(&world).await?;
-    if counts.iter().all(|count| *count < SIDECARS) {
-        return Err(Error(format!(
-            "sidecars detached during the measurement: {counts:?} remain"
-        )));
-    }
-    figures.details.push(format!(
-        "idle-sidecars: {started} sidecars; attachments per node: {counts:?}"
-    ));
+    all_have(SIDECARS).await?;
     figures.record(Row::IdleSidecars.goal(median(samples)));
     Ok(())
 }
