@@ -35,7 +35,7 @@ impl Sessions {
     pub async fn end(&self, id: RequestId, reason: EndReason) -> Result<(), Fault> {
         let deadline = pontoon_net::clock::now() + timeouts::GROUP;
         let group = self.home(id, deadline).await?;
-        let state = self.read_latest(&group, deadline).await?;
+        let state = self.read_for(&group, id, deadline).await?;
         let session = state.session(id).ok_or(Fault::SessionNotFound)?;
         let binding = session.binding();
         let proposed = group

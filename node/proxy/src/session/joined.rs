@@ -149,7 +149,7 @@ impl JoinedSession {
         let Some(group) = sessions.0.cluster.region(target.region) else {
             return Fault::DirectoryUnavailable;
         };
-        match sessions.read_latest(&group, deadline).await {
+        match sessions.read_for(&group, target.id, deadline).await {
             Ok(state) if state.session(target.id).is_none() => Fault::SessionNotFound,
             Ok(state)
                 if state.is_unreachable(target.binding.worker) || clock::now() >= deadline =>

@@ -150,7 +150,7 @@ impl SessionService for Sessions {
     async fn release(&self, id: RequestId, request: &CallRequest) -> Result<(), Fault> {
         let group = self.home(id, request.deadline).await?;
         match Relation::of(
-            &*self.read_latest(&group, request.deadline).await?,
+            &*self.read_for(&group, id, request.deadline).await?,
             id,
             request,
         ) {

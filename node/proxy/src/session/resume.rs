@@ -104,7 +104,7 @@ impl Sessions {
                 tokio::select! {
                     biased;
                     () = await_binding(&group, id) => {}
-                    latest = self.read_latest(&group, request.deadline) => drop(latest?),
+                    latest = Box::pin(self.read_for(&group, id, request.deadline)) => drop(latest?),
                 }
                 let known = self.known(&group, id, request)?;
                 known.ok_or(Fault::SessionNotFound)?

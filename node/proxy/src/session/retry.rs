@@ -8,7 +8,7 @@ use crate::admission::CallRequest;
 use crate::timeouts;
 use pontoon_net::clock;
 use pontoon_proto::fault::Fault;
-use pontoon_proto::id::RegionId;
+use pontoon_proto::id::{RegionId, RequestId};
 use pontoon_raft::directory::Directory;
 use pontoon_raft::group::Group;
 use pontoon_raft::machine::Machine;
@@ -88,6 +88,34 @@ impl Sessions {
             group.read(within).await.ok()
         })
         .await
+    }
+
+    /// The latest state of a session's directory, which may deny that the session exists. Fails like [`Self::read_latest`].
+    ///
+    /// After `region recover`, the previous generation can still have a quorum, and knows none of the new sessions (H-23). So
+    /// the catalog must confirm the generation, unless it is out of reach: a region works without it.
+    pub(super) async fn read_for(
+        &self,
+        group: &Group<Directory>,
+        id: RequestId,
+        deadline: Instant,
+    ) -> Result<Arc<Directory>, Fault> {
+        let generation = group.generation();
+        let state = self.read_latest(group, deadline).await?;
+        if state.session(id).is_some() || state.ended(id).is_some() {
+            return Ok(state);
+        }
+        let catalog = self.0.cluster.catalog();
+        let known = match self.read_latest(catalog, deadline).await {
+            Ok(latest) => latest,
+            Err(fault) if catalog.connected() => return Err(fault),
+            Err(_) => catalog.state(),
+        };
+        let region = id.region().and_then(|region| known.region(region));
+        match region.is_some_and(|region| region.generation > generation) {
+            true => Err(Fault::DirectoryUnavailable),
+            false => Ok(state),
+        }
     }
 
     /// Repeats a request until the group responds, for as long as it may just be electing a leader. `request` gets the timeout of

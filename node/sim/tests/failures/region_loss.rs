@@ -6,7 +6,8 @@ use crate::setup::{
 };
 use futures::future::join_all;
 
-use pontoon_sim::{Cluster, Node, Sidecar, Sim, millis, run};
+use pontoon_proto::id::RequestId;
+use pontoon_sim::{Cluster, Firewall, Node, Sidecar, Sim, millis, run};
 use tonic::Code;
 
 const HOME: &str = "us-west";
@@ -163,5 +164,55 @@ fn h_23_returning_zone_joins_the_group_that_was_recovered_elsewhere() {
         setup.assert_resume(seed, &mut zone.sessions).await;
         assert_eq!(groups::await_agreement(&setup.cluster).await[HOME], 2);
         setup.assert_distinct_slots(&zone.sessions).await;
+    });
+}
+
+#[test]
+fn h_23_c_rsm_4_previous_generation_does_not_deny_a_session_of_the_new_one() {
+    run(async |sim| {
+        let zone = Zone::start(&sim).await;
+        let (setup, seed, stale) = (&zone.setup, &zone.outside[0], &zone.inside[0]);
+        let [inside, outside] =
+            [&zone.inside, &zone.outside].map(|side| side.iter().map(Node::ip).collect::<Vec<_>>());
+        sim.network().partition(&inside, &outside);
+        zone.await_group(seed, "the zone is out of reach", |group| !group.connected)
+            .await;
+        seed.admin(&[
+            "region",
+            "recover",
+            HOME,
+            "--seed",
+            &seed.name,
+            "--accept-loss",
+        ])
+        .await;
+        zone.await_group(seed, "the group is recovered", |group| {
+            group.generation == 2 && group.connected
+        })
+        .await;
+        let open = async || {
+            let response = setup.client.sum(seed, &setup.function, &[]).await;
+            response.is_ok().then(|| response.session())
+        };
+        let id = sim.until("a session is opened", open).await;
+
+        // The zone reaches the catalog's leader again, but has not received the recovery yet.
+        sim.network().heal();
+        for node in &zone.inside {
+            for from in &outside {
+                sim.network()
+                    .set_firewall(Some(*from), node.address("peer"), Firewall::Reject);
+            }
+        }
+        let groups = stale.groups().unwrap();
+        let reaches_catalog = async || groups.catalog().connected().then_some(());
+        sim.until("the zone reaches the catalog", reaches_catalog)
+            .await;
+        let region = id.parse::<RequestId>().unwrap().region().unwrap();
+        let directory = groups.region(region).unwrap();
+        assert_eq!((directory.generation(), directory.connected()), (1, true));
+
+        let response = setup.call(stale, &id).await;
+        response.assert_error(Code::Unavailable, UNAVAILABLE);
     });
 }
