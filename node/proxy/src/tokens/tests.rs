@@ -160,7 +160,6 @@ async fn keys_are_fetched_again_for_a_new_one_and_what_was_taken_back_counts_no_
     assert_eq!(world.subject(&first).await.as_deref(), Ok("alice"));
     let new = SigningKey::new("new", Algorithm::EdDsa);
     world.issuer.publish(vec![new.clone()]);
-    idle_for_minutes(1).await;
     // Callers that come together cause one fetch.
 
     let second = new.sign(&claims);

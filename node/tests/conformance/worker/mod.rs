@@ -31,13 +31,12 @@ mod h2;
 pub use h2::send as send_all;
 
 use parking_lot::Mutex;
-use pontoon_net::clock;
+
 use pontoon_net::socket::{self, TcpStream};
 use pontoon_net::tasks::{self, Kind};
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
-use tokio::time::Instant;
 
 /// A worker that listens.
 #[derive(Clone)]
@@ -49,15 +48,14 @@ pub struct EchoWorker {
 
 /// What happened, by tag.
 #[derive(Default)]
-pub struct Notes(Mutex<BTreeMap<String, Vec<(Instant, String)>>>);
+pub struct Notes(Mutex<BTreeMap<String, Vec<String>>>);
 
 impl Notes {
     /// Adds what happened to a call of this tag.
     fn add(&self, tag: &str, what: impl Into<String>) {
         if !tag.is_empty() {
             let mut all = self.0.lock();
-            let note = (clock::now(), what.into());
-            all.entry(tag.to_owned()).or_default().push(note);
+            all.entry(tag.to_owned()).or_default().push(what.into());
         }
     }
 
@@ -65,7 +63,7 @@ impl Notes {
     fn count(&self, tag: &str, what: &str) -> usize {
         let all = self.0.lock();
         let notes = all.get(tag).into_iter().flatten();
-        notes.filter(|(_, note)| note == what).count()
+        notes.filter(|note| *note == what).count()
     }
 }
 
@@ -93,12 +91,6 @@ impl EchoWorker {
 
     /// What was noted under a tag so far.
     pub fn notes(&self, tag: &str) -> Vec<String> {
-        let notes = self.noted(tag).into_iter();
-        notes.map(|(_, note)| note).collect()
-    }
-
-    /// The same, with the times at which it happened.
-    pub fn noted(&self, tag: &str) -> Vec<(Instant, String)> {
         let all = self.notes.0.lock();
         all.get(tag).cloned().unwrap_or_default()
     }
