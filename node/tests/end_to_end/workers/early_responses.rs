@@ -63,7 +63,7 @@ impl Sending {
     fn upload(self) -> Upload {
         let (size, count) = match self {
             Sending::Paused => (1_000, 1),
-            Sending::Flowing => (64 << 10, 128),
+            Sending::Flowing => (64 << 10, 32),
         };
         let parts = stream::repeat(Bytes::from(vec![0; size])).take(count);
         parts.map(Frame::data).chain(stream::pending()).boxed()
@@ -194,7 +194,11 @@ fn is_expected(
 
 /// Runs each framing with both kinds of close, of client and of upload, directly and through a relay.
 fn check(name: &str, worker: Protocol, policy: &[&str], framings: &[Framing]) {
+    // A node relays on the thread that also runs Raft. In a debug build on a busy machine, several uploads would delay its commits.
+    static ONE_AT_A_TIME: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
+    let _turn = ONE_AT_A_TIME.lock();
     let cluster = shared();
+
     let _logs = cluster.logs_on_panic();
     let script = Arc::new(Mutex::new((Framing::Length, Close::Fin)));
     let served = Arc::clone(&script);

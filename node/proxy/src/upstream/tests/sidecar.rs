@@ -582,6 +582,10 @@ async fn h_21_a_sidecar_whose_id_was_declared_lost_begins_a_new_life() {
     // As after a long sleep: the id is lost, and the next attach is refused for it.
     group.apply(Command::WorkerDead { worker: first });
     left.stop();
+    // The other nodes check every 10 s that the directory still has the worker.
+    tokio::time::pause();
+    tokio::time::advance(Duration::from_secs(10)).await;
+    tokio::time::resume();
     until("attached anew", || {
         assert!(!sidecar.process.is_finished(), "it goes on");
         attached(&group).filter(|(id, count)| *id != first && *count == 2)
