@@ -12,7 +12,6 @@ thread_local! {
 }
 
 /// Fills an array from the operating system's generator.
-
 ///
 /// # Panics
 ///

@@ -91,7 +91,6 @@ async fn stalled(target: Target) -> Checked {
         let call = target.ask("POST", "/beside");
         let reply = tokio::time::timeout(Duration::from_secs(60), slow.ask(&call)).await;
         let reply = reply.map_err(|_| "a call waits behind stalled streams")??;
-
         same!(reply.status, 200, "a call beside stalled streams");
     }
     let ended = ended(&target, &tag);

@@ -81,7 +81,6 @@ pub(super) async fn sidecars(options: &Options, figures: &mut Figures) -> Result
     let socket = directory.path().join("worker");
     let fleet = Fleet::new(UnixListener::bind(&socket)?)?;
     let nodes = world.nodes.iter();
-
     let nodes: Vec<String> = nodes.map(|node| node.listen.worker.to_string()).collect();
     let flags = [
         format!("--worker=unix:{}", socket.display()),

@@ -1,7 +1,6 @@
 //! The client's side of an exchange: where its answer goes, over either HTTP.
 
 use super::body::{self, Sink, Source};
-
 use super::interim::Interim;
 use crate::pipe::{self, Reader};
 use bytes::Bytes;
@@ -12,7 +11,6 @@ use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, Version};
 use hyper::upgrade::OnUpgrade;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
-
 use tokio::sync::oneshot;
 
 /// An HTTP/1.1 answer; without one the connection is cut, which is how HTTP/1.1 resets a stream.

@@ -173,7 +173,6 @@ impl<'a> Control<'a> {
             key: KeyWatch::new(hello.grant.key, hello.grant.key_valid),
             drains,
             heartbeat: Heartbeat::new(hello.handshake),
-
             hello,
             sender,
             registration,
@@ -264,8 +263,7 @@ impl<'a> Control<'a> {
         port.close_links(self.hello.worker);
         loop {
             tokio::select! {
-                                end = &mut ended => return Ok(end),
-
+                end = &mut ended => return Ok(end),
                 () = silence.expired() => return Ok(StreamEnd::Silent),
                 received = inbound.message() => match received {
                     Ok(Some(received)) => {

@@ -24,7 +24,6 @@ impl Heartbeat {
     pub(super) fn new(initial: Duration) -> Self {
         Self {
             round_trip: initial,
-
             samples: VecDeque::new(),
         }
     }

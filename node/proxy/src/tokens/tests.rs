@@ -161,7 +161,6 @@ async fn keys_are_fetched_again_for_a_new_one_and_what_was_taken_back_counts_no_
     let new = SigningKey::new("new", Algorithm::EdDsa);
     world.issuer.publish(vec![new.clone()]);
     // Callers that come together cause one fetch.
-
     let second = new.sign(&claims);
     let (one, other) = tokio::join!(world.subject(&second), world.subject(&second));
     assert_eq!(

@@ -5,7 +5,6 @@ use crate::pipe::Reader;
 use crate::relay::DeliveryState;
 use crate::window::Held;
 use bytes::Bytes;
-
 use http::uri::Authority;
 use http::{HeaderMap, HeaderName, Request, Response};
 use hyper::body::Incoming;

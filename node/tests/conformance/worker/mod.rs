@@ -31,7 +31,6 @@ mod h2;
 pub use h2::send as send_all;
 
 use parking_lot::Mutex;
-
 use pontoon_net::socket::{self, TcpStream};
 use pontoon_net::tasks::{self, Kind};
 use std::collections::BTreeMap;

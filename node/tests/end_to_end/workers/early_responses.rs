@@ -198,7 +198,6 @@ fn check(name: &str, worker: Protocol, policy: &[&str], framings: &[Framing]) {
     static ONE_AT_A_TIME: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
     let _turn = ONE_AT_A_TIME.lock();
     let cluster = shared();
-
     let _logs = cluster.logs_on_panic();
     let script = Arc::new(Mutex::new((Framing::Length, Close::Fin)));
     let served = Arc::clone(&script);
