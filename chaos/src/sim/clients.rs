@@ -15,7 +15,7 @@ use pontoon_proto::link::WINDOW_INITIAL;
 use pontoon_proto::ticket::Ticket;
 use pontoon_raft::directory::Directory;
 use pontoon_raft::machine::Machine as _;
-use pontoon_sim::{Client, ECHO, Function, Response, SUM, millis, secs};
+use pontoon_sim::{Client, ECHO, Function, Node, Response, SUM, millis, secs};
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
@@ -324,6 +324,7 @@ impl Clients {
         let mut headers = function.headers(more);
         headers.extend(own.iter().map(|(name, value)| (*name, &**value)));
 
+        let was_cut_off = self.is_cut_off(node, session);
         let (start, mut served, mut id) = (world.now(), None, None);
         let attempt = async {
             let connection = Client::new(&world.sim)
@@ -353,6 +354,10 @@ impl Clients {
             Some((response.code, response.details))
         };
         let (code, details) = match timeout(duration + self.call_timeout, attempt).await {
+            Ok(Some((Code::NotFound, _))) if was_cut_off || self.is_cut_off(node, session) => (
+                Code::Unavailable,
+                "not found in a previous generation".into(),
+            ),
             Ok(Some(status)) => status,
             Ok(None) => (Code::Unavailable, "no connection".into()),
             Err(_) => (Code::Cancelled, "the client's timeout".into()),
@@ -382,6 +387,19 @@ impl Clients {
         };
         self.history.lock().calls.push(call);
         (code, id)
+    }
+
+    /// Whether a node can't know a session, because it has missed the recovery of its region and has no catalog. That is the
+    /// exception of C-RSM-4.
+    fn is_cut_off(&self, node: &Node, session: Option<RequestId>) -> bool {
+        let check = || {
+            let (id, groups) = (session?, node.groups()?);
+            let generation = groups.region(id.region()?)?.generation();
+            Some(
+                generation < self.replicas.session(id)?.generation && !groups.catalog().connected(),
+            )
+        };
+        check() == Some(true)
     }
 
     /// Exchanges numbered messages for `duration`, and compares their echoes. It reports progress in `served` and `id`, because

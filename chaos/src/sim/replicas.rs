@@ -21,7 +21,7 @@ const VALIDATE_EVERY: u64 = 4;
 /// A session as the directories have shown it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Session {
-    generation: u64,
+    pub(super) generation: u64,
     /// The first index at which it was seen.
     index: u64,
     pub(super) binding: Option<Binding>,
