@@ -472,7 +472,14 @@ impl Probe {
         self.found.target = self.target.pinned(&connection);
         let spoken = match self.check {
             Check::Grpc(_) => Some(Speaks::Http2),
-            _ => protocol::detect(connection).await,
+            _ => match protocol::detect(connection).await {
+                Ok(spoken) => spoken,
+                // Some HTTP/1.1 servers close without a response, but so does any process that is killed.
+                Err(_) => match dial(Speaks::Http2).await {
+                    Ok(again) => protocol::detect(again).await.unwrap_or(Some(Speaks::Http1)),
+                    Err(error) => return Look::Unreachable(error),
+                },
+            },
         };
         let since = *self.silent_since.get_or_insert_with(clock::now);
         self.found.speaks = match spoken {

@@ -21,12 +21,21 @@ const HEAD: usize = 9;
 const SETTINGS: u8 = 4;
 
 /// Detects the worker's protocol on a new connection; `None` without an answer in time: it may be busy.
-pub(super) async fn detect(stream: impl AsyncRead + AsyncWrite + Unpin) -> Option<Speaks> {
-    match timeout(WITHIN, answers_preface(stream)).await {
-        Ok(Ok(true)) => Some(Speaks::Http2),
-        Ok(_) => Some(Speaks::Http1),
-        Err(_) => None,
-    }
+///
+/// # Errors
+///
+/// If the connection ends without a response.
+pub(super) async fn detect(
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+) -> io::Result<Option<Speaks>> {
+    let Ok(is_http2) = timeout(WITHIN, answers_preface(stream)).await else {
+        return Ok(None);
+    };
+    Ok(Some(if is_http2? {
+        Speaks::Http2
+    } else {
+        Speaks::Http1
+    }))
 }
 
 async fn answers_preface(mut stream: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<bool> {
@@ -48,10 +57,13 @@ mod tests {
         for (answer, speaks) in [
             (
                 &b"\0\0\0\x04\0\0\0\0\0\0\0\0\x04\x01\0\0\0\0"[..],
-                Speaks::Http2,
+                Some(Speaks::Http2),
             ),
-            (&b"HTTP/1.1 400 Bad Request\r\n\r\n"[..], Speaks::Http1),
-            (&b""[..], Speaks::Http1),
+            (
+                &b"HTTP/1.1 400 Bad Request\r\n\r\n"[..],
+                Some(Speaks::Http1),
+            ),
+            (&b""[..], None),
         ] {
             let listener = socket::listen("test", "127.0.0.1:0").await.unwrap();
             let address = listener.local_addr().unwrap().to_string();
@@ -66,7 +78,7 @@ mod tests {
                 detect(stream).await
             };
             let (found, ()) = tokio::join!(asks, answers);
-            assert_eq!(found, Some(speaks));
+            assert_eq!(found.ok(), speaks.map(Some));
         }
     }
 }

@@ -381,20 +381,24 @@ fn c_err_7_speculative_call_finishes_if_its_wait_ends_before_the_confirmation() 
 
 #[test]
 fn k_hlt_1_protocol_is_detected_again_if_the_worker_dies_before_it_is_healthy() {
-    run(async |sim| {
-        let cluster = Cluster::start(&sim, &[("n1", "eu")]).await;
-        let function = Function::create(&cluster, "sums", &[]).await;
-        let worker = Worker::start(&sim, "worker", "eu");
-        worker.process().pause();
-        let sidecar = Sidecar::start(&cluster, &function, &worker, &[]);
-        sim.advance(millis(300)).await;
-        worker.process().kill();
-        sim.advance(millis(100)).await;
-        worker.restart();
-        sidecar.attached(1).await;
-        let response = Client::new(&sim)
-            .sum(&cluster.node("n1"), &function, &[])
-            .await;
-        assert_eq!(response.sum(), 1);
-    });
+    for downtime in [Some(millis(100)), None] {
+        run(async |sim| {
+            let cluster = Cluster::start(&sim, &[("n1", "eu")]).await;
+            let function = Function::create(&cluster, "sums", &[]).await;
+            let worker = Worker::start(&sim, "worker", "eu");
+            worker.process().pause();
+            let sidecar = Sidecar::start(&cluster, &function, &worker, &[]);
+            sim.advance(millis(300)).await;
+            worker.process().kill();
+            if let Some(downtime) = downtime {
+                sim.advance(downtime).await;
+            }
+            worker.restart();
+            sidecar.attached(1).await;
+            let response = Client::new(&sim)
+                .sum(&cluster.node("n1"), &function, &[])
+                .await;
+            assert_eq!(response.sum(), 1);
+        });
+    }
 }
