@@ -239,6 +239,14 @@ impl<T> Ring<T> {
                 all.pop_front();
             }
         }
+        // A ring touches all of its allocation as it wraps, so that follows its length closely instead of doubling.
+        let len = all.len();
+        let fitting = (len + len / 16 + 16).min(self.capacity);
+        if len == all.capacity() {
+            all.reserve_exact(fitting - len);
+        } else if all.capacity() > 2 * fitting {
+            all.shrink_to(fitting);
+        }
         all.push_back((now, entry));
     }
 
@@ -427,6 +435,22 @@ mod tests {
         assert_eq!(ring.lock().len(), 4 * KEPT);
         push(KEPT_MAX);
         assert_eq!(ring.lock().len(), KEPT_MAX);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn ring_allocation_follows_its_length() {
+        let ring = Ring::new(KEPT_MAX);
+        let push = |count| (0..count).for_each(|_| ring.push(()));
+        push(70_000);
+        assert!(ring.lock().capacity() < 75_000);
+        push(KEPT_MAX);
+        assert_eq!(ring.lock().capacity(), KEPT_MAX);
+        // A trickle after a busy hour.
+        for _ in 0..KEPT_MAX / 100 {
+            tokio::time::advance(KEPT_FOR + ECHO_WITHIN).await;
+            push(100);
+        }
+        assert!(ring.lock().capacity() < 3 * KEPT);
     }
 
     #[test]
