@@ -1,18 +1,17 @@
-//! The open streams over which `confirm` asks the voters.
+//! The open streams over which `confirm` queries the voters.
 
 use super::peer::Peer;
 use parking_lot::{Mutex, MutexGuard};
 use std::sync::Arc;
 use tokio::sync::Semaphore;
 
-/// How many members wait to be asked again: some for each question that may be in flight, in a group of five.
+/// The maximum number of idle streams: enough for the requests that may be in flight in a group of five.
 const KEPT: usize = 16;
 
-/// How many questions may wait for members whose answers a quorum didn't need.
+/// The maximum number of requests that still wait for a response after a quorum has responded.
 const LATE_MAX: usize = 16;
 
-/// Members that were asked and have answered. Their streams stay open: a call for each question costs both nodes several
-/// times as much.
+/// Idle streams to members. They stay open, because a new call for each request costs both nodes several times as much.
 pub(crate) struct Asked {
     kept: Mutex<Vec<Peer>>,
     pub(super) late: Arc<Semaphore>,
@@ -34,7 +33,7 @@ impl Asked {
         Some(kept.remove(at))
     }
 
-    /// Keeps a member; the one that was asked longest ago makes room.
+    /// Keeps a stream, and evicts the least recently used one at the limit.
     pub(super) fn keep(&self, peer: Peer) {
         let mut kept = self.lock();
         if kept.len() == KEPT {

@@ -6,22 +6,21 @@ use pontoon_proto::id::NodeId;
 use std::sync::Arc;
 use tokio::sync::{Semaphore, mpsc};
 
-/// Messages on their way to one node. One would leave the leader idle during a round trip; many would
-/// make messages of single commands out of a burst.
+/// The maximum number of messages in flight to one node. With one, the leader would be idle during a round trip; with many, a
+/// burst of commands would not be batched.
 const PIPELINE: usize = 4;
 
-/// A command and where it goes.
+/// A command and its destination.
 pub(super) type Addressed = (NodeId, Proposal);
 
-/// What waits to be forwarded, and how many messages may leave.
+/// The queue of commands, and the permits for messages.
 #[derive(Debug)]
 pub(crate) struct Forwards {
     pub(super) queue: mpsc::Sender<Addressed>,
     lane: Mutex<Lane>,
 }
 
-/// The way to the last node that was asked. Another one has another: messages to a node that does not
-/// answer hold up none to its successor.
+/// The permits for the latest destination. Each leader gets new ones, so an unresponsive node does not block its successor.
 #[derive(Debug)]
 struct Lane {
     to: NodeId,

@@ -1,4 +1,4 @@
-//! The result of a group's beats: whether this node is connected, and at the leader, which nodes are alive. `beat` sends them.
+//! The result of a group's heartbeats: whether this node is connected, and at the leader, which nodes are alive. `beat` sends them.
 
 use super::lag::Lag;
 use super::turns::Turns;
@@ -13,67 +13,67 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// A node whose last answered beat is younger counts as connected: two beats may be lost.
+/// A node is connected for this long after a confirmed heartbeat, which tolerates the loss of two.
 pub(crate) const CONNECTED: Duration = Duration::from_secs(3);
 
-/// What one node knows of the beats of one group.
+/// One node's view of the heartbeats of one group.
 #[derive(Debug, Default)]
 pub(crate) struct Beats {
     state: Mutex<State>,
-    /// This node is about to leave, and had better not lead.
+    /// This node is about to leave, and should not lead.
     leaving: AtomicBool,
-    /// Whether this node is connected, as of its last beat, answered or not.
+    /// Whether this node is connected, as of its last heartbeat, confirmed or not.
     connected: watch::Sender<bool>,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct State {
-    /// When the last beat that was answered had been sent.
+    /// The send time of the last confirmed heartbeat.
     pub(super) answered: Option<Instant>,
-    /// How long its answer took.
+    /// Its round trip.
     pub(super) took: Duration,
-    /// The leadership during which the others were heard, and since when.
+    /// The leadership during which `heard` was collected, and its start.
     pub(super) leading: Option<(LeaderId, Instant)>,
-    /// Who was heard.
+    /// The last heartbeat of each node.
     pub(super) heard: SortedMap<NodeId, Heard>,
-    /// Whose turn it is to start again with another timing.
+    /// The order in which nodes restart with another timing.
     pub(super) turns: Turns,
-    /// By the last answer, this node has no vote.
+    /// By the last response, this node has no vote.
     pub(super) no_vote: bool,
-    /// Number of voters that may fail, by the last answer.
+    /// Number of voters that may fail, by the last response.
     pub(super) tolerance: Option<i32>,
-    /// Another node says that this node's number leads.
+    /// Another node reports that this node's number leads.
     pub(super) claimed: bool,
     pub(super) lag: Lag,
     /// A leader has opened a replication stream to this process, or this process has led.
     pub(super) reached: bool,
 }
 
-/// What a leader knows of one node by its last beat.
+/// A node's last heartbeat, at the leader.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Heard {
     pub(crate) at: Instant,
-    /// Which member it is.
+    /// Its member id.
     pub(crate) member: u64,
-    /// How patient its replica is.
+    /// Its replica's timing.
     pub(crate) pace: Pace,
     /// It is about to leave.
     pub(crate) leaving: bool,
 }
 
 impl Beats {
-    /// Since this node's last confirmed word to the group.
+    /// The age of this node's last confirmed heartbeat.
     pub(crate) fn age(&self) -> Option<Duration> {
         let answered = self.lock().answered?;
         Some(clock::now().saturating_duration_since(answered))
     }
 
-    /// Whether this node counts.
+    /// Whether a quorum has recently confirmed a heartbeat.
     pub(crate) fn is_connected(&self) -> bool {
         self.age().is_some_and(|age| age < CONNECTED)
     }
 
-    /// The same as it changes.
+    /// Subscribes to [`Self::is_connected`].
     pub(crate) fn connection(&self) -> watch::Receiver<bool> {
         self.connected.subscribe()
     }
@@ -82,18 +82,18 @@ impl Beats {
         wakes::set(&self.connected, self.is_connected());
     }
 
-    /// How long the last confirmed one was on its way, to the leader, its quorum and back.
+    /// The round trip of the last confirmed heartbeat: to the leader, its quorum and back.
     pub(crate) fn took(&self) -> Option<Duration> {
         let state = self.lock();
         state.answered.map(|_| state.took)
     }
 
-    /// Whether a leader has said lately that this node has no vote.
+    /// Whether a leader has recently reported that this node has no vote.
     pub(crate) fn no_vote(&self) -> bool {
         self.is_connected() && self.lock().no_vote
     }
 
-    /// Number of voters that may fail without losing the quorum, as a leader has said lately.
+    /// Number of voters that may fail without losing the quorum, as a leader has recently reported.
     pub(crate) fn tolerance(&self) -> Option<i32> {
         let age = self.age()?;
         self.lock().tolerance.filter(|_| age < CONNECTED)
@@ -113,8 +113,8 @@ impl Beats {
         self.lock().reached = true;
     }
 
-    /// Whether others say that this node's number leads. When it does not, they may not have noticed
-    /// yet, or another process leads under it.
+    /// Whether others report this node's number as the leader. If this node does not lead, they are outdated, or another process
+    /// uses its number.
     pub(crate) fn claimed(&self) -> bool {
         self.lock().claimed
     }
@@ -123,14 +123,13 @@ impl Beats {
         self.state.lock()
     }
 
-    /// Another incarnation of the group begins: what was confirmed of the one before counts for
-    /// nothing.
+    /// Resets the state for a new incarnation of the group.
     pub(crate) fn forget(&self) {
         *self.lock() = State::default();
         self.publish();
     }
 
-    /// Says with each beat from now on whether this node is about to leave.
+    /// Sets whether heartbeats report that this node is about to leave.
     pub(crate) fn set_leaving(&self, leaving: bool) {
         self.leaving.store(leaving, Ordering::Relaxed);
     }
@@ -148,7 +147,7 @@ impl Beats {
             leaving,
         };
         let mut state = self.lock();
-        // A late beat of an earlier life says nothing of this one.
+        // A late heartbeat of an earlier incarnation is ignored.
         let known = state.heard.get_or_insert_with(node_of(member), || heard);
         if known.member <= member {
             *known = heard;
