@@ -20,8 +20,11 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How many headers we add at most: the introduction, the session, and four that say where the client is.
-const OURS: usize = introduction::NAMES.len() + 5;
+/// The number of headers that every request gets: the introduction and the session.
+const OURS: usize = introduction::NAMES.len() + 1;
+
+/// The number of headers that [`forward`] adds.
+const FORWARDED: usize = 4;
 
 /// What the worker is told about a call (C-FWD-3).
 #[derive(Clone, Debug)]
@@ -138,7 +141,9 @@ fn headers(said: &HeaderMap, call_info: &CallInfo) -> HeaderMap {
         "authorization" => is_credential && !call_info.forward_credentials,
         text => is_ours(text) || is_hop_by_hop(name),
     };
-    let mut headers = HeaderMap::with_capacity(said.len() + OURS);
+    // An HTTP/1.1 tunnel keeps this map for as long as it lives, so it has no spare room.
+    let added = OURS + call_info.client.map_or(0, |_| FORWARDED);
+    let mut headers = HeaderMap::with_capacity(said.len() + added);
     headers.extend(call_info.introduction.headers());
     name_session(&mut headers, call_info.session);
     for (name, value) in said
