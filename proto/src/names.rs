@@ -20,6 +20,9 @@ pub const TIMEOUT: &str = "grpc-timeout";
 /// The header that gets or creates a session by its name.
 pub const SESSION_NAME: &str = "x-pontoon-session";
 
+/// The header in which an HTTP/1.1 server states its idle timeout.
+pub const KEEP_ALIVE: http::HeaderName = http::HeaderName::from_static("keep-alive");
+
 /// The header in which Anthropic's clients send their key.
 pub const X_API_KEY: &str = "x-api-key";
 

@@ -62,9 +62,7 @@ pub(crate) fn for_client(headers: &mut HeaderMap, session: RequestId, cookie: Op
 /// Names the session, in place of whatever was said of one.
 pub(super) fn name_session(headers: &mut HeaderMap, session: RequestId) {
     let mut buffer = Uuid::encode_buffer();
-    let text = Uuid::from_bytes(session.to_bytes())
-        .hyphenated()
-        .encode_lower(&mut buffer);
+    let text = session.0.hyphenated().encode_lower(&mut buffer);
     put(headers, &SESSION, HeaderValue::from_str(text).ok());
 }
 

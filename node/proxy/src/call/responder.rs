@@ -7,8 +7,9 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use h2::Reason;
 use h2::server::SendResponse;
-use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, Version};
+use http::{HeaderMap, HeaderValue, Response, StatusCode, Version};
 use hyper::upgrade::OnUpgrade;
+use pontoon_proto::head::KEEP_ALIVE;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use tokio::sync::oneshot;
@@ -168,8 +169,7 @@ impl Http1 {
         if let Some(timeout) = self.keep_alive.take()
             && reply.status() != StatusCode::SWITCHING_PROTOCOLS
         {
-            const NAME: HeaderName = HeaderName::from_static("keep-alive");
-            reply.headers_mut().insert(NAME, timeout);
+            reply.headers_mut().insert(KEEP_ALIVE, timeout);
         }
         to.send(reply).map_err(|_gone| None)
     }

@@ -269,7 +269,7 @@ fn is_hop_by_hop(name: &HeaderName, headers: &HeaderMap) -> bool {
         header::TRANSFER_ENCODING,
         header::TE,
         HTTP2_SETTINGS,
-        HeaderName::from_static("keep-alive"),
+        pontoon_proto::head::KEEP_ALIVE,
         HeaderName::from_static("proxy-connection"),
     ];
     let named = || {

@@ -6,13 +6,14 @@ use crate::relay::DeliveryState;
 use crate::window::Held;
 use bytes::Bytes;
 use http::uri::Authority;
-use http::{HeaderMap, HeaderName, Request, Response};
+use http::{HeaderMap, Request, Response};
 use hyper::body::Incoming;
 use hyper::client::conn::TrySendError;
 use hyper::client::conn::http1;
 use parking_lot::Mutex;
 use pontoon_net::clock;
 use pontoon_proto::connect::Speaks;
+use pontoon_proto::head;
 use pontoon_proto::trace::Trace;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -291,8 +292,7 @@ impl Lease {
 
     /// Applies the `keep-alive: timeout=N` of a response.
     pub(crate) fn note_keep_alive(&self, headers: &HeaderMap) {
-        static NAME: HeaderName = HeaderName::from_static("keep-alive");
-        let seconds = headers.get(&NAME).and_then(|value| {
+        let seconds = headers.get(head::KEEP_ALIVE).and_then(|value| {
             let mut parameters = value.to_str().ok()?.split(',');
             parameters.find_map(|one| one.trim().strip_prefix("timeout=")?.parse::<u32>().ok())
         });

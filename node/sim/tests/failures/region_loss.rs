@@ -69,6 +69,21 @@ impl Zone {
     }
 }
 
+fn recover_command(seed: &Node) -> [&str; 6] {
+    [
+        "region",
+        "recover",
+        HOME,
+        "--seed",
+        &seed.name,
+        "--accept-loss",
+    ]
+}
+
+fn is_recovered(group: &groups::Group) -> bool {
+    group.generation == 2 && group.connected
+}
+
 #[test]
 fn c_rsm_4_c_rsm_1_sessions_of_a_dead_zone_are_unavailable_until_it_returns() {
     run(async |sim| {
@@ -131,18 +146,10 @@ fn h_23_returning_zone_joins_the_group_that_was_recovered_elsewhere() {
         let response = setup.call(entry, &unknown).await;
         response.assert_error(Code::Unavailable, UNAVAILABLE);
 
-        let recover = [
-            "region",
-            "recover",
-            HOME,
-            "--seed",
-            &seed.name,
-            "--accept-loss",
-        ];
+        let recover = recover_command(seed);
         let dry_run = seed.admin(&[&recover[..], &["--dry-run"]].concat()).await;
         assert_eq!(number(&dry_run["generation"]), 1);
         assert_eq!(number(&seed.admin(&recover).await["generation"]), 2);
-        let is_recovered = |group: &groups::Group| group.generation == 2 && group.connected;
         for node in &zone.outside {
             zone.await_group(node, "the group is recovered", is_recovered)
                 .await;
@@ -177,19 +184,9 @@ fn h_23_c_rsm_4_previous_generation_does_not_deny_a_session_of_the_new_one() {
         sim.network().partition(&inside, &outside);
         zone.await_group(seed, "the zone is out of reach", |group| !group.connected)
             .await;
-        seed.admin(&[
-            "region",
-            "recover",
-            HOME,
-            "--seed",
-            &seed.name,
-            "--accept-loss",
-        ])
-        .await;
-        zone.await_group(seed, "the group is recovered", |group| {
-            group.generation == 2 && group.connected
-        })
-        .await;
+        seed.admin(&recover_command(seed)).await;
+        zone.await_group(seed, "the group is recovered", is_recovered)
+            .await;
         let open = async || {
             let response = setup.client.sum(seed, &setup.function, &[]).await;
             response.is_ok().then(|| response.session())
