@@ -58,6 +58,8 @@ impl Refusal {
 #[derive(Debug, Default)]
 pub struct Slots {
     slots: BTreeMap<u32, Slot>,
+    /// Each session with its slot, so that an end need not scan all slots.
+    index: BTreeSet<(RequestId, u32)>,
     generation: u64,
     /// Bindings up to this one were made before a takeover. Only those that were inherited are valid.
     takeover: Option<Fence>,
@@ -100,7 +102,8 @@ impl Slots {
                 carries: Some(id),
                 offered: 1,
             };
-            self.slots.insert(number, slot);
+            let replaced = self.slots.insert(number, slot);
+            self.reindex(number, replaced.and_then(|slot| slot.carries), Some(id));
         }
     }
 
@@ -128,6 +131,7 @@ impl Slots {
                 offered: 0,
             };
             self.slots.insert(slot, fresh);
+            self.reindex(slot, None, Some(id));
             return Decision::Dial { evicted: None };
         };
         if fence < present.fence {
@@ -142,6 +146,7 @@ impl Slots {
             present.offered = 0;
         }
         present.carries = Some(id);
+        self.reindex(slot, evicted, Some(id));
         if let Some(evicted) = evicted {
             self.remember(evicted);
         }
@@ -158,11 +163,9 @@ impl Slots {
     /// before the end and arrives after it.
     pub fn end(&mut self, id: RequestId) -> Option<u32> {
         let mut had = None;
-        for (number, slot) in &mut self.slots {
-            if slot.carries == Some(id) {
-                slot.carries = None;
-                had = Some(*number);
-            }
+        while let Some(&(_, number)) = self.index.range((id, 0)..=(id, u32::MAX)).next() {
+            self.vacate(id, number);
+            had = Some(number);
         }
         self.remember(id);
         had
@@ -184,19 +187,27 @@ impl Slots {
     /// Ends a session whose entry node was lost, unless one of its tunnels may have been used (hazard H-15). True when
     /// the session has ended.
     pub fn forget(&mut self, id: RequestId, slot: u32) -> bool {
-        let carried = self.carrying(id, slot);
-        let unknown = match carried {
-            Some(slot) if slot.offered > 0 => false,
-            Some(slot) => {
-                slot.carries = None;
-                true
-            }
-            None => true,
-        };
+        let unknown = self.carrying(id, slot).is_none_or(|slot| slot.offered == 0);
         if unknown {
+            self.vacate(id, slot);
             self.remember(id);
         }
         unknown
+    }
+
+    /// Removes a session from a slot, if it is there.
+    fn vacate(&mut self, id: RequestId, number: u32) {
+        if let Some(slot) = self.carrying(id, number) {
+            slot.carries = None;
+        }
+        self.reindex(number, Some(id), None);
+    }
+
+    fn reindex(&mut self, slot: u32, old: Option<RequestId>, new: Option<RequestId>) {
+        if let Some(old) = old {
+            self.index.remove(&(old, slot));
+        }
+        self.index.extend(new.map(|new| (new, slot)));
     }
 
     fn carrying(&mut self, id: RequestId, slot: u32) -> Option<&mut Slot> {
@@ -212,7 +223,7 @@ impl Slots {
 
     /// The number of sessions.
     pub(super) fn len(&self) -> usize {
-        self.carried().count()
+        self.index.len()
     }
 
     fn remember(&mut self, id: RequestId) {
@@ -347,6 +358,26 @@ mod tests {
                     newest = Some(n);
                 }
                 prop_assert!(slots.len() <= 1);
+            }
+        }
+
+        #[test]
+        fn index_matches_the_slots(
+            steps in proptest::collection::vec((0u8..5, 0u8..8, 0u32..4, 0u64..20), 1..80),
+        ) {
+            let mut slots = Slots::default();
+            for (kind, n, slot, index) in steps {
+                match kind {
+                    0 => {
+                        let had = slots.carried().filter(|one| one.0 == id(n)).last();
+                        prop_assert_eq!(slots.end(id(n)), had.map(|one| one.1));
+                    }
+                    1 => _ = slots.forget(id(n), slot),
+                    2 => slots.inherit([(id(n), slot, fence(1, index))], fence(1, 0)),
+                    _ => _ = slots.open(id(n), slot, fence(1, index)),
+                }
+                let carried = slots.carried().map(|(id, slot, _)| (id, slot));
+                prop_assert_eq!(&slots.index, &carried.collect());
             }
         }
     }
