@@ -45,6 +45,9 @@ use tokio_util::sync::CancellationToken;
 /// Maximum number of connections that other processes than the wanted one have accepted.
 const OTHERS_MAX: usize = 256;
 
+/// Each of them delays the next attempt by this much more, so that a busy process has over 3 s to accept one.
+const MISS_DELAY: Duration = Duration::from_micros(100);
+
 /// How long a process that is not busy may take to accept a connection.
 const ACCEPTED_WITHIN: Duration = Duration::from_millis(100);
 
@@ -276,6 +279,7 @@ async fn dial_process(life: &Life, session: Option<RequestId>) -> Result<Connect
         }
         wanted = Some(has_it);
         others.push(stream);
+        sleep(MISS_DELAY * others.len() as u32).await;
         stream = dial_any(life).await?;
     }
     Err(format!(
