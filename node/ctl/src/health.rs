@@ -8,15 +8,30 @@ use super::pages;
 use super::reply::{CommandResult, into_reply, not_found, note};
 use super::table::{json, printable};
 use pontoon_proto::admin as pb;
+use std::time::Duration;
+
+/// A group has no leader for a round trip or two during each leader transfer. That is reported only if it lasts through this many
+/// further checks, [`ELECTION_CHECK_INTERVAL`] apart.
+const ELECTION_CHECKS: u32 = 10;
+const ELECTION_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Lists what is wrong; fails with [`Code::NotNow`] if anything is. `without` is a node that is about to stop. With
 /// `strict`, warnings fail too.
 pub(super) async fn run(without: Option<String>, strict: bool, api: &ApiArgs) -> CommandResult {
     let mut client = client::connect(api).await?;
+    let mut checks = 0;
+    let groups = loop {
+        let request = pb::ListGroupsRequest::default();
+        let groups = into_reply(api, client.list_groups(request).await)?.groups;
+        let is_electing = |group: &pb::Group| group.connected && group.leader.is_empty();
+        if checks == ELECTION_CHECKS || !groups.iter().any(is_electing) {
+            break groups;
+        }
+        checks += 1;
+        tokio::time::sleep(ELECTION_CHECK_INTERVAL).await;
+    };
     let request = pb::ListNodesRequest {};
     let nodes = into_reply(api, client.list_nodes(request).await)?.nodes;
-    let request = pb::ListGroupsRequest::default();
-    let groups = into_reply(api, client.list_groups(request).await)?.groups;
     let request = pb::ListWorkersRequest::default();
     let workers = into_reply(api, pages::workers(&mut client, request).await)?;
     let cluster = into_reply(api, client.get_cluster(pb::GetClusterRequest {}).await)?;

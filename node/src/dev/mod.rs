@@ -331,6 +331,7 @@ impl Dev {
         for node in &self.nodes {
             setup::serves_calls(node, &self.saved, &key).await?;
         }
+        admins.fault_tolerant().await?;
         folder.announce(socket)?;
         self.write_ready_file()?;
         progress(&format!(

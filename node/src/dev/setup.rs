@@ -12,8 +12,8 @@ use pontoon_net::{clock, socket};
 use pontoon_proto::admin::admin_client::AdminClient;
 use pontoon_proto::admin::{
     CreateFunctionRequest, CreateKeyRequest, CreateTenantRequest, CreateVersionRequest,
-    EvictWorkerRequest, GetClusterRequest, ListKeysRequest, ListNodesRequest, ListVersionsRequest,
-    ListWorkersRequest, VersionPolicy,
+    EvictWorkerRequest, GetClusterRequest, Group, ListGroupsRequest, ListKeysRequest,
+    ListNodesRequest, ListVersionsRequest, ListWorkersRequest, VersionPolicy,
 };
 use pontoon_raft::machine::FORMAT;
 use std::collections::{BTreeMap, BTreeSet};
@@ -302,6 +302,33 @@ impl Admins {
                     })
                 },
             )
+            .await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until every node reports the full fault tolerance of each group, so that `pontoon cluster health` passes. Groups with
+    /// a voter that the user has added are skipped, because it may not be running.
+    pub(super) async fn fault_tolerant(&self) -> Result<(), Error> {
+        let is_own = |voter: &String| self.0.iter().any(|(name, _)| name == voter);
+        let is_degraded = |group: &&Group| {
+            group.voters.len() >= 3
+                && group.failure_tolerance < 1
+                && group.voters.iter().all(is_own)
+        };
+        for (node, client) in &self.0 {
+            wait_for(&format!("the first heartbeats of {node}"), async || {
+                let request = timed(ListGroupsRequest::default());
+                Ok(match client.clone().list_groups(request).await {
+                    Ok(reply) => match reply.get_ref().groups.iter().find(is_degraded) {
+                        Some(group) => {
+                            Check::Missing(format!("group {} has no fault tolerance", group.name))
+                        }
+                        None => Check::Done,
+                    },
+                    Err(status) => Check::Missing(status_text(&status)),
+                })
+            })
             .await?;
         }
         Ok(())

@@ -160,7 +160,7 @@ fn see<M: Machine>(
     context: &Context<'_>,
 ) -> Option<View> {
     let core = group.core();
-    let heard = core.heard()?;
+    let heard = core.heartbeats()?;
     let target = target(group.id(), state)?;
     let now = clock::now();
     let mut seats: SortedMap<NodeId, Seat> = SortedMap::default();

@@ -11,7 +11,7 @@ use crate::catalog::Catalog;
 use crate::catalog::command::{Command, FirstVoter, Held, Node, Recovery, Reply};
 use crate::catalog::recovery::next_generation;
 use crate::group::Timing;
-use crate::group::beat::spare;
+use crate::group::liveness::spare;
 use crate::group::network::Transport;
 use crate::group::stored::{self, Stored};
 use crate::identity::{Identity, IdentityError};

@@ -6,17 +6,15 @@
 //! starts anew with its leadership.
 
 use super::core::{Core, Refused, node_number};
-use super::liveness::{CONNECTED, Heard, State};
+use super::liveness::{CONNECTED, Heartbeat, State};
 use super::turns::Turns;
 use crate::clock::{self, Instant};
 use crate::maps::SortedMap;
 use crate::member::{Pace, node_of};
-use crate::placement::failure_tolerance;
 use crate::wakes;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use pontoon_proto::id::NodeId;
 use pontoon_proto::peer as pb;
-use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -52,7 +50,7 @@ impl Core {
             let other = self.leader().filter(|leader| *leader != self.me);
             return Err(Refused::NotLeader(other));
         }
-        self.beats.heard(member, pace, leaving);
+        self.beats.receive(member, pace, leaving);
         // Before the confirmation, which then stands for it too.
         let members = self.members();
         self.confirmed().await?;
@@ -60,9 +58,16 @@ impl Core {
             let votes = members.voters.iter().any(|set| set.contains(&member));
             members.committed && !votes
         });
-        // A quorum has just answered, whoever has not been heard of since an election.
-        let tolerance = members.map(|members| self.tolerance(&members.voters).max(0));
-        let turn = self.beats.lock().turns.now();
+        let (tolerance, turn) = {
+            let state = self.beats.lock();
+            let tolerance = members.map(|members| {
+                // At least 0, because a quorum has just responded.
+                state
+                    .tolerance_at_leader(self.member, &members.voters, clock::now())
+                    .max(0)
+            });
+            (tolerance, state.turns.now())
+        };
         Ok(BeatAnswer {
             restart: turn == Some(node_of(member)),
             no_vote,
@@ -77,21 +82,10 @@ impl Core {
         applied.map_or(0, |id| id.index)
     }
 
-    /// Number of these voters that may fail, by who was heard.
-    fn tolerance(&self, voters: &[BTreeSet<u64>]) -> i32 {
-        let now = clock::now();
-        let state = self.beats.lock();
-        spare(voters, |member| {
-            let heard = state.heard.get(&node_of(member));
-            let heard = heard.filter(|heard| now.saturating_duration_since(heard.at) < CONNECTED);
-            member == self.member || heard.is_some_and(|heard| heard.member == member)
-        })
-    }
-
-    /// Who was heard of during this leadership; none when this node does not lead.
-    pub(crate) fn heard(&self) -> Option<SortedMap<NodeId, Heard>> {
+    /// Each node's last heartbeat during this leadership; `None` if this node does not lead.
+    pub(crate) fn heartbeats(&self) -> Option<SortedMap<NodeId, Heartbeat>> {
         self.leading()?;
-        Some(self.beats.lock().heard.clone())
+        Some(self.beats.lock().received.clone())
     }
 
     /// Gives a node its turn to start again, or nobody.
@@ -102,10 +96,12 @@ impl Core {
     /// The nodes that have had a turn for longer than this, and still don't have this pace.
     pub(crate) fn overdue(&self, at_most: Duration, pace: Pace) -> Vec<NodeId> {
         let mut state = self.beats.lock();
-        let State { turns, heard, .. } = &mut *state;
+        let State {
+            turns, received, ..
+        } = &mut *state;
         let late = |node| {
-            let heard = heard.get(&node);
-            heard.is_some_and(|heard| heard.pace != pace)
+            let last = received.get(&node);
+            last.is_some_and(|last| last.pace != pace)
         };
         turns.overdue(clock::now(), at_most, late)
     }
@@ -128,9 +124,9 @@ impl Core {
         let since = self.leading()?;
         let state = self.beats.lock();
         let last = state
-            .heard
+            .received
             .get(&node)
-            .map_or(since, |heard| heard.at.max(since));
+            .map_or(since, |last| last.at.max(since));
         Some(clock::now().saturating_duration_since(last))
     }
 
@@ -147,7 +143,8 @@ impl Core {
             _ => {
                 let now = clock::now();
                 state.leading = Some((*leader.leader_id(), now));
-                state.heard = SortedMap::default();
+                state.received = SortedMap::default();
+                state.inherited = state.tolerance.zip(state.confirmed_at);
                 state.turns = Turns::default();
                 Some(now)
             }
@@ -187,16 +184,6 @@ impl Core {
             _ => Err(Refused::Unavailable),
         }
     }
-}
-
-/// Number of voters that may fail without losing the quorum; -1 without one. A voter lives as the very member that
-/// votes, and not as its node, which may have come back without what that one had promised. While the
-/// membership changes each of its sets must keep a quorum.
-pub(crate) fn spare(voters: &[BTreeSet<u64>], lives: impl Fn(u64) -> bool) -> i32 {
-    let spare = voters
-        .iter()
-        .map(|set| failure_tolerance(set, |member| lives(*member)));
-    spare.min().unwrap_or(-1).max(-1)
 }
 
 /// A pace on the wire.
@@ -240,14 +227,14 @@ pub(crate) async fn run(core: Weak<Core>) {
                 let applied = core.applied_index();
                 let mut state = core.beats.lock();
                 let elapsed = state
-                    .answered
+                    .confirmed_at
                     .map(|before| sent.saturating_duration_since(before));
                 let elapsed = elapsed.filter(|elapsed| *elapsed < CONNECTED);
                 state
                     .lag
                     .observe(answer.applied, applied, elapsed.unwrap_or_default());
                 state.reached |= to == Some(core.me);
-                (state.answered, state.no_vote) = (Some(sent), answer.no_vote);
+                (state.confirmed_at, state.no_vote) = (Some(sent), answer.no_vote);
                 state.took = clock::now().saturating_duration_since(sent);
                 state.tolerance = answer.tolerance;
                 state.claimed = false;
@@ -284,32 +271,4 @@ fn next_guess(core: &Arc<Core>, guess: &mut usize) -> Option<NodeId> {
         .collect();
     *guess = guess.wrapping_add(1);
     (!others.is_empty()).then(|| others[*guess % others.len()])
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::member::member;
-
-    #[test]
-    fn a_voter_that_came_back_without_its_log_has_failed() {
-        let [one, two, three] = [1, 2, 3].map(|node| member(NodeId(node), 1, 0));
-        let (again, damaged) = (member(NodeId(3), 2, 0), member(NodeId(3), 1, 1));
-        let voters = [BTreeSet::from([one, two, three])];
-        let spare_of = |voters: &[BTreeSet<u64>], lives: &[u64]| {
-            spare(voters, |member| lives.contains(&member))
-        };
-        assert_eq!(spare_of(&voters, &[one, two, three]), 1);
-        for back in [again, damaged] {
-            assert_eq!(spare_of(&voters, &[one, two, back]), 0);
-        }
-        assert_eq!(spare_of(&voters, &[one, again]), -1);
-        let changing = [
-            BTreeSet::from([one, two, three]),
-            BTreeSet::from([one, two, again]),
-        ];
-        assert_eq!(spare_of(&changing, &[one, two, again]), 0);
-        assert_eq!(spare_of(&changing, &[one, two, three, again]), 1);
-        assert_eq!(spare_of(&[], &[]), -1);
-    }
 }

@@ -5,8 +5,8 @@
 //! later message that carried nothing new, though, so answers that were held up on their way can confirm a
 //! leader that has been followed by another one. So only the index is the library's, and the question ours.
 
-use super::beat::spare;
 use super::core::{Core, Refused};
+use super::liveness::spare;
 use super::peer::Peers;
 use super::read::Shared;
 use super::types::Vote;

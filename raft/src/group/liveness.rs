@@ -6,9 +6,11 @@ use super::types::LeaderId;
 use crate::clock::{self, Instant};
 use crate::maps::SortedMap;
 use crate::member::{Pace, node_of};
+use crate::placement::failure_tolerance;
 use crate::wakes;
 use parking_lot::{Mutex, MutexGuard};
 use pontoon_proto::id::NodeId;
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -29,13 +31,15 @@ pub(crate) struct Beats {
 #[derive(Debug, Default)]
 pub(super) struct State {
     /// The send time of the last confirmed heartbeat.
-    pub(super) answered: Option<Instant>,
+    pub(super) confirmed_at: Option<Instant>,
     /// Its round trip.
     pub(super) took: Duration,
-    /// The leadership during which `heard` was collected, and its start.
+    /// The leadership during which `received` was collected, and its start.
     pub(super) leading: Option<(LeaderId, Instant)>,
     /// The last heartbeat of each node.
-    pub(super) heard: SortedMap<NodeId, Heard>,
+    pub(super) received: SortedMap<NodeId, Heartbeat>,
+    /// `tolerance` and `confirmed_at` when this leadership began.
+    pub(super) inherited: Option<(i32, Instant)>,
     /// The order in which nodes restart with another timing.
     pub(super) turns: Turns,
     /// By the last response, this node has no vote.
@@ -51,7 +55,7 @@ pub(super) struct State {
 
 /// A node's last heartbeat, at the leader.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Heard {
+pub(crate) struct Heartbeat {
     pub(crate) at: Instant,
     /// Its member id.
     pub(crate) member: u64,
@@ -61,11 +65,46 @@ pub(crate) struct Heard {
     pub(crate) leaving: bool,
 }
 
+impl State {
+    /// The number of voters that may fail, according to the leader `me`.
+    ///
+    /// A new leader has received no heartbeats yet. Until the previous leader's figure expires, voters without one count as alive,
+    /// up to that figure. Otherwise each leader transfer would report a loss of fault tolerance.
+    pub(super) fn tolerance_at_leader(
+        &self,
+        me: u64,
+        voters: &[BTreeSet<u64>],
+        now: Instant,
+    ) -> i32 {
+        let is_recent = |at: Instant| now.saturating_duration_since(at) < CONNECTED;
+        let count = |without_heartbeat: bool| {
+            spare(voters, |member| match self.received.get(&node_of(member)) {
+                _ if member == me => true,
+                Some(last) => last.member == member && is_recent(last.at),
+                None => without_heartbeat,
+            })
+        };
+        match self.inherited.filter(|(_, at)| is_recent(*at)) {
+            Some((inherited, _)) => inherited.min(count(true)).max(count(false)),
+            None => count(false),
+        }
+    }
+}
+
+/// The number of voters that may fail without losing the quorum; -1 without one. `is_alive` takes a member id, because a node may
+/// have restarted without its log. During a membership change, each set of voters needs a quorum.
+pub(crate) fn spare(voters: &[BTreeSet<u64>], is_alive: impl Fn(u64) -> bool) -> i32 {
+    let spare = voters
+        .iter()
+        .map(|set| failure_tolerance(set, |member| is_alive(*member)));
+    spare.min().unwrap_or(-1).max(-1)
+}
+
 impl Beats {
     /// The age of this node's last confirmed heartbeat.
     pub(crate) fn age(&self) -> Option<Duration> {
-        let answered = self.lock().answered?;
-        Some(clock::now().saturating_duration_since(answered))
+        let confirmed_at = self.lock().confirmed_at?;
+        Some(clock::now().saturating_duration_since(confirmed_at))
     }
 
     /// Whether a quorum has recently confirmed a heartbeat.
@@ -85,7 +124,7 @@ impl Beats {
     /// The round trip of the last confirmed heartbeat: to the leader, its quorum and back.
     pub(crate) fn took(&self) -> Option<Duration> {
         let state = self.lock();
-        state.answered.map(|_| state.took)
+        state.confirmed_at.map(|_| state.took)
     }
 
     /// Whether a leader has recently reported that this node has no vote.
@@ -139,8 +178,8 @@ impl Beats {
         self.leaving.load(Ordering::Relaxed)
     }
 
-    pub(super) fn heard(&self, member: u64, pace: Pace, leaving: bool) {
-        let heard = Heard {
+    pub(super) fn receive(&self, member: u64, pace: Pace, leaving: bool) {
+        let heartbeat = Heartbeat {
             at: clock::now(),
             member,
             pace,
@@ -148,9 +187,77 @@ impl Beats {
         };
         let mut state = self.lock();
         // A late heartbeat of an earlier incarnation is ignored.
-        let known = state.heard.get_or_insert_with(node_of(member), || heard);
+        let known = state
+            .received
+            .get_or_insert_with(node_of(member), || heartbeat);
         if known.member <= member {
-            *known = heard;
+            *known = heartbeat;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::member::member;
+
+    #[test]
+    fn a_voter_that_came_back_without_its_log_has_failed() {
+        let [one, two, three] = [1, 2, 3].map(|node| member(NodeId(node), 1, 0));
+        let (again, damaged) = (member(NodeId(3), 2, 0), member(NodeId(3), 1, 1));
+        let voters = [BTreeSet::from([one, two, three])];
+        let spare_of = |voters: &[BTreeSet<u64>], lives: &[u64]| {
+            spare(voters, |member| lives.contains(&member))
+        };
+        assert_eq!(spare_of(&voters, &[one, two, three]), 1);
+        for back in [again, damaged] {
+            assert_eq!(spare_of(&voters, &[one, two, back]), 0);
+        }
+        assert_eq!(spare_of(&voters, &[one, again]), -1);
+        let changing = [
+            BTreeSet::from([one, two, three]),
+            BTreeSet::from([one, two, again]),
+        ];
+        assert_eq!(spare_of(&changing, &[one, two, again]), 0);
+        assert_eq!(spare_of(&changing, &[one, two, three, again]), 1);
+        assert_eq!(spare_of(&[], &[]), -1);
+    }
+
+    #[test]
+    fn new_leader_inherits_the_tolerance_until_heartbeats_arrive() {
+        let [one, two, three] = [1, 2, 3].map(|node| member(NodeId(node), 1, 0));
+        let without_log = member(NodeId(3), 2, 0);
+        let (voters, start) = ([BTreeSet::from([one, two, three])], clock::now());
+        for (inherited, senders, elapsed, expected) in [
+            (None, vec![two], Duration::ZERO, 0),
+            (Some(1), vec![], Duration::ZERO, 1),
+            (Some(1), vec![two], Duration::ZERO, 1),
+            (Some(1), vec![two], CONNECTED, 0),
+            (Some(1), vec![two, without_log], Duration::ZERO, 0),
+            (Some(0), vec![two], Duration::ZERO, 0),
+            (Some(0), vec![two, three], Duration::ZERO, 1),
+        ] {
+            let mut state = State {
+                inherited: inherited.map(|tolerance| (tolerance, start)),
+                ..State::default()
+            };
+            let at = start + elapsed;
+            for &member in &senders {
+                let heartbeat = || Heartbeat {
+                    at,
+                    member,
+                    pace: Pace::Lan,
+                    leaving: false,
+                };
+                state
+                    .received
+                    .get_or_insert_with(node_of(member), heartbeat);
+            }
+            assert_eq!(
+                state.tolerance_at_leader(one, &voters, at),
+                expected,
+                "{inherited:?} {senders:?} {elapsed:?}"
+            );
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::support::{assert_contains, await_log, deploy, fails};
 use pontoon_ctl::exit::Code;
-use pontoon_sim::{Client, Cluster, Function, Node, Sim, run, secs};
+use pontoon_sim::{Client, Cluster, Function, Node, Sim, millis, run, secs};
 use std::time::Duration;
 
 const HEALTH: [&str; 2] = ["cluster", "health"];
@@ -105,6 +105,32 @@ fn health_reports_a_dead_node_until_it_restarts() {
 
         cluster.start_all().await;
         await_healthy(&sim, &node).await;
+    });
+}
+
+#[test]
+fn leader_transfers_are_not_reported_as_problems() {
+    run(async |sim| {
+        let cluster = Cluster::start(&sim, &Cluster::THREE_REGIONS).await;
+        let nodes = cluster.nodes();
+        for node in &nodes {
+            await_healthy(&sim, node).await;
+        }
+        for target in &nodes {
+            let transfer = ["group", "transfer-leader", "catalog", "--to", &target.name];
+            // Covers the election and each node's next two heartbeats.
+            let watch = async {
+                let until = sim.elapsed() + secs(2);
+                while sim.elapsed() < until {
+                    for node in &nodes {
+                        node.command(&HEALTH).await.expect("a healthy cluster");
+                    }
+                    sim.advance(millis(100)).await;
+                }
+            };
+            let (group, ()) = tokio::join!(target.admin(&transfer), watch);
+            assert_eq!(group["leader"], *target.name);
+        }
     });
 }
 
