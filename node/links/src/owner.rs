@@ -26,7 +26,7 @@ impl Owners {
         to: SocketAddr,
         processes: impl FnOnce() -> Vec<(u32, Site)>,
     ) -> Option<Site> {
-        let inode = sock_diag::connected(from, to)?;
+        let inode = sock_diag::connected(from, to).ok()??;
         let mut known = self.0.lock().await;
         if !known.contains_key(&inode) {
             let processes = processes();

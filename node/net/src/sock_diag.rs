@@ -41,19 +41,22 @@ const INODE: Range<usize> = 84..88;
 /// The largest answer that comes in one piece.
 const PIECE: usize = 32 * 1024;
 
-/// The inode of the socket that is connected from one IPv4 address to another.
-pub fn connected(from: SocketAddr, to: SocketAddr) -> Option<u64> {
-    let (IpAddr::V4(near), IpAddr::V4(far)) = (from.ip(), to.ip()) else {
-        return None;
-    };
-    let ends = [(from.port(), near), (to.port(), far)];
-    let kernel = ask(ONE, IPV4, u32::MAX, ends).ok()?;
-    let mut room = [0; 512];
-    let (length, _) = recv(&kernel, &mut room[..], RecvFlags::DONTWAIT).ok()?;
-    let answer = &room[..length];
-    // Where there is no such connection, the kernel tells the listener at the first address.
-    let told = kind(answer)? == BY_FAMILY && *answer.get(STATE)? != LISTENS;
-    inode(answer).filter(|_| told)
+/// The inode of the socket that is connected from one address to another; `None` until a process has accepted it.
+///
+/// # Errors
+///
+/// If the kernel does not support the request, or has neither the connection nor a listener at `from`. It reports both as `ENOENT`.
+pub fn connected(from: SocketAddr, to: SocketAddr) -> Result<Option<u64>, Errno> {
+    let family = if from.is_ipv4() { IPV4 } else { IPV6 };
+    let kernel = ask(ONE, family, u32::MAX, [from, to])?;
+    let mut buffer = [0; 512];
+    let (length, _) = recv(&kernel, &mut buffer[..], RecvFlags::DONTWAIT)?;
+    let response = &buffer[..length];
+    if kind(response) != Some(BY_FAMILY) {
+        return Err(Errno::NOENT);
+    }
+    // Without such a connection, the kernel returns the listener at `from`.
+    Ok(inode(response).filter(|_| response.get(STATE) != Some(&LISTENS)))
 }
 
 /// The sockets that listen on a port: the address and the inode of each.
@@ -67,7 +70,7 @@ pub fn listeners(port: u16) -> Result<BTreeSet<(IpAddr, u64)>, Errno> {
     }
     let mut found = BTreeSet::new();
     for family in [IPV4, IPV6] {
-        let ends = [(port, Ipv4Addr::UNSPECIFIED), (0, Ipv4Addr::UNSPECIFIED)];
+        let ends = [port, 0].map(|port| SocketAddr::from((Ipv4Addr::UNSPECIFIED, port)));
         let kernel = ask(ALL, family, 1 << LISTENS, ends)?;
         let mut room = vec![0; PIECE];
         loop {
@@ -125,7 +128,7 @@ fn inode(message: &[u8]) -> Option<u64> {
 }
 
 /// Asks for the TCP sockets of a family in some states with these ends; 0 stands for any port where all are asked for.
-fn ask(flags: u16, family: u8, states: u32, ends: [(u16, Ipv4Addr); 2]) -> Result<OwnedFd, Errno> {
+fn ask(flags: u16, family: u8, states: u32, ends: [SocketAddr; 2]) -> Result<OwnedFd, Errno> {
     const LENGTH: u32 = 72;
     const TCP: u8 = 6;
     let mut message = Vec::with_capacity(LENGTH as usize);
@@ -136,10 +139,12 @@ fn ask(flags: u16, family: u8, states: u32, ends: [(u16, Ipv4Addr); 2]) -> Resul
     message.extend([0; 8]);
     message.extend([family, TCP, 0, 0]);
     message.extend(states.to_ne_bytes());
-    message.extend(ends.iter().flat_map(|(port, _)| port.to_be_bytes()));
-    for (_, address) in ends {
-        message.extend(address.octets());
-        message.extend([0; 12]);
+    message.extend(ends.iter().flat_map(|end| end.port().to_be_bytes()));
+    for end in ends {
+        match end.ip() {
+            IpAddr::V4(ip) => message.extend(ip.octets().into_iter().chain([0; 12])),
+            IpAddr::V6(ip) => message.extend(ip.octets()),
+        }
     }
     let any_interface = 0u32;
     message.extend(any_interface.to_ne_bytes());
@@ -169,17 +174,24 @@ mod tests {
 
     #[test]
     fn both_ends_of_a_connection_are_told_apart_from_its_listener() {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let at = listener.local_addr().unwrap();
-        let near = TcpStream::connect(at).unwrap();
-        let (far, from) = listener.accept().unwrap();
-        assert_eq!(connected(from, at), Some(own(&near)));
-        assert_eq!(connected(at, from), Some(own(&far)));
-        assert_eq!(connected(at, at), None);
-        let listens = own(&listener);
-        let found = listeners(at.port()).unwrap();
-        let far = own(&far);
-        assert!(found.contains(&(at.ip(), listens)) && found.iter().all(|(_, one)| *one != far));
+        let mut all = vec![TcpListener::bind("127.0.0.1:0").unwrap()];
+        // Some machines have no IPv6.
+        all.extend(TcpListener::bind("[::1]:0"));
+        all.extend(TcpListener::bind("[::ffff:127.0.0.1]:0"));
+        for listener in all {
+            let bound = listener.local_addr().unwrap();
+            let at = SocketAddr::new(bound.ip().to_canonical(), bound.port());
+            let client = TcpStream::connect(at).unwrap();
+            let from = client.local_addr().unwrap();
+            assert_eq!(connected(at, from), Ok(None), "{bound}");
+            let (server, _) = listener.accept().unwrap();
+            assert_eq!(connected(from, at), Ok(Some(own(&client))), "{bound}");
+            assert_eq!(connected(at, from), Ok(Some(own(&server))), "{bound}");
+            assert_eq!(connected(at, at), Ok(None), "{bound}");
+            let found = listeners(at.port()).unwrap();
+            assert!(found.contains(&(at.ip(), own(&listener))), "{bound}");
+            assert!(found.iter().all(|(_, one)| *one != own(&server)), "{bound}");
+        }
     }
 
     #[test]

@@ -8,10 +8,7 @@ use pontoon_net::sock_diag;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-/// Where the kernel lists TCP sockets as well (proc(5)), for sandboxes where it can't be asked.
-const TABLES: [&str; 2] = ["/proc/net/tcp", "/proc/net/tcp6"];
-
-/// The state "listening" in these tables.
+/// The state "listening" in [`tables`].
 const LISTEN: &str = "0A";
 
 /// The inodes of the sockets that listen on this address; `None` when the worker is not on this machine, or the tables can't be
@@ -27,11 +24,16 @@ pub(super) fn inodes(address: &str) -> Option<BTreeSet<u64>> {
     (!inodes.is_empty()).then_some(inodes)
 }
 
-/// The same by the tables.
+/// The kernel's tables of TCP sockets (proc(5)). They are slow to read, so they are only for sandboxes without [`sock_diag`].
+pub(super) fn tables() -> impl Iterator<Item = String> {
+    ["/proc/net/tcp", "/proc/net/tcp6"]
+        .into_iter()
+        .filter_map(|path| std::fs::read_to_string(path).ok())
+}
+
+/// The listeners on a port, from the tables.
 fn listed(port: u16) -> BTreeSet<(IpAddr, u64)> {
-    let tables = TABLES.map(|path| std::fs::read_to_string(path).ok());
-    let tables = tables.iter().flatten();
-    tables.flat_map(|table| parse(table, port)).collect()
+    tables().flat_map(|table| parse(&table, port)).collect()
 }
 
 /// The addresses of a host that is certainly this machine, without a DNS lookup.

@@ -17,9 +17,6 @@ use std::os::fd::OwnedFd;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-/// Where the kernel lists TCP sockets (proc(5)).
-const TABLES: [&str; 2] = ["/proc/net/tcp", "/proc/net/tcp6"];
-
 /// The processes that have one of these sockets, in order, as far as they may be seen. `known` are those that had it a
 /// moment ago: all others are looked at only when none of them is left.
 pub(super) fn owners(sockets: &BTreeSet<u64>, known: &[u32]) -> Vec<u32> {
@@ -106,13 +103,8 @@ fn has_socket(pid: u32, sockets: &BTreeSet<u64>) -> bool {
 /// Which of these processes has accepted a connection of ours; `None` while none has.
 pub(super) fn accepted_by(stream: &TcpStream, among: &[u32]) -> Option<u32> {
     let (ours, theirs) = (stream.local_addr().ok()?, stream.peer_addr().ok()?);
-    // Reading the tables takes time for every connection of the machine. They are only for IPv6 and for kernels without sock_diag.
-    let inode = match sock_diag::connected(ours, theirs) {
-        Some(_) => sock_diag::connected(theirs, ours),
-        None => TABLES
-            .iter()
-            .find_map(|path| other_end(&fs::read_to_string(path).ok()?, ours, theirs)),
-    };
+    let inode = sock_diag::connected(theirs, ours)
+        .unwrap_or_else(|_| listener::tables().find_map(|table| other_end(&table, ours, theirs)));
     let sockets = BTreeSet::from([inode?]);
     among.iter().copied().find(|pid| has_socket(*pid, &sockets))
 }
@@ -195,24 +187,6 @@ mod tests {
         let _accepted = listener.accept().await.unwrap();
         assert_eq!(accepted_by(&stream, &owners), Some(me));
         assert_eq!(accepted_by(&stream, &[]), None);
-    }
-
-    #[tokio::test]
-    async fn c_rsm_7_accepting_process_is_found_behind_an_ipv6_socket() {
-        let me = std::process::id();
-        for (bound, dialed) in [("[::ffff:127.0.0.1]:0", "127.0.0.1"), ("[::1]:0", "[::1]")] {
-            // Some machines have no IPv6.
-            let Ok(listener) = socket::listen("test", bound).await else {
-                continue;
-            };
-            let address = format!("{dialed}:{}", listener.local_addr().unwrap().port());
-            let stream = socket::dial(&address, Duration::from_secs(5))
-                .await
-                .unwrap();
-            assert_eq!(accepted_by(&stream, &[me]), None, "{bound}");
-            let _accepted = listener.accept().await.unwrap();
-            assert_eq!(accepted_by(&stream, &[me]), Some(me), "{bound}");
-        }
     }
 
     #[test]

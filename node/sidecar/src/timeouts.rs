@@ -34,6 +34,19 @@ pub const HANDOVER: Duration = Duration::from_secs(1);
 const _: () = assert!(ms(HEAD_START) + ms(HANDSHAKE) < ms(CONNECT));
 const _: () = assert!(ms(CONNECT) + ms(CONNECT_RESPONSE) <= ms(DIAL));
 
+/// The number of connections to a shared port after which a dial stops trying to reach its session's process.
+pub const PROCESS_ATTEMPTS: u32 = 256;
+
+/// After attempt `n` has reached another process, the next one waits `n` times this long.
+pub const PROCESS_DELAY_STEP: Duration = Duration::from_micros(100);
+
+// A busy process has over 3 s to accept one of the attempts, and the last one precedes the dial's timeout.
+const _: () = {
+    let steps = PROCESS_ATTEMPTS * (PROCESS_ATTEMPTS + 1) / 2;
+    let total = ms(PROCESS_DELAY_STEP.saturating_mul(steps));
+    assert!(3_000 < total && total < ms(DIAL));
+};
+
 // Links.
 
 /// The longest time between two rounds of dials for a suspended tunnel.

@@ -42,12 +42,6 @@ use tokio::sync::Notify;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-/// Maximum number of connections that other processes than the wanted one have accepted.
-const OTHERS_MAX: usize = 256;
-
-/// Each of them delays the next attempt by this much more, so that a busy process has over 3 s to accept one.
-const MISS_DELAY: Duration = Duration::from_micros(100);
-
 /// How long a process that is not busy may take to accept a connection.
 const ACCEPTED_WITHIN: Duration = Duration::from_millis(100);
 
@@ -266,7 +260,7 @@ async fn dial_process(life: &Life, session: Option<RequestId>) -> Result<Connect
     }
     // The other connections stay open, so that a process that serves one at a time does not accept the next.
     let mut others = Vec::new();
-    while others.len() < OTHERS_MAX {
+    for attempt in 1..=timeouts::PROCESS_ATTEMPTS {
         let Some(socket) = target::tcp(&stream) else {
             return Ok(stream);
         };
@@ -279,7 +273,7 @@ async fn dial_process(life: &Life, session: Option<RequestId>) -> Result<Connect
         }
         wanted = Some(has_it);
         others.push(stream);
-        sleep(MISS_DELAY * others.len() as u32).await;
+        sleep(timeouts::PROCESS_DELAY_STEP * attempt).await;
         stream = dial_any(life).await?;
     }
     Err(format!(
