@@ -12,10 +12,14 @@ pub(crate) trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> ByteStream for T {}
 
-/// Gives back bytes that were read ahead, then reads on; writes go straight through.
+/// Returns bytes that were read ahead, and continues with the inner stream in the same read. Writes pass through.
+///
+/// A short first read would split a request in two, and make hyper allocate a second buffer for the rest.
 #[derive(Debug)]
 pub(crate) struct Prefixed<T> {
     prefix: Bytes,
+    /// The inner stream failed in the read that returned the prefix. The next read reports it.
+    error: Option<io::Error>,
     inner: T,
 }
 
@@ -28,7 +32,21 @@ impl<T> Prefixed<T> {
         } else {
             prefix
         };
-        Self { prefix, inner }
+        Self {
+            prefix,
+            error: None,
+            inner,
+        }
+    }
+
+    /// Whether the next read returns without the inner stream.
+    pub(crate) fn has_unread(&self) -> bool {
+        !self.prefix.is_empty() || self.error.is_some()
+    }
+
+    /// Makes the next read return these bytes first.
+    pub(crate) fn unread(&mut self, bytes: &[u8]) {
+        self.prefix = [bytes, &self.prefix[..]].concat().into();
     }
 
     /// The stream itself.
@@ -48,6 +66,9 @@ impl<T: AsyncRead + Unpin> AsyncRead for Prefixed<T> {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        if let Some(error) = self.error.take() {
+            return Poll::Ready(Err(error));
+        }
         if self.prefix.is_empty() {
             return Pin::new(&mut self.inner).poll_read(cx, buf);
         }
@@ -56,6 +77,11 @@ impl<T: AsyncRead + Unpin> AsyncRead for Prefixed<T> {
         self.prefix.advance(n);
         if self.prefix.is_empty() {
             self.prefix = Bytes::new();
+        }
+        if buf.remaining() > 0
+            && let Poll::Ready(Err(error)) = Pin::new(&mut self.inner).poll_read(cx, buf)
+        {
+            self.error = Some(error);
         }
         Poll::Ready(Ok(()))
     }
@@ -107,8 +133,19 @@ mod tests {
     #[tokio::test]
     async fn k_con_1_bytes_behind_the_head_come_first() {
         let mut stream = Prefixed::new(Bytes::from_static(b"ahead, "), &b"behind"[..]);
-        let mut text = String::new();
-        stream.read_to_string(&mut text).await.unwrap();
-        assert_eq!(text, "ahead, behind");
+        let mut buffer = [0; 64];
+        let length = stream.read(&mut buffer).await.unwrap();
+        assert_eq!(&buffer[..length], b"ahead, behind");
+    }
+
+    #[tokio::test]
+    async fn error_is_reported_after_the_prefix() {
+        let reset: io::Result<Bytes> = Err(io::ErrorKind::ConnectionReset.into());
+        let inner = tokio_util::io::StreamReader::new(futures::stream::iter([reset]));
+        let mut stream = Prefixed::new(Bytes::from_static(b"ahead"), inner);
+        let mut bytes = Vec::new();
+        let error = stream.read_to_end(&mut bytes).await.unwrap_err();
+        assert_eq!(bytes, b"ahead");
+        assert_eq!(error.kind(), io::ErrorKind::ConnectionReset);
     }
 }

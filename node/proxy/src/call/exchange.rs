@@ -258,11 +258,10 @@ impl Exchange {
                     sent.map(|()| PendingResponse::over_h1(lease, request))
                 }
             };
-            let mut answer = match sent {
-                Ok(answer) => answer,
+            let head = match sent {
+                Ok(mut pending) => poll_fn(|cx| self.poll_head(cx, &mut pending)).await,
                 Err(end) => return end,
             };
-            let head = poll_fn(|cx| self.poll_head(cx, &mut answer)).await;
             let (mut head, body) = match head {
                 Head::Response(answer) => answer.into_parts(),
                 Head::Client(reason) => return self.cancel(reason),

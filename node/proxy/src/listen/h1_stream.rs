@@ -4,6 +4,7 @@
 use super::acceptor::ClientStream;
 use crate::call::interim::Interim;
 use crate::linger::Linger;
+use crate::prefixed::Prefixed;
 use bytes::Bytes;
 use std::io;
 use std::pin::Pin;
@@ -35,15 +36,12 @@ pub(super) struct Signals {
 
 /// The stream.
 pub(super) struct Stream {
-    io: Box<dyn ClientStream>,
+    /// Its prefix is what arrived while the codec did not read.
+    io: Prefixed<Box<dyn ClientStream>>,
     signals: Arc<Signals>,
     linger: Linger,
     /// The codec waits for bytes.
     reads: bool,
-    /// What came while it asked for none.
-    ahead: Bytes,
-    /// What a read behind that has met, for the next one to tell.
-    broken: Option<io::Error>,
 }
 
 /// How much is read before the codec asks.
@@ -52,12 +50,10 @@ const AHEAD: usize = 1024;
 impl Stream {
     pub(super) fn new(io: Box<dyn ClientStream>, signals: Arc<Signals>) -> Self {
         Self {
-            io,
+            io: Prefixed::new(Bytes::new(), io),
             signals,
             linger: Linger::default(),
             reads: false,
-            ahead: Bytes::new(),
-            broken: None,
         }
     }
 
@@ -80,8 +76,7 @@ impl Stream {
     fn look_ahead(&mut self, cx: &mut Context<'_>) {
         let signals = &self.signals;
         if std::mem::take(&mut self.reads)
-            || !self.ahead.is_empty()
-            || self.broken.is_some()
+            || self.io.has_unread()
             || signals.ended.load(Ordering::Relaxed)
             || signals.switched.load(Ordering::Relaxed)
         {
@@ -92,7 +87,7 @@ impl Stream {
         match Pin::new(&mut self.io).poll_read(cx, &mut ahead) {
             Poll::Pending => {}
             Poll::Ready(Ok(())) if !ahead.filled().is_empty() => {
-                self.ahead = Bytes::copy_from_slice(ahead.filled());
+                self.io.unread(ahead.filled());
             }
             Poll::Ready(read) => {
                 // After a reset nobody waits for an answer, whatever was said before.
@@ -110,7 +105,7 @@ impl Drop for Stream {
     fn drop(&mut self) {
         let signals = &self.signals;
         if signals.cut.load(Ordering::Relaxed) && signals.http10.load(Ordering::Relaxed) {
-            self.io.reset_on_close();
+            self.io.get_mut().reset_on_close();
         }
     }
 }
@@ -124,22 +119,9 @@ impl AsyncRead for Stream {
         let this = self.get_mut();
         let before = buf.filled().len();
         let room = buf.remaining();
-        if let Some(error) = this.broken.take() {
-            return Poll::Ready(Err(error));
-        }
-        if this.ahead.is_empty() {
-            let read = Pin::new(&mut this.io).poll_read(cx, buf);
-            this.reads = read.is_pending();
-            ready!(read)?;
-        } else {
-            buf.put_slice(&this.ahead.split_to(room.min(this.ahead.len())));
-            // Else an upload would cross in pieces of this size.
-            if buf.remaining() > 0
-                && let Poll::Ready(Err(error)) = Pin::new(&mut this.io).poll_read(cx, buf)
-            {
-                this.broken = Some(error);
-            }
-        }
+        let read = Pin::new(&mut this.io).poll_read(cx, buf);
+        this.reads = read.is_pending();
+        ready!(read)?;
         if buf.filled().len() > before {
             this.signals.heard.store(true, Ordering::Relaxed);
         } else if room > 0 && !this.signals.ended.swap(true, Ordering::Relaxed) {
@@ -194,7 +176,6 @@ impl AsyncWrite for Stream {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::prefixed::Prefixed;
     use pontoon_net::socket::TcpStream;
     use std::future::poll_fn;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -217,7 +198,7 @@ mod tests {
         poll_fn(|cx| Pin::new(&mut stream).poll_flush(cx))
             .await
             .unwrap();
-        assert_eq!(stream.ahead.len(), AHEAD);
+        assert!(stream.io.has_unread());
         let mut piece = vec![0; SENT / 2];
         assert_eq!(stream.read(&mut piece).await.unwrap(), piece.len());
         let mut rest = Vec::new();
