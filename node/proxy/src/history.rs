@@ -239,7 +239,7 @@ impl<T> Ring<T> {
                 all.pop_front();
             }
         }
-        // A ring touches all of its allocation as it wraps, so that follows its length closely instead of doubling.
+        // A ring buffer eventually writes to all of its capacity, so doubling it would double the resident memory.
         let len = all.len();
         let fitting = (len + len / 16 + 16).min(self.capacity);
         if len == all.capacity() {

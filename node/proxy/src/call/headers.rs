@@ -128,7 +128,7 @@ pub(crate) fn items<'a>(
 }
 
 /// Tells which of these headers concern one connection only (RFC 9110 7.6.1), also those that `connection` names.
-pub(super) fn hop_by_hop(headers: &HeaderMap) -> impl Fn(&HeaderName) -> bool + use<> {
+pub(crate) fn hop_by_hop(headers: &HeaderMap) -> impl Fn(&HeaderName) -> bool + use<> {
     let named: Vec<HeaderName> = items(headers, &CONNECTION)
         .filter_map(|name| HeaderName::from_bytes(name).ok())
         .collect();

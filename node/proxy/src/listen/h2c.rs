@@ -6,10 +6,11 @@
 //! checked for their form and not used: the client sends the same in its first frame, and a SETTINGS
 //! frame that we made up would be acknowledged, which the client does not expect.
 
+use crate::call::headers::hop_by_hop;
 use bytes::{Buf as _, Bytes};
+use http::Method;
 use http::header::{self, HeaderName};
 use http::request::Parts;
-use http::{HeaderMap, Method};
 use pontoon_proto::connect::PREFACE;
 use std::io;
 use std::pin::Pin;
@@ -213,9 +214,11 @@ fn header_block(head: &Parts) -> Result<Vec<u8>, BadUpgrade> {
     ] {
         literal(&mut block, name, value.as_bytes());
     }
+    // HTTP/2 forbids these headers (RFC 9113 8.2.2), and `:authority` replaces `Host`.
+    let is_hop_by_hop = hop_by_hop(&head.headers);
     for (name, value) in &head.headers {
         let trailers = *name == header::TE && value.as_bytes().eq_ignore_ascii_case(b"trailers");
-        if trailers || !is_hop_by_hop(name, &head.headers) {
+        if trailers || !(*name == header::HOST || is_hop_by_hop(name)) {
             literal(&mut block, name.as_str(), value.as_bytes());
         }
     }
@@ -258,28 +261,6 @@ fn authority(head: &Parts) -> Result<&str, BadUpgrade> {
         None if host.is_empty() => Err(BadUpgrade::Host),
         None => Ok(host),
     }
-}
-
-/// What is said to the next hop only, and what HTTP/2 has no place for (RFC 9113 8.2.2).
-fn is_hop_by_hop(name: &HeaderName, headers: &HeaderMap) -> bool {
-    let fixed = [
-        header::HOST,
-        header::CONNECTION,
-        header::UPGRADE,
-        header::TRANSFER_ENCODING,
-        header::TE,
-        HTTP2_SETTINGS,
-        pontoon_proto::head::KEEP_ALIVE,
-        HeaderName::from_static("proxy-connection"),
-    ];
-    let named = || {
-        let lists = headers.get_all(header::CONNECTION).iter();
-        lists
-            .filter_map(|list| list.to_str().ok())
-            .flat_map(|list| list.split(','))
-            .any(|item| item.trim().eq_ignore_ascii_case(name.as_str()))
-    };
-    fixed.contains(name) || named()
 }
 
 fn literal(block: &mut Vec<u8>, name: &str, value: &[u8]) {
