@@ -141,7 +141,6 @@ fn headers(said: &HeaderMap, call_info: &CallInfo) -> HeaderMap {
         "authorization" => is_credential && !call_info.forward_credentials,
         text => is_ours(text) || is_hop_by_hop(name),
     };
-    // Sized for this request, because hyper retains the map for the lifetime of an HTTP/1.1 tunnel.
     let added = OURS + call_info.client.map_or(0, |_| FORWARDED);
     let mut headers = HeaderMap::with_capacity(said.len() + added);
     headers.extend(call_info.introduction.headers());

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use h2::Reason;
 use h2::server::SendResponse;
+use http::header::CONTENT_LENGTH;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, Version};
 use hyper::upgrade::OnUpgrade;
 use pontoon_proto::head::KEEP_ALIVE;
@@ -170,6 +171,11 @@ impl Http1 {
             && reply.status() != StatusCode::SWITCHING_PROTOCOLS
         {
             reply.headers_mut().insert(KEEP_ALIVE, timeout);
+        }
+        if !reply.headers().contains_key(CONTENT_LENGTH) {
+            // hyper retains the map until the next request, and this one has the capacity that the worker's request needed. A
+            // clone has no unused entries, which saves 1.5 KiB for the duration of a stream.
+            *reply.headers_mut() = reply.headers().clone();
         }
         to.send(reply).map_err(|_gone| None)
     }
