@@ -39,9 +39,15 @@ impl<T> Prefixed<T> {
         }
     }
 
-    /// Whether the next read returns without the inner stream.
+    /// Whether bytes or an error are buffered for the next read.
     pub(crate) fn has_unread(&self) -> bool {
         !self.prefix.is_empty() || self.error.is_some()
+    }
+
+    /// The number of bytes that were read ahead and not returned yet.
+    #[cfg(test)]
+    pub(crate) fn prefix_len(&self) -> usize {
+        self.prefix.len()
     }
 
     /// Makes the next read return these bytes first.

@@ -307,7 +307,7 @@ impl Admins {
         Ok(())
     }
 
-    /// Waits until every node reports the full fault tolerance of each group, so that `pontoon cluster health` passes. Groups with
+    /// Waits until every node reports that each group tolerates a failure, which `pontoon cluster health` requires. Groups with
     /// a voter that the user has added are skipped, because it may not be running.
     pub(super) async fn fault_tolerant(&self) -> Result<(), Error> {
         let is_own = |voter: &String| self.0.iter().any(|(name, _)| name == voter);

@@ -36,7 +36,7 @@ pub(super) struct Signals {
 
 /// The stream.
 pub(super) struct Stream {
-    /// Its prefix is what arrived while the codec did not read.
+    /// The prefix holds the bytes that [`Self::look_ahead`] has read.
     io: Prefixed<Box<dyn ClientStream>>,
     signals: Arc<Signals>,
     linger: Linger,
@@ -198,7 +198,7 @@ mod tests {
         poll_fn(|cx| Pin::new(&mut stream).poll_flush(cx))
             .await
             .unwrap();
-        assert!(stream.io.has_unread());
+        assert_eq!(stream.io.prefix_len(), AHEAD);
         let mut piece = vec![0; SENT / 2];
         assert_eq!(stream.read(&mut piece).await.unwrap(), piece.len());
         let mut rest = Vec::new();

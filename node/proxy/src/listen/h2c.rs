@@ -214,7 +214,7 @@ fn header_block(head: &Parts) -> Result<Vec<u8>, BadUpgrade> {
     ] {
         literal(&mut block, name, value.as_bytes());
     }
-    // HTTP/2 forbids these headers (RFC 9113 8.2.2), and `:authority` replaces `Host`.
+    // HTTP/2 forbids connection-specific headers (RFC 9113 8.2.2), and `:authority` replaces `Host`.
     let is_hop_by_hop = hop_by_hop(&head.headers);
     for (name, value) in &head.headers {
         let trailers = *name == header::TE && value.as_bytes().eq_ignore_ascii_case(b"trailers");
