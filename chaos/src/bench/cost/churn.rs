@@ -36,7 +36,14 @@ pub(super) async fn measure(
     let mut samples = Vec::new();
     let mut failures = 0;
     for minute in 1..=minutes {
-        failures += run_one_minute(&system.endpoint).await?;
+        let errors = run_one_minute(&system.endpoint).await?;
+        if let Some(first) = errors.first() {
+            eprintln!(
+                "churn: {} sessions failed; the first: {first}",
+                errors.len()
+            );
+        }
+        failures += errors.len() as u32;
         let sizes = resident_mb(&system)?;
         eprintln!("churn: minute {minute} of {minutes}, RSS of nodes and sidecar {sizes:.1?} MB");
         samples.push(sizes);
@@ -80,8 +87,8 @@ pub(super) async fn measure(
     Ok(())
 }
 
-/// Opens sessions for one minute, and returns the number that failed.
-async fn run_one_minute(endpoint: &Endpoint) -> Result<u32, Error> {
+/// Opens sessions for one minute, and returns the errors of those that failed.
+async fn run_one_minute(endpoint: &Endpoint) -> Result<Vec<Error>, Error> {
     let mut ticks = interval(Duration::from_secs(1) / RATE);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut sessions = JoinSet::new();
@@ -89,11 +96,12 @@ async fn run_one_minute(endpoint: &Endpoint) -> Result<u32, Error> {
         ticks.tick().await;
         sessions.spawn(timeout(SESSION_TIMEOUT, session(endpoint.clone())));
     }
-    let mut failures = 0;
+    let mut errors = Vec::new();
     while let Some(ended) = sessions.join_next().await {
-        failures += u32::from(!matches!(ended.map_err(failed)?, Ok(Ok(()))));
+        let result = ended.map_err(failed)?;
+        errors.extend(result.map_err(failed).flatten().err());
     }
-    Ok(failures)
+    Ok(errors)
 }
 
 /// Connects, makes one call, and closes the connection.
