@@ -22,6 +22,10 @@ const BACKLOG: u32 = 4_096;
 /// which is enough for the writer to wake up. Without it, megabytes queue ahead of a small response.
 const UNSENT_MAX: u32 = 64 * 1024;
 
+/// The largest vectored write that is copied into one buffer, in bytes. `send` bypasses the file layer that `writev` goes
+/// through, which costs more than the copy.
+const COPIED_MAX: usize = 1 << 10;
+
 fn os_socket(address: SocketAddr) -> io::Result<TcpSocket> {
     match address {
         SocketAddr::V4(_) => TcpSocket::new_v4(),
@@ -279,7 +283,14 @@ impl AsyncWrite for TcpStream {
         cx: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        either!(self.get_mut(), stream => Pin::new(stream).poll_write_vectored(cx, slices))
+        let length: usize = slices.iter().map(|slice| slice.len()).sum();
+        if length > COPIED_MAX {
+            return either!(self.get_mut(), stream => Pin::new(stream).poll_write_vectored(cx, slices));
+        }
+        let mut buffer = [0; COPIED_MAX];
+        let mut buffer = ReadBuf::new(&mut buffer);
+        slices.iter().for_each(|slice| buffer.put_slice(slice));
+        self.poll_write(cx, buffer.filled())
     }
 
     fn is_write_vectored(&self) -> bool {
