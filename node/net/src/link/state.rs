@@ -31,6 +31,10 @@ pub(super) const ACK_DELAY: Duration = Duration::from_millis(900);
 /// The rate that windows allow at most, in bytes per second.
 const RATE_MAX: f64 = 1e9;
 
+/// The window that a sender without credit may request on any path. The peer's scheduling delays acks even if the network
+/// does not, and with a smaller window most acks take a packet of their own.
+const WINDOW_BUSY: usize = 1 << 20;
+
 /// The factor by which a window grows in one round trip.
 const WINDOW_STEP: usize = 8;
 
@@ -350,7 +354,7 @@ impl State {
         };
         if credit == 0 {
             let path = (link.round_trip().min.as_secs_f64() * RATE_MAX) as usize;
-            let window = tunnel.send_window();
+            let (path, window) = (path.max(WINDOW_BUSY), tunnel.send_window());
             if path >= 2 * window {
                 tunnel.request_window(path.min(window * WINDOW_STEP));
             }

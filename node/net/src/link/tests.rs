@@ -226,6 +226,37 @@ fn k_con_8_reader_that_rests_costs_one_window_and_blocks_nothing_else() {
 }
 
 #[test]
+fn window_grows_on_a_short_path_if_the_reader_catches_up() {
+    paused(async {
+        let links = connect(NO_CUT, Duration::ZERO);
+        let ((mut near, node), (mut far, sidecar)) = (tunnel(Side::Node), tunnel(Side::Sidecar));
+        node.attach(links.0);
+        sidecar.attach(links.1);
+        let handles = (node.handle().clone(), sidecar.handle().clone());
+        let write = async move {
+            let (mut written, pause) = (0, Duration::from_millis(500));
+            while let Ok(count) = timeout(pause, near.write(&[0; 10_000])).await {
+                written += count.unwrap();
+            }
+            written
+        };
+        let read = async move {
+            sleep(Duration::from_millis(1)).await;
+            far.read_exact(&mut vec![0; 4 << 20]).await.unwrap();
+            sleep(Duration::from_secs(1)).await;
+        };
+
+        let (written, ()) = tokio::join!(
+            drive(handles.0, write, keep_node(node)),
+            drive(handles.1, read, keep_node(sidecar)),
+        );
+
+        let unread = written - (4 << 20);
+        assert!((WINDOW_INITIAL + 1..=1 << 20).contains(&unread), "{unread}");
+    });
+}
+
+#[test]
 fn link_carries_another_tunnel_after_a_close() {
     paused(async {
         let mut links = connect(NO_CUT, FAR);
