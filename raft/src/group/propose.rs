@@ -1,7 +1,7 @@
 //! The leader's proposer: commands that wait become one entry, one sync, one round of messages.
 //!
-//! Commands come through a bounded queue. While few entries are in flight, whatever waits goes out at
-//! once; while [`PIPELINE`] are, commands gather, so the busier a group is the more of them share an
+//! Commands come through a bounded queue. They are batched for up to [`BATCH_DELAY`] while an entry is in
+//! flight, and for longer while [`PIPELINE`] are, so the busier a group is the more of them share an
 //! entry. Each entry is stamped here, in order, and bound to the leadership in which it was stamped:
 //! once that is over, a command that was proposed in it has an unknown outcome, and one that was not
 //! surely has none. The same loop proposes ticks while time has something to do.
@@ -39,6 +39,13 @@ pub(super) const BYTES_MAX: usize = 512 * 1024;
 /// Entries of this loop in flight. One would leave the disk idle during a round trip; many would
 /// make entries of single commands out of a burst.
 const PIPELINE: usize = 4;
+
+/// The number of those that are proposed without a delay.
+const IMMEDIATE: usize = 1;
+
+/// How long commands wait for an entry in flight before they get one beside it. A commit within a region usually takes less, and
+/// an entry costs every member more CPU than a command does.
+const BATCH_DELAY: Duration = Duration::from_millis(2);
 
 /// Additional entries in flight while commits are slow, one per [`LOOK`]: enough for two syncs of 1.6 s. Without them a command
 /// would wait for two syncs before it is even appended.
@@ -234,7 +241,8 @@ pub(crate) struct Proposer {
     pub(crate) tick: Bytes,
     /// The newest entry format that the cluster allows.
     format: Arc<AtomicU16>,
-    permits: Arc<Semaphore>,
+    immediate: Arc<Semaphore>,
+    delayed: Arc<Semaphore>,
     overflow: Arc<Semaphore>,
     stamper: Stamper,
     /// An entry was refused since the last stamp.
@@ -261,7 +269,8 @@ impl Proposer {
             kind,
             tick,
             format,
-            permits: Arc::new(Semaphore::new(PIPELINE)),
+            immediate: Arc::new(Semaphore::new(IMMEDIATE)),
+            delayed: Arc::new(Semaphore::new(PIPELINE - IMMEDIATE)),
             overflow: Arc::new(Semaphore::new(OVERFLOW)),
             stamper: Stamper::new(now),
             refused: Arc::default(),
@@ -329,7 +338,17 @@ impl Proposer {
                     return;
                 }
             };
-            let permit = self.permits.clone().acquire_owned();
+            let delayed = async {
+                tokio::time::sleep(BATCH_DELAY).await;
+                self.delayed.clone().acquire_owned().await
+            };
+            let permit = async {
+                tokio::select! {
+                    biased;
+                    permit = self.immediate.clone().acquire_owned() => permit,
+                    permit = delayed => permit,
+                }
+            };
             if let Ok(Ok(permit)) = tokio::time::timeout(LOOK, permit).await {
                 break (leader, permit);
             }

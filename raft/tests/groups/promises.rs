@@ -268,6 +268,36 @@ async fn concurrent_proposals_share_entries() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn commands_behind_a_slow_commit_share_an_entry_and_do_not_wait_for_it() {
+    World::play(async |world: World| {
+        let node = world.leader().await;
+        let (leader, one_way) = (world.group(node), Duration::from_millis(20));
+        leader.propose(write(0), LONG).await.unwrap();
+        world.net.far(NodeId(node), one_way);
+        let propose_after = async |id, millis| {
+            tokio::time::sleep(Duration::from_millis(millis)).await;
+            leader.propose(write(id), LONG).await.unwrap().index
+        };
+        let before = leader.status().last_log;
+        let appended = async {
+            tokio::time::sleep(one_way).await;
+            leader.status().last_log - before
+        };
+
+        let (first, second, third, appended) = tokio::join!(
+            propose_after(1, 0),
+            propose_after(2, 5),
+            propose_after(3, 6),
+            appended
+        );
+
+        assert_eq!((second, third), (first + 1, first + 1));
+        assert_eq!(appended, 2, "entries in flight before the first commit");
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_lagging_replica_is_brought_up_by_a_snapshot() {
     simulated(async {
         let mut world = World::start(3, 40).await;
