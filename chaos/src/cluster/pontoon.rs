@@ -221,6 +221,20 @@ impl Pontoon {
         waited.map_err(|error| self.world.with_logs(&error))
     }
 
+    /// Makes a node the leader of the region's group, and waits until it leads.
+    pub async fn transfer_leader(&self, node: usize) -> Result<(), Error> {
+        let transfer = async || {
+            let request = timed(pb::TransferLeaderRequest {
+                group: REGION.to_owned(),
+                to: self.world.nodes[node].name.clone(),
+                dry_run: false,
+            });
+            self.world.admin(0).transfer_leader(request).await?;
+            Ok(())
+        };
+        wait_for("the leadership transfer", transfer).await
+    }
+
     /// The ids of the sessions in a node's own replica, `limit` at most.
     pub async fn sessions(&self, node: usize, limit: u32) -> Result<BTreeSet<String>, Error> {
         let request = timed(pb::ListSessionsRequest {

@@ -95,6 +95,9 @@ pub struct Options {
     #[arg(long, value_delimiter = ',', default_values_t = [1_000, 10_000],
           value_parser = clap::value_parser!(u32).range(100..=25_000))]
     pub answers: Vec<u32>,
+    /// In the connections measurement, call the directory's leader instead of a follower
+    #[arg(long)]
+    pub call_leader: bool,
     /// Fraction of calls that a node logs (`pontoon` defaults to 1); the other proxies log none
     #[arg(long, default_value_t = 0.0, value_name = "SHARE")]
     pub log_calls: f64,

@@ -401,6 +401,14 @@ impl System {
         self.cpu().iter().sum::<Duration>().as_secs_f64() * 1e6
     }
 
+    /// Makes the entry node the directory's leader, or a follower. Does nothing without a directory.
+    pub(super) async fn set_entry_role(&self, is_leader: bool) -> Result<(), Error> {
+        match &self.cluster {
+            Some(cluster) => cluster.transfer_leader(usize::from(!is_leader)).await,
+            None => Ok(()),
+        }
+    }
+
     /// Number of entries in its directory's log so far; 0 without a directory.
     pub(super) async fn log_entries(&self) -> Result<u64, Error> {
         match &self.cluster {
