@@ -403,8 +403,10 @@ impl System {
 
     /// Makes the entry node the directory's leader, or a follower. Does nothing without a directory.
     pub(super) async fn set_entry_role(&self, is_leader: bool) -> Result<(), Error> {
+        // Node 0 is the entry node.
+        let leader = if is_leader { 0 } else { 1 };
         match &self.cluster {
-            Some(cluster) => cluster.transfer_leader(usize::from(!is_leader)).await,
+            Some(cluster) => cluster.transfer_leader(leader).await,
             None => Ok(()),
         }
     }
