@@ -3,8 +3,11 @@
 //! The HTTP/2 library collects small frames itself. Each payload of 256 bytes or more it writes and flushes alone, as a second
 //! slice behind what it has collected. A copy of some KiB costs a tenth of that system call, so such writes are kept until the
 //! library's next flush, with which it ends each of its turns.
+//!
+//! A server's first SETTINGS are kept as well, and leave with its response to the client's.
 
 use bytes::{Buf as _, BytesMut};
+use pontoon_proto::connect::PREFACE;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -20,6 +23,8 @@ pub(crate) struct Gather<IO> {
     kept: BytesMut,
     /// The last write was kept, and its flush is still to come.
     skips_flush: bool,
+    /// The number of bytes of the client's preface that a server has yet to read.
+    preface_left: usize,
 }
 
 impl<IO: AsyncWrite + Unpin> Gather<IO> {
@@ -28,6 +33,15 @@ impl<IO: AsyncWrite + Unpin> Gather<IO> {
             io,
             kept: BytesMut::new(),
             skips_flush: false,
+            preface_left: 0,
+        }
+    }
+
+    /// For a connection on which this side is the server.
+    pub(crate) fn server(io: IO) -> Self {
+        Self {
+            preface_left: PREFACE.len(),
+            ..Self::new(io)
         }
     }
 
@@ -70,7 +84,8 @@ impl<IO: AsyncWrite + Unpin> AsyncWrite for Gather<IO> {
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         let length: usize = bufs.iter().map(|buf| buf.len()).sum();
-        this.skips_flush = bufs.len() > 1 && this.kept.len() + length <= KEPT_MAX;
+        let is_more_coming = bufs.len() > 1 || this.preface_left > 0;
+        this.skips_flush = is_more_coming && this.kept.len() + length <= KEPT_MAX;
         if this.skips_flush {
             this.kept.reserve(KEPT_MAX - this.kept.len());
             for buf in bufs {
@@ -106,13 +121,23 @@ impl<IO: AsyncWrite + Unpin> AsyncWrite for Gather<IO> {
     }
 }
 
-impl<IO: AsyncRead + Unpin> AsyncRead for Gather<IO> {
+impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncRead for Gather<IO> {
     fn poll_read(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.get_mut().io).poll_read(cx, buf)
+        let this = self.get_mut();
+        let before = buf.filled().len();
+        let read = Pin::new(&mut this.io).poll_read(cx, buf);
+        if this.preface_left > 0 && read.is_pending() {
+            // The library doesn't flush while it waits for the preface.
+            ready!(Pin::new(&mut *this).poll_flush(cx))?;
+        }
+        this.preface_left = this
+            .preface_left
+            .saturating_sub(buf.filled().len() - before);
+        read
     }
 }
 
@@ -147,6 +172,68 @@ mod tests {
         }
         assert!(poll!(pin!(connection)).is_pending());
         assert!(longest.load(Ordering::Relaxed) > 20_000, "{longest:?}");
+    }
+
+    const SETTINGS: &[u8] = b"\0\0\0\x04\0\0\0\0\0";
+    const SETTINGS_ACK: &[u8] = b"\0\0\0\x04\x01\0\0\0\0";
+
+    /// Serves a client that has sent `request`, and returns the server's writes until it waits for more.
+    async fn server_writes(request: &[u8]) -> Vec<Vec<u8>> {
+        let (mut client, read) = duplex(1 << 10);
+        client.write_all(request).await.unwrap();
+        let mut writes = Writes::default();
+        let serve = async {
+            let io = Gather::server(join(read, &mut writes));
+            h2::server::handshake(io).await.unwrap().accept().await
+        };
+        assert!(poll!(pin!(serve)).is_pending());
+        writes.0
+    }
+
+    /// Records each write, vectored or not.
+    #[derive(Default)]
+    struct Writes(Vec<Vec<u8>>);
+
+    impl AsyncWrite for Writes {
+        fn poll_write(
+            self: Pin<&mut Self>,
+            cx: &mut Context<'_>,
+            buf: &[u8],
+        ) -> Poll<io::Result<usize>> {
+            self.poll_write_vectored(cx, &[IoSlice::new(buf)])
+        }
+
+        fn poll_write_vectored(
+            self: Pin<&mut Self>,
+            _: &mut Context<'_>,
+            bufs: &[IoSlice<'_>],
+        ) -> Poll<io::Result<usize>> {
+            let bytes: Vec<u8> = bufs.iter().flat_map(|buf| buf.to_vec()).collect();
+            let length = bytes.len();
+            self.get_mut().0.push(bytes);
+            Poll::Ready(Ok(length))
+        }
+
+        fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+            Poll::Ready(Ok(()))
+        }
+
+        fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+            Poll::Ready(Ok(()))
+        }
+    }
+
+    #[tokio::test]
+    async fn server_settings_and_ack_are_one_write() {
+        let writes = server_writes(&[PREFACE, SETTINGS].concat()).await;
+        assert_eq!(writes, [[SETTINGS, SETTINGS_ACK].concat()]);
+    }
+
+    #[tokio::test]
+    async fn server_settings_do_not_wait_for_the_client() {
+        for length in [0, 10, PREFACE.len()] {
+            assert_eq!(server_writes(&PREFACE[..length]).await, [SETTINGS]);
+        }
     }
 
     #[tokio::test]

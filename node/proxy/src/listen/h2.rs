@@ -74,7 +74,7 @@ pub(super) async fn serve<J: SessionService>(
     let settings = http2::server_builder(limits.streams_max, limits.header_list);
     let handshake = tokio::time::timeout(
         limits.handshake,
-        settings.handshake::<_, Bytes>(Gather::new(io)),
+        settings.handshake::<_, Bytes>(Gather::server(io)),
     );
     // The codec is boxed before the next wait, or this future would keep room for it.
     let h2 = Box::pin(handshake).await.map(|h2| h2.map(Box::new));
