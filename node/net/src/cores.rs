@@ -4,6 +4,7 @@
 use crate::socket::{OsStream, TcpStream};
 use crate::tasks::{self, Kind};
 use futures::FutureExt as _;
+use futures::future::BoxFuture;
 use std::io;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
@@ -54,7 +55,13 @@ pub fn start() -> io::Result<(Cores, Threads)> {
 }
 
 impl Cores {
-    /// Serves a connection on the core that has the fewest.
+    /// Spawns the critical task that accepts connections, on the first core.
+    pub fn spawn_acceptor(&self, name: &'static str, accept: BoxFuture<'static, ()>) {
+        let _there = self.0.first().map(|core| core.runtime.enter());
+        tasks::spawn_boxed(Kind::Critical, name, accept);
+    }
+
+    /// Serves a connection on the core that has the fewest. The first core wins a tie, so the acceptor wakes no other thread.
     ///
     /// # Errors
     ///
@@ -73,9 +80,12 @@ impl Cores {
             tasks::spawn(Kind::Worker, name, serve(stream));
             return Ok(());
         };
-        let stream = stream.into_os()?.into_std()?;
+        let is_local = core.runtime.id() == Handle::current().id();
         let _there = core.runtime.enter();
-        let served = serve(OsStream::from_std(stream)?.into());
+        let served = serve(match is_local {
+            true => stream,
+            false => OsStream::from_std(stream.into_os()?.into_std()?)?.into(),
+        });
         let counted = Arc::clone(&core.connections);
         tasks::spawn(Kind::Worker, name, served.map(|()| drop(counted)));
         Ok(())
@@ -135,6 +145,36 @@ mod tests {
         assert_eq!(threads_used.len(), 2 * cores.0.len());
         let distinct: BTreeSet<_> = threads_used.iter().map(|id| format!("{id:?}")).collect();
         assert_eq!(distinct.len(), cores.0.len());
+        threads.stop().await;
+    }
+
+    #[tokio::test]
+    async fn first_connection_is_served_on_the_acceptors_thread() {
+        let listener = socket::listen("a test", "127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let (cores, threads) = start().unwrap();
+        let (report, reported) = tokio::sync::oneshot::channel();
+        let acceptors = cores.clone();
+        let accept = async move {
+            let (stream, _) = listener.accept().await.unwrap();
+            let accepted_on = thread::current().id();
+            let serve = async move |mut stream: TcpStream| {
+                let byte = stream.read_u8().await.unwrap();
+                report
+                    .send((byte, accepted_on, thread::current().id()))
+                    .unwrap();
+            };
+            acceptors.serve("a test", stream, serve).unwrap();
+            // Like the real acceptor, it is still running when the threads stop. That must not count as a panic.
+            std::future::pending().await
+        };
+        cores.spawn_acceptor("a test", accept.boxed());
+
+        let mut client = TcpStream::connect(address).await.unwrap();
+        client.write_u8(7).await.unwrap();
+        let (byte, accepted_on, served_on) = reported.await.unwrap();
+        assert_eq!((byte, served_on), (7, accepted_on));
+        assert_ne!(accepted_on, thread::current().id());
         threads.stop().await;
     }
 }

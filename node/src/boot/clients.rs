@@ -9,7 +9,6 @@ use crate::config::raw::Clients;
 use pontoon_net::cores::Cores;
 use pontoon_net::drain::{Draining, Stage};
 use pontoon_net::socket::{self, TcpListener};
-use pontoon_net::tasks::{self, Kind};
 use pontoon_net::tls::frontend::FrontendTls;
 use pontoon_proxy::call::Context;
 use pontoon_proxy::listen::{self, Listener};
@@ -92,7 +91,7 @@ impl ClientPorts {
                 cx.clone(),
                 draining.clone(),
             );
-            tasks::spawn(Kind::Critical, "client doors", serving);
+            self.cores.spawn_acceptor("client listeners", serving);
             draining.reached(Stage::Draining).await;
             listening.store(false, Ordering::Relaxed);
             if !draining.resumed().await {

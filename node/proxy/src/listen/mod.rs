@@ -106,6 +106,8 @@ async fn accept<J: SessionService>(
         tls,
         proxies,
     } = listener;
+    // The clone belongs to this core's runtime. Without it, the runtime that bound the socket would wake this one.
+    let listener = listener.try_clone().unwrap_or(listener);
     let acceptor = Arc::new(Acceptor::new(tls, proxies, cx.limits.handshake));
     let mut leaving = draining.clone();
     loop {
