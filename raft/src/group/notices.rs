@@ -5,8 +5,8 @@
 
 use super::types::TypeConfig;
 use crate::clock;
-use futures::StreamExt as _;
 use futures::stream::BoxStream;
+use futures::{FutureExt as _, StreamExt as _};
 use openraft::raft::AppendEntriesRequest;
 use std::time::Duration;
 
@@ -25,6 +25,11 @@ pub(super) fn gather(requests: BoxStream<'static, Request>) -> BoxStream<'static
             && let Ok(Some(later)) = tokio::time::timeout_at(deadline, requests.next()).await
         {
             next = later;
+        }
+        if next.entries.is_empty() {
+            // An idle runtime runs timers up to 1 ms late, so this one often fires in the wakeup for the next proposal.
+            tokio::task::yield_now().await;
+            next = requests.next().now_or_never().flatten().unwrap_or(next);
         }
         Some((next, requests))
     });
@@ -79,6 +84,20 @@ mod tests {
         drop(sender);
         assert_eq!(next().await, Some((7, 0)));
         assert_eq!(next().await, None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn entry_proposed_at_the_deadline_replaces_the_notice() {
+        let (sender, requests) = futures::channel::mpsc::unbounded();
+        sender.unbounded_send(request(1, 0)).unwrap();
+        let deadline = clock::now() + WAITS;
+        crate::tasks::spawn(async move {
+            tokio::time::sleep_until(deadline).await;
+            // A proposal passes through several tasks.
+            crate::tasks::spawn(async move { sender.unbounded_send(request(1, 1)).unwrap() });
+        });
+        let first = gather(requests.boxed()).next().await.unwrap();
+        assert_eq!((first.entries.len(), clock::now()), (1, deadline));
     }
 
     #[tokio::test(start_paused = true)]
