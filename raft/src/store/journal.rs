@@ -15,6 +15,10 @@ use std::path::{Path, PathBuf};
 /// Length of the file. It is written once at its creation, so that a sync never has to make anything else durable.
 const LEN: usize = 512 * 1024;
 
+/// The file is created in writes of this size. One large write gets one large folio in the page cache, and ext4 then walks all of
+/// its blocks for each small write and sync.
+const PAGE: usize = 4096;
+
 /// The open journal.
 pub(super) struct Journal {
     file: File,
@@ -29,7 +33,9 @@ impl Journal {
     /// Makes an empty one beside that at this path.
     pub(super) fn create(path: &Path) -> io::Result<Self> {
         let mut file = File::create(aside(path))?;
-        file.write_all(&vec![0; LEN])?;
+        for _ in 0..LEN / PAGE {
+            file.write_all(&[0; PAGE])?;
+        }
         file.sync_all()?;
         Ok(Self {
             file,
