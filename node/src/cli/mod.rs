@@ -16,6 +16,7 @@ use pontoon_sidecar as sidecar;
 use std::io::Write as _;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::ExitCode;
+use tokio::runtime::{Builder, Runtime};
 
 /// A multi-region session proxy for gRPC and HTTP workers that accept no inbound connections
 #[derive(Parser, Debug)]
@@ -129,24 +130,29 @@ pub fn main() -> ExitCode {
 /// Maximum number of threads that serve a sidecar's tunnels.
 const SIDECAR_THREADS_MAX: usize = 4;
 
+/// The command's main runtime.
+fn runtime(command: &Command) -> std::io::Result<Runtime> {
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    let threads = match command {
+        // Clients are served on other threads, one for each core. Every further thread that wakes costs an idle node CPU.
+        Command::Node(_) => Some(cores.div_ceil(2)),
+        // One thread copies a gigabyte per second, and the worker needs the cores.
+        Command::Sidecar(_) => Some(cores.div_ceil(2).min(SIDECAR_THREADS_MAX)),
+        _ => None,
+    };
+    let mut builder = Builder::new_multi_thread();
+    match threads {
+        // The work-stealing scheduler costs more for each wakeup, even if there is no other thread.
+        Some(1) => builder = Builder::new_current_thread(),
+        Some(threads) => _ = builder.worker_threads(threads),
+        None => {}
+    }
+    builder.enable_all().build()
+}
+
 fn run(command: Command) -> Result<(), Failure> {
     pontoon_raft::wakes::begin();
-    let mut runtime = tokio::runtime::Builder::new_multi_thread();
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    match command {
-        // Its clients are served on other threads, one for each core. Each more that wakes costs an idle node something.
-        Command::Node(_) => {
-            runtime.worker_threads(cores.div_ceil(2));
-        }
-        // One copies a gigabyte each second, and the machine's cores are the worker's.
-        Command::Sidecar(_) => {
-            runtime.worker_threads(cores.div_ceil(2).min(SIDECAR_THREADS_MAX));
-        }
-        _ => {}
-    }
-    let runtime = runtime
-        .enable_all()
-        .build()
+    let runtime = runtime(&command)
         .map_err(|error| Failure::new(Code::Other, format!("cannot start threads: {error}")))?;
     runtime.block_on(async {
         match command {
@@ -191,7 +197,7 @@ fn run(command: Command) -> Result<(), Failure> {
                     .map_err(|error| Failure::new(Code::of(error.exit_code()), error.to_string()))
             }
             Command::Init(options) => print(&init::run(options).await?),
-Command::Noun(noun) => print(&verbs::run(noun).await?),
+            Command::Noun(noun) => print(&verbs::run(noun).await?),
             Command::Completion { shell } => print(&manual::completion(shell, &Cli::command())),
             Command::Man => print(&manual::page(&Cli::command())),
             // It has become another program.
