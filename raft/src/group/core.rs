@@ -29,7 +29,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 
-/// The delays between attempts. A failover takes several of the longest.
+/// The delays between attempts. A failover takes several of the longest. They start again when the leader changes, because a new
+/// leader rejects requests only until a quorum has acknowledged it.
 pub(super) const RETRY: Backoff =
     Backoff::new(Duration::from_millis(10), Duration::from_millis(200));
 
@@ -133,7 +134,10 @@ impl Core {
                 Ok(Some(Ok(index))) => return Some(index),
                 Err(_) => return None,
                 Ok(_) if clock::now() + wait >= deadline => return None,
-                Ok(_) => self.pause(wait).await,
+                Ok(_) => {}
+            }
+            if self.pause(wait).await {
+                backoff.reset();
             }
         }
     }
@@ -193,8 +197,8 @@ impl Core {
         }
     }
 
-    /// Waits a little, or until the leader changes.
-    pub(super) async fn pause(&self, wait: Duration) {
+    /// Waits for `wait`, or until the leader changes. Returns whether it has changed.
+    pub(super) async fn pause(&self, wait: Duration) -> bool {
         let mut metrics = self.raft.server_metrics();
         // A receiver is given out as if what it shows were news; without this nobody would ever wait.
         metrics.changed().now_or_never();
@@ -204,7 +208,7 @@ impl Core {
                 std::future::pending::<()>().await;
             }
         };
-        tokio::time::timeout(wait, changed).await.ok();
+        tokio::time::timeout(wait, changed).await.is_ok()
     }
 
     /// Returns once this replica was stopped.

@@ -67,7 +67,9 @@ impl Core {
                 };
             }
             self.misses.send_modify(|misses| *misses += 1);
-            self.pause(wait).await;
+            if self.pause(wait).await {
+                backoff.reset();
+            }
             hops = HOPS;
         }
     }

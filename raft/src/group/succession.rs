@@ -13,6 +13,7 @@ use crate::member::node_of;
 use openraft::Raft;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::raft::TransferLeaderRequest;
+use pontoon_proto::backoff::Backoff;
 use pontoon_proto::id::GroupId;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,6 +21,9 @@ use std::time::Duration;
 
 /// Until all voters have noticed the end, which they do at about the same time.
 const NOTICED: Duration = Duration::from_millis(2);
+
+/// Pre-votes per turn. The last starts after 7/16 of the turn, so that its election ends before the next voter's begins.
+const ATTEMPTS: u32 = 4;
 
 /// One voter, as a successor.
 pub(super) struct Successor {
@@ -70,12 +74,19 @@ impl Successor {
             return;
         }
         // An election takes two round trips.
-        let wait = NOTICED + turn * self.timing.election_min / 2;
-        tokio::time::sleep(wait).await;
-        if self.leader() == Some((leader, turn)) && !self.beats.leaving() {
+        let turn_length = self.timing.election_min / 2;
+        tokio::time::sleep(NOTICED + turn * turn_length).await;
+        let is_candidate = || self.leader() == Some((leader, turn)) && !self.beats.leaving();
+        if is_candidate() {
             tracing::info!(group = %self.group, leader = %node_of(leader), "the leader's process has exited: starting an election");
-            // It fails when the replica has ended.
-            self.raft.trigger().elect(true).await.ok();
+        }
+        // A voter rejects the pre-vote until it has noticed the exit too.
+        let mut backoff = Backoff::new(turn_length / 16, turn_length);
+        for _ in 0..ATTEMPTS {
+            if !is_candidate() || self.raft.trigger().elect(true).await.is_err() {
+                return;
+            }
+            tokio::time::sleep(backoff.next_delay()).await;
         }
     }
 }

@@ -20,7 +20,34 @@ async fn the_next_leader_waits_for_no_lease_once_the_last_ones_machine_refuses_c
         ended.elapsed()
     });
     let took = took.await;
-    assert!(took < Duration::from_millis(50), "{took:?}");
+    assert!(took < Duration::from_millis(25), "{took:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn first_successor_is_elected_if_the_other_voter_notices_late() {
+    for late in [5, 20, 30].map(Duration::from_millis) {
+        World::play(async |world| {
+            let leader = world.leader().await;
+            let (next, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+            world.group(leader).propose(write(1), LONG).await.unwrap();
+            tokio::time::sleep(Timing::LAN.heartbeat).await;
+            let term = world.group(leader).status().term;
+
+            let exited = clock::now();
+            world.isolate(leader, true);
+            world.net.refuse(NodeId(next), NodeId(leader));
+            tokio::time::sleep(late).await;
+            world.net.refuse(NodeId(other), NodeId(leader));
+            world.group(next).propose(write(2), LONG).await.unwrap();
+
+            let took = exited.elapsed();
+            let second_turn = Timing::LAN.election_min / 2;
+            assert!(took < second_turn, "{late:?}: {took:?}");
+            assert!(world.group(next).leads());
+            assert_eq!(world.group(next).status().term, term + 1);
+        })
+        .await;
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -52,6 +52,10 @@ const REDIAL: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_m
 /// A connection that lived for at least this long is dialed again without a pause.
 const SETTLED: Duration = Duration::from_secs(1);
 
+/// The number of dials without a pause after such a connection. An exiting process may close its listener last: then the first
+/// dial connects and is reset, and only the second is refused.
+const IMMEDIATE_DIALS: u32 = 2;
+
 /// A connection that stands.
 #[derive(Clone)]
 pub(super) struct Connection {
@@ -167,7 +171,7 @@ impl Drop for Link {
 }
 
 async fn keep(peer: Arc<PeerAddress>, dialer: Dialer, publish: watch::Sender<State>) {
-    let mut backoff = REDIAL;
+    let (mut backoff, mut immediate) = (REDIAL, 0);
     loop {
         match dialer.connect(&peer).await {
             Ok((channel, broken)) => {
@@ -184,20 +188,19 @@ async fn keep(peer: Arc<PeerAddress>, dialer: Dialer, publish: watch::Sender<Sta
                 if since.elapsed() >= SETTLED {
                     backoff.reset();
                     dialer.report_recovery(&peer);
-                    // At once: callers wait for it, and a process that has ended refuses it.
-                    continue;
+                    immediate = IMMEDIATE_DIALS;
                 }
             }
             Err(cause) => {
                 publish.send_replace(State::Down(cause));
             }
         }
-        sleep(
-            backoff
-                .next_delay()
-                .mul_f64(0.75 + random::fraction() / 2.0),
-        )
-        .await;
+        if immediate > 0 {
+            immediate -= 1;
+            continue;
+        }
+        let jitter = 0.75 + random::fraction() / 2.0;
+        sleep(backoff.next_delay().mul_f64(jitter)).await;
     }
 }
 
