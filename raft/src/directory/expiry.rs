@@ -178,7 +178,7 @@ impl Step<'_> {
                     })
                 }),
             });
-            self.bury(id, reason);
+            self.bury(id, reason, binding.map(|binding| binding.worker));
             if let Some(turn) = session.turn() {
                 self.pass_turn(session.version, session.tenant, turn);
             }
@@ -186,9 +186,16 @@ impl Step<'_> {
     }
 
     /// Remembers that an id has ended.
-    pub(super) fn bury(&mut self, id: RequestId, reason: EndReason) {
+    pub(super) fn bury(&mut self, id: RequestId, reason: EndReason, worker: Option<WorkerId>) {
         let until = self.now().after(TOMBSTONE);
-        self.state.put_tomb(id, Tomb { reason, until });
+        self.state.put_tomb(
+            id,
+            Tomb {
+                reason,
+                until,
+                worker,
+            },
+        );
     }
 }
 

@@ -28,6 +28,8 @@ pub mod worker;
 #[cfg(test)]
 mod tests;
 
+pub use read::RecentEnd;
+
 pub use due::Life;
 pub use session::{Hold, Session, State};
 pub use worker::Worker;
@@ -94,6 +96,9 @@ pub struct Directory {
 struct Tomb {
     reason: EndReason,
     until: Clock,
+    /// The session's worker, for [`Directory::recent_end`]. No command reads it, and it is in no snapshot or hash.
+    #[serde(skip)]
+    worker: Option<WorkerId>,
 }
 
 /// What is known of a request id.

@@ -5,7 +5,7 @@
 
 use super::command::EndReason;
 use super::index::{Load, Stake};
-use super::session::{Session, State};
+use super::session::{Session, State, TOMBSTONE};
 use super::worker::Worker;
 use super::{Directory, Found};
 use crate::machine::Clock;
@@ -14,9 +14,21 @@ use pontoon_proto::id::{
 };
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// For how long the same tenant comes first among those who may go elsewhere, milliseconds.
 const ROUND_MS: u64 = 2_000;
+
+/// The end of a session, by its tombstone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RecentEnd {
+    /// Why the session ended.
+    pub reason: EndReason,
+    /// The time since then by the replica's clock, which may lag.
+    pub age: Duration,
+    /// `None` if the session had no worker, or the replica loaded the tombstone from a snapshot.
+    pub worker: Option<WorkerId>,
+}
 
 impl Directory {
     /// Another live session of a tenant on one of these versions whose id begins as this one does.
@@ -59,6 +71,16 @@ impl Directory {
             Found::Ended(reason) => Some(reason),
             Found::Live(_) | Found::Unknown => None,
         }
+    }
+
+    /// The end of a session that has a tombstone. A lost worker's sessions get theirs over the following ticks.
+    pub fn recent_end(&self, id: RequestId) -> Option<RecentEnd> {
+        let tomb = self.tombs.get(&id)?;
+        Some(RecentEnd {
+            reason: tomb.reason,
+            age: TOMBSTONE.saturating_sub(tomb.until.since(self.clock)),
+            worker: tomb.worker,
+        })
     }
 
     /// A worker that is not lost.

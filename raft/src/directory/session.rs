@@ -510,7 +510,7 @@ impl Step<'_> {
                 self.serve(version);
             }
             Found::Ended(_) => {}
-            Found::Unknown => self.bury(id, EndReason::Cancelled),
+            Found::Unknown => self.bury(id, EndReason::Cancelled, None),
         }
         Reply::Done
     }

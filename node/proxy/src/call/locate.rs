@@ -20,6 +20,7 @@ use crate::session::{Relation, SessionHandle, SessionService, SpeculativeStream}
 use crate::tunnel::WorkerStream;
 use crate::upstream::Purpose;
 use futures::FutureExt as _;
+use futures::future::join_all;
 use http::Method;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::head::{Head, Wanted};
@@ -93,13 +94,6 @@ impl CallError {
         Self {
             session: Some(session),
             ..fault.into()
-        }
-    }
-
-    fn not_found(clear_cookie: bool) -> Self {
-        Self {
-            clear_cookie,
-            ..Fault::SessionNotFound.into()
         }
     }
 }
@@ -183,9 +177,18 @@ impl<J: SessionService> Lookup<'_, J> {
             }
         }
         let has_ended = !cookies.is_empty() && named.iter().all(|id| cookies.contains(id));
-        Err(CallError::not_found(
-            has_ended && !self.has_foreign_cookie(),
-        ))
+        let clear_cookie = has_ended && !self.has_foreign_cookie();
+        Err(self.not_found(named, clear_cookie).await)
+    }
+
+    /// The error for a call that names only sessions that were not found, once no node admits a resume of them (C-RSM-10).
+    async fn not_found(&self, ids: &[RequestId], clear_cookie: bool) -> CallError {
+        let confirm = |&id| self.cx.sessions.confirm_end(id, &self.request);
+        join_all(ids.iter().map(confirm)).await;
+        CallError {
+            clear_cookie,
+            ..Fault::SessionNotFound.into()
+        }
     }
 
     /// The session that the call names.
@@ -196,9 +199,10 @@ impl<J: SessionService> Lookup<'_, J> {
             Wanted::Cookie => Box::pin(self.find_by_cookie()).await,
             Wanted::Named(id) => match self.join(id).await {
                 // The cookie is also cleared if none was sent: a jar may keep it for another path.
-                Ok(None) => Err(CallError::not_found(
-                    cookies.is_empty() || cookies.contains(&id),
-                )),
+                Ok(None) => {
+                    let clear_cookie = cookies.is_empty() || cookies.contains(&id);
+                    Err(self.not_found(&[id], clear_cookie).await)
+                }
                 found => found.map_err(|fault| CallError::of(id, fault)),
             },
         }
@@ -230,7 +234,7 @@ impl<J: SessionService> Lookup<'_, J> {
         }
         match self.is_navigation || self.has_foreign_cookie() {
             true => Ok(None),
-            false => Err(CallError::not_found(true)),
+            false => Err(self.not_found(cookies, true).await),
         }
     }
 

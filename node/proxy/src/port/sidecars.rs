@@ -214,7 +214,9 @@ impl Sidecars {
             let Some(stream) = streams.get_mut(&worker) else {
                 return Outcome::NotAttached;
             };
-            if !stream.push(message) {
+            // Any number of calls may wait for the end of one session, and must not fill the queue.
+            let is_requested = matches!(&report, Some(report @ Report::SessionEnded(_)) if stream.waiters.contains_key(report));
+            if !is_requested && !stream.push(message) {
                 return Outcome::NotAttached;
             }
             let (Some(report), Some(within)) = (report, confirm) else {

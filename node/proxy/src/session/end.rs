@@ -1,15 +1,18 @@
-//! Ending a session on request (C-ABS-2, the admin verb).
+//! Ends a session on request (C-ABS-2, `session end`), and confirms an end at the sidecar before it is reported (C-RSM-10).
+//!
+//! A node that has just lost its peers still admits resumes, and only the sidecar can reject them (H-19).
 
 use super::Sessions;
 use crate::timeouts;
-use crate::tunnel::Target;
+use crate::tunnel::WorkerRef;
+use pontoon_net::clock;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::{RequestId, WorkerId};
 use pontoon_raft::directory::Directory;
-use pontoon_raft::directory::command::{Command, EndReason, Reply};
+use pontoon_raft::directory::command::{Binding, Command, EndReason, Reply};
 use pontoon_raft::group::Group;
 use std::time::Duration;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 /// How long the sidecar's confirmation is waited for.
 const CONFIRM_WAIT: Duration = Duration::from_secs(5);
@@ -33,7 +36,7 @@ impl Sessions {
     ///
     /// `SessionNotFound` if that is certain. `DirectoryUnavailable` if it can't be determined, or the sidecar has not confirmed.
     pub async fn end(&self, id: RequestId, reason: EndReason) -> Result<(), Fault> {
-        let deadline = pontoon_net::clock::now() + timeouts::GROUP;
+        let deadline = clock::now() + timeouts::GROUP;
         let group = self.home(id, deadline).await?;
         let state = self.read_for(&group, id, deadline).await?;
         let session = state.session(id).ok_or(Fault::SessionNotFound)?;
@@ -48,21 +51,59 @@ impl Sessions {
             _ => {}
         }
         self.close_ended(id, Some(reason));
-        if let (Some(binding), Some(region)) = (binding, id.region()) {
-            let target = Target {
-                id,
-                region,
-                generation: group.generation(),
-                binding,
-            };
-            let until = pontoon_net::clock::now() + CONFIRM_WAIT;
-            let confirmed = self.port().request_end(&target, reason, CONFIRM_WAIT).await;
-            if !confirmed && !is_lost(&group, binding.worker, until).await {
-                // A node that is cut off could still take a client there.
-                tracing::warn!(session = %id, worker = %binding.worker, "the sidecar has not confirmed the end of a session");
-                return Err(Fault::DirectoryUnavailable);
-            }
+        let until = clock::now() + CONFIRM_WAIT;
+        if let Some(Binding { worker, .. }) = binding
+            && !self.end_at_sidecar(&group, id, worker, reason, until).await
+        {
+            tracing::warn!(session = %id, %worker, "the sidecar has not confirmed the end of a session");
+            return Err(Fault::DirectoryUnavailable);
         }
         Ok(())
+    }
+
+    /// Returns when no node admits a resume of an ended session: its sidecar has confirmed the end, or the heartbeat of every
+    /// node that missed the end is stale. Returns immediately for any other id.
+    pub(super) async fn await_final_end(&self, id: RequestId, deadline: Instant) {
+        let Some(group) = id.region().and_then(|region| self.0.cluster.region(region)) else {
+            return;
+        };
+        let mut state = group.state();
+        if state.session(id).is_some() {
+            // The leader rejected an `Enter`, and this replica lags.
+            match self.read_latest(&group, deadline).await {
+                Ok(latest) => state = latest,
+                Err(_) => return sleep(timeouts::HEARTBEAT_FRESH).await,
+            }
+        }
+        let end = state.recent_end(id);
+        drop(state);
+        let Some(end) = end.filter(|end| end.age < timeouts::HEARTBEAT_FRESH) else {
+            return;
+        };
+        let until = clock::now() + (timeouts::HEARTBEAT_FRESH - end.age);
+        match end.worker {
+            Some(worker) => drop(
+                self.end_at_sidecar(&group, id, worker, end.reason, until)
+                    .await,
+            ),
+            None => sleep_until(until).await,
+        }
+    }
+
+    /// Has a sidecar end a session. Returns true once it has confirmed that or its worker is lost, and false at `until`.
+    async fn end_at_sidecar(
+        &self,
+        group: &Group<Directory>,
+        id: RequestId,
+        worker: WorkerId,
+        reason: EndReason,
+        until: Instant,
+    ) -> bool {
+        let region = group.state().region();
+        let to = WorkerRef { worker, region };
+        let confirmed = self
+            .port()
+            .request_end(id, to, group.generation(), reason, until);
+        confirmed.await || is_lost(group, worker, until).await
     }
 }

@@ -160,6 +160,12 @@ impl SessionService for Sessions {
         self.end(id, EndReason::Released).await
     }
 
+    async fn confirm_end(&self, id: RequestId, request: &CallRequest) {
+        if !self.relation(id, request).is_denied() {
+            self.await_final_end(id, request.deadline).await;
+        }
+    }
+
     fn shared(&self, request: &CallRequest) -> Option<RequestId> {
         let (id, is_bound) = self.find_shared(request)?;
         is_bound.then_some(id)

@@ -18,4 +18,5 @@ mod quorum_loss;
 mod region_loss;
 mod restore;
 mod second_cluster;
+mod session_ends;
 mod stale_replicas;

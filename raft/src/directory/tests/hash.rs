@@ -100,7 +100,8 @@ fn a_bit_in_any_record_changes_the_state_hash() {
             other.lives.insert(id, one);
         });
     }
-    for (id, tomb) in tombs {
+    for (id, mut tomb) in tombs {
+        tomb.worker = None;
         planted(&state, "tombstone", flipped(&tomb), |other, one| {
             other.tombs.insert(id, one);
         });

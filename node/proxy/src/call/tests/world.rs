@@ -209,6 +209,8 @@ impl SessionService for Fake {
         Ok(())
     }
 
+    async fn confirm_end(&self, _: RequestId, _: &CallRequest) {}
+
     async fn named(&self, _: &CallRequest) -> Result<Option<RequestId>, Fault> {
         Ok(None)
     }
