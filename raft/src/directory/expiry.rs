@@ -6,7 +6,7 @@
 //! a time.
 
 use super::command::Account;
-use super::command::{Effect, EndReason, Reply};
+use super::command::{Binding, Effect, EndReason, Reply};
 use super::due::{Due, Life};
 use super::index::Stake;
 use super::session::{State, TOMBSTONE};
@@ -178,7 +178,7 @@ impl Step<'_> {
                     })
                 }),
             });
-            self.bury(id, reason, binding.map(|binding| binding.worker));
+            self.bury(id, reason, binding);
             if let Some(turn) = session.turn() {
                 self.pass_turn(session.version, session.tenant, turn);
             }
@@ -186,14 +186,14 @@ impl Step<'_> {
     }
 
     /// Remembers that an id has ended.
-    pub(super) fn bury(&mut self, id: RequestId, reason: EndReason, worker: Option<WorkerId>) {
+    pub(super) fn bury(&mut self, id: RequestId, reason: EndReason, binding: Option<Binding>) {
         let until = self.now().after(TOMBSTONE);
         self.state.put_tomb(
             id,
             Tomb {
                 reason,
                 until,
-                worker,
+                binding,
             },
         );
     }

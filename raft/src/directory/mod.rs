@@ -96,9 +96,9 @@ pub struct Directory {
 struct Tomb {
     reason: EndReason,
     until: Clock,
-    /// The session's worker, for [`Directory::recent_end`]. No command reads it, and it is in no snapshot or hash.
+    /// The session's binding, for [`Directory::recent_end`]. No command reads it, and it is in no snapshot or hash.
     #[serde(skip)]
-    worker: Option<WorkerId>,
+    binding: Option<command::Binding>,
 }
 
 /// What is known of a request id.

@@ -3,7 +3,7 @@
 //! Boots that are over and lost workers read as gone at once, although their records are swept over
 //! the following ticks.
 
-use super::command::EndReason;
+use super::command::{Binding, EndReason};
 use super::index::{Load, Stake};
 use super::session::{Session, State, TOMBSTONE};
 use super::worker::Worker;
@@ -27,7 +27,7 @@ pub struct RecentEnd {
     /// The time since then by the replica's clock, which may lag.
     pub age: Duration,
     /// `None` if the session had no worker, or the replica loaded the tombstone from a snapshot.
-    pub worker: Option<WorkerId>,
+    pub binding: Option<Binding>,
 }
 
 impl Directory {
@@ -79,7 +79,7 @@ impl Directory {
         Some(RecentEnd {
             reason: tomb.reason,
             age: TOMBSTONE.saturating_sub(tomb.until.since(self.clock)),
-            worker: tomb.worker,
+            binding: tomb.binding,
         })
     }
 

@@ -135,16 +135,19 @@ impl WorkerPort {
     /// Has a session's sidecar end it. Returns whether the sidecar confirmed that.
     pub(crate) async fn request_end(
         &self,
-        id: RequestId,
-        to: WorkerRef,
-        generation: u64,
+        target: &Target,
         reason: EndReason,
-        deadline: Instant,
+        within: Duration,
     ) -> bool {
-        // A sidecar ends a session by its id, and only echoes the binding index.
-        let message = Some(end_session(id, 0, Some(reason), generation));
-        let (message, worker) = (NodeMessage { message }, to.worker);
-        let mut nodes = self.attached_nodes(to).into_iter().flatten();
+        let message = Some(end_session(
+            target.id,
+            target.binding.index,
+            Some(reason),
+            target.generation,
+        ));
+        let message = NodeMessage { message };
+        let (worker, deadline) = (target.binding.worker, clock::now() + within);
+        let mut nodes = self.attached_nodes(target.worker()).into_iter().flatten();
         let mut passing = FuturesUnordered::new();
         loop {
             let next = nodes.next();

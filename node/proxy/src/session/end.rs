@@ -4,7 +4,7 @@
 
 use super::Sessions;
 use crate::timeouts;
-use crate::tunnel::WorkerRef;
+use crate::tunnel::Target;
 use pontoon_net::clock;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::{RequestId, WorkerId};
@@ -52,10 +52,12 @@ impl Sessions {
         }
         self.close_ended(id, Some(reason));
         let until = clock::now() + CONFIRM_WAIT;
-        if let Some(Binding { worker, .. }) = binding
-            && !self.end_at_sidecar(&group, id, worker, reason, until).await
+        if let Some(binding) = binding
+            && !self
+                .end_at_sidecar(&group, id, binding, reason, until)
+                .await
         {
-            tracing::warn!(session = %id, %worker, "the sidecar has not confirmed the end of a session");
+            tracing::warn!(session = %id, worker = %binding.worker, "the sidecar has not confirmed the end of a session");
             return Err(Fault::DirectoryUnavailable);
         }
         Ok(())
@@ -81,9 +83,9 @@ impl Sessions {
             return;
         };
         let until = clock::now() + (timeouts::HEARTBEAT_FRESH - end.age);
-        match end.worker {
-            Some(worker) => drop(
-                self.end_at_sidecar(&group, id, worker, end.reason, until)
+        match end.binding {
+            Some(binding) => drop(
+                self.end_at_sidecar(&group, id, binding, end.reason, until)
                     .await,
             ),
             None => sleep_until(until).await,
@@ -95,15 +97,18 @@ impl Sessions {
         &self,
         group: &Group<Directory>,
         id: RequestId,
-        worker: WorkerId,
+        binding: Binding,
         reason: EndReason,
         until: Instant,
     ) -> bool {
-        let region = group.state().region();
-        let to = WorkerRef { worker, region };
-        let confirmed = self
-            .port()
-            .request_end(id, to, group.generation(), reason, until);
-        confirmed.await || is_lost(group, worker, until).await
+        let target = Target {
+            id,
+            region: group.state().region(),
+            generation: group.generation(),
+            binding,
+        };
+        let within = until.saturating_duration_since(clock::now());
+        self.port().request_end(&target, reason, within).await
+            || is_lost(group, binding.worker, until).await
     }
 }

@@ -101,7 +101,7 @@ fn a_bit_in_any_record_changes_the_state_hash() {
         });
     }
     for (id, mut tomb) in tombs {
-        tomb.worker = None;
+        tomb.binding = None;
         planted(&state, "tombstone", flipped(&tomb), |other, one| {
             other.tombs.insert(id, one);
         });

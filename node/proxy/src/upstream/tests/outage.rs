@@ -44,11 +44,11 @@ async fn only_what_is_carried_is_confirmed() {
         let tunnel = node.upstream.tunnel(session, USUAL).await.unwrap();
         assert_eq!(call(&tunnel, "hello").await.unwrap(), "hello");
     }
-    let (reason, deadline) = (EndReason::Released, pontoon_net::clock::now() + WITHIN);
-    let confirmed =
+    assert!(
         node.port
-            .request_end(ended.id, ended.worker(), ended.generation, reason, deadline);
-    assert!(confirmed.await);
+            .request_end(&ended, EndReason::Released, WITHIN)
+            .await
+    );
 
     group.cut_off(&node, true);
     let tunnel = asked_until(&node, &carried, true).await.unwrap();
