@@ -83,6 +83,7 @@ const ELSEWHERE: &[(&str, &str)] = &[
     ),
     ("C-RSM-8", "needs nodes that die: outage.rs"),
     ("C-RSM-9", "needs a private version: private.rs"),
+    ("C-RSM-10", "needs a partition: failures/session_ends.rs"),
 ];
 
 /// The ids of the contract that begin with `C-`.
