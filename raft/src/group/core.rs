@@ -197,7 +197,7 @@ impl Core {
         }
     }
 
-    /// Waits for `wait`, or until the leader changes. Returns whether it has changed.
+    /// Waits for `wait`, or until the leader, the vote, the role or the membership changes. Returns whether one has changed.
     pub(super) async fn pause(&self, wait: Duration) -> bool {
         let mut metrics = self.raft.server_metrics();
         // A receiver is given out as if what it shows were news; without this nobody would ever wait.
