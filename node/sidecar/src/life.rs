@@ -408,7 +408,7 @@ impl Life {
         }))
     }
 
-    /// Handles the end of a session: closes its tunnels, then confirms.
+    /// Handles the end of a session: closes its tunnels, then confirms if the node waits for that.
     pub(super) fn end_session(self: &Arc<Self>, end: &EndSession, reply: Reply) {
         let Some(id) = RequestId::from_slice(&end.request_id) else {
             return;
@@ -417,7 +417,10 @@ impl Life {
             tracing::info!(session = %id, "ignored an old request to end this session: its region was recovered since");
             return;
         }
-        self.end_and_confirm(id, end.binding_index, &end.reason, reply);
+        match end.no_reply {
+            true => drop(self.end(id, &end.reason)),
+            false => self.end_and_confirm(id, end.binding_index, &end.reason, reply),
+        }
     }
 
     /// Ends a session, and confirms that once its tunnels are closed.

@@ -457,6 +457,9 @@ pub struct EndSession {
     /// counts. 0: a build that doesn't say.
     #[prost(uint64, tag = "4")]
     pub generation: u64,
+    /// The node does not wait for `SessionEnded`, so the sidecar may omit it.
+    #[prost(bool, tag = "5")]
+    pub no_reply: bool,
 }
 /// The entry nodes of these sessions are gone. Where no tunnel of one was ever offered to its node, nobody
 /// knows the session: the sidecar refuses it from now on, and confirms with `session_ended`. Of the others

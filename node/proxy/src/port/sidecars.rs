@@ -31,7 +31,8 @@ pub(super) fn try_send(sender: &Sender, message: Message) {
     let _or_full = sender.try_send(Ok(NodeMessage { message }));
 }
 
-/// The message that ends a session at its sidecar, on behalf of one generation of its home group.
+/// The message that ends a session at its sidecar, on behalf of one generation of its home group. Each attached node sends
+/// one for each session, so only [`Sidecars::pass`] asks for a reply.
 pub(crate) fn end_session(
     id: RequestId,
     binding_index: u64,
@@ -43,6 +44,7 @@ pub(crate) fn end_session(
         binding_index,
         reason: reason.map_or("gone", end_label).to_owned(),
         generation,
+        no_reply: true,
     })
 }
 
@@ -195,11 +197,12 @@ impl Sidecars {
     pub async fn pass(
         &self,
         worker: WorkerId,
-        message: NodeMessage,
+        mut message: NodeMessage,
         confirm: Option<Duration>,
     ) -> Outcome {
-        let report = match &message.message {
+        let report = match &mut message.message {
             Some(Message::EndSession(end)) => {
+                end.no_reply = confirm.is_none();
                 RequestId::from_slice(&end.request_id).map(Report::SessionEnded)
             }
             Some(

@@ -343,3 +343,38 @@ async fn a_second_dial_with_one_ticket_is_refused_and_harms_neither_its_own_sess
     one.await.unwrap().unwrap();
     other.await.unwrap().unwrap();
 }
+
+#[tokio::test]
+async fn calls_that_wait_for_the_same_end_share_one_request() {
+    let group = Group::new(1);
+    let node = Node::start(&group, 1).await;
+    let sidecar = Attached::new(&group);
+    let mut stream = sidecar.at(&node);
+    let target = some_target();
+    let end = |confirm| {
+        let message = end_message(&target, EndReason::Released, 1);
+        node.port.sidecars.pass(sidecar.worker, message, confirm)
+    };
+    assert_eq!(end(None).await, Outcome::Passed);
+
+    let confirm = Some(Duration::from_secs(10));
+    let mut waiting: Vec<_> = (0..2 * sidecars::QUEUE)
+        .map(|_| Box::pin(end(confirm)))
+        .collect();
+    for call in &mut waiting {
+        assert!(futures::poll!(call).is_pending());
+    }
+    let sent = std::iter::from_fn(|| stream.messages.try_recv().ok()?.ok()?.message);
+    let no_reply = sent.map(|message| match message {
+        Message::EndSession(end) => end.no_reply,
+        other => panic!("{other:?}"),
+    });
+    assert_eq!(no_reply.collect::<Vec<_>>(), [true, false]);
+
+    stream
+        .place
+        .report(&Report::SessionEnded(target.id), Outcome::Passed);
+    for call in waiting {
+        assert_eq!(call.await, Outcome::Passed);
+    }
+}
