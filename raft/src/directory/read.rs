@@ -22,7 +22,7 @@ const ROUND_MS: u64 = 2_000;
 /// The end of a session, by its tombstone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecentEnd {
-    /// Why the session ended.
+    /// The reason for the end.
     pub reason: EndReason,
     /// The time since then by the replica's clock, which may lag.
     pub age: Duration,

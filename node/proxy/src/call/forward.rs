@@ -161,9 +161,13 @@ impl<J: SessionService> Call<'_, J> {
                 let stream =
                     held.joined
                         .stream(request.kind, Purpose::Retry { unless_delivered }, deadline);
-                timeout_at(deadline + EXPLAIN_TIMEOUT, stream)
+                let stream = timeout_at(deadline + EXPLAIN_TIMEOUT, stream)
                     .await
-                    .unwrap_or(Err(Fault::WorkerLost))
+                    .unwrap_or(Err(Fault::WorkerLost));
+                if let Err(Fault::SessionNotFound) = stream {
+                    self.cx.sessions.confirm_end(call.located.id, request).await;
+                }
+                stream
             }
             Backend::Stateless(assignment) => {
                 assignment

@@ -31,8 +31,8 @@ pub(super) fn try_send(sender: &Sender, message: Message) {
     let _or_full = sender.try_send(Ok(NodeMessage { message }));
 }
 
-/// The message that ends a session at its sidecar, on behalf of one generation of its home group. Each attached node sends
-/// one for each session, so only [`Sidecars::pass`] asks for a reply.
+/// The message that ends a session at its sidecar, on behalf of one generation of its home group. It asks for no reply,
+/// unless [`Sidecars::pass`] waits for one.
 pub(crate) fn end_session(
     id: RequestId,
     binding_index: u64,

@@ -64,7 +64,7 @@ impl Sessions {
     }
 
     /// Returns when no node admits a resume of an ended session: its sidecar has confirmed the end, or the heartbeat of every
-    /// node that missed the end is stale. Returns immediately for any other id.
+    /// node that missed the end is stale. Also returns if the session is live or unknown, or its worker is lost.
     pub(super) async fn await_final_end(&self, id: RequestId, deadline: Instant) {
         let Some(group) = id.region().and_then(|region| self.0.cluster.region(region)) else {
             return;

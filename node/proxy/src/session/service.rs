@@ -103,8 +103,8 @@ pub trait SessionService: Send + Sync + 'static {
         request: &CallRequest,
     ) -> impl Future<Output = Result<(), Fault>> + Send;
 
-    /// Waits until no node admits a resume of a session that was not found, usually for one round trip to its sidecar or not at
-    /// all. Call it before a client gets that error (C-RSM-10).
+    /// Waits until no node admits a resume of a session that was not found. That takes no time unless the session has just
+    /// ended. Call it before a client gets that error (C-RSM-10).
     fn confirm_end(&self, id: RequestId, request: &CallRequest) -> impl Future<Output = ()> + Send;
 
     /// The live session that this request shares by its key or its name, by the local replica.

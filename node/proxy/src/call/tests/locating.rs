@@ -214,6 +214,29 @@ async fn c_pin_3_after_the_pinned_session_ended_a_call_without_an_id_opens_anoth
 }
 
 #[tokio::test]
+async fn c_rsm_10_an_end_is_confirmed_before_it_is_reported() {
+    let world = World::new().await;
+    let take_confirmed = || std::mem::take(&mut *world.sessions.confirmed.lock().unwrap());
+    let mut client = world.connect().await;
+    let id = client.unary(&[]).await.session();
+    world.sessions.end(id);
+    for (name, value) in [("nvcf-reqid", id.to_string()), ("cookie", cookie(id))] {
+        let response = client.unary(&[(name, &value)]).await;
+        assert_eq!(response.fault(), ("5", "no existing session found"));
+        assert_eq!(take_confirmed(), [id], "{name}");
+    }
+
+    // A new session replaces the pinned one without a wait.
+    let next = client.unary(&[]).await.session();
+    assert_eq!(take_confirmed(), []);
+
+    world.sessions.ends_at_retry.store(true, Ordering::Relaxed);
+    world.seen().refusals_left.store(1, Ordering::Relaxed);
+    client.unary(&[]).await;
+    assert_eq!(take_confirmed(), [next]);
+}
+
+#[tokio::test]
 async fn c_rid_1_and_4_a_header_beats_the_pin_and_the_pin_stays() {
     let world = World::new().await;
     let mut one = world.connect().await;

@@ -109,6 +109,10 @@ pub(super) struct FakeSessions {
     pub(super) fail_opens: Mutex<Vec<Fault>>,
     /// Whether the local replica shows live sessions.
     pub(super) lags: AtomicBool,
+    /// Whether a session ends when a call is retried in it.
+    pub(super) ends_at_retry: AtomicBool,
+    /// The sessions whose end was confirmed, in order.
+    pub(super) confirmed: Mutex<Vec<RequestId>>,
     minted: AtomicU8,
 }
 
@@ -209,7 +213,9 @@ impl SessionService for Fake {
         Ok(())
     }
 
-    async fn confirm_end(&self, _: RequestId, _: &CallRequest) {}
+    async fn confirm_end(&self, id: RequestId, _: &CallRequest) {
+        self.0.confirmed.lock().unwrap().push(id);
+    }
 
     async fn named(&self, _: &CallRequest) -> Result<Option<RequestId>, Fault> {
         Ok(None)
@@ -265,7 +271,17 @@ impl SessionHandle for FakeHandle {
         self.record.version
     }
 
-    async fn stream(&self, _: CallKind, _: Purpose, _: Instant) -> Result<WorkerStream, Fault> {
+    async fn stream(
+        &self,
+        _: CallKind,
+        purpose: Purpose,
+        _: Instant,
+    ) -> Result<WorkerStream, Fault> {
+        if matches!(purpose, Purpose::Retry { .. })
+            && self.sessions.ends_at_retry.load(Ordering::Relaxed)
+        {
+            self.sessions.end(self.id);
+        }
         if self.ended() {
             return Err(Fault::SessionNotFound);
         }
@@ -457,6 +473,8 @@ impl World {
             open_starts: AtomicUsize::new(0),
             fail_opens: Mutex::default(),
             lags: AtomicBool::new(false),
+            ends_at_retry: AtomicBool::new(false),
+            confirmed: Mutex::default(),
             minted: AtomicU8::new(0),
         });
         let counters = Arc::new(Counters::default());
