@@ -257,7 +257,10 @@ def small_calls(lab: Lab) -> Results:
 def throughput(client: Client) -> float:
     """In MB/s, after the start."""
     download = Download(client)
-    time.sleep(3)
+    # After early losses, BBR gains only about a third per second, also without Pontoon. By 12 MB it has nearly filled the line.
+    deadline = time.monotonic() + 15
+    while download.received < 12e6 and not download.error and time.monotonic() < deadline:
+        time.sleep(0.05)
     before, started = download.received, time.monotonic()
     time.sleep(8)
     rate = (download.received - before) / (time.monotonic() - started) / 1e6
