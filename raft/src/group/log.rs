@@ -257,6 +257,10 @@ impl RaftLogReader<TypeConfig> for GroupLog {
         end: u64,
     ) -> Result<Vec<Entry>, io::Error> {
         let mut entries = self.entries(start, end, READ_BYTES).await?;
+        // A replication task may still read what has been purged, and would send later entries as if they began at `start`.
+        if entries.first().is_some_and(|first| first.index() != start) {
+            return Ok(Vec::new());
+        }
         let mut bytes = 0;
         let fits = entries.iter().take_while(|entry| {
             bytes += weight(entry);

@@ -20,7 +20,7 @@ use openraft::raft::{
     StreamAppendResult, TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse,
     VoteRequest, VoteResponse,
 };
-use openraft::{EmptyNode, OptionalSend, RaftNetworkFactory, RaftNetworkV2};
+use openraft::{EmptyNode, LogIdOptionExt as _, OptionalSend, RaftNetworkFactory, RaftNetworkV2};
 use parking_lot::Mutex;
 use pontoon_proto::cluster::JoinTokens;
 use pontoon_proto::id::{GroupId, NodeBoot, NodeId};
@@ -271,9 +271,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
             Some(Ok(Ok(matching))) => Ok(AppendEntriesResponse::PartialSuccess(matching)),
             Some(Ok(refused)) => Ok(refused.into()),
             Some(Err(error)) => Err(error),
-            None => Err(Error::Network(NetworkError::from_string(
-                "the stream ended without a reply",
-            ))),
+            None => Err(no_reply()),
         }
     }
 
@@ -424,6 +422,10 @@ impl Progress {
         let mut owed = self.sent.load(Ordering::Relaxed);
         loop {
             match tokio::time::timeout(STALLED, self.replies.next()).await {
+                // After a clean end without a reply, openraft repeats its last command, even if the entries have been purged since.
+                Ok(None) if self.sent.load(Ordering::Relaxed) > self.received => {
+                    return Some(Err(no_reply()));
+                }
                 Ok(None) => return None,
                 Ok(Some(Err(error))) => return Some(Err(unreachable(error))),
                 Ok(Some(Ok(reply))) => {
@@ -466,7 +468,7 @@ pub(crate) fn from_pb_request(
     let entry = |entry: pb::Entry| {
         types::read_entry(&entry.record).map_err(|_| types::Malformed("an entry is damaged"))
     };
-    Ok(AppendEntriesRequest {
+    let rpc: AppendEntriesRequest<TypeConfig> = AppendEntriesRequest {
         vote: types::from_pb_vote(request.vote)?,
         prev_log_id: request.prev_log_id.map(types::from_pb_log_id),
         entries: request
@@ -475,7 +477,13 @@ pub(crate) fn from_pb_request(
             .map(entry)
             .collect::<Result<_, _>>()?,
         leader_commit: request.leader_commit.map(types::from_pb_log_id),
-    })
+    };
+    // Only debug builds of openraft check this. The store would reject the gap, and that stops the node.
+    let mut indexes = rpc.entries.iter().zip(rpc.prev_log_id.next_index()..);
+    if !indexes.all(|(entry, index)| entry.log_id.index == index) {
+        return Err(types::Malformed("the entries have a gap"));
+    }
+    Ok(rpc)
 }
 
 /// The reply to an append message.
@@ -508,6 +516,11 @@ fn from_pb_append(reply: pb::AppendReply) -> AppendResult {
 
 fn unreachable(error: Unreachable) -> Error {
     Error::Unreachable(openraft::errors::Unreachable::new(&error))
+}
+
+fn no_reply() -> Error {
+    let error = NetworkError::from_string("the stream ended without a reply");
+    Error::Network(error)
 }
 
 fn malformed(error: types::Malformed) -> Error {

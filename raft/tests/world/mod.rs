@@ -52,10 +52,21 @@ pub struct Net {
     held: watch::Sender<BTreeSet<(NodeId, NodeId)>>,
     /// (from, to) pairs between which the second refuses connections.
     refused: watch::Sender<BTreeSet<(NodeId, NodeId)>>,
+    /// Faults of the append streams to a node.
+    append_faults: Mutex<BTreeMap<NodeId, AppendFault>>,
     /// How many messages with forwarded commands set out.
     forwarded: AtomicUsize,
     /// How long everything from or to a node takes, one way.
     far: Mutex<BTreeMap<NodeId, Duration>>,
+}
+
+/// A fault of the append streams to one node.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum AppendFault {
+    /// They end cleanly after the first request, without a reply, as at a replica that is stopping.
+    NoReply,
+    /// Each request lacks its first entry.
+    Gap,
 }
 
 impl Net {
@@ -109,6 +120,15 @@ impl Net {
                 false => held.remove(&(from, to)),
             };
         });
+    }
+
+    /// Sets or clears the fault of new append streams to a node.
+    pub fn fail_appends(&self, to: NodeId, fault: Option<AppendFault>) {
+        let mut faults = self.append_faults.lock().unwrap();
+        match fault {
+            Some(fault) => faults.insert(to, fault),
+            None => faults.remove(&to),
+        };
     }
 
     async fn held(&self, from: NodeId, to: NodeId) {
@@ -237,10 +257,18 @@ impl Transport for Port {
         Result<BoxStream<'static, Result<pb::AppendReply, Unreachable>>, Unreachable>,
     > {
         let (from, net) = (self.from, self.net.clone());
+        let fault = net.append_faults.lock().unwrap().get(&to).copied();
+        if fault == Some(AppendFault::NoReply) {
+            let first = requests.into_future();
+            return first.map(|_| Ok(futures::stream::empty().boxed())).boxed();
+        }
         let (out, road) = (net.clone(), net.clone());
         let requests = requests
             .take_while(move |_| futures::future::ready(!out.is_cut(from, to)))
-            .map(move |request| {
+            .map(move |mut request| {
+                if fault == Some(AppendFault::Gap) && !request.entries.is_empty() {
+                    request.entries.remove(0);
+                }
                 let road = road.clone();
                 async move {
                     road.travel(from, to).await;
