@@ -19,7 +19,7 @@ bench NAME *ARGS:
 
 # Real nodes and sidecars under random faults, on simulated time. docs/internals/simulation.md has more.
 sim *ARGS:
-    cargo run --release -p pontoon-chaos -- sim {{ARGS}}
+    cargo run --profile checked -p pontoon-chaos -- sim {{ARGS}}
 
 # Hurts a cluster of real processes: a scenario of chaos/scenarios. docs/internals/chaos.md has more.
 chaos SCENARIO *ARGS:

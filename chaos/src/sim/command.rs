@@ -11,8 +11,8 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::ops::Range;
 use std::process::{Command, Stdio};
-use std::sync::Arc;
 use std::sync::mpsc::{self, RecvTimeoutError};
+use std::sync::{Arc, Once};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -85,7 +85,7 @@ fn run_in_process(seed: u64, options: &Options) -> Result<Verdict, Error> {
     let verdict = Arc::<Mutex<Verdict>>::default();
     let (bug, shared, (sender, receiver)) =
         (options.bug, Arc::clone(&verdict), mpsc::sync_channel(1));
-    report_first_panic(Arc::clone(&verdict));
+    report_first_panic(Arc::clone(&verdict), options.log.is_some());
     let thread = thread::Builder::new()
         .name("chaos".into())
         .stack_size(STACK_BYTES);
@@ -106,10 +106,13 @@ fn run_in_process(seed: u64, options: &Options) -> Result<Verdict, Error> {
     Ok(verdict)
 }
 
-/// Records a panic as the failure, and prints the result immediately, because a second panic would abort the process.
-fn report_first_panic(verdict: Arc<Mutex<Verdict>>) {
-    let default = std::panic::take_hook();
+/// Records a panic as the failure, and prints the result and the log immediately, because a second panic would abort the process.
+fn report_first_panic(verdict: Arc<Mutex<Verdict>>, prints_log: bool) {
+    let (default, first) = (std::panic::take_hook(), Once::new());
     std::panic::set_hook(Box::new(move |panic| {
+        if prints_log {
+            first.call_once(|| eprint!("{}", pontoon_sim::current_log().unwrap_or_default()));
+        }
         if let Some(mut verdict) = verdict.try_lock() {
             verdict.failure.get_or_insert(format!("panic: {panic}"));
             println!("{}", serde_json::to_string(&*verdict).unwrap_or_default());

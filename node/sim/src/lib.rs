@@ -21,6 +21,7 @@ mod worker;
 pub use client::{Call, Client, Connection, Response};
 pub use cluster::Cluster;
 pub use function::Function;
+pub use log::current_log;
 pub use machine::{Exit, Machine, Process};
 pub use network::{Cut, Firewall, Network, TcpConnection};
 pub use node::{Node, WrapTransport};

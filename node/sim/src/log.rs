@@ -73,6 +73,11 @@ impl Log {
     }
 }
 
+/// The log of the run that the calling process belongs to. It is for panic hooks, which have no [`crate::Sim`].
+pub fn current_log() -> Option<String> {
+    DESTINATION.with(|slot| slot.get().map(|(log, _)| log.text(None)))
+}
+
 /// Receives one formatted event per write.
 struct Writer;
 
