@@ -257,7 +257,7 @@ def small_calls(lab: Lab) -> Results:
 def throughput(client: Client) -> float:
     """In MB/s, after the start."""
     download = Download(client)
-    # After early losses, BBR gains only about a third per second, also without Pontoon. By 12 MB it has nearly filled the line.
+    # After early losses, BBR's rate grows by only a third per second, also without Pontoon. After 12 MB it is near the line rate.
     deadline = time.monotonic() + 15
     while download.received < 12e6 and not download.error and time.monotonic() < deadline:
         time.sleep(0.05)

@@ -422,7 +422,7 @@ impl Progress {
         let mut owed = self.sent.load(Ordering::Relaxed);
         loop {
             match tokio::time::timeout(STALLED, self.replies.next()).await {
-                // After a clean end without a reply, openraft repeats its last command, even if the entries have been purged since.
+                // After a clean end without a response, openraft repeats its last command, even if the entries have been purged since.
                 Ok(None) if self.sent.load(Ordering::Relaxed) > self.received => {
                     return Some(Err(no_reply()));
                 }

@@ -1,4 +1,4 @@
-//! A follower whose missing entries the leader has purged, in simulated time.
+//! Recovery of a lagging follower from faulty append streams, in simulated time.
 
 use crate::world::ledger::write;
 use crate::world::{AppendFault, LONG, World, eventually, simulated};
@@ -7,9 +7,9 @@ use std::time::Duration;
 
 const SNAPSHOT_EVERY: u64 = 16;
 
-/// The leader's next message has up to 64 entries. It has purged some of them after 40 writes, and all after 200.
+/// The leader's next request has up to 64 entries. It has purged some of them after 40 writes, and all after 200.
 #[tokio::test(start_paused = true)]
-async fn follower_catches_up_after_its_stream_ended_without_a_reply() {
+async fn follower_catches_up_after_its_stream_ended_without_a_response() {
     for writes in [40, 200] {
         simulated(async {
             let world = World::start(3, SNAPSHOT_EVERY).await;
@@ -27,10 +27,10 @@ async fn follower_catches_up_after_its_stream_ended_without_a_reply() {
             pause().await;
             assert!(leader.status().purged > follower.status().last_log);
 
-            // The notice of this commit gets no reply, while the snapshot is still undelivered.
+            // The notice of this commit gets no response, while the snapshot is still undelivered.
             world
                 .net
-                .fail_appends(NodeId(lagging), Some(AppendFault::NoReply));
+                .fail_appends(NodeId(lagging), Some(AppendFault::NoResponse));
             leader.propose(write(writes + 1), LONG).await.unwrap();
             pause().await;
 
@@ -48,7 +48,7 @@ async fn follower_catches_up_after_its_stream_ended_without_a_reply() {
     }
 }
 
-/// Releases 0.1.0 and 0.2.0 can send such a message.
+/// Releases 0.1.0 and 0.2.0 can send such a request.
 #[tokio::test(start_paused = true)]
 async fn follower_rejects_entries_after_a_gap_and_keeps_running() {
     World::play(async |world| {

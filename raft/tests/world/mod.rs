@@ -63,8 +63,8 @@ pub struct Net {
 /// A fault of the append streams to one node.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum AppendFault {
-    /// They end cleanly after the first request, without a reply, as at a replica that is stopping.
-    NoReply,
+    /// They end cleanly after the first request, without a response, as at a replica that is stopping.
+    NoResponse,
     /// Each request lacks its first entry.
     Gap,
 }
@@ -258,7 +258,7 @@ impl Transport for Port {
     > {
         let (from, net) = (self.from, self.net.clone());
         let fault = net.append_faults.lock().unwrap().get(&to).copied();
-        if fault == Some(AppendFault::NoReply) {
+        if fault == Some(AppendFault::NoResponse) {
             let first = requests.into_future();
             return first.map(|_| Ok(futures::stream::empty().boxed())).boxed();
         }
