@@ -281,7 +281,7 @@ spec:
           valueFrom:
             fieldRef:
               fieldPath: metadata.name
-        image: pontoon:0.2.0
+        image: pontoon:0.4.0
         imagePullPolicy: IfNotPresent
         livenessProbe:
           failureThreshold: 6
@@ -387,7 +387,7 @@ spec:
           valueFrom:
             fieldRef:
               fieldPath: metadata.name
-        image: pontoon:0.2.0
+        image: pontoon:0.4.0
         imagePullPolicy: IfNotPresent
         livenessProbe:
           failureThreshold: 6

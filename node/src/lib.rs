@@ -16,4 +16,5 @@ pub mod dns;
 pub mod ops;
 mod spelling;
 mod stdout;
+mod version;
 pub mod waits;

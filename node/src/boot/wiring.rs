@@ -219,6 +219,7 @@ impl Parts {
             log_limiter: Arc::new(LogLimiter::new(self.config.log.calls)),
             limits: self.limits(),
             region: self.config.region.clone(),
+            commit: crate::version::commit(),
             cookies: call::CookiePolicy {
                 http_only: self.config.clients.cookie_http_only,
                 cross_site: self.config.clients.cookie_cross_site,

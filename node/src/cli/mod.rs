@@ -20,7 +20,7 @@ use tokio::runtime::{Builder, Runtime};
 
 /// A multi-region session proxy for gRPC and HTTP workers that accept no inbound connections
 #[derive(Parser, Debug)]
-#[command(name = "pontoon", version, arg_required_else_help = true)]
+#[command(name = "pontoon", version = crate::version::text(), arg_required_else_help = true)]
 #[command(after_help = "To try Pontoon on this machine, run `pontoon dev`.")]
 struct Cli {
     #[command(subcommand)]

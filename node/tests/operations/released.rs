@@ -1,7 +1,8 @@
 //! The data directories of all released builds open whole, and migrate to the current format.
 //!
 //! Each archive in `node/tests/released/` has the data directories that one release filled, and that release's own listing of
-//! them. 0.1.0 is commit `e60634b` (format 5), and 0.2.0 is `5c1f13e` (format 6). With a build of the release:
+//! them. 0.1.0 is commit `e60634b` (format 5), 0.2.0 is `5c1f13e` (format 6), and 0.3.0 is `533ec74` (format 7). With a
+//! build of the release:
 //!
 //! ```sh
 //! node/tests/released/make.py target/release/pontoon node/tests/released/0.2.0.tar.gz
@@ -10,6 +11,7 @@
 use crate::support::cluster::{Cluster, PONTOON, RECOVERED_WITHIN, folder};
 use crate::support::worker::text;
 use crate::support::{cli, groups, turn, wait};
+use pontoon_raft::machine::FORMAT;
 use serde_json::{Value, json};
 use std::fs;
 use std::path::Path;
@@ -76,17 +78,21 @@ fn call(cluster: &Cluster, key: &str) -> Command {
     call
 }
 
-/// Waits until all nodes have format 7, equal replicas and one incarnation, which is returned.
+/// Waits until all nodes have the current format, equal replicas and one incarnation, which is returned.
 #[track_caller]
 fn migrated(cluster: &Cluster) -> String {
     let (nodes, token) = (&cluster.ready().nodes, &cluster.ready().admin_token);
     let admins: Vec<String> = nodes.iter().map(|node| node.admin.clone()).collect();
     let incarnations = admins.iter().map(|admin| {
-        wait::until(RECOVERED_WITHIN, "format 7 and an incarnation", || {
-            let shown = cli::try_ask(admin, token, &["cluster", "show"])?;
-            let incarnation = text(&shown, "incarnation");
-            (shown["format"] == 7 && !incarnation.is_empty()).then_some(incarnation)
-        })
+        wait::until(
+            RECOVERED_WITHIN,
+            "the current format and an incarnation",
+            || {
+                let shown = cli::try_ask(admin, token, &["cluster", "show"])?;
+                let incarnation = text(&shown, "incarnation");
+                (shown["format"] == FORMAT && !incarnation.is_empty()).then_some(incarnation)
+            },
+        )
     });
     let mut incarnations: Vec<String> = incarnations.collect();
     incarnations.dedup();
@@ -138,11 +144,16 @@ fn opens_and_migrates(release: &str) {
 }
 
 #[test]
-fn data_of_0_1_0_opens_whole_and_migrates_to_format_7() {
+fn data_of_0_1_0_opens_whole_and_migrates() {
     opens_and_migrates("0.1.0");
 }
 
 #[test]
-fn data_of_0_2_0_opens_whole_and_migrates_to_format_7() {
+fn data_of_0_2_0_opens_whole_and_migrates() {
     opens_and_migrates("0.2.0");
+}
+
+#[test]
+fn data_of_0_3_0_opens_whole_and_migrates() {
+    opens_and_migrates("0.3.0");
 }

@@ -9,8 +9,26 @@ import json, os, signal, subprocess, sys, tarfile, tempfile, time
 
 PONTOON, ARCHIVE = map(os.path.abspath, sys.argv[1:3])
 
-# The stored format of each release.
-FORMATS = {"0.1.0": 5, "0.2.0": 6}
+# The stored format of each release. The archive's name says which one it is, because 0.3.0 reports itself as 0.2.0.
+FORMATS = {"0.1.0": 5, "0.2.0": 6, "0.3.0": 7}
+
+CATALOG = """
+[tenants.lab.functions.llm]
+aliases = ["org/model:8b"]
+[tenants.lab.functions.llm.versions.v1]
+api = "openai"
+slots = 8
+placement = "pack"
+[tenants.lab.functions.tools.versions.v1]
+session_header = "mcp-session-id"
+private = true
+grace = "45s"
+[[tenants.lab.trusts]]
+issuer = "https://localhost:1"
+audience = "pontoon"
+subjects = ["team-*"]
+claims = ["groups=inference"]
+"""
 
 folder = tempfile.TemporaryDirectory(prefix="released-")
 home = folder.name
@@ -32,7 +50,7 @@ try:
         return json.loads(run.stdout or "null")
 
     # Limits come with a later entry format than a cluster begins with.
-    stored_format = FORMATS[subprocess.check_output([PONTOON, "--version"], text=True).split()[1]]
+    stored_format = FORMATS[os.path.basename(ARCHIVE).removesuffix(".tar.gz")]
     while ask("cluster", "show")["format"] < stored_format and time.time() < end:
         time.sleep(0.1)
     demo = info["function_id"]
@@ -61,6 +79,16 @@ try:
         ask("function", "share", demo, "--tenant", late)
         seen["suspended"] = ask("key", "create", "--kind", "client", "--tenant", late)["secret"]
         ask("tenant", "suspend", late)
+    if stored_format >= 7:
+        with open(os.path.join(home, "catalog.toml"), "w") as file:
+            file.write(CATALOG)
+        ask("apply", "-f", file.name)
+        # Creates the secret of session tokens, and leaves an open with wrappers in a directory's log.
+        ask("link", demo)
+        address = info["regions"][0]["nodes"][0]["client"]
+        subprocess.run([PONTOON, "call", "--x", "1", "--endpoint", address, "--function-id", demo],
+                       env={**os.environ, "API_KEY": info["api_key"]}, check=True, stdout=subprocess.DEVNULL)
+    if stored_format >= 6:
         seen["trusts"] = ask("tenant", "trusts")
     seen.update({noun: ask(noun, "list") for noun in ["tenant", "function", "version", "key", "region"]})
     seen["cluster"] = ask("cluster", "show")["id"]

@@ -40,6 +40,8 @@ pub struct Context<J: SessionService> {
     pub limits: Limits,
     /// This node's region, by name.
     pub region: String,
+    /// The commit of this build, if it is known.
+    pub commit: Option<&'static str>,
     /// How cookies are set.
     pub cookies: CookiePolicy,
     /// The load balancers whose headers say where a call comes from.

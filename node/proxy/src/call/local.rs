@@ -35,6 +35,7 @@ pub(super) type LocalResponse = (Response<Bytes>, Option<HeaderMap>);
 /// Answers a request that is not for a worker; `None` when it is for one, or for nobody.
 pub(super) fn answer(
     request: &request::Parts,
+    commit: Option<&str>,
     is_serving: impl FnOnce() -> bool,
 ) -> Option<LocalResponse> {
     if lacks_host(request) {
@@ -67,7 +68,7 @@ pub(super) fn answer(
                 .insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
             (response, None)
         }
-        None if path == "/info" => (info(), None),
+        None if path == "/info" => (info(commit), None),
         None => (health(is_serving()), None),
     };
     if request.method == Method::HEAD {
@@ -178,11 +179,11 @@ fn unknown_method() -> LocalResponse {
     (response, None)
 }
 
-fn info() -> Response<Bytes> {
+fn info(commit: Option<&str>) -> Response<Bytes> {
     let info = serde_json::json!({
         "service": "pontoon",
         "version": env!("CARGO_PKG_VERSION"),
-        "commit": option_env!("PONTOON_COMMIT").unwrap_or("unknown"),
+        "commit": commit.unwrap_or("unknown"),
     });
     json(StatusCode::OK, &info)
 }
@@ -228,32 +229,32 @@ mod tests {
 
     #[test]
     fn c_hlt_info_is_json_and_takes_get_only() {
-        let (response, trailers) = answer(&request("GET", "/info", &[]), || true).unwrap();
+        let (response, trailers) = answer(&request("GET", "/info", &[]), None, || true).unwrap();
         assert_eq!(response.status(), 200);
         assert!(trailers.is_none());
         let info: serde_json::Value = serde_json::from_slice(response.body()).unwrap();
         for key in ["service", "version", "commit"] {
             assert!(info[key].is_string(), "{key}");
         }
-        let (response, _) = answer(&request("POST", "/info", &[]), || true).unwrap();
+        let (response, _) = answer(&request("POST", "/info", &[]), None, || true).unwrap();
         assert_eq!(response.status(), 405);
         assert_eq!(response.headers()["allow"], "GET, HEAD");
     }
 
     #[test]
     fn c_hlt_health_is_serving_unless_the_node_leaves() {
-        let (response, _) = answer(&request("GET", "/health", &[]), || true).unwrap();
+        let (response, _) = answer(&request("GET", "/health", &[]), None, || true).unwrap();
         assert_eq!(response.status(), 200);
-        let (response, _) = answer(&request("GET", "/health", &[]), || false).unwrap();
+        let (response, _) = answer(&request("GET", "/health", &[]), None, || false).unwrap();
         assert_eq!(response.status(), 503);
         let check = request("POST", "/grpc.health.v1.Health/Check", &[]);
-        let (response, trailers) = answer(&check, || true).unwrap();
+        let (response, trailers) = answer(&check, None, || true).unwrap();
         assert_eq!(response.body()[..], *SERVING);
         assert_eq!(trailers.unwrap()["grpc-status"], "0");
-        let (response, _) = answer(&check, || false).unwrap();
+        let (response, _) = answer(&check, None, || false).unwrap();
         assert_eq!(response.body()[..], *NOT_SERVING);
         for path in ["/grpc.health.v1.Health/List", "/AWS.ALB/healthcheck"] {
-            let (response, _) = answer(&request("POST", path, &[]), || true).unwrap();
+            let (response, _) = answer(&request("POST", path, &[]), None, || true).unwrap();
             assert_eq!(response.headers()["grpc-status"], "12");
         }
         assert!(watches_health(&request(
@@ -266,11 +267,16 @@ mod tests {
     #[test]
     fn c_hlt_with_a_function_id_all_of_it_goes_to_the_worker() {
         for path in ["/info", "/health", "/grpc.health.v1.Health/Check"] {
-            assert!(answer(&request("GET", path, &[("function-id", "x")]), || true).is_none());
+            assert!(
+                answer(&request("GET", path, &[("function-id", "x")]), None, || {
+                    true
+                })
+                .is_none()
+            );
             let item = [("sec-websocket-protocol", "function-id.x")];
-            assert!(answer(&request("GET", path, &item), || true).is_none());
-            assert!(answer(&request("GET", path, &[("function-id", "")]), || true).is_some());
+            assert!(answer(&request("GET", path, &item), None, || true).is_none());
+            assert!(answer(&request("GET", path, &[("function-id", "")]), None, || true).is_some());
         }
-        assert!(answer(&request("GET", "/other", &[]), || true).is_none());
+        assert!(answer(&request("GET", "/other", &[]), None, || true).is_none());
     }
 }

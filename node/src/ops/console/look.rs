@@ -82,6 +82,8 @@ struct Region {
 pub(super) struct Page<'a> {
     cluster: &'a str,
     node: &'a str,
+    /// The version and commit of that node.
+    build: &'static str,
     unix_ms: u64,
     /// The first thing that a cluster without workers still needs: tenant, function, version, worker.
     missing: Option<&'a str>,
@@ -173,6 +175,7 @@ impl Look {
         let directories: Vec<_> = directories.iter().map(|(_, group)| group.state()).collect();
         Page {
             cluster: &self.cluster.id,
+            build: crate::version::text(),
             node: &self.cluster.answered_by,
             unix_ms: self.unix_ms,
             missing: self.missing,

@@ -263,7 +263,7 @@ function show(look) {
     session.region,
     session.entered_at.join(", "),
   ]), look.sessions.total ? "No session matches this search. To explain a session that has ended, enter its full ID." : "No session is open.");
-  $("from").textContent = `Cluster ${look.cluster.slice(0, 8)}, as seen by node ${look.node}.`;
+  $("from").textContent = `Cluster ${look.cluster.slice(0, 8)}, as seen by node ${look.node}, which runs Pontoon ${look.build}.`;
 }
 
 function explainer(request) {

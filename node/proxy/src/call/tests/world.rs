@@ -488,6 +488,7 @@ impl World {
             log_limiter: Arc::default(),
             limits: plan.limits,
             region: "us-east".to_owned(),
+            commit: None,
             cookies: CookiePolicy::default(),
             balancers: Proxies::default(),
             function_domain: None,
