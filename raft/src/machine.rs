@@ -26,8 +26,13 @@ use std::time::Duration;
 ///   they protect it;
 /// * 7 trusts have restrictions and signing keys, sessions of private versions have owners, workers have keys, the
 ///   cluster has an incarnation, versions have a grace period and an interface, a restarted sidecar takes over its worker,
-///   functions have aliases, sessions have names, and there are session tokens.
-pub const FORMAT: u16 = 7;
+///   functions have aliases, sessions have names, and there are session tokens;
+/// * 8 an open has options instead of wrapping commands, private sessions sign their application's ids, and functions have
+///   epochs.
+pub const FORMAT: u16 = 8;
+
+/// The first entry format with the records that are listed for 8 above.
+pub const ISOLATION_FORMAT: u16 = 8;
 
 /// The first entry format with the access control that is listed for 7 above.
 pub const ACCESS_FORMAT: u16 = 7;

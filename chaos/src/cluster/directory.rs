@@ -15,7 +15,7 @@ use pontoon_proto::peer::answer::Answer;
 use pontoon_proto::peer::question::Question;
 use pontoon_proxy::peer::Questions;
 use pontoon_raft::codec::{self, Role};
-use pontoon_raft::directory::command::{Command, EndReason, Reply};
+use pontoon_raft::directory::command::{Command, EndReason, Open, Reply};
 use pontoon_raft::directory::{self, SESSIONS_MAX};
 use pontoon_raft::machine::SLOTS_MAX;
 use pontoon_raft::machine::{Clock, Machine as _};
@@ -102,7 +102,7 @@ impl Directory {
     /// Opens a session, and returns once it is bound.
     pub async fn open(&mut self, version: Version) -> Result<RequestId, Error> {
         let id = RequestId::mint(self.group.region, random::bytes());
-        let open = Command::Open {
+        let open = Command::Open(Open {
             id,
             tenant: version.tenant,
             function: version.function,
@@ -115,7 +115,7 @@ impl Directory {
             window_ms: 30_000,
             absorbed: false,
             window_asked: false,
-        };
+        });
         match self.propose(open).await? {
             Reply::Bound(_) => Ok(id),
             other => Err(Error(format!("the session was not bound: {other:?}"))),

@@ -23,7 +23,7 @@ pub const SUBJECT_MAX: usize = 256;
 /// The query parameter of a link.
 pub(crate) const LINK_PARAMETER: &str = "pontoon-token";
 
-/// The maximum length of a token: the longest subject and name take about 830 characters.
+/// The maximum length of a token: the longest subject and name take about 850 characters.
 const LENGTH_MAX: usize = 1024;
 
 const TAG_LENGTH: usize = 32;
@@ -35,6 +35,8 @@ pub struct SessionToken {
     pub key: Option<KeyId>,
     /// The only function that it may call.
     pub function: FunctionId,
+    /// That function's epoch in the catalog. A function that is deleted and created again with its id has another one.
+    pub function_epoch: u64,
     /// Workers receive it as `nvcf-sub`.
     pub subject: String,
     /// Seconds since 1970.
@@ -69,6 +71,8 @@ struct Encoded {
     session: Vec<u8>,
     #[prost(string, tag = "7")]
     name: String,
+    #[prost(uint64, tag = "8")]
+    function_epoch: u64,
 }
 
 impl SessionToken {
@@ -86,6 +90,7 @@ impl SessionToken {
                 .map(|key| key.to_bytes().to_vec())
                 .unwrap_or_default(),
             function: self.function.to_bytes().to_vec(),
+            function_epoch: self.function_epoch,
             subject: self.subject.clone(),
             expires_unix: self.expires_unix,
             session,
@@ -118,6 +123,7 @@ impl Unverified {
         let claims = SessionToken {
             key: KeyId::from_slice(&encoded.key),
             function: FunctionId::from_slice(&encoded.function)?,
+            function_epoch: encoded.function_epoch,
             subject: encoded.subject,
             expires_unix: encoded.expires_unix,
             session: RequestId::from_slice(&encoded.session)
@@ -191,6 +197,7 @@ mod tests {
         SessionToken {
             key: Some(KeyId::from_random([3; 16])),
             function: FunctionId::from_random([4; 16]),
+            function_epoch: u64::MAX,
             subject: "s".repeat(SUBJECT_MAX),
             expires_unix: u64::MAX,
             session: Some(TokenSession::Name("n".repeat(SESSION_NAME_MAX))),

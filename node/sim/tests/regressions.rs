@@ -1,7 +1,7 @@
 //! Scripted tests for bugs that the seeded simulation has found, and for interleavings that it rarely reaches.
 
 use pontoon_proto::id::NodeId;
-use pontoon_raft::directory::command::{Command, EndReason, Reply};
+use pontoon_raft::directory::command::{Command, EndReason, Open, Reply};
 use pontoon_sim::{Client, Cluster, Function, Node, Sidecar, Sim, Worker, millis, run, secs};
 use std::time::Duration;
 use tonic::Code;
@@ -206,7 +206,7 @@ fn h_12_late_copy_of_an_open_does_not_revive_its_session() {
             .clone();
         node.admin(&["session", "end", &id]).await;
 
-        let copy = Command::Open {
+        let copy = Command::Open(Open {
             id: session.id,
             tenant: session.tenant,
             function: session.function,
@@ -218,7 +218,7 @@ fn h_12_late_copy_of_an_open_does_not_revive_its_session() {
             window_ms: session.window_ms,
             absorbed: false,
             window_asked: false,
-        };
+        });
         let proposed = node
             .process()
             .spawn(async move { directory.propose(copy, secs(1)).await });

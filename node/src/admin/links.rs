@@ -66,9 +66,11 @@ impl Context {
                 })?
                 .to_owned(),
         };
+        let function = function(&catalog, key.map(AsRef::as_ref), &request.function)?;
         let token = SessionToken {
             key: key.map(|key| key.id),
-            function: function(&catalog, key.map(AsRef::as_ref), &request.function)?,
+            function,
+            function_epoch: catalog.function_epoch(function),
             subject,
             expires_unix: (now + lifetime)
                 .min(key.and_then(|key| key.expires_unix).unwrap_or(u64::MAX)),

@@ -10,7 +10,7 @@ use pontoon_proto::key::{self, KeyClass};
 use pontoon_proto::peer::{Closed, ClosesReply, ClosesRequest};
 use pontoon_proxy::peer::LocalNode;
 use pontoon_raft::catalog::command::{self as catalog, SHARES_FORMAT};
-use pontoon_raft::directory::command::{Command, EndReason, Reply};
+use pontoon_raft::directory::command::{Command, EndReason, Open, Reply};
 use pontoon_raft::machine::Machine as _;
 use tonic::Code;
 use tonic::transport::{Channel, Endpoint};
@@ -144,7 +144,7 @@ impl World {
         let attached = group.propose(attach, WITHIN).await.unwrap();
         assert_eq!(attached.reply, Reply::Attached);
         let id = RequestId::mint(RegionId(1), [9; 16]);
-        let open = Command::Open {
+        let open = Command::Open(Open {
             id,
             tenant,
             function,
@@ -156,7 +156,7 @@ impl World {
             window_ms: 30_000,
             absorbed: false,
             window_asked: false,
-        };
+        });
         let opened = group.propose(open, WITHIN).await.unwrap();
         assert!(
             matches!(opened.reply, Reply::Bound(_)),

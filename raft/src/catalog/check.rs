@@ -147,7 +147,11 @@ pub(super) fn check(catalog: &Catalog) -> Result<(), String> {
         "rules belong to no trust",
     )?;
     let routing = &records.routing;
-    let mut functions = routing.aliases.keys().chain(routing.name_regions.keys());
+    let mut functions = routing
+        .aliases
+        .keys()
+        .chain(routing.name_regions.keys())
+        .chain(records.function_epochs.keys());
     ensure(
         functions.all(|id| records.functions.contains_key(id))
             && routing

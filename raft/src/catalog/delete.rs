@@ -141,6 +141,7 @@ impl Catalog {
         self.indexes.functions_of.remove(function.tenant, (), id);
         self.change_names(id, |records| {
             records.functions.remove(&id);
+            records.function_epochs.remove(&id);
             records.routing.aliases.remove(&id);
             records.routing.name_regions.remove(&id);
         });

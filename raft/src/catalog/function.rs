@@ -3,10 +3,16 @@
 use super::command::{Function, Reply, Version, VersionState};
 use super::tenant::taken;
 use super::{Catalog, Outcome, valid};
+use crate::machine::ISOLATION_FORMAT;
 use pontoon_proto::id::{FunctionId, TenantId, VersionId};
 use std::sync::Arc;
 
 impl Catalog {
+    /// Tells a function from a deleted one that had its id; 0 if it was created before [`ISOLATION_FORMAT`].
+    pub fn function_epoch(&self, id: FunctionId) -> u64 {
+        self.records.function_epochs.get(&id).copied().unwrap_or(0)
+    }
+
     pub(super) fn create_function(&mut self, index: u64, function: Function) -> Outcome {
         if let Some(known) = self.function(function.id) {
             let same = (known.tenant, &known.name) == (function.tenant, &function.name);
@@ -23,6 +29,9 @@ impl Catalog {
             &function.actor,
             format!("create function {} ({})", function.name, function.id),
         );
+        if self.format() >= ISOLATION_FORMAT {
+            self.records.function_epochs.insert(function.id, index);
+        }
         self.indexes
             .functions_of
             .insert(function.tenant, (), function.id);

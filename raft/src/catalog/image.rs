@@ -5,7 +5,7 @@
 
 use super::command::{LIMITS_FORMAT, ROUTES_FORMAT, SETTINGS_FORMAT, SHARES_FORMAT};
 use super::{Catalog, Indexes, Records};
-use crate::machine::ACCESS_FORMAT;
+use crate::machine::{ACCESS_FORMAT, ISOLATION_FORMAT};
 use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::ser::SerializeTuple as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -40,6 +40,11 @@ fn has_access(records: &Records) -> bool {
     records.settings.format >= ACCESS_FORMAT
 }
 
+/// Whether the epochs of functions follow the token secret.
+fn has_epochs(records: &Records) -> bool {
+    records.settings.format >= ISOLATION_FORMAT
+}
+
 impl From<Catalog> for Image {
     fn from(catalog: Catalog) -> Image {
         Image(catalog.records)
@@ -69,7 +74,8 @@ impl Serialize for Image {
             + 2 * usize::from(routes)
             + usize::from(shares)
             + 5 * usize::from(settings)
-            + 4 * usize::from(access);
+            + 4 * usize::from(access)
+            + usize::from(has_epochs(records));
         let mut parts = to.serialize_tuple(count)?;
         parts.serialize_element(records)?;
         parts.serialize_element(&records.limits)?;
@@ -93,13 +99,16 @@ impl Serialize for Image {
             parts.serialize_element(&records.routing)?;
             parts.serialize_element(&records.token_secret)?;
         }
+        if has_epochs(records) {
+            parts.serialize_element(&records.function_epochs)?;
+        }
         parts.end()
     }
 }
 
 impl<'de> Deserialize<'de> for Image {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Image, D::Error> {
-        from.deserialize_tuple(14, Parts)
+        from.deserialize_tuple(15, Parts)
     }
 }
 
@@ -137,6 +146,9 @@ impl<'de> Visitor<'de> for Parts {
             records.incarnation = parts.next_element()?.ok_or_else(missing)?;
             records.routing = parts.next_element()?.ok_or_else(missing)?;
             records.token_secret = parts.next_element()?.ok_or_else(missing)?;
+        }
+        if has_epochs(&records) {
+            records.function_epochs = parts.next_element()?.ok_or_else(missing)?;
         }
         Ok(Image(records))
     }

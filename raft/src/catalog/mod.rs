@@ -126,6 +126,9 @@ struct Records {
     /// With its number. From `ACCESS_FORMAT` on.
     #[serde(skip)]
     token_secret: Option<(u64, TokenSecret)>,
+    /// The log index at which a function was created. From `ISOLATION_FORMAT` on.
+    #[serde(skip)]
+    function_epochs: OrdMap<FunctionId, u64>,
 }
 
 /// The records by which requests without Pontoon's own headers are routed.

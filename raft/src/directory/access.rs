@@ -2,7 +2,9 @@
 //!
 //! Both are kept beside the records of sessions and workers, whose stored form is fixed.
 
-use super::command::{AttachRefusal, Credential, DrainReason, Effect, Owner, Reply, SidecarInfo};
+use super::command::{
+    AttachRefusal, Credential, DrainReason, Effect, EnvelopeKey, Owner, Reply, SidecarInfo,
+};
 use super::contact::Contact;
 use super::names::Names;
 use super::worker::{Attaching, Worker};
@@ -31,6 +33,9 @@ pub(super) struct Access {
     /// The credential that has opened each session.
     #[serde(with = "super::records")]
     pub(super) credentials: OrdMap<RequestId, Credential>,
+    /// Only private sessions with a session header have one. They came with format 8, so [`super::image`] writes them last.
+    #[serde(skip)]
+    pub(super) envelope_keys: OrdMap<RequestId, EnvelopeKey>,
 }
 
 impl Directory {
@@ -47,6 +52,16 @@ impl Directory {
         self.access.subjects.get(&id) == Some(&subject)
     }
 
+    /// The credential that has opened a session; `None` if that was before format 7.
+    pub fn credential(&self, id: RequestId) -> Option<&Credential> {
+        self.access.credentials.get(&id)
+    }
+
+    /// The key that signs the application's ids of a session, if it has one.
+    pub fn envelope_key(&self, id: RequestId) -> Option<EnvelopeKey> {
+        self.access.envelope_keys.get(&id).copied()
+    }
+
     /// A worker's key; `None` if it attached before the format had keys, and no node has recorded it yet.
     pub fn worker_key(&self, id: WorkerId) -> Option<KeyId> {
         self.access.keys.get(&id).copied()
@@ -59,31 +74,6 @@ impl Directory {
 }
 
 impl Step<'_> {
-    /// Records the owner of a session, if the open has created it.
-    pub(super) fn own(&mut self, id: RequestId, owner: Owner) {
-        if self.state.sessions.contains_key(&id) {
-            self.state.access.owners.entry(id).or_insert(owner);
-        }
-    }
-
-    /// As [`Self::own`], for the subject of a session token.
-    pub(super) fn record_subject(&mut self, id: RequestId, subject: Owner) {
-        if self.state.sessions.contains_key(&id) {
-            self.state.access.subjects.entry(id).or_insert(subject);
-        }
-    }
-
-    /// As [`Self::own`], for the credential.
-    pub(super) fn record_credential(&mut self, id: RequestId, credential: Credential) {
-        if self.state.sessions.contains_key(&id) {
-            self.state
-                .access
-                .credentials
-                .entry(id)
-                .or_insert(credential);
-        }
-    }
-
     /// Attaches a worker with its key, its health and its sidecar.
     pub(super) fn admit(
         &mut self,

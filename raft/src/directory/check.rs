@@ -28,7 +28,8 @@ pub(super) fn check(state: &Directory) -> Result<(), String> {
         .owners
         .keys()
         .chain(state.access.subjects.keys())
-        .chain(state.access.credentials.keys());
+        .chain(state.access.credentials.keys())
+        .chain(state.access.envelope_keys.keys());
     let mut keyed = state.access.keys.keys();
     ensure(
         owned.all(|id| state.sessions.contains_key(id))

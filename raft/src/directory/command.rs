@@ -4,10 +4,12 @@
 //! Every command is idempotent by its own ids, so that a retry after an unknown outcome is safe:
 //! `Open` by its request id, `Enter` and `Leave` by (node, boot, sequence), the rest by nature.
 
-use crate::machine::Clock;
+use super::released;
+use crate::machine::{Clock, ISOLATION_FORMAT};
 use pontoon_proto::id::{FunctionId, KeyId, NodeBoot, RequestId, TenantId, VersionId, WorkerId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
+use std::fmt;
 use std::sync::Arc;
 
 /// A proposal to the directory.
@@ -54,31 +56,8 @@ pub enum Command {
         /// Which worker.
         worker: WorkerId,
     },
-    /// Asks for a new session, and is its first `Enter`.
-    Open {
-        /// Minted by the proposer, with this group's region in it.
-        id: RequestId,
-        /// Who calls.
-        tenant: TenantId,
-        /// What is called.
-        function: FunctionId,
-        /// Which revision.
-        version: VersionId,
-        /// The entry node.
-        at: NodeBoot,
-        /// The first sequence number of (entry node, session).
-        seq: u64,
-        /// The state clock that the proposer saw: an `Open` older than the tombstones is refused.
-        asked: Clock,
-        /// Maximum time in the queue, in milliseconds. 0: answer `NoSlot` instead of queueing.
-        wait_ms: u64,
-        /// The reconnect window, milliseconds, capped by the proposer.
-        window_ms: u64,
-        /// Starts held and unentered; never preempted.
-        absorbed: bool,
-        /// The client asked for this window itself: never preempted.
-        window_asked: bool,
-    },
+    /// An open without options.
+    Open(Open),
     /// The proposer gave the open up. Leaves a tombstone also for an id never seen; ends a session
     /// that was bound in the meantime.
     CancelOpen {
@@ -146,24 +125,10 @@ pub enum Command {
     /// These, one after the other, in one entry; the answer is that to the last one. From format
     /// [`LEFT_FORMAT`](super::session::LEFT_FORMAT) on.
     All(Vec<Command>),
-    /// The `Open` in it, unless its caller has a live session on one of these versions whose id begins as its own does:
-    /// that one is shared. From format [`LEFT_FORMAT`](super::session::LEFT_FORMAT) on.
-    Share {
-        /// The `Open`.
-        open: Box<Command>,
-        /// The versions that would do.
-        versions: Vec<VersionId>,
-    },
-    /// Runs an `Open` or `Share`, and records the owner of the new session. This and the following commands need format
-    /// [`ACCESS_FORMAT`](crate::machine::ACCESS_FORMAT).
-    Own {
-        /// The `Open` or `Share`.
-        open: Box<Command>,
-        /// The session that it opens.
-        id: RequestId,
-        /// The only caller that may resume or end it.
-        owner: Owner,
-    },
+    /// See [`released`].
+    Share(released::Wrapper<Vec<VersionId>>),
+    /// See [`released`]. This and the following commands need format [`ACCESS_FORMAT`](crate::machine::ACCESS_FORMAT).
+    Own(released::Wrapper<(RequestId, Owner)>),
     /// Runs an `AttachWorker` with the worker's key and health, so that no waiting open is bound in between.
     Admit {
         /// The `AttachWorker`.
@@ -216,31 +181,12 @@ pub enum Command {
         /// The number of tunnels that its sidecar has resumed.
         resumed_tunnels: u64,
     },
-    /// Runs an open, and binds it to none of these workers. The queue ignores them, so the open should not wait.
-    Avoid {
-        /// The `Open`, or a command that contains it.
-        open: Box<Command>,
-        /// The workers that can't serve its call.
-        workers: BTreeSet<WorkerId>,
-    },
-    /// Runs an open, and records the subject of the session token that has opened the session.
-    OpenedBy {
-        /// The open.
-        open: Box<Command>,
-        /// The session that it opens.
-        id: RequestId,
-        /// The subject.
-        subject: Owner,
-    },
-    /// Runs an open and names its session. If a live session has that name, the reply is `Shared` instead.
-    Named {
-        /// The open.
-        open: Box<Command>,
-        /// The session that it opens.
-        id: RequestId,
-        /// The name.
-        claim: NameClaim,
-    },
+    /// See [`released`].
+    Avoid(released::Wrapper<BTreeSet<WorkerId>>),
+    /// See [`released`].
+    OpenedBy(released::Wrapper<(RequestId, Owner)>),
+    /// See [`released`].
+    Named(released::Wrapper<(RequestId, NameClaim)>),
     /// From now on, a function's names of this epoch are `Stale`. If it has named sessions, the reply is `InUse` instead.
     RetireNames {
         /// The function.
@@ -255,20 +201,80 @@ pub enum Command {
         /// 1..=16384.
         slots: u32,
     },
-    /// Runs an open, and binds it to the busiest worker that has a slot for it.
-    Pack {
-        /// The open.
-        open: Box<Command>,
-    },
-    /// Runs an open, and records its credential for the log line at the session's end.
-    WithCredential {
-        /// The open.
-        open: Box<Command>,
-        /// The session that it opens.
-        id: RequestId,
-        /// The caller's credential.
-        credential: Credential,
-    },
+    /// See [`released`].
+    Pack(released::Wrapper<()>),
+    /// See [`released`].
+    WithCredential(released::Wrapper<(RequestId, Credential)>),
+    /// An open with options; from format [`ISOLATION_FORMAT`] on. Build it with [`Command::open`].
+    OpenWith(Box<(Open, OpenOptions)>),
+}
+
+impl Command {
+    /// The command for an open, in the form that a cluster of this format can read.
+    pub fn open(open: Open, options: OpenOptions, format: u16) -> Self {
+        if format < ISOLATION_FORMAT {
+            return released::wrap(open, options);
+        }
+        Self::OpenWith(Box::new((open, options)))
+    }
+}
+
+/// The request for a new session. It is also the session's first `Enter`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Open {
+    /// Minted by the proposer, with this group's region in it.
+    pub id: RequestId,
+    /// Who calls.
+    pub tenant: TenantId,
+    /// What is called.
+    pub function: FunctionId,
+    /// Which revision.
+    pub version: VersionId,
+    /// The entry node.
+    pub at: NodeBoot,
+    /// The first sequence number of (entry node, session).
+    pub seq: u64,
+    /// The state clock that the proposer saw: an `Open` older than the tombstones is refused.
+    pub asked: Clock,
+    /// Maximum time in the queue, in milliseconds. 0: answer `NoSlot` instead of queueing.
+    pub wait_ms: u64,
+    /// The reconnect window, milliseconds, capped by the proposer.
+    pub window_ms: u64,
+    /// Starts held and unentered; never preempted.
+    pub absorbed: bool,
+    /// The client asked for this window itself: never preempted.
+    pub window_asked: bool,
+}
+
+/// The options of an open: how its worker is chosen, who may use the session, and how other calls find it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OpenOptions {
+    /// Bind it to the busiest worker that has a slot, instead of the least busy one.
+    pub pack: bool,
+    /// Bind it to none of these workers. The queue ignores them, so the open should not wait.
+    pub avoid: BTreeSet<WorkerId>,
+    /// If the caller has a live session on one of these versions whose id has the same prefix, the reply is `Shared`.
+    pub share: Option<Vec<VersionId>>,
+    /// The session's name. If a live session has it, the reply is `Shared`.
+    pub name: Option<NameClaim>,
+    /// The only caller that may resume or end the session.
+    pub owner: Option<Owner>,
+    /// The subject of the session token that opens it.
+    pub opened_by: Option<Owner>,
+    /// The caller's credential.
+    pub credential: Option<Credential>,
+    /// The key that signs the application's session ids. Formats before [`ISOLATION_FORMAT`] drop it.
+    pub envelope_key: Option<EnvelopeKey>,
+}
+
+/// A secret of one private session, which binds the application's own session ids to it (C-APP-4).
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EnvelopeKey(pub [u8; 16]);
+
+impl fmt::Debug for EnvelopeKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("EnvelopeKey(..)")
+    }
 }
 
 /// The credential that has opened a session, without any secret.
@@ -420,7 +426,7 @@ pub enum Reply {
     Ended(EndReason),
     /// ... or is not known at all.
     NotFound,
-    /// `Share` and `Named`: this session exists already.
+    /// An open that shares or has a name: this session exists already.
     Shared(RequestId),
     /// `RetireNames`: the function has named sessions.
     InUse,

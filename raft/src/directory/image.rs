@@ -5,7 +5,7 @@
 //! ever made, and refuses keys that don't rise: there is one way to write a state.
 
 use super::access::Access;
-use super::command::{Credential, Owner};
+use super::command::{Credential, EnvelopeKey, Owner};
 use super::contact::Contact;
 use super::index::Indexes;
 use super::names::Scoped;
@@ -46,7 +46,13 @@ pub(super) struct Image {
 /// Set in the stored region number if [`Access`] follows the image. Region numbers have 12 bits.
 const HAS_ACCESS: u16 = 1 << 15;
 
-/// The stored form of a directory. Without owners and keys it is that of format 6, which older builds read.
+/// Also set if [`EnvelopeKeys`] follow that.
+const HAS_ENVELOPE_KEYS: u16 = 1 << 14;
+
+#[derive(Serialize, Deserialize)]
+struct EnvelopeKeys(#[serde(with = "records")] OrdMap<RequestId, EnvelopeKey>);
+
+/// The stored form of a directory. It has only the parts that are in use, so older builds read it until the format rises.
 pub(super) struct Stored(Image);
 
 impl Serialize for Stored {
@@ -55,17 +61,21 @@ impl Serialize for Stored {
         if image.access == Access::default() {
             return image.serialize(to);
         }
-        let marked = Image {
-            region: RegionId(image.region.0 | HAS_ACCESS),
+        let marked = |flags| Image {
+            region: RegionId(image.region.0 | flags),
             ..image.clone()
         };
-        (marked, &image.access).serialize(to)
+        if image.access.envelope_keys.is_empty() {
+            return (marked(HAS_ACCESS), &image.access).serialize(to);
+        }
+        let keys = EnvelopeKeys(image.access.envelope_keys.clone());
+        (marked(HAS_ACCESS | HAS_ENVELOPE_KEYS), &image.access, keys).serialize(to)
     }
 }
 
 impl<'de> Deserialize<'de> for Stored {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Stored, D::Error> {
-        from.deserialize_tuple(2, Parts)
+        from.deserialize_tuple(3, Parts)
     }
 }
 
@@ -84,6 +94,10 @@ impl<'de> Visitor<'de> for Parts {
         if image.region.0 & HAS_ACCESS != 0 {
             image.region.0 &= !HAS_ACCESS;
             image.access = parts.next_element()?.ok_or_else(missing)?;
+        }
+        if image.region.0 & HAS_ENVELOPE_KEYS != 0 {
+            image.region.0 &= !HAS_ENVELOPE_KEYS;
+            EnvelopeKeys(image.access.envelope_keys) = parts.next_element()?.ok_or_else(missing)?;
         }
         Ok(Stored(image))
     }
@@ -211,4 +225,4 @@ macro_rules! pairs {
 }
 
 pairs!(RequestId => Tomb, RequestId => Owner, WorkerId => Clock, WorkerId => KeyId, WorkerId => Contact);
-pairs!(RequestId => Scoped, RequestId => Credential, FunctionId => u64);
+pairs!(RequestId => Scoped, RequestId => Credential, RequestId => EnvelopeKey, FunctionId => u64);

@@ -17,11 +17,13 @@ mod expiry;
 mod image;
 mod index;
 mod names;
+mod open;
 mod pack;
 mod precedence;
 pub mod queue;
 mod read;
 mod records;
+pub mod released;
 pub mod session;
 pub mod worker;
 
@@ -154,39 +156,7 @@ impl Step<'_> {
             },
             Command::SetWorkerKey { worker, key, valid } => self.set_worker_key(worker, key, valid),
             Command::EvictWorker { worker } => self.evict(worker),
-            Command::Own { open, id, owner } => {
-                let reply = self.run(*open);
-                self.own(id, owner);
-                reply
-            }
-            Command::Avoid { open, workers } => {
-                self.avoided = workers;
-                let reply = self.run(*open);
-                self.avoided.clear();
-                reply
-            }
-            Command::OpenedBy { open, id, subject } => {
-                let reply = self.run(*open);
-                self.record_subject(id, subject);
-                reply
-            }
-            Command::Pack { open } => {
-                self.packs = true;
-                let reply = self.run(*open);
-                self.packs = false;
-                reply
-            }
-            Command::WithCredential {
-                open,
-                id,
-                credential,
-            } => {
-                let reply = self.run(*open);
-                self.record_credential(id, credential);
-                reply
-            }
             Command::ResizeWorker { worker, slots } => self.resize(worker, slots),
-            Command::Named { open, id, claim } => self.open_named(*open, id, claim),
             Command::RetireNames { function, epoch } => self.retire_names(function, epoch),
             Command::DetachWorker { worker, at, stream } => {
                 self.detach(worker, at, stream, Duration::ZERO, false)
@@ -213,46 +183,6 @@ impl Step<'_> {
             Command::DrainWorker { worker, reason, on } => self.drain(worker, reason, on),
             Command::WorkerDead { worker } => self.dead(worker),
             Command::LinkUp { worker } => self.link_up(worker),
-            Command::Open {
-                id,
-                tenant,
-                function,
-                version,
-                at,
-                seq,
-                asked,
-                wait_ms,
-                window_ms,
-                absorbed,
-                window_asked,
-            } => {
-                let session = Session {
-                    id,
-                    tenant,
-                    function,
-                    version,
-                    opened: self.now(),
-                    window_ms,
-                    window_asked,
-                    absorbed,
-                    // Overwritten by the step that stores it.
-                    state: State::Queued(session::Waiting {
-                        at,
-                        seq,
-                        arrival: 0,
-                        deadline: Clock(0),
-                    }),
-                    entries: Box::default(),
-                };
-                let wait = Duration::from_millis(wait_ms);
-                self.open(session::Opening {
-                    session,
-                    at,
-                    seq,
-                    asked,
-                    wait,
-                })
-            }
             Command::CancelOpen { id } => self.cancel(id),
             Command::Enter {
                 id,
@@ -281,19 +211,10 @@ impl Step<'_> {
                 }
                 reply
             }
-            Command::Share { open, versions } => {
-                if let Command::Open {
-                    id,
-                    tenant,
-                    function,
-                    ..
-                } = &*open
-                    && let Some(other) = self.state.alike(*id, *tenant, *function, &versions)
-                {
-                    return Reply::Shared(other.id);
-                }
-                self.run(*open)
-            }
+            open => match released::unwrap(open) {
+                Some((open, options)) => self.open_with(open, options),
+                None => Reply::Stale,
+            },
         }
     }
 }
@@ -382,6 +303,7 @@ impl Directory {
         self.access.owners.remove(&id);
         self.access.subjects.remove(&id);
         self.access.credentials.remove(&id);
+        self.access.envelope_keys.remove(&id);
         self.access.names.remove(id);
         self.indexes.session_changed(before.as_deref(), None);
         before

@@ -3,7 +3,7 @@
 //! A name is unique within its function and tenant. That of a private session is unique within its owner too, and is found before
 //! one that is not private. The catalog says which region has a function's names ([`crate::catalog::NameRegion`]).
 
-use super::command::{Command, Name, NameClaim, Owner, Reply};
+use super::command::{Name, NameClaim, Owner, Reply};
 use super::{Directory, Session, Step};
 use imbl::OrdMap;
 use pontoon_proto::id::{FunctionId, RequestId, TenantId};
@@ -49,7 +49,7 @@ impl From<Names> for Records {
 }
 
 impl Names {
-    fn insert(&mut self, id: RequestId, name: Scoped) {
+    pub(super) fn insert(&mut self, id: RequestId, name: Scoped) {
         // A session of a lost worker has ended, but keeps its records until it is swept.
         if let Some(ended) = self.by_name.insert(name.clone(), id) {
             self.records.by_session.remove(&ended);
@@ -103,8 +103,13 @@ impl Directory {
 }
 
 impl Step<'_> {
-    /// Runs an open, unless another live session has its name.
-    pub(super) fn open_named(&mut self, open: Command, id: RequestId, claim: NameClaim) -> Reply {
+    /// The name to record for session `id`; `None` if it has the name already. The error is the reply if the name is taken or
+    /// retired.
+    pub(super) fn claim_name(
+        &self,
+        id: RequestId,
+        claim: NameClaim,
+    ) -> Result<Option<Scoped>, Reply> {
         let NameClaim {
             name,
             caller,
@@ -112,22 +117,15 @@ impl Step<'_> {
             epoch,
         } = claim;
         match self.state.named(&name, caller) {
-            Some(other) if other.id != id => return Reply::Shared(other.id),
-            Some(_) => return self.run(open),
+            Some(other) if other.id != id => return Err(Reply::Shared(other.id)),
+            Some(_) => return Ok(None),
             None => {}
         }
         let retired = self.state.access.names.records.retired.get(&name.function);
         if retired.is_some_and(|retired| epoch <= *retired) {
-            return Reply::Stale;
+            return Err(Reply::Stale);
         }
-        let reply = self.run(open);
-        if self.state.session(id).is_some() {
-            self.state
-                .access
-                .names
-                .insert(id, (name, private.then_some(caller)));
-        }
-        reply
+        Ok(Some((name, private.then_some(caller))))
     }
 
     /// Rejects further names of this epoch, unless the function has named sessions.

@@ -3,7 +3,7 @@
 use crate::world::nodes::{Nodes, request};
 use crate::world::{LONG, eventually, simulated};
 use pontoon_proto::id::{GroupId, NodeBoot, NodeId, RegionId};
-use pontoon_raft::directory::command::{Command, Reply};
+use pontoon_raft::directory::command::{Command, Open, Reply};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_regions_are_born_and_come_back_from_disk() {
@@ -89,7 +89,7 @@ async fn h_8_a_node_that_is_silent_is_given_up_and_comes_back_in_another_boot() 
         let cluster = nodes.running[&victim].clone();
         // Something of the victim's to lose: an open that waits for a worker that never comes.
         let group = cluster.region(region).unwrap();
-        let open = Command::Open {
+        let open = Command::Open(Open {
             id: request(1, 9),
             tenant: pontoon_proto::id::TenantId::from_random([1; 16]),
             function: pontoon_proto::id::FunctionId::from_random([1; 16]),
@@ -101,7 +101,7 @@ async fn h_8_a_node_that_is_silent_is_given_up_and_comes_back_in_another_boot() 
             window_ms: 30_000,
             absorbed: false,
             window_asked: false,
-        };
+        });
         assert_eq!(
             group.propose(open, LONG).await.unwrap().reply,
             Reply::Queued

@@ -10,7 +10,7 @@ use pontoon_proto::id::{
     FunctionId, NodeBoot, NodeId, RegionId, RequestId, TenantId, VersionId, WorkerId,
 };
 use pontoon_raft::directory::Directory;
-use pontoon_raft::directory::command::{Command, Effect, Reply};
+use pontoon_raft::directory::command::{Command, Effect, Open, Reply};
 use pontoon_raft::group::{Group, Setup};
 use pontoon_raft::machine::{Clock, Machine};
 use pontoon_raft::store::Store;
@@ -170,7 +170,7 @@ fn filled(count: u64) -> Directory {
         });
     }
     for number in 0..count {
-        let reply = apply(Command::Open {
+        let reply = apply(Command::Open(Open {
             id: session(number),
             tenant: TenantId(Uuid::from_u128(3)),
             function,
@@ -182,7 +182,7 @@ fn filled(count: u64) -> Directory {
             window_ms: 600_000,
             absorbed: false,
             window_asked: false,
-        });
+        }));
         assert!(matches!(reply, Reply::Bound(_)), "{reply:?}");
     }
     state

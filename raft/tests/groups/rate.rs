@@ -6,7 +6,7 @@ use crate::world::ledger::write;
 use crate::world::nodes::{Nodes, at};
 use crate::world::{LONG, World};
 use pontoon_proto::id::{FunctionId, RegionId, RequestId, TenantId, VersionId, WorkerId};
-use pontoon_raft::directory::command::{Command, Reply};
+use pontoon_raft::directory::command::{Command, Open, Reply};
 use pontoon_raft::machine::{Clock, SLOTS_MAX};
 use std::time::{Duration, Instant};
 
@@ -95,7 +95,7 @@ async fn opens_per_second_by_regions() {
             let mut random = [0; 16];
             random[..8].copy_from_slice(&lane.to_le_bytes());
             random[8..].copy_from_slice(&number.to_le_bytes());
-            let open = Command::Open {
+            let open = Command::Open(Open {
                 id: RequestId::mint(RegionId(region as u16 + 1), random),
                 tenant: TenantId::from_random([1; 16]),
                 function,
@@ -107,7 +107,7 @@ async fn opens_per_second_by_regions() {
                 window_ms: 30_000,
                 absorbed: false,
                 window_asked: false,
-            };
+            });
             let opened = groups[region].propose(open, LONG).await.unwrap();
             assert!(matches!(opened.reply, Reply::Bound(_)), "{opened:?}");
         };

@@ -99,8 +99,12 @@ pub(super) async fn by_session_token<J: SessionService>(
         .and_then(|hash| token.verify(secret, &hash))
         .ok_or(Rejected::invalid("wrong signature of a session token"))?;
     let (function, now) = (token.function, clock::unix_seconds());
-    // An admin's token takes its tenant from the function, which may be newer than this replica.
-    known(cx, |catalog| catalog.function(function).map(drop)).await?;
+    // The function may be newer than this replica.
+    let is_current = |catalog: &Catalog| {
+        catalog.function(function).is_some()
+            && catalog.function_epoch(function) >= token.function_epoch
+    };
+    known(cx, |catalog| is_current(catalog).then_some(())).await?;
     let caller = Caller::with_session_token(&cx.catalog.state(), token, key.as_ref(), now)?;
     if let Some(key) = key {
         cx.counters.key_uses.note(key.id);

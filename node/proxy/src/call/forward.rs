@@ -90,6 +90,9 @@ impl<J: SessionService> Call<'_, J> {
             };
             let is_safe = match end {
                 End::Failed { again } => again,
+                End::Unsendable(fault @ Fault::SessionNotFound) => {
+                    return self.reject(exchange, fault.into());
+                }
                 End::Unsendable(fault) => break fault,
                 end => return Ending::Carried(end),
             };
@@ -278,7 +281,11 @@ impl<J: SessionService> Call<'_, J> {
             host.rewrite_request(&mut request);
         }
         if let Some(header) = call.terms.interfaces.session_header(version) {
-            envelope::unwrap(request.headers_mut(), header);
+            envelope::unwrap(request.headers_mut(), header, call.located.envelope_key)
+                .inspect_err(|_| {
+                    self.log.reason =
+                        Some("the session header's value was not issued in this session")
+                })?;
         }
         if let Some(name) = &call.request.name
             && let Ok(name) = HeaderValue::from_bytes(name.text.as_bytes())
@@ -335,7 +342,8 @@ impl<J: SessionService> Call<'_, J> {
     fn rewrite_response(&mut self, headers: &mut HeaderMap, call: &Prepared<J::Handle>) {
         self.log.response_started();
         if let Some(header) = call.terms.interfaces.session_header(call.located.version) {
-            self.is_session_issued = envelope::wrap(headers, header, call.located.id);
+            self.is_session_issued =
+                envelope::wrap(headers, header, call.located.id, call.located.envelope_key);
         }
         let cookie = match call.located.backend {
             Backend::Stateless(_) => None,

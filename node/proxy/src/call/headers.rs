@@ -13,6 +13,7 @@ use pontoon_proto::cookies::{self, COOKIE_NAME};
 use pontoon_proto::head::REQUEST_ID;
 use pontoon_proto::id::RequestId;
 use pontoon_proto::protocols::Protocols;
+use std::borrow::Cow;
 use std::fmt::Write as _;
 use std::time::Duration;
 use uuid::Uuid;
@@ -165,6 +166,22 @@ pub(crate) fn select_protocol(offered: &HeaderMap, answer: &mut HeaderMap) {
         && let Ok(selected) = HeaderValue::from_str(selected)
     {
         answer.insert(SEC_WEBSOCKET_PROTOCOL, selected);
+    }
+}
+
+/// Whether `name` differs from `original` only in punctuation. Servers with CGI's variables map `-`, `_` and often any other
+/// punctuation to `_`, and so can't tell the two apart.
+pub(super) fn is_respelling(name: &str, original: &str) -> bool {
+    name != original && with_hyphens(name) == with_hyphens(original)
+}
+
+/// A header name with all its punctuation replaced by `-`.
+pub(super) fn with_hyphens(name: &str) -> Cow<'_, str> {
+    let is_other = |c: char| !c.is_ascii_alphanumeric() && c != '-';
+    if name.contains(is_other) {
+        name.replace(is_other, "-").into()
+    } else {
+        name.into()
     }
 }
 

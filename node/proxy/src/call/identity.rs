@@ -107,6 +107,13 @@ impl Caller {
                 "the key of this session token is revoked or expired",
             ));
         }
+        if catalog.function(token.function).is_some()
+            && catalog.function_epoch(token.function) != token.function_epoch
+        {
+            return Err(Rejected::invalid(
+                "the function of this session token was deleted",
+            ));
+        }
         let tenant = match key.map(|key| (key.id, &key.kind)) {
             Some((id, KeyKind::Client { tenant, functions }))
                 if catalog.may_mint(id) && covers(functions, token.function) =>

@@ -26,6 +26,7 @@ use pontoon_proto::fault::Fault;
 use pontoon_proto::head::{Head, Wanted};
 use pontoon_proto::id::{RequestId, VersionId};
 use pontoon_raft::catalog::command::Pin;
+use pontoon_raft::directory::command::EnvelopeKey;
 use std::sync::Arc;
 use tokio::sync::oneshot;
 use tokio::time::timeout_at;
@@ -53,6 +54,7 @@ pub(super) struct Located<M: SessionHandle> {
     /// The request id: the session's, or a stateless call's own.
     pub(super) id: RequestId,
     pub(super) version: VersionId,
+    pub(super) envelope_key: Option<EnvelopeKey>,
     pub(super) backend: Backend<M>,
     /// The stream for the next attempt.
     pub(super) stream: Option<WorkerStream>,
@@ -71,6 +73,7 @@ impl<M: SessionHandle> Located<M> {
         Self {
             id: held.joined.id(),
             version: held.joined.version(),
+            envelope_key: held.joined.envelope_key(),
             backend: Backend::Session(held),
             stream,
         }
@@ -278,9 +281,9 @@ impl<J: SessionService> Lookup<'_, J> {
                 };
                 let opened = tokio::select! {
                     biased;
-                    Ok(SpeculativeStream { id, version, stream }) = speculative => {
+                    Ok(SpeculativeStream { id, version, envelope_key, stream }) = speculative => {
                         let (backend, stream) = (Backend::Opening(open), Some(stream));
-                        return Ok(Some(Located { id, version, backend, stream }));
+                        return Ok(Some(Located { id, version, envelope_key, backend, stream }));
                     }
                     opened = within(&self.request, open.clone()) => opened,
                 };

@@ -134,6 +134,7 @@ impl<J: SessionService> Call<'_, J> {
         let token = SessionToken {
             key: Some(key.id),
             function,
+            function_epoch: cx.catalog.state().function_epoch(function),
             subject: wanted.subject,
             expires_unix: (clock::unix_seconds() + wanted.lifetime)
                 .min(key.expires_unix.unwrap_or(u64::MAX)),

@@ -55,6 +55,7 @@ impl<J: SessionService> Call<'_, J> {
         Ok(Located {
             id: RequestId::from_random(random::bytes()),
             version,
+            envelope_key: None,
             backend: Backend::Stateless(assignment),
             stream,
         })

@@ -12,6 +12,7 @@ use pontoon_net::{clock, tasks};
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::{RequestId, VersionId};
 use pontoon_raft::directory::Directory;
+use pontoon_raft::directory::command::EnvelopeKey;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -24,6 +25,7 @@ const UNREACHABLE_POLL: Duration = Duration::from_millis(100);
 pub struct JoinedSession {
     sessions: Sessions,
     pub(super) local: Arc<LocalSession>,
+    envelope_key: Option<EnvelopeKey>,
     visitor: Visitor,
     tunnels: TunnelSet,
     had_tunnel: AtomicBool,
@@ -37,6 +39,7 @@ impl JoinedSession {
         sessions: &Sessions,
         target: Target,
         version: VersionId,
+        envelope_key: Option<EnvelopeKey>,
         request: &CallRequest,
     ) -> (Self, Option<u64>) {
         let visitor = Visitor {
@@ -48,6 +51,7 @@ impl JoinedSession {
         let joined = Self {
             sessions: sessions.clone(),
             local,
+            envelope_key,
             visitor,
             tunnels: TunnelSet::new(Scope::Connection),
             had_tunnel: AtomicBool::new(false),
@@ -169,6 +173,10 @@ impl SessionHandle for JoinedSession {
 
     fn version(&self) -> VersionId {
         self.local.version
+    }
+
+    fn envelope_key(&self) -> Option<EnvelopeKey> {
+        self.envelope_key
     }
 
     async fn stream(

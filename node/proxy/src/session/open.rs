@@ -5,8 +5,8 @@
 //! It tries a second region only after the first has rejected it or confirmed its cancel (H-13), or two groups could bind one call.
 //! It is complete once its first tunnel is up; until then a client learns its id only from the response to a speculative call.
 
-mod claims;
 mod http1;
+mod options;
 mod queue;
 
 pub(super) use http1::Http1Workers;
@@ -29,7 +29,7 @@ use pontoon_proto::fault::Fault;
 use pontoon_proto::id::{GroupId, NodeBoot, RegionId, RequestId, VersionId};
 use pontoon_raft::catalog::command::Version;
 use pontoon_raft::directory::Directory;
-use pontoon_raft::directory::command::{Command, EndReason, Reply};
+use pontoon_raft::directory::command::{self, Command, EndReason, EnvelopeKey, OpenOptions, Reply};
 use pontoon_raft::directory::session::Leaving;
 use pontoon_raft::group::{Group, ProposeError};
 use pontoon_raft::machine::Machine as _;
@@ -47,6 +47,7 @@ struct Opened {
     /// The boot epoch under which the directory has this node in the session.
     at: NodeBoot,
     version: VersionId,
+    envelope_key: Option<EnvelopeKey>,
     tunnel: Tunnel,
 }
 
@@ -108,8 +109,13 @@ impl Sessions {
                 joined => return joined,
             }
         };
-        let (joined, _entered_by_the_open) =
-            JoinedSession::new(self, opened.target, opened.version, request);
+        let (joined, _entered_by_the_open) = JoinedSession::new(
+            self,
+            opened.target,
+            opened.version,
+            opened.envelope_key,
+            request,
+        );
         joined.local.entered(opened.at);
         joined.local.extend_window(request.window);
         self.0.waiters.forget(opened.target.id);
@@ -318,6 +324,13 @@ impl Sessions {
             None => RequestId::mint(region, random),
             Some(begins) => RequestId::mint_alike(region, begins, random),
         };
+        let catalog = self.0.cluster.catalog().state();
+        let (options, format) = (
+            options::of(request, region, version.id, &catalog),
+            catalog.format(),
+        );
+        drop(catalog);
+        let envelope_key = options.envelope_key;
         let mut guard = OpenGuard {
             sessions: self,
             group: group.clone(),
@@ -341,6 +354,7 @@ impl Sessions {
             let sent = call.send(SpeculativeStream {
                 id,
                 version,
+                envelope_key,
                 stream,
             });
             guard.speculative = sent.is_ok().then_some(tunnel);
@@ -350,7 +364,7 @@ impl Sessions {
             .window
             .unwrap_or(Duration::from_millis(version.policy.window_ms));
         let at = self.0.cluster.at();
-        let open = Command::Open {
+        let open = command::Open {
             id,
             tenant: request.tenant,
             function: request.function,
@@ -367,14 +381,8 @@ impl Sessions {
             absorbed,
             window_asked: request.window.is_some(),
         };
-        let open = claims::wrap(
-            open,
-            id,
-            version.id,
-            request,
-            &self.0.cluster.catalog().state(),
-        );
-        let open = self.avoid_http1(open, request, group, version.id);
+        let avoid = self.avoided_workers(request, group, version.id);
+        let open = Command::open(open, OpenOptions { avoid, ..options }, format);
         // A speculative call reaches its worker once the open is committed, so the deadline must not cancel it in flight.
         let within = match guard.speculative {
             Some(_) => request
@@ -438,7 +446,9 @@ impl Sessions {
             binding,
         };
         guard.shared = request.shared.is_some();
-        guard.connect(request, target, at, version.id).await
+        guard
+            .connect(request, target, at, version.id, envelope_key)
+            .await
     }
 
     /// Counts and logs a call that waits for a slot.
@@ -565,6 +575,7 @@ impl OpenGuard<'_> {
         target: Target,
         at: NodeBoot,
         version: VersionId,
+        envelope_key: Option<EnvelopeKey>,
     ) -> Result<Attempt, Fault> {
         let port = self.sessions.port();
         let timeout = port.dial_timeout(target.worker(), timeouts::FIRST_TUNNEL);
@@ -581,6 +592,7 @@ impl OpenGuard<'_> {
                     target,
                     at,
                     version,
+                    envelope_key,
                     tunnel,
                 })));
             }

@@ -15,6 +15,7 @@ use pontoon_net::{clock, tasks};
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::{RequestId, VersionId};
 use pontoon_raft::directory::Directory;
+use pontoon_raft::directory::command::EnvelopeKey;
 use pontoon_raft::group::Group;
 use pontoon_raft::machine::Machine as _;
 use std::time::Duration;
@@ -80,6 +81,7 @@ fn plan(facts: Facts) -> Resume {
 struct Known {
     target: Target,
     version: VersionId,
+    envelope_key: Option<EnvelopeKey>,
     has_quorum: bool,
     slot_protected: bool,
 }
@@ -113,7 +115,8 @@ impl Sessions {
         let (target, upstream) = (&known.target, &self.0.upstream);
         self.0.leaves.forget(id);
         // From here on, an error or a cancellation drops `joined`, which leaves the session again.
-        let (joined, first) = JoinedSession::new(self, *target, known.version, request);
+        let (joined, first) =
+            JoinedSession::new(self, *target, known.version, known.envelope_key, request);
         joined.local.returns();
         // The first connection may be cancelled before its `Enter` commits, so each one proposes until one has.
         let seq = first.or_else(|| self.0.locals.carried(id).filter(|_| !joined.is_entered()));
@@ -213,6 +216,7 @@ impl Sessions {
                 binding,
             },
             version: session.version,
+            envelope_key: state.envelope_key(id),
             has_quorum: group
                 .beat_age()
                 .is_some_and(|age| age < timeouts::HEARTBEAT_FRESH),

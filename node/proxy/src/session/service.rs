@@ -6,6 +6,7 @@ use crate::upstream::Purpose;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::{RequestId, VersionId};
 use pontoon_raft::directory::Directory;
+use pontoon_raft::directory::command::EnvelopeKey;
 use std::net::IpAddr;
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -15,6 +16,7 @@ use tokio::time::Instant;
 pub struct SpeculativeStream {
     pub(crate) id: RequestId,
     pub(crate) version: VersionId,
+    pub(crate) envelope_key: Option<EnvelopeKey>,
     pub(crate) stream: WorkerStream,
 }
 
@@ -130,6 +132,9 @@ pub trait SessionHandle: Send + Sync + 'static {
 
     /// The version that it runs on.
     fn version(&self) -> VersionId;
+
+    /// The key that signs its application's session ids, if it has one (C-APP-4).
+    fn envelope_key(&self) -> Option<EnvelopeKey>;
 
     /// A stream to the worker, on one of the connection's tunnels or a new one. `WorkerLost` if the worker is unreachable.
     fn stream(

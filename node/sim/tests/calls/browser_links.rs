@@ -229,3 +229,25 @@ fn c_lnk_1_link_needs_admin_or_minting_key_and_ends_with_it() {
         );
     });
 }
+
+#[test]
+fn c_tok_3_link_does_not_open_a_function_that_was_deleted_and_created_again() {
+    run(async |sim| {
+        let (fixture, _) = start(&sim).await;
+        let with = fixture.file("with.toml", "[tenants.lab.functions.notes.versions.v1]");
+        let without = fixture.file("without.toml", "[tenants.lab]");
+        let link = async || text(&fixture.admin(&["link", "notes"]).await["url"]);
+        let open = async |url: &str| fixture.get(0, url, &NAVIGATION).await;
+        fixture.admin(&["apply", "-f", &with]).await;
+        let old = link().await;
+        assert_eq!(open(&old).await.status, 303);
+        fixture
+            .admin(&["apply", "-f", &without, "--prune", "--yes"])
+            .await;
+        fixture.admin(&["apply", "-f", &with]).await;
+        let new = link().await;
+        assert_eq!(old.split('?').next(), new.split('?').next(), "the same id");
+        assert_page(&open(&old).await);
+        assert_eq!(open(&new).await.status, 303);
+    });
+}

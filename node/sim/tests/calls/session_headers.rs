@@ -184,3 +184,53 @@ fn invalid_interface_is_rejected_with_the_reason() {
         }
     });
 }
+
+#[test]
+fn c_app_4_private_session_accepts_only_the_values_that_it_has_issued() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &Cluster::THREE_REGIONS).await;
+        let function = create(&fixture, &["--slots", "8", "--private"]).await;
+        App::attach(&fixture, &function, "app").await;
+        let ada = fixture.with_key(&function, &["--subject", "ada"]).await;
+        let bob = fixture.with_key(&function, &["--subject", "bob"]).await;
+        // Ada is in another region, so her first call is speculative.
+        let (_, hers) = initialize(&fixture.http(2).await, &ada, "hers").await;
+        let (opened, his) = initialize(&fixture.http(0).await, &bob, "his").await;
+        let (id, old_form) = (opened.id(), format!("{}.his", opened.id()));
+        let (renamed, moved) = (
+            his.replace(".his", ".hers"),
+            format!("{id}{}", &hers[id.len()..]),
+        );
+        let own_session = ("nvcf-reqid", &*id);
+        let attempts: [&[(&str, &str)]; 8] = [
+            &[(HEADER, &hers)],
+            &[(HEADER, &renamed)],
+            &[(HEADER, &moved)],
+            &[(HEADER, &old_form)],
+            &[(HEADER, &hers), own_session],
+            &[(HEADER, "hers"), own_session],
+            &[(HEADER, &his), (HEADER, "hers")],
+            &[(HEADER, ""), (HEADER, "hers"), own_session],
+        ];
+        for (headers, method) in attempts
+            .into_iter()
+            .flat_map(|one| [(one, "POST"), (one, "DELETE")])
+        {
+            let reply = fixture
+                .http(1)
+                .await
+                .send(method, "/mcp", &bob.headers(headers))
+                .await;
+            reply.assert_error(404, NO_SESSION);
+        }
+        fixture.admin(&["cluster", "rotate-token-secret"]).await;
+        for node in 0..3 {
+            for (user, value, own) in [(&ada, &hers, "hers"), (&bob, &his, "his")] {
+                let headers = user.headers(&[(HEADER, value), ("mcp_session_id", "other")]);
+                let received = &fixture.get(node, "/mcp", &headers).await.json()["headers"];
+                assert_eq!(received[HEADER], own);
+                assert!(received.get("mcp_session_id").is_none(), "{received}");
+            }
+        }
+    });
+}

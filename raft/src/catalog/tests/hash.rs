@@ -6,10 +6,11 @@ use super::rules::{World, client, key, node, region, worker};
 use super::shares::share;
 use super::trust::trust;
 use crate::catalog::command::{
-    Command, Incarnation, Limited, Origin, Reply, Restrictions, Setting, TokenSecret, Voucher,
+    Command, Function, Incarnation, Limited, Origin, Reply, Restrictions, Setting, TokenSecret,
+    Voucher,
 };
 use crate::catalog::{Catalog, Records};
-use crate::machine::ACCESS_FORMAT;
+use crate::machine::FORMAT;
 use crate::machine::{Machine, flipped, reborn};
 use crate::maps::{ByOwner, SortedMap};
 use imbl::OrdMap;
@@ -18,11 +19,17 @@ use std::sync::Arc;
 /// A catalog with records of every kind.
 fn varied() -> Catalog {
     let mut world = World::with_two_tenants();
-    let format = ACCESS_FORMAT;
+    let format = FORMAT;
     let protect = Setting::Protect(pontoon_proto::id::VersionId(uuid::Uuid::from_u128(21)));
     let of = Limited::Tenant(pontoon_proto::id::TenantId(uuid::Uuid::from_u128(1)));
     for command in [
         Command::RaiseFormat { format },
+        Command::CreateFunction(Function {
+            id: pontoon_proto::id::FunctionId(uuid::Uuid::from_u128(19)),
+            tenant: pontoon_proto::id::TenantId(uuid::Uuid::from_u128(1)),
+            name: "recent".to_owned(),
+            actor: String::new(),
+        }),
         set(of, Some(5), Some(1_000), Some(2)),
         key(31, 1, client(1, &[11])),
         key(32, 2, worker(2, 22)),
@@ -127,6 +134,7 @@ fn a_bit_in_any_record_changes_the_state_hash() {
         incarnation,
         routing,
         token_secret,
+        function_epochs,
     } = state.records.clone();
     planted_all!(&state, tenants, keys, functions, versions, regions, nodes);
     for (place, record) in audit.iter().enumerate() {
@@ -205,6 +213,15 @@ fn a_bit_in_any_record_changes_the_state_hash() {
         "token secret",
         flipped(&token_secret),
         |other, one| other.token_secret = one,
+    );
+    planted(
+        &state,
+        "epoch",
+        flipped(&function_epochs.values().copied().next().unwrap()),
+        |other, one| {
+            let (id, _) = *other.function_epochs.get_min().unwrap();
+            other.function_epochs.insert(id, one);
+        },
     );
     planted(&state, "settings", flipped(&settings), |other, one| {
         other.settings = one

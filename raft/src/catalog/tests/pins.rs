@@ -523,6 +523,29 @@ fn state_with_access() -> Catalog {
     state
 }
 
+/// A state of format 8, with a function that has an epoch.
+fn state_with_epoch() -> Catalog {
+    let (mut state, format) = (state_with_access(), crate::machine::ISOLATION_FORMAT);
+    let function = Function {
+        id: FunctionId(id(30)),
+        tenant: TenantId(id(1)),
+        name: "recent".into(),
+        actor: actor(),
+    };
+    let commands = [
+        Command::PutNode(Node { format, ..node() }),
+        Command::RaiseFormat { format },
+        Command::CreateFunction(function),
+    ];
+    for (command, index) in commands.into_iter().zip(700..) {
+        let reply = state.apply(index, Clock(index * 100), command, &mut Vec::new());
+        assert_eq!(reply, Reply::Done);
+    }
+    let epochs = [3, 30].map(|function| state.function_epoch(FunctionId(id(function))));
+    assert_eq!(epochs, [0, 702]);
+    state
+}
+
 #[test]
 fn what_a_catalog_writes_keeps_its_bytes() {
     let mut golden = Golden::of("catalog-");
@@ -536,6 +559,7 @@ fn what_a_catalog_writes_keeps_its_bytes() {
         ("state-settings", state_with_settings()),
         ("state-recovered", recovered_state()),
         ("state-access", state_with_access()),
+        ("state-epoch", state_with_epoch()),
     ] {
         let mut bytes = Vec::new();
         codec::write_state(&state, &mut bytes).unwrap();

@@ -54,11 +54,11 @@ pub(super) fn set_key(number: u64, key: KeyId, valid: bool) -> Command {
 }
 
 pub(super) fn open_as(world: &mut World, number: u64, owner: Owner) -> Reply {
-    world.apply(Command::Own {
-        open: Box::new(world.opening(number, Ask::default())),
-        id: session(number),
-        owner,
-    })
+    let options = OpenOptions {
+        owner: Some(owner),
+        ..OpenOptions::default()
+    };
+    world.open_with(number, Ask::default(), options)
 }
 
 /// Worker 1 is attached at node 1 with the key `OLD`.

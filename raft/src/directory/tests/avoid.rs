@@ -1,7 +1,7 @@
 //! Opens that avoid workers.
 
 use super::script::{Ask, World, at, session, version, worker};
-use crate::directory::command::{Command, Leaving, Reply};
+use crate::directory::command::{Command, Leaving, OpenOptions, Reply};
 use crate::machine::ACCESS_FORMAT;
 use pontoon_proto::id::WorkerId;
 use std::collections::BTreeSet;
@@ -13,10 +13,11 @@ fn open(world: &mut World, number: u64, avoided: &BTreeSet<WorkerId>) -> Option<
         ..Ask::default()
     };
     let has_slot = world.state.has_slot_except(version(1), avoided);
-    let reply = world.apply(Command::Avoid {
-        open: Box::new(world.opening(number, ask)),
-        workers: avoided.clone(),
-    });
+    let options = OpenOptions {
+        avoid: avoided.clone(),
+        ..OpenOptions::default()
+    };
+    let reply = world.open_with(number, ask, options);
     assert_eq!(has_slot, reply != Reply::NoSlot, "{reply:?}");
     match reply {
         Reply::Bound(binding) => Some(binding.worker),

@@ -114,9 +114,9 @@ fn a_bit_in_any_record_changes_the_state_hash() {
     planted(&state, "access", flipped(&access), |other, one| {
         other.access = one
     });
-    // Region numbers have 12 bits, and the stored form uses the top bit as a flag.
+    // Region numbers have 12 bits, and the stored form uses the top two bits as flags.
     let mut regions = flipped(&region);
-    regions.retain(|region| region.0 < 1 << 15);
+    regions.retain(|region| region.0 < 1 << 14);
     planted(&state, "region", regions, |other, one| {
         other.region = one;
     });

@@ -2,7 +2,9 @@
 
 use super::script::{Ask, REFUSED_LOST, World, at, session, version, worker};
 use crate::directory::TOUCHES_MAX;
-use crate::directory::command::{AttachRefusal, Command, DrainReason, Effect, EndReason, Reply};
+use crate::directory::command::{
+    AttachRefusal, Command, DrainReason, Effect, EndReason, Open, Reply,
+};
 use crate::directory::queue::{QUEUE_MAX, QUEUE_TENANT_MAX, WARY_FORMAT};
 use crate::machine::{Clock, Machine};
 
@@ -360,11 +362,11 @@ fn h_21_an_attach_that_comes_after_the_word_of_death_is_refused() {
 #[test]
 fn h_24_an_id_of_another_region_is_not_taken_in() {
     let mut world = World::with_worker(1);
-    let Command::Open { at, .. } = world.opening(1, Ask::default()) else {
+    let Command::Open(Open { at, .. }) = world.opening(1, Ask::default()) else {
         panic!()
     };
     let mut foreign = world.opening(1, Ask::default());
-    if let Command::Open { id, .. } = &mut foreign {
+    if let Command::Open(Open { id, .. }) = &mut foreign {
         *id = pontoon_proto::id::RequestId::mint(pontoon_proto::id::RegionId(4), [1; 16]);
     }
     assert_eq!(world.apply(foreign), Reply::Stale);

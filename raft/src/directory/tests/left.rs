@@ -1,7 +1,7 @@
 //! What becomes of a slot when its client leaves, from [`LEFT_FORMAT`] on.
 
 use super::script::{Ask, World, at, session, tenant, version};
-use crate::directory::command::{Command, DrainReason, Effect, EndReason, Reply};
+use crate::directory::command::{Command, DrainReason, Effect, EndReason, OpenOptions, Reply};
 use crate::directory::session::{LEFT_FORMAT, Leaving};
 use crate::machine::{Clock, Machine};
 use std::time::Duration;
@@ -268,9 +268,11 @@ fn opens_that_share_are_one_session_until_it_ends() {
     let mut world = with_worker(2);
     // The ids of these tests begin alike.
     let share = |world: &mut World, number: u64, ask: Ask| {
-        let open = Box::new(world.opening(number, ask));
-        let versions = vec![version(1)];
-        world.apply(Command::Share { open, versions })
+        let options = OpenOptions {
+            share: Some(vec![version(1)]),
+            ..OpenOptions::default()
+        };
+        world.open_with(number, ask, options)
     };
     let bound = share(&mut world, 1, Ask::default());
     assert!(matches!(bound, Reply::Bound(_)));

@@ -3,7 +3,7 @@
 use super::oracle::{Oracle, clock};
 use super::script::{World, at, session, tenant, version, worker};
 use crate::directory::Directory;
-use crate::directory::command::{Binding, Command, DrainReason, EndReason, Reply};
+use crate::directory::command::{Binding, Command, DrainReason, EndReason, Open, Reply};
 use crate::directory::session::{LEFT_FORMAT, Leaving};
 use crate::machine::{Clock, Machine, reborn};
 use pontoon_proto::id::{FunctionId, NodeBoot};
@@ -38,7 +38,7 @@ fn drains() -> impl Strategy<Value = DrainReason> {
 
 /// The command as it is said at this clock: `asked` was drawn as an age.
 fn spoken(mut command: Command, now: Clock) -> Command {
-    if let Command::Open { asked, .. } = &mut command {
+    if let Command::Open(Open { asked, .. }) = &mut command {
         *asked = Clock(now.0.saturating_sub(asked.0));
     }
     command
@@ -65,18 +65,20 @@ fn opens() -> impl Strategy<Value = (u64, u64, u64, NodeBoot, u64, u64, u64, boo
 fn commands() -> impl Strategy<Value = Command> {
     let ids = || (0..SESSIONS).prop_map(session);
     let open = opens().prop_map(
-        |(id, of, who, at, wait_ms, window_ms, age, absorbed, window_asked)| Command::Open {
-            id: session(id),
-            tenant: tenant(who),
-            function: FunctionId(Uuid::from_u128(1)),
-            version: version(of),
-            at,
-            seq: 1,
-            asked: Clock(age),
-            wait_ms,
-            window_ms,
-            absorbed,
-            window_asked,
+        |(id, of, who, at, wait_ms, window_ms, age, absorbed, window_asked)| {
+            Command::Open(Open {
+                id: session(id),
+                tenant: tenant(who),
+                function: FunctionId(Uuid::from_u128(1)),
+                version: version(of),
+                at,
+                seq: 1,
+                asked: Clock(age),
+                wait_ms,
+                window_ms,
+                absorbed,
+                window_asked,
+            })
         },
     );
     let attach =

@@ -34,12 +34,11 @@ fn with_worker() -> World {
 }
 
 fn open(world: &mut World, number: u64, claim: NameClaim) -> Reply {
-    let open = Box::new(world.opening(number, Ask::default()));
-    world.apply(Command::Named {
-        open,
-        id: session(number),
-        claim,
-    })
+    let options = OpenOptions {
+        name: Some(claim),
+        ..OpenOptions::default()
+    };
+    world.open_with(number, Ask::default(), options)
 }
 
 fn find(world: &World, text: &str, caller: Owner) -> Option<RequestId> {

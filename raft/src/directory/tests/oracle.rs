@@ -5,7 +5,9 @@
 //! they are 0 here.
 
 use super::script::REGION;
-use crate::directory::command::{AttachRefusal, Binding, Command, DrainReason, EndReason, Reply};
+use crate::directory::command::{
+    AttachRefusal, Binding, Command, DrainReason, EndReason, Open, Reply,
+};
 use crate::machine::Clock;
 use pontoon_proto::id::{NodeBoot, NodeId, RequestId, TenantId, VersionId, WorkerId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -245,16 +247,7 @@ impl Oracle {
                 self.serve(version);
                 Reply::Done
             }
-            // Nobody shares here: what is left is the open.
-            Command::Share { open, .. }
-            | Command::Own { open, .. }
-            | Command::OpenedBy { open, .. }
-            | Command::WithCredential { open, .. }
-            | Command::Named { open, .. } => self.run(&open),
-            // The model's scripts avoid no workers; `avoid.rs` tests that.
-            Command::Avoid { open, .. } => self.run(&open),
-            // `placement.rs` tests these.
-            Command::Pack { open } => self.run(&open),
+            // `placement.rs` tests it.
             Command::ResizeWorker { .. } => Reply::Done,
             // The model's scripts have no keys; `access.rs` tests them.
             Command::Admit { attach, .. } => self.run(&attach),
@@ -280,7 +273,7 @@ impl Oracle {
                     _ => Reply::Done,
                 }
             }
-            Command::Open {
+            Command::Open(Open {
                 id,
                 tenant,
                 version,
@@ -292,7 +285,7 @@ impl Oracle {
                 absorbed,
                 window_asked,
                 ..
-            } => {
+            }) => {
                 if let Some(reply) = self.known(id) {
                     return reply;
                 }
@@ -470,6 +463,7 @@ impl Oracle {
                 Reply::Done
             }
             Command::Tick => Reply::Done,
+            ref other => panic!("the model has no options of opens: {other:?}"),
         }
     }
 

@@ -4,10 +4,11 @@ use super::access::{ALICE, OLD, admit, open_as, set_key};
 use super::script::{Ask, World, at, session, version, worker};
 use crate::codec::{self, Role};
 use crate::directory::command::*;
+use crate::directory::released::{self, Wrapper};
 use crate::directory::session::{LEFT_FORMAT, Leaving};
 use crate::directory::{Directory, State};
 use crate::golden::{Golden, assert_variant_order};
-use crate::machine::{ACCESS_FORMAT, Machine};
+use crate::machine::{ACCESS_FORMAT, ISOLATION_FORMAT, Machine};
 use bytes::Bytes;
 use pontoon_proto::id::FunctionId;
 use uuid::Uuid;
@@ -47,7 +48,35 @@ const REFUSALS: [AttachRefusal; 5] = [
     AttachRefusal::Replaced,
 ];
 
+fn credential() -> Credential {
+    Credential {
+        key: Some(OLD),
+        subject: Some("alice".into()),
+    }
+}
+
+fn plain_open() -> Open {
+    match World::of(ISOLATION_FORMAT).opening(1, Ask::default()) {
+        Command::Open(open) => open,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn all_options() -> OpenOptions {
+    OpenOptions {
+        pack: true,
+        avoid: [worker(9)].into(),
+        share: Some(vec![version(3)]),
+        name: Some(super::names::claim("room", ALICE)),
+        owner: Some(ALICE),
+        opened_by: Some(Owner([5; 16])),
+        credential: Some(credential()),
+        envelope_key: Some(EnvelopeKey([6; 16])),
+    }
+}
+
 fn commands() -> Vec<Command> {
+    let tick = || Box::new(Command::Tick);
     let (worker, id, at) = (worker(7), session(5), at(2, 3));
     vec![
         Command::AttachWorker {
@@ -103,15 +132,8 @@ fn commands() -> Vec<Command> {
             },
         },
         Command::All(vec![Command::Tick, Command::NodeUp { at }]),
-        Command::Share {
-            open: Box::new(Command::Tick),
-            versions: vec![super::script::version(3)],
-        },
-        Command::Own {
-            open: Box::new(Command::Tick),
-            id,
-            owner: ALICE,
-        },
+        Command::Share(Wrapper(tick(), vec![super::script::version(3)])),
+        Command::Own(Wrapper(tick(), (id, ALICE))),
         admit(7, 2, OLD, false),
         set_key(7, OLD, true),
         Command::EvictWorker { worker },
@@ -128,36 +150,17 @@ fn commands() -> Vec<Command> {
             round_trip_us: 800,
             resumed_tunnels: 2,
         },
-        Command::Avoid {
-            open: Box::new(Command::Tick),
-            workers: [worker].into(),
-        },
-        Command::OpenedBy {
-            open: Box::new(Command::Tick),
-            id,
-            subject: ALICE,
-        },
-        Command::Named {
-            open: Box::new(Command::Tick),
-            id,
-            claim: super::names::claim("room", ALICE),
-        },
+        Command::Avoid(Wrapper(tick(), [worker].into())),
+        Command::OpenedBy(Wrapper(tick(), (id, ALICE))),
+        Command::Named(Wrapper(tick(), (id, super::names::claim("room", ALICE)))),
         Command::RetireNames {
             function: super::names::FUNCTION,
             epoch: 7,
         },
         Command::ResizeWorker { worker, slots: 8 },
-        Command::Pack {
-            open: Box::new(Command::Tick),
-        },
-        Command::WithCredential {
-            open: Box::new(Command::Tick),
-            id,
-            credential: Credential {
-                key: Some(OLD),
-                subject: Some("alice".into()),
-            },
-        },
+        Command::Pack(Wrapper(tick(), ())),
+        Command::WithCredential(Wrapper(tick(), (id, credential()))),
+        Command::OpenWith(Box::new((plain_open(), all_options()))),
     ]
 }
 
@@ -248,18 +251,38 @@ fn state_with_access() -> Directory {
         function: super::names::FUNCTION,
         epoch: 1,
     });
-    let open = Command::OpenedBy {
-        open: Box::new(world.opening(2, Ask::default())),
-        id: session(2),
-        subject: ALICE,
+    let options = OpenOptions {
+        opened_by: Some(ALICE),
+        name: Some(super::names::claim("room", ALICE)),
+        ..OpenOptions::default()
     };
-    world.apply(Command::Named {
-        open: Box::new(open),
-        id: session(2),
-        claim: super::names::claim("room", ALICE),
-    });
+    world.open_with(2, Ask::default(), options);
     world.apply(set_key(1, OLD, false));
     world.state
+}
+
+/// A session with all options that this format records.
+fn state_with_options(format: u16) -> Directory {
+    let mut world = World::of(format);
+    world.apply(admit(1, 1, OLD, true));
+    let reply = world.open_with(1, Ask::default(), all_options());
+    assert!(matches!(reply, Reply::Bound(_)), "{reply:?}");
+    world.state
+}
+
+#[test]
+fn open_of_format_7_has_all_options_but_the_envelope_key() {
+    let command = Command::open(plain_open(), all_options(), ACCESS_FORMAT);
+    assert!(matches!(command, Command::Avoid(_)), "{command:?}");
+    let options = OpenOptions {
+        envelope_key: None,
+        ..all_options()
+    };
+    assert_eq!(released::unwrap(command), Some((plain_open(), options)));
+    let [old, new] = [ACCESS_FORMAT, ISOLATION_FORMAT].map(state_with_options);
+    assert_eq!(old.envelope_key(session(1)), None);
+    assert_eq!(new.envelope_key(session(1)), all_options().envelope_key);
+    assert_ne!(old.digest(), new.digest());
 }
 
 #[test]
@@ -272,6 +295,7 @@ fn what_a_directory_writes_keeps_its_bytes() {
         ("state-turns", state_with_turns()),
         ("state-left", state_with_left()),
         ("state-access", state_with_access()),
+        ("state-envelope-key", state_with_options(ISOLATION_FORMAT)),
     ] {
         let mut bytes = Vec::new();
         codec::write_state(&state, &mut bytes).unwrap();

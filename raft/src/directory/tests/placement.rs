@@ -2,7 +2,7 @@
 
 use super::access::{OLD, SIDECAR};
 use super::script::{Ask, World, at, session, version, worker};
-use crate::directory::command::{Command, EndReason, Leaving, Reply};
+use crate::directory::command::{Command, EndReason, Leaving, OpenOptions, Reply};
 use crate::machine::ACCESS_FORMAT;
 use pontoon_proto::id::{FunctionId, WorkerId};
 use proptest::prelude::*;
@@ -36,20 +36,15 @@ fn with_workers(count: u64, slots: u32) -> World {
 
 /// Opens a session without waiting, and returns its worker.
 fn open(world: &mut World, number: u64, packs: bool) -> Option<WorkerId> {
-    let open = world.opening(
-        number,
-        Ask {
-            wait_ms: 0,
-            ..Ask::default()
-        },
-    );
-    match world.apply(if packs {
-        Command::Pack {
-            open: Box::new(open),
-        }
-    } else {
-        open
-    }) {
+    let ask = Ask {
+        wait_ms: 0,
+        ..Ask::default()
+    };
+    let options = OpenOptions {
+        pack: packs,
+        ..OpenOptions::default()
+    };
+    match world.open_with(number, ask, options) {
         Reply::Bound(binding) => Some(binding.worker),
         _ => None,
     }

@@ -2,7 +2,7 @@
 
 use crate::directory::Directory;
 use crate::directory::command::{
-    AttachRefusal, Binding, Command, DrainReason, Effect, EndReason, Reply,
+    AttachRefusal, Binding, Command, DrainReason, Effect, EndReason, Open, OpenOptions, Reply,
 };
 use crate::directory::session::{LEFT_FORMAT, Leaving};
 use crate::machine::{Clock, Machine};
@@ -197,7 +197,7 @@ impl World {
     }
 
     pub(super) fn opening(&self, number: u64, ask: Ask) -> Command {
-        Command::Open {
+        Command::Open(Open {
             id: session(number),
             tenant: tenant(ask.tenant),
             function: FunctionId(Uuid::from_u128(1)),
@@ -209,7 +209,15 @@ impl World {
             window_ms: ask.window_ms,
             absorbed: ask.absorbed,
             window_asked: ask.window_asked,
-        }
+        })
+    }
+
+    /// Opens with options, in the form of the world's format.
+    pub(super) fn open_with(&mut self, number: u64, ask: Ask, options: OpenOptions) -> Reply {
+        let Command::Open(open) = self.opening(number, ask) else {
+            unreachable!()
+        };
+        self.apply(Command::open(open, options, self.format))
     }
 
     /// Opens a session that must be bound at once.

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::directory::Directory;
-use crate::directory::command::{Command, Effect, EndReason};
+use crate::directory::command::{Command, Effect, EndReason, Open};
 use crate::group::types::log_id;
 use crate::machine::Clock;
 use pontoon_proto::id::{
@@ -171,7 +171,7 @@ fn request(number: u8) -> RequestId {
 }
 
 fn open(number: u8) -> Command {
-    Command::Open {
+    Command::Open(Open {
         id: request(number),
         tenant: TenantId(Uuid::from_u128(1)),
         function: FunctionId(Uuid::from_u128(2)),
@@ -183,7 +183,7 @@ fn open(number: u8) -> Command {
         window_ms: 30_000,
         absorbed: false,
         window_asked: false,
-    }
+    })
 }
 
 /// The log of H-17: a worker with one slot, which X has and S waits for, until X ends.

@@ -271,6 +271,10 @@ impl SessionHandle for FakeHandle {
         self.record.version
     }
 
+    fn envelope_key(&self) -> Option<pontoon_raft::directory::command::EnvelopeKey> {
+        None
+    }
+
     async fn stream(
         &self,
         _: CallKind,

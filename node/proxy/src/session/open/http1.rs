@@ -10,7 +10,6 @@ use parking_lot::Mutex;
 use pontoon_proto::id::{VersionId, WorkerId};
 use pontoon_raft::catalog::command::Version;
 use pontoon_raft::directory::Directory;
-use pontoon_raft::directory::command::Command;
 use pontoon_raft::group::Group;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -76,24 +75,23 @@ impl Sessions {
         }
     }
 
-    /// Adds the workers that an open must avoid, if its version has others in this region.
-    pub(super) fn avoid_http1(
+    /// The workers that an open must avoid, if its version has others in this region.
+    pub(super) fn avoided_workers(
         &self,
-        open: Command,
         request: &CallRequest,
         group: &Group<Directory>,
         version: VersionId,
-    ) -> Command {
+    ) -> BTreeSet<WorkerId> {
         if !self.avoids_http1(request) {
-            return open;
+            return BTreeSet::new();
         }
         let state = group.state();
         let workers = self.0.http1_workers.of(version, &state);
-        if workers.is_empty() || !state.has_worker_except(version, &workers) {
-            return open;
+        if state.has_worker_except(version, &workers) {
+            workers
+        } else {
+            BTreeSet::new()
         }
-        let open = Box::new(open);
-        Command::Avoid { open, workers }
     }
 
     fn avoids_http1(&self, request: &CallRequest) -> bool {
@@ -101,7 +99,7 @@ impl Sessions {
             |version: &Arc<Version>| self.0.http1_workers.0.lock().contains_key(&version.id);
         request.kind == CallKind::Grpc
             && request.versions.iter().any(is_known)
-            // `Avoid` needs format 7, as links do.
+            // The option needs format 7, as links do.
             && self.port().supports_links()
     }
 }

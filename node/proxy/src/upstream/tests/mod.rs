@@ -27,7 +27,7 @@ use pontoon_proto::peer::{Envelope, PassReply};
 use pontoon_proto::peer::{PassRequest, RelayFrame, RelayOpen, RelayReach};
 use pontoon_proto::worker::{NodeAddress, NodeMessage};
 use pontoon_raft::directory::Directory;
-use pontoon_raft::directory::command::{Binding, Command, Effect, EndReason, Reply};
+use pontoon_raft::directory::command::{Binding, Command, Effect, EndReason, Open, Reply};
 use pontoon_raft::group::network::Unreachable;
 use pontoon_raft::machine::{Clock, Machine as _};
 use prost::Message as _;
@@ -138,7 +138,7 @@ impl Group {
 
     /// Opens the session of this id.
     fn open_as(&self, id: RequestId, at: NodeBoot) -> Target {
-        let reply = self.apply(Command::Open {
+        let reply = self.apply(Command::Open(Open {
             id,
             tenant: self.grant.tenant,
             function: self.grant.function,
@@ -150,7 +150,7 @@ impl Group {
             window_ms: 30_000,
             absorbed: false,
             window_asked: false,
-        });
+        }));
         let Reply::Bound(binding) = reply else {
             panic!("not bound: {reply:?}");
         };

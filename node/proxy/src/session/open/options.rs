@@ -1,0 +1,48 @@
+//! The options of an open: who may use the session, and how other calls find it.
+
+use crate::admission::{CallRequest, Reach};
+use pontoon_net::random;
+use pontoon_proto::id::{RegionId, VersionId};
+use pontoon_raft::catalog::Catalog;
+use pontoon_raft::directory::command::{EnvelopeKey, NameClaim, OpenOptions};
+use pontoon_raft::machine::{ACCESS_FORMAT, ISOLATION_FORMAT};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+/// The options for a session of `version` in `region`, as far as the catalog's format has them.
+pub(super) fn of(
+    request: &CallRequest,
+    region: RegionId,
+    version: VersionId,
+    catalog: &Catalog,
+) -> OpenOptions {
+    let (owner, private) = (request.owner, request.private && catalog.private(version));
+    let has_session_header = catalog
+        .interface(version)
+        .is_some_and(|interface| interface.session_header.is_some());
+    let is_signed = private && has_session_header && catalog.format() >= ISOLATION_FORMAT;
+    let claim = |name| {
+        // If the lock has left this region since the attempt began, the directory has retired it, and rejects epoch 0.
+        let lock = catalog
+            .name_region(request.function)
+            .filter(|lock| lock.region == region);
+        NameClaim {
+            name: Arc::clone(name),
+            caller: owner,
+            private,
+            epoch: lock.map_or(0, |lock| lock.epoch),
+        }
+    };
+    OpenOptions {
+        pack: catalog.packs(version),
+        avoid: BTreeSet::new(),
+        share: request
+            .shared
+            .map(|_| request.versions.iter().map(|one| one.id).collect()),
+        name: request.name.as_ref().map(claim),
+        owner: private.then_some(owner),
+        opened_by: (request.reach != Reach::Tenant).then_some(owner),
+        credential: (catalog.format() >= ACCESS_FORMAT).then(|| request.credential.clone()),
+        envelope_key: is_signed.then(|| EnvelopeKey(random::bytes())),
+    }
+}
