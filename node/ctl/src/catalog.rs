@@ -93,13 +93,13 @@ pub struct NewTrust {
     #[command(flatten)]
     pub of: Trust,
     /// Accept only callers whose whole subject matches; `*` matches any text. Can be repeated: one must match.
-    #[arg(long, value_name = "PATTERN")]
+    #[arg(long, value_name = "PATTERN", value_parser = NonEmptyStringValueParser::new())]
     pub subject: Vec<String>,
     /// Accept only tokens with this claim, also inside a list or `scope`. Can be repeated: all must match.
     #[arg(long, value_name = "NAME=VALUE", conflicts_with = "account")]
     pub claim: Vec<String>,
     /// Function that callers may invoke; can be repeated [default: all that the tenant may call].
-    #[arg(long, value_name = "NAME|UUID")]
+    #[arg(long, value_name = "NAME|UUID", value_parser = NonEmptyStringValueParser::new())]
     pub function: Vec<String>,
     /// URL of the issuer's JWK Set, for an issuer without public discovery.
     #[arg(long, value_name = "URL", conflicts_with_all = ["account", "jwks_file"], value_parser = NonEmptyStringValueParser::new())]
@@ -180,7 +180,7 @@ pub enum KeyVerb {
         #[arg(long, default_value = "")]
         subject: String,
         /// Function that a client key may call; can be repeated [default: all that the tenant may call].
-        #[arg(long, value_name = "NAME|UUID")]
+        #[arg(long, value_name = "NAME|UUID", value_parser = NonEmptyStringValueParser::new())]
         function: Vec<String>,
         /// Version whose workers a worker key can attach.
         #[arg(

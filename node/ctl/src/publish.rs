@@ -176,7 +176,7 @@ async fn keys(
     let now = clock::unix_seconds();
     let common = pb::CreateKeyRequest {
         tenant_id: function.tenant_id.clone(),
-        subject: function.name.clone(),
+        subject: function.name.trim().to_owned(),
         ..Default::default()
     };
     let requests = [

@@ -89,11 +89,18 @@ fn cell(record: &Value, column: &str) -> String {
     }
 }
 
-/// Replaces control characters: names may come from anybody, and must not control the terminal.
+/// Replaces control characters, and those that reorder text or are invisible: names may come from anybody, and must neither control
+/// the terminal nor look like another name. The joiners U+200C and U+200D stay, because scripts and emoji need them.
 pub(super) fn printable(text: &str) -> String {
-    text.chars()
-        .map(|c| if c.is_control() { '\u{fffd}' } else { c })
-        .collect()
+    let is_hidden = |c: char| {
+        c.is_control()
+            || matches!(
+                c,
+                '\u{ad}' | '\u{61c}' | '\u{200b}' | '\u{200e}' | '\u{200f}' | '\u{feff}'
+            )
+            || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{fff9}'..='\u{fffb}' | '\u{e0000}'..='\u{e007f}')
+    };
+    text.replace(is_hidden, "\u{fffd}")
 }
 
 fn align(lines: &[Vec<String>]) -> String {
@@ -122,6 +129,15 @@ fn align(lines: &[Vec<String>]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn text_that_reorders_or_hides_is_replaced() {
+        assert_eq!(
+            printable("a\u{202e}b\u{2066}c\u{200b}d\u{2028}"),
+            "a\u{fffd}b\u{fffd}c\u{fffd}d\u{fffd}"
+        );
+        assert_eq!(printable("größe שלום"), "größe שלום");
+    }
     use serde_json::json;
 
     #[test]

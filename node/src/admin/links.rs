@@ -1,6 +1,7 @@
 //! Mints links for browsers (C-LNK-1), and rotates the secret of session tokens (C-TOK-4).
 
 use super::access::{Caller, bearer};
+use super::write::check_subject;
 use super::{Context, GROUP_WAIT};
 use pontoon_net::text::hex;
 use pontoon_net::{clock, random};
@@ -66,6 +67,7 @@ impl Context {
                 })?
                 .to_owned(),
         };
+        check_subject(&subject)?;
         let function = function(&catalog, key.map(AsRef::as_ref), &request.function)?;
         let token = SessionToken {
             key: key.map(|key| key.id),

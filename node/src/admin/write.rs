@@ -14,6 +14,7 @@ use pontoon_proto::fault::Fault;
 
 use pontoon_proto::id::{FunctionId, KeyId, NodeId, RequestId, TenantId};
 use pontoon_proto::key::{self, KeyClass};
+use pontoon_proxy::call::{SUBJECT_RULE, is_unambiguous_subject};
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::{
     Command, Function, Key, KeyKind, Reply, Role, Setting, Tenant,
@@ -76,6 +77,9 @@ impl Context {
                 .to_string();
         }
         let (class, kind) = key_kind(&request)?;
+        if class == KeyClass::Client {
+            check_subject(&request.subject)?;
+        }
         if request.expires_unix != 0 && request.expires_unix <= clock::unix_seconds() {
             return Err(Status::invalid_argument(
                 "expires_unix is in the past: give a future time in seconds since 1970, or 0 for never",
@@ -323,6 +327,14 @@ pub(super) fn unknown(what: &str, id: &str) -> Status {
     Status::not_found(format!(
         "there is no {what} {id}: see `pontoon {what} list`"
     ))
+}
+
+/// Rejects a subject that workers could not tell from another one.
+pub(super) fn check_subject(subject: &str) -> Result<(), Status> {
+    let rejected = || Status::invalid_argument(format!("subject {SUBJECT_RULE}"));
+    is_unambiguous_subject(subject)
+        .then_some(())
+        .ok_or_else(rejected)
 }
 
 fn key_kind(request: &pb::CreateKeyRequest) -> Result<(KeyClass, KeyKind), Status> {

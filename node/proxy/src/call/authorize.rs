@@ -6,7 +6,7 @@ use super::cached_auth::CachedAuth;
 use super::function::{self, Route};
 use super::identity::Caller;
 use super::request_head::CredentialSource;
-use super::{Call, openai};
+use super::{Call, browser, host, interface, is_unambiguous_subject, management, openai};
 use crate::session::SessionService;
 use crate::tokens::Rejected;
 use bytes::Bytes;
@@ -75,6 +75,11 @@ impl<J: SessionService> Call<'_, J> {
             .identify(head)
             .await
             .map_err(|rejected| self.log_rejection(rejected))?;
+        if !is_unambiguous_subject(caller.subject()) {
+            self.log.reason =
+                Some("the credential's subject would reach workers as another subject");
+            return Err(Fault::InvalidCredential);
+        }
         self.log.caller = Some(caller.clone());
         let catalog = self.cx.catalog.state();
         if catalog.suspended(caller.tenant) {
@@ -132,6 +137,53 @@ impl<J: SessionService> Call<'_, J> {
         };
         self.credential = source;
         result.unwrap_or(usual)
+    }
+
+    /// Applies the rules that depend on the request's host and path, and so can't be cached with its credential.
+    pub(super) async fn check_target(
+        &mut self,
+        head: &Head<'_>,
+        caller: &Caller,
+        terms: &Terms,
+    ) -> Result<(), Fault> {
+        let domain = self.cx.function_domain.as_deref();
+        let other =
+            domain.and_then(|domain| host::other_function(self.parts, domain, terms.function.id));
+        if let Some(other) = other
+            && (browser::is_browser(self.parts) || !Box::pin(self.may_call(head, other)).await?)
+        {
+            self.log.reason = Some("the request's host belongs to another function");
+            return Err(Fault::NotAuthorized);
+        }
+        if caller.session_token().is_some()
+            && terms.interfaces.iter().any(interface::is_openai)
+            && management::is_management(&self.parts.method, &self.parts.uri)
+        {
+            self.log.reason = Some("session tokens can't use the worker's management routes");
+            return Err(Fault::NotAuthorized);
+        }
+        Ok(())
+    }
+
+    /// Whether the request's credential may call this function. Trusts and the authority decide that for each function.
+    async fn may_call(&mut self, head: &Head<'_>, function: FunctionId) -> Result<bool, Fault> {
+        let head = Head {
+            function: Ok(function),
+            version: Ok(None),
+            cookies: Vec::new(),
+            ..*head
+        };
+        let admitted = match self.identify(&head).await {
+            Ok(caller) => self
+                .in_catalog(|catalog| admit::admit(catalog, &caller, function, None, false, &head))
+                .await
+                .map(drop),
+            Err(rejected) => Err(rejected.fault),
+        };
+        match admitted {
+            Err(fault @ (Fault::DirectoryUnavailable | Fault::Unchecked)) => Err(fault),
+            admitted => Ok(admitted.is_ok()),
+        }
     }
 
     fn log_rejection(&mut self, rejected: Rejected) -> Fault {

@@ -12,6 +12,11 @@ fn header<'a>(request: &'a request::Parts, name: &str) -> Option<&'a [u8]> {
     request.headers.get(name).map(http::HeaderValue::as_bytes)
 }
 
+/// Whether a browser has sent the request.
+pub(super) fn is_browser(request: &request::Parts) -> bool {
+    request.headers.contains_key(ORIGIN) || request.headers.contains_key(SITE)
+}
+
 /// Whether a browser loads a page. It sends Fetch Metadata only to secure origins, so `accept` decides elsewhere.
 pub(super) fn is_navigation(request: &request::Parts) -> bool {
     request.method == Method::GET

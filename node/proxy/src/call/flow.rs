@@ -12,6 +12,7 @@
 use super::body::{Sink, Source};
 use super::failure::Failure;
 use super::headers::{self, SESSION};
+use super::request_head;
 use crate::window::{Held, Share};
 use pontoon_net::host::Local;
 
@@ -64,6 +65,8 @@ pub(super) struct Flow {
     /// The sink has all of that, and is gone; the source has not said yet that this was all.
     sated: bool,
     done: bool,
+    /// It goes from the client to the worker.
+    is_request: bool,
     /// The `grpc-status` in the head or the trailers.
     grpc_status: Option<u8>,
 }
@@ -176,6 +179,7 @@ impl Flow {
             expected: None,
             sated: false,
             done: ended,
+            is_request: false,
             grpc_status: None,
         }
     }
@@ -226,7 +230,7 @@ impl Flow {
 
     /// Keeps what arrives, within bounds, so that [`Flow::restart`] can begin once more.
     pub(super) fn keep(mut self) -> Self {
-        self.replay = Some(Replay::default());
+        (self.replay, self.is_request) = (Some(Replay::default()), true);
         self
     }
 
@@ -417,6 +421,15 @@ impl Flow {
         let trailers = trailers.map(|mut trailers| {
             // The session's id stands in the head; the worker's word on it never passes.
             trailers.remove(SESSION);
+            if self.is_request {
+                // Some servers merge trailers into the headers.
+                let ours = trailers
+                    .keys()
+                    .filter(|name| request_head::is_ours(name.as_str()));
+                for name in ours.cloned().collect::<Vec<_>>() {
+                    trailers.remove(name);
+                }
+            }
             trailers
         });
         self.done = true;

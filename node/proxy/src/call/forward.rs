@@ -7,11 +7,11 @@ use super::grpc_web::GrpcWeb;
 use super::introduction::Introduced;
 use super::locate::{Backend, CallError, Located};
 use super::prepare::Prepared;
-use super::request_head::{self, CallInfo};
+use super::request_head::{self, CallInfo, CredentialSource};
 use super::worker_host::WorkerHost;
 
 use super::wanted::Ends;
-use super::{Call, cors, envelope, headers};
+use super::{Call, caching, cors, envelope, headers};
 use crate::admission::CallRequest;
 use crate::relay::AttemptId;
 use crate::session::SessionHandle as _;
@@ -349,12 +349,17 @@ impl<J: SessionService> Call<'_, J> {
             Backend::Stateless(_) => None,
             _ => self.cookie(call.located.id),
         };
-        if cookie.is_some() && matches!(self.parts.method, Method::GET | Method::HEAD) {
-            headers::keep_private(headers);
-        }
         headers::for_client(headers, call.located.id, cookie);
         if call.request.kind != CallKind::Grpc {
             headers::date(headers);
+            let sets_cookie =
+                cookie.is_some() && matches!(self.parts.method, Method::GET | Method::HEAD);
+            // A worker behind a link doesn't know that it has users.
+            if sets_cookie || self.credential == CredentialSource::Cookie {
+                caching::keep_private(headers);
+            } else if !request_head::is_authorization(&self.parts.headers, self.credential) {
+                caching::keep_private_unless_shared(headers);
+            }
         }
         cors::expose(headers);
     }

@@ -5,8 +5,8 @@
 
 use http::HeaderMap;
 use http::header::{
-    CACHE_CONTROL, CONNECTION, CONTENT_LENGTH, DATE, HeaderName, HeaderValue,
-    SEC_WEBSOCKET_PROTOCOL, SET_COOKIE, TRANSFER_ENCODING,
+    CONNECTION, CONTENT_LENGTH, DATE, HeaderName, HeaderValue, SEC_WEBSOCKET_PROTOCOL, SET_COOKIE,
+    TRANSFER_ENCODING,
 };
 use pontoon_net::clock;
 use pontoon_proto::cookies::{self, COOKIE_NAME};
@@ -88,15 +88,6 @@ fn fix_length(headers: &mut HeaderMap) {
     }
 }
 
-/// An answer that gives a client its session's cookie is nobody else's.
-pub(super) fn keep_private(headers: &mut HeaderMap) {
-    let says =
-        |what: &[u8]| items(headers, &CACHE_CONTROL).any(|one| one.eq_ignore_ascii_case(what));
-    if !says(b"private") && !says(b"no-store") {
-        headers.append(CACHE_CONTROL, HeaderValue::from_static("private"));
-    }
-}
-
 /// Dates an answer whose sender has not (RFC 9110 6.6.1).
 pub(crate) fn date(headers: &mut HeaderMap) {
     if headers.contains_key(DATE) {
@@ -126,6 +117,17 @@ pub(crate) fn items<'a>(
     let all = headers.get_all(name).into_iter();
     all.flat_map(|value| value.as_bytes().split(|&b| b == b','))
         .map(<[u8]>::trim_ascii)
+}
+
+/// Splits a header's value at each `separator` outside of a quoted string, and trims the parts.
+pub(super) fn split_unquoted(value: &[u8], separator: u8) -> impl Iterator<Item = &[u8]> {
+    let (mut is_quoted, mut is_escaped) = (false, false);
+    let parts = value.split(move |&byte| {
+        is_quoted ^= byte == b'"' && !is_escaped;
+        is_escaped = is_quoted && byte == b'\\' && !is_escaped;
+        byte == separator && !is_quoted
+    });
+    parts.map(<[u8]>::trim_ascii)
 }
 
 /// Tells which of these headers concern one connection only (RFC 9110 7.6.1), also those that `connection` names.
@@ -205,6 +207,20 @@ pub(super) fn value(text: &str) -> Option<HeaderValue> {
     value.ok()
 }
 
+/// The rule of [`is_unambiguous_subject`], for errors.
+pub const SUBJECT_RULE: &str = "must not start or end with whitespace, contain control characters, or be the percent-encoding of a non-ASCII text";
+
+/// Whether no other subject reaches a worker as the same `nvcf-sub` (C-FWD-13).
+pub fn is_unambiguous_subject(subject: &str) -> bool {
+    let is_encoding = || {
+        let decoded = percent_encoding::percent_decode_str(subject).decode_utf8();
+        decoded.is_ok_and(|other| !other.is_ascii() && percent_encoded(&other) == subject)
+    };
+    subject.trim() == subject
+        && !subject.contains(char::is_control)
+        && !(subject.contains('%') && is_encoding())
+}
+
 /// A text with the bytes outside of `0x20..=0x7e` and `%` itself percent-encoded.
 pub(super) fn percent_encoded(text: &str) -> String {
     let mut encoded = String::with_capacity(text.len());
@@ -256,21 +272,31 @@ mod tests {
     }
 
     #[test]
-    fn c_rsp_2_an_answer_with_our_cookie_is_kept_by_no_shared_cache() {
-        for (said, after) in [
-            (None, "private"),
-            (Some("max-age=60"), "max-age=60, private"),
-            (Some("Private"), "Private"),
-            (Some("no-store"), "no-store"),
+    fn c_fwd_13_ambiguous_subjects_are_those_that_would_reach_a_worker_as_another() {
+        for subject in [
+            "",
+            "ada",
+            "a b",
+            "jürgen",
+            "100%",
+            "a%20b",
+            "j%c3%bcrgen",
+            "%C3",
+            "ü%C3%BC",
+            "%C3%BC%",
         ] {
-            let mut headers = HeaderMap::new();
-            if let Some(said) = said {
-                headers.insert(CACHE_CONTROL, HeaderValue::from_static(said));
-            }
-            keep_private(&mut headers);
-            let all = headers.get_all(CACHE_CONTROL).iter();
-            let all: Vec<_> = all.map(|value| value.to_str().unwrap()).collect();
-            assert_eq!(all.join(", "), after);
+            assert!(is_unambiguous_subject(subject), "{subject:?}");
+        }
+        for subject in [
+            " ada",
+            "ada ",
+            "jürgen\u{a0}",
+            "a\tb",
+            "a\u{85}",
+            "j%C3%BCrgen",
+            "%C3%BC%25",
+        ] {
+            assert!(!is_unambiguous_subject(subject), "{subject:?}");
         }
     }
 

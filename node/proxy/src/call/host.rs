@@ -1,8 +1,11 @@
 //! The function in the name of the host, for clients that can't set headers: `<id>.<domain>` or `<name>.<domain>`.
 
 use super::request_head;
+use http::header::HOST;
+use http::uri::Authority;
 use http::{HeaderValue, request};
 use pontoon_proto::head::FUNCTION_ID;
+use pontoon_proto::id::FunctionId;
 use pontoon_proto::protocols::Protocols;
 
 /// Marks a request whose `function-id` comes from its host.
@@ -30,10 +33,31 @@ pub(super) fn names_function(request: &request::Parts) -> bool {
 
 /// The label before the domain, in lower case.
 pub(super) fn label(request: &request::Parts, domain: &str) -> Option<String> {
-    let host = request_head::authority(request)
-        .ok()?
-        .host()
-        .to_ascii_lowercase();
-    let label = host.strip_suffix(domain)?.strip_suffix('.')?;
-    (!label.is_empty() && !label.contains('.')).then(|| label.to_owned())
+    let authority = request_head::authority(request).ok()?;
+    label_of(authority.host(), domain).map(str::to_ascii_lowercase)
+}
+
+/// A function other than `called` whose origin the request is for (C-FUN-3). A cache in front of the node may ignore a final dot,
+/// and may use either the target's authority or `host`.
+pub(super) fn other_function(
+    request: &request::Parts,
+    domain: &str,
+    called: FunctionId,
+) -> Option<FunctionId> {
+    let header = request
+        .headers
+        .get(HOST)
+        .and_then(|host| Authority::try_from(host.as_bytes()).ok());
+    let id = |authority: &Authority| {
+        label_of(authority.host().trim_end_matches('.'), domain)?
+            .parse()
+            .ok()
+    };
+    let authorities = request.uri.authority().into_iter().chain(&header);
+    authorities.filter_map(id).find(|id| *id != called)
+}
+
+fn label_of<'a>(host: &'a str, domain: &str) -> Option<&'a str> {
+    let (label, rest) = host.split_once('.')?;
+    (!label.is_empty() && rest.eq_ignore_ascii_case(domain)).then_some(label)
 }

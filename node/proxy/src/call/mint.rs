@@ -4,7 +4,7 @@ use super::buffer::Buffer;
 use super::exchange::Exchange;
 use super::function;
 use super::identity::Caller;
-use super::{Call, local};
+use super::{Call, SUBJECT_RULE, is_unambiguous_subject, local, wanted};
 use crate::session::SessionService;
 use crate::session_token::{
     LIFETIME_DEFAULT, LIFETIME_MAX, SUBJECT_MAX, SessionToken, TokenSession,
@@ -13,12 +13,13 @@ use bytes::Bytes;
 use http::{Response, StatusCode};
 use pontoon_net::{clock, random};
 use pontoon_proto::fault::Fault;
-use pontoon_proto::head::{self, SESSION_NAME_MAX};
+use pontoon_proto::head;
 use pontoon_proto::id::RequestId;
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::{Command, TokenSecret};
 use serde::Deserialize;
 use serde_json::json;
+use std::borrow::Cow;
 
 /// The maximum size of a request: the longest texts with every character escaped.
 const BODY_MAX: usize = 8 << 10;
@@ -45,15 +46,18 @@ struct Wanted {
 }
 
 /// Validates a request; the error says what to do.
-fn parse(body: &[u8]) -> Result<Wanted, &'static str> {
+fn parse(body: &[u8]) -> Result<Wanted, Cow<'static, str>> {
     let request: MintRequest = serde_json::from_slice(body).map_err(|_| USAGE)?;
     head::name(request.subject.as_bytes(), SUBJECT_MAX)
         .ok_or("subject must have 1 to 256 bytes and no control characters")?;
+    if !is_unambiguous_subject(&request.subject) {
+        return Err(format!("subject {SUBJECT_RULE}").into());
+    }
     let lifetime = Some(request.expires_in.unwrap_or(LIFETIME_DEFAULT))
         .filter(|seconds| (1..=LIFETIME_MAX).contains(seconds));
     let session = match (request.session, request.name) {
         (None, None) => None,
-        (Some(_), Some(_)) => return Err("give session or name, not both"),
+        (Some(_), Some(_)) => return Err("give session or name, not both".into()),
         (Some(id), None) => {
             let id = id
                 .parse::<RequestId>()
@@ -64,8 +68,8 @@ fn parse(body: &[u8]) -> Result<Wanted, &'static str> {
             ))
         }
         (None, Some(name)) => {
-            head::name(name.as_bytes(), SESSION_NAME_MAX)
-                .ok_or("name must have 1 to 256 bytes and no control characters")?;
+            wanted::session_name(name.as_bytes())
+                .ok_or("name must have 1 to 256 bytes and no control characters, and must not start or end with whitespace")?;
             Some(TokenSession::Name(name))
         }
     };
@@ -110,7 +114,7 @@ impl<J: SessionService> Call<'_, J> {
         };
         let wanted = match parse(&body) {
             Ok(wanted) => wanted,
-            Err(problem) => return Ok(Some(invalid(problem))),
+            Err(problem) => return Ok(Some(invalid(&problem))),
         };
         let function = match (&wanted.function, caller.only_function()) {
             (Some(name), _) => {

@@ -2,23 +2,20 @@
 //!
 //! Pure, and copies nothing but the model. A body that names it twice has none: the worker might read the other one.
 
-use memchr::memmem;
+use super::multipart;
+use pontoon_proto::head::FUNCTION_NAME_MAX;
 use serde::de::{Deserializer as _, Error as _, IgnoredAny, MapAccess, Visitor};
 use std::fmt;
 
 const FIELD: &str = "model";
 
-/// The maximum number of headers of one part.
-const PART_HEADERS_MAX: usize = 16;
-
-/// The maximum length of a boundary (RFC 2046 5.1.1).
-const BOUNDARY_MAX: usize = 70;
-
 /// The model in a body. Any content type but a multipart form is read as JSON, because `curl -d` sends a wrong one.
 pub(super) fn in_body(content_type: &str, body: &[u8]) -> Option<String> {
     let essence = content_type.split(';').next().unwrap_or_default().trim();
     match essence.eq_ignore_ascii_case("multipart/form-data") {
-        true => in_form(parameter(content_type, "boundary")?, body),
+        true => multipart::only_field(content_type, body, FIELD)
+            .and_then(|model| str::from_utf8(model).ok())
+            .map(shortened),
         false => in_json(body),
     }
 }
@@ -28,6 +25,11 @@ pub(super) fn in_query(query: &str) -> Option<String> {
     let mut models = form_urlencoded::parse(query.as_bytes()).filter(|(name, _)| name == FIELD);
     let (_, model) = models.next()?;
     models.next().is_none().then(|| model.into_owned())
+}
+
+/// A copy that is still too long for a function's name if the model is.
+fn shortened(model: &str) -> String {
+    model[..model.ceil_char_boundary(FUNCTION_NAME_MAX + 1)].to_owned()
 }
 
 fn in_json(body: &[u8]) -> Option<String> {
@@ -58,50 +60,6 @@ impl<'de> Visitor<'de> for ModelField {
         }
         Ok(model)
     }
-}
-
-/// Reads a form of RFC 7578.
-fn in_form(boundary: &str, body: &[u8]) -> Option<String> {
-    if !(1..=BOUNDARY_MAX).contains(&boundary.len()) {
-        return None;
-    }
-    let delimiter = format!("\r\n--{boundary}");
-    let finder = memmem::Finder::new(&delimiter);
-    let mut rest = match body.strip_prefix(&delimiter.as_bytes()[2..]) {
-        Some(rest) => rest,
-        None => &body[finder.find(body)? + delimiter.len()..],
-    };
-    let mut model = None;
-    while !rest.starts_with(b"--") {
-        let (part, after) = rest.split_at(finder.find(rest)?);
-        rest = &after[delimiter.len()..];
-        let part = &part[memmem::find(part, b"\r\n")? + 2..];
-        let mut headers = [httparse::EMPTY_HEADER; PART_HEADERS_MAX];
-        let httparse::Status::Complete((length, headers)) =
-            httparse::parse_headers(part, &mut headers).ok()?
-        else {
-            return None;
-        };
-        let disposition = headers
-            .iter()
-            .find(|header| header.name.eq_ignore_ascii_case("content-disposition"))?;
-        let is_model =
-            parameter(&String::from_utf8_lossy(disposition.value), "name") == Some(FIELD);
-        if is_model && model.replace(&part[length..]).is_some() {
-            return None;
-        }
-    }
-    str::from_utf8(model?).ok().map(str::to_owned)
-}
-
-/// The first value of a header's parameter, without quotes.
-fn parameter<'a>(header: &'a str, name: &str) -> Option<&'a str> {
-    let mut parameters = header
-        .split(';')
-        .skip(1)
-        .filter_map(|parameter| parameter.split_once('='));
-    let (_, value) = parameters.find(|(other, _)| other.trim().eq_ignore_ascii_case(name))?;
-    Some(value.trim().trim_matches('"'))
 }
 
 #[cfg(test)]
@@ -139,36 +97,6 @@ mod tests {
                 "{body:.60}"
             );
         }
-    }
-
-    #[test]
-    fn form_has_exactly_one_model_part() {
-        let part = |disposition: &str, content: &str| {
-            format!("--b=1\r\nContent-Disposition: form-data; {disposition}\r\n\r\n{content}\r\n")
-        };
-        let model = part(r#"name="model""#, "whisper-1");
-        let file = part(
-            r#"name="file"; filename="ü; name=model""#,
-            "Content-Disposition: form-data; name=\"model\"\r\n\r\nx--b=1",
-        );
-        for (body, expected) in [
-            (format!("{file}{model}--b=1--\r\n"), Some("whisper-1")),
-            (
-                format!("preamble\r\n{}{file}--b=1--", part("NAME=model", "m")),
-                Some("m"),
-            ),
-            (format!("{file}--b=1--\r\n"), None),
-            (format!("{model}{file}{model}--b=1--\r\n"), None),
-            (format!("{model}--b=1"), None),
-            (model.clone(), None),
-        ] {
-            let found = in_body(
-                r#"Multipart/Form-Data; charset=utf-8; boundary="b=1""#,
-                body.as_bytes(),
-            );
-            assert_eq!(found.as_deref(), expected, "{body}");
-        }
-        assert_eq!(in_body("multipart/form-data", model.as_bytes()), None);
     }
 
     #[test]

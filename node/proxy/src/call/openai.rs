@@ -46,6 +46,16 @@ impl<J: SessionService> Call<'_, J> {
             else {
                 return Ok(None);
             };
+            // The worker might use the other one.
+            if parts
+                .headers
+                .get_all(CONTENT_TYPE)
+                .iter()
+                .nth(1)
+                .is_some_and(|second| Some(second) != parts.headers.get(CONTENT_TYPE))
+            {
+                return Err(Fault::NoModel);
+            }
             let (content_type, length) = (parts.headers.get(CONTENT_TYPE).cloned(), body.len());
             let parse = move || {
                 let content_type = content_type.as_ref().and_then(|value| value.to_str().ok());

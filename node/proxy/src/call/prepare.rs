@@ -68,6 +68,7 @@ impl<J: SessionService> Call<'_, J> {
         if is_openai {
             self.format.body = ErrorBody::Json;
         }
+        self.check_target(&head, &caller, &terms).await?;
         let (function, version) = (terms.function.id, head.version?);
         // Checked before a session is opened for the call.
         request_head::authority(parts).map_err(|_| Fault::NotSupported)?;
@@ -166,6 +167,7 @@ impl<J: SessionService> Call<'_, J> {
         {
             // The session's version was newer than this replica of the catalog, which knows it by now (H-7).
             terms = Box::pin(self.admit(&caller, function, &head)).await?;
+            self.check_target(&head, &caller, &terms).await?;
         }
         if terms
             .interfaces

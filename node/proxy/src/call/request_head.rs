@@ -3,18 +3,19 @@
 //! Pure: a head in, a head out.
 
 use super::forwarded;
-use super::headers::{hop_by_hop, items, name_session, put, value};
+use super::headers::{hop_by_hop, items, name_session, put, value, with_hyphens};
 use super::introduction::{self, Introduction};
 use crate::call::Origin;
-use http::header::{CONNECTION, COOKIE, HOST, HeaderName, HeaderValue, SEC_WEBSOCKET_PROTOCOL, TE};
+use http::header::{
+    AUTHORIZATION, CONNECTION, COOKIE, HOST, HeaderName, HeaderValue, SEC_WEBSOCKET_PROTOCOL, TE,
+};
 use http::uri::{Authority, Scheme};
 use http::{HeaderMap, Request, Uri, Version, request};
 use pontoon_proto::cookies;
 use pontoon_proto::head::{
-    API_KEY, CREDENTIAL, REQUEST_ID, SESSION_NAME, TIMEOUT, X_API_KEY, grpc_timeout,
+    API_KEY, CREDENTIAL, Head, REQUEST_ID, SESSION_NAME, TIMEOUT, X_API_KEY, grpc_timeout,
 };
 use pontoon_proto::id::RequestId;
-use pontoon_proto::key;
 use pontoon_proto::protocols::Protocols;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -125,20 +126,20 @@ pub(crate) fn for_worker(
 /// The worker's headers: ours, and the client's without those that stay behind.
 fn headers(said: &HeaderMap, call_info: &CallInfo) -> HeaderMap {
     let is_hop_by_hop = hop_by_hop(said);
-    // Where our credential has a header of its own, the usual one is the worker's.
-    static OWN_HEADER: HeaderName = HeaderName::from_static(CREDENTIAL);
-    let is_credential = call_info.credential == CredentialSource::Usual
-        && said.get(&OWN_HEADER).is_none_or(HeaderValue::is_empty);
+    let credential =
+        credential(said, call_info.credential).filter(|_| !call_info.forward_credentials);
+    // Some clients send their key in several headers.
+    let has_credential = |value: &HeaderValue| {
+        let mut words = value.as_bytes().split(|byte| b" \t,".contains(byte));
+        credential.is_some_and(|credential| words.any(|word| word == credential))
+    };
+    let is_authorization =
+        is_authorization(said, call_info.credential) && !call_info.forward_credentials;
     let stays_behind = |name: &HeaderName, value: &HeaderValue| match name.as_str() {
         // Whoever expects `100 Continue` has it from us. HTTP/1.1 has the host beside the authority, HTTP/2 in its place.
-        "expect" | "host" | CREDENTIAL | SESSION_NAME => true,
-        X_API_KEY | API_KEY
-            if !call_info.forward_credentials
-                && holds_credential(value, said, call_info.credential) =>
-        {
-            true
-        }
-        "authorization" => is_credential && !call_info.forward_credentials,
+        "expect" | "host" => true,
+        "authorization" if is_authorization => true,
+        "authorization" | X_API_KEY | API_KEY if has_credential(value) => true,
         text => is_ours(text) || is_hop_by_hop(name),
     };
     let added = OURS + call_info.client.map_or(0, |_| FORWARDED);
@@ -163,28 +164,43 @@ fn headers(said: &HeaderMap, call_info: &CallInfo) -> HeaderMap {
     headers
 }
 
-/// Whether an API key header holds the call's credential. Some clients send their key in `authorization` too.
-fn holds_credential(value: &HeaderValue, headers: &HeaderMap, source: CredentialSource) -> bool {
-    let value = value.as_bytes().trim_ascii();
-    let repeats = |name| {
+/// Whether the call's credential is in `authorization`. Otherwise that header is the worker's.
+pub(super) fn is_authorization(headers: &HeaderMap, source: CredentialSource) -> bool {
+    static OWN_HEADER: HeaderName = HeaderName::from_static(CREDENTIAL);
+    let has = |name| {
         headers
             .get(name)
-            .is_some_and(|bearer| bearer.as_bytes().trim_ascii().ends_with(value))
+            .is_some_and(|value: &HeaderValue| !value.is_empty())
     };
-    value.starts_with(key::PREFIX.as_bytes())
-        && (source == CredentialSource::ApiKey || repeats("authorization") || repeats(CREDENTIAL))
+    source == CredentialSource::Usual && has(&AUTHORIZATION) && !has(&OWN_HEADER)
 }
 
-/// Whether a header says what only we say: who calls (C-FWD-3), and where from (C-FWD-9). Servers with CGI's names for headers
-/// take `_` for `-`, so a client's word doesn't pass in that spelling either.
-fn is_ours(name: &str) -> bool {
-    let other = || name.replace('_', "-");
-    name == REQUEST_ID
-        || name == "forwarded"
-        || name.starts_with("x-forwarded-")
-        || name.starts_with("nvcf-") && introduction::NAMES.contains(&name)
-        || name.contains('_')
-            && (other().starts_with("nvcf-") || other().starts_with("x-forwarded-"))
+/// The call's credential, if a header that would reach the worker may repeat it.
+fn credential(headers: &HeaderMap, source: CredentialSource) -> Option<&[u8]> {
+    let has_api_key = headers
+        .keys()
+        .any(|name| matches!(name.as_str(), X_API_KEY | API_KEY));
+    if !has_api_key && is_authorization(headers, source) {
+        return None;
+    }
+    let head = Head::read(headers);
+    let credential = match source {
+        CredentialSource::Usual => head.credential.ok(),
+        CredentialSource::ApiKey => head.api_key,
+        CredentialSource::Cookie => cookies::token(headers),
+    };
+    credential.map(str::as_bytes)
+}
+
+/// Whether only Pontoon may set a header, in any spelling: the caller (C-FWD-3), its address (C-FWD-9) or the session.
+pub(super) fn is_ours(name: &str) -> bool {
+    let canonical = with_hyphens(name);
+    matches!(
+        &*canonical,
+        REQUEST_ID | SESSION_NAME | CREDENTIAL | "forwarded"
+    ) || canonical.starts_with("x-forwarded-")
+        || canonical.starts_with("nvcf-")
+            && (canonical != name || introduction::NAMES.contains(&name))
 }
 
 /// A wait that a worker need not hear of: less than a network takes.
@@ -422,6 +438,74 @@ mod tests {
             ("authorization", "Bearer ours"),
         ]);
         assert!(!format!("{empty:?}").contains("ours"));
+    }
+
+    #[test]
+    fn c_fwd_2_a_credential_that_is_repeated_in_another_header_is_removed() {
+        let (own, bearer) = ("x-pontoon-authorization", "Bearer pnt_c_secret");
+        for (credential, headers) in [
+            (
+                CredentialSource::Usual,
+                [(own, bearer), ("authorization", bearer)],
+            ),
+            (
+                CredentialSource::Usual,
+                [(own, bearer), ("authorization", "pnt_c_secret")],
+            ),
+            (
+                CredentialSource::Usual,
+                [(own, "Bearer a.secret.jwt"), ("api-key", "a.secret.jwt")],
+            ),
+            (
+                CredentialSource::Usual,
+                [("authorization", bearer), ("x-api-key", bearer)],
+            ),
+            (
+                CredentialSource::Usual,
+                [
+                    ("sec-websocket-protocol", "authorization.pnt_c_secret"),
+                    ("x-api-key", "pnt_c_secret"),
+                ],
+            ),
+            (
+                CredentialSource::ApiKey,
+                [
+                    ("x-api-key", "pnt_c_secret"),
+                    ("authorization", "Token pnt_c_secret"),
+                ],
+            ),
+        ] {
+            let out = for_worker(
+                &request(&headers),
+                &CallInfo {
+                    credential,
+                    ..call_info()
+                },
+            );
+            assert!(
+                !format!("{out:?}").contains("secret"),
+                "{headers:?}: {out:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn c_fwd_13_a_client_sets_no_identity_header_in_any_spelling() {
+        for name in [
+            "x-pontoon-session",
+            "x_pontoon_session",
+            "x.pontoon~session",
+            "nvcf.sub",
+            "nvcf_reqid",
+            "x.forwarded.for",
+        ] {
+            let out = dressed(&[(name, "mallory")]);
+            assert!(!format!("{out:?}").contains("mallory"), "{name}");
+        }
+        assert_eq!(
+            dressed(&[("nvcf-other", "stays")]).headers()["nvcf-other"],
+            "stays"
+        );
     }
 
     #[test]

@@ -54,6 +54,8 @@ pub(super) fn choose(
     }
     let id = match (granted, head.session, enveloped(request, terms)) {
         (Some(TokenSession::Name(name)), ..) => {
+            // Releases up to 0.3.0 minted tokens for ambiguous names.
+            let name = session_name(name.as_bytes()).ok_or(Fault::MalformedSessionName)?;
             return Ok(Some(by_name(head, name, caller, terms)));
         }
         (Some(&TokenSession::Id(id)), ..) | (_, Wanted::Named(id), _) | (.., Some(Some(id))) => id,
@@ -66,7 +68,7 @@ pub(super) fn choose(
             else {
                 return Ok(None);
             };
-            let name = head::name(&name, SESSION_NAME_MAX).ok_or(Fault::MalformedSessionName)?;
+            let name = session_name(&name).ok_or(Fault::MalformedSessionName)?;
             return Ok(Some(by_name(head, name, caller, terms)));
         }
     };
@@ -90,6 +92,11 @@ pub(super) fn ends(
         Wanted::Any | Wanted::Cookie if !is_named => Ends::UnlessIssued,
         _ => Ends::Never,
     }
+}
+
+/// Validates a session's name. A worker would trim outer whitespace, and take it for another name (C-FWD-13).
+pub(super) fn session_name(bytes: &[u8]) -> Option<&str> {
+    head::name(bytes, SESSION_NAME_MAX).filter(|name| name.trim() == *name)
 }
 
 fn by_name(head: &mut Head<'_>, text: &str, caller: &Caller, terms: &Terms) -> Arc<Name> {

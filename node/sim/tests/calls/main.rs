@@ -11,6 +11,7 @@ mod commands;
 mod errors;
 mod forwarding;
 mod function_names;
+mod isolation;
 mod openai;
 mod placement;
 mod private;

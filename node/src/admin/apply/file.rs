@@ -316,7 +316,7 @@ fn key(table: &mut Table<'_>) -> Option<Key> {
 }
 
 fn client_key(table: &mut Table<'_>) -> Option<Key> {
-    let functions = functions(table);
+    let functions = restriction(table, "functions", "function");
     let [one_session, may_mint] =
         ["one_session", "may_mint"].map(|key| table.boolean(key).unwrap_or(false));
     Some(Key {
@@ -327,14 +327,11 @@ fn client_key(table: &mut Table<'_>) -> Option<Key> {
     })
 }
 
-/// The functions that a key or trust is limited to. An empty list would allow all of them, which its author hardly means.
-fn functions(table: &mut Table<'_>) -> Vec<String> {
-    let expected = "a list of at least one function; remove the key to allow all functions";
-    table
-        .get("functions", expected, |value| {
-            table::strings(value).filter(|names| !names.is_empty())
-        })
-        .unwrap_or_default()
+/// A list that restricts a key or trust. An empty one would allow everything, which its author hardly means.
+fn restriction(table: &mut Table<'_>, key: &'static str, item: &str) -> Vec<String> {
+    let expected = format!("a list of at least one {item}; remove the key to allow all {key}");
+    let read = |value: &DeValue<'_>| table::strings(value).filter(|items| !items.is_empty());
+    table.get(key, &expected, read).unwrap_or_default()
 }
 
 fn operator_key(table: &mut Table<'_>) -> Option<(Role, Key)> {
@@ -362,9 +359,17 @@ fn trust(table: &mut Table<'_>) -> Trust {
             .split_once('=')
             .map(|(name, value)| (name.to_owned(), value.to_owned()))
     };
-    let claims = table.get("claims", "a list such as [\"groups=ml\"]", |value| {
-        table::strings(value)?.into_iter().map(claim).collect()
-    });
+    let claims = table.get(
+        "claims",
+        "a list such as [\"groups=ml\"], with at least one claim; remove the key to require none",
+        |value| {
+            table::strings(value)
+                .filter(|claims| !claims.is_empty())?
+                .into_iter()
+                .map(claim)
+                .collect()
+        },
+    );
     Trust {
         request: pb::SetTrustRequest {
             issuer,
@@ -374,9 +379,9 @@ fn trust(table: &mut Table<'_>) -> Trust {
             jwks,
             ..Default::default()
         },
-        subjects: table.strings("subjects"),
+        subjects: restriction(table, "subjects", "subject"),
         claims: claims.unwrap_or_default(),
-        functions: functions(table),
+        functions: restriction(table, "functions", "function"),
         place: table.place.clone(),
     }
 }

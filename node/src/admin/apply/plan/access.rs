@@ -5,6 +5,7 @@ use crate::admin::apply::fields::{Record, find_function};
 use crate::admin::apply::file::{self, File};
 use crate::admin::apply::table::Place;
 use crate::admin::trust;
+use crate::admin::write::check_subject;
 use pontoon_net::outside::Outside;
 use pontoon_net::text::hex;
 use pontoon_proto::id::{FunctionId, KeyId, TenantId, VersionId};
@@ -86,6 +87,10 @@ impl Planner<'_> {
                 Some(name) => Err(place.error(name, format!("key {} has this hash with another scope or other settings, and keys can't be changed: generate a new key", known.id))),
                 None => Ok(()),
             };
+        }
+        if matches!(kind, KeyKind::Client { .. }) {
+            check_subject(&key.subject)
+                .map_err(|status| place.error("subject", status.message()))?;
         }
         let id = KeyId(free_id(&["key", &hex(&key.hash)], |id| {
             self.catalog.key(KeyId(id)).is_some()
