@@ -8,8 +8,6 @@ use super::{aside, client};
 use futures::stream;
 use pontoon_net::text;
 use pontoon_proto::admin as pb;
-use std::io::{self, Read};
-use std::path::Path;
 
 /// The maximum size of a catalog file: about 200,000 keys.
 pub const FILE_MAX: usize = 32 << 20;
@@ -19,7 +17,8 @@ const PART: usize = 128 << 10;
 
 pub(super) async fn apply(options: Apply) -> CommandResult {
     let (api, name) = (&options.api, options.file.display().to_string());
-    let file = read(&options.file)
+    let file = aside::read(&options.file, FILE_MAX, "split it by tenant")
+        .map(text::unmarked)
         .map_err(|error| Failure::new(Code::Usage, format!("cannot read {name}: {error}")))?;
     let lacks_consent = options.prune && !options.yes && !options.dry_run;
     let first = pb::ApplyCatalogPart {
@@ -108,22 +107,6 @@ pub(super) async fn apply(options: Apply) -> CommandResult {
         note("dry run: nothing was changed");
     }
     Ok(answer)
-}
-
-/// Reads a file or standard input as UTF-8 without a byte-order mark.
-fn read(path: &Path) -> io::Result<Vec<u8>> {
-    let source: Box<dyn Read> = match aside::is_stream(path) {
-        true => Box::new(io::stdin()),
-        false => Box::new(std::fs::File::open(path)?),
-    };
-    let mut file = Vec::new();
-    match source.take(FILE_MAX as u64 + 1).read_to_end(&mut file)? {
-        0..=FILE_MAX => Ok(text::unmarked(file)),
-        _ => Err(io::Error::other(format!(
-            "it exceeds {} MiB: split it by tenant",
-            FILE_MAX >> 20
-        ))),
-    }
 }
 
 fn diff(reply: &pb::ApplyCatalogReply) -> String {

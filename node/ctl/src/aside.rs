@@ -1,7 +1,7 @@
 //! Writes files of which nobody ever reads a half. `-` is no file: it stands for standard input and output.
 
 use std::fs;
-use std::io::{self, Read as _, Write as _};
+use std::io::{self, Read, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
@@ -11,12 +11,18 @@ pub(super) fn is_stream(path: &Path) -> bool {
 }
 
 /// Reads a file, or standard input.
-pub(super) fn read(path: &Path) -> io::Result<Vec<u8>> {
+pub(super) fn read(path: &Path, max: usize, advice: &str) -> io::Result<Vec<u8>> {
+    let too_large = || io::Error::other(format!("it exceeds {} MiB: {advice}", max >> 20));
+    let source: Box<dyn Read> = if is_stream(path) {
+        Box::new(io::stdin())
+    } else if path.metadata()?.len() > max as u64 {
+        return Err(too_large());
+    } else {
+        Box::new(fs::File::open(path)?)
+    };
     let mut content = Vec::new();
-    match is_stream(path) {
-        true => io::stdin().read_to_end(&mut content).map(|_| content),
-        false => fs::read(path),
-    }
+    let length = source.take(max as u64 + 1).read_to_end(&mut content)?;
+    (length <= max).then_some(content).ok_or_else(too_large)
 }
 
 /// Writes to standard output, or a file as [`write`] does.

@@ -8,6 +8,9 @@ use super::{aside, client};
 use futures::stream;
 use pontoon_proto::admin as pb;
 
+/// The maximum size of an export, in bytes: a key takes 300, so about 800,000 keys.
+pub const EXPORT_MAX: usize = 256 << 20;
+
 /// Bytes of the file in one message: half of what nodes take.
 const PART: usize = 128 << 10;
 
@@ -20,10 +23,11 @@ const IMPORTED: &[&str] = &[
 ];
 
 pub(super) async fn run(what: Import) -> CommandResult {
-    let file = aside::read(&what.file).map_err(|error| {
-        let text = format!("cannot read {}: {error}", what.file.display());
-        Failure::new(Code::Usage, text)
-    })?;
+    let file =
+        aside::read(&what.file, EXPORT_MAX, "check that it is an export").map_err(|error| {
+            let text = format!("cannot read {}: {error}", what.file.display());
+            Failure::new(Code::Usage, text)
+        })?;
     let mut client = client::connect(&what.api).await?;
     let mut first = None;
     loop {

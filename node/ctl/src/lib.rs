@@ -48,6 +48,7 @@ mod watch;
 mod workers;
 
 pub use ensure::derived_id;
+pub use import::EXPORT_MAX;
 pub use nouns::{NodeVerb, Noun};
 pub use publish::GRACE as PUBLISHED_GRACE;
 pub use values::duration;

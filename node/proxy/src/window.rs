@@ -72,6 +72,8 @@ struct Streams {
     /// Those that have sent much. The codec gives credit where bytes are released, and not where a window has shrunk
     /// below what was sent: they would wait for ever.
     large: Mutex<BTreeMap<usize, FlowControl>>,
+    /// Those that wait for memory which other streams of the connection may hold until they have been read.
+    paused: Mutex<BTreeMap<usize, FlowControl>>,
     numbers: AtomicUsize,
 }
 
@@ -90,6 +92,19 @@ impl Held {
         }
     }
 
+    /// Adds a stream's unread bytes to the connection's window, until the result is dropped.
+    pub(crate) fn pause(&self, stream: FlowControl) -> Paused {
+        let number = self.0.numbers.fetch_add(1, Ordering::Relaxed);
+        self.0.paused.lock().insert(number, stream);
+        Paused(self.clone(), number)
+    }
+
+    /// The bytes that paused streams hold, or soon will.
+    fn paused_bytes(&self) -> usize {
+        let unread = |stream: &FlowControl| stream.used_capacity().max(STREAM_WINDOW as usize);
+        self.0.paused.lock().values().map(unread).sum()
+    }
+
     /// How many streams share the way: those that have sent much.
     fn busy(&self) -> usize {
         self.0.large().len().max(1)
@@ -104,6 +119,15 @@ impl Held {
         for stream in self.0.large().values_mut() {
             let _or_gone = stream.release_capacity(0);
         }
+    }
+}
+
+/// A stream that is not being read.
+pub(crate) struct Paused(Held, usize);
+
+impl Drop for Paused {
+    fn drop(&mut self) {
+        self.0.0.paused.lock().remove(&self.1);
     }
 }
 
@@ -289,7 +313,7 @@ impl Window {
 
     /// Whether there are more than the usual windows, which somebody has to [`look`](Self::look) at from time to time.
     pub(crate) fn has_grown(&self) -> bool {
-        self.booked.bytes() > 0 || self.shrunk
+        self.booked.bytes() > 0 || self.shrunk || !self.held.0.paused.lock().is_empty()
     }
 
     /// Makes room beside streams that stand still, and gives back what nobody needs any more.
@@ -307,7 +331,7 @@ impl Window {
         let held = self.held.bytes();
         // The usual windows have room for what is held of them.
         let usual = wanted == STREAM_WINDOW && held <= CONNECTION_WINDOW as usize;
-        let held = if usual { 0 } else { held };
+        let held = self.held.paused_bytes() + if usual { 0 } else { held };
         let busy = self.held.busy();
         let more = (wanted - STREAM_WINDOW) as usize * busy;
         let before = self.booked.bytes();

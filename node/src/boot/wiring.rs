@@ -228,7 +228,7 @@ impl Parts {
             function_domain: self.config.clients.function_domain.clone(),
             link_base,
             bootstrap: self.config.admin_token_sha256,
-            buffers: Arc::default(),
+            buffers: call::BufferBudget::new(self.config.limits.buffer_bytes as usize),
             forwards_address: self.config.clients.forward_client_address,
         };
         let clients =

@@ -71,6 +71,7 @@ fn full() -> Raw {
             idle_ms: Some(1),
             http1_idle_ms: Some(1),
             window_bytes: Some(1),
+            buffer_bytes: 1,
             drain_notice_ms: Some(1),
         },
         clients: Clients {

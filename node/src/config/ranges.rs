@@ -46,7 +46,7 @@ pub(super) fn check(raw: &Raw) -> Result<(), ConfigError> {
     Ok(())
 }
 
-fn numbers(raw: &Raw) -> [Number; 16] {
+fn numbers(raw: &Raw) -> [Number; 17] {
     let limits = &raw.limits;
     [
         Number {
@@ -168,6 +168,14 @@ fn numbers(raw: &Raw) -> [Number; 16] {
             max: 1 << 40,
             below: "an intercontinental stream would be limited to 3 MB/s",
             above: "peers could send more data than fits in memory",
+        },
+        Number {
+            key: "limits.buffer_bytes",
+            value: limits.buffer_bytes,
+            min: 128 << 20,
+            max: 1 << 40,
+            below: "one request of 32 MiB would take all of its tenant's share",
+            above: "clients could send more data than fits in memory",
         },
         Number {
             key: "limits.drain_notice_ms",

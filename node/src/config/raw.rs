@@ -344,6 +344,8 @@ pub struct Limits {
     /// Bytes that clients and workers far away may send ahead, all together, beyond 256 KiB per stream. Default an eighth of
     /// the memory.
     pub window_bytes: Option<u64>,
+    /// Bytes of the request bodies that are buffered to find their `model`. Default 256 MiB.
+    pub buffer_bytes: u64,
     /// How long a draining node still takes new clients, until those who send them have noticed, milliseconds. Default 0,
     /// and where the node answers DNS as long as answers count, see [`super::Config::drain_notice`].
     pub drain_notice_ms: Option<u64>,
@@ -359,6 +361,7 @@ impl Default for Limits {
             idle_ms: None,
             http1_idle_ms: None,
             window_bytes: None,
+            buffer_bytes: pontoon_proxy::call::BUFFER_BYTES as u64,
             drain_notice_ms: None,
         }
     }

@@ -1,7 +1,7 @@
 //! Operator tasks that need real processes, TLS or third-party programs. `node/sim/tests/admin` has the others.
 //!
 //! * Starting clusters: [`starts`], [`getting_started`], [`guides`], and [`released`] with the data of older builds.
-//! * The command line: [`cli`], [`publish`], [`reports`], [`bad_input`].
+//! * The command line: [`cli`], [`publish`], [`reports`], [`bad_input`], [`parser_memory`].
 //! * Observability: [`bad_day`], [`console`], [`metrics`], [`prometheus`], [`traces`], [`secrets`].
 //! * TLS: [`tls`], [`listener`].
 //! * The worker of `pontoon dev`: [`demo_worker`].
@@ -15,6 +15,7 @@ mod getting_started;
 mod guides;
 mod listener;
 mod metrics;
+mod parser_memory;
 mod prometheus;
 mod publish;
 mod released;

@@ -2,6 +2,7 @@
 
 use super::admit::{self, Terms};
 use super::authenticate::{authenticate, by_key_or_session_token};
+use super::buffer_budget::User;
 use super::cached_auth::CachedAuth;
 use super::function::{self, Route};
 use super::identity::Caller;
@@ -14,7 +15,7 @@ use http::Response;
 use pontoon_net::clock;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::head::Head;
-use pontoon_proto::id::{FunctionId, TenantId};
+use pontoon_proto::id::FunctionId;
 use pontoon_proto::key;
 use pontoon_raft::catalog::Catalog;
 
@@ -29,7 +30,7 @@ pub(super) enum Authorized {
 /// A step that needs no worker.
 pub(super) enum LocalStep {
     /// Read the request's model, and authorize again.
-    ReadModel(TenantId),
+    ReadModel(User),
     Mint(Caller),
     Respond(Response<Bytes>),
 }
@@ -103,7 +104,9 @@ impl<J: SessionService> Call<'_, J> {
                 self.in_catalog(|catalog| function::by_model(catalog, &caller, model))
                     .await?
             }
-            (Route::Model, None) => return local(LocalStep::ReadModel(caller.tenant)),
+            (Route::Model, None) => {
+                return local(LocalStep::ReadModel((caller.tenant, caller.owner)));
+            }
             (Route::Models(id), _) => {
                 return local(LocalStep::Respond(
                     self.in_catalog(|catalog| openai::models(catalog, &caller, id))

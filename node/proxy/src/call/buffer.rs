@@ -1,22 +1,24 @@
 //! Reads a whole request body into memory, for the few requests that are routed by their content (C-API-3).
 
+use super::Call;
 use super::body::Source;
+use super::buffer_budget::{Reservation, User};
 use super::exchange::Exchange;
+use crate::session::SessionService;
 use bytes::Bytes;
-use http::HeaderMap;
 use http::header::{CONTENT_LENGTH, EXPECT};
-use parking_lot::Mutex;
 use pontoon_net::clock;
 use pontoon_proto::fault::Fault;
-use pontoon_proto::id::TenantId;
-use std::collections::BTreeMap;
 use std::future::poll_fn;
-use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::timeout_at;
+use tokio::time::{timeout, timeout_at};
 
-/// The memory of all buffered bodies of a node, in bytes.
-const BUDGET: usize = 256 << 20;
+/// A body needs a reservation only once more than this many bytes have arrived. So small requests never wait, and a declared
+/// length alone takes nothing. Any stream may hold four times as much in its flow-control window.
+const UNRESERVED_MAX: usize = 64 << 10;
+
+/// How long a request waits for its reservation.
+const RESERVATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A body may take this long, and one second more for each [`RATE_MIN`] bytes that have arrived.
 const TIMEOUT: Duration = Duration::from_secs(15);
@@ -24,56 +26,11 @@ const TIMEOUT: Duration = Duration::from_secs(15);
 /// Bytes per second. The largest body may take nine minutes.
 const RATE_MIN: usize = 64 << 10;
 
-/// The bytes in use. A tenant gets at most half of what the others leave free, so no few tenants can use up the budget.
-#[derive(Debug, Default)]
-pub struct BufferBudget(Mutex<Usage>);
-
-#[derive(Debug, Default)]
-struct Usage {
-    total: usize,
-    by_tenant: BTreeMap<TenantId, usize>,
-}
-
 /// A body with its part of the budget, which returns when the last of its bytes is dropped.
-pub(super) struct Buffer {
+#[derive(Default)]
+struct Buffer {
     bytes: Vec<u8>,
-    booked: usize,
-    budget: Arc<BufferBudget>,
-    tenant: TenantId,
-}
-
-impl Buffer {
-    pub(super) fn new(budget: &Arc<BufferBudget>, tenant: TenantId) -> Self {
-        Self {
-            bytes: Vec::new(),
-            booked: 0,
-            budget: Arc::clone(budget),
-            tenant,
-        }
-    }
-
-    /// Makes room for `length` bytes in all.
-    fn reserve(&mut self, length: usize, max: usize) -> Result<(), Fault> {
-        if length > max {
-            return Err(Fault::BodyTooLarge);
-        }
-        if length <= self.booked {
-            return Ok(());
-        }
-        let capacity = length.max(2 * self.booked).min(max);
-        let more = capacity - self.booked;
-        let mut usage = self.budget.0.lock();
-        let own = usage.by_tenant.get(&self.tenant).copied().unwrap_or(0);
-        if own + more > (BUDGET - (usage.total - own)) / 2 {
-            return Err(Fault::RateExceeded);
-        }
-        usage.total += more;
-        usage.by_tenant.insert(self.tenant, own + more);
-        drop(usage);
-        self.booked = capacity;
-        self.bytes.reserve_exact(capacity - self.bytes.len());
-        Ok(())
-    }
+    reservation: Option<Reservation>,
 }
 
 impl AsRef<[u8]> for Buffer {
@@ -82,38 +39,32 @@ impl AsRef<[u8]> for Buffer {
     }
 }
 
-impl Drop for Buffer {
-    fn drop(&mut self) {
-        let mut usage = self.budget.0.lock();
-        usage.total -= self.booked;
-        let own = usage.by_tenant.remove(&self.tenant).unwrap_or(0) - self.booked;
-        if own > 0 {
-            usage.by_tenant.insert(self.tenant, own);
-        }
-    }
-}
-
-impl Exchange {
+impl<J: SessionService> Call<'_, J> {
     /// Reads the request's body, which can still be forwarded afterwards. `None` if the client has left.
     ///
     /// # Errors
     ///
-    /// `BodyTooLarge` above `max` bytes, `RateExceeded` if the budget is used up, and `BodyTimeout`.
+    /// `BodyTooLarge` above `max` bytes, `RateExceeded` if the budget stays used up, and `BodyTimeout`.
     pub(super) async fn buffer_body(
-        &mut self,
-        headers: &HeaderMap,
-        mut buffer: Buffer,
+        &self,
+        exchange: &mut Exchange,
+        user: User,
         max: usize,
     ) -> Result<Option<Bytes>, Fault> {
+        let headers = &self.parts.headers;
         let declared = headers
             .get(CONTENT_LENGTH)
             .and_then(|value| value.to_str().ok()?.parse().ok());
-        buffer.reserve(declared.unwrap_or(0), max)?;
-        if headers.contains_key(EXPECT) {
-            self.responder.send_continue();
+        let most = declared.unwrap_or(max);
+        if most > max {
+            return Err(Fault::BodyTooLarge);
         }
-        let (start, mut window) = (clock::now(), self.held.share());
-        let source = self.body.as_mut().ok_or(Fault::Internal)?;
+        if headers.contains_key(EXPECT) {
+            exchange.responder.send_continue();
+        }
+        let (mut start, mut window, mut buffer) =
+            (clock::now(), exchange.held.share(), Buffer::default());
+        let source = exchange.body.as_mut().ok_or(Fault::Internal)?;
         let trailers = loop {
             let deadline =
                 start + TIMEOUT + Duration::from_secs((buffer.bytes.len() / RATE_MIN) as u64);
@@ -130,39 +81,38 @@ impl Exchange {
                         .map_err(timed_out)?;
                 }
             };
+            let length = buffer.bytes.len() + frame.len();
+            if length > most {
+                return Err(Fault::BodyTooLarge);
+            }
+            if length > UNRESERVED_MAX && buffer.reservation.is_none() {
+                let (began, _paused) = (
+                    clock::now(),
+                    source
+                        .flow_control()
+                        .map(|stream| self.connection.pause(stream)),
+                );
+                buffer.reservation = tokio::select! {
+                    biased;
+                    reserved = timeout(RESERVATION_TIMEOUT, self.cx.buffers.reserve(user, most)) => Some(reserved.map_err(|_| Fault::RateExceeded)?),
+                    _ = poll_fn(|cx| exchange.responder.poll_reset(cx)) => return Ok(None),
+                };
+                start += began.elapsed();
+                buffer.bytes.reserve_exact(most - buffer.bytes.len());
+            }
             source.release(frame.len());
-            buffer.reserve(buffer.bytes.len() + frame.len(), max)?;
             buffer.bytes.extend_from_slice(&frame);
-            window.sent(buffer.bytes.len(), || source.flow_control());
+            window.sent(length, || source.flow_control());
         };
         let Ok(trailers) = trailers else {
             return Ok(None);
         };
+        if let Some(reservation) = &mut buffer.reservation {
+            buffer.bytes.shrink_to_fit();
+            reservation.shrink_to(buffer.bytes.len());
+        }
         let body = Bytes::from_owner(buffer);
         *source = Source::Buffered(body.clone(), trailers.map(Box::new));
         Ok(Some(body))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const MIB: usize = 1 << 20;
-
-    #[test]
-    fn tenant_gets_half_of_what_others_leave_and_returns_it() {
-        let budget = Arc::default();
-        let book = |tenant, mib| {
-            let mut buffer = Buffer::new(&budget, TenantId::from_random([tenant; 16]));
-            buffer.reserve(mib * MIB, BUDGET).map(|()| buffer)
-        };
-        let held = [book(1, 128), book(2, 64), book(3, 32)].map(Result::unwrap);
-        assert_eq!(book(1, 1).err(), Some(Fault::RateExceeded));
-        assert_eq!(book(4, 17).err(), Some(Fault::RateExceeded));
-        assert!(book(4, 16).is_ok());
-        drop(held);
-        let usage = budget.0.lock();
-        assert_eq!((usage.total, usage.by_tenant.len()), (0, 0));
     }
 }

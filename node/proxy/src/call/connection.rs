@@ -12,7 +12,7 @@ use crate::call::debt::Debt;
 use crate::call::introduction::{Introduced, Introduction};
 use crate::session::SessionHandle;
 use crate::session::pin::{self, Pin, Pins};
-use crate::window::Held;
+use crate::window::{Held, Paused};
 use futures::future::{BoxFuture, FutureExt as _, Shared, WeakShared};
 use parking_lot::{Mutex, MutexGuard};
 use pontoon_net::clock;
@@ -173,6 +173,14 @@ impl<M: SessionHandle> Connection<M> {
 
     fn state(&self) -> MutexGuard<'_, State<M>> {
         self.state.lock()
+    }
+
+    /// Keeps an HTTP/2 stream that is not read from blocking the connection's other streams, until the result is dropped.
+    pub(super) fn pause(&self, stream: h2::FlowControl) -> Paused {
+        let paused = self.held.pause(stream);
+        // The connection's task adjusts the window.
+        self.sweep_soon.notify_one();
+        paused
     }
 
     /// A call begins.

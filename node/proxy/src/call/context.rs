@@ -1,7 +1,7 @@
 //! The state that all calls of a node share. The catalog, the sessions and the balancer are traits, which tests implement
 //! without a cluster.
 
-use super::buffer::BufferBudget;
+use super::buffer_budget::BufferBudget;
 use super::connection::{Connection, Origin};
 use super::counters::Counters;
 use super::forwarded;

@@ -1,6 +1,5 @@
 //! `POST /.pontoon/tokens`: a backend mints a session token with its key (C-TOK-1).
 
-use super::buffer::Buffer;
 use super::exchange::Exchange;
 use super::function;
 use super::identity::Caller;
@@ -105,9 +104,8 @@ impl<J: SessionService> Call<'_, J> {
             self.log.reason = Some("only a key with --may-mint mints session tokens");
             return Err(Fault::NotAuthorized);
         };
-        let buffer = Buffer::new(&cx.buffers, caller.tenant);
-        let Some(body) = exchange
-            .buffer_body(&self.parts.headers, buffer, BODY_MAX)
+        let Some(body) = self
+            .buffer_body(exchange, (caller.tenant, caller.owner), BODY_MAX)
             .await?
         else {
             return Ok(None);

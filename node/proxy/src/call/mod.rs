@@ -19,6 +19,7 @@ mod authorize;
 pub(crate) mod body;
 mod browser;
 mod buffer;
+mod buffer_budget;
 mod cached_auth;
 mod caching;
 pub(crate) mod close;
@@ -65,7 +66,7 @@ mod upgrade;
 mod wanted;
 mod worker_host;
 
-pub use buffer::BufferBudget;
+pub use buffer_budget::{BUFFER_BYTES, BufferBudget};
 pub use connection::{Connection, Origin};
 pub use context::{CatalogReplica, Context};
 pub use counters::Counters;
@@ -230,7 +231,7 @@ impl<J: SessionService> Call<'_, J> {
         let response = match step {
             LocalStep::Respond(response) => Ok(Some(response)),
             LocalStep::Mint(caller) => self.mint(exchange, &caller).await,
-            LocalStep::ReadModel(tenant) => match self.read_model(exchange, tenant).await {
+            LocalStep::ReadModel(user) => match self.read_model(exchange, user).await {
                 Ok(Some(model)) => {
                     self.model = Some(model.into());
                     return None;

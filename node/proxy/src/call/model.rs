@@ -1,10 +1,10 @@
 //! Finds the `model` of a request to OpenAI's API, in JSON or in a multipart form (C-API-2).
 //!
-//! Pure, and copies nothing but the model. A body that names it twice has none: the worker might read the other one.
+//! Pure, and copies only strings with escapes, one at a time. A body that names it twice has none: the worker might read the other one.
 
 use super::multipart;
 use pontoon_proto::head::FUNCTION_NAME_MAX;
-use serde::de::{Deserializer as _, Error as _, IgnoredAny, MapAccess, Visitor};
+use serde::de::{DeserializeSeed, Deserializer, Error as _, IgnoredAny, MapAccess, Visitor};
 use std::fmt;
 
 const FIELD: &str = "model";
@@ -34,9 +34,36 @@ fn shortened(model: &str) -> String {
 
 fn in_json(body: &[u8]) -> Option<String> {
     let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
+    // serde copies a string of the wrong type into its error, in up to six times its size.
+    if !body.trim_ascii_start().starts_with(b"{") {
+        return None;
+    }
     let mut json = serde_json::Deserializer::from_slice(body);
     let model = json.deserialize_map(ModelField).ok()?;
     json.end().ok().and(model)
+}
+
+/// Reads a string as [`shortened`].
+struct Shortened;
+
+impl<'de> DeserializeSeed<'de> for Shortened {
+    type Value = String;
+
+    fn deserialize<D: Deserializer<'de>>(self, from: D) -> Result<String, D::Error> {
+        from.deserialize_str(self)
+    }
+}
+
+impl Visitor<'_> for Shortened {
+    type Value = String;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a string")
+    }
+
+    fn visit_str<E>(self, text: &str) -> Result<String, E> {
+        Ok(shortened(text))
+    }
 }
 
 struct ModelField;
@@ -50,11 +77,11 @@ impl<'de> Visitor<'de> for ModelField {
 
     fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Self::Value, A::Error> {
         let mut model = None;
-        while let Some(name) = fields.next_key::<String>()? {
+        while let Some(name) = fields.next_key_seed(Shortened)? {
             // Go's decoder, which Ollama uses, ignores the case of field names.
             if !name.eq_ignore_ascii_case(FIELD) {
                 fields.next_value::<IgnoredAny>()?;
-            } else if name != FIELD || model.replace(fields.next_value()?).is_some() {
+            } else if name != FIELD || model.replace(fields.next_value_seed(Shortened)?).is_some() {
                 return Err(A::Error::duplicate_field(FIELD));
             }
         }

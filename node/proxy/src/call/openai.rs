@@ -1,6 +1,6 @@
 //! The parts of OpenAI's API that a node handles itself: routing by `model`, and the list of models (C-API).
 
-use super::buffer::Buffer;
+use super::buffer_budget::User;
 use super::exchange::Exchange;
 use super::function;
 use super::identity::Caller;
@@ -33,17 +33,13 @@ impl<J: SessionService> Call<'_, J> {
     pub(super) async fn read_model(
         &self,
         exchange: &mut Exchange,
-        tenant: TenantId,
+        user: User,
     ) -> Result<Option<String>, Fault> {
         let parts = self.parts;
         let model = if parts.method == Method::CONNECT || !exchange.has_body() {
             parts.uri.query().and_then(model::in_query)
         } else {
-            let buffer = Buffer::new(&self.cx.buffers, tenant);
-            let Some(body) = exchange
-                .buffer_body(&parts.headers, buffer, BODY_MAX)
-                .await?
-            else {
+            let Some(body) = self.buffer_body(exchange, user, BODY_MAX).await? else {
                 return Ok(None);
             };
             // The worker might use the other one.

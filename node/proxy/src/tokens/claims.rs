@@ -13,29 +13,89 @@ const SUBJECT_MAX: usize = 256;
 /// The event that marks a logout token (OpenID Connect Back-Channel Logout 2.4). Not all providers set its `typ`.
 const LOGOUT_EVENT: &str = "http://schemas.openid.net/event/backchannel-logout";
 
+/// Maximum length of a token, in bytes. Its parsed claims may take 70 times as much.
+const TOKEN_MAX: usize = 128 << 10;
+
 /// The claims of a token. Nothing in them is verified.
+///
+/// Any client can send them, and calls keep them while they wait for the catalog or for keys. So only those that select a trust
+/// stay parsed.
 #[derive(Debug)]
-pub(crate) struct Claims(Map<String, Value>);
+pub(crate) struct Claims {
+    token: Box<str>,
+    issuer: String,
+    audiences: Result<Vec<String>, &'static str>,
+    subject: Result<String, &'static str>,
+    is_logout: bool,
+}
 
 impl Claims {
     /// Reads the claims of a text that looks like a JWT with an issuer.
     pub(crate) fn read(token: &str) -> Option<Self> {
-        let claims = Self(dangerous::insecure_decode_claims(token).ok()?);
-        claims.text("iss")?;
-        Some(claims)
+        let all = Parsed::of(token)?;
+        let events = all.0.get("events");
+        Some(Self {
+            token: token.into(),
+            issuer: all.text("iss")?.to_owned(),
+            audiences: all
+                .audiences()
+                .map(|all| all.into_iter().map(str::to_owned).collect()),
+            subject: all.subject().map(str::to_owned),
+            is_logout: events.is_some_and(|events| events.get(LOGOUT_EVENT).is_some()),
+        })
+    }
+
+    /// The `iss` claim.
+    pub(crate) fn issuer(&self) -> &str {
+        &self.issuer
+    }
+
+    /// The `aud` claim, or `client_id` if there is none, as in access tokens of Amazon Cognito.
+    pub(crate) fn audiences(&self) -> Result<Vec<&str>, &'static str> {
+        let audiences = self.audiences.as_ref().map_err(|error| *error)?;
+        Ok(audiences.iter().map(String::as_str).collect())
+    }
+
+    /// The `sub` claim.
+    pub(crate) fn subject(&self) -> Result<&str, &'static str> {
+        self.subject.as_deref().map_err(|error| *error)
+    }
+
+    /// Checks the subject and claim restrictions of a trust. The error is the reason for the log.
+    pub(crate) fn satisfy(&self, restrictions: &Restrictions) -> Result<(), &'static str> {
+        if self.is_logout {
+            return Err("it is a logout token");
+        }
+        if !restrictions.allows_subject(self.subject()?) {
+            return Err("sub matches no subject of the trust");
+        }
+        let has_all = |all: Parsed| {
+            restrictions
+                .claims
+                .iter()
+                .all(|(name, value)| all.has(name, value))
+        };
+        if !restrictions.claims.is_empty() && !Parsed::of(&self.token).is_some_and(has_all) {
+            return Err("a claim that the trust requires is missing or has another value");
+        }
+        Ok(())
+    }
+}
+
+/// All claims of a token.
+struct Parsed(Map<String, Value>);
+
+impl Parsed {
+    fn of(token: &str) -> Option<Self> {
+        let token = Some(token).filter(|token| token.len() <= TOKEN_MAX)?;
+        dangerous::insecure_decode_claims(token).ok().map(Self)
     }
 
     fn text(&self, name: &str) -> Option<&str> {
         self.0.get(name)?.as_str()
     }
 
-    /// The `iss` claim.
-    pub(crate) fn issuer(&self) -> &str {
-        self.text("iss").unwrap_or_default()
-    }
-
-    /// The `aud` claim, or `client_id` if there is none, as in access tokens of Amazon Cognito.
-    pub(crate) fn audiences(&self) -> Result<Vec<&str>, &'static str> {
+    fn audiences(&self) -> Result<Vec<&str>, &'static str> {
         let audiences = match self.0.get("aud") {
             None => self.text("client_id").map(|client| vec![client]),
             Some(Value::String(one)) => Some(vec![one.as_str()]),
@@ -47,34 +107,11 @@ impl Claims {
         audiences.ok_or("the token has no audience: it needs aud or client_id")
     }
 
-    /// The `sub` claim.
-    pub(crate) fn subject(&self) -> Result<&str, &'static str> {
+    fn subject(&self) -> Result<&str, &'static str> {
         let subject = self.text("sub").filter(|subject| {
             (1..=SUBJECT_MAX).contains(&subject.len()) && !subject.chars().any(char::is_control)
         });
         subject.ok_or("sub is missing, empty, longer than 256 bytes or not printable")
-    }
-
-    /// Checks the subject and claim restrictions of a trust. The error is the reason for the log.
-    pub(crate) fn satisfy(&self, restrictions: &Restrictions) -> Result<(), &'static str> {
-        if self
-            .0
-            .get("events")
-            .is_some_and(|events| events.get(LOGOUT_EVENT).is_some())
-        {
-            return Err("it is a logout token");
-        }
-        if !restrictions.allows_subject(self.subject()?) {
-            return Err("sub matches no subject of the trust");
-        }
-        match restrictions
-            .claims
-            .iter()
-            .all(|(name, value)| self.has(name, value))
-        {
-            true => Ok(()),
-            false => Err("a claim that the trust requires is missing or has another value"),
-        }
     }
 
     /// Whether a claim is this value or a list that contains it. `scope` is a space-separated list (RFC 8693 4.2), as is `scp`,

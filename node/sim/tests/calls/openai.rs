@@ -156,11 +156,8 @@ fn c_api_3_c_err_21_c_err_22_buffering_is_limited_in_size_memory_and_time() {
 
         let stalled: Vec<_> = (0..4).map(|_| declare(&small.bearer, 32 * MIB)).collect();
         sim.advance(secs(1)).await;
-        let rejected = connection
-            .post(CHAT, &bearer_only(&small), chat("small", 1))
-            .await;
-        assert_json_error(&rejected, 429, "exceeded rate limit");
-        assert_eq!(rejected.header("retry-after"), Some("1"));
+        let large = connection.post(CHAT, &bearer_only(&small), chat("small", MIB));
+        assert_eq!(large.await.status, 200, "a declared length takes no memory");
         assert_eq!(
             connection
                 .post(CHAT, &bearer_only(&other), chat("other", 1))
@@ -189,6 +186,50 @@ fn c_api_3_c_err_21_c_err_22_buffering_is_limited_in_size_memory_and_time() {
         body.send_data(chat("small", 1).into(), true)
             .expect("an open stream");
         assert_eq!(reply.await.status, 200);
+    });
+}
+
+#[test]
+fn c_api_3_requests_of_one_user_wait_for_memory_and_block_no_other() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let (eve, _) = two_models(&fixture).await;
+        let ada = fixture
+            .with_key(&eve, &["--subject", "ada", "--may-mint"])
+            .await;
+        let connection = fixture.http(0).await;
+        // Each of these reserves 32 MiB, and has earned 15 s plus 64 s.
+        let stalled = [(); 2].map(|()| {
+            let (mut body, reply) = connection.start(CHAT, &bearer_only(&eve));
+            body.send_data(vec![b' '; 4 * MIB].into(), false)
+                .expect("an open stream");
+            (body, reply)
+        });
+        sim.advance(secs(1)).await;
+        let send = |user: &Function, length| {
+            connection.post(CHAT, &bearer_only(user), chat("small", length))
+        };
+        let first = send(&eve, MIB);
+        assert_eq!(send(&eve, 1).await.status, 200, "a small request");
+        assert_eq!(send(&ada, MIB).await.status, 200, "another user");
+        let mint = connection.post(
+            "/.pontoon/tokens",
+            &bearer_only(&ada),
+            r#"{"function": "small", "subject": "x"}"#,
+        );
+        assert_eq!(mint.await.status, 200);
+
+        sim.advance(secs(30)).await;
+        // Their unread data exceeds the connection's usual window.
+        let later: Vec<_> = (0..80).map(|_| send(&eve, MIB / 3)).collect();
+        let first = first.await;
+        assert_json_error(&first, 429, "exceeded rate limit");
+        assert_eq!(first.elapsed.as_secs(), 60);
+        assert_eq!(send(&ada, MIB).await.status, 200, "on the same connection");
+        for reply in join_all(later).await {
+            assert!(reply.status == 200 && reply.elapsed > secs(40), "{reply:?}");
+        }
+        drop(stalled);
     });
 }
 

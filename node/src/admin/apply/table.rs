@@ -1,5 +1,6 @@
 //! Reads TOML tables key by key, and collects all errors with their positions. No error repeats a value, which may be a secret.
 
+use super::pieces::{self, Piece};
 use pontoon_proto::admin as pb;
 use pontoon_proto::key;
 use toml::Spanned;
@@ -14,6 +15,19 @@ pub(super) struct Error {
     offset: usize,
     key: String,
     text: String,
+    /// It depends on other keys of its table, which a piece of the file may lack.
+    needs_context: bool,
+}
+
+impl Error {
+    fn syntax(offset: usize, text: &str) -> Vec<Error> {
+        vec![Error {
+            offset,
+            key: String::new(),
+            text: text.to_owned(),
+            needs_context: false,
+        }]
+    }
 }
 
 /// The position of a table and of its keys.
@@ -36,6 +50,7 @@ impl Place {
             offset,
             key: self.path_of(key),
             text: text.into(),
+            needs_context: false,
         }
     }
 
@@ -46,10 +61,15 @@ impl Place {
     fn path_of(&self, key: &str) -> String {
         match (self.path.as_str(), key) {
             (path, "") => path.to_owned(),
-            ("", key) => quoted(key),
-            (path, key) => format!("{path}.{}", quoted(key)),
+            ("", key) => quoted(short(key)),
+            (path, key) => format!("{path}.{}", quoted(short(key))),
         }
     }
+}
+
+/// The start of a key or text, which can be as long as the file. Each error has a copy of its table's path.
+fn short(text: &str) -> &str {
+    &text[..text.floor_char_boundary(300)]
 }
 
 /// A key as TOML needs it. JSON's strings are valid in TOML.
@@ -75,7 +95,6 @@ pub(super) fn located(file: &[u8], mut errors: Vec<Error>) -> Vec<pb::FileError>
             .filter(|byte| **byte == b'\n')
             .count() as u32;
         counted = end;
-        // An unknown key can be as long as the file.
         let short = |text: &str| key::hide(&text[..text.floor_char_boundary(1_000)]);
         pb::FileError {
             line,
@@ -87,25 +106,41 @@ pub(super) fn located(file: &[u8], mut errors: Vec<Error>) -> Vec<pb::FileError>
 }
 
 /// Parses a file, and reads its top-level table.
-pub(super) fn parse<T>(
-    file: &[u8],
-    read: impl FnOnce(&mut Table<'_>) -> T,
-) -> Result<T, Vec<Error>> {
-    let syntax = |offset, text: &str| {
-        vec![Error {
-            offset,
-            key: String::new(),
-            text: text.to_owned(),
-        }]
-    };
+pub(super) fn parse<T>(file: &[u8], read: impl Fn(&mut Table<'_>) -> T) -> Result<T, Vec<Error>> {
     let text = std::str::from_utf8(file).map_err(|error| {
-        syntax(
+        Error::syntax(
             error.valid_up_to(),
             "this is not UTF-8: save the file in that encoding",
         )
     })?;
-    let root = DeTable::parse(text)
-        .map_err(|error| syntax(error.span().map_or(0, |span| span.start), error.message()))?;
+    let check = |piece: Piece| {
+        let mut errors = parse_whole(&piece.text, &read).err().unwrap_or_default();
+        errors.retain(|error| !error.needs_context);
+        for error in &mut errors {
+            error.offset = piece.offset_in_file(error.offset);
+        }
+        if errors.is_empty() {
+            Ok(())
+        } else {
+            Err(errors)
+        }
+    };
+    if text.len() > pieces::PIECE {
+        let unsplittable = |offset| {
+            Error::syntax(
+                offset,
+                "this entry is too long or too deeply nested: check that this is a catalog file",
+            )
+        };
+        pieces::check_each(text, check, unsplittable)?;
+    }
+    parse_whole(text, &read)
+}
+
+fn parse_whole<T>(text: &str, read: impl FnOnce(&mut Table<'_>) -> T) -> Result<T, Vec<Error>> {
+    let root = DeTable::parse(text).map_err(|error| {
+        Error::syntax(error.span().map_or(0, |span| span.start), error.message())
+    })?;
     let mut errors = Vec::new();
     let value = Table::visit(root.get_ref(), Place::default(), &mut errors, read);
     if errors.is_empty() {
@@ -157,6 +192,7 @@ impl<'a> Table<'a> {
                 offset: key.span().start,
                 key: table.place.path_of(name),
                 text,
+                needs_context: false,
             });
         }
         value
@@ -172,8 +208,17 @@ impl<'a> Table<'a> {
         Some(value)
     }
 
-    /// Records an error about one of its keys.
+    /// Records that a key is missing, or conflicts with others.
     pub(super) fn fail(&mut self, key: &str, text: impl Into<String>) {
+        let error = self.place.error(key, text);
+        self.errors.push(Error {
+            needs_context: true,
+            ..error
+        });
+    }
+
+    /// Records that a key has a value of the wrong type or range.
+    fn reject(&mut self, key: &str, text: String) {
         self.errors.push(self.place.error(key, text));
     }
 
@@ -186,7 +231,7 @@ impl<'a> Table<'a> {
     ) -> Option<T> {
         let value = read(self.entry(key)?.get_ref());
         if value.is_none() {
-            self.fail(key, format!("must be {expected}"));
+            self.reject(key, format!("must be {expected}"));
         }
         value
     }
@@ -239,7 +284,7 @@ impl<'a> Table<'a> {
             None => return Vec::new(),
             Some(DeValue::Table(entries)) => entries,
             Some(_) => {
-                self.fail(
+                self.reject(
                     key,
                     format!("must have a table for each name, as in [{path}.NAME]"),
                 );
@@ -249,7 +294,7 @@ impl<'a> Table<'a> {
         let mut entries: Vec<_> = entries.iter().collect();
         entries.sort_by_key(|(name, _)| name.span().start);
         let each = entries.into_iter().filter_map(|(name, value)| {
-            let path = format!("{path}.{}", quoted(name.get_ref()));
+            let path = format!("{path}.{}", quoted(short(name.get_ref())));
             self.nested(value, path, name.span().start, |table| {
                 read(name.get_ref(), table)
             })
@@ -268,7 +313,7 @@ impl<'a> Table<'a> {
             None => return Vec::new(),
             Some(DeValue::Array(items)) => items,
             Some(_) => {
-                self.fail(key, format!("must be a list of tables, as in [[{path}]]"));
+                self.reject(key, format!("must be a list of tables, as in [[{path}]]"));
                 return Vec::new();
             }
         };

@@ -378,3 +378,33 @@ fn an_alias_moves_between_functions() {
     assert_eq!(apply(&mut catalog, &text(["'model'", ""]), false).len(), 2);
     assert!(try_plan(&catalog, &text(["'model'", "'model'"]), false).is_err());
 }
+
+#[test]
+fn o_apl_1_large_file_is_valid_in_every_layout_and_its_errors_keep_their_lines() {
+    let hashes = || (0..8_000).map(|number| format!("sha256 = '{number:064x}'"));
+    let tables: String = hashes()
+        .map(|hash| format!("[[tenants.a.keys]] # a, [b\nsubject = 'x'\nmay_mint = true\n{hash}\n"))
+        .collect();
+    let items: Vec<String> = hashes()
+        .map(|hash| format!("{{ functions = ['f', 'g'], subject = 'x', {hash} }}"))
+        .collect();
+    let array = format!(
+        "\u{feff}[tenants.a]\r\nkeys = [\r\n{},\r\n]",
+        items.join(", # c\r\n")
+    );
+    let inline = format!("tenants = {{ a = {{ keys = [{}] }} }}", items.join(","));
+    for file in [&tables, &array, &inline] {
+        assert!(file.len() > 2 * super::pieces::PIECE);
+        let read = super::file::File::read(file.as_bytes()).unwrap();
+        assert_eq!(read.tenants[0].keys.len(), 8_000);
+    }
+    let wrong = tables + "colour = 1\n";
+    let errors = super::table::located(
+        wrong.as_bytes(),
+        super::file::File::read(wrong.as_bytes()).err().unwrap(),
+    );
+    assert_eq!(
+        (errors.len(), errors[0].line, &*errors[0].key),
+        (1, 32_001, "tenants.a.keys.colour")
+    );
+}

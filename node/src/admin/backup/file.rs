@@ -22,6 +22,13 @@ const FORMAT: u32 = 2;
 /// The first field. Its value is the format, and no other file has it.
 const MARK: &str = "\"pontoon_catalog_export\":";
 
+/// The number of bytes at the start of a file that contain [`MARK`].
+const START: usize = 1 << 10;
+
+/// The maximum length of a string, in bytes; the longest is a JWK Set. serde copies an unexpected string into its error, in up to
+/// six times its size.
+const STRING_MAX: usize = 1 << 20;
+
 /// The last field: the SHA-256 of all lines before its own, as `head -n -2 FILE | sha256sum` gives it.
 const CHECKSUM: &str = "\"checksum\":";
 
@@ -345,10 +352,26 @@ impl Export {
         }
     }
 
+    /// Rejects a file of another kind by its first bytes, before the rest is received.
+    pub(super) fn check_start(file: &[u8]) -> Result<(), Unusable> {
+        match file.get(..START) {
+            Some(start) if !String::from_utf8_lossy(start).contains(MARK) => Err(Unusable::Foreign),
+            _ => Ok(()),
+        }
+    }
+
     /// Reads a file, and checks that it is whole and unchanged.
     pub(super) fn read(file: &[u8]) -> Result<Export, Unusable> {
-        // A cut may go through a character.
-        let text = String::from_utf8_lossy(file);
+        let text = match str::from_utf8(file) {
+            Ok(text) => text,
+            // A cut may go through a character.
+            Err(error) => match file.utf8_chunks().next().map_or("", |chunk| chunk.valid()) {
+                text if error.error_len().is_some() && text.contains(MARK) => {
+                    return Err(Unusable::Edited);
+                }
+                text => text,
+            },
+        };
         let (_, rest) = text.split_once(MARK).ok_or(Unusable::Foreign)?;
         let (format, _) = rest.split_once(',').ok_or(Unusable::Cut)?;
         match format.trim().parse() {
@@ -363,8 +386,23 @@ impl Export {
         if last.trim_end() != end(lines.trim_end_matches(' ')).trim_end() {
             return Err(Unusable::Edited);
         }
-        serde_json::from_str(&text).map_err(Unusable::Malformed)
+        if has_long_string(text) {
+            return Err(Unusable::Foreign);
+        }
+        serde_json::from_str(text).map_err(Unusable::Malformed)
     }
+}
+
+/// Whether JSON has a string over [`STRING_MAX`].
+fn has_long_string(json: &str) -> bool {
+    let (mut start, mut is_escaped) = (None, false);
+    json.bytes().enumerate().any(|(at, byte)| {
+        if byte == b'"' && !is_escaped {
+            start = start.xor(Some(at));
+        }
+        is_escaped = byte == b'\\' && !is_escaped;
+        start.is_some_and(|start| at - start > STRING_MAX)
+    })
 }
 
 /// A list, with a line for each record.

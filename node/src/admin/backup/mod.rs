@@ -15,7 +15,7 @@ use super::{Context, GROUP_WAIT};
 use file::Export;
 use futures::StreamExt as _;
 use plan::Plan;
-use pontoon_ctl::aside;
+use pontoon_ctl::{EXPORT_MAX, aside};
 use pontoon_net::clock;
 use pontoon_net::text::hex;
 use pontoon_proto::admin as pb;
@@ -27,9 +27,6 @@ use std::io;
 use std::path::Path;
 
 use tonic::{Response, Status, Streaming};
-
-/// The largest file that is taken, in bytes: a key takes 300, so about 800,000 keys.
-const FILE_MAX: usize = 256 << 20;
 
 /// Number of conflicts in an answer: whoever has more must look at something else than single records.
 const CONFLICTS_MAX: usize = 1_000;
@@ -81,10 +78,12 @@ impl Context {
         let (mut file, regions) = (first.file, first.regions);
         while let Some(part) = parts.message().await? {
             file.extend(part.file);
-            if file.len() > FILE_MAX {
+            Export::check_start(&file)
+                .map_err(|error| Status::invalid_argument(error.to_string()))?;
+            if file.len() > EXPORT_MAX {
                 return Err(Status::invalid_argument(format!(
                     "the file exceeds {} MiB: check that it is an export",
-                    FILE_MAX >> 20
+                    EXPORT_MAX >> 20
                 )));
             }
         }

@@ -498,7 +498,7 @@ impl World {
             function_domain: None,
             link_base: None,
             bootstrap: None,
-            buffers: Arc::default(),
+            buffers: crate::call::BufferBudget::new(crate::call::BUFFER_BYTES),
             forwards_address: false,
         });
         let listener = pontoon_net::socket::listen("test", "127.0.0.1:0")
