@@ -97,6 +97,9 @@ pub(super) async fn apply(options: Apply) -> CommandResult {
             ));
         }
     }
+    for pb::Warning { what, cure } in &reply.warnings {
+        note(&printable(&format!("warning: {what}: {cure}")));
+    }
     if reply.unlisted > 0 {
         note(&format!(
             "{} record(s) of these tenants are not in the file; --prune --dry-run lists them",

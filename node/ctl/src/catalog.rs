@@ -216,7 +216,8 @@ pub enum KeyVerb {
     },
     /// Lists all keys, without their secrets.
     List(ListArgs),
-    /// Revokes a key: new calls with it are rejected, and its workers drain. Calls in flight and workers' sessions continue.
+    /// Revokes a key: new calls with it are rejected, and its workers drain. Calls in flight and workers' sessions continue;
+    /// `pontoon session end --key` ends a client key's.
     Revoke {
         /// Id of the key, not its secret.
         id: String,

@@ -1,10 +1,11 @@
-//! Returns a tenant or function by name, and creates it if it does not exist.
+//! Returns a tenant or function by id or name, and creates it if it does not exist.
 //!
 //! The id of a new one is derived from its name. The catalog treats a repeated creation with the same id and name as a
 //! retry, so concurrent commands get the same record, also from released nodes.
 
 use super::client::Client;
 use super::exit::{Code, Failure};
+use super::names::is_same_id;
 use super::nouns::ApiArgs;
 use super::pages;
 use super::reply::into_reply;
@@ -33,8 +34,9 @@ pub(super) async fn tenant(
             api,
             pages::tenants(client, pb::ListTenantsRequest::default()).await,
         )?;
-        if let Some(tenant) = all.into_iter().find(|tenant| tenant.name == name) {
-            return Ok(tenant);
+        let by_id = all.iter().find(|tenant| is_same_id(&tenant.id, name));
+        if let Some(tenant) = by_id.or_else(|| all.iter().find(|tenant| tenant.name == name)) {
+            return Ok(tenant.clone());
         }
         let request = pb::CreateTenantRequest {
             name: name.to_owned(),
@@ -84,7 +86,7 @@ pub(super) async fn function(
     Err(no_free_id("function"))
 }
 
-/// The tenant's own functions with this name.
+/// The tenant's own functions with this name or id.
 pub(super) async fn functions_named(
     api: &ApiArgs,
     client: &mut Client,
@@ -97,7 +99,8 @@ pub(super) async fn functions_named(
     };
     let mut functions = into_reply(api, pages::functions(client, request).await)?;
     functions.retain(|function| {
-        function.name == name && function.tenant_id.eq_ignore_ascii_case(tenant_id)
+        (function.name == name || is_same_id(&function.id, name))
+            && function.tenant_id.eq_ignore_ascii_case(tenant_id)
     });
     Ok(functions)
 }

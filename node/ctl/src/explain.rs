@@ -35,6 +35,8 @@ fn text(output: Output, told: &pb::Explanation) -> String {
         "function": told.function,
         "version_id": told.version_id,
         "tenant": told.tenant,
+        "subject": told.subject,
+        "key_id": told.key_id,
     });
     let known =
         |field: &&str| !matches!(place[*field].as_str(), Some("")) && !place[*field].is_null();
@@ -47,6 +49,8 @@ fn text(output: Output, told: &pb::Explanation) -> String {
         "function",
         "version_id",
         "tenant",
+        "subject",
+        "key_id",
     ];
     let fields: Vec<&str> = fields.into_iter().filter(known).collect();
     if !fields.is_empty() {

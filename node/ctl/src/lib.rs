@@ -38,6 +38,7 @@ mod policy;
 mod publish;
 mod reply;
 mod routes;
+mod sessions;
 mod table;
 mod target;
 mod trust;

@@ -6,7 +6,7 @@ use super::nouns::ApiArgs;
 use super::pages;
 use super::reply::{into_reply, not_found};
 use pontoon_proto::admin as pb;
-use pontoon_proto::id::FunctionId;
+use uuid::Uuid;
 
 /// The id of a tenant, from its id or name. An empty text stays empty.
 pub(super) async fn tenant(
@@ -14,15 +14,18 @@ pub(super) async fn tenant(
     client: &mut Client,
     text: String,
 ) -> Result<String, Failure> {
-    if is_id(&text) {
+    if text.is_empty() {
         return Ok(text);
     }
-    let reply = into_reply(
+    let all = into_reply(
         api,
         pages::tenants(client, pb::ListTenantsRequest::default()).await,
     )?;
-    let all = reply.into_iter().map(|one| (one.name, one.id));
-    the_one("tenant", &text, all.collect())
+    the_one(
+        "tenant",
+        &text,
+        all.into_iter().map(|one| (one.name, one.id)).collect(),
+    )
 }
 
 /// The id of a function, from its id or its name, where only one has it. An empty text stays empty.
@@ -31,25 +34,49 @@ pub(super) async fn function(
     client: &mut Client,
     text: String,
 ) -> Result<String, Failure> {
-    if is_id(&text) {
+    function_of(api, client, "", text).await
+}
+
+/// As [`function`], but the functions of the tenant with this id come first.
+pub(super) async fn function_of(
+    api: &ApiArgs,
+    client: &mut Client,
+    tenant_id: &str,
+    text: String,
+) -> Result<String, Failure> {
+    if text.is_empty() {
         return Ok(text);
     }
-    let request = pb::ListFunctionsRequest::default();
-    let reply = into_reply(api, pages::functions(client, request).await)?;
-    let all = reply.into_iter().map(|one| (one.name, one.id));
-    the_one("function", &text, all.collect())
+    let mut all = into_reply(
+        api,
+        pages::functions(client, pb::ListFunctionsRequest::default()).await,
+    )?;
+    let is_own = |one: &pb::Function| one.tenant_id == tenant_id;
+    if all.iter().any(|one| is_own(one) && one.name == text) {
+        all.retain(|one| is_own(one) || is_same_id(&one.id, &text));
+    }
+    the_one(
+        "function",
+        &text,
+        all.into_iter().map(|one| (one.name, one.id)).collect(),
+    )
 }
 
-fn is_id(text: &str) -> bool {
-    text.is_empty() || text.parse::<FunctionId>().is_ok()
+/// Whether a text is this id, in any form of a UUID.
+pub(super) fn is_same_id(id: &str, text: &str) -> bool {
+    Uuid::try_parse(text).is_ok_and(|text| Uuid::try_parse(id) == Ok(text))
 }
 
-/// The id of the only one with this name.
+/// The id of the one with this id, or else of the only one with this name. The node reports an unknown id.
 fn the_one(what: &str, name: &str, all: Vec<(String, String)>) -> Result<String, Failure> {
+    if let Some((_, id)) = all.iter().find(|(_, id)| is_same_id(id, name)) {
+        return Ok(id.clone());
+    }
     let with_name = all.iter().filter(|(other, _)| other == name);
     let ids: Vec<&str> = with_name.map(|(_, id)| id.as_str()).collect();
     match ids[..] {
         [only] => Ok(only.to_owned()),
+        [] if Uuid::try_parse(name).is_ok() => Ok(name.to_owned()),
         [] => Err(not_found(
             what,
             name,

@@ -447,7 +447,7 @@ pub enum WorkerVerb {
     },
     /// Closes a worker's tunnels and ends its sessions. Revoke its key first, or its sidecar attaches again.
     Evict {
-        /// Id of the worker, as `worker list` shows it.
+        /// Id or name of the worker, as `worker list` shows it.
         id: String,
         /// Show the worker, but don't evict it.
         #[arg(long)]
@@ -458,10 +458,10 @@ pub enum WorkerVerb {
     /// Lists recently closed tunnels and control streams of sidecars, from all nodes, newest first.
     Closes {
         /// Show only this worker.
-        #[arg(long, value_name = "UUID")]
+        #[arg(long, value_name = "NAME|UUID")]
         worker: Option<String>,
         /// Show only tunnels of this session.
-        #[arg(long, value_name = "UUID")]
+        #[arg(long, value_name = "NAME|UUID")]
         session: Option<String>,
         /// Maximum number of entries; each node keeps its last 1,000 in memory.
         #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=1_000))]
@@ -489,7 +489,7 @@ pub enum SessionVerb {
     },
     /// Shows one session, read from its home region's group.
     Show {
-        /// The session's request id.
+        /// The session's request id or name.
         id: String,
         #[command(flatten)]
         api: ApiArgs,
@@ -504,16 +504,34 @@ pub enum SessionVerb {
         #[command(flatten)]
         api: ApiArgs,
     },
-    /// Ends a session, and waits until its sidecar has closed the tunnels.
-    End {
-        /// The session's request id.
-        id: String,
-        /// Show the session, but don't end it.
-        #[arg(long)]
-        dry_run: bool,
-        #[command(flatten)]
-        api: ApiArgs,
-    },
+    /// Ends a session, a stateless call, or all sessions and calls of a key or user, and waits until the sidecars have closed the
+    /// tunnels. New calls are still accepted: revoke the credential first.
+    ///
+    /// Example: pontoon session end --tenant acme --subject ada
+    End(EndSessions),
+}
+
+/// The arguments of `pontoon session end`.
+#[derive(Args, Clone, Debug)]
+#[command(group = clap::ArgGroup::new("which").required(true))]
+pub struct EndSessions {
+    /// The request id or name of a session, or the request id of a stateless call.
+    #[arg(group = "which")]
+    pub id: Option<String>,
+    /// End everything of this key, and of the session tokens that it has minted.
+    #[arg(long, group = "which", value_name = "UUID")]
+    pub key: Option<String>,
+    /// End everything of this subject, with any key or token.
+    #[arg(long, group = "which", value_name = "NAME", requires = "tenant")]
+    pub subject: Option<String>,
+    /// Tenant of --subject.
+    #[arg(long, value_name = "NAME|UUID", conflicts_with_all = ["id", "key"])]
+    pub tenant: Option<String>,
+    /// Show the sessions and calls, but don't end them.
+    #[arg(long)]
+    pub dry_run: bool,
+    #[command(flatten)]
+    pub api: ApiArgs,
 }
 
 impl Noun {

@@ -89,9 +89,10 @@ async fn restrictions(
         function_ids: Vec::new(),
     };
     for name in &rules.function {
+        let tenant = names::tenant(api, client, rules.of.name.clone()).await?;
         restrictions
             .function_ids
-            .push(names::function(api, client, name.clone()).await?);
+            .push(names::function_of(api, client, &tenant, name.clone()).await?);
     }
     Ok(Some(restrictions).filter(|restrictions| *restrictions != pb::TrustRestrictions::default()))
 }

@@ -3,8 +3,8 @@
 use super::client;
 use super::exit::Failure;
 use super::nouns::{
-    ApiArgs, FunctionVerb, GroupVerb, KeyKind, KeyVerb, ListArgs, Noun, Output, SessionVerb,
-    TenantVerb, VersionState, VersionVerb,
+    ApiArgs, FunctionVerb, GroupVerb, KeyKind, KeyVerb, ListArgs, Noun, Output, TenantVerb,
+    VersionState, VersionVerb,
 };
 use super::pages;
 use super::reply::{
@@ -12,7 +12,7 @@ use super::reply::{
 };
 use super::table::{json, list, show};
 use super::{
-    context, debug, ensure, entities, explain, format, limits, members, names, routes, trust,
+    context, debug, ensure, entities, format, limits, members, names, routes, sessions, trust,
     unchanged, watch, workers,
 };
 use pontoon_net::{clock, random, text};
@@ -33,18 +33,6 @@ const GROUP: &[&str] = &[
     "term",
     "committed",
     "applied",
-];
-const SESSION: &[&str] = &[
-    "request_id",
-    "region",
-    "state",
-    "worker_id",
-    "slot",
-    "entered_at",
-    "window_ms",
-    "tenant_id",
-    "function_id",
-    "name",
 ];
 /// The columns of a list that fits a terminal.
 const KEY_SHORT: &[&str] = &[
@@ -94,7 +82,7 @@ async fn once(noun: Noun) -> CommandResult {
         Noun::Audit(verb) => members::audit(verb).await,
         Noun::Group(verb) => group(verb).await,
         Noun::Worker(verb) => workers::run(verb).await,
-        Noun::Session(verb) => session(verb).await,
+        Noun::Session(verb) => sessions::run(verb).await,
         Noun::Tenant(verb) => tenant(verb).await,
         Noun::Key(verb) => key(verb).await,
         Noun::Function(verb) => function(verb).await,
@@ -148,58 +136,6 @@ async fn groups(api: &ApiArgs, with_hash: bool) -> Result<Vec<pb::Group>, Failur
     let mut client = client::connect(api).await?;
     let request = pb::ListGroupsRequest { with_hash };
     Ok(into_reply(api, client.list_groups(request).await)?.groups)
-}
-
-async fn session(verb: SessionVerb) -> CommandResult {
-    match verb {
-        SessionVerb::List {
-            region,
-            name,
-            limit,
-            list: args,
-        } => {
-            let api = args.api;
-            let request = pb::ListSessionsRequest {
-                region: region.unwrap_or_default(),
-                name: name.unwrap_or_default(),
-                limit,
-                ..Default::default()
-            };
-            let mut client = client::connect(&api).await?;
-            let name = request.name.clone();
-            let mut reply = into_reply(&api, pages::sessions(&mut client, request).await)?;
-            // Nodes up to 0.2.0 ignore the name.
-            reply
-                .sessions
-                .retain(|session| name.is_empty() || session.name == name);
-            if reply.truncated {
-                note(&format!(
-                    "there are more sessions than --limit {limit}: the list is incomplete"
-                ));
-            }
-            Ok(list(api.output, &reply.sessions, SESSION))
-        }
-        SessionVerb::Show { id, api } => {
-            let request = pb::GetSessionRequest { request_id: id };
-            let mut client = client::connect(&api).await?;
-            let session = into_reply(&api, client.get_session(request).await)?;
-            Ok(show(api.output, &session, SESSION))
-        }
-        SessionVerb::Explain { id, api } => explain::run(id, &api).await,
-        SessionVerb::End { id, dry_run, api } => {
-            let request = pb::EndSessionRequest {
-                request_id: id,
-                dry_run,
-            };
-            let mut client = client::connect(&api).await?;
-            let reply = into_reply(&api, client.end_session(request).await)?;
-            note_dry_run(dry_run, "end this session");
-            Ok(match (api.output, &reply.session) {
-                (Output::Table | Output::Wide, Some(session)) => show(api.output, session, SESSION),
-                _ => json(&reply),
-            })
-        }
-    }
 }
 
 async fn tenant(verb: TenantVerb) -> CommandResult {
@@ -272,7 +208,7 @@ async fn key(verb: KeyVerb) -> CommandResult {
             let tenant = names::tenant(&api, &mut client, tenant.unwrap_or_default()).await?;
             let mut function_ids = Vec::with_capacity(function.len());
             for name in function {
-                function_ids.push(names::function(&api, &mut client, name).await?);
+                function_ids.push(names::function_of(&api, &mut client, &tenant, name).await?);
             }
             let request = pb::CreateKeyRequest {
                 kind: kind.into(),
@@ -328,6 +264,12 @@ async fn key(verb: KeyVerb) -> CommandResult {
             let key = into_reply(&api, client.revoke_key(request).await)?;
             unchanged.inspect(|text| note(text));
             note_dry_run(dry_run, "revoke this key");
+            if key.kind == "client" && !dry_run {
+                note(&format!(
+                    "its sessions and calls in flight continue: end them with `pontoon session end --key {}`",
+                    key.id
+                ));
+            }
             Ok(show(api.output, &key, KEY))
         }
     }

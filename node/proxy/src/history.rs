@@ -10,7 +10,7 @@ use pontoon_net::clock;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::{RequestId, TenantId, VersionId, WorkerId};
 use pontoon_proto::peer as pb;
-use pontoon_raft::directory::command::{Binding, EndReason, Name};
+use pontoon_raft::directory::command::{Account, Binding, EndReason, Name};
 use std::collections::VecDeque;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -88,6 +88,7 @@ pub(crate) struct End {
     pub(crate) worker: Option<Arc<str>>,
     pub(crate) lasted: Duration,
     pub(crate) name: Option<Arc<Name>>,
+    pub(crate) account: Option<Arc<Account>>,
 }
 
 /// A rejected call that named a session or belonged to one.
@@ -329,7 +330,21 @@ impl End {
     fn to_proto(&self, ago_ms: u64) -> pb::Ended {
         let binding = self.binding;
         let worker = binding.map(|binding| binding.worker.to_bytes().to_vec());
+        let account = self.account.as_deref();
+        let key = account.and_then(|account| account.credential.key);
         pb::Ended {
+            tenant: account
+                .map(|account| account.tenant.to_bytes().to_vec())
+                .unwrap_or_default()
+                .into(),
+            subject: account
+                .and_then(|account| account.credential.subject.as_deref())
+                .unwrap_or_default()
+                .to_owned(),
+            key: key
+                .map(|key| key.to_bytes().to_vec())
+                .unwrap_or_default()
+                .into(),
             reason: end_label(self.reason).to_owned(),
             name: self
                 .name
@@ -494,6 +509,7 @@ mod tests {
                 worker: Some("gpu-7".into()),
                 lasted: Duration::from_secs(7),
                 name: None,
+                account: None,
             });
             history.refused(id, client, Fault::SessionNotFound);
         }

@@ -2,7 +2,7 @@
 
 use super::read::parse_or_none;
 use super::{Context, view};
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use pontoon_proto::admin as pb;
 use pontoon_proto::id::{NodeId, RequestId, WorkerId};
 use pontoon_proto::peer::{Closed, ClosesReply, ClosesRequest};
@@ -21,8 +21,17 @@ impl Context {
         &self,
         request: &pb::ListClosesRequest,
     ) -> Result<pb::ListClosesReply, Status> {
-        let worker: Option<WorkerId> = parse_or_none("worker_id", &request.worker_id)?;
-        let session: Option<RequestId> = parse_or_none("request_id", &request.request_id)?;
+        // A worker that is lost has no name any more, but still has records.
+        let worker: Option<WorkerId> =
+            parse_or_none("worker_id", &request.worker_id).or_else(|not_id| {
+                self.worker_named(&request.worker_id)
+                    .map(|(_, id)| Some(id))
+                    .map_err(|_| not_id)
+            })?;
+        let session: Option<RequestId> = match request.request_id.as_str() {
+            "" => None,
+            text => Some(self.session_named(text).await?),
+        };
         let limit = match request.limit {
             0 => LISTED,
             asked => asked.min(LISTED_MAX),
@@ -47,16 +56,24 @@ impl Context {
         &self,
         question: &ClosesRequest,
     ) -> Vec<(NodeId, Option<ClosesReply>)> {
-        let own = self.peers.at().node;
-        let mut answers = vec![(own, Some((self.closes)(question)))];
+        let at = |node| self.peers.closes(node, question.clone(), ANSWER_WITHIN);
+        self.with_other_nodes((self.closes)(question), at).await
+    }
+
+    /// This node's reply, and that of each other node to `request`; `None` from one that does not respond.
+    pub(super) async fn with_other_nodes<T, E>(
+        &self,
+        own: T,
+        request: impl Fn(NodeId) -> BoxFuture<'static, Result<T, E>>,
+    ) -> Vec<(NodeId, Option<T>)> {
         let mut nodes = self.peers.known();
         nodes.retain(|node| !view::is_removed(&self.catalog(), *node));
-        let others = nodes.into_iter().map(|node| {
-            let asked = self.peers.closes(node, question.clone(), ANSWER_WITHIN);
-            async move { (node, asked.await.ok()) }
-        });
-        answers.extend(join_all(others).await);
-        answers
+        let others = join_all(nodes.iter().map(|node| request(*node))).await;
+        let others = nodes.into_iter().zip(others.into_iter().map(Result::ok));
+        [(self.peers.at().node, Some(own))]
+            .into_iter()
+            .chain(others)
+            .collect()
     }
 
     fn merge_closes(
@@ -83,7 +100,6 @@ impl Context {
 }
 
 fn close(node: &str, closed: Closed) -> pb::Close {
-    let id = |bytes: &[u8]| uuid::Uuid::from_slice(bytes).map(|id| id.to_string());
     let what = match closed.request_id.is_empty() {
         true => "sidecar",
         false => "tunnel",
@@ -93,8 +109,8 @@ fn close(node: &str, closed: Closed) -> pb::Close {
         node: node.into(),
         ago_ms: closed.ago_ms,
         lasted_ms: closed.lasted_ms,
-        worker_id: id(&closed.worker).unwrap_or_default(),
-        request_id: id(&closed.request_id).unwrap_or_default(),
+        worker_id: view::id_text(&closed.worker),
+        request_id: view::id_text(&closed.request_id),
         reason: closed.reason,
         code: closed.code,
         text: closed.text,

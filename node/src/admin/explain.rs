@@ -1,12 +1,13 @@
 //! What became of a session, from all nodes and its home group (contract O-WHY-1).
 
-use super::read::{parse, region_name};
+use super::read::region_name;
 use super::{Context, GROUP_WAIT, view, words};
 use pontoon_net::clock;
 use pontoon_proto::admin as pb;
-use pontoon_proto::id::{RequestId, TenantId, VersionId, WorkerId};
+use pontoon_proto::id::{KeyId, RequestId, TenantId, VersionId, WorkerId};
 use pontoon_proto::peer::{Closed, ClosesReply, ClosesRequest, Ended, Refused, Visit};
 use pontoon_raft::catalog::Catalog;
+use pontoon_raft::directory::command::Credential;
 use tonic::Status;
 
 /// The most happenings of each kind that one node tells.
@@ -24,10 +25,7 @@ enum Home {
 
 impl Context {
     pub(crate) async fn explain_session(&self, text: &str) -> Result<pb::Explanation, Status> {
-        let id: RequestId = match text.is_empty() || text.parse::<RequestId>().is_ok() {
-            true => parse("request_id", text)?,
-            false => self.session_by_name(text).await?,
-        };
+        let id = self.session_named(text).await?;
         let question = ClosesRequest {
             request_id: id.to_bytes().to_vec().into(),
             limit: TOLD_MAX,
@@ -119,11 +117,23 @@ impl Known {
             told.worker.clone_from(&ended.worker_name);
             told.reason.clone_from(&ended.reason);
             told.name.clone_from(&ended.name);
+            set_tenant(&mut told, catalog, TenantId::from_slice(&ended.tenant));
+            let credential = Credential {
+                key: KeyId::from_slice(&ended.key),
+                subject: Some(&*ended.subject)
+                    .filter(|subject| !subject.is_empty())
+                    .map(Into::into),
+            };
+            (told.subject, told.key_id) = (
+                view::subject(catalog, &credential).to_owned(),
+                view::id_text(&ended.key),
+            );
         }
         let (state, summary) = match (&home, &self.ended) {
             (Home::Lives(session), _) => {
                 set_tenant(&mut told, catalog, session.tenant_id.parse().ok());
                 told.name.clone_from(&session.name);
+                (told.subject, told.key_id) = (session.subject.clone(), session.key_id.clone());
                 set_version(&mut told, catalog, session.version_id.parse().ok());
                 if let Ok(worker) = session.worker_id.parse::<WorkerId>() {
                     set_worker(&mut told, &worker.to_bytes(), session.slot);

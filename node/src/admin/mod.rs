@@ -15,6 +15,7 @@ mod backup;
 mod closes;
 mod debug;
 mod drain;
+mod end;
 mod entities;
 mod explain;
 mod functions;
@@ -55,7 +56,7 @@ use pontoon_proto::admin::admin_server::AdminServer;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::RequestId;
 use pontoon_proxy::call::KeyUses;
-use pontoon_proxy::peer::{ClosesHandler, DiagnoseHandler, Peers};
+use pontoon_proxy::peer::{ClosesHandler, DiagnoseHandler, EndCallsHandler, Peers};
 use pontoon_raft::cluster::Cluster;
 use service::Service;
 use std::sync::Arc;
@@ -94,6 +95,8 @@ pub struct Context {
     pub peers: Peers,
     /// How sessions are ended.
     pub end: EndSession,
+    /// Ends calls at this node.
+    pub end_calls: EndCallsHandler,
     /// The keys that were used here lately.
     pub key_uses: Arc<KeyUses>,
     /// The tunnels and control streams that closed here lately.

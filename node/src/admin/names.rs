@@ -12,8 +12,11 @@ use tonic::Status;
 const LISTED_MAX: u32 = 10;
 
 impl Context {
-    /// The live session with this name, or else the last one that has ended.
-    pub(super) async fn session_by_name(&self, name: &str) -> Result<RequestId, Status> {
+    /// The session with this id, or the live one with this name, or else the last one with this name that has ended.
+    pub(super) async fn session_named(&self, name: &str) -> Result<RequestId, Status> {
+        if name.is_empty() || name.parse::<RequestId>().is_ok() {
+            return super::read::parse("request_id", name);
+        }
         let request = pb::ListSessionsRequest {
             name: name.to_owned(),
             limit: LISTED_MAX,

@@ -4,7 +4,7 @@ use super::{Context, GROUP_WAIT, drain, view};
 use pontoon_net::text::hex;
 use pontoon_proto::admin as pb;
 use pontoon_proto::cluster::shown;
-use pontoon_proto::id::{GroupId, RegionId, RequestId};
+use pontoon_proto::id::{GroupId, RegionId};
 
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::{Node, Region};
@@ -129,7 +129,7 @@ impl Context {
 
     /// One session by its id, certain: a linearizable read at its home group.
     pub(super) async fn get_session(&self, text: &str) -> Result<pb::Session, Status> {
-        let id: RequestId = parse("request_id", text)?;
+        let id = self.session_named(text).await?;
         let home = id.region().ok_or_else(|| {
             Status::not_found("this is not a Pontoon request id: it names no region")
         })?;

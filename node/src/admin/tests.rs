@@ -52,6 +52,7 @@ impl World {
             cluster: cluster.clone(),
             peers,
             end: Arc::new(move |id| end(ending.clone(), id).boxed()),
+            end_calls: Arc::new(|_| Default::default()),
             key_uses: Arc::default(),
             closes: Arc::new(closed),
             diagnose: Arc::new(Vec::new),
@@ -380,6 +381,7 @@ async fn a_viewer_reads_an_operator_ends_and_only_an_admin_creates() {
     let dry = pb::EndSessionRequest {
         request_id: id.to_string(),
         dry_run: true,
+        ..Default::default()
     };
     for (rank, client) in clients.iter_mut().enumerate() {
         client.list_nodes(pb::ListNodesRequest {}).await.unwrap();
@@ -501,6 +503,7 @@ async fn a_session_is_listed_shown_and_ended() {
         let request = pb::EndSessionRequest {
             request_id: id.to_string(),
             dry_run,
+            ..Default::default()
         };
         let reply = root.end_session(request).await.unwrap().into_inner();
         assert_eq!(reply.ended, !dry_run);
@@ -510,6 +513,7 @@ async fn a_session_is_listed_shown_and_ended() {
     let again = pb::EndSessionRequest {
         request_id: id.to_string(),
         dry_run: false,
+        ..Default::default()
     };
     let gone = root.end_session(again).await.unwrap_err();
     assert_eq!(gone.code(), Code::NotFound);

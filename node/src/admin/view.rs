@@ -7,7 +7,7 @@ use pontoon_raft::catalog::command::{
     Api, Function, Interface, Key, KeyKind, Limit, Limited, Pin, Region, Spill, Standing, Tenant,
     Version, VersionState,
 };
-use pontoon_raft::directory::command::{DrainReason, EndReason};
+use pontoon_raft::directory::command::{Credential, DrainReason, EndReason};
 use pontoon_raft::directory::{Directory, Session, State, Worker};
 use pontoon_raft::member::{Pace, Survive};
 
@@ -287,7 +287,14 @@ pub(super) fn session(
         _ if directory.hold(session).is_some() => "held",
         _ => "bound",
     };
+    let credential = directory.credential(session.id);
     pb::Session {
+        subject: credential
+            .map_or("", |credential| subject(catalog, credential))
+            .to_owned(),
+        key_id: credential
+            .and_then(|credential| credential.key)
+            .map_or_else(String::new, |key| key.to_string()),
         request_id: session.id.to_string(),
         region: region.into(),
         tenant_id: session.tenant.to_string(),
@@ -307,6 +314,21 @@ pub(super) fn session(
             .map(|name| name.text.clone())
             .unwrap_or_default(),
     }
+}
+
+/// The subject of a session's credential.
+pub(super) fn subject<'a>(catalog: &'a Catalog, credential: &'a Credential) -> &'a str {
+    let of_key = || Some(&*catalog.key(credential.key?)?.subject);
+    credential
+        .subject
+        .as_deref()
+        .or_else(of_key)
+        .unwrap_or_default()
+}
+
+/// An id in a peer's message as text; empty if there is none.
+pub(super) fn id_text(bytes: &[u8]) -> String {
+    uuid::Uuid::from_slice(bytes).map_or_else(|_| String::new(), |id| id.to_string())
 }
 
 /// What is left of a session that ended less than a minute ago.

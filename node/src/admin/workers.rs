@@ -1,7 +1,7 @@
 //! Drains and evicts workers.
 
 use super::access::Caller;
-use super::read::{parse, region_name};
+use super::read::region_name;
 use super::write::unknown;
 use super::{Context, GROUP_WAIT, view};
 use pontoon_net::clock;
@@ -53,7 +53,7 @@ impl Context {
     }
 
     /// The worker with this id, or the only one with this name, and the group of its region.
-    fn worker_named(&self, text: &str) -> Result<(Group<Directory>, WorkerId), Status> {
+    pub(super) fn worker_named(&self, text: &str) -> Result<(Group<Directory>, WorkerId), Status> {
         let id = text.parse().ok();
         let mut found = Vec::new();
         for (_, group) in self.cluster.regions() {
@@ -78,7 +78,7 @@ impl Context {
         caller: Caller,
         request: pb::EvictWorkerRequest,
     ) -> Result<pb::EvictWorkerReply, Status> {
-        let id: WorkerId = parse("id", &request.id)?;
+        let (_, id) = self.worker_named(&request.id)?;
         let catalog = self.catalog();
         let regions = self.cluster.regions();
         let found = regions.iter().find_map(|(region, group)| {

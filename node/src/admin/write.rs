@@ -10,9 +10,8 @@ use pontoon_net::{clock, random};
 use pontoon_proto::LAGGARDS;
 use pontoon_proto::admin as pb;
 use pontoon_proto::backoff::Backoff;
-use pontoon_proto::fault::Fault;
 
-use pontoon_proto::id::{FunctionId, KeyId, NodeId, RequestId, TenantId};
+use pontoon_proto::id::{FunctionId, KeyId, NodeId, TenantId};
 use pontoon_proto::key::{self, KeyClass};
 use pontoon_proxy::call::{SUBJECT_RULE, is_unambiguous_subject};
 use pontoon_raft::catalog::Catalog;
@@ -146,38 +145,6 @@ impl Context {
         let catalog = self.catalog();
         let key = catalog.key(id).ok_or_else(|| unknown("key", &request.id))?;
         Ok(written.with(view::key(&catalog, key)))
-    }
-
-    pub(super) async fn end_session(
-        &self,
-        caller: Caller,
-        request: pb::EndSessionRequest,
-    ) -> Result<pb::EndSessionReply, Status> {
-        let id: RequestId = parse("request_id", &request.request_id)?;
-        let session = self.get_session(&request.request_id).await?;
-        if session.state.starts_with("ended") {
-            return Err(Status::not_found(format!(
-                "session {id} has already ended: {}",
-                session.state
-            )));
-        }
-        if !request.dry_run {
-            tracing::info!(actor = caller.actor, session = %id, "an operator ends a session");
-            (self.end)(id).await.map_err(|fault| match fault {
-                Fault::SessionNotFound => {
-                    Status::not_found(format!("session {id} has just ended for another reason"))
-                }
-                Fault::DirectoryUnavailable => Status::unavailable(
-                    "the session's home group or its worker's sidecar did not respond, so the \
-                     session may or may not have ended: see `pontoon session show`, and retry",
-                ),
-                other => Status::internal(other.row().text),
-            })?;
-        }
-        Ok(pb::EndSessionReply {
-            session: Some(session),
-            ended: !request.dry_run,
-        })
     }
 
     /// Proposes to the catalog; done when it is applied here and at every node that answers. `target` is the id or name of

@@ -126,6 +126,9 @@ impl Parts {
         let reach: peer::ReachHandler = Arc::new(move |wish, frames| port.reached(wish, frames));
         let sessions = self.sessions.clone();
         let closes: peer::ClosesHandler = Arc::new(move |asked| sessions.happened(asked));
+        let in_flight = Arc::<call::InFlight>::default();
+        let calls = in_flight.clone();
+        let end_calls: peer::EndCallsHandler = Arc::new(move |request| calls.end(request));
         // Reports have what the ops port shows, which shows what operators ask for, and that is reports, too.
         let told: Arc<OnceLock<Sources>> = Arc::default();
         let diagnose = diagnosis::handler(&self.config, told.clone());
@@ -138,6 +141,7 @@ impl Parts {
             admit: joining::admission(&self.config, &self.cluster, &peers),
             folder: self.cluster.identity().folder(),
             closes: closes.clone(),
+            end_calls: end_calls.clone(),
             hand_over: {
                 let cluster = self.cluster.clone();
                 Arc::new(move |group, to| {
@@ -171,6 +175,7 @@ impl Parts {
             }),
             key_uses: self.counters.key_uses.clone(),
             closes,
+            end_calls,
             diagnose,
             switch: switch.clone(),
             bootstrap: self.config.admin_token_sha256,
@@ -215,6 +220,7 @@ impl Parts {
             authority: self.authority.clone(),
             sessions: self.sessions.clone(),
             balancer: Arc::new(self.balancer.clone()),
+            in_flight,
             counters: self.counters.clone(),
             log_limiter: Arc::new(LogLimiter::new(self.config.log.calls)),
             limits: self.limits(),

@@ -538,6 +538,12 @@ pub struct Session {
     /// Empty if it has none.
     #[prost(string, tag = "12")]
     pub name: ::prost::alloc::string::String,
+    /// The subject of the credential that opened it. Empty if that was before 0.3.0.
+    #[prost(string, tag = "13")]
+    pub subject: ::prost::alloc::string::String,
+    /// The key that opened it, or that minted the session token that did. Empty for other credentials.
+    #[prost(string, tag = "14")]
+    pub key_id: ::prost::alloc::string::String,
 }
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetSessionRequest {
@@ -587,6 +593,11 @@ pub struct Explanation {
     /// The name of the session, if it has one.
     #[prost(string, tag = "14")]
     pub name: ::prost::alloc::string::String,
+    /// As in `Session`.
+    #[prost(string, tag = "15")]
+    pub subject: ::prost::alloc::string::String,
+    #[prost(string, tag = "16")]
+    pub key_id: ::prost::alloc::string::String,
 }
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Happening {
@@ -609,21 +620,66 @@ pub struct Happening {
     #[prost(string, tag = "6")]
     pub text: ::prost::alloc::string::String,
 }
+/// Exactly one of `request_id`, `key_id`, and `tenant` with `subject`. Releases up to 0.3.0 need a session's `request_id`.
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct EndSessionRequest {
+    /// A session, or a stateless call in flight.
     #[prost(string, tag = "1")]
     pub request_id: ::prost::alloc::string::String,
     #[prost(bool, tag = "2")]
     pub dry_run: bool,
+    /// All sessions and calls of this key, and of the session tokens that it has minted.
+    #[prost(string, tag = "3")]
+    pub key_id: ::prost::alloc::string::String,
+    /// All sessions and calls of this tenant (id or name) and subject, with any kind of credential.
+    #[prost(string, tag = "4")]
+    pub tenant: ::prost::alloc::string::String,
+    #[prost(string, tag = "5")]
+    pub subject: ::prost::alloc::string::String,
 }
+/// A call in flight.
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Call {
+    /// Its session's id, or a stateless call's own. Empty while it waits for a worker.
+    #[prost(string, tag = "1")]
+    pub request_id: ::prost::alloc::string::String,
+    /// The node that its client is connected to.
+    #[prost(string, tag = "2")]
+    pub node: ::prost::alloc::string::String,
+    #[prost(string, tag = "3")]
+    pub tenant_id: ::prost::alloc::string::String,
+    #[prost(string, tag = "4")]
+    pub function_id: ::prost::alloc::string::String,
+    /// As in `Session`.
+    #[prost(string, tag = "5")]
+    pub subject: ::prost::alloc::string::String,
+    #[prost(string, tag = "6")]
+    pub key_id: ::prost::alloc::string::String,
+}
+#[derive(serde::Serialize, Clone, PartialEq, ::prost::Message)]
 pub struct EndSessionReply {
-    /// The session before it was ended.
+    /// The session before it was ended, if `request_id` names one.
     #[prost(message, optional, tag = "1")]
     pub session: ::core::option::Option<Session>,
     /// False on a dry run.
     #[prost(bool, tag = "2")]
     pub ended: bool,
+    /// The first 1,000 sessions and calls that match the key, the subject or a stateless call's id.
+    #[prost(message, repeated, tag = "3")]
+    pub sessions: ::prost::alloc::vec::Vec<Session>,
+    #[prost(message, repeated, tag = "4")]
+    pub calls: ::prost::alloc::vec::Vec<Call>,
+    /// The numbers of all that match.
+    #[prost(uint64, tag = "5")]
+    pub session_count: u64,
+    #[prost(uint64, tag = "6")]
+    pub call_count: u64,
+    /// Nodes that did not respond, or run 0.3.0 or earlier. Calls at these nodes may continue.
+    #[prost(string, repeated, tag = "7")]
+    pub unheard: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Regions in which the end of a matching session is not confirmed, or that have no quorum.
+    #[prost(string, repeated, tag = "8")]
+    pub unconfirmed_regions: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CreateTenantRequest {
@@ -1309,6 +1365,9 @@ pub struct ApplyCatalogReply {
     /// The request timed out between two steps: send the same file again.
     #[prost(bool, tag = "5")]
     pub unfinished: bool,
+    /// Risky settings in the file, such as an unrestricted trust in a shared issuer.
+    #[prost(message, repeated, tag = "6")]
+    pub warnings: ::prost::alloc::vec::Vec<Warning>,
 }
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FileError {

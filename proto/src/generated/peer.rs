@@ -703,6 +703,52 @@ pub struct Ended {
     pub name: ::prost::alloc::string::String,
     #[prost(bytes = "bytes", tag = "8")]
     pub request_id: ::prost::bytes::Bytes,
+    /// The credential that opened it, as far as it is known.
+    #[prost(bytes = "bytes", tag = "9")]
+    pub tenant: ::prost::bytes::Bytes,
+    #[prost(string, tag = "10")]
+    pub subject: ::prost::alloc::string::String,
+    #[prost(bytes = "bytes", tag = "11")]
+    pub key: ::prost::bytes::Bytes,
+}
+/// Selects calls by the first of these that is set: `request_id`, `key`, and `tenant` with `subject`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EndCallsRequest {
+    #[prost(message, optional, tag = "1")]
+    pub envelope: ::core::option::Option<Envelope>,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub request_id: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub key: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "4")]
+    pub tenant: ::prost::bytes::Bytes,
+    #[prost(string, tag = "5")]
+    pub subject: ::prost::alloc::string::String,
+    /// Only list them.
+    #[prost(bool, tag = "6")]
+    pub dry_run: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct EndCallsReply {
+    /// The first 1,000.
+    #[prost(message, repeated, tag = "1")]
+    pub calls: ::prost::alloc::vec::Vec<CallInFlight>,
+    #[prost(uint64, tag = "2")]
+    pub count: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CallInFlight {
+    /// Empty while it waits for a worker.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub request_id: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub tenant: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub function: ::prost::bytes::Bytes,
+    #[prost(string, tag = "4")]
+    pub subject: ::prost::alloc::string::String,
+    #[prost(bytes = "bytes", tag = "5")]
+    pub key: ::prost::bytes::Bytes,
 }
 /// A call that named the session, or was of it, and was refused.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1346,6 +1392,13 @@ pub mod peer_client {
             self.0
                 .unary("/pontoon.peer.v1.Peer/Closes", request.into_request())
         }
+        pub fn end_calls(
+            &mut self,
+            request: impl tonic::IntoRequest<super::EndCallsRequest>,
+        ) -> Answer<super::EndCallsReply> {
+            self.0
+                .unary("/pontoon.peer.v1.Peer/EndCalls", request.into_request())
+        }
         pub fn hand_over(
             &mut self,
             request: impl tonic::IntoRequest<super::HandOverRequest>,
@@ -1405,6 +1458,10 @@ pub mod peer_server {
             &self,
             request: tonic::Request<super::ClosesRequest>,
         ) -> Result<tonic::Response<super::ClosesReply>, tonic::Status>;
+        async fn end_calls(
+            &self,
+            request: tonic::Request<super::EndCallsRequest>,
+        ) -> Result<tonic::Response<super::EndCallsReply>, tonic::Status>;
         async fn hand_over(
             &self,
             request: tonic::Request<super::HandOverRequest>,
@@ -1482,6 +1539,11 @@ pub mod peer_server {
                 "/pontoon.peer.v1.Peer/Closes" => {
                     grpc::serve_unary(self.limits, request, move |request| {
                         Box::pin(async move { inner.closes(request).await })
+                    })
+                }
+                "/pontoon.peer.v1.Peer/EndCalls" => {
+                    grpc::serve_unary(self.limits, request, move |request| {
+                        Box::pin(async move { inner.end_calls(request).await })
                     })
                 }
                 "/pontoon.peer.v1.Peer/HandOver" => {

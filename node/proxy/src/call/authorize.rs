@@ -82,6 +82,8 @@ impl<J: SessionService> Call<'_, J> {
             return Err(Fault::InvalidCredential);
         }
         self.log.caller = Some(caller.clone());
+        // It may have to upload its body before its function is known.
+        self.registration.set_caller(&caller, None);
         let catalog = self.cx.catalog.state();
         if catalog.suspended(caller.tenant) {
             return Err(Fault::TenantSuspended);

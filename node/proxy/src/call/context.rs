@@ -6,6 +6,7 @@ use super::connection::{Connection, Origin};
 use super::counters::Counters;
 use super::forwarded;
 use super::headers::CookiePolicy;
+use super::in_flight::InFlight;
 use super::limits::Limits;
 use super::log_limiter::LogLimiter;
 use crate::authority::Authority;
@@ -32,6 +33,8 @@ pub struct Context<J: SessionService> {
     pub sessions: J,
     /// Admits stateless calls.
     pub balancer: Arc<dyn Balance>,
+    /// The calls that an operator can end.
+    pub in_flight: Arc<InFlight>,
     /// What is counted.
     pub counters: Arc<Counters>,
     /// How much is logged of calls that came to no session.

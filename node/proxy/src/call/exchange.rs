@@ -459,6 +459,14 @@ impl Exchange {
         End::Cancelled
     }
 
+    /// Resets both directions, as far as they have begun.
+    pub(super) fn abort(&mut self) -> End {
+        if let Some(down) = &mut self.down {
+            down.reset(Reason::CANCEL);
+        }
+        self.cancel(Some(Reason::CANCEL))
+    }
+
     pub(super) fn failed_before_head(&mut self, failure: Failure) -> End {
         let refused = failure.reset && failure.reason == Some(Reason::REFUSED_STREAM);
         self.maybe_delivered |= !(refused || failure.left_out || self.was_rejected());

@@ -76,6 +76,7 @@ impl<J: SessionService> Call<'_, J> {
                 }
             }
             let sent_to = call.located.id;
+            self.registration.set_id(sent_to);
             let end = match &call.located.backend {
                 Backend::Opening(open) => {
                     match Box::pin(self.attempt_while_opening(exchange, open.clone(), call)).await {

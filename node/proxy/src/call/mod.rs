@@ -40,6 +40,7 @@ mod grpc_web;
 pub(crate) mod headers;
 mod host;
 mod identity;
+mod in_flight;
 mod interface;
 pub(crate) mod interim;
 mod introduction;
@@ -71,6 +72,7 @@ pub use connection::{Connection, Origin};
 pub use context::{CatalogReplica, Context};
 pub use counters::Counters;
 pub use headers::{CookiePolicy, SUBJECT_RULE, is_unambiguous_subject};
+pub use in_flight::InFlight;
 pub use key_uses::KeyUses;
 pub use limits::Limits;
 pub use log_limiter::LogLimiter;
@@ -86,6 +88,7 @@ use fault::{Extras, ReplyFormat};
 use futures::FutureExt as _;
 use http::header::{CACHE_CONTROL, HeaderValue};
 use http::{Request, Response};
+use in_flight::Registration;
 use locate::{Backend, CallError};
 use pontoon_net::drain::{Draining, Stage};
 use pontoon_net::{random, tasks};
@@ -106,6 +109,7 @@ struct Call<'a, J: SessionService> {
     origin: Origin,
     format: ReplyFormat,
     log: &'a mut AccessLog,
+    registration: &'a Registration<'a>,
     credential: CredentialSource,
     /// The request's `model`, once it has been read to find the function.
     model: Option<Box<str>>,
@@ -144,6 +148,7 @@ pub(crate) fn serve<J: SessionService>(
             Ending::Here
         } else {
             let origin = cx.origin(&connection, &parts.headers);
+            let registration = cx.in_flight.register(connection.number);
             let mut call = Call {
                 cx: &cx,
                 connection: &connection,
@@ -151,11 +156,20 @@ pub(crate) fn serve<J: SessionService>(
                 origin,
                 format: ReplyFormat::of(&parts, origin.tls),
                 log: &mut log,
+                registration: &registration,
                 credential: CredentialSource::Usual,
                 model: None,
                 is_session_issued: false,
             };
-            call.run(&mut exchange, &mut draining).await
+            let ending = {
+                let run = pin!(call.run(&mut exchange, &mut draining));
+                tokio::select! {
+                    biased;
+                    ending = run => Some(ending),
+                    () = registration.ended() => None,
+                }
+            };
+            ending.unwrap_or_else(|| call.abort(&mut exchange))
         };
         match &ending {
             Ending::Fault(fault) if log.caller.is_none() && fault.row().blame == Blame::Client => {
@@ -224,6 +238,21 @@ impl<J: SessionService> Call<'_, J> {
         }
         self.end_session_if_due(&prepared, &ending);
         ending
+    }
+
+    /// Ends a call on an operator's request.
+    fn abort(&mut self, exchange: &mut Exchange) -> Ending {
+        self.log.reason = Some("an operator has ended the call");
+        let end = exchange.abort();
+        if exchange.is_answered() {
+            return Ending::Carried(end);
+        }
+        let fault = if self.log.attempts > 0 {
+            Fault::WorkerLost
+        } else {
+            Fault::NoWorkerInTime
+        };
+        self.reject(exchange, fault.into())
     }
 
     /// Runs a step that needs no worker. `None` if the call is to be prepared again.

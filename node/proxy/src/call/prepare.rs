@@ -68,6 +68,8 @@ impl<J: SessionService> Call<'_, J> {
         if is_openai {
             self.format.body = ErrorBody::Json;
         }
+        self.registration
+            .set_caller(&caller, Some(terms.function.id));
         self.check_target(&head, &caller, &terms).await?;
         let (function, version) = (terms.function.id, head.version?);
         // Checked before a session is opened for the call.

@@ -29,8 +29,8 @@ pub use link::PeerAddress;
 pub use questions::Questions;
 pub use serve::regions_applied;
 pub use serve::{
-    AdmitHandler, ClosesHandler, DiagnoseHandler, DiagnosisFile, GreetHandler, HandOverHandler,
-    Handlers, PassHandler, ReachHandler, RelayHandler, incoming, serve,
+    AdmitHandler, ClosesHandler, DiagnoseHandler, DiagnosisFile, EndCallsHandler, GreetHandler,
+    HandOverHandler, Handlers, PassHandler, ReachHandler, RelayHandler, incoming, serve,
 };
 
 use crate::relay;
@@ -354,6 +354,19 @@ impl Peers {
         request.envelope = Some(self.envelope());
         self.call(to, Class::Rest, within, |channel| async move {
             peer_client(channel).closes(request).await
+        })
+    }
+
+    /// Has a node end the calls that a request selects. The envelope is filled in here.
+    pub fn end_calls(
+        &self,
+        to: NodeId,
+        mut request: pb::EndCallsRequest,
+        within: Duration,
+    ) -> BoxFuture<'static, Result<pb::EndCallsReply, Unreachable>> {
+        request.envelope = Some(self.envelope());
+        self.call(to, Class::Rest, within, |channel| async move {
+            peer_client(channel).end_calls(request).await
         })
     }
 

@@ -81,6 +81,9 @@ pub type AdmitHandler = Arc<
 /// Says what closed here lately.
 pub type ClosesHandler = Arc<dyn Fn(&pb::ClosesRequest) -> pb::ClosesReply + Send + Sync>;
 
+/// Ends the calls at this node that a request selects.
+pub type EndCallsHandler = Arc<dyn Fn(&pb::EndCallsRequest) -> pb::EndCallsReply + Send + Sync>;
+
 /// Asks another voter to lead a group that this node leads, or says why not.
 pub type HandOverHandler =
     Arc<dyn Fn(GroupId, NodeId) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
@@ -108,6 +111,8 @@ pub struct Handlers {
     pub folder: FolderId,
     /// What closed here lately.
     pub closes: ClosesHandler,
+    /// Ends calls for an operator.
+    pub end_calls: EndCallsHandler,
     /// Groups that others shall lead.
     pub hand_over: HandOverHandler,
     /// What is told in reports of problems.
@@ -441,6 +446,16 @@ impl Peer for PeerService {
         self.peers
             .admit(caller, request.get_ref().envelope.as_ref())?;
         Ok(Response::new((self.handlers.closes)(request.get_ref())))
+    }
+
+    async fn end_calls(
+        &self,
+        request: Request<pb::EndCallsRequest>,
+    ) -> Result<Response<pb::EndCallsReply>, Status> {
+        let caller = request.extensions().get::<Caller>();
+        self.peers
+            .admit(caller, request.get_ref().envelope.as_ref())?;
+        Ok(Response::new((self.handlers.end_calls)(request.get_ref())))
     }
 
     async fn traffic(

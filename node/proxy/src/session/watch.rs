@@ -213,6 +213,7 @@ impl Sessions {
                         worker: None,
                         lasted,
                         name,
+                        account,
                     },
                 );
                 self.0.waiters.wake(id);

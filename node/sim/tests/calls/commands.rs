@@ -147,3 +147,69 @@ fn admin_keys_are_audited_with_their_kind_before_the_cluster_settles() {
         }
     });
 }
+
+#[test]
+fn ids_and_names_select_the_same_records_in_every_command() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let (app, _sidecar) = fixture.serve("app", &["--session-key", "query:room"]).await;
+        let other = fixture.create("other", &[]).await;
+        fixture.create_sibling(&other, "app", &[]).await;
+        let (tenant, function) = (&*app.tenant.to_uppercase(), &*app.function);
+        let file = fixture.file(
+            "catalog.toml",
+            &format!(
+                "[tenants.{tenant}.functions.new]\nshared_with = ['{}']",
+                other.tenant
+            ),
+        );
+        for command in [
+            &["publish", function, "--tenant", tenant][..],
+            &["tenant", "create", tenant, "--if-not-exists"],
+            &[
+                "function",
+                "create",
+                function,
+                "--tenant",
+                tenant,
+                "--if-not-exists",
+            ],
+            &["apply", "-f", &file],
+        ] {
+            fixture.admin(command).await;
+        }
+        let count = async |noun| {
+            fixture
+                .admin(&[noun, "list"])
+                .await
+                .as_array()
+                .expect("a list")
+                .len()
+        };
+        assert_eq!((count("tenant").await, count("function").await), (2, 4));
+        let key = fixture
+            .admin(&[
+                "key",
+                "create",
+                "--kind",
+                "client",
+                "--tenant",
+                tenant,
+                "--function",
+                "app",
+            ])
+            .await;
+        assert_eq!(key["key"]["function_ids"][0], function);
+
+        let id = fixture
+            .open(0, &app.headers(&[("x-pontoon-session", "room")]))
+            .await
+            .id();
+        assert_eq!(fixture.session("room").await["request_id"], id);
+        fixture.end_session("room").await;
+        fixture
+            .admin(&["worker", "closes", "--worker", "app"])
+            .await;
+        fixture.admin(&["worker", "evict", "app"]).await;
+    });
+}

@@ -258,5 +258,11 @@ fn c_key_6_empty_restriction_is_an_error() {
             );
         }
         assert_eq!(fixture.admin(&["tenant", "trusts"]).await, json!([]));
+        let open = fixture.file(
+            "catalog.toml",
+            "[[tenants.app.trusts]]\nissuer = 'https://gitlab.com'\naudience = 'a'",
+        );
+        let notes = fixture.notes(&["apply", "-f", &open, "--dry-run"]).await;
+        assert!(notes.contains("any customer of that issuer"), "{notes}");
     });
 }

@@ -8,6 +8,7 @@ mod authority;
 mod browser_links;
 mod catalog_file;
 mod commands;
+mod ending;
 mod errors;
 mod forwarding;
 mod function_names;

@@ -7,9 +7,10 @@ use pontoon_proto::head::AFFINITY;
 use pontoon_proto::id::{FunctionId, KeyId, TenantId, VersionId};
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::{
-    KeyKind, Limited, SigningKeys, Spill, VersionPolicy, VersionState, Voucher,
+    KeyKind, Limited, SigningKeys, Spill, Tenant, VersionPolicy, VersionState, Voucher,
 };
 use serde_json::Value;
+use std::sync::Arc;
 use uuid::Uuid;
 
 /// The grace period of a version that names none.
@@ -93,6 +94,13 @@ pub(super) fn duration(ms: u64) -> String {
         Some((unit, name)) => format!("{}{name}", ms / unit),
         None => format!("{ms}ms"),
     }
+}
+
+/// The tenant with this name, or else with this id. Releases up to 0.3.0 took an id in a file for the name of a new tenant.
+pub(super) fn find_tenant<'a>(catalog: &'a Catalog, text: &str) -> Option<&'a Arc<Tenant>> {
+    catalog
+        .tenant_by_name(text)
+        .or_else(|| catalog.tenant(text.parse().ok()?))
 }
 
 /// The tenant's own functions with this name, not counting aliases.

@@ -93,6 +93,7 @@ impl Context {
             more_changes,
             unlisted: plan.unlisted,
             unfinished: !finished,
+            warnings: plan.warnings,
         }))
     }
 

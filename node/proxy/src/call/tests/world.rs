@@ -493,6 +493,7 @@ impl World {
             limits: plan.limits,
             region: "us-east".to_owned(),
             commit: None,
+            in_flight: Arc::default(),
             cookies: CookiePolicy::default(),
             balancers: Proxies::default(),
             function_domain: None,

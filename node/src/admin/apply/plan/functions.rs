@@ -135,7 +135,7 @@ impl Planner<'_> {
             )?;
         }
         let guest = |name: &String| {
-            let tenant = self.catalog.tenant_by_name(name).map(|tenant| tenant.id);
+            let tenant = fields::find_tenant(&self.catalog, name).map(|tenant| tenant.id);
             tenant.ok_or_else(|| place.error("shared_with", format!("there is no tenant {name:?}")))
         };
         let guests = function

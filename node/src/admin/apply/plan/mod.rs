@@ -7,10 +7,11 @@ mod access;
 mod functions;
 mod prune;
 
-use super::fields::{Fields, Record};
+use super::fields::{self, Fields, Record};
 use super::file::{self, File};
 use super::table::{self, Error, Place};
 use crate::admin::steps::Steps;
+use crate::admin::trust;
 use pontoon_ctl::derived_id;
 use pontoon_proto::admin as pb;
 use pontoon_proto::id::{FunctionId, TenantId};
@@ -37,6 +38,7 @@ pub(super) struct Plan {
     /// Each is one log entry.
     pub(super) steps: Vec<Vec<Command>>,
     pub(super) changes: Vec<pb::Change>,
+    pub(super) warnings: Vec<pb::Warning>,
     /// The number of records that `prune` would remove.
     pub(super) unlisted: u64,
     /// The functions whose regions change. Their directory must release their session names first (H-43).
@@ -72,7 +74,18 @@ pub(super) fn plan(
     let changes = records
         .filter_map(|record| change(record, catalog, &planner.catalog))
         .collect();
+    let warnings = planner.listed.iter().filter_map(|record| match record {
+        Record::Trust(tenant, voucher) => trust::warning(&planner.catalog, voucher, *tenant),
+        _ => None,
+    });
+    let cure = || "add `subjects` or `claims` to it".to_owned();
     Ok(Plan {
+        warnings: warnings
+            .map(|warning| pb::Warning {
+                cure: cure(),
+                ..warning
+            })
+            .collect(),
         steps: planner.steps.into_entries(),
         changes,
         unlisted,
@@ -204,7 +217,7 @@ impl Planner<'_> {
 
     fn tenant(&mut self, tenant: &file::Tenant) -> Outcome<TenantId> {
         let (place, name) = (&tenant.place, &tenant.name);
-        let id = match self.catalog.tenant_by_name(name) {
+        let id = match fields::find_tenant(&self.catalog, name) {
             Some(known) => known.id,
             None => {
                 let id = TenantId(free_id(&["tenant", name], |id| {

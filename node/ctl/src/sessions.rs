@@ -1,0 +1,126 @@
+//! `pontoon session`: lists, shows and ends sessions.
+
+use super::nouns::{EndSessions, Output, SessionVerb};
+use super::reply::{CommandResult, into_reply, note, note_dry_run};
+use super::table::{json, list, show};
+use super::{client, explain, pages};
+use pontoon_proto::admin as pb;
+
+const SESSION: &[&str] = &[
+    "request_id",
+    "region",
+    "state",
+    "worker_id",
+    "slot",
+    "entered_at",
+    "window_ms",
+    "tenant_id",
+    "function_id",
+    "name",
+    "subject",
+    "key_id",
+];
+
+const CALL: &[&str] = &[
+    "request_id",
+    "node",
+    "tenant_id",
+    "function_id",
+    "subject",
+    "key_id",
+];
+
+pub(super) async fn run(verb: SessionVerb) -> CommandResult {
+    match verb {
+        SessionVerb::List {
+            region,
+            name,
+            limit,
+            list: args,
+        } => {
+            let api = args.api;
+            let request = pb::ListSessionsRequest {
+                region: region.unwrap_or_default(),
+                name: name.unwrap_or_default(),
+                limit,
+                ..Default::default()
+            };
+            let mut client = client::connect(&api).await?;
+            let name = request.name.clone();
+            let mut reply = into_reply(&api, pages::sessions(&mut client, request).await)?;
+            // Nodes up to 0.2.0 ignore the name.
+            reply
+                .sessions
+                .retain(|session| name.is_empty() || session.name == name);
+            if reply.truncated {
+                note(&format!(
+                    "there are more sessions than --limit {limit}: the list is incomplete"
+                ));
+            }
+            Ok(list(api.output, &reply.sessions, SESSION))
+        }
+        SessionVerb::Show { id, api } => {
+            let request = pb::GetSessionRequest { request_id: id };
+            let mut client = client::connect(&api).await?;
+            let session = into_reply(&api, client.get_session(request).await)?;
+            Ok(show(api.output, &session, SESSION))
+        }
+        SessionVerb::Explain { id, api } => explain::run(id, &api).await,
+        SessionVerb::End(options) => end(options).await,
+    }
+}
+
+async fn end(options: EndSessions) -> CommandResult {
+    let (api, dry_run) = (&options.api, options.dry_run);
+    let mut client = client::connect(api).await?;
+    let is_by_id = options.id.is_some();
+    let request = pb::EndSessionRequest {
+        request_id: options.id.unwrap_or_default(),
+        key_id: options.key.unwrap_or_default(),
+        tenant: options.tenant.unwrap_or_default(),
+        subject: options.subject.unwrap_or_default(),
+        dry_run,
+    };
+    let reply = into_reply(api, client.end_session(request).await).map_err(|mut failure| {
+        // Those releases ignore the other fields.
+        if !is_by_id && failure.text.starts_with("request_id") {
+            failure.text = "--key and --subject need a node later than 0.3.0: upgrade it, or give the ids of sessions".to_owned();
+        }
+        failure
+    })?;
+    if !reply.unheard.is_empty() {
+        let nodes = reply.unheard.join(", ");
+        note(&format!(
+            "warning: these nodes did not respond or run 0.3.0 or earlier, so calls there may continue: {nodes}"
+        ));
+    }
+    if !reply.unconfirmed_regions.is_empty() {
+        let regions = reply.unconfirmed_regions.join(", ");
+        note(&format!(
+            "warning: sessions in these regions may continue, because their group or a sidecar did not respond; retry: {regions}"
+        ));
+    }
+    let counts = format!(
+        "{} session(s) and {} call(s)",
+        reply.session_count, reply.call_count
+    );
+    match (&reply.session, dry_run) {
+        (Some(_), _) => note_dry_run(dry_run, "end this session"),
+        (None, true) => note_dry_run(dry_run, &format!("end {counts}")),
+        (None, false) => note(&format!("ended {counts}")),
+    }
+    Ok(match (api.output, &reply.session) {
+        (Output::Json, _) => json(&reply),
+        (output, Some(session)) => show(output, session, SESSION),
+        (output, None) => {
+            let sessions =
+                (!reply.sessions.is_empty()).then(|| list(output, &reply.sessions, SESSION));
+            let calls = (!reply.calls.is_empty()).then(|| list(output, &reply.calls, CALL));
+            sessions
+                .into_iter()
+                .chain(calls)
+                .collect::<Vec<_>>()
+                .join("\n")
+        }
+    })
+}

@@ -1,0 +1,144 @@
+//! The calls in flight at a node, so that an operator can find and end those of a key or user (O-END-1).
+
+use super::identity::Caller;
+use bytes::Bytes;
+use parking_lot::Mutex;
+use pontoon_proto::id::{FunctionId, KeyId, RequestId, TenantId};
+use pontoon_proto::peer::{CallInFlight, EndCallsReply, EndCallsRequest};
+use slab::Slab;
+use std::future::poll_fn;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::{Poll, Waker};
+
+/// The number of locks, so that cores rarely wait for each other.
+const SHARDS: usize = 32;
+
+/// The maximum number of calls in a reply: about 350 KB.
+const LISTED_MAX: usize = 1_000;
+
+/// The calls in flight at one node.
+#[derive(Debug, Default)]
+pub struct InFlight {
+    shards: [Mutex<Slab<Entry>>; SHARDS],
+    /// Rises after calls were ended. A call locks its entry only if this has changed, and not for each frame.
+    epoch: AtomicU64,
+}
+
+#[derive(Debug, Default)]
+struct Entry {
+    /// Set once the call is authenticated.
+    caller: Option<Caller>,
+    function: Option<FunctionId>,
+    /// Set once the call has a worker.
+    id: Option<RequestId>,
+    waker: Option<Waker>,
+    is_ended: bool,
+}
+
+/// A call's entry. Dropping it removes that.
+pub(super) struct Registration<'a> {
+    shard: &'a Mutex<Slab<Entry>>,
+    epoch: &'a AtomicU64,
+    key: usize,
+}
+
+impl InFlight {
+    /// Registers a call of the connection with this number.
+    pub(super) fn register(&self, connection: u64) -> Registration<'_> {
+        let shard = &self.shards[connection as usize % SHARDS];
+        let key = shard.lock().insert(Entry::default());
+        Registration {
+            shard,
+            epoch: &self.epoch,
+            key,
+        }
+    }
+
+    /// Lists the calls that a request selects, and ends them unless it is a dry run.
+    pub fn end(&self, request: &EndCallsRequest) -> EndCallsReply {
+        let (id, key) = (
+            RequestId::from_slice(&request.request_id),
+            KeyId::from_slice(&request.key),
+        );
+        let tenant = TenantId::from_slice(&request.tenant);
+        let is_selected = |entry: &Entry, caller: &Caller| match (id, key) {
+            (Some(_), _) => entry.id == id,
+            (None, Some(_)) => caller.billed_key() == key,
+            (None, None) => Some(caller.tenant) == tenant && caller.subject() == request.subject,
+        };
+        let (mut reply, mut wakers) = (EndCallsReply::default(), Vec::new());
+        for shard in &self.shards {
+            for (_, entry) in shard.lock().iter_mut() {
+                let Some(caller) = entry
+                    .caller
+                    .as_ref()
+                    .filter(|caller| is_selected(entry, caller))
+                else {
+                    continue;
+                };
+                reply.count += 1;
+                if reply.calls.len() < LISTED_MAX {
+                    reply.calls.push(describe(entry, caller));
+                }
+                if !request.dry_run {
+                    entry.is_ended = true;
+                    wakers.extend(entry.waker.take());
+                }
+            }
+        }
+        self.epoch.fetch_add(1, Ordering::Release);
+        wakers.into_iter().for_each(Waker::wake);
+        reply
+    }
+}
+
+fn describe(entry: &Entry, caller: &Caller) -> CallInFlight {
+    let bytes = |id: Option<[u8; 16]>| id.map_or_else(Bytes::new, |id| Bytes::copy_from_slice(&id));
+    CallInFlight {
+        request_id: bytes(entry.id.map(RequestId::to_bytes)),
+        tenant: bytes(Some(caller.tenant.to_bytes())),
+        function: bytes(entry.function.map(FunctionId::to_bytes)),
+        subject: caller.subject().to_owned(),
+        key: bytes(caller.billed_key().map(KeyId::to_bytes)),
+    }
+}
+
+impl Registration<'_> {
+    /// Records the caller, and its function if that is known.
+    pub(super) fn set_caller(&self, caller: &Caller, function: Option<FunctionId>) {
+        let entry = &mut self.shard.lock()[self.key];
+        (entry.caller, entry.function) = (Some(caller.clone()), function);
+    }
+
+    pub(super) fn set_id(&self, id: RequestId) {
+        self.shard.lock()[self.key].id = Some(id);
+    }
+
+    /// Returns when an operator has ended the call.
+    pub(super) fn ended(&self) -> impl Future<Output = ()> {
+        let mut checked: Option<(u64, Waker)> = None;
+        poll_fn(move |cx| {
+            let epoch = self.epoch.load(Ordering::Acquire);
+            if checked
+                .as_ref()
+                .is_some_and(|(at, waker)| *at == epoch && waker.will_wake(cx.waker()))
+            {
+                return Poll::Pending;
+            }
+            checked = Some((epoch, cx.waker().clone()));
+            let entry = &mut self.shard.lock()[self.key];
+            entry.waker = Some(cx.waker().clone());
+            if entry.is_ended {
+                Poll::Ready(())
+            } else {
+                Poll::Pending
+            }
+        })
+    }
+}
+
+impl Drop for Registration<'_> {
+    fn drop(&mut self) {
+        self.shard.lock().remove(self.key);
+    }
+}
