@@ -94,7 +94,13 @@ impl Outside {
             let stream = stream.map_err(|error| format!("cannot connect to {address}: {error}"))?;
             match self.uri.scheme_str() {
                 Some("http") => Ok(Stream::clear(stream)),
-                _ => outside::handshake(stream, &self.address.certificate_name(), protocol).await,
+                _ => {
+                    let attempt = crate::discovery::Attempt::new(&address);
+                    let stream =
+                        outside::handshake(stream, &self.address.certificate_name(), protocol)
+                            .await;
+                    stream.inspect(|_| attempt.succeeded())
+                }
             }
         };
         let connected = tokio::time::timeout(within, connected).await;

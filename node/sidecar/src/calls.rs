@@ -8,8 +8,8 @@
 //!
 //! * the node asks for a new stream: those without a call immediately, the others when their calls end;
 //! * it has neither a stream nor a tunnel, so that it can't begin a call;
-//! * it has not renewed the lease for [`timeouts::RECLAIM_AFTER`]: its tunnels are reset first. While no other node is
-//!   reachable either, none could use the credits, and the lease lasts for the grace period.
+//! * it has neither renewed the lease nor responded on a tunnel for [`timeouts::RECLAIM_AFTER`]: its tunnels are reset first.
+//!   While no other node is reachable either, none could use the credits, and the lease lasts for the grace period.
 //!
 //! Nodes of 0.2.0 ask for no lease. Their credits don't expire, and those without a call return when the stream ends.
 
@@ -39,6 +39,9 @@ const DEMAND_MAX: usize = 8 << 20;
 
 /// How often a renewal is confirmed if there is nothing else to send, in milliseconds of the node's clock.
 const CONFIRM_EVERY_MS: u64 = 500;
+
+/// The time after which a renewal is late. Nodes send one every second.
+const RENEWAL_LATE: Duration = Duration::from_secs(2);
 
 /// How often the state of links is checked while a lease waits for it.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -159,7 +162,7 @@ impl Caller {
                 () = self.reset.cancelled() => break,
                 Ok(()) = requests.changed() => {}
                 () = self.serve_until_idle(&request, &mut is_new) => break,
-                () = self.expired() => {
+                () = self.expired(&request) => {
                     tracing::warn!(tunnels = self.tunnels.len(), "a node has not renewed its lease: its tunnels are reset, and its credits go to other nodes");
                     break;
                 }
@@ -184,23 +187,29 @@ impl Caller {
         result
     }
 
-    /// Returns when the lease has not been renewed in time; never without a lease.
-    async fn expired(&self) {
+    /// Returns when the node has not renewed the lease in time, and its tunnels are unresponsive too; never without a lease.
+    async fn expired(&self, request: &OpenTunnel) {
         if self.lease.is_none() {
             return std::future::pending().await;
         }
+        let node = Ticket::parse(&request.ticket).map(|ticket| ticket.issuer);
+        let (mut since, mut wait) = (clock::now(), RENEWAL_LATE);
         loop {
-            let since = clock::now();
-            let renewed = || self.renewed.notified();
-            let mut is_renewed = clock::within(timeouts::RECLAIM_AFTER, renewed())
-                .await
-                .is_some();
-            while !is_renewed {
-                if self.life.has_lost_node(since, Duration::ZERO) {
-                    return;
-                }
-                is_renewed = clock::within(POLL_INTERVAL, renewed()).await.is_some();
+            if clock::within(wait, self.renewed.notified()).await.is_some() {
+                (since, wait) = (clock::now(), RENEWAL_LATE);
+                continue;
             }
+            // Tunnels resume by themselves, while a new credit stream needs a control stream first.
+            let silence = node
+                .filter(|_| !self.tunnels.is_empty())
+                .and_then(|node| self.life.links.silence_of(node));
+            since = silence.map_or(since, |silence| since.max(clock::now() - silence));
+            if since.elapsed() >= timeouts::RECLAIM_AFTER
+                && self.life.has_lost_node(since, Duration::ZERO)
+            {
+                return;
+            }
+            wait = POLL_INTERVAL;
         }
     }
 

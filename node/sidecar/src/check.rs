@@ -413,11 +413,10 @@ impl Check<'_> {
                 "the worker is running, but fails its health check",
                 "wait until it is ready, or correct --health",
             )),
-            Verdict::Unsure(cause) | Verdict::Dead(cause) => Err(Failure::new(
-                "health",
-                cause,
-                "start the worker, or correct --worker and --health",
-            )),
+            Verdict::Unsure(cause) | Verdict::Unreachable(cause) | Verdict::Dead(cause) => {
+                let advice = "start the worker, or correct --worker and --health";
+                Err(Failure::new("health", cause, advice))
+            }
         }
     }
 }

@@ -2,7 +2,8 @@
 //!
 //! A worker that computes may leave its health check without an answer for minutes, so only a refused port, an exit and a
 //! long silence are its death. On this machine, a new listening socket or another process behind it shows that the worker
-//! was restarted. Of a remote worker, an HTTP/2 connection that broke without GOAWAY counts as a restart.
+//! was restarted. Of a remote worker, an HTTP/2 connection that broke without GOAWAY counts as a restart, and
+//! [`super::remote`] probes its port between checks.
 //!
 //! A check on another port, including the one of `--grpc-worker`, only decides whether the worker serves. Its life and death are
 //! always those of its own port.
@@ -28,8 +29,8 @@ use tokio::time::{Instant, sleep, timeout};
 /// Timeout of a check.
 const WITHIN: Duration = Duration::from_secs(2);
 
-/// Number of failed connections in a row after which the worker counts as dead.
-const FAILURES_MAX: u32 = 3;
+/// A cause of death.
+pub(super) const REFUSES: &str = "the port refuses connections";
 
 /// How long a worker may take to say what it speaks, before it is taken for one of HTTP/1.1.
 const SILENT_MAX: Duration = Duration::from_secs(15);
@@ -140,6 +141,8 @@ pub(super) enum Verdict {
     },
     /// The check has failed, and the worker may live all the same.
     Unsure(String),
+    /// No connection reaches its machine, and it may live all the same.
+    Unreachable(String),
     /// It has died or was restarted.
     Dead(String),
 }
@@ -164,7 +167,6 @@ pub(super) struct Probe {
     /// How long a worker may say nothing.
     silence: Duration,
     heard: LastHeard,
-    failures: u32,
     /// It was found healthy.
     well: bool,
     /// The present check has got a connection.
@@ -211,7 +213,6 @@ impl Probe {
             check,
             silence,
             heard,
-            failures: 0,
             well: false,
             accepted: false,
             found: Found {
@@ -313,7 +314,7 @@ impl Probe {
                 Look::Unreachable(error) => {
                     return match unreachable(&error) {
                         Finding::Failed(cause) => Verdict::Unsure(cause),
-                        _ => Verdict::Dead("the port refuses connections".to_owned()),
+                        _ => Verdict::Dead(REFUSES.to_owned()),
                     };
                 }
                 Look::Silent => {
@@ -352,23 +353,32 @@ impl Probe {
             // It lives, and is not asked for more until it answers as it should.
             Finding::Wrong(_) if self.well => self.lives(now, false).await,
             Finding::Wrong(cause) => Verdict::Unsure(cause),
-            Finding::Refused => Verdict::Dead("the port refuses connections".to_owned()),
-            // A full queue of connections refuses none, and answers none.
-            Finding::Failed(cause) if now.is_none() => {
-                self.failures += 1;
-                match self.failures >= FAILURES_MAX {
-                    true => Verdict::Dead(cause),
-                    false => Verdict::Unsure(cause),
-                }
+            Finding::Refused => Verdict::Dead(REFUSES.to_owned()),
+            Finding::Failed(_) | Finding::Busy(_)
+                if self.well && self.heard.at().elapsed() >= self.silence =>
+            {
+                Verdict::Dead(format!(
+                    "unresponsive for {:.0?}",
+                    self.heard.at().elapsed()
+                ))
             }
-            Finding::Failed(cause) | Finding::Busy(cause) => {
-                let silent = self.heard.at().elapsed();
-                match self.well && silent >= self.silence {
-                    true => Verdict::Dead(format!("unresponsive for {silent:.0?}")),
-                    false => Verdict::Unsure(cause),
-                }
-            }
+            Finding::Failed(cause) if now.is_none() => self.without_connection(cause).await,
+            // The queue of a local worker's connections is full.
+            Finding::Failed(cause) | Finding::Busy(cause) => Verdict::Unsure(cause),
         }
+    }
+
+    /// The verdict on a remote worker that no connection has reached.
+    async fn without_connection(&self, cause: String) -> Verdict {
+        if !self.well {
+            // The next check starts again, at any address of its name.
+            return Verdict::Dead(cause);
+        }
+        let moved = clock::within(WITHIN, self.target.has_moved_from(&self.found.target));
+        if moved.await == Some(true) {
+            return Verdict::Dead("it is unreachable, and its name has another address".to_owned());
+        }
+        Verdict::Unreachable(cause)
     }
 
     /// Whether an HTTP worker that has never passed [`Check::Auto`] is still loading. Only 503 means that.
@@ -398,7 +408,7 @@ impl Probe {
     async fn ask_other_port(&mut self) -> Finding {
         let cause = match timeout(WITHIN, self.ask()).await {
             Err(_) => "request timed out".to_owned(),
-            Ok(Finding::Refused) => "the port refuses connections".to_owned(),
+            Ok(Finding::Refused) => REFUSES.to_owned(),
             Ok(Finding::Failed(cause) | Finding::Busy(cause)) => cause,
             Ok(finding) => return finding,
         };
@@ -407,7 +417,6 @@ impl Probe {
     }
 
     async fn lives(&mut self, sockets: Option<BTreeSet<u64>>, serving: bool) -> Verdict {
-        self.failures = 0;
         self.well = true;
         self.heard.note();
         // A server that forks may start more of them at any time.

@@ -9,7 +9,7 @@
 //! begin how many calls.
 //! [`dial`] makes a tunnel over one of the [`routes`], and resumes it when its link fails. [`links`] has the state of all
 //! links, and [`idle`] serves those without a tunnel. [`readiness`] notices that dials no longer work.
-//! [`health`], [`listener`] and [`processes`] detect that the worker has died or restarted, [`protocol`] whether it speaks
+//! [`health`], [`listener`], [`processes`] and [`remote`] detect that the worker has died or restarted, [`protocol`] whether it speaks
 //! HTTP/2; [`target`] connects to it.
 //! [`transport`] makes all connections to nodes, and [`check`] tests them for the operator.
 //! [`child`] runs the worker where the sidecar is given its command, [`drain_hook`] notifies it of drains, and [`ops`] serves the metrics.
@@ -42,6 +42,7 @@ mod processes;
 mod protocol;
 mod quorum;
 mod readiness;
+mod remote;
 mod routes;
 mod selector;
 pub mod slots;
@@ -370,6 +371,7 @@ async fn live(
             DetachReason::DeathReported => (LifeEnd::Died, String::new()),
         },
         cause = watch_worker(life, probe) => (LifeEnd::Died, cause),
+        () = remote::refuses(life) => (LifeEnd::Died, health::REFUSES.to_owned()),
         exited = child.exited() => match exited {
             Ok(cause) => (LifeEnd::Died, cause),
             Err(stop) => (LifeEnd::Refused(stop), String::new()),
@@ -430,7 +432,7 @@ async fn healthy(probe: &mut Probe, settings: &Settings) -> Result<bool, Stop> {
     loop {
         let cause = match probe.check().await {
             Verdict::Alive { serving } => return Ok(serving),
-            Verdict::Unsure(cause) => cause,
+            Verdict::Unsure(cause) | Verdict::Unreachable(cause) => cause,
             Verdict::Dead(cause) => {
                 // A process that died during protocol detection looks like an HTTP/1.1 server.
                 probe.reset();
@@ -485,6 +487,17 @@ async fn watch_worker(life: &Arc<Life>, probe: &mut Probe) -> String {
                     true if changed => tracing::info!("the worker accepts new sessions again"),
                     false if changed => tracing::warn!("{NOT_SERVING}"),
                     _ => {}
+                }
+            }
+            Verdict::Unreachable(cause) => {
+                if life
+                    .status
+                    .send_if_modified(|status| std::mem::take(&mut status.serving))
+                {
+                    tracing::warn!(
+                        cause,
+                        "the worker is unreachable; it gets no new work, and keeps its sessions until --dead-after"
+                    );
                 }
             }
             Verdict::Unsure(cause) => {

@@ -6,7 +6,10 @@
 
 use pontoon_net::sock_diag;
 use std::collections::BTreeSet;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
 
 /// The state "listening" in [`tables`].
 const LISTEN: &str = "0A";
@@ -22,6 +25,15 @@ pub(super) fn inodes(address: &str) -> Option<BTreeSet<u64>> {
     let here = all.filter(|(ip, _)| ip.is_unspecified() || meant.contains(ip));
     let inodes: BTreeSet<u64> = here.map(|(_, inode)| inode).collect();
     (!inodes.is_empty()).then_some(inodes)
+}
+
+/// Identifies the file of a Unix socket, which each `bind` creates anew. File systems reuse inodes, so its age counts too.
+pub(super) fn file_id(path: &Path) -> Option<u64> {
+    let file = path.metadata().ok()?;
+    let created = file.created().or_else(|_| file.modified()).ok()?;
+    let mut hash = DefaultHasher::new();
+    (file.dev(), file.ino(), created).hash(&mut hash);
+    Some(hash.finish())
 }
 
 /// The kernel's tables of TCP sockets (proc(5)). They are slow to read, so they are only for sandboxes without [`sock_diag`].
@@ -131,6 +143,21 @@ mod tests {
         assert!((0..5_000).find(gone).is_some());
         let _second = listen(&address);
         assert!(inodes(&address).unwrap().is_disjoint(&before));
+    }
+
+    #[test]
+    fn c_rsm_7_new_unix_socket_at_the_same_path_is_another_one() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("socket");
+        let _first = std::os::unix::net::UnixListener::bind(&path).unwrap();
+        let before = file_id(&path).unwrap();
+        std::fs::set_permissions(&path, std::os::unix::fs::PermissionsExt::from_mode(0o600))
+            .unwrap();
+        assert_eq!(file_id(&path), Some(before));
+        std::fs::remove_file(&path).unwrap();
+        assert_eq!(file_id(&path), None);
+        let _second = std::os::unix::net::UnixListener::bind(&path).unwrap();
+        assert_ne!(file_id(&path).unwrap(), before);
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Where a worker listens: on a TCP port, in clear text or with TLS, or on a Unix socket.
 
 use super::listener;
-use pontoon_net::discovery::address::Address;
+use pontoon_net::discovery::{self, address::Address};
 use pontoon_net::socket::{self, TcpStream, UnixStream};
 use pontoon_net::tls::Stream;
 use pontoon_net::tls::dial::Trust;
@@ -9,6 +9,7 @@ use pontoon_proto::connect::Speaks;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::io;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio_util::either::Either;
@@ -78,6 +79,7 @@ impl Target {
             }
             Way::Tls(address, named, trust) => {
                 let stream = socket::dial(address, within).await?;
+                let attempt = discovery::Attempt::new(address);
                 let handshake = async {
                     match speaks {
                         Speaks::Http2 => trust.http2(stream, named).await,
@@ -86,9 +88,17 @@ impl Target {
                 };
                 let stream = tokio::time::timeout(within, handshake).await;
                 let stream = stream.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?;
-                Ok(Either::Left(stream.map_err(io::Error::other)?))
+                let stream = stream.map_err(io::Error::other)?;
+                attempt.succeeded();
+                Ok(Either::Left(stream))
             }
-            Way::Unix(path) => Ok(Either::Right(UnixStream::connect(path).await?)),
+            Way::Unix(path) => match UnixStream::connect(path).await {
+                // A server removes its file when it stops.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                    Err(io::Error::new(io::ErrorKind::ConnectionRefused, error))
+                }
+                connected => connected.map(Either::Right),
+            },
         }
     }
 
@@ -102,11 +112,34 @@ impl Target {
         pinned
     }
 
+    /// The TCP address that [`Self::pinned`] has chosen.
+    pub(super) fn socket_address(&self) -> Option<SocketAddr> {
+        self.address()?.parse().ok()
+    }
+
+    /// Whether its name now resolves only to other addresses than that of `pinned`.
+    pub(super) async fn has_moved_from(&self, pinned: &Self) -> bool {
+        let (Some(name), Some(pinned)) = (self.address(), pinned.socket_address()) else {
+            return false;
+        };
+        discovery::report_failure(name);
+        socket::resolve(name)
+            .await
+            .is_ok_and(|now| !now.contains(&pinned))
+    }
+
+    fn address(&self) -> Option<&str> {
+        match &self.way {
+            Way::Tcp(address) | Way::Tls(address, ..) => Some(address),
+            Way::Unix(_) => None,
+        }
+    }
+
     /// Its listening sockets, where it is on this machine.
     pub(super) fn sockets(&self) -> Option<BTreeSet<u64>> {
         match &self.way {
             Way::Tcp(address) | Way::Tls(address, ..) => listener::inodes(address),
-            Way::Unix(_) => None,
+            Way::Unix(path) => listener::file_id(path).map(|id| [id].into()),
         }
     }
 

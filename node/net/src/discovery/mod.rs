@@ -69,6 +69,28 @@ pub fn report_failure(text: &str) {
     }
 }
 
+/// An attempt to connect, including its handshakes: a wrong address may well accept TCP. Unless it has succeeded, dropping it
+/// calls [`report_failure`], which covers attempts that a timeout cancels.
+pub struct Attempt<'a>(Option<&'a str>);
+
+impl<'a> Attempt<'a> {
+    /// An attempt for this address.
+    pub fn new(address: &'a str) -> Self {
+        Self(Some(address))
+    }
+
+    /// Ends it without a report.
+    pub fn succeeded(mut self) {
+        self.0 = None;
+    }
+}
+
+impl Drop for Attempt<'_> {
+    fn drop(&mut self) {
+        self.0.inspect(|address| report_failure(address));
+    }
+}
+
 /// A resolver with a cache.
 struct NameResolver {
     source: Source,

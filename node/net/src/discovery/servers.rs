@@ -183,7 +183,8 @@ impl Servers {
 
     /// The names that may be meant, in groups: the second one counts when there is nothing under the first.
     fn candidates(&self, text: &str) -> Vec<Vec<Name>> {
-        let Ok(name) = Name::from_utf8(text) else {
+        // IDNA rejects underscores, which the names of Compose services may have.
+        let Ok(name) = Name::from_ascii(text).or_else(|_| Name::from_utf8(text)) else {
             return Vec::new();
         };
         let mut absolute = name.clone();

@@ -262,6 +262,7 @@ async fn a_name_is_an_absolute_one_first_and_no_search_domain_hides_its_failure(
     let mut records = two_nodes();
     records.push(("n.example.org", a(7)));
     records.push(("n.example.org.example.com", a(8)));
+    records.push(("llm_server.example.com", a(9)));
     let text = "search example.com\nnameserver 127.0.0.1\n";
     let file = folder.path().join("resolv.conf");
     let mut server = Server::start(records).await.named_by(&file, text);
@@ -272,6 +273,7 @@ async fn a_name_is_an_absolute_one_first_and_no_search_domain_hides_its_failure(
             ("n.example.org.:1", "127.0.0.7:1"),
             ("eu-2:1", "127.0.0.2:1"),
             ("eu-2.example.com:1", "127.0.0.2:1"),
+            ("llm_server:1", "127.0.0.9:1"),
         ] {
             assert_eq!(server.find(name).await, Ok(sockets(&[address])), "{name}");
         }

@@ -245,6 +245,13 @@ impl Handle {
         self.0.state.lock().suspended
     }
 
+    /// The time since the peer's last bytes; `None` while the tunnel is suspended.
+    pub fn silence(&self) -> Option<Duration> {
+        let state = self.0.state.lock();
+        let link = state.link.as_ref().filter(|_| state.suspended.is_none())?;
+        Some(link.liveness.silence(link.age()))
+    }
+
     /// Whether the link is limited by its bandwidth, so that another call would wait behind its data.
     pub fn is_backlogged(&self) -> bool {
         self.0.is_backlogged.load(Ordering::Relaxed)

@@ -42,28 +42,13 @@ pub async fn dial_with(
     max_segment: Option<u32>,
 ) -> io::Result<TcpStream> {
     let reached = async { first(&resolve(address).await?, max_segment).await };
-    let failure = ReportFailure(Some(address));
+    let attempt = discovery::Attempt::new(address);
     let stream = clock::within(within, reached)
         .await
         .ok_or_else(|| io::Error::new(io::ErrorKind::TimedOut, "connection timed out"))??;
-    failure.disarm();
+    attempt.succeeded();
     stream.set_nodelay(true)?;
     Ok(stream)
-}
-
-/// Reports a failed dial to [`discovery`] on drop, which includes dials that the caller's own timeout cancels.
-struct ReportFailure<'a>(Option<&'a str>);
-
-impl ReportFailure<'_> {
-    fn disarm(mut self) {
-        self.0 = None;
-    }
-}
-
-impl Drop for ReportFailure<'_> {
-    fn drop(&mut self) {
-        self.0.inspect(|address| discovery::report_failure(address));
-    }
 }
 
 /// Connects to the first of these that answers. The next is tried when one has failed or takes long.
@@ -181,6 +166,24 @@ mod tests {
         // Whoever finds the queue full tries again after a second.
         let all = clock::within(Duration::from_millis(900), try_join_all(clients)).await;
         assert_eq!(all.unwrap().unwrap().len(), 500);
+    }
+
+    #[tokio::test]
+    async fn c_rsm_7_probe_reaches_no_server_and_detects_a_closed_port() {
+        let listener = listen("a test", "127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        TcpStream::probe(address).await.unwrap();
+        let client = TcpStream::connect(address).await.unwrap();
+        assert_eq!(
+            listener.accept().await.unwrap().1,
+            client.local_addr().unwrap()
+        );
+        // No listener has the port of a client.
+        let refused = TcpStream::probe(client.local_addr().unwrap()).await;
+        assert_eq!(
+            refused.unwrap_err().kind(),
+            io::ErrorKind::ConnectionRefused
+        );
     }
 
     #[tokio::test]

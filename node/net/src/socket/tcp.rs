@@ -154,6 +154,20 @@ impl TcpStream {
         socket.connect(address).await.map(Self::Os)
     }
 
+    /// Tests whether a port accepts connections, without completing one. The last packet of the handshake is delayed, and a reset
+    /// is sent in its place. So the server sees nothing, and the queue of a busy one does not fill.
+    pub async fn probe(address: SocketAddr) -> io::Result<()> {
+        let stream = match simulated::network() {
+            Some(network) => Self::Simulated(network.connect(address).await?),
+            None => {
+                let socket = os_socket(address)?;
+                SockRef::from(&socket).set_tcp_quickack(false)?;
+                Self::Os(socket.connect(address).await?)
+            }
+        };
+        stream.set_reset_on_close(true)
+    }
+
     /// The socket of the operating system; an error for a simulated one.
     pub fn into_os(self) -> io::Result<os::TcpStream> {
         match self {

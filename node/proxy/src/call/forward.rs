@@ -114,7 +114,7 @@ impl<J: SessionService> Call<'_, J> {
                 if is_safe && exchange.responder.reset(Reason::REFUSED_STREAM) {
                     return Ending::Carried(End::WorkerReset(Reason::REFUSED_STREAM));
                 }
-                break Fault::WorkerLost;
+                break exchange.unless_delivered(Fault::NoWorkerInTime);
             }
             self.cx.counters.calls_retried.add();
             let was_rejected = exchange.was_rejected();
@@ -130,7 +130,7 @@ impl<J: SessionService> Call<'_, J> {
                 Err(fault @ Fault::SessionNotFound) if was_rejected => {
                     return self.reject(exchange, fault.into());
                 }
-                Err(_) => break Fault::WorkerLost,
+                Err(_) => break exchange.unless_delivered(Fault::NoWorkerInTime),
             }
         };
         let error = CallError {

@@ -236,7 +236,8 @@ fn welcome(port: &WorkerPort, hello: &AcceptedHello, stale: &BTreeSet<RequestId>
             .grace(hello.grant.version)
             .unwrap_or_default()
             .as_millis() as u64,
-        restartable: hello.process.is_some(),
+        // A stopping sidecar must wait for its stateless calls, which no successor can keep.
+        restartable: hello.process.is_some() && !hello.grant.stateless,
         inherited: None,
     }
 }

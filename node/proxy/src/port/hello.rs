@@ -197,11 +197,11 @@ pub(super) async fn accept_hello(
     };
     let mut name = printable(&hello.name);
     name.truncate(NAME_MAX);
-    // Only sessions are taken over, and only format 7 records processes.
+    // Formats before 7 record no processes.
     let process = hello.process[..]
         .try_into()
         .ok()
-        .filter(|_| incarnation.is_some() && !grant.stateless);
+        .filter(|_| incarnation.is_some());
     Ok(AcceptedHello {
         worker,
         region,

@@ -9,6 +9,7 @@ use crate::timeouts;
 use crate::tunnel::{CallKind, Target, Tunnel, TunnelError, WorkerStream};
 use crate::upstream::{Purpose, Return, Scope, TunnelRequest, TunnelSet};
 use pontoon_net::{clock, tasks};
+use pontoon_proto::backoff::Backoff;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::{RequestId, VersionId};
 use pontoon_raft::directory::Directory;
@@ -20,6 +21,9 @@ use tokio::time::{Instant, sleep_until};
 
 /// How often a call checks whether its unreachable worker has returned.
 const UNREACHABLE_POLL: Duration = Duration::from_millis(100);
+
+/// The delays between the failed dials of one call.
+const REDIAL: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 
 /// One client connection's membership in a session. Dropping it leaves the session.
 pub struct JoinedSession {
@@ -140,28 +144,53 @@ impl JoinedSession {
         Ok(tunnel)
     }
 
-    /// The fault for a session whose worker got no tunnel. Its home group decides.
-    pub(super) async fn explain(&self, error: TunnelError, deadline: Instant) -> Fault {
+    /// Decides about a failed dial: `Ok` if another may succeed, and otherwise the call's error. The home group knows whether the
+    /// session has ended.
+    async fn check_retry(&self, error: TunnelError, deadline: Instant) -> Result<(), Fault> {
         let (sessions, target) = (&self.sessions, &self.local.target);
         tracing::info!(session = %target.id, worker = %target.binding.worker, %error, "no tunnel to the session's worker");
         match error {
-            TunnelError::Full => return Fault::RateExceeded,
-            TunnelError::SpeaksHttp1 => return Fault::WorkerSpeaksHttp1,
-            TunnelError::Closed => return Fault::WorkerLost,
-            TunnelError::NotAttached | TunnelError::NoDial | TunnelError::Busy => {}
+            TunnelError::Full => return Err(Fault::RateExceeded),
+            TunnelError::SpeaksHttp1 => return Err(Fault::WorkerSpeaksHttp1),
+            TunnelError::Closed
+            | TunnelError::NotAttached
+            | TunnelError::NoDial
+            | TunnelError::Busy => {}
         }
-        let Some(group) = sessions.0.cluster.region(target.region) else {
-            return Fault::DirectoryUnavailable;
-        };
-        match sessions.read_for(&group, target.id, deadline).await {
-            Ok(state) if state.session(target.id).is_none() => Fault::SessionNotFound,
-            Ok(state)
-                if state.is_unreachable(target.binding.worker) || clock::now() >= deadline =>
-            {
-                Fault::NoWorkerInTime
+        let group = sessions.0.cluster.region(target.region);
+        let group = group.ok_or(Fault::DirectoryUnavailable)?;
+        let state = sessions.read_for(&group, target.id, deadline).await?;
+        state.session(target.id).ok_or(Fault::SessionNotFound)?;
+        (clock::now() < deadline)
+            .then_some(())
+            .ok_or(Fault::NoWorkerInTime)
+    }
+
+    /// Retries after a failed dial, until the deadline (C-ERR-7).
+    pub(super) async fn redial(
+        &self,
+        mut error: TunnelError,
+        kind: CallKind,
+        purpose: Purpose,
+        deadline: Instant,
+    ) -> Result<WorkerStream, Fault> {
+        let mut backoff = REDIAL;
+        loop {
+            self.check_retry(error, deadline).await?;
+            let retry_at = clock::now() + backoff.next_delay();
+            if retry_at >= deadline {
+                sleep_until(deadline).await;
+                return Err(Fault::NoWorkerInTime);
             }
-            Ok(_) => Fault::WorkerLost,
-            Err(fault) => fault,
+            sleep_until(retry_at).await;
+            match self
+                .tunnels
+                .stream(kind, || self.new_tunnel(kind, purpose, deadline))
+                .await
+            {
+                Ok((_, stream)) => return Ok(stream),
+                Err(next) => error = next,
+            }
         }
     }
 }
@@ -204,7 +233,7 @@ impl SessionHandle for JoinedSession {
             Ok((_, stream)) => return Ok(stream),
             Err(error) => error,
         };
-        Err(Box::pin(self.explain(error, deadline)).await)
+        Box::pin(self.redial(error, kind, purpose, deadline)).await
     }
 
     fn request_window(&self, window: Duration) {

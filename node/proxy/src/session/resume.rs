@@ -179,7 +179,12 @@ impl Sessions {
         };
         match next {
             Ok(tunnel) => Ok(joined.with_tunnel(tunnel)),
-            Err(error) => Err(joined.explain(error, request.deadline).await),
+            Err(error) => {
+                // The `Enter` may not have committed, so the sidecar validates the resume.
+                Box::pin(joined.redial(error, request.kind, Purpose::Revalidate, request.deadline))
+                    .await?;
+                Ok(joined)
+            }
         }
     }
 

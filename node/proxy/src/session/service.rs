@@ -91,7 +91,7 @@ pub trait SessionService: Send + Sync + 'static {
         request: &CallRequest,
     ) -> impl Future<Output = Result<RequestId, Fault>> + Send;
 
-    /// Joins an existing session, and returns once it has a tunnel. `WorkerLost` if its worker is unreachable.
+    /// Joins an existing session, and returns once it has a tunnel. `NoWorkerInTime` if no dial succeeds before the deadline.
     fn resume(
         &self,
         id: RequestId,
@@ -136,7 +136,7 @@ pub trait SessionHandle: Send + Sync + 'static {
     /// The key that signs its application's session ids, if it has one (C-APP-4).
     fn envelope_key(&self) -> Option<EnvelopeKey>;
 
-    /// A stream to the worker, on one of the connection's tunnels or a new one. `WorkerLost` if the worker is unreachable.
+    /// A stream to the worker, on one of the connection's tunnels or a new one. Failed dials are retried until `deadline`.
     fn stream(
         &self,
         kind: CallKind,

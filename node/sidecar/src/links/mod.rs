@@ -5,12 +5,13 @@ mod paths;
 use parking_lot::Mutex;
 use paths::Paths;
 use pontoon_net::link::{Handle, Link};
-use pontoon_proto::id::NodeId;
+use pontoon_proto::id::{NodeBoot, NodeId};
 use pontoon_proto::ticket::Ticket;
 use pontoon_proto::worker::OpenTunnel;
 use std::collections::{BTreeMap, btree_map};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::time::Duration;
 use tokio::sync::{Notify, Semaphore};
 
 /// The maximum number of concurrent dials for resumes; more wait. During an outage each tunnel has about eight in flight.
@@ -41,7 +42,7 @@ pub(crate) struct Links {
 struct Entry {
     /// `None` during the first dial.
     handle: Option<Handle>,
-    entry_node: NodeId,
+    entry_node: NodeBoot,
     /// The addresses for a resume: the entry node's, then those of relays.
     urls: Vec<String>,
 }
@@ -84,7 +85,7 @@ impl Links {
         };
         vacant.insert(Entry {
             handle: None,
-            entry_node: secret.issuer.node,
+            entry_node: secret.issuer,
             urls: urls.to_vec(),
         });
         Ok(Registration {
@@ -115,8 +116,19 @@ impl Links {
     /// Whether a tunnel to this node waits for a link.
     pub(crate) fn has_suspended(&self, node: NodeId) -> bool {
         let tunnels = self.tunnels.lock();
-        let mut to_node = tunnels.values().filter(|tunnel| tunnel.entry_node == node);
+        let mut to_node = tunnels
+            .values()
+            .filter(|tunnel| tunnel.entry_node.node == node);
         to_node.any(|tunnel| tunnel.handle.as_ref().is_some_and(Handle::is_suspended))
+    }
+
+    /// The time since this node's last bytes on any of its working tunnels. One link of each path is pinged every second.
+    pub(crate) fn silence_of(&self, node: NodeBoot) -> Option<Duration> {
+        let tunnels = self.tunnels.lock();
+        let to_node = tunnels.values().filter(|tunnel| tunnel.entry_node == node);
+        to_node
+            .filter_map(|tunnel| tunnel.handle.as_ref()?.silence())
+            .min()
     }
 
     /// Hands over a link that has no tunnel.

@@ -15,7 +15,7 @@ pub(crate) use probe::Probed;
 use futures::TryFutureExt;
 use ingress::{Ingress, WEBSOCKET_PATH};
 use parking_lot::Mutex;
-use pontoon_net::discovery::address::Address;
+use pontoon_net::discovery::{self, address::Address};
 use pontoon_net::forward_proxy::ForwardProxy;
 use pontoon_net::tls::Stream;
 use pontoon_net::tls::dial::Trust;
@@ -200,6 +200,7 @@ impl Transport {
             return Err(Step::Tcp.failed("not dialed without --ca-file"));
         }
         let (target, mut timeout) = (self.tcp_address(address), options.timeout);
+        let attempt = discovery::Attempt::new(target);
         let dial = self.proxy.dial_with(target, timeout, options.max_segment);
         let mut kind = io::ErrorKind::TimedOut;
         let dial = dial.inspect_err(|error| kind = error.kind());
@@ -219,6 +220,7 @@ impl Transport {
         };
         let stream = Step::Tls.run(&mut timeout, Box::pin(handshake)).await?;
         if framing == Framing::Raw {
+            attempt.succeeded();
             return Ok(stream);
         }
         let authority = self.authority(address);
@@ -228,9 +230,9 @@ impl Transport {
             .ingress(address)
             .map_or(WEBSOCKET_PATH, |ingress| &ingress.path);
         let upgrade = Box::pin(websocket::connect(stream, host, path));
-        Ok(Stream::websocket(
-            Step::WebSocket.run(&mut timeout, upgrade).await?,
-        ))
+        let upgraded = Step::WebSocket.run(&mut timeout, upgrade).await?;
+        attempt.succeeded();
+        Ok(Stream::websocket(upgraded))
     }
 
     /// Whether this address may be dialed. A sidecar with an `https://` address never uses clear text.

@@ -107,6 +107,8 @@ impl Transport {
         address: &str,
         options: ConnectOptions<'_>,
     ) -> Result<Probed, ConnectError> {
+        // Without TLS, only a probe shows that another server has the address.
+        let attempt = pontoon_net::discovery::Attempt::new(self.tcp_address(address));
         let probed = match self.is_https(address) {
             true => {
                 let probed = self.probe_with(address, Framing::WebSocket, options).await;
@@ -120,6 +122,7 @@ impl Transport {
             }
             false => self.probe_with_fallback(address, options).await?,
         };
+        attempt.succeeded();
         let mut known = self.probed.lock();
         if known.len() >= PROBED_MAX {
             known.retain(|_, (_, at)| at.elapsed() < VALID_FOR);

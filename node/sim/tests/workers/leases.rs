@@ -319,3 +319,63 @@ fn k_crd_1_calls_cancelled_behind_a_paused_relay_are_aborted_at_the_worker() {
         assert_eq!(server.peak(), 2);
     });
 }
+
+#[test]
+fn k_crd_1_relayed_call_survives_two_nat_changes() {
+    for gap_ms in (4_800..5_800).step_by(200) {
+        run(async |sim| {
+            let stateless = Stateless::relayed(&sim).await;
+            sim.network()
+                .set_delay(stateless.sidecar.worker.machine().ip(), millis(150));
+            let long = stateless
+                .hold(stateless.entry(), &["/held/long"], PROMPTLY)
+                .await;
+            for pause in [millis(gap_ms), secs(20)] {
+                let is_uplink = |one: &&TcpConnection| {
+                    one.client().ends_with("-sidecar") && !one.to().ip().is_loopback()
+                };
+                sim.network()
+                    .connections()
+                    .iter()
+                    .filter(is_uplink)
+                    .for_each(TcpConnection::drop_silently);
+                sim.advance(pause).await;
+            }
+            assert!(
+                stateless.server.holds("/held/long"),
+                "aborted with a gap of {gap_ms} ms"
+            );
+            stateless.release(long).await;
+        });
+    }
+}
+
+#[test]
+fn k_crd_1_node_whose_tunnel_is_alive_keeps_its_call_without_a_credit_stream() {
+    run(async |sim| {
+        let stateless = Stateless::start(&sim, &Cluster::ONE_REGION).await;
+        let long = stateless
+            .hold(stateless.entry(), &["/held/long"], PROMPTLY)
+            .await;
+        // The node can neither renew its lease nor request another stream. The sidecar still reaches the other nodes.
+        let (entry, others) = (stateless.entry(), &stateless.fixture.nodes[..2]);
+        sim.network()
+            .partition(&[entry.ip()], &[others[0].ip(), others[1].ip()]);
+        sim.network()
+            .set_firewall(None, entry.address("worker"), Firewall::Drop);
+        let is_not_link = |one: &&TcpConnection| {
+            one.to() == entry.address("worker") && !one.first_bytes()[0].contains("X-Link")
+        };
+        sim.network()
+            .connections()
+            .iter()
+            .filter(is_not_link)
+            .for_each(TcpConnection::drop_silently);
+        sim.advance(secs(30)).await;
+        assert!(stateless.server.holds("/held/long"));
+        sim.network().heal();
+        stateless.release(long).await;
+        sim.advance(secs(10)).await;
+        stateless.assert_both_slots_work().await;
+    });
+}

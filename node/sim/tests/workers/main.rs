@@ -31,6 +31,7 @@ mod outages;
 mod protocols;
 mod raw_tunnels;
 mod relays;
+mod remote_workers;
 mod request_bodies;
 mod restarts;
 mod resumption;

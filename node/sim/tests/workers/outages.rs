@@ -2,7 +2,7 @@
 
 use crate::fixture::{Fixture, ONE_NODE, PROMPTLY, worker_ports};
 use crate::load_balancer::LoadBalancer;
-use pontoon_sim::{Cluster, Function, Sidecar, Worker, millis, run, secs};
+use pontoon_sim::{Cluster, Firewall, Function, Sidecar, Worker, millis, run, secs};
 use tonic::Code;
 
 const LOST: &str = "lost contact with the cluster";
@@ -280,4 +280,50 @@ fn k_att_7_slow_paths_keep_their_control_streams_and_report_their_round_trip() {
             assert!(!sidecar.process.log().contains(LOST));
         });
     }
+}
+
+#[test]
+fn c_err_7_failed_dial_is_retried_until_the_wait_ends() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let (node, function) = (
+            &fixture.nodes[0],
+            fixture.function(&["--wait", "10s"]).await,
+        );
+        let worker = Worker::new(&sim, "worker", "eu");
+        let server = crate::server::GatedServer::start(&worker, Worker::ADDRESS);
+        let sidecar = Sidecar::start_without_on_end(&fixture.cluster, &function, &worker, &[]);
+        sidecar.attached(1).await;
+        let id = crate::http_client::session_of(
+            &fixture.post(node, &function, "/", &[]).returns(200).await,
+        );
+        let call = |path: &str| fixture.post(node, &function, path, &[("nvcf-reqid", &id)]);
+        let set = |firewall| {
+            sim.network()
+                .set_firewall(None, node.address("worker"), firewall)
+        };
+
+        set(Firewall::Reject);
+        // More than there are idle links.
+        let paths: Vec<String> = (0..12).map(|number| format!("/held/{number}")).collect();
+        let calls: Vec<_> = paths.iter().map(|path| call(path)).collect();
+        sim.advance(secs(2)).await;
+        set(Firewall::Allow);
+        let arrived = async || paths.iter().all(|path| server.holds(path));
+        fixture
+            .wait(secs(2), "all calls reach the worker", arrived)
+            .await;
+
+        set(Firewall::Reject);
+        let started = sim.elapsed();
+        call("/late").returns(504).await;
+        assert_eq!(
+            ((sim.elapsed() - started).as_secs(), server.count("/late")),
+            (10, 0)
+        );
+        for (path, call) in paths.iter().zip(calls) {
+            server.release(path);
+            call.returns(200).await;
+        }
+    });
 }

@@ -160,3 +160,31 @@ fn second_sidecar_of_a_running_one_becomes_a_separate_worker() {
         assert_eq!(fixture.resume(&fixture.nodes[0], &function, &id).await, 2);
     });
 }
+
+#[test]
+fn k_att_8_stateless_stream_of_a_killed_sidecar_fails_when_its_successor_attaches() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &Cluster::ONE_REGION).await;
+        let function = fixture
+            .function(&["--stateless", "--slots", "1", "--grace", "60s"])
+            .await;
+        let sidecar = fixture.plain_sidecar(&function, &Worker::start(&sim, "worker", "eu"));
+        sidecar.attached(3).await;
+        let connection = fixture.client.connect(&fixture.nodes[1]).await;
+        let mut stream = open_stream(&connection, &function.headers(&[])).await;
+        sidecar.process.kill();
+        let (_successor, started) = (
+            fixture.plain_sidecar(&function, &sidecar.worker),
+            sim.elapsed(),
+        );
+        assert_eq!(stream.receive().await, None);
+        assert!(!stream.finish().await.is_ok());
+        assert!(connection.sum(&function.headers(&[]), 1).await.is_ok());
+        assert!(
+            sim.elapsed() - started < secs(10),
+            "{:?}",
+            sim.elapsed() - started
+        );
+        assert_eq!(fixture.worker_count().await, 1);
+    });
+}
