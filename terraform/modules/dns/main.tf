@@ -58,6 +58,11 @@ variable "tags" {
   type        = map(string)
   default     = {}
   nullable    = false
+
+  validation {
+    condition     = alltrue([for value in values(var.tags) : value != null && value != ""])
+    error_message = "A tag must not have an empty value: give it a value, or remove it."
+  }
 }
 
 # In a network that is associated with it, a private zone answers for all that is below its name: one that is named as

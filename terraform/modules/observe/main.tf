@@ -74,6 +74,11 @@ variable "tags" {
   type        = map(string)
   default     = {}
   nullable    = false
+
+  validation {
+    condition     = alltrue([for value in values(var.tags) : value != null && value != ""])
+    error_message = "A tag must not have an empty value: give it a value, or remove it."
+  }
 }
 
 locals {

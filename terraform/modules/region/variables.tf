@@ -190,6 +190,12 @@ variable "tags" {
   type        = map(string)
   default     = {}
   nullable    = false
+
+  # AWS provider 6.46 then writes all configured tags again, including the `pontoon:new` of a volume that is in use.
+  validation {
+    condition     = alltrue([for value in values(var.tags) : value != null && value != ""])
+    error_message = "A tag must not have an empty value: give it a value, or remove it."
+  }
 }
 
 variable "access_log_bucket" {
