@@ -1,23 +1,24 @@
 //! The worker as a child process: `pontoon sidecar ... -- COMMAND`.
 //!
-//! The exit of the child is noticed at once, and the next child counts as another worker. When the sidecar dies, the
-//! kernel kills the child: an orphan would keep its port, and a later sidecar would send sessions to it.
+//! The exit of the child is noticed immediately, and the next child counts as another worker. It runs below a [`supervisor`],
+//! which exits only after all of the worker's descendants.
 
-use super::Stop;
 use super::credentials::{KEY_VARIABLE, TOKEN_VARIABLE};
+use super::{Stop, processes, supervisor};
 use pontoon_net::clock;
 use pontoon_proto::backoff::Backoff;
-use rustix::process::{Pid, Signal, kill_process_group, set_parent_process_death_signal};
+use rustix::process::{Pid, Signal, kill_process};
 use std::ffi::OsString;
 use std::io;
-use std::os::unix::process::CommandExt as _;
 use std::process::ExitStatus;
 use std::time::Duration;
 use tokio::process::{Child as Process, Command};
 use tokio::time::{Instant, sleep, timeout};
 
-/// How long a child may take to exit after SIGTERM.
-const GRACE: Duration = Duration::from_secs(10);
+/// How long the supervisor may take to stop, before it is killed. Its own timeouts are shorter, unless a worker has suspended it.
+const STOP_TIMEOUT: Duration = supervisor::GRACE
+    .saturating_add(supervisor::KILL_TIMEOUT)
+    .saturating_add(Duration::from_secs(1));
 
 /// The delays before a child that has exited by itself is restarted.
 const RESTART: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(10));
@@ -31,9 +32,12 @@ const NO_COMMAND: [i32; 2] = [126, 127];
 /// The worker, where the sidecar runs it.
 pub(super) struct Child {
     command: Vec<OsString>,
+    /// The supervisor.
     running: Option<Process>,
-    /// Its process group, which also has the processes that it started.
-    group: Option<Pid>,
+    /// The sidecar's children from before, as after `server & exec pontoon sidecar`.
+    unrelated: Vec<u32>,
+    /// A supervisor was killed, so this process has inherited the worker's descendants.
+    has_orphans: bool,
     started: Instant,
     /// Whether the last child exited by itself.
     failed: bool,
@@ -46,7 +50,8 @@ impl Child {
         Self {
             command: command.to_vec(),
             running: None,
-            group: None,
+            unrelated: Vec::new(),
+            has_orphans: false,
             started: clock::now(),
             failed: false,
             backoff: RESTART,
@@ -65,25 +70,16 @@ impl Child {
         if self.failed {
             self.delay_restart().await;
         }
-        // The program that runs now, also when an upgrade has replaced its file.
-        let started = Command::new("/proc/self/exe")
-            .arg("leashed")
-            .arg(std::process::id().to_string())
-            .arg("--")
-            .args(&self.command)
-            // The worker must not have the key, with which it could attach others.
-            .env_remove(KEY_VARIABLE)
-            .env_remove(TOKEN_VARIABLE)
-            // Signals from the terminal must only reach the sidecar, which stops the worker last.
-            .process_group(0)
-            .kill_on_drop(true)
-            .spawn();
+        self.kill_orphans().await;
+        self.unrelated = processes::children(std::process::id());
+        let mut command = Command::from(supervisor::own_command("supervise", &self.command));
+        // The worker must not have the key, with which it could attach others.
+        command.env_remove(KEY_VARIABLE).env_remove(TOKEN_VARIABLE);
+        let started = supervisor::adopt_orphans().and_then(|()| command.spawn());
         let child = started.map_err(|error| Stop {
             code: 71,
             text: format!("cannot start the worker: {error}"),
         })?;
-        tracing::info!(pid = child.id(), "the worker was started");
-        self.group = group(&child);
         self.running = Some(child);
         self.failed = false;
         self.started = clock::now();
@@ -101,11 +97,7 @@ impl Child {
         };
         let status = child.wait().await;
         self.running = None;
-        // Processes that it has started may still use its port.
-        let _or_gone = self
-            .group
-            .take()
-            .map(|group| kill_process_group(group, Signal::KILL));
+        self.has_orphans = was_killed(&status);
         self.failed = true;
         match status {
             Ok(status) if status.code().is_some_and(|code| NO_COMMAND.contains(&code)) => {
@@ -127,58 +119,32 @@ impl Child {
         sleep(self.backoff.next_delay()).await;
     }
 
-    /// Stops the worker's process group: SIGTERM, then SIGKILL.
+    /// Stops the worker with SIGTERM, and kills its descendants.
     pub(super) async fn stop(&mut self) {
-        let Some(mut child) = self.running.take() else {
-            return;
-        };
-        let group = self.group.take();
-        let send = |signal| group.map(|group| kill_process_group(group, signal));
-        let _or_gone = send(Signal::TERM);
-        if timeout(GRACE, child.wait()).await.is_err() {
-            tracing::warn!(
-                "the worker did not exit within {} s of SIGTERM; killing it",
-                GRACE.as_secs()
-            );
+        if let Some(mut child) = self.running.take() {
+            let pid = child.id().and_then(|id| Pid::from_raw(id as i32));
+            let _or_gone = pid.map(|pid| kill_process(pid, Signal::TERM));
+            if timeout(STOP_TIMEOUT, child.wait()).await.is_err() {
+                let _or_gone = child.start_kill();
+            }
+            self.has_orphans = was_killed(&child.wait().await);
         }
-        // Also for processes of its group that outlive it.
-        let _or_gone = send(Signal::KILL);
-        let _or_gone = child.wait().await;
+        self.kill_orphans().await;
+    }
+
+    /// A worker has the same user as its supervisor, and can kill it.
+    async fn kill_orphans(&mut self) {
+        if self.has_orphans {
+            supervisor::kill_descendants(&self.unrelated).await;
+            self.has_orphans = false;
+        }
     }
 }
 
-fn group(child: &Process) -> Option<Pid> {
-    let id = i32::try_from(child.id()?).ok()?;
-    Pid::from_raw(id)
+fn was_killed(status: &io::Result<ExitStatus>) -> bool {
+    !status.as_ref().is_ok_and(|status| status.code().is_some())
 }
 
 fn describe(status: ExitStatus) -> String {
     format!("the worker has exited: {status}")
-}
-
-/// Replaces this process with a command that the kernel kills when the parent dies: `pontoon leashed`, with which the
-/// sidecar starts its worker. `parent` is the expected parent.
-///
-/// Returns only on failure, with an exit code and the cause: the command can't be run, or the parent has exited.
-pub fn exec_with_parent(parent: u32, command: &[OsString]) -> (u8, String) {
-    let Some((program, arguments)) = command.split_first() else {
-        return (64, "no command was given".to_owned());
-    };
-    if let Err(error) = set_parent_process_death_signal(Some(Signal::KILL)) {
-        return (
-            71,
-            format!("cannot set the worker's parent-death signal: {error}"),
-        );
-    }
-    // The parent may have died before the call above.
-    let present = rustix::process::getppid().map(Pid::as_raw_nonzero);
-    if present.and_then(|pid| u32::try_from(pid.get()).ok()) != Some(parent) {
-        return (71, "the sidecar has exited".to_owned());
-    }
-    let error = std::process::Command::new(program).args(arguments).exec();
-    let code = match error.kind() {
-        io::ErrorKind::NotFound => 127,
-        _ => 126,
-    };
-    (code, format!("cannot run {program:?}: {error}"))
 }

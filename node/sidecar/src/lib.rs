@@ -12,7 +12,8 @@
 //! [`health`], [`listener`], [`processes`] and [`remote`] detect that the worker has died or restarted, [`protocol`] whether it speaks
 //! HTTP/2; [`target`] connects to it.
 //! [`transport`] makes all connections to nodes, and [`check`] tests them for the operator.
-//! [`child`] runs the worker where the sidecar is given its command, [`drain_hook`] notifies it of drains, and [`ops`] serves the metrics.
+//! [`child`] runs the worker below a [`supervisor`] if the sidecar is given its command.
+//! [`drain_hook`] notifies it of drains, and [`ops`] serves the metrics.
 //!
 //! Open tunnels outlive the control streams: a sidecar that has lost all nodes keeps forwarding.
 
@@ -48,13 +49,14 @@ mod selector;
 pub mod slots;
 
 mod status;
+mod supervisor;
 pub mod target;
 pub mod timeouts;
 pub mod transport;
 mod tunnels;
 
-pub use child::exec_with_parent;
 pub use options::Options;
+pub use supervisor::{exec_with_parent, supervise};
 
 use attach::{Attachment, DetachReason};
 use child::Child;
@@ -133,6 +135,11 @@ struct Counters {
 ///
 /// Wrong options, a key that the nodes refuse, a worker that was not healthy within `--worker-wait`.
 pub async fn run(options: Options) -> Result<(), Stop> {
+    // A worker of the same user could read the key, with which it could attach others.
+    supervisor::protect_memory().map_err(|error| Stop {
+        code: 71,
+        text: format!("cannot protect the sidecar's memory: {error}"),
+    })?;
     let (watch_parent, is_check) = (options.exit_with_stdin, options.check);
     pontoon_net::budget::set_limit(options.window_bytes);
     if !options.dns.is_empty() {

@@ -76,7 +76,7 @@ pub(super) fn identity(sockets: &BTreeSet<u64>, owners: &[u32]) -> Option<[u8; 3
 }
 
 /// The processes that this one has started and that live.
-fn children(pid: u32) -> Vec<u32> {
+pub(super) fn children(pid: u32) -> Vec<u32> {
     let tasks = fs::read_dir(format!("/proc/{pid}/task"));
     let tasks = tasks.into_iter().flatten().flatten();
     let texts = tasks.filter_map(|task| fs::read_to_string(task.path().join("children")).ok());

@@ -51,13 +51,12 @@ enum Command {
         pontoon sidecar --worker 127.0.0.1:8000 --worker-token-file worker.token\n  \
         pontoon sidecar --worker 127.0.0.1:8000 --worker-token-file worker.token --check")]
     Sidecar(sidecar::Options),
-    /// Execute a command that is killed when its parent exits; a sidecar runs its worker this way
+    /// Run a command, and kill all its descendants when it or the parent exits; a sidecar runs its worker this way
     #[command(hide = true)]
-    Leashed {
-        parent: u32,
-        #[arg(last = true)]
-        command: Vec<std::ffi::OsString>,
-    },
+    Supervise(Child),
+    /// Execute a command that is killed when its parent exits
+    #[command(hide = true)]
+    Leashed(Child),
     /// Create a CA for a cluster, and issue or renew its nodes' certificates
     #[command(subcommand)]
     Cert(cert::Verb),
@@ -74,6 +73,14 @@ enum Command {
     /// Print the manual page
     #[command(hide = true)]
     Man,
+}
+
+/// A command, and the process that it must not outlive.
+#[derive(clap::Args, Debug)]
+struct Child {
+    parent: u32,
+    #[arg(last = true)]
+    command: Vec<std::ffi::OsString>,
 }
 
 /// `pontoon node --config FILE` runs a node; `pontoon node list` asks the admin API.
@@ -106,11 +113,26 @@ pub fn main() -> ExitCode {
         Ok(cli) => cli,
         Err(error) => return usage(&error),
     };
-    // Before there are threads: it becomes another program.
-    if let Command::Leashed { parent, command } = &cli.command {
-        let (code, text) = sidecar::exec_with_parent(*parent, command);
+    let exit = |(code, text): (u8, String)| {
         let _ = writeln!(std::io::stderr(), "pontoon: {text}");
-        return ExitCode::from(code);
+        ExitCode::from(code)
+    };
+    match &cli.command {
+        // Before there are threads: it becomes another program.
+        Command::Leashed(child) => {
+            return exit(sidecar::exec_with_parent(child.parent, &child.command));
+        }
+        Command::Supervise(child) => {
+            let supervised = runtime(&cli.command).and_then(|runtime| {
+                runtime.block_on(sidecar::supervise(child.parent, &child.command))
+            });
+            pontoon_net::log::flush();
+            return supervised.map_or_else(
+                |error| exit((71, format!("cannot start the worker: {error}"))),
+                ExitCode::from,
+            );
+        }
+        _ => {}
     }
     // A panic has printed its own message; its exit code is ours.
     let result = catch_unwind(AssertUnwindSafe(|| run(cli.command)))
@@ -138,6 +160,7 @@ fn runtime(command: &Command) -> std::io::Result<Runtime> {
         Command::Node(_) => Some(cores.div_ceil(2)),
         // One thread copies a gigabyte per second, and the worker needs the cores.
         Command::Sidecar(_) => Some(cores.div_ceil(2).min(SIDECAR_THREADS_MAX)),
+        Command::Supervise(_) => Some(1),
         _ => None,
     };
     let mut builder = Builder::new_multi_thread();
@@ -201,7 +224,7 @@ fn run(command: Command) -> Result<(), Failure> {
             Command::Completion { shell } => print(&manual::completion(shell, &Cli::command())),
             Command::Man => print(&manual::page(&Cli::command())),
             // It has become another program.
-            Command::Leashed { .. } => Ok(()),
+            Command::Leashed(_) | Command::Supervise(_) => Ok(()),
         }
     })
 }

@@ -186,12 +186,12 @@ fn ready(cluster: &Cluster, name: &str, but: Option<&str>) -> String {
     })
 }
 
-/// The only process that a sidecar has started.
+/// The worker that a sidecar runs.
 #[track_caller]
 fn child_of(sidecar: &Process) -> u32 {
     let children = descendants(sidecar.pid());
-    assert_eq!(children.len(), 1, "one worker");
-    children[0].pid
+    assert_eq!(children.len(), 2, "a supervisor and its worker");
+    children[1].pid
 }
 
 #[test]

@@ -19,13 +19,17 @@ pontoon call --endpoint https://$C --request-id $(awk '{ print $6 }' response) -
 ";
 
 /// Keys of a unit that differ where there is no image, no volume and no secrets manager.
-const OWN: [&str; 6] = [
+const OWN: [&str; 10] = [
     "After",
     "Description",
     "Documentation",
+    "Environment",
     "EnvironmentFile",
     "ExecStart",
+    "Group",
+    "InaccessiblePaths",
     "StateDirectory",
+    "SupplementaryGroups",
 ];
 
 fn clone() -> PathBuf {
@@ -159,6 +163,7 @@ fn three_commands_serve_openais_client_with_a_verified_certificate() {
         r#"streamed: {"told": "Hi""#,
         "unverified: APIConnectionError",
         "second init: 64",
+        "exposed to sidecars: []",
         "warning: the certificate in tls.cert_file of node node-1 expires on",
         "other machines can't reach the peer port",
     ] {

@@ -9,6 +9,7 @@
 
 mod balancers;
 mod crowds;
+mod descendants;
 mod early_responses;
 mod fixtures;
 mod forward_proxies;

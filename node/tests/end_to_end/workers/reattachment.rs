@@ -78,7 +78,7 @@ impl Supervised {
             name,
             function,
             id: text(&find(cluster, name).expect("it is attached"), "id"),
-            process: descendants(sidecar.pid())[0],
+            process: descendants(sidecar.pid()).pop().expect("a worker"),
             sidecar,
         }
     }

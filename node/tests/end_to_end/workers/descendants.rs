@@ -1,0 +1,105 @@
+//! A worker that the sidecar runs leaves no process behind, and can't read the sidecar's key (K-END-2).
+
+use super::fixtures::TIMEOUT;
+use crate::support::cluster::{self, PONTOON};
+use crate::support::member::free;
+use crate::support::process::{Process, descendants, is_alive, send};
+use crate::support::wait;
+use pontoon_proto::key::{self, KeyClass};
+use rustix::process::{Signal, geteuid};
+use std::fs;
+use std::os::unix::process::CommandExt as _;
+use std::process::Command;
+
+/// Starts a sidecar whose worker is a shell script. It needs no node before its worker is healthy.
+fn start(command: &mut Command, script: &str) -> Process {
+    command.args([
+        "sidecar",
+        "--region",
+        "eu",
+        "--worker",
+        &free(),
+        "--nodes",
+        &free(),
+        "--",
+        "sh",
+        "-c",
+        script,
+    ]);
+    command.env(
+        "PONTOON_WORKER_KEY",
+        key::mint(KeyClass::Worker, [1; key::RANDOM_LEN]).expose(),
+    );
+    Process::start("sidecar", &cluster::folder(), command)
+}
+
+/// The numbers after `label` in the first line of the output that starts with it.
+fn printed(sidecar: &Process, label: &str) -> Vec<u32> {
+    wait::until(TIMEOUT, label, || {
+        let output = sidecar.output();
+        let line = output
+            .split_inclusive('\n')
+            .find_map(|line| line.strip_prefix(label)?.strip_suffix('\n'))?;
+        Some(
+            line.split_whitespace()
+                .map(|word| word.parse().expect("a number"))
+                .collect(),
+        )
+    })
+}
+
+#[test]
+fn k_end_2_detached_job_ends_with_its_worker_its_supervisor_or_its_sidecar() {
+    // With job control, the job gets its own process group. Its parent exits immediately.
+    let script = "bash -c 'set -m; (sleep 100; :) & echo pids $0 $1 $!' $PPID $$; exec sleep 100";
+    for (victim, signal) in [
+        (0, Signal::TERM),
+        (0, Signal::KILL),
+        (1, Signal::KILL),
+        (2, Signal::KILL),
+    ] {
+        let sidecar = start(&mut Command::new(PONTOON), script);
+        let [supervisor, worker, job] = printed(&sidecar, "pids ")[..] else {
+            panic!("{}", sidecar.output());
+        };
+        let below = wait::until(TIMEOUT, "the job has a child", || descendants(job).pop());
+        send([sidecar.pid(), supervisor, worker][victim], signal);
+        wait::until(
+            TIMEOUT,
+            &format!("all have ended after {signal:?} to process {victim}"),
+            || (!is_alive(worker) && !is_alive(job) && !below.goes_on()).then_some(()),
+        );
+    }
+}
+
+#[test]
+fn k_end_2_worker_of_the_same_user_cannot_read_the_sidecars_environment_or_memory() {
+    // Root can read everything, and another user may not be able to reach the build directory.
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let mut command = Command::new(PONTOON);
+    if geteuid().is_root() {
+        let copy = directory.path().join("pontoon");
+        assert!(
+            Command::new("cp")
+                .arg(PONTOON)
+                .arg(&copy)
+                .status()
+                .expect("cp")
+                .success()
+        );
+        fs::set_permissions(
+            directory.path(),
+            std::os::unix::fs::PermissionsExt::from_mode(0o755),
+        )
+        .expect("our directory");
+        command = Command::new(copy);
+        command.uid(65534).gid(65534).current_dir("/");
+    }
+    let script = r#"sidecar=$(cut -d ' ' -f 4 /proc/$PPID/stat)
+        opens() { if (: <"$1") 2>/dev/null; then echo 1; else echo 0; fi; }
+        echo found $(cat /proc/$$/environ /proc/$PPID/environ /proc/$sidecar/environ | grep -ac pnt_w_) \
+            $(opens /proc/$sidecar/mem) $(opens /proc/$$/environ) $sidecar
+        exec sleep 100"#;
+    let sidecar = start(&mut command, script);
+    assert_eq!(printed(&sidecar, "found "), [0, 0, 1, sidecar.pid()]);
+}
