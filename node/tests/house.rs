@@ -30,6 +30,8 @@ const PURE: &[&str] = &[
     "raft/src/catalog",
     "raft/src/placement.rs",
     "raft/src/codec.rs",
+    "node/proxy/src/call/caching.rs",
+    "node/proxy/src/call/management.rs",
     "node/proxy/src/session/pin.rs",
     "node/proxy/src/listen/frames.rs",
     "node/proxy/src/listen/protocol.rs",

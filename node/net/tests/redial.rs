@@ -1,5 +1,6 @@
 //! A failed dial makes the process look the name up again. The resolver is global, so this test has its own binary.
 
+use pontoon_net::outside::Outside;
 use pontoon_net::socket::{self, UdpSocket};
 use pontoon_net::tasks::{self, Kind};
 use pontoon_net::{clock, discovery};
@@ -31,11 +32,16 @@ async fn serve_dns(socket: UdpSocket, address: watch::Receiver<Ipv4Addr>) {
 }
 
 #[tokio::test]
-async fn o_liv_2_dial_reaches_a_moved_server_before_the_ttl_ends() {
+async fn o_liv_2_failed_dial_or_handshake_finds_a_moved_server_before_the_ttl_ends() {
     let dns = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     discovery::set_servers(&[dns.local_addr().unwrap()]);
     let (record, served) = watch::channel(Ipv4Addr::new(127, 0, 0, 2));
     tasks::spawn(Kind::Worker, "a DNS server", serve_dns(dns, served));
+    after_failed_dial(&record).await;
+    after_failed_handshake(&record).await;
+}
+
+async fn after_failed_dial(record: &watch::Sender<Ipv4Addr>) {
     let listener = socket::listen("moved", "127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let name = format!("node.example.com:{}", address.port());
@@ -55,4 +61,26 @@ async fn o_liv_2_dial_reaches_a_moved_server_before_the_ttl_ends() {
     };
     let stream = clock::within(TIMEOUT, redial).await.expect("a connection");
     assert_eq!(stream.peer_addr().unwrap(), address);
+}
+
+/// The wrong address accepts connections, and closes them.
+async fn after_failed_handshake(record: &watch::Sender<Ipv4Addr>) {
+    let wrong = socket::listen("wrong", "127.0.0.3:0").await.unwrap();
+    let name = format!("id.example.com:{}", wrong.local_addr().unwrap().port());
+    record.send_replace(Ipv4Addr::new(127, 0, 0, 3));
+    let old = discovery::resolve(&name).await.unwrap();
+    record.send_replace(Ipv4Addr::LOCALHOST);
+    tasks::spawn(Kind::Worker, "a wrong server", async move {
+        while wrong.accept().await.is_ok() {}
+    });
+
+    let url = Outside::parse(&format!("https://{name}/keys"), false).unwrap();
+    assert!(url.get("*/*", 1024, TIMEOUT).await.is_err());
+    let lookup = async {
+        let mut attempts = tokio::time::interval(Duration::from_millis(50));
+        while discovery::resolve(&name).await.unwrap() == old {
+            attempts.tick().await;
+        }
+    };
+    clock::within(TIMEOUT, lookup).await.expect("a new address");
 }

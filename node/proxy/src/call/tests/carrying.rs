@@ -24,7 +24,7 @@ async fn c_fwd_5_a_unary_call_crosses_with_its_trailers() {
 }
 
 #[tokio::test]
-async fn c_fwd_5_request_trailers_cross() {
+async fn c_fwd_5_c_fwd_13_request_trailers_are_forwarded_without_identity_headers() {
     let world = World::new().await;
     let mut client = world.connect().await;
     let request = client.request("/unary").header("x-trailers", "1");
@@ -34,9 +34,13 @@ async fn c_fwd_5_request_trailers_cross() {
         .unwrap();
     let mut trailers = HeaderMap::new();
     trailers.insert("x-mine", "kept".parse().unwrap());
+    for forged in ["nvcf-sub", "nvcf_sub", "x-pontoon-session"] {
+        trailers.insert(forged, "ada".parse().unwrap());
+    }
     stream.send_trailers(trailers).unwrap();
     let answer = bounded(read(response)).await.unwrap();
     assert_eq!(answer.trailers["x-echo"], "kept");
+    assert_eq!(answer.trailers["x-count"], "1");
 }
 
 #[tokio::test]

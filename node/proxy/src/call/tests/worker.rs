@@ -123,6 +123,7 @@ async fn call(
             let mut out = trailers();
             if sum && let Some(theirs) = body.trailers().await? {
                 out.insert("x-echo", theirs["x-mine"].clone());
+                out.insert("x-count", theirs.len().into());
             }
             let mut stream = respond.send_response(ok(), false)?;
             stream.send_data(whole.into(), false)?;
