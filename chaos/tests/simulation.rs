@@ -37,16 +37,20 @@ fn seed_replays_exactly() {
 
 /// Asserts that one of `checks` detects the bug. Any change of the product changes the runs, so `recorded` is only a hint.
 fn assert_detected(bug: &str, checks: &[&str], recorded: u64) {
+    let failures: Vec<String> = checks.iter().map(|check| format!(": {check}: ")).collect();
+    assert_fails_with(bug, &failures, recorded);
+}
+
+/// Asserts that a run with the bug fails with one of these texts.
+fn assert_fails_with(bug: &str, failures: &[String], recorded: u64) {
     let detects = |seed: &u64| {
         let errors = text(&simulate(&["--seed", &seed.to_string(), "--bug", bug]).stderr);
-        checks
-            .iter()
-            .any(|check| errors.contains(&format!("seed {seed}: {check}: ")))
+        failures.iter().any(|failure| errors.contains(failure))
     };
     let mut seeds = [recorded].into_iter().chain(1..=SEARCH_MAX);
     let seed = seeds
         .find(detects)
-        .unwrap_or_else(|| panic!("{checks:?} did not detect {bug}"));
+        .unwrap_or_else(|| panic!("{bug} caused none of {failures:?}"));
     if seed != recorded {
         eprintln!("record seed {seed} for {bug}, to make this test faster");
     }
@@ -64,8 +68,10 @@ fn ack_early_is_detected() {
 
 #[test]
 fn vote_twice_is_detected() {
-    // In a debug build, an assertion of openraft usually fails first.
-    assert_detected("vote-twice", &["committed", "panic"], 2);
+    // In a debug build, openraft's assertion that no committed entry is replaced fails before a message shows that.
+    let assertion = "assertion failed: Some(log_id.to_ref()) <= self.committed().to_ref()";
+    let failures = [": committed: ", assertion].map(str::to_owned);
+    assert_fails_with("vote-twice", &failures, 2);
 }
 
 #[test]

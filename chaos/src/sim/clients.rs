@@ -6,6 +6,7 @@ use super::deployment::{DEFAULT_WINDOW, Deployment, node_id};
 use super::history::{CALL_HEADER, Call, History, Served, Session};
 use super::random::Random;
 use super::replicas::{Replicas, key_of};
+use super::responses;
 use super::world::World;
 use futures::FutureExt;
 use parking_lot::Mutex;
@@ -421,10 +422,7 @@ impl Clients {
                 is_echo_missing = true;
                 break;
             };
-            if echo != message {
-                let reason = format!("message {sequence} of call {number} has a different echo");
-                self.world.fail("stream-bytes", reason);
-            }
+            responses::check_echo(&self.world, number, &message, &echo);
             self.world
                 .count_if(size > WINDOW_INITIAL, "messages beyond a window");
             let from = served.map_or(self.world.now(), |served| served.from);
@@ -437,10 +435,7 @@ impl Clients {
         }
         call.close();
         let response = call.finish().await;
-        if !response.messages.is_empty() || (is_echo_missing && response.is_ok()) {
-            let reason = format!("call {number} has an additional or a missing echo");
-            self.world.fail("stream-bytes", reason);
-        }
+        responses::check_stream_end(&self.world, number, response.messages.len(), is_echo_missing && response.is_ok());
         response
     }
 
@@ -462,13 +457,7 @@ impl Clients {
             node.process().spawn(async move {
                 if group.read(secs(2)).await.is_ok() && key_of(&group) == key {
                     world.count("linearizable reads");
-                    let index = *group.changed().borrow();
-                    if index < expected {
-                        let reason = format!(
-                            "{name} has read {key:?} at {index} after {expected} was applied"
-                        );
-                        world.fail("stale-negative", reason);
-                    }
+                    responses::check_read(&world, &name, key, *group.changed().borrow(), expected);
                 }
             });
         }
@@ -506,12 +495,7 @@ impl Clients {
         stream.read_exact(&mut status).await.ok()?;
         self.world.count("tickets replayed");
         let issuer = request.split_whitespace().find_map(Ticket::parse)?.issuer;
-        if status.ends_with(b"200") {
-            self.world.fail(
-                "ticket-once",
-                format!("{} has accepted a used ticket of {issuer}", node.name),
-            );
-        }
+        responses::check_replay(&self.world, &node.name, &status);
         let present = node.groups()?.at();
         self.world.count_if(
             present.node == issuer.node && present.boot > issuer.boot,

@@ -241,3 +241,88 @@ impl Consensus {
             .insert((node, group), (isolation, since, first));
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sim::world::failed_check;
+    use pontoon_raft::member::member;
+
+    const GROUP: GroupKey = (0, 1);
+
+    /// A message in which a process of a node sends entry 1 as the leader of a term, and reports it as committed.
+    #[derive(Clone, Copy)]
+    struct Append {
+        node: u32,
+        boot: u64,
+        term: u64,
+        record: &'static str,
+    }
+
+    const FIRST: Append = Append {
+        node: 1,
+        boot: 1,
+        term: 1,
+        record: "a",
+    };
+
+    fn send(consensus: &Consensus, append: Append, has_entry: bool) {
+        let (node, term) = (NodeId(append.node), append.term);
+        let member = member(node, 1, 0);
+        let log_id = has_entry.then_some(pb::LogId { term, member, index: 1 });
+        let request = pb::AppendRequest {
+            vote: Some(pb::Vote { term, member, committed: true }),
+            entries: vec![pb::Entry { log_id, record: append.record.into() }],
+            leader_commit: log_id,
+            ..pb::AppendRequest::default()
+        };
+        consensus.check_append((node, append.boot), GROUP, &request);
+    }
+
+    #[test]
+    fn second_message_must_agree_with_the_first() {
+        for (second, check) in [
+            (FIRST, None),
+            (Append { record: "b", ..FIRST }, Some("log-matching")),
+            (Append { node: 2, term: 2, ..FIRST }, Some("committed")),
+            (Append { boot: 2, ..FIRST }, Some("one-leader")),
+        ] {
+            let failed = failed_check(async |world| {
+                let consensus = Consensus::new(world.clone());
+                send(&consensus, FIRST, true);
+                send(&consensus, second, true);
+            });
+            assert_eq!(failed.as_deref(), check);
+        }
+    }
+
+    #[test]
+    fn healed_group_may_have_two_elections() {
+        for (elections, check) in [(2, None), (3, Some("one-election"))] {
+            let failed = failed_check(async |world| {
+                let consensus = Consensus::new(world.clone());
+                consensus.healed();
+                for term in 1..=elections {
+                    send(&consensus, Append { term, ..FIRST }, false);
+                    world.sim.advance(COLLISION).await;
+                }
+            });
+            assert_eq!(failed.as_deref(), check);
+        }
+    }
+
+    #[test]
+    fn isolated_node_must_keep_its_term() {
+        for (last, check) in [(2, None), (3, Some("pre-vote"))] {
+            let failed = failed_check(async |world| {
+                let consensus = Consensus::new(world.clone());
+                let isolation = Isolation { boot: 1, since: world.now() };
+                for term in [1, 2, last] {
+                    consensus.check_term(NodeId(1), GROUP, Some((isolation, term)));
+                    world.sim.advance(ISOLATION_GRACE).await;
+                }
+            });
+            assert_eq!(failed.as_deref(), check);
+        }
+    }
+}

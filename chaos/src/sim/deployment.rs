@@ -1,5 +1,6 @@
 //! The system under test: nodes, workers with their sidecars, and sometimes a load balancer. The seed chooses its shape.
 
+use super::history::{CALL_HEADER, Deliveries, Delivery};
 use super::random::Random;
 use super::transport::Links;
 use super::world::World;
@@ -100,9 +101,24 @@ impl Instance {
         self.worker.restart();
     }
 
-    /// The number of the worker process that got a call of [`Worker::received`].
-    pub(super) fn process_of(&self, call: usize) -> usize {
-        self.restarts.lock().partition_point(|calls| *calls <= call)
+    /// The calls that the worker has received.
+    pub(super) fn deliveries(&self) -> Deliveries {
+        let restarts = self.restarts.lock();
+        let calls = self.worker.received().into_iter().enumerate();
+        let calls = calls.map(|(position, received)| Delivery {
+            number: received
+                .headers
+                .get(CALL_HEADER)
+                .and_then(|value| value.to_str().ok()?.parse().ok()),
+            session: received.session,
+            process: restarts.partition_point(|calls| *calls <= position),
+        });
+        Deliveries {
+            worker: self.worker.name.clone(),
+            slots: self.slots,
+            is_stateless: self.is_stateless,
+            calls: calls.collect(),
+        }
     }
 }
 

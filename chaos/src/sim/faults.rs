@@ -644,3 +644,23 @@ impl Nemesis {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sim::world::failed_check;
+    use pontoon_sim::Cluster;
+
+    #[test]
+    fn node_may_exit_only_after_a_fault_of_its_own() {
+        for (faulty, check) in [(0, None), (1, Some("exit"))] {
+            let failed = failed_check(async |world| {
+                let nodes = Cluster::new(&world.sim, &Cluster::ONE_REGION).nodes();
+                let mut nemesis = Nemesis::new(world, &Links::new(world), nodes);
+                nemesis.may_exit.insert(faulty);
+                nemesis.node_exited(0, &Exit::default());
+            });
+            assert_eq!(failed.as_deref(), check);
+        }
+    }
+}

@@ -1,7 +1,6 @@
 //! The checks from outside: they compare what clients have seen with what workers have received, at the end of a run.
 
-use super::deployment::Deployment;
-use super::replicas::{End, Replicas};
+use super::replicas::End;
 use super::world::World;
 use pontoon_proto::head::REQUEST_ID;
 use pontoon_proto::id::RequestId;
@@ -15,7 +14,7 @@ use tonic::Code;
 /// The request header with the unique number of a call.
 pub(super) const CALL_HEADER: &str = "x-call";
 
-/// A node may report an end this much earlier than [`Replicas`] sees it: a new process is not watched immediately.
+/// A node may report an end this much earlier than [`super::replicas`] sees it: a new process is not watched immediately.
 const WATCH_DELAY: Duration = millis(1000);
 
 /// A time in which a worker has certainly had a call or a session. It is empty unless `from` is before `until`.
@@ -73,22 +72,36 @@ impl Excuses {
     }
 }
 
+/// The calls that one worker has received, in order.
+pub(super) struct Deliveries {
+    pub(super) worker: String,
+    pub(super) slots: usize,
+    pub(super) is_stateless: bool,
+    pub(super) calls: Vec<Delivery>,
+}
+
+/// A call as its worker has received it.
+pub(super) struct Delivery {
+    /// `None` for the calls of other checks.
+    pub(super) number: Option<u64>,
+    pub(super) session: String,
+    /// The number of restarts of the worker before it.
+    pub(super) process: usize,
+}
+
 impl History {
+    /// `ends` has the sessions to check, with their ends. A recovery may have lost the others.
     pub(super) fn check(
         &self,
         world: &World,
-        deployment: &Deployment,
-        replicas: &Replicas,
+        deliveries: &[Deliveries],
+        ends: &BTreeMap<RequestId, Option<End>>,
         excuses: &Excuses,
     ) {
-        let workers = check_deliveries(world, deployment);
-        self.check_slots(world, deployment, &workers);
-        for (id, session) in self
-            .sessions
-            .iter()
-            .filter(|(id, _)| !replicas.is_abandoned(**id))
-        {
-            let end = replicas.session(*id).and_then(|known| known.end);
+        let workers = check_deliveries(world, deliveries);
+        self.check_slots(world, deliveries, &workers);
+        for (id, session) in &self.sessions {
+            let Some(&end) = ends.get(id) else { continue };
             if let Some(end) = end {
                 check_end(world, *id, session, end, excuses);
             }
@@ -107,8 +120,8 @@ impl History {
     }
 
     /// Checks that no worker has had more concurrent sessions or stateless calls than slots.
-    fn check_slots(&self, world: &World, deployment: &Deployment, workers: &BTreeMap<u64, usize>) {
-        for (index, instance) in deployment.instances.iter().enumerate() {
+    fn check_slots(&self, world: &World, deliveries: &[Deliveries], workers: &BTreeMap<u64, usize>) {
+        for (index, Deliveries { worker, slots, .. }) in deliveries.iter().enumerate() {
             let mut users: BTreeMap<String, Served> = BTreeMap::new();
             for call in self
                 .calls
@@ -127,15 +140,11 @@ impl History {
                     .iter()
                     .filter(|(_, served)| (served.from..served.until).contains(&at));
                 let concurrent: Vec<&String> = concurrent.map(|(name, _)| name).collect();
-                world.count_if(
-                    concurrent.len() == instance.slots,
-                    "times that a worker was full",
-                );
-                if concurrent.len() > instance.slots {
-                    let (name, slots) = (&instance.worker.name, instance.slots);
+                world.count_if(concurrent.len() == *slots, "times that a worker was full");
+                if concurrent.len() > *slots {
                     return world.fail(
                         "slots",
-                        format!("{name} has {slots} slots, and had {concurrent:?} at {at:?}"),
+                        format!("{worker} has {slots} slots, and had {concurrent:?} at {at:?}"),
                     );
                 }
             }
@@ -144,27 +153,23 @@ impl History {
 }
 
 /// Checks that each call has run at most once, and each session in one process. Returns the worker of each call.
-fn check_deliveries(world: &World, deployment: &Deployment) -> BTreeMap<u64, usize> {
+fn check_deliveries(world: &World, deliveries: &[Deliveries]) -> BTreeMap<u64, usize> {
     let (mut workers, mut processes) = (BTreeMap::new(), BTreeMap::new());
-    for (index, instance) in deployment.instances.iter().enumerate() {
-        for (position, received) in instance.worker.received().into_iter().enumerate() {
-            let number = received
-                .headers
-                .get(CALL_HEADER)
-                .and_then(|value| value.to_str().ok()?.parse().ok());
-            if let Some(number) = number
+    for (index, received) in deliveries.iter().enumerate() {
+        for call in &received.calls {
+            if let Some(number) = call.number
                 && workers.insert(number, index).is_some()
             {
                 world.fail("call-once", format!("call {number} has run twice"));
             }
-            let process = (&instance.worker.name, instance.process_of(position));
-            if !instance.is_stateless
-                && let Some(other) = processes.insert(received.session.clone(), process)
+            let process = (&received.worker, call.process);
+            if !received.is_stateless
+                && let Some(other) = processes.insert(&call.session, process)
                 && other != process
             {
                 let reason = format!(
                     "{REQUEST_ID} {} has reached {other:?} and {process:?}",
-                    received.session
+                    call.session
                 );
                 world.fail("one-worker", reason);
             }
@@ -231,4 +236,112 @@ fn check_call(world: &World, id: RequestId, session: &Session, end: Option<End>,
     let is_preempted =
         end.is_some_and(|end| end.reason == EndReason::Preempted && end.at < call.end);
     world.count_if(is_preempted && call.code == Code::Ok, "H-36");
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sim::world::failed_check;
+    use pontoon_proto::id::RegionId;
+    use pontoon_sim::secs;
+
+    /// Everything that [`History::check`] reads.
+    struct Run {
+        history: History,
+        deliveries: Deliveries,
+        ends: BTreeMap<RequestId, Option<End>>,
+    }
+
+    fn id(number: u8) -> RequestId {
+        RequestId::mint(RegionId(1), [number; 16])
+    }
+
+    /// Two sessions use a worker's only slot in turn, without a fault. The first one is deleted at 5 s.
+    fn valid_run() -> Run {
+        let call = |number, session, start| Call {
+            number,
+            session: Some(id(session)),
+            start: secs(start),
+            end: secs(start + 1),
+            served: Some(Served {
+                from: secs(start),
+                until: secs(start + 1),
+            }),
+            code: Code::Ok,
+        };
+        let calls = vec![call(1, 1, 1), call(2, 1, 3), call(3, 2, 6)];
+        let delivery = |call: &Call| Delivery {
+            number: Some(call.number),
+            session: call.session.unwrap().to_string(),
+            process: 0,
+        };
+        let deleted = Session {
+            window: Some(secs(10)),
+            is_delete_sent: true,
+            ended: Some(secs(5)),
+            ..Session::default()
+        };
+        let end = End {
+            index: 1,
+            at: secs(5),
+            reason: EndReason::Released,
+        };
+        Run {
+            deliveries: Deliveries {
+                worker: "w1".to_owned(),
+                slots: 1,
+                is_stateless: false,
+                calls: calls.iter().map(delivery).collect(),
+            },
+            history: History {
+                calls,
+                sessions: [(id(1), deleted), (id(2), Session::default())].into(),
+            },
+            ends: [(id(1), Some(end)), (id(2), None)].into(),
+        }
+    }
+
+    fn failed_check_after(change: impl FnOnce(&mut Run)) -> Option<String> {
+        let mut run = valid_run();
+        change(&mut run);
+        failed_check(async |world| {
+            let excuses = Excuses::default();
+            run.history.check(world, &[run.deliveries], &run.ends, &excuses);
+        })
+    }
+
+    fn end_first_session(run: &mut Run, reason: EndReason) {
+        run.ends.get_mut(&id(1)).unwrap().as_mut().unwrap().reason = reason;
+    }
+
+    #[test]
+    fn valid_history_passes() {
+        assert_eq!(failed_check_after(|_| {}), None);
+    }
+
+    #[test]
+    fn each_check_rejects_its_history() {
+        type Change = fn(&mut Run);
+        let table: [(&str, Change); 10] = [
+            ("call-once", |run| run.deliveries.calls[1].number = Some(1)),
+            ("one-worker", |run| run.deliveries.calls[1].process = 1),
+            ("slots", |run| {
+                run.history.calls[2].served = run.history.calls[1].served;
+            }),
+            ("acknowledged", |run| end_first_session(run, EndReason::NodeLost)),
+            ("acknowledged", |run| end_first_session(run, EndReason::WorkerLost)),
+            ("acknowledged", |run| {
+                run.history.sessions.get_mut(&id(1)).unwrap().is_delete_sent = false;
+            }),
+            ("early-expiry", |run| end_first_session(run, EndReason::Expired)),
+            ("not-found", |run| run.history.calls[2].code = Code::NotFound),
+            ("no-return", |run| {
+                run.history.sessions.get_mut(&id(1)).unwrap().ended = Some(secs(2));
+            }),
+            ("call-finished", |run| run.history.calls[2].code = Code::Unavailable),
+        ];
+        for (check, change) in table {
+            assert_eq!(failed_check_after(change).as_deref(), Some(check));
+        }
+    }
 }

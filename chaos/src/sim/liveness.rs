@@ -246,3 +246,55 @@ async fn gauges<const N: usize>(node: &Node, names: [&str; N]) -> Result<[u64; N
     }
     Ok(values)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sim::world::failed_check;
+    use pontoon_sim::{Cluster, Sidecar};
+
+    /// One node, and a worker with one slot.
+    async fn serve(world: &World) -> (Vec<Node>, Function) {
+        let cluster = Cluster::start(&world.sim, &[("n1", "a")]).await;
+        let function = Function::create(&cluster, "load", &[]).await;
+        Sidecar::attach(&cluster, &function, "w1", "a", &[]).await;
+        (cluster.nodes(), function)
+    }
+
+    #[test]
+    fn node_without_a_quorum_is_rejected() {
+        let failed = failed_check(async |world| {
+            let nodes = Cluster::start(&world.sim, &Cluster::ONE_REGION).await.nodes();
+            check_groups(world, "founding", &nodes).await;
+            nodes[1..].iter().for_each(Node::kill);
+            world.sim.advance(secs(10)).await;
+            check_groups(world, "liveness", &nodes[..1]).await;
+        });
+        assert_eq!(failed.as_deref(), Some("liveness"));
+    }
+
+    #[test]
+    fn missing_slot_is_rejected() {
+        for (slots, check) in [(1, None), (2, Some("capacity"))] {
+            let failed = failed_check(async |world| {
+                let (nodes, function) = serve(world).await;
+                fill(world, &function, slots, &nodes, Duration::ZERO).await;
+            });
+            assert_eq!(failed.as_deref(), check);
+        }
+    }
+
+    #[test]
+    fn remaining_call_is_rejected() {
+        let failed = failed_check(async |world| {
+            let (nodes, function) = serve(world).await;
+            check_idle(world, &nodes, Duration::ZERO).await;
+            assert!(!world.has_failed());
+            let connection = Client::new(&world.sim).connect(&nodes[0]).await;
+            let mut call = connection.start(ECHO, &function.headers(&[]));
+            call.exchange("ping").await.expect("an echo");
+            check_idle(world, &nodes, Duration::ZERO).await;
+        });
+        assert_eq!(failed.as_deref(), Some("idle"));
+    }
+}

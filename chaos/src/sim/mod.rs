@@ -18,6 +18,7 @@ mod liveness;
 mod operator;
 mod random;
 mod replicas;
+mod responses;
 mod transport;
 mod world;
 
@@ -25,7 +26,7 @@ pub use command::{Options, command};
 
 use clients::Clients;
 use consensus::Isolation;
-use deployment::{Deployment, node_id};
+use deployment::{Deployment, Instance, node_id};
 use faults::{Fault, Nemesis};
 use operator::Operator;
 use parking_lot::Mutex;
@@ -124,10 +125,10 @@ fn run(seed: u64, bug: Option<Bug>, verdict: Arc<Mutex<Verdict>>) -> String {
         run.nemesis.borrow().cutter.count_resumes();
         if let Some((deployment, clients)) = run.load.get() {
             let excuses = &run.nemesis.borrow().excuses;
-            clients
-                .history
-                .lock()
-                .check(world, deployment, &run.replicas, excuses);
+            let deliveries: Vec<_> = deployment.instances.iter().map(Instance::deliveries).collect();
+            let history = clients.history.lock();
+            let ends = run.replicas.ends(history.sessions.keys().copied());
+            history.check(world, &deliveries, &ends, excuses);
         }
         world.trace(format_args!(
             "the digest of all packets is {:016x}",

@@ -31,7 +31,7 @@ pub(super) struct Session {
 /// The first observation of a session's end.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct End {
-    index: u64,
+    pub(super) index: u64,
     pub(super) at: Duration,
     pub(super) reason: EndReason,
 }
@@ -109,14 +109,16 @@ impl Replicas {
         self.state.lock().recovered = Some((region, generation));
     }
 
-    /// Whether a recovery may have lost this session or its end.
-    pub(super) fn is_abandoned(&self, id: RequestId) -> bool {
+    /// The ends of these sessions, without the sessions that a recovery may have lost.
+    pub(super) fn ends(&self, ids: impl Iterator<Item = RequestId>) -> BTreeMap<RequestId, Option<End>> {
         let state = self.state.lock();
-        let generation = state
-            .sessions
-            .get(&id)
-            .map_or(0, |session| session.generation);
-        state.is_abandoned(id.region(), generation)
+        let end = |id: RequestId| {
+            let known = state.sessions.get(&id);
+            let generation = known.map_or(0, |session| session.generation);
+            let end = known.and_then(|session| session.end);
+            (!state.is_abandoned(id.region(), generation)).then_some((id, end))
+        };
+        ids.filter_map(end).collect()
     }
 
     pub(super) fn session(&self, id: RequestId) -> Option<Session> {
@@ -155,11 +157,8 @@ impl Replicas {
         let (mut ends, mut previous) = (BTreeSet::new(), group.state());
         let check = move |index, state: &Directory| {
             while let Ok(effect) = effects.try_recv() {
-                if let Effect::Ended { id, .. } = effect
-                    && !ends.insert((id, group.generation()))
-                {
-                    let reason = format!("{node} was notified twice that {id} has ended");
-                    replicas.world.fail("effect-once", reason);
+                if let Effect::Ended { id, .. } = effect {
+                    replicas.check_notified(node, (id, group.generation()), &mut ends);
                 }
             }
             if restored.borrow_and_update().has_changed() {
@@ -175,6 +174,14 @@ impl Replicas {
             replicas.world.count_if(is_set_aside, "H-27");
         };
         self.watch_group(node, watched, check).await;
+    }
+
+    /// `ends` has the sessions, with their generations, of whose end the process was notified before.
+    fn check_notified(&self, node: NodeId, end: (RequestId, u64), ends: &mut BTreeSet<(RequestId, u64)>) {
+        if !ends.insert(end) {
+            let reason = format!("{node} was notified twice that {} has ended", end.0);
+            self.world.fail("effect-once", reason);
+        }
     }
 
     fn validate<M: Machine>(&self, node: NodeId, group: GroupKey, index: u64, state: &M) {
@@ -287,4 +294,150 @@ fn skips_binding_and_end(before: &Directory, after: &Directory) -> bool {
     let mut bound = after.sessions().filter(|one| one.binding().is_some());
     bound.any(|one| before.session(one.id).is_none())
         && before.sessions().any(|one| after.session(one.id).is_none())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sim::world::failed_check;
+    use pontoon_proto::id::{FunctionId, NodeBoot, TenantId, VersionId, WorkerId};
+    use pontoon_raft::directory::command::{Command, Open};
+    use pontoon_raft::machine::Clock;
+    use pontoon_sim::Cluster;
+
+    const REGION: RegionId = RegionId(1);
+    const NODE: NodeId = NodeId(1);
+    const GROUP: GroupKey = (1, 1);
+
+    fn id() -> RequestId {
+        RequestId::mint(REGION, [1; 16])
+    }
+
+    fn apply(mut directory: Directory, command: Command) -> Directory {
+        directory.apply(1, Clock(0), command, &mut Vec::new());
+        directory
+    }
+
+    /// A directory with a session on the worker of this number.
+    fn bound_to(worker: u8) -> Directory {
+        let function = FunctionId::from_random([1; 16]);
+        let version = VersionId::from_random([1; 16]);
+        let at = NodeBoot { node: NODE, boot: 1 };
+        let attach = Command::AttachWorker {
+            worker: WorkerId::from_random([worker; 16]),
+            name: "worker".to_owned(),
+            function,
+            version,
+            slots: 1,
+            at,
+            stream: 1,
+        };
+        let open = Open {
+            id: id(),
+            tenant: TenantId::from_random([1; 16]),
+            function,
+            version,
+            at,
+            seq: 1,
+            asked: Clock(0),
+            wait_ms: 0,
+            window_ms: 30_000,
+            absorbed: false,
+            window_asked: false,
+        };
+        apply(apply(Directory::new(REGION), attach), Command::Open(open))
+    }
+
+    fn failed_check_of(test: impl FnOnce(&Replicas)) -> Option<String> {
+        failed_check(async |world| {
+            let nodes = Cluster::new(&world.sim, &Cluster::ONE_REGION).nodes();
+            test(&Replicas::new(world, nodes));
+        })
+    }
+
+    #[test]
+    fn session_must_keep_its_binding_until_its_only_end() {
+        let end = Command::End {
+            id: id(),
+            reason: EndReason::Released,
+        };
+        let (bound, ended) = (bound_to(1), apply(bound_to(1), end));
+        let (moved, empty) = (bound_to(2), Directory::new(REGION));
+        for (states, check) in [
+            ([&bound, &ended, &ended], None),
+            ([&bound, &bound, &moved], Some("bound-once")),
+            ([&bound, &bound, &empty], Some("lost")),
+            ([&bound, &ended, &bound], Some("no-return")),
+        ] {
+            let failed = failed_check_of(|replicas| {
+                for (index, state) in (1..).zip(states) {
+                    replicas.check_sessions(1, index, state);
+                }
+            });
+            assert_eq!(failed.as_deref(), check);
+        }
+    }
+
+    #[test]
+    fn replicas_must_be_equal_at_the_same_index() {
+        for (worker, check) in [(1, None), (2, Some("replicas-equal"))] {
+            let failed = failed_check_of(|replicas| {
+                replicas.validate(NODE, GROUP, 4, &bound_to(1));
+                replicas.validate(NodeId(2), GROUP, 4, &bound_to(worker));
+            });
+            assert_eq!(failed.as_deref(), check);
+        }
+    }
+
+    /// A state machine that never passes its own check.
+    #[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
+    struct Broken;
+
+    impl Machine for Broken {
+        type Command = ();
+        type Reply = ();
+        type Effect = ();
+        const KIND: u8 = 0;
+
+        fn clock(&self) -> Clock {
+            Clock(0)
+        }
+        fn apply(&mut self, _: u64, _: Clock, (): (), _: &mut Vec<()>) {}
+        fn next_due(&self) -> Option<Clock> {
+            None
+        }
+        fn tick() {}
+        fn check(&self) -> Result<(), String> {
+            Err("an index is wrong".to_owned())
+        }
+    }
+
+    #[test]
+    fn state_must_pass_its_own_check() {
+        let failed = failed_check_of(|replicas| replicas.validate(NODE, GROUP, 4, &Broken));
+        assert_eq!(failed.as_deref(), Some("invariants"));
+    }
+
+    #[test]
+    fn applied_entry_must_be_on_enough_disks() {
+        for (copies, check) in [(0, None), (1, Some("durable"))] {
+            let failed = failed_check_of(|replicas| {
+                replicas.require_copies(copies);
+                replicas.check_durable(GROUP, 1);
+            });
+            assert_eq!(failed.as_deref(), check);
+        }
+    }
+
+    #[test]
+    fn end_must_be_notified_once_in_a_generation() {
+        for (generation, check) in [(2, None), (1, Some("effect-once"))] {
+            let failed = failed_check_of(|replicas| {
+                let mut ends = BTreeSet::new();
+                replicas.check_notified(NODE, (id(), 1), &mut ends);
+                replicas.check_notified(NODE, (id(), generation), &mut ends);
+            });
+            assert_eq!(failed.as_deref(), check);
+        }
+    }
 }

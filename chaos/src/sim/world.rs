@@ -55,3 +55,19 @@ impl World {
         self.verdict.lock().failure.is_some()
     }
 }
+
+/// Runs a test in a new world, and returns the name of the first check that has failed.
+#[cfg(test)]
+pub(super) fn failed_check(test: impl AsyncFnOnce(&World)) -> Option<String> {
+    pontoon_sim::simulate(1, async |sim| {
+        let world = World {
+            sim,
+            random: Random::new(1),
+            bug: None,
+            verdict: Arc::default(),
+        };
+        test(&world).await;
+        let failure = world.verdict.lock().failure.take()?;
+        Some(failure.split_once(':')?.0.to_owned())
+    })
+}

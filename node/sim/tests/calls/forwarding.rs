@@ -56,6 +56,35 @@ fn c_fwd_1_c_fwd_2_c_fwd_3_worker_receives_identity_headers_and_no_credential() 
 }
 
 #[test]
+fn c_fwd_7_stalled_readers_add_no_latency_to_other_calls() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let (function, _) = fixture.serve("sums", &SLOTS).await;
+        let (connection, headers) = (fixture.connect(0).await, function.headers(&[]));
+        connection.sum(&headers, 1).await.session();
+        let alone = connection.sum(&headers, 1).await.elapsed;
+
+        // The client reads no echo, so both directions of these streams fill their windows.
+        let message = "x".repeat(1 << 20);
+        let mut stalled = [(); 4].map(|()| connection.start(ECHO, &headers));
+        for stream in &mut stalled {
+            (0..8).for_each(|_| stream.send(&message));
+        }
+        sim.advance(secs(5)).await;
+        for _ in 0..20 {
+            let response = connection.sum(&headers, 1).await;
+            assert!(response.is_ok() && response.elapsed <= alone, "{response:?}");
+            sim.advance(secs(3)).await;
+        }
+
+        for mut stream in stalled {
+            stream.close();
+            assert_eq!(stream.finish().await.messages.len(), 8);
+        }
+    });
+}
+
+#[test]
 fn c_fwd_5_open_stream_does_not_delay_other_calls() {
     run(async |sim| {
         let fixture = Fixture::start(&sim, &ONE_NODE).await;

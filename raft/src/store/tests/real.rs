@@ -283,7 +283,7 @@ fn a_power_loss_keeps_what_the_real_engine_has_synced() {
 }
 
 #[test]
-#[ignore = "slow: cargo test --release -p pontoon-raft --lib store::tests::real -- --ignored"]
+#[ignore = "slow: .ci/release-check storage"]
 fn a_power_loss_keeps_it_also_when_sled_uses_segments_again() {
     after_a_power_loss("a_power_loss_keeps_it_also", 200, 2_000);
 }
