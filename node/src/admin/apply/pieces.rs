@@ -65,7 +65,8 @@ pub(super) fn check_each<E>(
 ) -> Result<(), E> {
     let (mut context, mut at_start) = (Context::default(), Context::default());
     // The offsets of the current piece, of the current item, and of the current statement.
-    let (mut start, mut item, mut statement) = (0, None, None);
+    let mut start = file.len() - file.strip_prefix('\u{feff}').unwrap_or(file).len();
+    let (mut item, mut statement) = (None, None);
     let mut item_size = 0;
     for token in Source::new(file).lex() {
         let (kind, span) = (token.kind(), token.span());

@@ -51,7 +51,7 @@ fn printed(sidecar: &Process, label: &str) -> Vec<u32> {
 #[test]
 fn k_end_2_detached_job_ends_with_its_worker_its_supervisor_or_its_sidecar() {
     // With job control, the job gets its own process group. Its parent exits immediately.
-    let script = "bash -c 'set -m; (sleep 100; :) & echo pids $0 $1 $!' $PPID $$; exec sleep 100";
+    let script = "bash -c 'set -m; (tail -f /dev/null; :) & echo pids $0 $1 $!' $PPID $$; exec tail -f /dev/null";
     for (victim, signal) in [
         (0, Signal::TERM),
         (0, Signal::KILL),
@@ -99,7 +99,7 @@ fn k_end_2_worker_of_the_same_user_cannot_read_the_sidecars_environment_or_memor
         opens() { if (: <"$1") 2>/dev/null; then echo 1; else echo 0; fi; }
         echo found $(cat /proc/$$/environ /proc/$PPID/environ /proc/$sidecar/environ | grep -ac pnt_w_) \
             $(opens /proc/$sidecar/mem) $(opens /proc/$$/environ) $sidecar
-        exec sleep 100"#;
+        exec tail -f /dev/null"#;
     let sidecar = start(&mut command, script);
     assert_eq!(printed(&sidecar, "found "), [0, 0, 1, sidecar.pid()]);
 }
