@@ -435,7 +435,12 @@ impl Clients {
         }
         call.close();
         let response = call.finish().await;
-        responses::check_stream_end(&self.world, number, response.messages.len(), is_echo_missing && response.is_ok());
+        responses::check_stream_end(
+            &self.world,
+            number,
+            response.messages.len(),
+            is_echo_missing && response.is_ok(),
+        );
         response
     }
 

@@ -269,10 +269,21 @@ mod tests {
     fn send(consensus: &Consensus, append: Append, has_entry: bool) {
         let (node, term) = (NodeId(append.node), append.term);
         let member = member(node, 1, 0);
-        let log_id = has_entry.then_some(pb::LogId { term, member, index: 1 });
+        let log_id = has_entry.then_some(pb::LogId {
+            term,
+            member,
+            index: 1,
+        });
         let request = pb::AppendRequest {
-            vote: Some(pb::Vote { term, member, committed: true }),
-            entries: vec![pb::Entry { log_id, record: append.record.into() }],
+            vote: Some(pb::Vote {
+                term,
+                member,
+                committed: true,
+            }),
+            entries: vec![pb::Entry {
+                log_id,
+                record: append.record.into(),
+            }],
             leader_commit: log_id,
             ..pb::AppendRequest::default()
         };
@@ -283,8 +294,21 @@ mod tests {
     fn second_message_must_agree_with_the_first() {
         for (second, check) in [
             (FIRST, None),
-            (Append { record: "b", ..FIRST }, Some("log-matching")),
-            (Append { node: 2, term: 2, ..FIRST }, Some("committed")),
+            (
+                Append {
+                    record: "b",
+                    ..FIRST
+                },
+                Some("log-matching"),
+            ),
+            (
+                Append {
+                    node: 2,
+                    term: 2,
+                    ..FIRST
+                },
+                Some("committed"),
+            ),
             (Append { boot: 2, ..FIRST }, Some("one-leader")),
         ] {
             let failed = failed_check(async |world| {
@@ -316,7 +340,10 @@ mod tests {
         for (last, check) in [(2, None), (3, Some("pre-vote"))] {
             let failed = failed_check(async |world| {
                 let consensus = Consensus::new(world.clone());
-                let isolation = Isolation { boot: 1, since: world.now() };
+                let isolation = Isolation {
+                    boot: 1,
+                    since: world.now(),
+                };
                 for term in [1, 2, last] {
                     consensus.check_term(NodeId(1), GROUP, Some((isolation, term)));
                     world.sim.advance(ISOLATION_GRACE).await;

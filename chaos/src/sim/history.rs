@@ -120,7 +120,12 @@ impl History {
     }
 
     /// Checks that no worker has had more concurrent sessions or stateless calls than slots.
-    fn check_slots(&self, world: &World, deliveries: &[Deliveries], workers: &BTreeMap<u64, usize>) {
+    fn check_slots(
+        &self,
+        world: &World,
+        deliveries: &[Deliveries],
+        workers: &BTreeMap<u64, usize>,
+    ) {
         for (index, Deliveries { worker, slots, .. }) in deliveries.iter().enumerate() {
             let mut users: BTreeMap<String, Served> = BTreeMap::new();
             for call in self
@@ -306,7 +311,8 @@ mod tests {
         change(&mut run);
         failed_check(async |world| {
             let excuses = Excuses::default();
-            run.history.check(world, &[run.deliveries], &run.ends, &excuses);
+            run.history
+                .check(world, &[run.deliveries], &run.ends, &excuses);
         })
     }
 
@@ -328,17 +334,27 @@ mod tests {
             ("slots", |run| {
                 run.history.calls[2].served = run.history.calls[1].served;
             }),
-            ("acknowledged", |run| end_first_session(run, EndReason::NodeLost)),
-            ("acknowledged", |run| end_first_session(run, EndReason::WorkerLost)),
+            ("acknowledged", |run| {
+                end_first_session(run, EndReason::NodeLost)
+            }),
+            ("acknowledged", |run| {
+                end_first_session(run, EndReason::WorkerLost)
+            }),
             ("acknowledged", |run| {
                 run.history.sessions.get_mut(&id(1)).unwrap().is_delete_sent = false;
             }),
-            ("early-expiry", |run| end_first_session(run, EndReason::Expired)),
-            ("not-found", |run| run.history.calls[2].code = Code::NotFound),
+            ("early-expiry", |run| {
+                end_first_session(run, EndReason::Expired)
+            }),
+            ("not-found", |run| {
+                run.history.calls[2].code = Code::NotFound
+            }),
             ("no-return", |run| {
                 run.history.sessions.get_mut(&id(1)).unwrap().ended = Some(secs(2));
             }),
-            ("call-finished", |run| run.history.calls[2].code = Code::Unavailable),
+            ("call-finished", |run| {
+                run.history.calls[2].code = Code::Unavailable
+            }),
         ];
         for (check, change) in table {
             assert_eq!(failed_check_after(change).as_deref(), Some(check));

@@ -264,7 +264,9 @@ mod tests {
     #[test]
     fn node_without_a_quorum_is_rejected() {
         let failed = failed_check(async |world| {
-            let nodes = Cluster::start(&world.sim, &Cluster::ONE_REGION).await.nodes();
+            let nodes = Cluster::start(&world.sim, &Cluster::ONE_REGION)
+                .await
+                .nodes();
             check_groups(world, "founding", &nodes).await;
             nodes[1..].iter().for_each(Node::kill);
             world.sim.advance(secs(10)).await;

@@ -125,7 +125,11 @@ fn run(seed: u64, bug: Option<Bug>, verdict: Arc<Mutex<Verdict>>) -> String {
         run.nemesis.borrow().cutter.count_resumes();
         if let Some((deployment, clients)) = run.load.get() {
             let excuses = &run.nemesis.borrow().excuses;
-            let deliveries: Vec<_> = deployment.instances.iter().map(Instance::deliveries).collect();
+            let deliveries: Vec<_> = deployment
+                .instances
+                .iter()
+                .map(Instance::deliveries)
+                .collect();
             let history = clients.history.lock();
             let ends = run.replicas.ends(history.sessions.keys().copied());
             history.check(world, &deliveries, &ends, excuses);

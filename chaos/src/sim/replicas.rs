@@ -110,7 +110,10 @@ impl Replicas {
     }
 
     /// The ends of these sessions, without the sessions that a recovery may have lost.
-    pub(super) fn ends(&self, ids: impl Iterator<Item = RequestId>) -> BTreeMap<RequestId, Option<End>> {
+    pub(super) fn ends(
+        &self,
+        ids: impl Iterator<Item = RequestId>,
+    ) -> BTreeMap<RequestId, Option<End>> {
         let state = self.state.lock();
         let end = |id: RequestId| {
             let known = state.sessions.get(&id);
@@ -177,7 +180,12 @@ impl Replicas {
     }
 
     /// `ends` has the sessions, with their generations, of whose end the process was notified before.
-    fn check_notified(&self, node: NodeId, end: (RequestId, u64), ends: &mut BTreeSet<(RequestId, u64)>) {
+    fn check_notified(
+        &self,
+        node: NodeId,
+        end: (RequestId, u64),
+        ends: &mut BTreeSet<(RequestId, u64)>,
+    ) {
         if !ends.insert(end) {
             let reason = format!("{node} was notified twice that {} has ended", end.0);
             self.world.fail("effect-once", reason);
@@ -322,7 +330,10 @@ mod tests {
     fn bound_to(worker: u8) -> Directory {
         let function = FunctionId::from_random([1; 16]);
         let version = VersionId::from_random([1; 16]);
-        let at = NodeBoot { node: NODE, boot: 1 };
+        let at = NodeBoot {
+            node: NODE,
+            boot: 1,
+        };
         let attach = Command::AttachWorker {
             worker: WorkerId::from_random([worker; 16]),
             name: "worker".to_owned(),

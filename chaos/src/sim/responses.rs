@@ -45,14 +45,29 @@ mod tests {
         type Observe = fn(&World);
         let table: [(Observe, _); 9] = [
             (|world| check_echo(world, 1, "1.1 ab", "1.1 ab"), None),
-            (|world| check_echo(world, 1, "1.1 ab", "1.1 ba"), Some("stream-bytes")),
+            (
+                |world| check_echo(world, 1, "1.1 ab", "1.1 ba"),
+                Some("stream-bytes"),
+            ),
             (|world| check_stream_end(world, 1, 0, false), None),
-            (|world| check_stream_end(world, 1, 1, false), Some("stream-bytes")),
-            (|world| check_stream_end(world, 1, 0, true), Some("stream-bytes")),
+            (
+                |world| check_stream_end(world, 1, 1, false),
+                Some("stream-bytes"),
+            ),
+            (
+                |world| check_stream_end(world, 1, 0, true),
+                Some("stream-bytes"),
+            ),
             (|world| check_read(world, "n1", (0, 1), 5, 5), None),
-            (|world| check_read(world, "n1", (0, 1), 4, 5), Some("stale-negative")),
+            (
+                |world| check_read(world, "n1", (0, 1), 4, 5),
+                Some("stale-negative"),
+            ),
             (|world| check_replay(world, "n1", b"HTTP/1.1 403"), None),
-            (|world| check_replay(world, "n1", b"HTTP/1.1 200"), Some("ticket-once")),
+            (
+                |world| check_replay(world, "n1", b"HTTP/1.1 200"),
+                Some("ticket-once"),
+            ),
         ];
         for (observe, check) in table {
             assert_eq!(failed_check(async |world| observe(world)).as_deref(), check);

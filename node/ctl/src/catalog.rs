@@ -2,6 +2,7 @@
 
 use super::args::{ApiArgs, ListArgs, Output};
 use super::values::{count, duration, lifetime, rate, weight};
+use super::version_flags::{Placement, Policy};
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand, ValueEnum};
 use std::path::PathBuf;
@@ -320,73 +321,6 @@ pub struct Share {
     pub api: ApiArgs,
 }
 
-/// Session settings of a version.
-#[derive(Args, Clone, Debug)]
-#[command(group = clap::ArgGroup::new("no_sessions").args(["stateless", "worker_api"]).multiple(true))]
-pub struct Policy {
-    /// Number of concurrent sessions per worker.
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=16384))]
-    pub slots: u32,
-    /// Reconnect window: how long a session without connections can be resumed [default: 30s].
-    #[arg(long, value_name = "DURATION", value_parser = duration)]
-    pub window: Option<Duration>,
-    /// Longest reconnect window that a client may request [default: 300s].
-    #[arg(long, value_name = "DURATION", value_parser = duration)]
-    pub window_max: Option<Duration>,
-    /// Idle timeout: how long a connection without calls keeps its session in use [default: 30s].
-    #[arg(long, value_name = "DURATION", value_parser = duration)]
-    pub idle: Option<Duration>,
-    /// How long a new session may wait for a free worker [default: 30s].
-    #[arg(long, value_name = "DURATION", value_parser = duration)]
-    pub wait: Option<Duration>,
-    /// How long a session keeps its slot after its client disconnects; after that, a waiting call can preempt
-    /// it [default: 0s].
-    #[arg(long, value_name = "DURATION", value_parser = duration)]
-    pub protect: Option<Duration>,
-    /// How long an unreachable worker keeps its sessions and streams, 5s to 1h. A longer period also delays
-    /// "not found" for a machine that has died [default: 9s; 60s with `publish`].
-    #[arg(long, value_name = "DURATION", value_parser = duration)]
-    pub grace: Option<Duration>,
-    /// Forward the clients' credentials to the worker.
-    #[arg(long)]
-    pub forward_credentials: bool,
-    /// Only the caller that opened a session may resume or end it; other callers of the tenant get "not found".
-    #[arg(long, conflicts_with = "stateless")]
-    pub private: bool,
-    /// How calls without a request id are assigned to sessions.
-    #[arg(long, value_enum, default_value_t = Pin::Connection)]
-    pub pin: Pin,
-    /// The workers keep no state between calls: each call goes to any free worker, and a slot is one call.
-    #[arg(long, conflicts_with_all = ["pin", "window", "window_max", "idle", "protect"])]
-    pub stateless: bool,
-    /// Calls with the same value of this request header are routed to the same worker while it has a free
-    /// slot, so that prompt caches work [default: header:x-pontoon-affinity].
-    #[arg(long, value_name = "header:NAME", requires = "no_sessions")]
-    pub affinity: Option<String>,
-    /// The workers' API. Requests under /v1/ are then routed by their `model`. Implies --stateless.
-    #[arg(id = "worker_api", long = "api", value_name = "API", value_enum, conflicts_with_all = ["pin", "window", "window_max", "idle", "protect", "private"])]
-    pub api: Option<Api>,
-    /// Header in which the workers issue their own session ids, such as mcp-session-id. Requests with such an id reach the same
-    /// worker. Sets the defaults of --protect and --window to 30m.
-    #[arg(long, value_name = "NAME", conflicts_with_all = ["no_sessions", "pin"], value_parser = NonEmptyStringValueParser::new())]
-    pub session_header: Option<String>,
-    /// Query parameter or header whose value is the name of the session to get or create, such as query:room.
-    #[arg(long, value_name = "query:NAME|header:NAME", conflicts_with = "no_sessions", value_parser = NonEmptyStringValueParser::new())]
-    pub session_key: Option<String>,
-    /// How a worker is selected for a new session or call [default: spread].
-    #[arg(long, value_enum)]
-    pub placement: Option<Placement>,
-}
-
-/// The worker that a new session or call goes to.
-#[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Placement {
-    /// The least busy one.
-    Spread,
-    /// The busiest one with a free slot, so that other workers become empty and can be stopped.
-    Pack,
-}
-
 /// The arguments of `pontoon version set`.
 #[derive(Args, Clone, Debug)]
 #[command(group = clap::ArgGroup::new("change").args(["slots", "window", "window_max", "idle", "wait", "placement"]).multiple(true).required(true))]
@@ -452,13 +386,6 @@ pub enum CatalogVerb {
     },
 }
 
-/// The API that a version's workers serve.
-#[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Api {
-    /// OpenAI's API, as served by llama.cpp, vLLM and Ollama.
-    Openai,
-}
-
 /// The tenant that `init` creates and `publish` uses.
 pub(super) const DEFAULT_TENANT: &str = "default";
 
@@ -500,15 +427,6 @@ pub struct Link {
     pub subject: Option<String>,
     #[command(flatten)]
     pub api: ApiArgs,
-}
-
-/// Which session calls without a request id belong to.
-#[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Pin {
-    /// The session of their connection.
-    Connection,
-    /// A new session for each call.
-    Never,
 }
 
 /// Whether a version can be called.

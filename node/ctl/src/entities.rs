@@ -1,8 +1,9 @@
 //! Commands for what becomes of tenants, functions and versions: suspension, other names, their end.
 
 use super::nouns::{ApiArgs, Named, Rename};
-use super::reply::{CommandResult, FUNCTION, TENANT, VERSION, into_reply, note, note_dry_run};
+use super::reply::{CommandResult, FUNCTION, TENANT, into_reply, note, note_dry_run};
 use super::table::show;
+use super::version_flags::VERSION;
 use super::{client, names, unchanged};
 use pontoon_proto::admin as pb;
 

@@ -45,6 +45,7 @@ mod trust;
 mod unchanged;
 mod values;
 pub mod verbs;
+mod version_flags;
 mod watch;
 mod workers;
 

@@ -3,8 +3,9 @@
 use super::client;
 use super::nouns::{ApiArgs, LimitArgs};
 use super::pages;
-use super::reply::{CommandResult, TENANT, VERSION, into_reply, not_found, note_dry_run};
+use super::reply::{CommandResult, TENANT, into_reply, not_found, note_dry_run};
 use super::table::show;
+use super::version_flags::VERSION;
 use pontoon_proto::admin as pb;
 
 /// Changes the limits of a tenant that flags name; shows them if there are none.

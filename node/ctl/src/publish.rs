@@ -1,6 +1,5 @@
 //! `pontoon publish`: creates a function, a version and two keys, and prints how to use them.
 
-use super::catalog::Policy;
 use super::client::{self, Client};
 use super::exit::{Code, Failure};
 use super::nouns::{ApiArgs, Output, Publish};
@@ -8,6 +7,7 @@ use super::pages;
 use super::reply::{CommandResult, into_reply, not_found, note};
 use super::table::{json, printable};
 use super::target::Target;
+use super::version_flags::Policy;
 use super::{ensure, format};
 use pontoon_net::clock;
 use pontoon_net::text::shell_word;

@@ -21,37 +21,6 @@ pub(super) const TENANT: &[&str] = &[
     "limit.burst",
 ];
 
-pub(super) const VERSION: &[&str] = &[
-    "id",
-    "function_id",
-    "state",
-    "policy.slots",
-    "policy.window_ms",
-    "policy.window_max_ms",
-    "policy.idle_ms",
-    "policy.wait_ms",
-    "policy.pin",
-    "policy.stateless",
-    "policy.private",
-    "policy.affinity",
-    "policy.api",
-    "policy.session_header",
-    "policy.session_key",
-    "policy.protect_ms",
-    "policy.grace_ms",
-    "sessions_now",
-    "waiting",
-    "limit.sessions_max",
-    "limit.rate",
-    "limit.burst",
-    "weight",
-    "spill",
-    "regions",
-    "policy.placement",
-    "function",
-    "name",
-];
-
 pub(super) const FUNCTION: &[&str] = &[
     "id",
     "tenant_id",

@@ -5,8 +5,9 @@ use super::client::Client;
 use super::exit::Failure;
 use super::nouns::{ApiArgs, Share};
 use super::pages;
-use super::reply::{CommandResult, FUNCTION, VERSION, into_reply, note, note_dry_run};
+use super::reply::{CommandResult, FUNCTION, into_reply, note, note_dry_run};
 use super::table::show;
+use super::version_flags::VERSION;
 use super::{client, names, unchanged};
 use pontoon_proto::admin as pb;
 

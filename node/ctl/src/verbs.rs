@@ -7,10 +7,9 @@ use super::nouns::{
     VersionState, VersionVerb,
 };
 use super::pages;
-use super::reply::{
-    CommandResult, FUNCTION, TENANT, VERSION, into_reply, not_found, note, note_dry_run,
-};
+use super::reply::{CommandResult, FUNCTION, TENANT, into_reply, not_found, note, note_dry_run};
 use super::table::{json, list, show};
+use super::version_flags::VERSION;
 use super::{
     context, debug, ensure, entities, format, limits, members, names, routes, sessions, trust,
     unchanged, watch, workers,

@@ -19,7 +19,6 @@ mod end;
 mod entities;
 mod explain;
 mod functions;
-mod interface;
 mod leaders;
 mod limits;
 mod links;

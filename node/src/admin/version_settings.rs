@@ -1,73 +1,168 @@
-//! The settings of a version: validates them, and turns them into catalog commands.
+//! Converts between a [`VersionSpec`] and its policy in the admin API, which it validates.
 
-use super::interface::{self, request_header};
-use http::HeaderName;
+use http::header::{CONNECTION, HOST, HeaderName, TE, TRANSFER_ENCODING, UPGRADE};
 use pontoon_proto::admin as pb;
 use pontoon_proto::head::AFFINITY;
-use pontoon_raft::catalog::command::{Command, Interface, Pin, Setting, Version, VersionPolicy};
+use pontoon_proto::id::{FunctionId, VersionId};
+use pontoon_raft::catalog::VersionSpec;
+use pontoon_raft::catalog::command::{Api, Interface, Pin, SessionKey, VersionPolicy};
 use std::str::FromStr as _;
 use tonic::Status;
+use uuid::Uuid;
 
-/// Valid settings, with the defaults filled in.
-#[derive(Clone, Debug)]
-pub(super) struct Settings {
-    pub(super) policy: VersionPolicy,
-    pub(super) protect_ms: u64,
-    pub(super) private: bool,
-    pub(super) grace_ms: Option<u64>,
-    /// Set if the version is stateless.
-    pub(super) affinity: Option<String>,
-    pub(super) interface: Option<Interface>,
-    pub(super) packs: bool,
+/// How long an idle session of a version with a session header keeps its slot. MCP's TypeScript client does not recover from 404.
+const IDLE_SESSION_MS: u64 = 30 * 60_000;
+
+/// Headers that can't hold a session, because Pontoon removes them or HTTP needs their values.
+const RESERVED: [&str; 7] = [
+    "authorization",
+    "cookie",
+    "set-cookie",
+    "content-length",
+    "content-type",
+    "expect",
+    "function-id",
+];
+
+/// Validates a policy, and fills in the defaults. The ids of the result are nil.
+pub(super) fn from_message(mut asked: pb::VersionPolicy) -> Result<VersionSpec, Status> {
+    let interface = interface(&mut asked)?;
+    let affinity = affinity(&asked)?;
+    if affinity.is_some() {
+        without_sessions(&asked)?;
+    }
+    Ok(VersionSpec {
+        protect_ms: asked.protect_ms.unwrap_or(0),
+        private: asked.private,
+        grace_ms: asked.grace_ms,
+        affinity,
+        interface,
+        packs: packs(&asked.placement)?,
+        policy: policy(asked)?,
+        ..VersionSpec::new(VersionId(Uuid::nil()), FunctionId(Uuid::nil()))
+    })
 }
 
-impl Settings {
-    pub(super) fn read(mut asked: pb::VersionPolicy) -> Result<Settings, Status> {
-        let interface = interface::read(&mut asked)?;
-        let affinity = affinity(&asked)?;
-        if affinity.is_some() {
-            without_sessions(&asked)?;
+pub(super) fn to_message(spec: &VersionSpec) -> pb::VersionPolicy {
+    let (policy, stateless) = (&spec.policy, spec.affinity.is_some());
+    let interface = spec.interface.clone().unwrap_or_default();
+    let of_sessions = |ms: u64| (!stateless).then_some(ms);
+    pb::VersionPolicy {
+        slots: policy.slots,
+        window_ms: of_sessions(policy.window_ms),
+        window_max_ms: of_sessions(policy.window_max_ms),
+        idle_ms: of_sessions(policy.idle_ms),
+        wait_ms: Some(policy.wait_ms),
+        forward_credentials: policy.forward_credentials,
+        pin: match policy.pin {
+            _ if stateless => "",
+            Pin::Connection => "connection",
+            Pin::Never => "never",
         }
-        Ok(Settings {
-            protect_ms: asked.protect_ms.unwrap_or(0),
-            private: asked.private,
-            grace_ms: asked.grace_ms,
-            affinity,
-            interface,
-            packs: packs(&asked.placement)?,
-            policy: policy(asked)?,
-        })
+        .into(),
+        protect_ms: of_sessions(spec.protect_ms),
+        stateless,
+        private: spec.private,
+        placement: if spec.packs { "pack" } else { "spread" }.into(),
+        api: interface.api.map_or("", |Api::Openai| "openai").into(),
+        session_header: interface.session_header.unwrap_or_default(),
+        session_key: interface
+            .session_key
+            .map(|key| key.to_string())
+            .unwrap_or_default(),
+        grace_ms: Some(spec.effective_grace_ms()),
+        affinity: spec
+            .affinity
+            .as_ref()
+            .map(|header| format!("header:{header}"))
+            .unwrap_or_default(),
     }
+}
 
-    /// The commands that create a version with these settings. Defaults need none, so that older formats accept them.
-    pub(super) fn commands(&self, version: &Version) -> Vec<Command> {
-        let (id, actor) = (version.id, || version.actor.clone());
-        let set = |setting, value| Command::Set {
-            setting,
-            value,
-            actor: actor(),
-        };
-        let commands = [
-            Some(Command::CreateVersion(version.clone())),
-            (self.protect_ms != 0).then(|| set(Setting::Protect(id), self.protect_ms)),
-            self.affinity.clone().map(|affinity| Command::SetStateless {
-                version: id,
-                affinity,
-                actor: actor(),
-            }),
-            self.private.then(|| set(Setting::Private(id), 1)),
-            self.grace_ms.map(|value| set(Setting::Grace(id), value)),
-            self.interface
-                .clone()
-                .map(|interface| Command::SetInterface {
-                    version: id,
-                    interface,
-                    actor: actor(),
-                }),
-            self.packs.then(|| set(Setting::Pack(id), 1)),
-        ];
-        commands.into_iter().flatten().collect()
+/// Reads the interface of a policy, and applies the settings that it implies. `None` if it has none.
+fn interface(policy: &mut pb::VersionPolicy) -> Result<Option<Interface>, Status> {
+    let api = match policy.api.as_str() {
+        "" => None,
+        "openai" => Some(Api::Openai),
+        _ => return Err(Status::invalid_argument("api must be `openai`, or empty")),
+    };
+    let session_header = match policy.session_header.as_str() {
+        "" => None,
+        name => Some(session_header("session_header", name)?),
+    };
+    let session_key = match policy.session_key.split_once(':') {
+        None if policy.session_key.is_empty() => None,
+        Some(("query", name)) if !name.is_empty() => Some(SessionKey::Query(name.to_owned())),
+        Some(("header", name)) => Some(SessionKey::Header(self::session_header(
+            "session_key",
+            name,
+        )?)),
+        _ => {
+            return Err(Status::invalid_argument(
+                "session_key must be `query:NAME` or `header:NAME`, such as `query:room`",
+            ));
+        }
+    };
+    if session_header.is_some() && session_key == session_header.clone().map(SessionKey::Header) {
+        return Err(Status::invalid_argument(
+            "session_header and session_key name the same header: omit one",
+        ));
     }
+    policy.stateless |= api.is_some();
+    if session_header.is_some() && !policy.stateless {
+        let protect_ms = *policy
+            .protect_ms
+            .get_or_insert(policy.window_ms.unwrap_or(IDLE_SESSION_MS));
+        // The window applies if the client's node is lost.
+        let window_ms = protect_ms.max(VersionPolicy::default().window_ms);
+        policy
+            .window_ms
+            .get_or_insert(window_ms.min(policy.window_max_ms.unwrap_or(u64::MAX)));
+        policy.pin = "never".to_owned();
+    }
+    let interface = Interface {
+        api,
+        session_header,
+        session_key,
+    };
+    Ok(Some(interface).filter(|interface| *interface != Interface::default()))
+}
+
+fn session_header(field: &str, name: &str) -> Result<String, Status> {
+    let name = request_header(field, name)?;
+    if RESERVED.contains(&name.as_str())
+        || name.starts_with("nvcf-")
+        || name.starts_with("x-pontoon-")
+    {
+        return Err(Status::invalid_argument(format!(
+            "{field} can't be {name}, which has another meaning: name the application's own header, such as mcp-session-id"
+        )));
+    }
+    Ok(name)
+}
+
+/// Validates the name of an end-to-end request header in a policy's `field`, and returns it in lower case.
+fn request_header(field: &str, name: &str) -> Result<String, Status> {
+    let header = HeaderName::from_str(name).map_err(|_| {
+        Status::invalid_argument(format!("{field} needs the name of a header, not {name:?}"))
+    })?;
+    // RFC 9113 8.2.2 and 8.3.1.
+    let of_connections = [
+        CONNECTION,
+        HOST,
+        HeaderName::from_static("keep-alive"),
+        HeaderName::from_static("proxy-connection"),
+        TE,
+        TRANSFER_ENCODING,
+        UPGRADE,
+    ];
+    if of_connections.contains(&header) {
+        return Err(Status::invalid_argument(format!(
+            "{field} can't use {header}, a connection-specific header that HTTP/2 calls don't \
+             have: name a header that clients set for each call"
+        )));
+    }
+    Ok(header.as_str().to_owned())
 }
 
 /// Whether a placement is `pack`.

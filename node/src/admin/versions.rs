@@ -3,11 +3,12 @@
 use super::Context;
 use super::access::Caller;
 use super::read::{parse, parse_or_none};
-use super::version_settings::{Settings, packs};
+use super::version_settings::{from_message, packs};
 use super::write::Written;
 use pontoon_net::random;
 use pontoon_proto::admin as pb;
 use pontoon_proto::id::VersionId;
+use pontoon_raft::catalog::VersionSpec;
 use pontoon_raft::catalog::command::{
     Command, Entity, PolicyChange, Setting, Version, VersionState,
 };
@@ -50,23 +51,18 @@ impl Context {
         caller: Caller,
         request: pb::CreateVersionRequest,
     ) -> Result<Response<pb::Version>, Status> {
-        let settings = Settings::read(request.policy.unwrap_or_default())?;
-        let version = Version {
+        let settings = from_message(request.policy.unwrap_or_default())?;
+        let spec = VersionSpec {
             id: parse_or_none("id", &request.id)?
                 .unwrap_or_else(|| VersionId::from_random(random::bytes())),
             function: parse("function_id", &request.function_id)?,
-            state: VersionState::Active,
-            policy: settings.policy.clone(),
-            actor: caller.actor.clone(),
+            name: Some(request.name).filter(|name| !name.is_empty()),
+            ..settings
         };
-        let mut commands = settings.commands(&version);
-        if !request.name.is_empty() {
-            commands.push(Command::Rename {
-                entity: Entity::Version(version.id),
-                name: request.name,
-                actor: caller.actor.clone(),
-            });
-        }
+        let commands = spec.commands(None, &self.catalog(), &caller.actor);
+        let commands = commands.map_err(|error| Status::internal(format!("{error:?}")))?;
+        let mut commands: Vec<Command> = commands.into_iter().map(|(_, command)| command).collect();
+        let version = spec.record(caller.actor.clone());
         let id = version.id.to_string();
         let written = match commands.len() {
             1 => self.write(&caller, commands.remove(0), &id).await?,

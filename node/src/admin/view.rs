@@ -2,11 +2,10 @@
 
 use pontoon_proto::admin as pb;
 use pontoon_proto::id::{NodeId, RegionId, RequestId, TenantId};
-use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::{
-    Api, Function, Interface, Key, KeyKind, Limit, Limited, Pin, Region, Spill, Standing, Tenant,
-    Version, VersionState,
+    Function, Key, KeyKind, Limit, Limited, Region, Standing, Tenant, Version, VersionState,
 };
+use pontoon_raft::catalog::{Catalog, Regions};
 use pontoon_raft::directory::command::{Credential, DrainReason, EndReason};
 use pontoon_raft::directory::{Directory, Session, State, Worker};
 use pontoon_raft::member::{Pace, Survive};
@@ -148,84 +147,33 @@ pub(super) fn version(
     sessions_now: u64,
     waiting: u64,
 ) -> pb::Version {
-    let (spill, regions) = match catalog.spill(version.id) {
-        Spill::Any => ("any", &[][..]),
-        Spill::Home => ("home", &[][..]),
-        Spill::Only(regions) => ("only", regions.as_slice()),
+    let spec = catalog.version_spec(version);
+    let policy = super::version_settings::to_message(&spec);
+    let (spill, regions) = match spec.regions {
+        Regions::Any => ("any", Vec::new()),
+        Regions::Home => ("home", Vec::new()),
+        Regions::Only(names) => ("only", names),
     };
-    let name = |number: &RegionId| match catalog.region(*number) {
-        Some(region) => region.name.clone(),
-        None => number.to_string(),
-    };
-    let bounds = catalog.limit(Limited::Version(version.id));
     pb::Version {
         id: version.id.to_string(),
         function_id: version.function.to_string(),
-        policy: Some(policy(catalog, version)),
+        policy: Some(policy),
         state: match version.state {
             VersionState::Active => "active",
             VersionState::Inactive => "inactive",
         }
         .into(),
-        limit: Some(limit(bounds)),
+        limit: Some(limit(spec.limit)),
         sessions_now,
         weight: catalog.weight(version.function, version.id),
         spill: spill.into(),
-        regions: regions.iter().map(name).collect(),
+        regions,
         waiting,
-        name: catalog
-            .version_name(version.id)
-            .unwrap_or_default()
-            .to_owned(),
+        name: spec.name.unwrap_or_default(),
         function: catalog
             .function(version.function)
             .map(|function| function.name.clone())
             .unwrap_or_default(),
-    }
-}
-
-pub(super) fn policy(catalog: &Catalog, version: &Version) -> pb::VersionPolicy {
-    let policy = &version.policy;
-    let stateless = catalog.stateless(version.id);
-    let interface = catalog
-        .interface(version.id)
-        .map(|one| Interface::clone(one))
-        .unwrap_or_default();
-    // What only sessions have.
-    let of_sessions = |ms: u64| (!stateless).then_some(ms);
-    pb::VersionPolicy {
-        slots: policy.slots,
-        window_ms: of_sessions(policy.window_ms),
-        window_max_ms: of_sessions(policy.window_max_ms),
-        idle_ms: of_sessions(policy.idle_ms),
-        wait_ms: Some(policy.wait_ms),
-        forward_credentials: policy.forward_credentials,
-        pin: match policy.pin {
-            _ if stateless => "",
-            Pin::Connection => "connection",
-            Pin::Never => "never",
-        }
-        .into(),
-        protect_ms: of_sessions(catalog.protect(version.id).as_millis() as u64),
-        stateless,
-        private: catalog.private(version.id),
-        placement: if catalog.packs(version.id) {
-            "pack"
-        } else {
-            "spread"
-        }
-        .into(),
-        api: interface.api.map_or("", |Api::Openai| "openai").into(),
-        session_header: interface.session_header.unwrap_or_default(),
-        session_key: interface
-            .session_key
-            .map(|key| key.to_string())
-            .unwrap_or_default(),
-        grace_ms: Some(catalog.grace(version.id).as_millis() as u64),
-        affinity: match catalog.affinity(version.id) {
-            Some(header) => format!("header:{header}"),
-            None => String::new(),
-        },
     }
 }
 

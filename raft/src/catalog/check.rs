@@ -113,18 +113,8 @@ pub(super) fn check(catalog: &Catalog) -> Result<(), String> {
         records.shares.is_empty() || catalog.format() >= SHARES_FORMAT,
         "there are shares before their format",
     )?;
-    let known = records.more.iter().all(|(setting, value)| {
-        let known = match setting {
-            Setting::Protect(version)
-            | Setting::Private(version)
-            | Setting::Grace(version)
-            | Setting::Pack(version) => records.versions.contains_key(version),
-            Setting::OneSession(key) | Setting::MayMint(key) => records.keys.contains_key(key),
-            Setting::Suspended(tenant) => records.tenants.contains_key(tenant),
-            Setting::Generation(_) | Setting::Skipped(_) => true,
-        };
-        *value != 0 && known
-    });
+    let mut settings = records.more.iter();
+    let known = settings.all(|(setting, value)| *value != 0 && catalog.has_record_of(*setting));
     ensure(known, "a setting is nobody's")?;
     let mut stateless = records.stateless.keys();
     ensure(

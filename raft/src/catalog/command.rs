@@ -9,6 +9,7 @@
 pub use super::entities::*;
 pub use super::interface::{Api, Interface, SessionKey};
 pub use super::policy::PolicyChange;
+pub use super::setting::Setting;
 pub use super::token_secret::TokenSecret;
 pub use super::trust_rules::{Restrictions, SigningKeys, TrustRules};
 use crate::member::{FolderId, Pace, Survive};
@@ -393,30 +394,6 @@ pub struct Held {
 
 /// The first entry format with settings beside the records.
 pub const SETTINGS_FORMAT: u16 = 6;
-
-/// A setting beside the records.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Setting {
-    /// How long a session of a version keeps its slot after its client has left in good order, in milliseconds.
-    Protect(VersionId),
-    /// 1: all calls with this key share one session at a time.
-    OneSession(KeyId),
-    /// 1: calls for this tenant are refused.
-    Suspended(TenantId),
-    /// 1: the catalog has gone through this generation. Only a recovery says so.
-    Generation(u64),
-    /// The last number of a kind that was skipped, by a recovery alone.
-    Skipped(Skipped),
-    /// 1: only a session's owner may resume or end it. From format [`ACCESS_FORMAT`](crate::machine::ACCESS_FORMAT) on.
-    Private(VersionId),
-    /// How long an unreachable worker of a version keeps its sessions, in milliseconds; not stored if it is the default. From
-    /// format [`ACCESS_FORMAT`](crate::machine::ACCESS_FORMAT) on.
-    Grace(VersionId),
-    /// 1: this client key may mint session tokens. From format 7 on.
-    MayMint(KeyId),
-    /// 1: new sessions and calls of a version go to its busiest worker with a free slot. From format 7 on.
-    Pack(VersionId),
-}
 
 /// Numbers that are given once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

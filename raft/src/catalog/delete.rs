@@ -167,15 +167,7 @@ impl Catalog {
         )?;
         let what = format!("delete version {id} of function {}", version.function);
         self.log(index, actor, what);
-        self.records.limits.remove(&Limited::Version(id));
-        self.records.spills.remove(&id);
-        self.records.stateless.remove(&id);
-        self.records.routing.interfaces.remove(&id);
-        self.put_setting(Setting::Protect(id), 0);
-        self.put_setting(Setting::Private(id), 0);
-        self.put_setting(Setting::Grace(id), 0);
-        self.put_setting(Setting::Pack(id), 0);
-        self.records.routing.version_names.remove(&id);
+        self.remove_settings(id);
         self.indexes.versions_of.remove(version.function, (), id);
         self.records.versions.remove(&id);
         Ok(())

@@ -36,7 +36,7 @@ impl Catalog {
             return Err(Reply::NotFound(format!("there is no {}", name(of))));
         }
         let before = self.limit(of);
-        let after = changed(before, change)?;
+        let after = change.applied_to(before)?;
         if after == before {
             return Ok(());
         }
@@ -62,45 +62,64 @@ impl Catalog {
     }
 }
 
-/// What becomes of a limit.
-fn changed(before: Limit, change: LimitChange) -> Result<Limit, Reply> {
-    let LimitChange {
-        sessions,
-        per_1000s,
-        burst,
-    } = change;
-    let sessions = sessions.unwrap_or(before.sessions.unwrap_or(0));
-    ensure(sessions <= SESSIONS_MAX, || {
-        format!("sessions must be 1 to {SESSIONS_MAX}, or 0 for no limit, not {sessions}")
-    })?;
-    let per_1000s = per_1000s.unwrap_or(before.rate.map_or(0, |rate| rate.per_1000s));
-    ensure(per_1000s <= RATE_MAX, || {
-        format!(
-            "the rate must be 0.001 to {} a second, or 0 for no limit",
-            RATE_MAX / 1000
-        )
-    })?;
-    let rate = match (per_1000s, burst) {
-        (0, None | Some(0)) => None,
-        (0, Some(_)) => {
-            let text = "a burst needs a rate: also set the number of new sessions per second";
-            return Err(Reply::Invalid(text.into()));
+impl LimitChange {
+    /// The change that replaces any limit with this one.
+    pub fn to(limit: Limit) -> Self {
+        Self {
+            sessions: Some(limit.sessions.unwrap_or(0)),
+            per_1000s: Some(limit.rate.map_or(0, |rate| rate.per_1000s)),
+            burst: limit.rate.map(|rate| rate.burst),
         }
-        (per_1000s, burst) => Some(Rate {
+    }
+
+    /// The limit after this change.
+    ///
+    /// # Errors
+    ///
+    /// If that is not a valid limit.
+    pub fn applied_to(self, before: Limit) -> Result<Limit, Reply> {
+        let LimitChange {
+            sessions,
             per_1000s,
-            burst: burst
-                .or(before.rate.map(|rate| rate.burst))
-                .unwrap_or(per_1000s.div_ceil(1000).min(BURST_MAX)),
-        }),
-    };
-    ensure(
-        rate.is_none_or(|rate| (1..=BURST_MAX).contains(&rate.burst)),
-        || format!("the burst must be 1 to {BURST_MAX}: a lower value would reject every session"),
-    )?;
-    Ok(Limit {
-        sessions: (sessions > 0).then_some(sessions),
-        rate,
-    })
+            burst,
+        } = self;
+        let sessions = sessions.unwrap_or(before.sessions.unwrap_or(0));
+        ensure(sessions <= SESSIONS_MAX, || {
+            format!("sessions must be 1 to {SESSIONS_MAX}, or 0 for no limit, not {sessions}")
+        })?;
+        let per_1000s = per_1000s.unwrap_or(before.rate.map_or(0, |rate| rate.per_1000s));
+        ensure(per_1000s <= RATE_MAX, || {
+            format!(
+                "the rate must be 0.001 to {} a second, or 0 for no limit",
+                RATE_MAX / 1000
+            )
+        })?;
+        let rate = match (per_1000s, burst) {
+            (0, None | Some(0)) => None,
+            (0, Some(_)) => {
+                let text = "a burst needs a rate: also set the number of new sessions per second";
+                return Err(Reply::Invalid(text.into()));
+            }
+            (per_1000s, burst) => Some(Rate {
+                per_1000s,
+                burst: burst
+                    .or(before.rate.map(|rate| rate.burst))
+                    .unwrap_or(per_1000s.div_ceil(1000).min(BURST_MAX)),
+            }),
+        };
+        ensure(
+            rate.is_none_or(|rate| (1..=BURST_MAX).contains(&rate.burst)),
+            || {
+                format!(
+                    "the burst must be 1 to {BURST_MAX}: a lower value would reject every session"
+                )
+            },
+        )?;
+        Ok(Limit {
+            sessions: (sessions > 0).then_some(sessions),
+            rate,
+        })
+    }
 }
 
 fn name(of: Limited) -> String {

@@ -34,6 +34,7 @@ mod trust;
 mod trust_rules;
 mod valid;
 mod version_name;
+mod version_spec;
 
 #[cfg(test)]
 mod tests;
@@ -48,6 +49,7 @@ pub use share::GUESTS_MAX;
 pub use trust::VOUCHERS_MAX;
 pub use trust_rules::JWKS_MAX;
 pub use valid::SPAN_MS_MAX;
+pub use version_spec::{Regions, SpecError, VersionSpec};
 
 use crate::machine::{Clock, Machine};
 use crate::maps::{ByOwner, SortedMap};

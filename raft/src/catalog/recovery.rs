@@ -80,13 +80,9 @@ impl Catalog {
         let mut generations = Vec::new();
         for setting in self.records.more.keys().rev() {
             match setting {
-                Setting::Skipped(_)
-                | Setting::Private(_)
-                | Setting::Grace(_)
-                | Setting::MayMint(_)
-                | Setting::Pack(_) => {}
                 Setting::Generation(generation) => generations.push(*generation),
-                Setting::Protect(_) | Setting::OneSession(_) | Setting::Suspended(_) => break,
+                later if *later > Setting::Generation(u64::MAX) => {}
+                _ => break,
             }
         }
         generations.push(FOUNDED);

@@ -2,18 +2,56 @@
 //!
 //! Each is a number, and 0 unless somebody said something else.
 
-use super::command::{Command, KeyKind, LIMITS_FORMAT, Reply, SETTINGS_FORMAT, Setting};
+use super::command::{Command, KeyKind, LIMITS_FORMAT, Reply, SETTINGS_FORMAT, Skipped};
 use super::valid::{SPAN_MS_MAX, ensure};
 use super::{Catalog, Effect, Outcome};
 use crate::machine::{ACCESS_FORMAT, Clock, GRACE_DEFAULT, GRACE_MAX, GRACE_MIN, Machine as _};
 use pontoon_proto::id::{KeyId, TenantId, VersionId};
+use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
 /// How long versions protect a session that was left, in milliseconds, where they are older than the setting: their
 /// clients know it so.
 const PROTECTED_BEFORE: u64 = 5_000;
 
+/// A setting beside the records. The order of variants is part of the log format: append, never insert.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Setting {
+    /// How long a session of a version keeps its slot after its client has left in good order, in milliseconds.
+    Protect(VersionId),
+    /// 1: all calls with this key share one session at a time.
+    OneSession(KeyId),
+    /// 1: calls for this tenant are refused.
+    Suspended(TenantId),
+    /// 1: the catalog has gone through this generation. Only a recovery says so.
+    Generation(u64),
+    /// The last number of a kind that was skipped, by a recovery alone.
+    Skipped(Skipped),
+    /// 1: only a session's owner may resume or end it. From format [`ACCESS_FORMAT`] on.
+    Private(VersionId),
+    /// How long an unreachable worker of a version keeps its sessions, in milliseconds; not stored if it is the default. From
+    /// format [`ACCESS_FORMAT`] on.
+    Grace(VersionId),
+    /// 1: this client key may mint session tokens. From format 7 on.
+    MayMint(KeyId),
+    /// 1: new sessions and calls of a version go to its busiest worker with a free slot. From format 7 on.
+    Pack(VersionId),
+}
+
 impl Catalog {
+    /// Whether the record that a setting belongs to exists.
+    pub(super) fn has_record_of(&self, setting: Setting) -> bool {
+        match setting {
+            Setting::Protect(version)
+            | Setting::Private(version)
+            | Setting::Grace(version)
+            | Setting::Pack(version) => self.version(version).is_some(),
+            Setting::OneSession(key) | Setting::MayMint(key) => self.key(key).is_some(),
+            Setting::Suspended(tenant) => self.tenant(tenant).is_some(),
+            Setting::Generation(_) | Setting::Skipped(_) => true,
+        }
+    }
+
     pub(super) fn set(
         &mut self,
         index: u64,

@@ -73,7 +73,10 @@ fn c_fwd_7_stalled_readers_add_no_latency_to_other_calls() {
         sim.advance(secs(5)).await;
         for _ in 0..20 {
             let response = connection.sum(&headers, 1).await;
-            assert!(response.is_ok() && response.elapsed <= alone, "{response:?}");
+            assert!(
+                response.is_ok() && response.elapsed <= alone,
+                "{response:?}"
+            );
             sim.advance(secs(3)).await;
         }
 

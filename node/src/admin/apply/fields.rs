@@ -1,20 +1,13 @@
 //! Describes the records of a catalog as the keys and values of a catalog file. Defaults are left out.
 
-use crate::admin::view;
 use pontoon_net::clock;
 use pontoon_net::text::hex;
-use pontoon_proto::head::AFFINITY;
 use pontoon_proto::id::{FunctionId, KeyId, TenantId, VersionId};
 use pontoon_raft::catalog::Catalog;
-use pontoon_raft::catalog::command::{
-    KeyKind, Limited, SigningKeys, Spill, Tenant, VersionPolicy, VersionState, Voucher,
-};
+use pontoon_raft::catalog::command::{KeyKind, Limit, Limited, SigningKeys, Tenant, Voucher};
 use serde_json::Value;
 use std::sync::Arc;
 use uuid::Uuid;
-
-/// The grace period of a version that names none.
-pub(super) const GRACE_MS: u64 = pontoon_ctl::PUBLISHED_GRACE.as_millis() as u64;
 
 /// The last second that RFC 3339 can express.
 const YEAR_9999: u64 = 253_402_300_799;
@@ -35,7 +28,7 @@ pub(super) struct Fields(pub(super) Vec<(&'static str, String)>);
 
 impl Fields {
     /// Adds a value unless it is null, false or empty.
-    fn put(&mut self, key: &'static str, value: impl Into<Value>) {
+    pub(super) fn put(&mut self, key: &'static str, value: impl Into<Value>) {
         let text = match value.into() {
             Value::Null | Value::Bool(false) => return,
             Value::String(text) if text.is_empty() => return,
@@ -53,8 +46,7 @@ impl Fields {
         self.0.push((key, text));
     }
 
-    fn put_limit(&mut self, catalog: &Catalog, of: Limited) {
-        let limit = catalog.limit(of);
+    fn put_limit(&mut self, limit: Limit) {
         self.put("limit.sessions", limit.sessions);
         self.put(
             "limit.rate",
@@ -146,18 +138,6 @@ pub(super) fn ambiguous(name: &str, ids: &[FunctionId]) -> String {
     )
 }
 
-/// The value of a version's `regions`.
-pub(super) fn regions(catalog: &Catalog, id: VersionId) -> Value {
-    match catalog.spill(id) {
-        Spill::Any => "any".into(),
-        Spill::Home => "home".into(),
-        Spill::Only(numbers) => numbers
-            .iter()
-            .map(|number| crate::admin::read::region_name(catalog, *number))
-            .collect(),
-    }
-}
-
 impl Record {
     pub(super) fn kind(&self) -> &'static str {
         match self {
@@ -212,7 +192,7 @@ impl Record {
             Record::Tenant(id) => {
                 catalog.tenant(*id)?;
                 fields.put("suspended", catalog.suspended(*id));
-                fields.put_limit(catalog, Limited::Tenant(*id));
+                fields.put_limit(catalog.limit(Limited::Tenant(*id)));
             }
             Record::Function(id) => {
                 fields.put("name", catalog.function(*id)?.name.as_str());
@@ -224,7 +204,17 @@ impl Record {
                 guests.sort_unstable();
                 fields.put("shared_with", guests);
             }
-            Record::Version(id) => version(catalog, *id, &mut fields)?,
+            Record::Version(id) => {
+                let spec = catalog.version_spec(catalog.version(*id)?);
+                super::version::show(&spec, &mut fields);
+                fields.put(
+                    "weight",
+                    catalog
+                        .weight(spec.function, *id)
+                        .filter(|weight| *weight > 0),
+                );
+                fields.put_limit(spec.limit);
+            }
             Record::Key(id) => {
                 let key = catalog.key(*id).filter(|key| !key.revoked)?;
                 fields.put("sha256", hex(&key.hash));
@@ -258,65 +248,6 @@ impl Record {
         }
         Some(fields)
     }
-}
-
-fn version(catalog: &Catalog, id: VersionId, fields: &mut Fields) -> Option<()> {
-    let version = catalog.version(id)?;
-    let (policy, default) = (view::policy(catalog, version), VersionPolicy::default());
-    // A session header changes the defaults of `window`, `protect` and `pin`.
-    let has_defaults = policy.session_header.is_empty();
-    let unless = |text: String, default: &str| Some(text).filter(|text| text != default);
-    fields.put("name", catalog.version_name(id));
-    fields.put(
-        "state",
-        (version.state == VersionState::Inactive).then_some("inactive"),
-    );
-    fields.put("slots", policy.slots);
-    fields.put("stateless", policy.stateless && policy.api.is_empty());
-    fields.put("api", policy.api);
-    fields.put(
-        "affinity",
-        unless(policy.affinity, &format!("header:{AFFINITY}")),
-    );
-    fields.put("session_header", policy.session_header);
-    fields.put("session_key", policy.session_key);
-    fields.put(
-        "pin",
-        unless(policy.pin, "connection").filter(|_| has_defaults),
-    );
-    fields.put("private", policy.private);
-    fields.put("forward_credentials", policy.forward_credentials);
-    fields.put("placement", unless(policy.placement, "spread"));
-    for (key, ms, default) in [
-        (
-            "window",
-            policy.window_ms,
-            has_defaults.then_some(default.window_ms),
-        ),
-        (
-            "window_max",
-            policy.window_max_ms,
-            Some(default.window_max_ms.max(version.policy.window_ms)),
-        ),
-        ("idle", policy.idle_ms, Some(default.idle_ms)),
-        ("wait", policy.wait_ms, Some(default.wait_ms)),
-        ("protect", policy.protect_ms, has_defaults.then_some(0)),
-        ("grace", policy.grace_ms, Some(GRACE_MS)),
-    ] {
-        fields.put(key, ms.filter(|_| ms != default).map(duration));
-    }
-    fields.put(
-        "regions",
-        Some(regions(catalog, id)).filter(|regions| regions != "any"),
-    );
-    fields.put(
-        "weight",
-        catalog
-            .weight(version.function, id)
-            .filter(|weight| *weight > 0),
-    );
-    fields.put_limit(catalog, Limited::Version(id));
-    Some(())
 }
 
 fn trust(catalog: &Catalog, tenant: TenantId, voucher: &Voucher, fields: &mut Fields) {

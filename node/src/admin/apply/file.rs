@@ -1,33 +1,17 @@
 //! The content of a catalog file, validated as far as that is possible without the catalog. `docs/guides/catalog-file.md`
 //! describes the format.
 
-use super::fields::{self, GRACE_MS};
 use super::table::{self, Error, Place, Table};
+use super::version;
 use crate::admin::backup::Hash;
-use crate::admin::version_settings::Settings;
 use pontoon_net::clock;
 use pontoon_proto::admin as pb;
 use pontoon_proto::key;
-use pontoon_raft::catalog::SPAN_MS_MAX;
+use pontoon_raft::catalog::VersionSpec;
 use pontoon_raft::catalog::command::{LimitChange, Role};
 use pontoon_raft::catalog::route::WEIGHT_MAX;
-use pontoon_raft::machine::{GRACE_MAX, GRACE_MIN, SLOTS_MAX};
-use serde_json::Value;
-use std::time::Duration;
 use toml::de::DeValue;
 use uuid::Uuid;
-
-/// The keys of a version that only apply to sessions.
-const OF_SESSIONS: [&str; 8] = [
-    "window",
-    "window_max",
-    "idle",
-    "protect",
-    "pin",
-    "private",
-    "session_header",
-    "session_key",
-];
 
 pub(super) struct File {
     pub(super) tenants: Vec<Tenant>,
@@ -63,13 +47,10 @@ pub(super) struct Function {
 
 pub(super) struct Version {
     pub(super) place: Place,
-    pub(super) identity: Identity,
-    pub(super) settings: Settings,
-    pub(super) is_active: bool,
+    pub(super) id: Option<Uuid>,
+    /// Without its ids, which the plan finds.
+    pub(super) spec: VersionSpec,
     pub(super) weight: Option<u32>,
-    pub(super) limit: LimitChange,
-    /// `"any"`, `"home"` or a list of names.
-    pub(super) regions: Value,
     pub(super) worker_keys: Vec<Key>,
 }
 
@@ -172,110 +153,15 @@ fn function(key: &str, table: &mut Table<'_>) -> Function {
 
 fn version(key: &str, table: &mut Table<'_>) -> Option<Version> {
     let identity = identity(key, table);
-    let is_active = table.get("state", "\"active\" or \"inactive\"", |value| {
-        match value.as_str()? {
-            "active" => Some(true),
-            "inactive" => Some(false),
-            _ => None,
-        }
-    });
     let weight = table.integer("weight", 0, WEIGHT_MAX.into());
-    let regions = table.get(
-        "regions",
-        "\"any\", \"home\" or a list of region names",
-        |value| match value.as_str() {
-            Some(word @ ("any" | "home")) => Some(word.into()),
-            _ => table::strings(value).map(Value::from),
-        },
-    );
     let (limit, worker_keys) = (limit(table), table.list("worker_keys", self::key));
     Some(Version {
-        settings: settings(table)?,
-        identity,
-        is_active: is_active.unwrap_or(true),
+        spec: version::read(table, identity.name.clone(), limit)?,
+        id: identity.id,
         weight: weight.map(|weight| weight as u32),
-        limit,
-        regions: regions.unwrap_or_else(|| "any".into()),
         worker_keys,
         place: table.place.clone(),
     })
-}
-
-fn duration(
-    table: &mut Table<'_>,
-    key: &'static str,
-    least: Duration,
-    most: Duration,
-) -> Option<u64> {
-    let [from, to] = [least, most].map(|limit| fields::duration(limit.as_millis() as u64));
-    let expected = format!(
-        "a duration from \"{from}\" to \"{to}\": an integer and ms, s, m, h or d, in quotes"
-    );
-    let read = |value: &DeValue<'_>| {
-        pontoon_ctl::duration(value.as_str()?)
-            .ok()
-            .filter(|time| (least..=most).contains(time))
-    };
-    table
-        .get(key, &expected, read)
-        .map(|time| time.as_millis() as u64)
-}
-
-fn settings(table: &mut Table<'_>) -> Option<Settings> {
-    let (zero, week) = (Duration::ZERO, Duration::from_millis(SPAN_MS_MAX));
-    let asked = pb::VersionPolicy {
-        slots: table.integer("slots", 1, SLOTS_MAX.into()).unwrap_or(1) as u32,
-        window_ms: duration(table, "window", zero, week),
-        window_max_ms: duration(table, "window_max", zero, week),
-        idle_ms: duration(table, "idle", Duration::from_millis(1), week),
-        wait_ms: duration(table, "wait", zero, week),
-        protect_ms: duration(table, "protect", zero, week),
-        grace_ms: duration(table, "grace", GRACE_MIN, GRACE_MAX).or(Some(GRACE_MS)),
-        forward_credentials: table.boolean("forward_credentials").unwrap_or(false),
-        stateless: table.boolean("stateless").unwrap_or(false),
-        private: table.boolean("private").unwrap_or(false),
-        pin: table.string("pin").unwrap_or_default(),
-        affinity: table.string("affinity").unwrap_or_default(),
-        api: table.string("api").unwrap_or_default(),
-        session_header: table.string("session_header").unwrap_or_default(),
-        session_key: table.string("session_key").unwrap_or_default(),
-        placement: table.string("placement").unwrap_or_default(),
-    };
-    let is_stateless = asked.stateless || !asked.api.is_empty();
-    if let Some(key) = OF_SESSIONS
-        .iter()
-        .find(|key| is_stateless && table.place.has(key))
-    {
-        table.fail(key, "a stateless version has no sessions: remove this key");
-        return None;
-    }
-    let window_ms = asked.window_ms.unwrap_or(30_000);
-    if asked.session_header.is_empty() && asked.window_max_ms.is_some_and(|most| most < window_ms) {
-        table.fail(
-            "window_max",
-            "must not be shorter than `window`, whose default is 30s",
-        );
-        return None;
-    }
-    let status = match Settings::read(asked) {
-        Ok(settings) => return Some(settings),
-        Err(status) => status,
-    };
-    // These errors begin with the name of their field.
-    let fields = [
-        "api",
-        "affinity",
-        "pin",
-        "placement",
-        "session_header",
-        "session_key",
-        "window",
-    ];
-    let key = fields
-        .into_iter()
-        .find(|key| status.message().starts_with(key));
-    table.fail(key.unwrap_or_default(), status.message());
-    None
 }
 
 fn key(table: &mut Table<'_>) -> Option<Key> {

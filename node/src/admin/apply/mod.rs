@@ -11,6 +11,7 @@ mod show;
 mod table;
 #[cfg(test)]
 mod tests;
+mod version;
 
 use super::access::Caller;
 use super::steps::{PART, in_background};

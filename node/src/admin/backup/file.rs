@@ -5,12 +5,8 @@
 //! of anything here raises [`FORMAT`].
 
 use pontoon_proto::id::{FunctionId, KeyId, TenantId, VersionId};
-use pontoon_raft::catalog::Catalog;
-use pontoon_raft::catalog::command::{
-    self, Interface, KeyKind, Limit, Limited, Spill, TrustRules, VersionPolicy, VersionState,
-    Voucher,
-};
-use pontoon_raft::machine::GRACE_DEFAULT;
+use pontoon_raft::catalog::command::{self, KeyKind, Limit, Limited, TrustRules, Voucher};
+use pontoon_raft::catalog::{Catalog, Regions, VersionSpec};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use std::collections::BTreeSet;
@@ -69,7 +65,7 @@ pub(super) struct Export {
     pub(super) stale: bool,
     pub(super) tenants: Vec<Tenant>,
     pub(super) functions: Vec<Function>,
-    pub(super) versions: Vec<Version>,
+    pub(super) versions: Vec<VersionSpec>,
     pub(super) keys: Vec<Key>,
 }
 
@@ -104,46 +100,6 @@ pub(super) struct Function {
     pub(super) weights: Vec<(VersionId, u32)>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub(super) aliases: Vec<String>,
-}
-
-/// A revision.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct Version {
-    pub(super) id: VersionId,
-    pub(super) function: FunctionId,
-    pub(super) state: VersionState,
-    pub(super) policy: VersionPolicy,
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub(super) protect_ms: u64,
-    /// Only of versions without sessions: the header that says which calls belong together.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub(super) affinity: Option<String>,
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub(super) private: bool,
-    /// Only if it is not the default.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub(super) grace_ms: Option<u64>,
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub(super) limit: Limit,
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub(super) regions: Regions,
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub(super) interface: Option<Interface>,
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub(super) name: Option<String>,
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub(super) packs: bool,
-}
-
-/// Where sessions of a version may live: [`Spill`] with names.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(super) enum Regions {
-    #[default]
-    Any,
-    Home,
-    Only(Vec<String>),
 }
 
 /// A credential, without its secret.
@@ -230,40 +186,6 @@ impl Function {
     }
 }
 
-impl Version {
-    pub(super) fn of(catalog: &Catalog, version: &command::Version) -> Version {
-        let name = |number| {
-            let region = catalog.region(number);
-            region.map_or_else(|| number.to_string(), |region| region.name.clone())
-        };
-        Version {
-            id: version.id,
-            function: version.function,
-            state: version.state,
-            policy: version.policy.clone(),
-            protect_ms: catalog.protect(version.id).as_millis() as u64,
-            affinity: catalog.affinity(version.id).map(str::to_owned),
-            private: catalog.private(version.id),
-            name: catalog.version_name(version.id).map(str::to_owned),
-            packs: catalog.packs(version.id),
-            interface: catalog
-                .interface(version.id)
-                .map(|one| Interface::clone(one)),
-            grace_ms: Some(catalog.grace(version.id))
-                .filter(|grace| *grace != GRACE_DEFAULT)
-                .map(|grace| grace.as_millis() as u64),
-            limit: catalog.limit(Limited::Version(version.id)),
-            regions: match catalog.spill(version.id) {
-                Spill::Any => Regions::Any,
-                Spill::Home => Regions::Home,
-                Spill::Only(numbers) => {
-                    Regions::Only(numbers.iter().map(|number| name(*number)).collect())
-                }
-            },
-        }
-    }
-}
-
 impl Key {
     pub(super) fn of(catalog: &Catalog, key: &command::Key) -> Key {
         Key {
@@ -296,7 +218,7 @@ impl Export {
                 .functions()
                 .map(|one| Function::of(catalog, one))
                 .collect(),
-            versions: versions.map(|one| Version::of(catalog, one)).collect(),
+            versions: versions.map(|one| catalog.version_spec(one)).collect(),
             keys: catalog.keys().map(|one| Key::of(catalog, one)).collect(),
         }
     }
@@ -307,12 +229,17 @@ impl Export {
             .tenants
             .iter()
             .any(|tenant| !tenant.trust_rules.is_empty());
-        let is_newer = |version: &Version| {
-            version.private
-                || version.grace_ms.is_some()
-                || version.interface.is_some()
-                || version.name.is_some()
-                || version.packs
+        let is_newer = |version: &VersionSpec| {
+            let in_format_1 = VersionSpec {
+                state: version.state,
+                policy: version.policy.clone(),
+                protect_ms: version.protect_ms,
+                affinity: version.affinity.clone(),
+                limit: version.limit,
+                regions: version.regions.clone(),
+                ..VersionSpec::new(version.id, version.function)
+            };
+            *version != in_format_1
         };
         let has_aliases = self
             .functions

@@ -7,14 +7,14 @@
 //! that an import which was cut short can tell by a record's id that nothing of it is missing. No version takes calls
 //! before its limits, weights and regions are set.
 
-use super::file::{self, Export, Regions};
+use super::file::{self, Export};
 use crate::admin::steps::Steps;
 use pontoon_proto::id::{FunctionId, TenantId, VersionId};
-use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::{
     Command, Entity, Function, Key, KeyKind, KeyTimes, Limit, LimitChange, Limited, Reply, Setting,
-    Spill, Tenant, Version, VersionState,
+    Tenant, VersionState,
 };
+use pontoon_raft::catalog::{Catalog, Regions, SpecError, VersionSpec};
 use pontoon_raft::machine::Machine as _;
 use serde::Serialize;
 use serde_json::Value;
@@ -90,7 +90,7 @@ impl Planner {
             self.tenant(tenant);
         }
         let versions = export.versions.iter().map(|version| (version.id, version));
-        let versions: BTreeMap<VersionId, &file::Version> = versions.collect();
+        let versions: BTreeMap<VersionId, &VersionSpec> = versions.collect();
         let mut done = BTreeSet::new();
         // An alias can't be added beside a function of the same name, but such a function can be created later.
         let (with_aliases, others): (Vec<_>, Vec<_>) = export
@@ -166,7 +166,7 @@ impl Planner {
     fn function(
         &mut self,
         function: &file::Function,
-        versions: &BTreeMap<VersionId, &file::Version>,
+        versions: &BTreeMap<VersionId, &VersionSpec>,
         done: &mut BTreeSet<VersionId>,
     ) {
         if let Some(known) = self.catalog.function(function.id) {
@@ -221,9 +221,9 @@ impl Planner {
         }
     }
 
-    fn version(&mut self, version: &file::Version) {
+    fn version(&mut self, version: &VersionSpec) {
         if let Some(known) = self.catalog.version(version.id) {
-            let known = file::Version::of(&self.catalog, known);
+            let known = self.catalog.version_spec(known);
             return self.compare("version", version.id.0, &known, version);
         }
         if self.absent.contains(&version.function.0) {
@@ -240,77 +240,25 @@ impl Planner {
     }
 
     /// Creates a version that takes no calls yet.
-    fn create_version(&mut self, version: &file::Version) -> Vec<Command> {
-        let create = Command::CreateVersion(Version {
-            id: version.id,
-            function: version.function,
+    fn create_version(&mut self, version: &VersionSpec) -> Vec<Command> {
+        let mut spec = VersionSpec {
             state: VersionState::Inactive,
-            policy: version.policy.clone(),
-            actor: self.actor.clone(),
-        });
-        let mut group = vec![create];
-        group.extend(self.limit(Limited::Version(version.id), version.limit));
-        group.push(self.set(Setting::Protect(version.id), version.protect_ms));
-        group.extend(
-            version
-                .private
-                .then(|| self.set(Setting::Private(version.id), 1)),
-        );
-        group.extend(
-            version
-                .grace_ms
-                .map(|ms| self.set(Setting::Grace(version.id), ms)),
-        );
-        group.extend(
-            version
-                .interface
-                .clone()
-                .map(|interface| Command::SetInterface {
-                    version: version.id,
-                    interface,
-                    actor: self.actor.clone(),
-                }),
-        );
-        group.extend(
-            version
-                .packs
-                .then(|| self.set(Setting::Pack(version.id), 1)),
-        );
-        group.extend(version.name.clone().map(|name| Command::Rename {
-            entity: Entity::Version(version.id),
-            name,
-            actor: self.actor.clone(),
-        }));
-        let stateless = version.affinity.iter();
-        group.extend(stateless.map(|affinity| Command::SetStateless {
-            version: version.id,
-            affinity: affinity.clone(),
-            actor: self.actor.clone(),
-        }));
-        let spill = match &version.regions {
-            Regions::Any => Spill::Any,
-            Regions::Home => Spill::Home,
-            Regions::Only(names) => {
-                let mut numbers = Vec::new();
-                for name in names {
-                    match self.catalog.region_by_name(name) {
-                        Some(region) => numbers.push(region.number),
-                        None => *self.regions.entry(name.clone()).or_default() += 1,
-                    }
-                }
-                match numbers.len() == names.len() {
-                    true => Spill::Only(numbers),
-                    // It is a conflict already; the rest is still checked.
-                    false => Spill::Any,
-                }
-            }
+            ..version.clone()
         };
-        group.push(Command::SetSpill {
-            version: version.id,
-            spill,
-            actor: self.actor.clone(),
-        });
-        group
+        let mut commands = spec.commands(None, &self.catalog, &self.actor);
+        if let Err(SpecError::UnknownRegions(names)) = commands {
+            for name in names {
+                *self.regions.entry(name).or_default() += 1;
+            }
+            // That is a conflict already; the rest is still checked.
+            spec.regions = Regions::Any;
+            commands = spec.commands(None, &self.catalog, &self.actor);
+        }
+        commands
+            .into_iter()
+            .flatten()
+            .map(|(_, command)| command)
+            .collect()
     }
 
     fn key(&mut self, key: &file::Key) {
@@ -455,11 +403,7 @@ impl Planner {
     fn limit(&self, of: Limited, limit: Limit) -> Option<Command> {
         (limit != Limit::default()).then(|| Command::SetLimit {
             of,
-            change: LimitChange {
-                sessions: limit.sessions,
-                per_1000s: limit.rate.map(|rate| rate.per_1000s),
-                burst: limit.rate.map(|rate| rate.burst),
-            },
+            change: LimitChange::to(limit),
             actor: self.actor.clone(),
         })
     }

@@ -5,13 +5,9 @@ use crate::admin::apply::fields::{self, Record};
 use crate::admin::apply::file;
 use crate::admin::apply::table::Place;
 use crate::admin::read::names;
-use crate::admin::version_settings::Settings;
 use pontoon_proto::id::{FunctionId, TenantId, VersionId};
-use pontoon_raft::catalog::Catalog;
-use pontoon_raft::catalog::command::{
-    Command, Entity, Function, Interface, Limited, PolicyChange, Setting, Spill, Version,
-    VersionState,
-};
+use pontoon_raft::catalog::command::{Command, Entity, Function};
+use pontoon_raft::catalog::{SpecError, VersionSpec};
 use serde_json::Value;
 use std::collections::BTreeSet;
 
@@ -176,7 +172,7 @@ impl Planner<'_> {
         of: &'f file::Function,
     ) -> Vec<(VersionId, &'f file::Version)> {
         let mut wanted: Vec<_> = of.versions.iter().collect();
-        wanted.sort_by_key(|version| version.identity.id.is_none());
+        wanted.sort_by_key(|version| version.id.is_none());
         let has_weights = wanted.iter().any(|version| version.weight.is_some())
             || !self.catalog.weights(function).is_empty();
         let mut versions = Vec::new();
@@ -237,13 +233,8 @@ impl Planner<'_> {
     }
 
     fn version(&mut self, function: FunctionId, version: &file::Version) -> Outcome<VersionId> {
-        let (place, settings, name) = (
-            &version.place,
-            &version.settings,
-            version.identity.name.as_deref(),
-        );
+        let (place, name) = (&version.place, version.spec.name.as_deref());
         let id = version
-            .identity
             .id
             .map(VersionId)
             .or_else(|| self.catalog.version_named(function, name?));
@@ -254,179 +245,54 @@ impl Planner<'_> {
             ))
         });
         self.list(Record::Version(id), place, "id")?;
-        let state = if version.is_active {
-            VersionState::Active
-        } else {
-            VersionState::Inactive
+        let present = self
+            .catalog
+            .version(id)
+            .map(|known| self.catalog.version_spec(known));
+        if present
+            .as_ref()
+            .is_some_and(|known| known.function != function)
+        {
+            return Err(place.error(
+                "id",
+                "this version belongs to another function, which can't be changed",
+            ));
+        }
+        let spec = VersionSpec {
+            id,
+            function,
+            ..version.spec.clone()
         };
-        match self.catalog.version(id) {
-            None => {
-                let new = Version {
-                    id,
-                    function,
-                    state,
-                    policy: settings.policy.clone(),
-                    actor: self.actor(),
-                };
-                self.run_command(place, "", Command::All(settings.commands(&new)))?;
+        let commands = spec.commands(present.as_ref(), &self.catalog, &self.actor());
+        let commands = commands.map_err(|error| match error {
+            SpecError::Immutable(key) => place.error(
+                key,
+                "differs from the existing version, and can't be changed: add a version with another name",
+            ),
+            SpecError::UnknownRegions(unknown) => {
+                let (name, known) = (Value::from(&*unknown[0]), names(self.catalog.regions()));
+                place.error("regions", format!("there is no region {name}; regions: {known}"))
             }
-            Some(known) if known.function != function => {
-                return Err(place.error(
-                    "id",
-                    "this version belongs to another function, which can't be changed",
-                ));
+        })?;
+        for (key, command) in commands {
+            if let Command::SetSpill { .. } = command {
+                self.unlock_unused_names(place, function)?;
             }
-            Some(known) => {
-                if let Some(key) = immutable_difference(&self.catalog, known, settings) {
-                    return Err(place.error(key, "differs from the existing version, and can't be changed: add a version with another name"));
-                }
-                self.change_settings(place, id, settings)?;
-                self.run_command(
-                    place,
-                    "state",
-                    Command::SetVersionState {
-                        id,
-                        state,
-                        actor: self.actor(),
-                    },
-                )?;
-            }
-        }
-        if let Some(name) = name {
-            self.run_command(
-                place,
-                "",
-                Command::Rename {
-                    entity: Entity::Version(id),
-                    name: name.to_owned(),
-                    actor: self.actor(),
-                },
-            )?;
-        }
-        self.limit(place, Limited::Version(id), version.limit)?;
-        if fields::regions(&self.catalog, id) != version.regions {
-            self.regions(place, (function, id), &version.regions)?;
+            self.run_command(place, key, command)?;
         }
         Ok(id)
     }
 
-    fn change_settings(&mut self, place: &Place, id: VersionId, settings: &Settings) -> Outcome {
-        let policy = &settings.policy;
-        let of_sessions = |ms| settings.affinity.is_none().then_some(ms);
-        let change = PolicyChange {
-            slots: Some(policy.slots),
-            window_ms: of_sessions(policy.window_ms),
-            window_max_ms: of_sessions(policy.window_max_ms),
-            idle_ms: of_sessions(policy.idle_ms),
-            wait_ms: Some(policy.wait_ms),
-        };
-        self.run_command(
-            place,
-            "",
-            Command::ChangePolicy {
-                version: id,
-                change,
-                actor: self.actor(),
-            },
-        )?;
-        for (key, setting, value) in [
-            (
-                "protect",
-                Setting::Protect(id),
-                of_sessions(settings.protect_ms),
-            ),
-            ("grace", Setting::Grace(id), settings.grace_ms),
-            ("placement", Setting::Pack(id), Some(settings.packs.into())),
-        ] {
-            value.map_or(Ok(()), |value| self.set(place, key, setting, value))?;
+    /// Lets a function move to another region, if it has no named sessions.
+    fn unlock_unused_names(&mut self, place: &Place, function: FunctionId) -> Outcome {
+        let mut directories = self.options.directories.iter();
+        if let Some(lock) = self.catalog.name_region(function)
+            && !directories.any(|directory| directory.has_names(function))
+        {
+            let epoch = lock.epoch;
+            self.releases.push(function);
+            self.run_command(place, "regions", Command::UnlockNames { function, epoch })?;
         }
         Ok(())
     }
-
-    fn regions(
-        &mut self,
-        place: &Place,
-        (function, version): (FunctionId, VersionId),
-        regions: &Value,
-    ) -> Outcome {
-        let number = |name: &Value| {
-            let region = name
-                .as_str()
-                .and_then(|name| self.catalog.region_by_name(name))
-                .map(|region| region.number);
-            region.ok_or_else(|| {
-                place.error(
-                    "regions",
-                    format!(
-                        "there is no region {name}; regions: {}",
-                        names(self.catalog.regions())
-                    ),
-                )
-            })
-        };
-        let spill = match regions.as_array() {
-            Some(names) => Spill::Only(names.iter().map(number).collect::<Outcome<_>>()?),
-            None if regions == "home" => Spill::Home,
-            None => Spill::Any,
-        };
-        if let Some(lock) = self.catalog.name_region(function)
-            && !self
-                .options
-                .directories
-                .iter()
-                .any(|directory| directory.has_names(function))
-        {
-            self.releases.push(function);
-            self.run_command(
-                place,
-                "regions",
-                Command::UnlockNames {
-                    function,
-                    epoch: lock.epoch,
-                },
-            )?;
-        }
-        self.run_command(
-            place,
-            "regions",
-            Command::SetSpill {
-                version,
-                spill,
-                actor: self.actor(),
-            },
-        )
-    }
-}
-
-/// The first key that differs from an existing version and can't be changed.
-fn immutable_difference(
-    catalog: &Catalog,
-    known: &Version,
-    wanted: &Settings,
-) -> Option<&'static str> {
-    let present = catalog
-        .interface(known.id)
-        .map(|one| Interface::clone(one))
-        .unwrap_or_default();
-    let interface = wanted.interface.clone().unwrap_or_default();
-    let affinity = catalog.affinity(known.id);
-    let differences = [
-        ("api", present.api != interface.api),
-        ("stateless", affinity.is_some() != wanted.affinity.is_some()),
-        ("affinity", affinity != wanted.affinity.as_deref()),
-        (
-            "session_header",
-            present.session_header != interface.session_header,
-        ),
-        ("session_key", present.session_key != interface.session_key),
-        ("pin", known.policy.pin != wanted.policy.pin),
-        ("private", catalog.private(known.id) != wanted.private),
-        (
-            "forward_credentials",
-            known.policy.forward_credentials != wanted.policy.forward_credentials,
-        ),
-    ];
-    differences
-        .into_iter()
-        .find_map(|(key, differs)| differs.then_some(key))
 }
