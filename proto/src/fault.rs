@@ -332,7 +332,7 @@ impl Fault {
                 "body_timeout",
             ),
             Fault::MalformedSessionName => (
-                "malformed session name: use at most 256 bytes of UTF-8 without control characters",
+                "malformed session name: use at most 256 bytes of UTF-8 without control characters or outer whitespace",
                 Code::InvalidArgument,
                 Client,
                 "malformed_session_name",

@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 /// The maximum number of entries of each kind.
 ///
-/// A closed tunnel takes 112 bytes and its text up to 256, a visit 160, and an end 120 and its name. A node where 28 sessions a second
+/// A closed tunnel takes 112 bytes and its text up to 256, a visit 160, and an end 128 and its name. A node where 28 sessions a second
 /// begin and end has 100,000 of each: 50 MB, and up to 25 MB of texts. A query scans all of them in a few milliseconds.
 pub(crate) const KEPT_MAX: usize = 100_000;
 
@@ -475,7 +475,7 @@ mod tests {
             size_of::<(Instant, Visit)>(),
             size_of::<(Instant, End)>(),
         ];
-        assert_eq!(sizes, [112, 160, 120]);
+        assert_eq!(sizes, [112, 160, 128]);
     }
 
     #[test]

@@ -69,6 +69,8 @@ pub(super) struct Exchange {
     pub(super) web_origin: Option<Box<HeaderValue>>,
     /// An attempt has failed after it may have reached the worker.
     maybe_delivered: bool,
+    /// A worker has reset an attempt with `REFUSED_STREAM`.
+    was_refused: bool,
 }
 
 /// How an attempt ended.
@@ -121,6 +123,7 @@ impl Exchange {
             web: None,
             web_origin: None,
             maybe_delivered: false,
+            was_refused: false,
         }
     }
 
@@ -160,6 +163,15 @@ impl Exchange {
         match self.maybe_delivered {
             true => Fault::WorkerLost,
             false => fault,
+        }
+    }
+
+    /// The error of a call whose attempts are used up: C-ERR-7 only if none has reached a worker.
+    pub(super) fn last_fault(&self) -> Fault {
+        if self.maybe_delivered || self.was_refused {
+            Fault::WorkerLost
+        } else {
+            Fault::NoWorkerInTime
         }
     }
 
@@ -469,6 +481,7 @@ impl Exchange {
 
     pub(super) fn failed_before_head(&mut self, failure: Failure) -> End {
         let refused = failure.reset && failure.reason == Some(Reason::REFUSED_STREAM);
+        self.was_refused |= refused;
         self.maybe_delivered |= !(refused || failure.left_out || self.was_rejected());
         match failure.reason {
             Some(Reason::REFUSED_STREAM) if failure.reset => End::Failed { again: true },

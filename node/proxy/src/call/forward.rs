@@ -114,7 +114,7 @@ impl<J: SessionService> Call<'_, J> {
                 if is_safe && exchange.responder.reset(Reason::REFUSED_STREAM) {
                     return Ending::Carried(End::WorkerReset(Reason::REFUSED_STREAM));
                 }
-                break exchange.unless_delivered(Fault::NoWorkerInTime);
+                break exchange.last_fault();
             }
             self.cx.counters.calls_retried.add();
             let was_rejected = exchange.was_rejected();

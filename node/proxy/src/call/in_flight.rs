@@ -7,6 +7,7 @@ use pontoon_proto::id::{FunctionId, KeyId, RequestId, TenantId};
 use pontoon_proto::peer::{CallInFlight, EndCallsReply, EndCallsRequest};
 use slab::Slab;
 use std::future::poll_fn;
+use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Poll, Waker};
 
@@ -114,25 +115,24 @@ impl Registration<'_> {
         self.shard.lock()[self.key].id = Some(id);
     }
 
-    /// Returns when an operator has ended the call.
-    pub(super) fn ended(&self) -> impl Future<Output = ()> {
-        let mut checked: Option<(u64, Waker)> = None;
+    /// Runs a call, or returns `None` once an operator has ended it. The end is checked first, so that a waiting call does not take
+    /// the slot of another one that was ended with it.
+    pub(super) fn unless_ended<F: Future>(
+        &self,
+        mut call: Pin<&mut F>,
+    ) -> impl Future<Output = Option<F::Output>> {
+        // The epoch of the last check, and the address of the waker that the entry keeps alive.
+        let mut checked = (u64::MAX, 0);
         poll_fn(move |cx| {
-            let epoch = self.epoch.load(Ordering::Acquire);
-            if checked
-                .as_ref()
-                .is_some_and(|(at, waker)| *at == epoch && waker.will_wake(cx.waker()))
-            {
-                return Poll::Pending;
+            let now = (self.epoch.load(Ordering::Acquire), cx.waker().data().addr());
+            if std::mem::replace(&mut checked, now) != now {
+                let entry = &mut self.shard.lock()[self.key];
+                if entry.is_ended {
+                    return Poll::Ready(None);
+                }
+                entry.waker = Some(cx.waker().clone());
             }
-            checked = Some((epoch, cx.waker().clone()));
-            let entry = &mut self.shard.lock()[self.key];
-            entry.waker = Some(cx.waker().clone());
-            if entry.is_ended {
-                Poll::Ready(())
-            } else {
-                Poll::Pending
-            }
+            call.as_mut().poll(cx).map(Some)
         })
     }
 }

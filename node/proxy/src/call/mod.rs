@@ -163,11 +163,7 @@ pub(crate) fn serve<J: SessionService>(
             };
             let ending = {
                 let run = pin!(call.run(&mut exchange, &mut draining));
-                tokio::select! {
-                    biased;
-                    ending = run => Some(ending),
-                    () = registration.ended() => None,
-                }
+                registration.unless_ended(run).await
             };
             ending.unwrap_or_else(|| call.abort(&mut exchange))
         };

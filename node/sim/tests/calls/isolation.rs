@@ -164,7 +164,10 @@ fn c_fwd_13_ambiguous_names_and_subjects_are_rejected() {
             let reply = fixture
                 .get(0, &format!("/?room={room}"), &function.headers(&[]))
                 .await;
-            reply.assert_error(400, "malformed session name");
+            assert!(
+                reply.status == 400 && reply.body.starts_with("malformed session name"),
+                "{reply:?}"
+            );
         }
         let inner = fixture
             .get(0, "/?room=a+board", &function.headers(&[]))

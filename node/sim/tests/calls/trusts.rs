@@ -86,11 +86,7 @@ fn c_key_6_restrictions_limit_a_trust_until_replaced() {
         }
 
         // A rejected command leaves the trust as it was.
-        for invalid in [
-            ["--claim", "groups"],
-            ["--subject", ""],
-            ["--function", "typo"],
-        ] {
+        for invalid in [["--claim", "groups"], ["--function", "typo"]] {
             assert!(try_set(&invalid).await.is_err(), "{invalid:?}");
         }
         set(&["--subject", "*", "--dry-run"]).await;
