@@ -1,8 +1,8 @@
 //! The history of a run: the operations of clients with their outcomes, the faults with their evidence, and elections.
 
-use crate::clock::{self, Instant};
 use crate::error::Error;
 use parking_lot::{Mutex, MutexGuard};
+use pontoon_net::clock::{self, Instant};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io::Write as _;

@@ -14,7 +14,6 @@
 pub mod bench;
 pub mod check;
 pub mod cli;
-pub mod clock;
 pub mod cluster;
 pub mod error;
 pub mod fault;

@@ -6,7 +6,6 @@
 //! ```
 
 use crate::check::{self, Kills, Resources, Verdict};
-use crate::clock;
 use crate::cluster::folder;
 use crate::cluster::plan::{Plan, Region, Workers};
 use crate::cluster::pontoon::program;
@@ -20,6 +19,7 @@ use crate::report::{ElectionWatch, Report};
 use crate::scenario::{Mode, Scenario};
 use crate::workload::Clients;
 use pontoon_links::seed::Seed;
+use pontoon_net::clock;
 use std::collections::VecDeque;
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};

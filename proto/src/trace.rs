@@ -30,14 +30,17 @@ impl Trace {
     /// Reads `00-<trace>-<span>-<flags>` and what later versions may make of it (Trace Context 3.2.2).
     pub fn parse(text: &[u8]) -> Option<Trace> {
         let (known, rest) = text.split_at_checked(LEN)?;
-        let [version] = hex(&known[..2])?;
+        let [version] = from_lower_hex(&known[..2])?;
         let goes_on = version != 0 && rest.first() == Some(&b'-');
         let hyphens = [2, 35, 52].iter().all(|&at| known[at] == b'-');
         if version == 0xff || !hyphens || !(rest.is_empty() || goes_on) {
             return None;
         }
-        let [_flags] = hex(&known[53..])?;
-        let (trace, span) = (hex(&known[3..35])?, hex(&known[36..52])?);
+        let [_flags] = from_lower_hex(&known[53..])?;
+        let (trace, span) = (
+            from_lower_hex(&known[3..35])?,
+            from_lower_hex(&known[36..52])?,
+        );
         let zero = trace == [0; 16] || span == [0; 8];
         (!zero).then_some(Trace { trace, span })
     }
@@ -70,23 +73,10 @@ impl<const N: usize> fmt::Display for Hex<N> {
 }
 
 /// Exactly so many bytes from lower-case hex digits; others are not allowed (Trace Context 3.2.2.3).
-fn hex<const N: usize>(digits: &[u8]) -> Option<[u8; N]> {
-    let digit = |byte: u8| match byte {
-        b'0'..=b'9' => Some(byte - b'0'),
-        b'a'..=b'f' => Some(byte - b'a' + 10),
-        _ => None,
-    };
+fn from_lower_hex<const N: usize>(digits: &[u8]) -> Option<[u8; N]> {
     let mut bytes = [0; N];
-    let (pairs, []) = digits.as_chunks::<2>() else {
-        return None;
-    };
-    if pairs.len() != N {
-        return None;
-    }
-    for (byte, [high, low]) in bytes.iter_mut().zip(pairs) {
-        *byte = digit(*high)? << 4 | digit(*low)?;
-    }
-    Some(bytes)
+    hex::decode_to_slice(digits, &mut bytes).ok()?;
+    (!digits.iter().any(u8::is_ascii_uppercase)).then_some(bytes)
 }
 
 #[cfg(test)]

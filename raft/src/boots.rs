@@ -1,7 +1,7 @@
 //! The present boot of a running node, which its loops share.
 
 use crate::identity::{Identity, IdentityError};
-use crate::tasks::blocking;
+use pontoon_host::tasks::blocking_io;
 use pontoon_proto::id::NodeBoot;
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,7 +41,7 @@ impl Boots {
             return;
         }
         let identity = self.identity.clone();
-        match blocking(move || Ok(identity.raise_boot())).await {
+        match blocking_io(move || Ok(identity.raise_boot())).await {
             Ok(Ok(next)) => {
                 tracing::warn!(%over, %next, "this node was declared lost: starting a new boot epoch");
                 self.present.send_replace(next);

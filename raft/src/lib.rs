@@ -11,7 +11,6 @@
 mod autopilot;
 mod boots;
 pub mod catalog;
-pub mod clock;
 pub mod cluster;
 pub mod codec;
 pub mod directory;
@@ -27,5 +26,4 @@ pub mod outlook;
 pub mod placement;
 mod presence;
 pub mod store;
-mod tasks;
 pub mod wakes;

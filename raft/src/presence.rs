@@ -2,11 +2,11 @@
 //! leader, giving up those that are silent.
 
 use crate::boots::Boots;
-use crate::clock::{self, Instant};
 use crate::directory::Directory;
 use crate::directory::command::{Command, Reply};
 use crate::group::Group;
 use crate::maps::SortedMap;
+use pontoon_host::clock::{self, Instant};
 use pontoon_proto::id::{NodeBoot, NodeId};
 use std::collections::BTreeSet;
 use std::sync::Arc;

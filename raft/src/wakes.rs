@@ -1,6 +1,6 @@
 //! Common moments at which an idle process wakes, for loops that only look around: a wake costs more than what most of them do.
 
-use crate::clock::{self, Instant};
+use pontoon_host::clock::{self, Instant};
 use std::sync::OnceLock;
 use std::time::Duration;
 use tokio::sync::watch;

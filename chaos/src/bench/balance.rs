@@ -7,7 +7,6 @@ use super::calls::load::{self, Caller, Endpoint};
 use super::numbers::{median, percentile};
 use super::report::{self, Goal};
 use super::{CommonOptions, Other};
-use crate::clock;
 use crate::cluster::folder::Folder;
 use crate::cluster::pontoon::{self, Options as Nodes, Pontoon};
 use crate::cluster::process::Process;
@@ -16,6 +15,7 @@ use crate::cluster::wait_for;
 use crate::error::Error;
 use crate::net::{Ports, local};
 use futures::future::try_join_all;
+use pontoon_net::clock;
 use serde::Serialize;
 use std::time::Duration;
 

@@ -1,9 +1,9 @@
 //! The time in which the disk makes 4 KiB durable: the lower bound of every durable write.
 
 use super::numbers::percentile;
-use crate::clock;
 use crate::cluster::folder::Folder;
 use crate::error::Error;
+use pontoon_net::clock;
 use serde::Serialize;
 use std::io::Write as _;
 use std::path::Path;

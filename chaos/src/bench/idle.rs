@@ -2,13 +2,13 @@
 
 use super::CommonOptions;
 use super::report::{self, Goal};
-use crate::clock;
 use crate::cluster::folder::Folder;
 use crate::cluster::pontoon::{self, Pontoon};
 use crate::cluster::process::Process;
 use crate::cluster::{NODES, wait_for};
 use crate::error::Error;
 use crate::net::{Ports, local};
+use pontoon_net::clock;
 use serde::Serialize;
 use std::time::Duration;
 

@@ -1,10 +1,10 @@
 //! Clients for durable writes, in a closed loop: each writes, waits for the acknowledgement, and writes again.
 
-use crate::clock::{self, Instant};
 use crate::cluster::directory::{Directory, Version};
 use crate::cluster::{etcd, nats};
 use crate::error::Error;
 use bytes::Bytes;
+use pontoon_net::clock::{self, Instant};
 use pontoon_proto::id::RequestId;
 use std::time::Duration;
 use tokio::task::JoinSet;

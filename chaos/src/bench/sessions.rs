@@ -10,11 +10,11 @@ use super::calls::systems::{Launcher, Route, System};
 use super::disk::{self, Disk};
 use super::numbers::percentile;
 use super::report::{self, Goal};
-use crate::clock;
 use crate::cluster::NODES;
 use crate::error::Error;
 use crate::net::{self, local};
 use http::HeaderValue;
+use pontoon_net::clock;
 use serde::Serialize;
 use std::time::Duration;
 

@@ -1,11 +1,11 @@
 //! Leader changes without a fault. There should be none, idle or under load.
 
 use super::load::{self, Client, Writer};
-use crate::clock;
 use crate::cluster::NODES;
 use crate::cluster::directory::Version;
 use crate::cluster::pontoon::Pontoon;
 use crate::error::Error;
+use pontoon_net::clock;
 use serde::Serialize;
 use std::time::Duration;
 

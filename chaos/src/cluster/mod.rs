@@ -29,8 +29,8 @@ pub mod proxies;
 pub mod pypi;
 pub mod world;
 
-use crate::clock;
 use crate::error::Error;
+use pontoon_net::clock;
 use std::net::SocketAddr;
 use std::time::Duration;
 use tonic::transport::{Channel, Endpoint};

@@ -1,12 +1,12 @@
 //! Faults in what nodes know of each other: names, certificates, members and voters.
 
-use crate::clock;
 use crate::cluster::admin::timed;
 use crate::cluster::certificates::VALID_FOR;
 use crate::cluster::wait_for;
 use crate::cluster::world::World;
 use crate::error::Error;
 use crate::scenario::{DnsAnswer, Survive};
+use pontoon_net::clock;
 use pontoon_proto::admin as pb;
 use std::time::Duration;
 

@@ -4,7 +4,6 @@
 //! that it doesn't, whatever it does.
 
 use super::{LocalExecutor, answer};
-use crate::clock;
 use crate::history::Served;
 use crate::net::TcpStream;
 use bytes::{BufMut as _, Bytes, BytesMut};
@@ -13,6 +12,7 @@ use hyper::body::{Body, Incoming};
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
+use pontoon_net::clock;
 use std::cell::Cell;
 use std::convert::Infallible;
 use std::rc::Rc;

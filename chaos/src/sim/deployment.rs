@@ -229,7 +229,7 @@ fn start_balancer(world: &World, nodes: &[Node]) -> SocketAddr {
     let random = world.random.fork();
     process.spawn(async move {
         while let Ok((client, _)) = listener.accept().await {
-            pontoon_host::spawn(Box::pin(forward(client, backends.clone(), random.clone())));
+            pontoon_host::tasks::spawn(Box::pin(forward(client, backends.clone(), random.clone())));
         }
     });
     address

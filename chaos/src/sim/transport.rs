@@ -161,7 +161,7 @@ impl Wrapper {
             false => self.links.random.millis(0..3000),
         };
         let (world, inner) = (self.links.world.clone(), Arc::clone(&self.inner));
-        pontoon_host::spawn(Box::pin(async move {
+        pontoon_host::tasks::spawn(Box::pin(async move {
             world.sim.advance(delay).await;
             let delivered = inner.propose(to, request, within).await.is_ok();
             world.count_if(delivered, "duplicates delivered");

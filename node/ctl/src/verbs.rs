@@ -281,7 +281,7 @@ fn generate_key(kind: KeyKind, output: Output) -> String {
         KeyKind::Viewer | KeyKind::Operator | KeyKind::Admin => KeyClass::Admin,
     };
     let secret = key::mint(class, random::bytes());
-    let generated = serde_json::json!({ "secret": secret.expose(), "sha256": text::hex(&key::hash(secret.expose())) });
+    let generated = serde_json::json!({ "secret": secret.expose(), "sha256": hex::encode(key::hash(secret.expose())) });
     show(output, &generated, &["secret", "sha256"])
 }
 

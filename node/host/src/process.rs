@@ -1,6 +1,6 @@
 //! A simulated process: its tasks can be paused (SIGSTOP) and killed (SIGKILL) between any two polls.
 
-use crate::Task;
+use crate::tasks::Task;
 use parking_lot::Mutex;
 use std::any::Any;
 use std::cell::RefCell;
@@ -224,7 +224,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn pause_and_kill_reach_the_tasks_that_a_task_spawned() {
         let host = Host::new(1);
-        let spawn_child = || host.enter(|| crate::spawn(Box::pin(sleep(SECOND))));
+        let spawn_child = || host.enter(|| crate::tasks::spawn(Box::pin(sleep(SECOND))));
         let mut child = spawn_child();
         host.freeze(true);
         assert!(timeout(5 * SECOND, &mut child).await.is_err());

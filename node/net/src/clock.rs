@@ -1,18 +1,14 @@
-//! Time, from one place: the only file that asks the machine what time it is.
+//! Timeouts and dates, on the clock of [`pontoon_host::clock`].
+
+pub use pontoon_host::clock::{Instant, now, unix_ms, unix_seconds};
 
 use prost_types::Timestamp;
 use std::pin::pin;
 use std::time::Duration;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{sleep_until, timeout};
 
 /// How long an expired [`IdleTimer`] still waits for data that has arrived but was not read yet.
 const LAST_LOOK: Duration = Duration::from_millis(200);
-
-/// The monotonic clock; under a paused or simulated runtime it is the runtime's.
-#[expect(clippy::disallowed_methods, reason = "this file is the seam")]
-pub fn now() -> Instant {
-    Instant::now()
-}
 
 /// Runs a future with a timeout, `None` when it is over. A pause of this process counts as a tenth of the timeout at
 /// most, because what is waited for may have arrived meanwhile.
@@ -61,14 +57,9 @@ impl IdleTimer {
     }
 }
 
-/// Seconds since 1970 by the wall clock. Only what people read, and the expiry of keys and certificates need it.
-pub fn unix_seconds() -> u64 {
-    unix_ms() / 1000
-}
-
-/// The same in milliseconds.
-pub fn unix_ms() -> u64 {
-    pontoon_host::unix_time().as_millis() as u64
+/// Today's date in UTC, as `2026-11-24`.
+pub fn today() -> String {
+    utc(unix_seconds())[..10].to_owned()
 }
 
 /// A second since 1970 as people read it: 2026-12-20T23:45:00Z.

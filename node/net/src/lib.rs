@@ -15,6 +15,7 @@
 //! In a simulated [`host`], time, randomness, tasks, TCP sockets and signals are the simulation's.
 
 pub mod budget;
+pub mod cidr;
 pub mod clock;
 pub mod cores;
 pub mod descriptors;

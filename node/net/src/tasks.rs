@@ -1,6 +1,6 @@
-//! The one place that spawns tasks, so that each kind's end has a meaning.
+//! Gives the end of each task of [`pontoon_host::tasks`] a meaning.
 
-pub use pontoon_host::blocking;
+pub use pontoon_host::tasks::blocking;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -39,9 +39,9 @@ pub fn spawn_boxed<T: Send + 'static>(
     future: BoxFuture<'static, T>,
 ) -> JoinHandle<T> {
     match kind {
-        Kind::Worker => pontoon_host::spawn(future),
+        Kind::Worker => pontoon_host::tasks::spawn(future),
         Kind::Critical => {
-            let inner = pontoon_host::spawn(future);
+            let inner = pontoon_host::tasks::spawn(future);
             let watched = async move {
                 match inner.await {
                     Ok(output) => output,
@@ -52,7 +52,7 @@ pub fn spawn_boxed<T: Send + 'static>(
                     }
                 }
             };
-            pontoon_host::spawn(watched.boxed())
+            pontoon_host::tasks::spawn(watched.boxed())
         }
     }
 }

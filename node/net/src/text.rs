@@ -21,11 +21,6 @@ pub fn secret(text: &str) -> &str {
     text.trim_start_matches(MARK).trim()
 }
 
-/// Bytes as lower-case hexadecimal digits.
-pub fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
 /// Quotes a text so that a POSIX shell reads it as one word.
 pub fn shell_word(word: &str) -> String {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_./:=,@%+".contains(&byte);

@@ -1,16 +1,12 @@
 //! The load balancers that may say who is behind them (C-LSN-5): lists of addresses.
 
-use std::net::{IpAddr, Ipv6Addr};
+use pontoon_net::cidr::{self, CidrError, IpNet};
+use std::net::IpAddr;
 use std::str::FromStr;
 
 /// A range of addresses, `10.0.0.0/8`, or one address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Range {
-    /// The address as a number of 128 bits; those of IPv4 as IPv6 maps them (RFC 4291 2.5.5.2), so
-    /// that a listener on `[::]` knows its callers, too.
-    network: u128,
-    mask: u128,
-}
+pub struct Range(IpNet);
 
 /// Addresses that are believed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -24,10 +20,14 @@ impl Proxies {
 
     /// Whether this address is one of them.
     pub fn include(&self, peer: IpAddr) -> bool {
-        let peer = number(peer);
-        self.0
-            .iter()
-            .any(|range| peer & range.mask == range.network)
+        // An IPv4 address has two forms (RFC 4291 2.5.5.2), and a listener on `[::]` reports the mapped one.
+        let peer = peer.to_canonical();
+        let mapped = match peer {
+            IpAddr::V4(four) => four.to_ipv6_mapped().into(),
+            six => six,
+        };
+        let mut ranges = self.0.iter();
+        ranges.any(|Range(range)| range.contains(&peer) || range.contains(&mapped))
     }
 }
 
@@ -35,37 +35,12 @@ impl FromStr for Range {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let (address, bits) = match text.split_once('/') {
-            Some((address, bits)) => (address, Some(bits)),
-            None => (text, None),
-        };
-        let address: IpAddr = address
-            .parse()
-            .map_err(|_| "is neither an address nor a range like 10.0.0.0/8")?;
-        let most = if address.is_ipv4() { 32 } else { 128 };
-        let bits = match bits.map(str::parse::<u32>) {
-            None => most,
-            Some(Ok(bits)) if bits <= most => bits,
-            Some(_) => return Err("has a prefix length that is too long or not a number"),
-        };
-        let mask = u128::MAX.checked_shl(most - bits).unwrap_or(0);
-        // The prefix that maps IPv4 into IPv6 always counts.
-        let mask = match most {
-            32 => mask | (u128::MAX << 32),
-            _ => mask,
-        };
-        let network = number(address);
-        if network & !mask != 0 {
-            return Err("has bits set beyond its prefix; write the first address of the range");
+        match cidr::parse(text) {
+            Ok(range) if range == range.trunc() => Ok(Self(range)),
+            Ok(_) => Err("has bits set beyond its prefix; write the first address of the range"),
+            Err(CidrError::Address) => Err("is neither an address nor a range like 10.0.0.0/8"),
+            Err(_) => Err("has a prefix length that is too long or not a number"),
         }
-        Ok(Self { network, mask })
-    }
-}
-
-fn number(address: IpAddr) -> u128 {
-    match address {
-        IpAddr::V4(four) => four.to_ipv6_mapped().to_bits(),
-        IpAddr::V6(six) => Ipv6Addr::to_bits(six),
     }
 }
 

@@ -3,7 +3,6 @@
 use super::access::{Caller, bearer};
 use super::write::check_subject;
 use super::{Context, GROUP_WAIT};
-use pontoon_net::text::hex;
 use pontoon_net::{clock, random};
 use pontoon_proto::admin as pb;
 use pontoon_proto::head;
@@ -58,7 +57,7 @@ impl Context {
             }
         };
         let subject = match request.subject.as_str() {
-            "" => format!("link-{}", hex(&random::bytes::<8>())),
+            "" => format!("link-{}", hex::encode(random::bytes::<8>())),
             subject => head::name(subject.as_bytes(), SUBJECT_MAX)
                 .ok_or_else(|| {
                     Status::invalid_argument(

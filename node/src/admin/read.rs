@@ -1,7 +1,6 @@
 //! Reads the cluster, its nodes and its groups from this node's replicas, and one session from its home group.
 
 use super::{Context, GROUP_WAIT, drain, view};
-use pontoon_net::text::hex;
 use pontoon_proto::admin as pb;
 use pontoon_proto::cluster::shown;
 use pontoon_proto::id::{GroupId, RegionId};
@@ -24,7 +23,7 @@ impl Context {
         let me = self.peers.me();
         let catalog = self.catalog();
         pb::Cluster {
-            id: hex(&shown(&me.cluster)),
+            id: hex::encode(shown(&me.cluster)),
             answered_by: me.name.clone(),
             format: u32::from(catalog.format()),
             regions: catalog
@@ -35,7 +34,7 @@ impl Context {
             format_supported: u32::from(catalog.format_supported()),
             incarnation: catalog
                 .incarnation()
-                .map(|one| hex(&one.id))
+                .map(|one| hex::encode(one.id))
                 .unwrap_or_default(),
             warnings: self.warnings(&catalog),
         }
@@ -122,7 +121,7 @@ impl Context {
                 .await
                 .map_err(|_| Status::internal("cannot hash the state: see the node's log"))?;
             view.applied = applied;
-            view.state_hash = hex(&hash);
+            view.state_hash = hex::encode(hash);
         }
         Ok(view)
     }

@@ -232,10 +232,7 @@ async fn what_is_created_is_listed_and_a_key_shows_its_secret_once() {
         .unwrap()
         .into_inner();
     assert_eq!(keys.keys, [created.key.unwrap()]);
-    let hash: String = key::hash(&created.secret)
-        .iter()
-        .map(|byte| format!("{byte:02x}"))
-        .collect();
+    let hash = hex::encode(key::hash(&created.secret));
     let text = format!("{keys:?}");
     assert!(!text.contains(&created.secret) && !text.contains(&hash));
 

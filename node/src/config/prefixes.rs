@@ -7,6 +7,7 @@
 //!
 //! Pure.
 
+use pontoon_net::cidr::{self, CidrError};
 use std::net::IpAddr;
 use std::str::FromStr;
 
@@ -62,13 +63,16 @@ impl FromStr for Prefix {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let wrong = "is not a prefix like 10.1.0.0/16 or 2001:db8::/32";
-        let (address, length) = text.split_once('/').ok_or(wrong)?;
-        let address: IpAddr = address.parse().map_err(|_| wrong)?;
-        let length: u8 = length.parse().map_err(|_| wrong)?;
+        let too_long = "has a prefix length that exceeds the address length";
+        let (address, length) = match cidr::parse(text) {
+            Ok(range) if text.contains('/') => (range.addr(), range.prefix_len()),
+            Err(CidrError::TooLong) => return Err(too_long),
+            _ => return Err("is not a prefix like 10.1.0.0/16 or 2001:db8::/32"),
+        };
+        // An IPv4-mapped address counts as IPv4.
         let prefix = Self::of(address, length);
         if prefix.length != length {
-            return Err("has a prefix length that exceeds the address length");
+            return Err(too_long);
         }
         if !prefix.same_bits(Self::of(address, u8::MAX)) {
             return Err("has host bits set: use the network address");

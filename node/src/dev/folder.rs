@@ -38,10 +38,7 @@ impl Folder {
                 fs::canonicalize(path).map_err(|error| Error::file("open", path, &error))?
             }
             None => {
-                let name = format!(
-                    "pontoon-dev-{}",
-                    pontoon_net::text::hex(&random::bytes::<6>())
-                );
+                let name = format!("pontoon-dev-{}", hex::encode(random::bytes::<6>()));
                 let path = std::env::temp_dir().join(name);
                 make(&path)?;
                 path

@@ -257,7 +257,7 @@ fn write_files(
         pontoon_ctl::cert::create_for_development(&layout.certificates(), plan::CLUSTER, names)
             .map_err(|error| Error::new(error.to_string()))?;
     }
-    let hash = pontoon_net::text::hex(&sha2::Sha256::digest(saved.admin_token.as_bytes()));
+    let hash = hex::encode(sha2::Sha256::digest(saved.admin_token.as_bytes()));
     let script = |name: &str, arguments: &[String]| {
         saved::write(
             &layout.script(name),

@@ -114,7 +114,7 @@ impl Saved {
 
 /// 32 hex digits: 128 random bits.
 fn token() -> String {
-    pontoon_net::text::hex(&random::bytes::<16>())
+    hex::encode(random::bytes::<16>())
 }
 
 /// Writes a file that only its owner may read: aside, then renamed, so that nobody ever sees half.

@@ -1,6 +1,7 @@
 //! When the webhook is told of a version.
 
 use crate::ops::overview::VersionFacts;
+use pontoon_proto::backoff::Backoff;
 use pontoon_proto::id::VersionId;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,8 +10,8 @@ use tokio::time::Instant;
 /// How often the same number is told again, for receivers that have forgotten it.
 const AGAIN: Duration = Duration::from_secs(10);
 
-/// The longest pause after a failure. The pauses double from a second on.
-const PAUSE_MAX: Duration = Duration::from_secs(30);
+/// The delays after failures.
+const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
 /// How often it is tried to say that nobody waits any more.
 const LAST_TRIES: u32 = 10;
@@ -35,7 +36,7 @@ impl Told {
         match self.failures {
             _ if self.sending => false,
             0 => self.facts.waiting != waiting || since >= AGAIN,
-            failures => since >= Duration::from_secs(1 << (failures - 1).min(5)).min(PAUSE_MAX),
+            failures => since >= RETRY.delay(failures - 1),
         }
     }
 }

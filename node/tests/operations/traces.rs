@@ -157,8 +157,7 @@ fn a_collector_sees_a_call_in_its_callers_trace_and_the_tunnel_within_it() {
         value(span, "pontoon.session") == Some(&Value::StringValue(session.clone()))
             && span.name == "call"
     });
-    let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect();
-    let [trace, parent]: [String; 2] = [hex(&traced.trace_id), hex(&traced.parent_span_id)];
+    let [trace, parent]: [String; 2] = [&traced.trace_id, &traced.parent_span_id].map(hex::encode);
     assert_eq!(format!("00-{trace}-{parent}-01"), TRACEPARENT);
     let status = value(&traced, "http.response.status_code");
     assert_eq!(status, Some(&Value::IntValue(200)));

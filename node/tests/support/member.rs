@@ -134,7 +134,7 @@ pub fn founders_at(folder: &Path, listed: &[((&str, &str), String)]) -> Vec<Sett
     let token = folder.join("join-token");
     fs::write(&token, "a join token for tests only").expect("written");
     let hash = sha2::Sha256::digest(ADMIN_TOKEN.as_bytes());
-    let hash: String = hash.iter().map(|byte| format!("{byte:02x}")).collect();
+    let hash = hex::encode(hash);
     let list: String = listed
         .iter()
         .map(|((name, region), peer)| {

@@ -10,7 +10,6 @@ pub(crate) mod watch;
 
 use crate::catalog::Catalog;
 use crate::catalog::command::{self as catalog, Standing};
-use crate::clock;
 use crate::group::Group;
 use crate::group::liveness::CONNECTED;
 use crate::group::members::{Change, Members};
@@ -19,6 +18,7 @@ use crate::maps::SortedMap;
 use crate::member::{Pace, Survive, is_of_life, node_of};
 use crate::placement::{self, Distance, NodeLocation};
 use plan::{Seat, Step, View};
+use pontoon_host::clock;
 use pontoon_proto::id::{GroupId, NodeId, RegionId};
 use std::collections::BTreeSet;
 use std::time::Duration;

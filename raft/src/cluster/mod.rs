@@ -17,7 +17,6 @@ mod replica;
 use crate::autopilot::{self, Context};
 use crate::boots::Boots;
 use crate::catalog::Catalog;
-use crate::clock;
 use crate::directory::Directory;
 use crate::group::network::Transport;
 use crate::group::serve::{Refused, Registry};
@@ -28,12 +27,13 @@ use crate::member::Survive;
 use crate::placement::{Distance, NodeLocation};
 use crate::presence;
 use crate::store::{Store, StoreError};
-use crate::tasks::{Loops, blocking};
 use crate::wakes;
 use arc_swap::ArcSwap;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
+use pontoon_host::clock;
+use pontoon_host::tasks::{Loops, blocking_io};
 use pontoon_proto::id::{GroupId, NodeBoot, NodeId, RegionId};
 use pontoon_proto::metrics::Histogram;
 use pontoon_proto::peer as pb;
@@ -147,7 +147,7 @@ impl Cluster {
     ) -> BoxFuture<'static, Result<Cluster, StartError>> {
         async move {
             let path = options.data_dir.join("log");
-            let store = blocking(move || Ok(Store::open(&path)))
+            let store = blocking_io(move || Ok(Store::open(&path)))
                 .await
                 .map_err(StoreError::Engine)??;
             Self::start_over(identity, options, store, replica::SNAPSHOT_EVERY).await

@@ -17,10 +17,10 @@ use crate::group::stored::{self, Stored};
 use crate::identity::{Identity, IdentityError};
 use crate::member::{Pace, is_of_life, member, node_of};
 use crate::store::{Store, StoreError};
-use crate::tasks::blocking;
 use arc_swap::ArcSwap;
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use pontoon_host::tasks::blocking_io;
 use pontoon_proto::id::{GroupId, NodeId};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU16;
@@ -51,7 +51,7 @@ impl Survivor {
         let (me, life) = identity.settled().ok_or(StartError::Unsettled)?;
         let data_dir = identity.dir().to_owned();
         let path = data_dir.join("log");
-        let store = blocking(move || Ok(Store::open(&path)));
+        let store = blocking_io(move || Ok(Store::open(&path)));
         let store = store.await.map_err(StoreError::Engine)??;
         let identity = Arc::new(identity);
         let keeper = Keeper {
@@ -176,7 +176,7 @@ impl Survivor {
 
 async fn set_recovering(identity: &Arc<Identity>, recovering: bool) -> Result<(), StartError> {
     let (identity, dir) = (identity.clone(), identity.dir().to_owned());
-    let marked = blocking(move || Ok(identity.set_recovering(recovering))).await;
+    let marked = blocking_io(move || Ok(identity.set_recovering(recovering))).await;
     let marked = marked.unwrap_or_else(|source| Err(IdentityError::Files { dir, source }));
     marked.map_err(StartError::from)
 }

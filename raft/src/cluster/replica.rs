@@ -14,8 +14,8 @@ use crate::machine::Machine;
 use crate::member::{Pace, member};
 use crate::store::snapshot::Snapshots;
 use crate::store::{Store, StoreError};
-use crate::tasks::blocking;
 use arc_swap::ArcSwap;
+use pontoon_host::tasks::blocking_io;
 use pontoon_proto::id::{GroupId, NodeId};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -128,7 +128,7 @@ impl Keeper {
             }
             return written;
         }
-        crate::tasks::spawn(async move {
+        pontoon_host::tasks::detach(async move {
             if !group.holds_data().await || group.generation() != generation {
                 return;
             }
@@ -249,12 +249,12 @@ impl Keeper {
         let data_dir = self.data_dir.clone();
         if nothing {
             // A snapshot without a log is what a crash has left of a wipe.
-            let removed = blocking(move || Snapshots::open(&data_dir, id)?.remove()).await;
+            let removed = blocking_io(move || Snapshots::open(&data_dir, id)?.remove()).await;
             removed.map_err(|source| GroupError::Files { group: id, source })?;
             return Ok(Found::Nothing);
         }
         let purged = recovered.purged.is_some().then_some(recovered.first);
-        let whole = blocking(move || Snapshots::open(&data_dir, id)?.reaches(purged)).await;
+        let whole = blocking_io(move || Snapshots::open(&data_dir, id)?.reaches(purged)).await;
         match whole {
             Ok(true) => Ok(Found::Log),
             Ok(false) => {
@@ -274,7 +274,7 @@ impl Keeper {
     pub(super) async fn wipe(&self, id: GroupId) -> Result<(), GroupError> {
         self.store.wipe(id).await?;
         let data_dir = self.data_dir.clone();
-        blocking(move || Snapshots::open(&data_dir, id)?.remove())
+        blocking_io(move || Snapshots::open(&data_dir, id)?.remove())
             .await
             .map_err(|source| GroupError::Files { group: id, source })
     }
@@ -294,6 +294,6 @@ async fn write(
     replica: Replica,
 ) -> Result<(), IdentityError> {
     let dir = identity.dir().to_owned();
-    let written = blocking(move || Ok(identity.set_replica(id, replica))).await;
+    let written = blocking_io(move || Ok(identity.set_replica(id, replica))).await;
     written.unwrap_or_else(|source| Err(IdentityError::Files { dir, source }))
 }

@@ -8,11 +8,11 @@
 use super::core::{Core, Refused, node_number};
 use super::liveness::{CONNECTED, Heartbeat, State};
 use super::turns::Turns;
-use crate::clock::{self, Instant};
 use crate::maps::SortedMap;
 use crate::member::{Pace, node_of};
 use crate::wakes;
 use openraft::async_runtime::watch::WatchReceiver as _;
+use pontoon_host::clock::{self, Instant};
 use pontoon_proto::id::NodeId;
 use pontoon_proto::peer as pb;
 use std::sync::{Arc, Weak};

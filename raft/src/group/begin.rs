@@ -17,16 +17,16 @@ use super::slow_sync::SlowSync;
 use super::succession::Successor;
 use super::types::{self, TypeConfig};
 use super::{beat, confirm, forward};
-use crate::clock;
 use crate::codec;
 use crate::machine::Machine;
 use crate::store::snapshot::Snapshots;
-use crate::tasks::Loops;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use openraft::Raft;
 use parking_lot::Mutex;
+use pontoon_host::clock;
+use pontoon_host::tasks::Loops;
 use std::sync::Arc;
 use tokio::sync::{mpsc, watch};
 

@@ -11,13 +11,13 @@ use super::peer::Peers;
 use super::read::Shared;
 use super::types::Vote;
 use crate::member::node_of;
-use crate::tasks;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::{LinearizableReadError, RaftError};
 use openraft::raft::linearizable_read::LinearizerOption;
+use pontoon_host::tasks;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 
@@ -110,7 +110,7 @@ impl Core {
         if !asked.is_empty()
             && let Ok(late) = Arc::clone(&self.asked.late).try_acquire_owned()
         {
-            tasks::spawn(async move {
+            tasks::detach(async move {
                 while asked.next().await.is_some() {}
                 drop(late);
             });

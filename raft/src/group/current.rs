@@ -5,10 +5,10 @@
 use super::core::Core;
 use super::error::{ProposeError, Unavailable};
 use super::propose::Outcome;
-use crate::clock::{self, Instant};
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use pontoon_host::clock::{self, Instant};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::watch;

@@ -9,10 +9,10 @@ use super::core::{Core, RETRY, node_number};
 use super::lanes::Addressed;
 use super::network::Unreachable;
 use super::propose::{self, BYTES_MAX, COMMANDS_MAX, LOOK, Outcome, Proposal, answer_all};
-use crate::clock::{self, Instant};
 use crate::codec::{self, Role};
-use crate::tasks;
 use bytes::Bytes;
+use pontoon_host::clock::{self, Instant};
+use pontoon_host::tasks;
 use pontoon_proto::id::NodeId;
 use pontoon_proto::peer as pb;
 use std::sync::Weak;
@@ -136,7 +136,7 @@ fn spawn(
     permit: Option<OwnedSemaphorePermit>,
 ) {
     let Some(core) = core.upgrade() else { return };
-    tasks::spawn(async move { send(&core, to, batch, permit).await });
+    tasks::detach(async move { send(&core, to, batch, permit).await });
 }
 
 /// One message, and its answer to all who wait for it.

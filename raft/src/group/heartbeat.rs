@@ -11,8 +11,8 @@
 use super::core::Core;
 use super::slow_sync::Flushed;
 use super::types::{LogId, TypeConfig, Vote};
-use crate::clock;
 use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
+use pontoon_host::clock;
 use std::time::Duration;
 
 /// How long a heartbeat waits for the library's own response. With a healthy disk that comes first.

@@ -3,12 +3,12 @@
 use super::lag::Lag;
 use super::turns::Turns;
 use super::types::LeaderId;
-use crate::clock::{self, Instant};
 use crate::maps::SortedMap;
 use crate::member::{Pace, node_of};
 use crate::placement::failure_tolerance;
 use crate::wakes;
 use parking_lot::{Mutex, MutexGuard};
+use pontoon_host::clock::{self, Instant};
 use pontoon_proto::id::NodeId;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};

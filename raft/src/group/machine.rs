@@ -15,12 +15,12 @@ use super::types::{self, LogId, Payload, Replies, SnapshotMeta, StoredMembership
 use crate::codec::{self, Corrupt, Role};
 use crate::machine::{Clock, FORMAT, Machine};
 use crate::store::snapshot::{SnapshotFile, SnapshotReader, SnapshotWriter, Snapshots};
-use crate::tasks::blocking;
 use bytes::Bytes;
 use futures::{FutureExt, Stream, StreamExt};
 use openraft::entry::RaftEntry as _;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{OptionalSend, Snapshot};
+use pontoon_host::tasks::blocking_io;
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use std::io;
@@ -285,7 +285,7 @@ impl RaftStateMachine<TypeConfig> for Replica {
         let mut applier = self.applier.take().ok_or_else(gone)?;
         // Reading a million sessions takes seconds, and letting go of those of the state before does
         // too: nothing for a thread of the runtime.
-        let reading = blocking(move || {
+        let reading = blocking_io(move || {
             let (_, state) = snapshot.open()?;
             applier.restore(state)?;
             snapshots.place(index, snapshot)?;
@@ -302,7 +302,7 @@ impl RaftStateMachine<TypeConfig> for Replica {
         let snapshots = self.snapshots.clone();
         let found = match snapshots.take_damage() {
             true => Err(io::ErrorKind::InvalidData.into()),
-            false => blocking(move || snapshots.current()).await,
+            false => blocking_io(move || snapshots.current()).await,
         };
         match found {
             Ok(None) => Ok(None),
@@ -341,7 +341,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
         let snapshots = self.snapshots.clone();
         let index = meta.last_log_id.map_or(0, |id| id.index);
         let body = types::meta_body(&meta).map_err(invalid)?;
-        let snapshot = blocking(move || snapshots.write(index, machine, &body, view)).await?;
+        let snapshot = blocking_io(move || snapshots.write(index, machine, &body, view)).await?;
         Ok(Snapshot { meta, snapshot })
     }
 }

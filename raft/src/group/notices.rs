@@ -4,10 +4,10 @@
 //! whoever proposed the entry goes out before them.
 
 use super::types::TypeConfig;
-use crate::clock;
 use futures::stream::BoxStream;
 use futures::{FutureExt as _, StreamExt as _};
 use openraft::raft::AppendEntriesRequest;
+use pontoon_host::clock;
 use std::time::Duration;
 
 /// How long such a message waits for the next one: as long as the first call of a new session takes, which it would slow down.
@@ -91,10 +91,12 @@ mod tests {
         let (sender, requests) = futures::channel::mpsc::unbounded();
         sender.unbounded_send(request(1, 0)).unwrap();
         let deadline = clock::now() + WAITS;
-        crate::tasks::spawn(async move {
+        pontoon_host::tasks::detach(async move {
             tokio::time::sleep_until(deadline).await;
             // A proposal passes through several tasks.
-            crate::tasks::spawn(async move { sender.unbounded_send(request(1, 1)).unwrap() });
+            pontoon_host::tasks::detach(
+                async move { sender.unbounded_send(request(1, 1)).unwrap() },
+            );
         });
         let first = gather(requests.boxed()).next().await.unwrap();
         assert_eq!((first.entries.len(), clock::now()), (1, deadline));

@@ -8,7 +8,6 @@ use super::notices;
 use super::types::{self, LogId, TypeConfig, Vote};
 use crate::member::node_of;
 use crate::store::snapshot::{CHUNK, SnapshotFile};
-use crate::tasks::blocking;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
@@ -22,6 +21,7 @@ use openraft::raft::{
 };
 use openraft::{EmptyNode, LogIdOptionExt as _, OptionalSend, RaftNetworkFactory, RaftNetworkV2};
 use parking_lot::Mutex;
+use pontoon_host::tasks::blocking_io;
 use pontoon_proto::cluster::JoinTokens;
 use pontoon_proto::id::{GroupId, NodeBoot, NodeId};
 use pontoon_proto::peer as pb;
@@ -332,7 +332,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
             .map_err(invalid)
             .map_err(network)?;
         let whole = snapshot.snapshot;
-        let opened = blocking(move || {
+        let opened = blocking_io(move || {
             whole.check()?;
             let file = std::fs::File::open(whole.path())?;
             let bytes = file.metadata()?.len();
@@ -348,7 +348,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
             data: Bytes::new(),
         };
         let rest = futures::stream::unfold(file, |mut file| async move {
-            let reading = blocking(move || {
+            let reading = blocking_io(move || {
                 let mut data = vec![0; CHUNK];
                 let len = file.read(&mut data)?;
                 data.truncate(len);

@@ -8,11 +8,9 @@
 
 use super::machine::{Batch, Pulse, Replica};
 use super::types::{LeaderId, Record, Replies, TypeConfig};
-use crate::clock::{self, Instant};
 use crate::codec::{self, Role};
 use crate::machine::Clock;
 use crate::member::node_of;
-use crate::tasks;
 use crate::wakes;
 use bytes::Bytes;
 use openraft::async_runtime::watch::WatchReceiver as _;
@@ -20,6 +18,8 @@ use openraft::errors::ClientWriteError;
 use openraft::impls::ProgressResponder;
 use openraft::raft::ClientWriteResult;
 use openraft::{Raft, ServerState};
+use pontoon_host::clock::{self, Instant};
+use pontoon_host::tasks;
 use pontoon_proto::id::NodeId;
 use serde_bytes::ByteBuf;
 use std::sync::Arc;
@@ -400,7 +400,7 @@ impl Proposer {
         match write.await {
             Ok(()) => {
                 let refused = self.refused.clone();
-                tasks::spawn(async move {
+                tasks::detach(async move {
                     let result = result.await.ok();
                     if !matches!(result, Some(Ok(_))) {
                         refused.store(true, Ordering::Release);

@@ -5,8 +5,8 @@
 //! takes all of them along at its start. A few questions may be in flight, so that nobody waits for
 //! a slow one.
 
-use crate::tasks;
 use futures::future::BoxFuture;
+use pontoon_host::tasks;
 use std::sync::Arc;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
@@ -39,7 +39,7 @@ impl<T: Clone + Send + Sync + 'static> Shared<T> {
                     waiting.push(caller);
                 }
                 let answer = ask();
-                tasks::spawn(async move {
+                tasks::detach(async move {
                     let answer = answer.await;
                     drop(permit);
                     for caller in waiting {
@@ -86,7 +86,7 @@ mod tests {
         running.spawn(run);
         let ask = |shared: Arc<Shared<u64>>| {
             let (sender, answer) = oneshot::channel();
-            tasks::spawn(async move {
+            tasks::detach(async move {
                 sender.send(shared.ask().await).ok();
             });
             answer

@@ -1,9 +1,9 @@
 //! What the consensus library runs on: tokio, with tasks and randomness from [`pontoon_host`].
 
-use crate::clock;
 use crate::wakes;
 use openraft::{AsyncRuntime, Instant as _, OptionalSend, TokioRuntime};
 use pontoon_host::Host;
+use pontoon_host::clock;
 use rand::rand_core::{Infallible, TryRng};
 use rand::rngs::ThreadRng;
 use std::future::Future;
@@ -66,7 +66,7 @@ impl AsyncRuntime for Runtime {
         T: Future + OptionalSend + 'static,
         T::Output: OptionalSend + 'static,
     {
-        pontoon_host::spawn(Box::pin(future))
+        pontoon_host::tasks::spawn(Box::pin(future))
     }
 
     fn sleep(span: Duration) -> Self::Sleep {
@@ -120,6 +120,6 @@ impl AsyncRuntime for Runtime {
         F: FnOnce() -> T + Send + 'static,
         T: Send + 'static,
     {
-        crate::tasks::blocking(move || Ok(work())).await
+        pontoon_host::tasks::blocking_io(move || Ok(work())).await
     }
 }

@@ -5,12 +5,10 @@ use super::machine::Replica;
 use super::peer;
 use super::propose::{self, Outcome};
 use super::types::{self, Malformed, TypeConfig};
-use crate::clock;
 use crate::codec::{self, Role};
 use crate::maps::SortedMap;
 use crate::member::{Pace, node_of};
 use crate::store::snapshot::SnapshotFile;
-use crate::tasks::blocking;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::{self, BoxStream, Stream};
@@ -19,6 +17,8 @@ use openraft::raft::{
     VoteRequest,
 };
 use parking_lot::RwLock;
+use pontoon_host::clock;
+use pontoon_host::tasks::blocking_io;
 use pontoon_proto::id::NodeId;
 use pontoon_proto::peer as pb;
 use std::sync::Arc;
@@ -160,7 +160,7 @@ impl Registry {
             .ok_or(Refused::Malformed("the stream is empty"))?;
         let core = self.core(first.envelope.as_ref())?;
         let (answer, answered) = oneshot::channel();
-        crate::tasks::spawn(async move {
+        pontoon_host::tasks::detach(async move {
             let file = core.snapshots.aside();
             let installed = install(&core, &file, first, chunks).await;
             // One that was installed has another name by now.
@@ -340,7 +340,7 @@ async fn install(
     let received = match receive(file, first.data, chunks).await {
         Ok(()) => {
             let file = file.clone();
-            blocking(move || file.read().map(|_| ())).await
+            blocking_io(move || file.read().map(|_| ())).await
         }
         Err(error) => Err(error),
     };
@@ -377,17 +377,17 @@ async fn receive(
     let path = file.path().to_owned();
     let write = |mut out: std::fs::File, data: Bytes| {
         let file = file.clone();
-        blocking(move || {
+        blocking_io(move || {
             file.extend(&mut out, &data)?;
             Ok(out)
         })
     };
-    let out = blocking(move || std::fs::File::create(path)).await?;
+    let out = blocking_io(move || std::fs::File::create(path)).await?;
     let mut out = write(out, first).await?;
     while let Some(chunk) = chunks.next().await {
         out = write(out, chunk.data).await?;
     }
-    blocking(move || out.sync_all()).await
+    blocking_io(move || out.sync_all()).await
 }
 
 fn stopped(error: impl ToString) -> Refused {

@@ -2,8 +2,8 @@
 
 use super::peer::STALLED;
 use super::types::{LogId, Vote};
-use crate::clock::Instant;
 use parking_lot::Mutex;
+use pontoon_host::clock::Instant;
 
 /// The last durable write: the leader that sent it, and the last entry that is known to match that leader's log.
 pub(super) type Flushed = (Vote, Option<LogId>);
@@ -30,8 +30,8 @@ impl SlowSync {
 mod tests {
     use super::super::types::{LeaderId, log_id};
     use super::*;
-    use crate::clock;
     use openraft::vote::RaftLeaderId as _;
+    use pontoon_host::clock;
 
     #[test]
     fn sync_is_stalled_only_without_progress() {

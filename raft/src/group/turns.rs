@@ -4,7 +4,7 @@
 //! group, but not the catalog that has the timing: nobody waits for it any more, and it gets another turn when
 //! nobody else wants one.
 
-use crate::clock::Instant;
+use pontoon_host::clock::Instant;
 use pontoon_proto::id::NodeId;
 use std::time::Duration;
 
@@ -55,7 +55,7 @@ impl Turns {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::clock;
+    use pontoon_host::clock;
 
     #[test]
     fn h_28_two_nodes_that_never_start_again_hold_up_nobody_and_each_gets_further_turns() {

@@ -214,7 +214,7 @@ impl Core {
 
     /// Makes durable what was taken, and answers.
     pub(super) fn commit(&mut self) {
-        let began = crate::clock::now();
+        let began = pontoon_host::clock::now();
         let result = self.sync();
         self.written.syncs.observe(began.elapsed());
         self.note(result);

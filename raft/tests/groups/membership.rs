@@ -239,7 +239,7 @@ async fn s_3_a_learner_three_heartbeats_away_keeps_up_and_disturbs_nobody() {
         let nodes = nodes.all_up().await;
         nodes.voters(1, &[1, 2, 3]).await;
         let term = nodes.group(1, 1).status().term;
-        let started = pontoon_raft::clock::now();
+        let started = pontoon_host::clock::now();
         let mut last = None;
         for seed in 0..100 {
             last = Some(nodes.mark(1, 1, seed).await);

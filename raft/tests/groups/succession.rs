@@ -2,8 +2,8 @@
 
 use crate::world::ledger::write;
 use crate::world::{LONG, World};
+use pontoon_host::clock;
 use pontoon_proto::id::NodeId;
-use pontoon_raft::clock;
 use pontoon_raft::group::Timing;
 use std::time::Duration;
 

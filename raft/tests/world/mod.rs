@@ -400,7 +400,7 @@ pub async fn simulated<T>(test: impl Future<Output = T>) -> T {
 /// A store on a simulated disk, whose syncs take a millisecond.
 fn simulated_store(disk: &SimulatedDisk) -> Store {
     let (store, mut steps) = Store::stepped(Box::new(disk.engine())).unwrap();
-    pontoon_host::spawn(Box::pin(async move {
+    pontoon_host::tasks::spawn(Box::pin(async move {
         while steps.ready().await {
             tokio::time::sleep(Duration::from_millis(1)).await;
             steps.step();

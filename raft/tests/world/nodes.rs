@@ -237,7 +237,7 @@ impl Nodes {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         };
-        let task = pontoon_host::spawn(Box::pin(writing));
+        let task = pontoon_host::tasks::spawn(Box::pin(writing));
         self.introduced.insert(number, task);
     }
 

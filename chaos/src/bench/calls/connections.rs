@@ -5,9 +5,9 @@ use super::systems::{BASELINE, Route, System};
 use super::{Options, in_turns};
 use crate::bench::numbers::median;
 use crate::bench::report::Goal;
-use crate::clock;
 use crate::error::Error;
 use futures::future::try_join_all;
+use pontoon_net::clock;
 use serde::Serialize;
 use std::time::Duration;
 

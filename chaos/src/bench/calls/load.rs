@@ -1,6 +1,5 @@
 //! Clients that make gRPC calls over HTTP/2, in a closed loop or at a fixed rate.
 
-use crate::clock::{self, Instant};
 use crate::error::Error;
 use crate::net::{self, local};
 use crate::part::{CALLS, FAR_WINDOW};
@@ -12,6 +11,7 @@ use http_body_util::{BodyExt as _, Full, StreamBody};
 use hyper::body::{Body as _, Frame, Incoming};
 use hyper::client::conn::http2::{self, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use pontoon_net::clock::{self, Instant};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

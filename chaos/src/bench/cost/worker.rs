@@ -1,6 +1,5 @@
 //! The HTTP/1.1 worker of `bench cost`: it echoes requests, or streams server-sent events at the rate of an LLM.
 
-use crate::clock::{self, Instant};
 use crate::error::Error;
 use crate::net::{self, TcpStream};
 use crate::part::TOKENS;
@@ -13,6 +12,7 @@ use hyper::body::{Frame, Incoming};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
+use pontoon_net::clock::{self, Instant};
 use pontoon_net::{shutdown, socket};
 use std::convert::Infallible;
 use std::net::SocketAddr;

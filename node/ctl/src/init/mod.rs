@@ -23,7 +23,6 @@ use super::{cert, client, ensure};
 use config::{Cluster, Node, Paths};
 use files::NewFiles;
 use options::{SYSTEM_DATA, SYSTEM_DIRECTORY};
-use pontoon_net::text::hex;
 use pontoon_net::text::shell_word;
 use pontoon_net::tls::make::{self, Authority, Validity};
 use pontoon_net::{clock, random, text};
@@ -73,7 +72,7 @@ async fn set_up(options: &Options) -> CommandResult {
     let first_token = key::mint(KeyClass::Admin, random::bytes());
     let admin_key = directory.join("admin-key");
     files.write(&admin_key, first_token.expose(), files::SECRET)?;
-    let token_hash = hex(&key::hash(first_token.expose()));
+    let token_hash = hex::encode(key::hash(first_token.expose()));
     let cluster = Cluster {
         name: name.clone(),
         members: nodes.iter().map(Node::member).collect(),
@@ -82,7 +81,7 @@ async fn set_up(options: &Options) -> CommandResult {
     let secrets = Secrets {
         authority,
         ca: ca.cert,
-        join_token: hex(&random::bytes::<32>()),
+        join_token: hex::encode(random::bytes::<32>()),
     };
     let endpoints: Vec<String> = nodes.iter().map(Node::admin_url).collect();
     let target = Target {

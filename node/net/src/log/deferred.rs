@@ -57,7 +57,7 @@ pub fn defer(log: impl FnOnce() + Send + 'static) {
     let Some(thread) = THREAD.get() else {
         return log();
     };
-    let event: Event = (pontoon_host::unix_time(), Box::new(log));
+    let event: Event = (pontoon_host::clock::unix_time(), Box::new(log));
     let mut waiting = WAITING.lock();
     waiting.push(event);
     let number = waiting.len();

@@ -87,10 +87,7 @@ impl Authority {
 /// Makes a CA. Its subject ends in random digits, so that the CAs of clusters with the same name differ in it.
 pub fn authority(cluster: &str, span: Validity) -> Result<Pair, String> {
     check_label("--cluster", cluster)?;
-    let mark: String = random::bytes::<4>()
-        .iter()
-        .map(|byte| format!("{byte:02x}"))
-        .collect();
+    let mark = hex::encode(random::bytes::<4>());
     let mut params = params(span);
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];

@@ -3,7 +3,6 @@
 use crate::support::{Fixture, ONE_NODE, text};
 use pontoon_ctl::exit::{Code, Failure};
 use pontoon_net::random;
-use pontoon_net::text::hex;
 use pontoon_proto::key::{self, KeyClass};
 use pontoon_sim::{Cluster, Function, run};
 use serde_json::Value;
@@ -19,7 +18,7 @@ async fn apply(fixture: &Fixture, content: &str, flags: &[&str]) -> Result<Strin
 /// A secret and its hash.
 fn generate(class: KeyClass) -> (String, String) {
     let secret = key::mint(class, random::bytes()).expose().to_owned();
-    let hash = hex(&key::hash(&secret));
+    let hash = hex::encode(key::hash(&secret));
     (secret, hash)
 }
 

@@ -307,7 +307,7 @@ fn c_tok_3_c_tok_4_token_ends_with_its_time_its_key_or_the_secret_at_every_node(
             .await
             .expect("an export");
         let written = sim.log() + &export + &fixture.admin(&["audit", "list"]).await.to_string();
-        let hex: String = secret.0.iter().map(|byte| format!("{byte:02x}")).collect();
+        let hex = hex::encode(secret.0);
         for secret in [
             "pnt_t_".to_owned(),
             hex,

@@ -1,7 +1,6 @@
 //! Describes the records of a catalog as the keys and values of a catalog file. Defaults are left out.
 
 use pontoon_net::clock;
-use pontoon_net::text::hex;
 use pontoon_proto::id::{FunctionId, KeyId, TenantId, VersionId};
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::{KeyKind, Limit, Limited, SigningKeys, Tenant, Voucher};
@@ -217,7 +216,7 @@ impl Record {
             }
             Record::Key(id) => {
                 let key = catalog.key(*id).filter(|key| !key.revoked)?;
-                fields.put("sha256", hex(&key.hash));
+                fields.put("sha256", hex::encode(key.hash));
                 fields.put("subject", key.subject.as_str());
                 match &key.kind {
                     KeyKind::Client { tenant, functions } => {

@@ -131,7 +131,7 @@ pub(in crate::admin) struct Hash(pub(in crate::admin) [u8; 32]);
 
 impl From<Hash> for String {
     fn from(Hash(bytes): Hash) -> String {
-        pontoon_net::text::hex(&bytes)
+        hex::encode(bytes)
     }
 }
 
@@ -139,14 +139,10 @@ impl TryFrom<String> for Hash {
     type Error = &'static str;
 
     fn try_from(text: String) -> Result<Hash, &'static str> {
-        let mut bytes = [0; 32];
-        let digits = text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-        for (place, byte) in bytes.iter_mut().enumerate() {
-            let two = text.get(2 * place..2 * place + 2).filter(|_| digits);
-            let read = two.and_then(|two| u8::from_str_radix(two, 16).ok());
-            *byte = read.ok_or("a hash must have 64 hexadecimal digits")?;
-        }
-        Ok(Hash(bytes))
+        let bytes = hex::FromHex::from_hex(text);
+        Ok(Hash(
+            bytes.map_err(|_| "a hash must have 64 hexadecimal digits")?,
+        ))
     }
 }
 

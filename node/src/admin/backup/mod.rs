@@ -17,7 +17,6 @@ use futures::StreamExt as _;
 use plan::Plan;
 use pontoon_ctl::{EXPORT_MAX, aside};
 use pontoon_net::clock;
-use pontoon_net::text::hex;
 use pontoon_proto::admin as pb;
 use pontoon_proto::cluster::shown;
 use pontoon_proto::grpc::Replies;
@@ -122,7 +121,7 @@ pub(crate) fn save(catalog: &Catalog, cluster: &[u8; 16], path: &Path) -> io::Re
 
 fn export_of(catalog: &Catalog, cluster: &[u8; 16], stale: bool) -> Export {
     let time = clock::utc(clock::unix_seconds());
-    Export::of(catalog, hex(&shown(cluster)), time, stale)
+    Export::of(catalog, hex::encode(shown(cluster)), time, stale)
 }
 
 /// Reads a file and compares it with the catalog.

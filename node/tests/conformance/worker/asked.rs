@@ -36,13 +36,8 @@ impl Body {
 
     /// The SHA-256 of all of it, in hex.
     pub fn digest(&self) -> String {
-        hex(&self.hash.clone().finalize())
+        hex::encode(self.hash.clone().finalize())
     }
-}
-
-/// Bytes in lower case hex.
-pub fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// One gRPC message, uncompressed, in its frame.

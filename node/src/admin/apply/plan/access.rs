@@ -7,7 +7,6 @@ use crate::admin::apply::table::Place;
 use crate::admin::trust;
 use crate::admin::write::check_subject;
 use pontoon_net::outside::Outside;
-use pontoon_net::text::hex;
 use pontoon_proto::id::{FunctionId, KeyId, TenantId, VersionId};
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::{
@@ -92,7 +91,7 @@ impl Planner<'_> {
             check_subject(&key.subject)
                 .map_err(|status| place.error("subject", status.message()))?;
         }
-        let id = KeyId(free_id(&["key", &hex(&key.hash)], |id| {
+        let id = KeyId(free_id(&["key", &hex::encode(key.hash)], |id| {
             self.catalog.key(KeyId(id)).is_some()
         }));
         self.list(Record::Key(id), place, "sha256")?;
