@@ -242,6 +242,6 @@ mod tests {
         let host = Host::new(1);
         host.set_unix_time(100 * SECOND);
         sleep(5 * SECOND).await;
-        assert_eq!(host.enter(crate::unix_time), 105 * SECOND);
+        assert_eq!(host.enter(crate::clock::unix_time), 105 * SECOND);
     }
 }

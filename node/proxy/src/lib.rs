@@ -34,6 +34,7 @@ mod recent;
 mod relay;
 pub mod session;
 pub mod session_token;
+mod sign_in;
 mod timeouts;
 pub mod tokens;
 pub mod traffic;

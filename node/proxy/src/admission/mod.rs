@@ -11,7 +11,7 @@ mod ledger;
 mod request;
 pub(crate) mod route;
 
-pub use request::{CallRequest, Reach};
+pub use request::CallRequest;
 
 use crate::metrics::Metrics;
 use crate::peer::{Counted, Usage};

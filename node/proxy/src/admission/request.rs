@@ -1,5 +1,6 @@
 //! A call's request for a worker.
 
+use crate::call::identity::Reach;
 use crate::tunnel::CallKind;
 use pontoon_net::clock;
 use pontoon_proto::id::{FunctionId, TenantId, VersionId};
@@ -45,19 +46,6 @@ pub struct CallRequest {
     pub name: Option<Arc<Name>>,
     /// A stateless call that takes no slot (C-API-4).
     pub unslotted: bool,
-}
-
-/// The sessions of its tenant and function that a credential may use. None may use another owner's private session, except as
-/// noted.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Reach {
-    /// All of them.
-    Tenant,
-    /// A session token: those that tokens of the same owner have opened.
-    Subject,
-    /// A session token for one session, which the call always names. It may be a private session of the minting key, which is
-    /// this owner.
-    Granted(Owner),
 }
 
 impl CallRequest {

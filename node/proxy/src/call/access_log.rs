@@ -4,11 +4,11 @@
 //! It holds no secrets: no header but ids, no query, no cause that a peer wrote.
 
 use super::counters::Counters;
-use super::exchange::End;
 use super::identity::Caller;
 use super::log_limiter::LogLimiter;
 use crate::traffic::{Finished, Status};
-use http::{HeaderMap, request};
+use h2::Reason;
+use http::{HeaderMap, StatusCode, request};
 use pontoon_net::clock;
 use pontoon_net::log;
 use pontoon_net::traces::{self, Span};
@@ -53,6 +53,26 @@ pub(super) struct AccessLog {
     /// The number of the tunnel that the last attempt went over, as that tunnel's own line has it.
     pub(super) tunnel: Option<u64>,
     span: Span,
+}
+
+/// How an attempt ended.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum End {
+    /// Both directions came to their ends.
+    Whole(StatusCode),
+    /// The client reset the stream or left.
+    Cancelled,
+    /// The worker reset the stream; so did we.
+    WorkerReset(Reason),
+    /// The tunnel broke before any answer; nothing was sent to the client.
+    Failed {
+        /// The worker has surely not acted on it: another attempt is safe.
+        again: bool,
+    },
+    /// The tunnel broke after the answer had begun: the client's stream was reset (C-ERR-10).
+    Broken,
+    /// The request can't be sent.
+    Unsendable(Fault),
 }
 
 /// How a call ended, for the log and the counters.

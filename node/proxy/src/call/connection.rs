@@ -4,11 +4,12 @@
 //! One short lock per connection guards all of it; nothing is awaited under it, and no two
 //! connections share anything.
 
-use crate::admission::{CallRequest, Reach};
+use crate::admission::CallRequest;
 use crate::call::Limits;
 use crate::call::cached_auth::CachedAuth;
 use crate::call::close::CloseReason;
 use crate::call::debt::Debt;
+use crate::call::identity::Reach;
 use crate::call::introduction::{Introduced, Introduction};
 use crate::session::SessionHandle;
 use crate::session::pin::{self, Pin, Pins};

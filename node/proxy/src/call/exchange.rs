@@ -8,6 +8,8 @@
 //!             │ client reset or left: Cancelled, and the worker hears of it
 //! ```
 
+pub(super) use super::access_log::End;
+
 use super::body::{Sink, Source};
 use super::failure::Failure;
 use super::flow::{Flow, Stop};
@@ -71,26 +73,6 @@ pub(super) struct Exchange {
     maybe_delivered: bool,
     /// A worker has reset an attempt with `REFUSED_STREAM`.
     was_refused: bool,
-}
-
-/// How an attempt ended.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) enum End {
-    /// Both directions came to their ends.
-    Whole(StatusCode),
-    /// The client reset the stream or left.
-    Cancelled,
-    /// The worker reset the stream; so did we.
-    WorkerReset(Reason),
-    /// The tunnel broke before any answer; nothing was sent to the client.
-    Failed {
-        /// The worker has surely not acted on it: another attempt is safe.
-        again: bool,
-    },
-    /// The tunnel broke after the answer had begun: the client's stream was reset (C-ERR-10).
-    Broken,
-    /// The request can't be sent.
-    Unsendable(Fault),
 }
 
 /// How the wait for the answer's head ended.

@@ -3,7 +3,6 @@
 //! Pure. A key that this replica doesn't know may have been made a moment ago on another node, so
 //! [`Judged::Unknown`] is not a refusal: the caller of this module reads the catalog first (H-7).
 
-use crate::admission::Reach;
 use crate::authority::Approval;
 use crate::session_token::{SessionToken, TokenSession};
 use crate::tokens::{Rejected, Signer};
@@ -24,6 +23,19 @@ pub(crate) struct Caller {
     /// Its identity as the owner of private sessions.
     pub owner: Owner,
     credential: Credential,
+}
+
+/// The sessions of its tenant and function that a credential may use. None may use another owner's private session, except as
+/// noted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Reach {
+    /// All of them.
+    Tenant,
+    /// A session token: those that tokens of the same owner have opened.
+    Subject,
+    /// A session token for one session, which the call always names. It may be a private session of the minting key, which is
+    /// this owner.
+    Granted(Owner),
 }
 
 /// What has shown who it is.

@@ -39,7 +39,7 @@ mod function;
 mod grpc_web;
 pub(crate) mod headers;
 mod host;
-mod identity;
+pub(crate) mod identity;
 mod in_flight;
 mod interface;
 pub(crate) mod interim;

@@ -9,7 +9,8 @@ use super::request_head::CredentialSource;
 use super::upgrade::Upgrade;
 use super::wanted::{self, Ends};
 use super::{Call, browser, function, interface, openai, request_head};
-use crate::admission::{CallRequest, Reach};
+use crate::admission::CallRequest;
+use crate::call::identity::Reach;
 use crate::session::pin::Key;
 use crate::session::{SessionHandle, SessionService};
 use crate::tunnel::CallKind;
@@ -19,6 +20,9 @@ use pontoon_net::{clock, random};
 use pontoon_proto::fault::Fault;
 use pontoon_proto::head::{Dialect, Head, Wanted};
 use pontoon_proto::id::RequestId;
+use pontoon_raft::catalog::Catalog;
+use pontoon_raft::directory::command::Name;
+use std::sync::Arc;
 
 /// The next step of a call.
 pub(super) enum Next<M: SessionHandle> {
@@ -38,128 +42,56 @@ pub(super) struct Prepared<M: SessionHandle> {
     pub(super) ends: Ends,
 }
 
-impl<J: SessionService> Call<'_, J> {
+/// What a call asks for, once its caller is authorized.
+struct Intent<'h, 'a> {
+    head: &'h Head<'h>,
+    caller: &'a Caller,
+    terms: &'a Terms,
+    is_upgrade: bool,
+    has_body: bool,
+}
+
+impl<'a, J: SessionService> Call<'a, J> {
     /// `can_upgrade` is whether the client's connection can switch protocols.
     pub(super) async fn prepare(
         &mut self,
         can_upgrade: bool,
         has_body: bool,
     ) -> Result<Next<J::Handle>, CallError> {
-        let (cx, connection, parts) = (self.cx, self.connection, self.parts);
+        let parts = self.parts;
         let upgrade = Upgrade::wanted(parts, can_upgrade, random::bytes)?;
-        let mut head = Head::read(&parts.headers);
-        if let (Err(_), Some(api_key)) = (head.credential, head.api_key) {
-            (head.credential, self.credential) = (Ok(api_key), CredentialSource::ApiKey);
-        }
-        if let Wanted::Named(id) = head.session {
-            self.log.wanted = Some(id);
-        }
-        if !head.names_a_function() && parts.uri.path().starts_with(function::API) {
-            self.format.body = ErrorBody::Json;
-        }
-        if self.model.is_none() {
-            cx.counters.ignored(head.ignored);
-        }
+        let mut head = self.read_head();
         let (caller, mut terms) = match self.authorize(&head).await? {
             Authorized::Call(caller, terms) => (caller, terms),
             Authorized::Local(step) => return Ok(Next::Local(step)),
         };
-        let is_openai = terms.interfaces.all(interface::is_openai);
-        if is_openai {
-            self.format.body = ErrorBody::Json;
-        }
+        self.use_json_errors_if(terms.interfaces.all(interface::is_openai));
         self.registration
             .set_caller(&caller, Some(terms.function.id));
         self.check_target(&head, &caller, &terms).await?;
-        let (function, version) = (terms.function.id, head.version?);
-        // Checked before a session is opened for the call.
-        request_head::authority(parts).map_err(|_| Fault::NotSupported)?;
         let mut lookup = {
-            let catalog = cx.catalog.state();
-            let name = wanted::choose(&mut head, parts, &caller, &terms, &catalog)?;
-            if let Wanted::Named(id) = head.session {
-                self.log.wanted = Some(id);
-            }
-            let is_routed = name.is_some()
-                || terms
-                    .interfaces
-                    .iter()
-                    .any(|one| one.session_header.is_some());
-            // All visitors of a website have the same key, and must not share a session.
-            let may_share = head.session == Wanted::Any
-                && !is_routed
-                && !head.absorb
-                && !parts.headers.contains_key(ORIGIN);
-            let shared = may_share
-                .then(|| caller.shares(&catalog, function, version))
-                .flatten();
-            if shared.is_some() && !admit::live_in_one_region(&catalog, &terms.versions) {
-                return Err(Fault::SeveralRegions.into());
-            }
-            // The wait for a worker begins once a buffered body has arrived.
-            let began = if self.model.is_some() {
-                clock::now()
-            } else {
-                self.log.started_at()
-            };
-            self.log.admitted_at = Some(began);
-            let (reach, is_named) = (caller.reach(), name.is_some());
-            let private = admit::any_private(&catalog, &terms.versions);
-            let request = CallRequest {
-                tenant: caller.tenant,
-                owner: caller.owner,
-                credential: caller.recorded(),
-                reach,
-                private,
-                client: self.origin.peer.ip(),
-                function,
-                versions: terms.versions.clone(),
-                named: version.is_some(),
-                window: terms.window,
-                deadline: began + terms.wait,
-                began,
-                kind: match (&upgrade, head.dialect) {
-                    (Some(_), _) => CallKind::Upgrade,
-                    (None, Dialect::Grpc) => CallKind::Grpc,
-                    (None, Dialect::GrpcWeb | Dialect::Plain) => CallKind::Plain,
-                },
-                shared,
-                name,
-                unslotted: is_openai
-                    && !has_body
-                    && upgrade.is_none()
-                    && head.dialect == Dialect::Plain
-                    && openai::is_unslotted(parts),
-            };
-            let key = Key {
-                function,
-                version,
-                tenant: caller.tenant,
-                subject: caller.subject().to_owned(),
-                owner: (private || reach != Reach::Tenant).then_some((caller.owner, reach)),
-            };
-            let pins =
-                terms.pins && !head.absorb && upgrade.is_none() && shared.is_none() && !is_named;
-            Lookup {
-                cx,
-                connection,
+            let catalog = self.cx.catalog.state();
+            let name = self.choose_session(&mut head, &caller, &terms, &catalog)?;
+            let intent = Intent {
                 head: &head,
-                request,
-                key,
-                pins,
-                is_navigation: head.session == Wanted::Cookie && browser::is_navigation(parts),
-            }
+                caller: &caller,
+                terms: &terms,
+                is_upgrade: upgrade.is_some(),
+                has_body,
+            };
+            let request = self.request(&intent, name, &catalog)?;
+            self.lookup(&intent, request)?
         };
         let absorbs = head.absorb && matches!(parts.method, Method::POST | Method::DELETE);
-        let located = match lookup.choose_stateless() {
-            true if absorbs => return Err(Fault::NoSessions.into()),
-            true => self.assign(&lookup.request).await?,
-            false if absorbs => {
+        let located = match (lookup.choose_stateless(), absorbs) {
+            (true, true) => return Err(Fault::NoSessions.into()),
+            (true, false) => self.assign(&lookup.request).await?,
+            (false, true) => {
                 return Box::pin(lookup.absorb(&parts.method))
                     .await
                     .map(Next::Absorbed);
             }
-            false => lookup.locate().await?,
+            (false, false) => lookup.locate().await?,
         };
         (self.log.session, self.log.version) = (Some(located.id), Some(located.version));
         if !terms
@@ -168,16 +100,11 @@ impl<J: SessionService> Call<'_, J> {
             .any(|known| known.id == located.version)
         {
             // The session's version was newer than this replica of the catalog, which knows it by now (H-7).
-            terms = Box::pin(self.admit(&caller, function, &head)).await?;
+            terms = Box::pin(self.admit(&caller, terms.function.id, &head)).await?;
             self.check_target(&head, &caller, &terms).await?;
         }
-        if terms
-            .interfaces
-            .get(located.version)
-            .is_some_and(interface::is_openai)
-        {
-            self.format.body = ErrorBody::Json;
-        }
+        let interface = terms.interfaces.get(located.version);
+        self.use_json_errors_if(interface.is_some_and(interface::is_openai));
         let request = lookup.request;
         let ends = match terms.interfaces.session_header(located.version) {
             Some(_) => wanted::ends(&head, parts, &terms, request.name.is_some()),
@@ -191,5 +118,148 @@ impl<J: SessionService> Call<'_, J> {
             upgrade,
             ends,
         })))
+    }
+
+    /// Reads Pontoon's own headers.
+    fn read_head(&mut self) -> Head<'a> {
+        let mut head = Head::read(&self.parts.headers);
+        if let (Err(_), Some(api_key)) = (head.credential, head.api_key) {
+            (head.credential, self.credential) = (Ok(api_key), CredentialSource::ApiKey);
+        }
+        self.log_wanted(&head);
+        self.use_json_errors_if(
+            !head.names_a_function() && self.parts.uri.path().starts_with(function::API),
+        );
+        // A call that is routed by its model is prepared twice.
+        if self.model.is_none() {
+            self.cx.counters.ignored(head.ignored);
+        }
+        head
+    }
+
+    fn log_wanted(&mut self, head: &Head<'_>) {
+        if let Wanted::Named(id) = head.session {
+            self.log.wanted = Some(id);
+        }
+    }
+
+    fn use_json_errors_if(&mut self, is_openai: bool) {
+        if is_openai {
+            self.format.body = ErrorBody::Json;
+        }
+    }
+
+    /// Validates the rest of the request, so that no session is opened for an invalid one. Then it sets the session that `head`
+    /// asks for, or returns its name.
+    fn choose_session(
+        &mut self,
+        head: &mut Head<'_>,
+        caller: &Caller,
+        terms: &Terms,
+        catalog: &Catalog,
+    ) -> Result<Option<Arc<Name>>, Fault> {
+        head.version?;
+        request_head::authority(self.parts).map_err(|_| Fault::NotSupported)?;
+        let name = wanted::choose(head, self.parts, caller, terms, catalog)?;
+        self.log_wanted(head);
+        Ok(name)
+    }
+
+    /// The request for a worker.
+    fn request(
+        &mut self,
+        intent: &Intent<'_, '_>,
+        name: Option<Arc<Name>>,
+        catalog: &Catalog,
+    ) -> Result<CallRequest, Fault> {
+        let Intent {
+            head,
+            caller,
+            terms,
+            is_upgrade,
+            has_body,
+        } = *intent;
+        let (function, version) = (terms.function.id, head.version?);
+        let is_routed = name.is_some()
+            || terms
+                .interfaces
+                .iter()
+                .any(|one| one.session_header.is_some());
+        // All visitors of a website have the same key, and must not share a session.
+        let may_share = head.session == Wanted::Any
+            && !is_routed
+            && !head.absorb
+            && !self.parts.headers.contains_key(ORIGIN);
+        let shared = may_share
+            .then(|| caller.shares(catalog, function, version))
+            .flatten();
+        if shared.is_some() && !admit::live_in_one_region(catalog, &terms.versions) {
+            return Err(Fault::SeveralRegions);
+        }
+        // The wait for a worker begins once a buffered body has arrived.
+        let began = if self.model.is_some() {
+            clock::now()
+        } else {
+            self.log.started_at()
+        };
+        self.log.admitted_at = Some(began);
+        Ok(CallRequest {
+            tenant: caller.tenant,
+            owner: caller.owner,
+            credential: caller.recorded(),
+            reach: caller.reach(),
+            private: admit::any_private(catalog, &terms.versions),
+            client: self.origin.peer.ip(),
+            function,
+            versions: terms.versions.clone(),
+            named: version.is_some(),
+            window: terms.window,
+            deadline: began + terms.wait,
+            began,
+            kind: match head.dialect {
+                _ if is_upgrade => CallKind::Upgrade,
+                Dialect::Grpc => CallKind::Grpc,
+                Dialect::GrpcWeb | Dialect::Plain => CallKind::Plain,
+            },
+            shared,
+            name,
+            unslotted: !has_body
+                && !is_upgrade
+                && head.dialect == Dialect::Plain
+                && terms.interfaces.all(interface::is_openai)
+                && openai::is_unslotted(self.parts),
+        })
+    }
+
+    /// The search for the call's session, with the connection's pin if the call may use that.
+    fn lookup<'h>(
+        &self,
+        intent: &Intent<'h, '_>,
+        request: CallRequest,
+    ) -> Result<Lookup<'h, J>, Fault>
+    where
+        'a: 'h,
+    {
+        let head = intent.head;
+        let is_personal = request.private || request.reach != Reach::Tenant;
+        Ok(Lookup {
+            cx: self.cx,
+            connection: self.connection,
+            head,
+            key: Key {
+                function: request.function,
+                version: head.version?,
+                tenant: request.tenant,
+                subject: intent.caller.subject().to_owned(),
+                owner: is_personal.then_some((request.owner, request.reach)),
+            },
+            pins: intent.terms.pins
+                && !head.absorb
+                && !intent.is_upgrade
+                && request.shared.is_none()
+                && request.name.is_none(),
+            is_navigation: head.session == Wanted::Cookie && browser::is_navigation(self.parts),
+            request,
+        })
     }
 }
