@@ -3,7 +3,7 @@
 //! [`cli`] has the commands, and each is a module:
 //!
 //! * [`run`] runs a cluster of real processes under faults. It reads a [`scenario`], starts a [`cluster`] with emulated
-//!   links ([`pontoon_links`]) and its clients ([`workload`]), injects each [`fault`], and records the [`history`], for the [`check`]s and
+//!   links ([`pontoon_netem`]) and its clients ([`workload`]), injects each [`fault`], and records the [`history`], for the [`check`]s and
 //!   the [`report`].
 //! * [`sim`] simulates control planes, each in one thread and from one seed.
 //! * [`bench`] measures Pontoon beside other systems. [`part`] has its helper processes.

@@ -3,7 +3,7 @@
 //! Unknown keys, and names of nodes or regions that don't exist, are errors.
 
 use crate::error::Error;
-use pontoon_links::Link;
+use pontoon_netem::Link;
 use serde::{Deserialize, Serialize};
 use std::path::Path;
 

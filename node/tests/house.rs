@@ -30,24 +30,24 @@ const PURE: &[&str] = &[
     "raft/src/catalog",
     "raft/src/placement.rs",
     "raft/src/codec.rs",
-    "node/proxy/src/call/caching.rs",
-    "node/proxy/src/call/management.rs",
+    "node/proxy/src/call/rewrite/caching.rs",
+    "node/proxy/src/call/route/management.rs",
     "node/proxy/src/session/pin.rs",
     "node/proxy/src/listen/frames.rs",
     "node/proxy/src/listen/protocol.rs",
-    "node/proxy/src/listen/proxies.rs",
+    "node/proxy/src/proxies.rs",
     "node/proxy/src/admission/ledger.rs",
     "node/proxy/src/admission/route.rs",
     "node/proxy/src/upstream/route.rs",
     "node/net/src/rate.rs",
-    "node/proxy/src/call/admit.rs",
-    "node/proxy/src/call/identity.rs",
+    "node/proxy/src/call/route/admit.rs",
+    "node/proxy/src/auth/identity.rs",
     "node/proxy/src/tunnel/close.rs",
     "node/proxy/src/tunnel/liveness.rs",
-    "node/sidecar/src/slots.rs",
-    "node/sidecar/src/quorum.rs",
-    "node/sidecar/src/selector.rs",
-    "node/sidecar/src/routes.rs",
+    "node/sidecar/src/tunnel/slots.rs",
+    "node/sidecar/src/control/quorum.rs",
+    "node/sidecar/src/control/selector.rs",
+    "node/sidecar/src/tunnel/routes.rs",
     "node/proxy/src/relay/sources.rs",
     "node/src/dns/answer.rs",
     "node/src/config/prefixes.rs",
@@ -300,13 +300,16 @@ const PACKAGES: &[&str] = &[
     "raft/src",
     "node/net/src",
     "node/sim/src",
-    "node/links/src",
+    "node/netem/src",
     "node/proxy/src",
     "node/sidecar/src",
     "node/ctl/src",
     "node/src",
     "chaos/src",
 ];
+
+/// The sidecar's directories. Each has a part of the state in `life.rs`, and code that uses it, so their files count as modules.
+const GROUPS: [&str; 4] = ["worker", "control", "tunnel", "stateless"];
 
 /// The modules of a package that each of its modules uses, by the first name behind `crate::`. Tests don't count.
 fn uses(package: &str, sources: &[Source]) -> BTreeMap<String, BTreeSet<String>> {
@@ -315,11 +318,15 @@ fn uses(package: &str, sources: &[Source]) -> BTreeMap<String, BTreeSet<String>>
         let Some(path) = source.path.strip_prefix(&format!("{package}/")) else {
             continue;
         };
+        let (mut path, mut code) = (path, source.code(false));
+        for group in GROUPS.iter().filter(|_| package == "node/sidecar/src") {
+            path = path.strip_prefix(&format!("{group}/")).unwrap_or(path);
+            code = code.replace(&format!("::{group}::"), "::");
+        }
         let module = path.split(['/', '.']).next().unwrap_or_default();
-        if module == "lib" || module == "main" || path.contains("tests") {
+        if ["lib", "main", "mod"].contains(&module) || path.contains("tests") {
             continue;
         }
-        let code = source.code(false);
         let used = uses.entry(module.to_owned()).or_default();
         // For a file beside lib.rs, the module above is the package.
         let from_root = [
@@ -655,7 +662,7 @@ fn every_dependency_offers_a_licence_that_we_accept_and_packages_depend_one_way(
         "pontoon-host",
         "pontoon-net",
         "pontoon-raft",
-        "pontoon-links",
+        "pontoon-netem",
         "pontoon-sidecar",
         "pontoon-ctl",
         "pontoon-proxy",

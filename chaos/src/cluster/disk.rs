@@ -2,7 +2,7 @@
 
 use super::process::run;
 use crate::error::Error;
-use pontoon_links::seed::Seed;
+use pontoon_netem::seed::Seed;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{ErrorKind, Read as _, Seek as _, SeekFrom, Write as _};

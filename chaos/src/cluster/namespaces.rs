@@ -13,7 +13,7 @@
 
 use super::process::{Process, run};
 use crate::error::Error;
-use pontoon_links::Site;
+use pontoon_netem::Site;
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::path::Path;

@@ -1,8 +1,8 @@
 //! What a cluster of several regions consists of, before anything is started.
 
 use pontoon::config::raw::{Limits, Log, TimingName, Tls};
-use pontoon_links::seed::Seed;
-use pontoon_links::{Links, Site};
+use pontoon_netem::seed::Seed;
+use pontoon_netem::{Links, Site};
 use std::time::Duration;
 
 /// A cluster to start.

@@ -10,7 +10,7 @@ use super::world::World;
 use super::{NODES, WITHIN, channel, folder, wait_for};
 use crate::error::Error;
 use crate::net::{self, local};
-use pontoon_links::Site;
+use pontoon_netem::Site;
 use pontoon_proto::admin as pb;
 use pontoon_proto::id::RegionId;
 use std::collections::BTreeSet;

@@ -9,7 +9,7 @@ pub mod target;
 
 use crate::error::Error;
 use crate::scenario::{Fault, Harm, Nemesis, Scenario};
-use pontoon_links::seed::Seed;
+use pontoon_netem::seed::Seed;
 use std::time::Duration;
 use target::Target;
 

@@ -12,8 +12,8 @@
 use crate::cluster::world::World;
 use crate::error::Error;
 use crate::scenario::Scenario;
-use pontoon_links::Site;
-use pontoon_links::seed::Seed;
+use pontoon_netem::Site;
+use pontoon_netem::seed::Seed;
 use std::time::Duration;
 
 /// A target, as a scenario names it.

@@ -14,7 +14,7 @@ use super::{
     context, debug, ensure, entities, format, limits, members, names, routes, sessions, trust,
     unchanged, watch, workers,
 };
-use pontoon_net::{clock, random, text};
+use pontoon_net::{clock, random};
 use pontoon_proto::admin as pb;
 use pontoon_proto::key::{self, KeyClass};
 use std::time::Duration;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 /// How many bytes of one stream may be on their way or held here, per direction: 256 KiB.
 ///
-/// A stream carries one window per round trip; where that is too little, `node/proxy/src/window.rs` gives more.
+/// A stream carries one window per round trip; where that is too little, `node/proxy/src/io/window.rs` gives more.
 pub const STREAM_WINDOW: u32 = 256 * 1024;
 
 /// The same for all streams of a connection: 64 stream windows, so that 64 stalled streams leave
@@ -22,7 +22,7 @@ pub const FRAME_MAX: u32 = 68 * 1024;
 /// ends the connection: 16 MiB, which is 65,536 frames that nobody has taken yet.
 ///
 /// It only has to hold what arrives before a call is carried: from then on each frame is taken out
-/// of h2 as it comes, and small ones are merged (`node/proxy/src/call/flow.rs`).
+/// of h2 as it comes, and small ones are merged (`node/proxy/src/call/exchange/flow.rs`).
 const DATA_FRAME_BUDGET: usize = CONNECTION_WINDOW as usize;
 
 /// What h2 may queue of one stream for a peer whose socket is full, beyond which it gives no

@@ -42,13 +42,19 @@ async fn o_liv_2_failed_dial_or_handshake_finds_a_moved_server_before_the_ttl_en
 }
 
 async fn after_failed_dial(record: &watch::Sender<Ipv4Addr>) {
-    let listener = socket::listen("moved", "127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap();
+    let listener = socket::listen("moved", "127.0.0.1:0")
+        .await
+        .expect("success");
+    let address = listener.local_addr().expect("success");
     let name = format!("node.example.com:{}", address.port());
 
-    let old = discovery::resolve(&name).await.unwrap();
+    let old = discovery::resolve(&name).await.expect("success");
     record.send_replace(Ipv4Addr::LOCALHOST);
-    assert_eq!(discovery::resolve(&name).await.unwrap(), old, "cached");
+    assert_eq!(
+        discovery::resolve(&name).await.expect("success"),
+        old,
+        "cached"
+    );
 
     let redial = async {
         let mut attempts = tokio::time::interval(Duration::from_millis(50));
@@ -60,25 +66,30 @@ async fn after_failed_dial(record: &watch::Sender<Ipv4Addr>) {
         }
     };
     let stream = clock::within(TIMEOUT, redial).await.expect("a connection");
-    assert_eq!(stream.peer_addr().unwrap(), address);
+    assert_eq!(stream.peer_addr().expect("success"), address);
 }
 
 /// The wrong address accepts connections, and closes them.
 async fn after_failed_handshake(record: &watch::Sender<Ipv4Addr>) {
-    let wrong = socket::listen("wrong", "127.0.0.3:0").await.unwrap();
-    let name = format!("id.example.com:{}", wrong.local_addr().unwrap().port());
+    let wrong = socket::listen("wrong", "127.0.0.3:0")
+        .await
+        .expect("success");
+    let name = format!(
+        "id.example.com:{}",
+        wrong.local_addr().expect("success").port()
+    );
     record.send_replace(Ipv4Addr::new(127, 0, 0, 3));
-    let old = discovery::resolve(&name).await.unwrap();
+    let old = discovery::resolve(&name).await.expect("success");
     record.send_replace(Ipv4Addr::LOCALHOST);
     tasks::spawn(Kind::Worker, "a wrong server", async move {
         while wrong.accept().await.is_ok() {}
     });
 
-    let url = Outside::parse(&format!("https://{name}/keys"), false).unwrap();
+    let url = Outside::parse(&format!("https://{name}/keys"), false).expect("success");
     assert!(url.get("*/*", 1024, TIMEOUT).await.is_err());
     let lookup = async {
         let mut attempts = tokio::time::interval(Duration::from_millis(50));
-        while discovery::resolve(&name).await.unwrap() == old {
+        while discovery::resolve(&name).await.expect("success") == old {
             attempts.tick().await;
         }
     };

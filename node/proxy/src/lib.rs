@@ -6,38 +6,28 @@
 //! | --- | --- |
 //! | [`listen`] | client sockets |
 //! | [`call`] | one request and its response |
-//! | [`tokens`], [`authority`] | credentials that other systems issued |
 //! | [`session`], [`balance`] | the choice of a worker, for calls with and without a session |
 //! | [`admission`] | limits, versions and regions, for both |
 //! | [`upstream`] | a stream to the chosen worker |
 //! | [`port`] | the worker port, where sidecars connect |
-//! | [`tunnel`] | one running tunnel |
-//! | [`peer`], `relay` | connections between nodes, and tunnels that pass through them |
+//! | [`peer`] | connections between nodes |
+//! | [`telemetry`] | the access log, counters and recent events |
+//! | [`auth`] | credentials, and the callers behind them |
+//! | [`tunnel`], [`relay`] | one running tunnel, and those that pass through this node |
+//! | [`io`] | buffers, windows and wrappers of byte streams |
 
 pub mod admission;
-pub mod authority;
+pub mod auth;
 pub mod balance;
-mod burst;
 pub mod call;
-mod coalescer;
-mod gather;
-mod history;
-mod linger;
+pub mod io;
 pub mod listen;
-pub mod metrics;
 pub mod peer;
-mod pipe;
 pub mod port;
-mod prefixed;
 pub mod proxies;
-mod recent;
 mod relay;
 pub mod session;
-pub mod session_token;
-mod sign_in;
+pub mod telemetry;
 mod timeouts;
-pub mod tokens;
-pub mod traffic;
 pub mod tunnel;
 pub mod upstream;
-pub mod window;

@@ -3,9 +3,9 @@
 //! It connects as a sidecar does, but never attaches.
 
 use super::Stop;
-use super::health::{LastHeard, Verdict};
 use super::options::Settings;
 use super::transport::{ConnectError, ConnectOptions, Framing, Probed, Step, TIMED_OUT};
+use super::worker::health::{LastHeard, Verdict};
 use futures::stream::{self, StreamExt as _};
 use pontoon_net::discovery::address::Address;
 use pontoon_net::socket::{self, TcpStream};

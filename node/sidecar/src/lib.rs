@@ -1,68 +1,37 @@
 //! The sidecar: a process beside a worker that attaches it to nodes and forwards its sessions through tunnels.
 //!
-//! [`life`] has the state of a worker between two of its restarts, [`slots`] the fencing that keeps a slot to one
-//! session, [`handover`] how the next one waits for it, and [`attempts`] which calls may be sent once more. [`quorum`]
-//! says when this sidecar confirms sessions itself.
-//! [`attach`] keeps control streams to the nodes that [`selector`] chooses, and [`control`] runs one of them. [`contact`] has their shared
-//! state, and [`outage`] logs the loss of all of them.
-//! [`calls`] serves versions without sessions to the nodes that [`callers`] knows, and [`credits`] says which of them may
-//! begin how many calls.
-//! [`dial`] makes a tunnel over one of the [`routes`], and resumes it when its link fails. [`links`] has the state of all
-//! links, and [`idle`] serves those without a tunnel. [`readiness`] notices that dials no longer work.
-//! [`health`], [`listener`], [`processes`] and [`remote`] detect that the worker has died or restarted, [`protocol`] whether it speaks
-//! HTTP/2; [`target`] connects to it.
-//! [`transport`] makes all connections to nodes, and [`check`] tests them for the operator.
-//! [`child`] runs the worker below a [`supervisor`] if the sidecar is given its command.
-//! [`drain_hook`] notifies it of drains, and [`ops`] serves the metrics.
+//! [`life`] has the state of a worker between two of its restarts, which the other parts share:
+//!
+//! | module | role |
+//! | --- | --- |
+//! | [`worker`] | runs the worker, connects to it, and checks its health |
+//! | [`control`] | keeps it attached to nodes |
+//! | [`tunnel`] | dials and resumes the tunnels that nodes request, and fences slots |
+//! | [`stateless`] | grants the credits of versions without sessions |
+//! | [`transport`] | makes all connections to nodes; [`check`] tests them for the operator |
 //!
 //! Open tunnels outlive the control streams: a sidecar that has lost all nodes keeps forwarding.
 
-mod attach;
-pub mod attempts;
-mod callers;
-mod calls;
 pub mod check;
-mod child;
-mod contact;
 mod control;
 mod credentials;
-pub mod credits;
-mod dial;
-mod drain_hook;
-pub mod handover;
-pub mod health;
-mod http;
-mod idle;
 mod life;
-mod links;
-mod listener;
 mod ops;
 pub mod options;
-mod outage;
-mod processes;
-mod protocol;
-mod quorum;
-mod readiness;
-mod remote;
-mod routes;
-mod selector;
-pub mod slots;
-
-mod status;
-mod supervisor;
-pub mod target;
+mod stateless;
 pub mod timeouts;
 pub mod transport;
-mod tunnels;
+mod tunnel;
+pub mod worker;
 
 pub use options::Options;
-pub use supervisor::{exec_with_parent, supervise};
+pub use worker::supervisor::{exec_with_parent, supervise};
 
-use attach::{Attachment, DetachReason};
-use child::Child;
+use control::attach::{Attachment, DetachReason};
+use control::selector::NodeSelector;
+use control::status::WorkerStatus;
 use futures::FutureExt as _;
 use futures::future::FusedFuture as _;
-use health::{LastHeard, Probe, Verdict};
 use life::{Life, Origin};
 use options::Settings;
 use pontoon_net::drain::{Drain, Draining, Stage};
@@ -71,8 +40,8 @@ use pontoon_net::metrics::{Counter, Gauge};
 use pontoon_net::{clock, socket, tasks};
 use pontoon_proto::id::WorkerId;
 use pontoon_proto::worker::refused::Reason;
-use selector::NodeSelector;
-use status::WorkerStatus;
+use worker::child::Child;
+use worker::health::{LastHeard, Probe, Verdict};
 
 use pontoon_net::shutdown::Signals;
 use std::io::Write as _;
@@ -82,6 +51,8 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
+use tunnel::{idle, readiness};
+use worker::{drain_hook, health, remote, supervisor};
 
 /// How often the worker's health is checked.
 const CHECK_EVERY: Duration = Duration::from_secs(2);

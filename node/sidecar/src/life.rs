@@ -6,20 +6,20 @@
 //! together.
 
 use super::Counters;
-use super::attempts::{Attempt, Attempts};
-use super::callers::Callers;
-use super::contact::Contact;
+use super::control::contact::Contact;
+use super::stateless::callers::Callers;
+use super::tunnel::attempts::{Attempt, Attempts};
 
-use super::handover::{Handover, Handovers, SessionTunnels};
-use super::health::Found;
-use super::http;
-use super::links::Links;
+use super::control::quorum::Quorums;
+use super::control::status::Drains;
+use super::control::status::WorkerStatus;
 use super::options::Settings;
-use super::quorum::Quorums;
-use super::routes::Routes;
-use super::slots::{Decision, Fence, Slots};
-use super::status::Drains;
-use super::status::WorkerStatus;
+use super::tunnel::handover::{Handover, Handovers, SessionTunnels};
+use super::tunnel::links::Links;
+use super::tunnel::routes::Routes;
+use super::tunnel::slots::{Decision, Fence, Slots};
+use super::worker::health::Found;
+use super::worker::http;
 use crate::timeouts;
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};

@@ -2,9 +2,9 @@
 
 use super::Stop;
 use super::credentials::{read_key, read_token};
-use super::health::{Check, LastHeard, Probe};
-use super::target::Target;
 use super::transport::Transport;
+use super::worker::health::{Check, LastHeard, Probe};
+use super::worker::target::Target;
 use http::uri::Authority;
 use pontoon_net::discovery::address::Address;
 use pontoon_net::forward_proxy::ForwardProxy;

@@ -8,7 +8,9 @@ use pontoon_proto::admin as pb;
 use pontoon_proto::head;
 use pontoon_proto::id::FunctionId;
 use pontoon_proto::key::{self, KeyClass};
-use pontoon_proxy::session_token::{LIFETIME_DEFAULT, LIFETIME_MAX, SUBJECT_MAX, SessionToken};
+use pontoon_proxy::auth::session_token::{
+    LIFETIME_DEFAULT, LIFETIME_MAX, SUBJECT_MAX, SessionToken,
+};
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::{Command, Key, KeyKind, Role, TokenSecret};
 use tonic::{Request, Response, Status};

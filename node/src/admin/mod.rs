@@ -54,7 +54,7 @@ use pontoon_net::tls::accept::{self, ClientAuth, Port};
 use pontoon_proto::admin::admin_server::AdminServer;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::RequestId;
-use pontoon_proxy::call::KeyUses;
+use pontoon_proxy::auth::key_uses::KeyUses;
 use pontoon_proxy::peer::{ClosesHandler, DiagnoseHandler, EndCallsHandler, Peers};
 use pontoon_raft::cluster::Cluster;
 use service::Service;
@@ -113,7 +113,7 @@ pub struct Context {
     /// How long a write may wait for the entry format to rise, as in the first seconds of a cluster.
     pub format_wait: Duration,
     /// The address of links; `None` without `clients.function_domain`.
-    pub link_base: Option<pontoon_proxy::session_token::LinkBase>,
+    pub link_base: Option<pontoon_proxy::auth::session_token::LinkBase>,
 }
 
 /// Serves the admin API, gRPC health and gRPC reflection until `stop` is cancelled; over TLS, if the

@@ -7,7 +7,7 @@ use super::write::unknown;
 use pontoon_net::outside::Outside;
 use pontoon_proto::admin as pb;
 use pontoon_proto::id::{FunctionId, TenantId};
-use pontoon_proxy::tokens;
+use pontoon_proxy::auth::oidc;
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::{Command, Restrictions, SigningKeys, Voucher};
 use tonic::{Response, Status};
@@ -72,7 +72,7 @@ impl Context {
             .await?;
         let mut trust = view(&catalog, &voucher, tenant);
         if request.trusted && !trust.issuer.is_empty() {
-            let reached = tokens::reach(
+            let reached = oidc::reach(
                 &trust.issuer,
                 &catalog.trust_rules(&voucher).keys,
                 self.clear_text,
@@ -94,7 +94,7 @@ pub(super) fn signing_keys(
         (uri, "") => Outside::parse(uri, clear_text)
             .map(|_| SigningKeys::Uri(uri.to_owned()))
             .map_err(|why| format!("the URL of the JWK Set {why}")),
-        ("", set) => tokens::public_keys(set)
+        ("", set) => oidc::public_keys(set)
             .map(|set| SigningKeys::Jwks(set.into()))
             .map_err(|why| format!("the key file {why}")),
         _ => Err("give the URL of a JWK Set or the set itself, not both".to_owned()),

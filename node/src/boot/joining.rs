@@ -21,8 +21,8 @@ use pontoon_net::tls::accept::Incoming;
 use pontoon_proto::id::NodeId;
 use pontoon_proto::peer as pb;
 use pontoon_proto::peer::NodeState;
-use pontoon_proxy::call;
 use pontoon_proxy::peer::{self, Handlers, Peers};
+use pontoon_proxy::telemetry::counters::Counters;
 use pontoon_raft::catalog::command::{Admission, Command, Node, Origin, Reply, Standing};
 use pontoon_raft::cluster::Cluster;
 use pontoon_raft::identity::{Identity, IdentityError, Verdict, founded};
@@ -93,7 +93,7 @@ fn waiting(tls: Option<Certificate>) -> ops::Sources {
         readiness: Arc::default(),
         state: Arc::new(NodeState::default),
         metrics: Arc::default(),
-        clients: Arc::new(|page| call::Counters::default().render(page)),
+        clients: Arc::new(|page| Counters::default().render(page)),
         certificates: Arc::new(Vec::new),
         tls,
         console: None,

@@ -2,7 +2,7 @@
 
 use pontoon_net::clock;
 use pontoon_proto::id::KeyId;
-use pontoon_proxy::call::KeyUses;
+use pontoon_proxy::auth::key_uses::KeyUses;
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::{Command, KeyTimes, SETTINGS_FORMAT};
 use pontoon_raft::cluster::Cluster;

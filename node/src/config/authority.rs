@@ -3,7 +3,7 @@
 use super::raw::Raw;
 use super::{ConfigError, bad};
 use pontoon_net::outside::Outside;
-pub(super) use pontoon_proxy::authority::Settings;
+pub(super) use pontoon_proxy::auth::nvcf::Settings;
 use std::time::Duration;
 
 /// Both the endpoint and the node's credential there, or none.

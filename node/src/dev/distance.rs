@@ -9,10 +9,10 @@
 use super::Error;
 use super::plan::{self, Node, REGIONS, Worker};
 use parking_lot::Mutex;
-use pontoon_links::emulator::Emulator;
-use pontoon_links::seed::Seed;
-use pontoon_links::{Link, Links, Site};
 use pontoon_net::{random, tasks};
+use pontoon_netem::emulator::Emulator;
+use pontoon_netem::seed::Seed;
+use pontoon_netem::{Link, Links, Site};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;

@@ -3,7 +3,7 @@
 use super::audit::AUDIT_MAX;
 use super::command::{
     KeyKind, LIMITS_FORMAT, Limit, Limited, Node, ROUTES_FORMAT, Region, SETTINGS_FORMAT,
-    SHARES_FORMAT, Setting, Spill, Standing,
+    SHARES_FORMAT, Spill, Standing,
 };
 use super::limit::LIMITS_MAX;
 use super::{Catalog, Indexes, Routing};

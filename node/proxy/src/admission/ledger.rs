@@ -139,7 +139,7 @@ fn of_bucket(Rate { per_1000s, burst }: Rate) -> rate::Rate {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::metrics::OPENS_REFUSED;
+    use crate::telemetry::metrics::OPENS_REFUSED;
     use pontoon_proto::id::{TenantId, VersionId};
 
     const SECOND: Duration = Duration::from_secs(1);

@@ -13,8 +13,8 @@ pub(crate) mod route;
 
 pub use request::CallRequest;
 
-use crate::metrics::Metrics;
 use crate::peer::{Counted, Usage};
+use crate::telemetry::metrics::Metrics;
 use ledger::{Gate, Ledger, Rejection};
 use parking_lot::{Mutex, MutexGuard};
 use pontoon_net::{clock, random, tasks};

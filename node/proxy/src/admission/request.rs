@@ -1,6 +1,6 @@
 //! A call's request for a worker.
 
-use crate::call::identity::Reach;
+use crate::auth::identity::Reach;
 use crate::tunnel::CallKind;
 use pontoon_net::clock;
 use pontoon_proto::id::{FunctionId, TenantId, VersionId};

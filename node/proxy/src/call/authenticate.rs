@@ -5,11 +5,11 @@
 //! concurrent callers share (H-7).
 
 use super::context::Context;
-use super::identity::{self, Caller, Judged};
-use crate::authority::Authority;
+use crate::auth::identity::{self, Caller, Judged};
+use crate::auth::nvcf::Authority;
+use crate::auth::oidc::{Claims, Rejected, Signer};
+use crate::auth::session_token::Unverified;
 use crate::session::SessionService;
-use crate::session_token::Unverified;
-use crate::tokens::{Claims, Rejected, Signer};
 use pontoon_net::clock;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::head::Head;

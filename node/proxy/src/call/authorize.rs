@@ -1,15 +1,17 @@
 //! Finds the caller, the function and the terms of a call, in the contract's order (C-KEY-1).
 
-use super::admit::{self, Terms};
 use super::authenticate::{authenticate, by_key_or_session_token};
-use super::buffer_budget::User;
 use super::cached_auth::CachedAuth;
-use super::function::{self, Route};
-use super::identity::Caller;
-use super::request_head::CredentialSource;
-use super::{Call, browser, host, interface, is_unambiguous_subject, management, openai};
+use super::local::openai;
+use super::rewrite::request_head::CredentialSource;
+use super::route::admit::{self, Terms};
+use super::route::buffer_budget::User;
+use super::route::function::{self, Route};
+use super::route::{browser, host, interface, management};
+use super::{Call, is_unambiguous_subject};
+use crate::auth::identity::Caller;
+use crate::auth::oidc::Rejected;
 use crate::session::SessionService;
-use crate::tokens::Rejected;
 use bytes::Bytes;
 use http::Response;
 use pontoon_net::clock;

@@ -1,8 +1,8 @@
 //! A connection's cached authorization. A call with the same key and function is not validated again while the catalog is
 //! unchanged.
 
-use super::admit::{self, Terms};
-use super::identity::{self, Caller, Judged};
+use super::route::admit::{self, Terms};
+use crate::auth::identity::{self, Caller, Judged};
 use pontoon_proto::head::Head;
 use pontoon_proto::id::{FunctionId, VersionId};
 use pontoon_raft::catalog::Catalog;

@@ -4,16 +4,16 @@
 //! One short lock per connection guards all of it; nothing is awaited under it, and no two
 //! connections share anything.
 
+use super::rewrite::introduction::{Introduced, Introduction};
 use crate::admission::CallRequest;
+use crate::auth::identity::Reach;
 use crate::call::Limits;
 use crate::call::cached_auth::CachedAuth;
-use crate::call::close::CloseReason;
 use crate::call::debt::Debt;
-use crate::call::identity::Reach;
-use crate::call::introduction::{Introduced, Introduction};
+use crate::io::window::{Held, Paused};
 use crate::session::SessionHandle;
 use crate::session::pin::{self, Pin, Pins};
-use crate::window::{Held, Paused};
+use crate::telemetry::close::CloseReason;
 use futures::future::{BoxFuture, FutureExt as _, Shared, WeakShared};
 use parking_lot::{Mutex, MutexGuard};
 use pontoon_net::clock;

@@ -1,20 +1,20 @@
 //! The state that all calls of a node share. The catalog, the sessions and the balancer are traits, which tests implement
 //! without a cluster.
 
-use super::buffer_budget::BufferBudget;
 use super::connection::{Connection, Origin};
-use super::counters::Counters;
-use super::forwarded;
-use super::headers::CookiePolicy;
 use super::in_flight::InFlight;
 use super::limits::Limits;
-use super::log_limiter::LogLimiter;
-use crate::authority::Authority;
+use super::rewrite::forwarded;
+use super::rewrite::headers::CookiePolicy;
+use super::route::buffer_budget::BufferBudget;
+use crate::auth::nvcf::Authority;
+use crate::auth::oidc::Tokens;
+use crate::auth::session_token::LinkBase;
 use crate::balance::Balance;
 use crate::proxies::Proxies;
 use crate::session::SessionService;
-use crate::session_token::LinkBase;
-use crate::tokens::Tokens;
+use crate::telemetry::counters::Counters;
+use crate::telemetry::log_limiter::LogLimiter;
 use futures::future::BoxFuture;
 use http::HeaderMap;
 use pontoon_raft::catalog::Catalog;

@@ -2,7 +2,7 @@
 //!
 //! Pure. Three dialects (contract, C-ERR): gRPC's trailers-only answer, gRPC-Web's, and plain HTTP.
 
-use super::{cors, headers};
+use super::rewrite::{cors, headers};
 use bytes::Bytes;
 use http::header::{
     CACHE_CONTROL, CONTENT_TYPE, HeaderValue, ORIGIN, RETRY_AFTER, WWW_AUTHENTICATE,

@@ -1,17 +1,18 @@
 //! Forwards a call to its worker, and retries it if the worker has certainly not acted on it.
 
-use super::access_log::Ending;
 use super::connection::Joining;
 use super::exchange::{End, Exchange};
-use super::grpc_web::GrpcWeb;
-use super::introduction::Introduced;
-use super::locate::{Backend, CallError, Located};
 use super::prepare::Prepared;
-use super::request_head::{self, CallInfo, CredentialSource};
-use super::worker_host::WorkerHost;
+use super::rewrite::grpc_web::GrpcWeb;
+use super::rewrite::introduction::Introduced;
+use super::rewrite::request_head::{self, CallInfo, CredentialSource};
+use super::rewrite::worker_host::WorkerHost;
+use super::route::locate::{Backend, CallError, Located};
+use crate::telemetry::access_log::Ending;
 
-use super::wanted::Ends;
-use super::{Call, caching, cors, envelope, headers};
+use super::Call;
+use super::rewrite::{caching, cors, envelope, headers};
+use super::route::wanted::Ends;
 use crate::admission::CallRequest;
 use crate::relay::AttemptId;
 use crate::session::SessionHandle as _;

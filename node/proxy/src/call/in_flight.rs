@@ -1,6 +1,6 @@
 //! The calls in flight at a node, so that an operator can find and end those of a key or user (O-END-1).
 
-use super::identity::Caller;
+use crate::auth::identity::Caller;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use pontoon_proto::id::{FunctionId, KeyId, RequestId, TenantId};

@@ -2,101 +2,59 @@
 //!
 //! [`serve`] is the whole pipeline. [`local`] responds to what needs no worker. Otherwise a [`Call`] takes two steps:
 //!
-//! 1. [`prepare`], in the order of the contract. [`authorize`] finds the caller ([`authenticate`], [`link`]), the [`function`] and
-//!    its versions ([`admit`]). [`wanted`] decides which session is meant, and [`locate`] finds or opens it, unless the call is
-//!    [`stateless`]. The node itself handles a few authorized requests: [`link`], [`mint`] and the model list of [`openai`].
-//! 2. [`forward`]: [`request_head`] rewrites the headers, and [`exchange`] moves both directions through a stream to the worker.
+//! 1. [`prepare`], in the order of the contract: [`authenticate`] and [`authorize`] the caller, and [`route`] the call.
+//! 2. [`forward`]: [`rewrite`] the headers, and move both directions of the [`exchange`] through a stream to the worker.
 //!
-//! [`fault`] renders errors. [`connection`] is the state that a client connection keeps between its calls.
-//!
-//! Everything before [`exchange`] knows `http` types only. [`flow`] moves bytes between the [`body`] types of both HTTP
-//! versions; [`responder`] and [`pending_response`] handle the response headers on both sides, and [`upgrade`] WebSockets.
+//! [`fault`] renders errors. [`connection`] is the state that a client connection keeps between its calls. Everything before
+//! [`exchange`] knows `http` types only.
 
-mod access_log;
-mod admit;
 mod authenticate;
 mod authorize;
-pub(crate) mod body;
-mod browser;
-mod buffer;
-mod buffer_budget;
 mod cached_auth;
-mod caching;
-pub(crate) mod close;
 mod connection;
 mod context;
-mod cors;
-mod counters;
 pub(crate) mod debt;
-mod envelope;
-mod exchange;
-mod failure;
+pub(crate) mod exchange;
 mod fault;
-mod flow;
 mod forward;
-mod forwarded;
-mod function;
-mod grpc_web;
-pub(crate) mod headers;
-mod host;
-pub(crate) mod identity;
 mod in_flight;
-mod interface;
-pub(crate) mod interim;
-mod introduction;
-mod key_uses;
 mod limits;
-mod link;
 mod local;
-mod locate;
-mod log_limiter;
-mod management;
-mod mint;
-mod model;
-mod multipart;
-mod named;
-mod openai;
-mod pending_response;
 mod prepare;
-mod request_head;
-pub(crate) mod responder;
-mod stateless;
+pub(crate) mod rewrite;
+mod route;
 #[cfg(test)]
 mod tests;
-mod upgrade;
-mod wanted;
-mod worker_host;
 
-pub use buffer_budget::{BUFFER_BYTES, BufferBudget};
 pub use connection::{Connection, Origin};
 pub use context::{CatalogReplica, Context};
-pub use counters::Counters;
-pub use headers::{CookiePolicy, SUBJECT_RULE, is_unambiguous_subject};
 pub use in_flight::InFlight;
-pub use key_uses::KeyUses;
 pub use limits::Limits;
-pub use log_limiter::LogLimiter;
+pub use rewrite::headers::{CookiePolicy, SUBJECT_RULE, is_unambiguous_subject};
+pub use route::buffer_budget::{BUFFER_BYTES, BufferBudget};
 
 use crate::session::SessionHandle as _;
 use crate::session::SessionService;
-use access_log::{AccessLog, Ending};
+use crate::telemetry::access_log::{AccessLog, Ending};
 use authorize::LocalStep;
-use body::Source;
 use bytes::Bytes;
+use exchange::body::Source;
+use exchange::responder::Responder;
 use exchange::{End, Exchange};
 use fault::{Extras, ReplyFormat};
 use futures::FutureExt as _;
 use http::header::{CACHE_CONTROL, HeaderValue};
 use http::{Request, Response};
 use in_flight::Registration;
-use locate::{Backend, CallError};
 use pontoon_net::drain::{Draining, Stage};
 use pontoon_net::{random, tasks};
 use pontoon_proto::fault::{Blame, Fault};
 use pontoon_proto::id::RequestId;
 use prepare::Next;
-use request_head::CredentialSource;
-use responder::Responder;
+use rewrite::request_head::CredentialSource;
+use rewrite::{cors, headers};
+use route::host;
+use route::locate::{Backend, CallError};
 use std::panic::AssertUnwindSafe;
 use std::pin::{Pin, pin};
 use std::sync::Arc;

@@ -1,16 +1,19 @@
 //! Everything before the first byte goes to a worker, in the contract's order (C-KEY-1).
 
-use super::admit::{self, Terms};
+use super::Call;
 use super::authorize::{Authorized, LocalStep};
+use super::exchange::upgrade::Upgrade;
 use super::fault::ErrorBody;
-use super::identity::Caller;
-use super::locate::{CallError, Located, Lookup};
-use super::request_head::CredentialSource;
-use super::upgrade::Upgrade;
-use super::wanted::{self, Ends};
-use super::{Call, browser, function, interface, openai, request_head};
+use super::local::openai;
+use super::rewrite::request_head;
+use super::rewrite::request_head::CredentialSource;
+use super::route::admit::{self, Terms};
+use super::route::locate::{CallError, Located, Lookup};
+use super::route::wanted::{self, Ends};
+use super::route::{browser, function, interface};
 use crate::admission::CallRequest;
-use crate::call::identity::Reach;
+use crate::auth::identity::Caller;
+use crate::auth::identity::Reach;
 use crate::session::pin::Key;
 use crate::session::{SessionHandle, SessionService};
 use crate::tunnel::CallKind;

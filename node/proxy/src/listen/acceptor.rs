@@ -3,9 +3,9 @@
 
 use super::protocol::{DETECT_MAX, Protocol};
 use crate::call::Origin;
-use crate::call::close::CloseReason;
-use crate::prefixed::{ByteStream, Prefixed};
+use crate::io::prefixed::{ByteStream, Prefixed};
 use crate::proxies::Proxies;
+use crate::telemetry::close::CloseReason;
 use bytes::BytesMut;
 use pontoon_net::log::RepeatFilter;
 use pontoon_net::socket::{self, TcpStream};

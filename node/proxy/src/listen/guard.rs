@@ -11,9 +11,9 @@
 use super::authority::AuthorityRepair;
 use super::frames::{Balance, Frame, Frames};
 use super::throttle::{PIECE, PIECE_REST, Throttle};
-use crate::burst::Burst;
 use crate::call::debt::Debt;
-use crate::linger::Linger;
+use crate::io::burst::Burst;
+use crate::io::linger::Linger;
 use pontoon_net::clock;
 use std::future::Future as _;
 use std::io;

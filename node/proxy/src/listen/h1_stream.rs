@@ -2,9 +2,9 @@
 //! that has closed its sending half, and an answer that must not look whole.
 
 use super::acceptor::ClientStream;
-use crate::call::interim::Interim;
-use crate::linger::Linger;
-use crate::prefixed::Prefixed;
+use crate::call::exchange::interim::Interim;
+use crate::io::linger::Linger;
+use crate::io::prefixed::Prefixed;
 use bytes::Bytes;
 use std::io;
 use std::pin::Pin;

@@ -5,15 +5,15 @@
 
 use super::guard::{Alarm, Guard, Violation};
 use crate::call::Limits;
-use crate::call::body::Source;
-use crate::call::close::CloseReason;
-use crate::call::responder::Responder;
+use crate::call::exchange::body::Source;
+use crate::call::exchange::responder::Responder;
 use crate::call::{self, Connection, Context};
-use crate::coalescer::Coalescer;
-use crate::gather::Gather;
-use crate::prefixed::ByteStream;
+use crate::io::coalescer::Coalescer;
+use crate::io::gather::Gather;
+use crate::io::prefixed::ByteStream;
+use crate::io::window::{self, Window};
 use crate::session::SessionService;
-use crate::window::{self, Window};
+use crate::telemetry::close::CloseReason;
 use bytes::Bytes;
 use h2::{Ping, PingPong, Reason, server};
 use pontoon_net::clock;

@@ -6,7 +6,7 @@
 //! checked for their form and not used: the client sends the same in its first frame, and a SETTINGS
 //! frame that we made up would be acknowledged, which the client does not expect.
 
-use crate::call::headers::hop_by_hop;
+use crate::call::rewrite::headers::hop_by_hop;
 use bytes::{Buf as _, Bytes};
 use http::Method;
 use http::header::{self, HeaderName};

@@ -16,10 +16,10 @@ mod h2c;
 mod protocol;
 mod throttle;
 
-use crate::call::close::CloseReason;
 use crate::call::{Connection, Context};
 use crate::proxies::Proxies;
 use crate::session::{SessionService, Sessions};
+use crate::telemetry::close::CloseReason;
 use acceptor::{Accepted, Acceptor};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;

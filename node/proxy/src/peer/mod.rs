@@ -34,7 +34,7 @@ pub use serve::{
 };
 
 use crate::relay;
-use crate::traffic::Traffic;
+use crate::telemetry::traffic::Traffic;
 use arc_swap::ArcSwap;
 use catalogs::Catalogs;
 use copies::Copies;

@@ -7,7 +7,7 @@
 use super::attach::Attach;
 use super::unauthenticated::Unauthenticated;
 use super::{WorkerPort, relaying};
-use crate::prefixed::Prefixed;
+use crate::io::prefixed::Prefixed;
 use crate::tunnel::Transport;
 use bytes::BytesMut;
 use futures::FutureExt as _;

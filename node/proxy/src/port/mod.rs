@@ -35,8 +35,8 @@ pub(crate) use request::session_order;
 pub(crate) use resumes::{ConnectInfo, Resumable, Secret};
 pub use sidecars::Sidecars;
 
-use crate::history::History;
-use crate::metrics::Metrics;
+use crate::telemetry::history::History;
+use crate::telemetry::metrics::Metrics;
 use crate::timeouts;
 use crate::tunnel::WorkerRef;
 use bytes::Bytes;

@@ -6,7 +6,7 @@
 use super::WorkerPort;
 use super::directories::binding;
 use super::request::session_order;
-use crate::prefixed::{ByteStream, Prefixed};
+use crate::io::prefixed::{ByteStream, Prefixed};
 use crate::relay::{self, CARRIED_MAX, Frames, NotRelayed, RelayWindow, Relayed, Sources};
 use crate::timeouts;
 use crate::tunnel::{Target, Transport, TunnelError};

@@ -3,7 +3,7 @@
 //! One lock guards a ticket and its waiter, so a CONNECT is either valid and handed over, or rejected.
 
 use super::resumes::Resumes;
-use crate::metrics::Metrics;
+use crate::telemetry::metrics::Metrics;
 use crate::tunnel::{Transport, TunnelError};
 use parking_lot::Mutex;
 use pontoon_net::{clock, random};

@@ -23,7 +23,7 @@ pub(crate) use delivery::{AttemptId, DeliveryState, Rejection};
 pub(crate) use sources::Sources;
 pub(crate) use stream::{Frames, Outgoing, RelayWindow, Relayed, outgoing};
 
-use crate::prefixed::ByteStream;
+use crate::io::prefixed::ByteStream;
 use crate::timeouts;
 use bytes::BytesMut;
 use futures::StreamExt as _;

@@ -4,7 +4,7 @@ use super::Sessions;
 use super::local::LocalSession;
 use super::service::SessionHandle;
 use crate::admission::CallRequest;
-use crate::history::{Visit, Visitor};
+use crate::telemetry::history::{Visit, Visitor};
 use crate::timeouts;
 use crate::tunnel::{CallKind, Target, Tunnel, TunnelError, WorkerStream};
 use crate::upstream::{Purpose, Return, Scope, TunnelRequest, TunnelSet};

@@ -1,7 +1,7 @@
 //! What this node knows of a session, also after its end (contract O-WHY-1).
 
 use super::Sessions;
-use crate::history::End;
+use crate::telemetry::history::End;
 use pontoon_proto::id::RequestId;
 use pontoon_proto::peer::{ClosesReply, ClosesRequest};
 use pontoon_raft::directory::Directory;

@@ -3,7 +3,7 @@
 //! Only the edges are proposed: 0 -> 1 is `Enter`, 1 -> 0 is a leave. Sequence numbers rise over the
 //! whole life of the process, so that a late copy of an older edge changes nothing.
 
-use crate::history::Visitor;
+use crate::telemetry::history::Visitor;
 use crate::tunnel::Target;
 use parking_lot::Mutex;
 use pontoon_net::clock;

@@ -9,7 +9,7 @@
 //!    └──────forget──────┘   a failed open is not cached
 //! ```
 
-use crate::call::identity::Reach;
+use crate::auth::identity::Reach;
 use pontoon_proto::id::{FunctionId, RequestId, TenantId, VersionId};
 use pontoon_raft::directory::command::Owner;
 use std::collections::BTreeMap;

@@ -1,7 +1,7 @@
 //! Sessions as calls use them. Tests of `call` have an implementation without a cluster.
 
 use crate::admission::CallRequest;
-use crate::call::identity::Reach;
+use crate::auth::identity::Reach;
 use crate::tunnel::{CallKind, WorkerStream};
 use crate::upstream::Purpose;
 use pontoon_proto::fault::Fault;

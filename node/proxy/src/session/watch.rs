@@ -6,7 +6,7 @@
 
 use super::Sessions;
 use super::enter::CONCURRENCY;
-use crate::history::End;
+use crate::telemetry::history::End;
 use crate::timeouts;
 use crate::tunnel::close::end_label;
 use futures::{StreamExt as _, TryStreamExt as _, stream};

@@ -14,9 +14,9 @@ use super::liveness::{Liveness, Verdict};
 use super::metered::Metered;
 use super::state::TunnelState;
 use super::transport::Transport;
-use crate::gather::Gather;
-use crate::prefixed::ByteStream;
-use crate::window::Window;
+use crate::io::gather::Gather;
+use crate::io::prefixed::ByteStream;
+use crate::io::window::Window;
 use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
@@ -369,7 +369,7 @@ mod tests {
             .await
             .unwrap();
         tasks::spawn(tasks::Kind::Worker, "connection", connection);
-        let request = Request::new(crate::pipe::whole(Bytes::new()));
+        let request = Request::new(crate::io::pipe::whole(Bytes::new()));
         let answer = sender.send_request(request);
         let worker = async {
             let mut head = [0; 256];

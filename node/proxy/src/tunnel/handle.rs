@@ -1,9 +1,9 @@
 //! The handle of a tunnel, and the streams that calls take from it: many at a time over HTTP/2, one over HTTP/1.1.
 
 use super::state::TunnelState;
-use crate::pipe::Reader;
+use crate::io::pipe::Reader;
+use crate::io::window::Held;
 use crate::relay::DeliveryState;
-use crate::window::Held;
 use bytes::Bytes;
 use http::uri::Authority;
 use http::{HeaderMap, Request, Response};

@@ -1,7 +1,7 @@
 //! Counts what goes through a tunnel's byte stream, and cuts it when the tunnel is to close.
 
-use crate::burst::Burst;
-use crate::prefixed::ByteStream;
+use crate::io::burst::Burst;
+use crate::io::prefixed::ByteStream;
 use pontoon_net::on_wake::OnWake;
 use std::io::{self, IoSlice};
 use std::pin::Pin;

@@ -1,6 +1,6 @@
 //! The byte stream beneath a tunnel.
 
-use crate::prefixed::Prefixed;
+use crate::io::prefixed::Prefixed;
 use crate::relay::{DeliveryState, Relayed};
 use http::uri::Authority;
 use pontoon_net::link::{Handle, Io};

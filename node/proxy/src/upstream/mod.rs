@@ -23,7 +23,7 @@ pub(crate) use route::TunnelRequest;
 pub(crate) use set::{Scope, TunnelSet};
 pub(crate) use stateless::StatelessWorker;
 
-use crate::coalescer::Coalescer;
+use crate::io::coalescer::Coalescer;
 use crate::port::{WorkerPort, session_order};
 use crate::relay::Rejection;
 use crate::timeouts;

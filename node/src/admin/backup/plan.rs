@@ -11,8 +11,8 @@ use super::file::{self, Export};
 use crate::admin::steps::Steps;
 use pontoon_proto::id::{FunctionId, TenantId, VersionId};
 use pontoon_raft::catalog::command::{
-    Command, Entity, Function, Key, KeyKind, KeyTimes, Limit, LimitChange, Limited, Reply, Setting,
-    Tenant, VersionState,
+    Command, Function, Key, KeyKind, KeyTimes, Limit, LimitChange, Limited, Reply, Setting, Tenant,
+    VersionState,
 };
 use pontoon_raft::catalog::{Catalog, Regions, SpecError, VersionSpec};
 use pontoon_raft::machine::Machine as _;

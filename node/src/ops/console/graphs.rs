@@ -6,7 +6,7 @@ use pontoon_net::clock;
 use pontoon_net::metrics::BUCKETS;
 use pontoon_proto::id::FunctionId;
 use pontoon_proto::peer as pb;
-use pontoon_proxy::traffic::MINUTES;
+use pontoon_proxy::telemetry::traffic::MINUTES;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::time::Duration;

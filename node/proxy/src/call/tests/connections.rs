@@ -2,7 +2,7 @@
 
 use super::world::{Event, Plan, World, bounded, read, until};
 use crate::call::Limits;
-use crate::call::close::CloseReason;
+use crate::telemetry::close::CloseReason;
 use bytes::Bytes;
 use h2::Reason;
 use pontoon_net::drain::Stage;

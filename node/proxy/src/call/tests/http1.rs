@@ -1,7 +1,7 @@
 //! HTTP/1.1 clients, byte for byte; their worker speaks HTTP/2.
 
 use super::world::{Event, F, Plan, World, bounded, until};
-use crate::call::close::CloseReason;
+use crate::telemetry::close::CloseReason;
 use pontoon_net::drain::Stage;
 use pontoon_net::socket::TcpStream;
 use pontoon_proto::id::RequestId;

@@ -1,7 +1,7 @@
 //! Callers whom others know: an identity provider, or the authority of another system.
 
 use super::world::{F, NEW, Plan, V, World};
-use crate::authority::{self, Authority};
+use crate::auth::nvcf::{self, Authority};
 use pontoon_net::outside::Outside;
 use pontoon_raft::catalog::command::Voucher;
 use pontoon_testing::{Algorithm, AuthorityServer, Issuer, SigningKey};
@@ -63,7 +63,7 @@ async fn c_key_4_another_systems_credential_calls_for_the_tenant_that_trusts_its
     server.know("nvapi-eve", Ok(("nca-2", "eve")));
     let token = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(token.path(), "of-the-node").unwrap();
-    let authority = Authority::new(authority::Settings {
+    let authority = Authority::new(nvcf::Settings {
         endpoint: Outside::parse(&server.url, false).unwrap(),
         credential_file: token.path().to_owned(),
         timeout: Duration::from_secs(5),

@@ -1,17 +1,17 @@
 //! A node's client side with everything behind it replaced, and a client for it.
 
 use super::super::context::{CatalogReplica, Context};
-use super::super::counters::Counters;
-use super::super::headers::CookiePolicy;
 use super::worker::{self, Seen};
 use crate::admission::CallRequest;
-use crate::authority::Authority;
+use crate::auth::nvcf::Authority;
+use crate::auth::oidc::Tokens;
 use crate::balance::{Assignment, Balance};
 use crate::call::Limits;
+use crate::call::rewrite::headers::CookiePolicy;
 use crate::listen::{self, Listener};
 use crate::proxies::Proxies;
 use crate::session::{Relation, SessionHandle, SessionService, SpeculativeStream};
-use crate::tokens::Tokens;
+use crate::telemetry::counters::Counters;
 use crate::tunnel::{CallKind, StreamPermit, WorkerStream};
 use crate::upstream::Purpose;
 use bytes::Bytes;

@@ -1,7 +1,7 @@
 //! The options of an open: who may use the session, and how other calls find it.
 
 use crate::admission::CallRequest;
-use crate::call::identity::Reach;
+use crate::auth::identity::Reach;
 use pontoon_net::random;
 use pontoon_proto::id::{RegionId, VersionId};
 use pontoon_raft::catalog::Catalog;

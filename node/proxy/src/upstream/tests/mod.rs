@@ -8,12 +8,12 @@ mod sidecar;
 mod worker_port;
 
 use super::Upstream;
-use crate::metrics::Metrics;
 use crate::port::sidecars;
 use crate::port::{
     Directories, Grant, Identity, KeyRefused, Nodes, RelayState, Unanswered, WorkerPort, serve,
 };
 use crate::relay::Frames;
+use crate::telemetry::metrics::Metrics;
 use crate::tunnel::Target;
 use futures::StreamExt as _;
 use futures::future::BoxFuture;

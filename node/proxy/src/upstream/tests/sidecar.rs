@@ -18,10 +18,10 @@ use pontoon_proto::worker::{
     Hello, NodeMessage, OpenTunnel, SidecarMessage, node_message, sidecar_message,
 };
 use pontoon_raft::directory::command::{Command, DrainReason, EndReason};
-use pontoon_sidecar::health::Check;
 use pontoon_sidecar::options::{Secret, Settings};
-use pontoon_sidecar::target::Target;
 use pontoon_sidecar::transport::Transport;
+use pontoon_sidecar::worker::health::Check;
+use pontoon_sidecar::worker::target::Target;
 use pontoon_sidecar::{Stop, serve};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

@@ -1,9 +1,9 @@
 //! The worker port without a real sidecar: CONNECTs, tickets, relays and messages on control streams.
 
 use super::{Group, HOME, Node, end_message, target};
+use crate::io::prefixed::ByteStream;
 use crate::port::sidecars::{self, Registration, Report};
 use crate::port::tickets::PendingDial;
-use crate::prefixed::ByteStream;
 use crate::tunnel::{CallKind, Target, Tunnel, TunnelError};
 use crate::upstream::TunnelRequest;
 use pontoon_net::socket::TcpStream;

@@ -1,0 +1,13 @@
+//! Credentials, and the callers behind them. `call/authenticate.rs` chooses the kind that a call has.
+//!
+//! [`identity`] is the authenticated caller, and validates the keys of the catalog. [`oidc`] validates the JWTs of identity
+//! providers, [`nvcf`] the keys of NVIDIA Cloud Functions, and [`session_token`] the tokens that keys mint. [`sign_in`] turns a link
+//! into a browser's cookie.
+
+pub(crate) mod identity;
+pub mod key_uses;
+pub mod nvcf;
+pub mod oidc;
+mod recent;
+pub mod session_token;
+pub(crate) mod sign_in;

@@ -1,0 +1,451 @@
+//! The authority of the system that Pontoon stands in for: whose credential it is, and what it may call.
+//!
+//! Its answers count for a moment, so that a client's next calls cost no question. What it refuses is refused; where it
+//! can't be reached, that is said, and never a refusal.
+
+mod own_token;
+
+pub use own_token::Expiry;
+
+use super::recent::{Hash, Recent};
+use futures::FutureExt as _;
+use futures::future::{BoxFuture, Shared};
+use own_token::OwnToken;
+use parking_lot::Mutex;
+use pontoon_net::clock;
+use pontoon_net::grpc;
+use pontoon_net::log::RepeatFilter;
+use pontoon_net::outside::Outside;
+use pontoon_net::tasks::{self, Kind};
+use pontoon_proto::fault::Fault;
+use pontoon_proto::grpc::code_name;
+use pontoon_proto::id::{FunctionId, VersionId};
+use pontoon_proto::nvcf::proxy_client::ProxyClient;
+use pontoon_proto::nvcf::{ProxyAuthRequest, ProxyAuthResponse};
+use pontoon_raft::wakes;
+use ring::digest::{Context, SHA256};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, timeout_at};
+use tonic::metadata::{Ascii, MetadataValue};
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+
+/// How often a question is put. Each attempt but the last has half of the time that is left, so that a connection which has
+/// died without a word costs no answer.
+const ATTEMPTS: u32 = 3;
+
+/// The pause before another attempt.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// Number of questions at once. Others wait for their turn, within their time.
+const QUESTIONS_MAX: usize = 256;
+
+/// Number of answers that are remembered, 300 bytes each.
+const REMEMBERED: usize = 10_000;
+
+/// How long a refusal counts at most, so that a key that was just made is soon good.
+const REFUSED_FOR: Duration = Duration::from_secs(5);
+
+/// How long it counts that there was no answer.
+const UNCHECKED_FOR: Duration = Duration::from_secs(1);
+
+/// The longest answer, in bytes: a function with 1,000 versions has 50 KB.
+const ANSWER_MAX: usize = 1 << 20;
+
+/// How often this node's own token is checked while no call reads it.
+const CHECK_EVERY: Duration = Duration::from_secs(2);
+
+/// How the authority is asked.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    /// Where.
+    pub endpoint: Outside,
+    /// A file with this node's own credential. It is read for each question.
+    pub credential_file: PathBuf,
+    /// For an answer, all attempts together.
+    pub timeout: Duration,
+    /// How long an answer counts.
+    pub cache: Duration,
+}
+
+/// Asks the authority; cheap to clone.
+#[derive(Clone)]
+pub struct Authority(Arc<Inner>);
+
+struct Inner {
+    settings: Settings,
+    channel: tokio::sync::Mutex<Option<Channel>>,
+    questions: Semaphore,
+    answers: Mutex<Recent<Asked>>,
+    problems: RepeatFilter,
+    /// The state of this node's own token when it was last read.
+    expiry: Mutex<Option<Expiry>>,
+}
+
+/// What the authority says of a credential.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Approval {
+    /// The account that it belongs to.
+    pub(crate) account: String,
+    /// Who holds it.
+    pub(crate) subject: Arc<str>,
+    /// What it may call of the function that was asked about.
+    pub(crate) versions: Arc<[VersionId]>,
+}
+
+type Answer = Result<Arc<Approval>, Fault>;
+
+/// A question, for everybody who waits for its answer.
+struct Asked {
+    at: Instant,
+    answer: Shared<BoxFuture<'static, Answer>>,
+}
+
+impl Authority {
+    /// Nothing is asked yet.
+    pub fn new(settings: Settings) -> Self {
+        Self(Arc::new(Inner {
+            settings,
+            channel: tokio::sync::Mutex::default(),
+            questions: Semaphore::new(QUESTIONS_MAX),
+            answers: Mutex::new(Recent::new(REMEMBERED)),
+            problems: RepeatFilter::default(),
+            expiry: Mutex::default(),
+        }))
+    }
+
+    /// Whose credential this is, and which versions of a function it may call: one, or any.
+    ///
+    /// # Errors
+    ///
+    /// What the authority refuses, and `Unchecked` when it says nothing in time.
+    pub(crate) async fn ask(
+        &self,
+        credential: &str,
+        function: FunctionId,
+        version: Option<VersionId>,
+    ) -> Answer {
+        let hash = hash(credential, function, version);
+        let answer = {
+            let (inner, now) = (&self.0, clock::now());
+            let mut answers = inner.answers.lock();
+            let known = answers.get(&hash);
+            match known.filter(|asked| asked.counts(now, inner.settings.cache)) {
+                Some(asked) => asked.answer.clone(),
+                None => {
+                    let request = ProxyAuthRequest {
+                        client_authorization_token: credential.to_owned(),
+                        function_id: function.to_string(),
+                        function_version_id: version.map(|version| version.to_string()),
+                    };
+                    let asking = Arc::clone(inner);
+                    // Whoever asked may leave, and others wait for the same.
+                    let asking = tasks::spawn(Kind::Worker, "authority", async move {
+                        asking.answer(request).await
+                    });
+                    let answer = asking.map(|answer| answer.unwrap_or(Err(Fault::Unchecked)));
+                    let answer = answer.boxed().shared();
+                    let asked = Asked {
+                        at: now,
+                        answer: answer.clone(),
+                    };
+                    answers.put(hash, asked);
+                    answer
+                }
+            }
+        };
+        answer.await
+    }
+
+    /// Whether this node's own token has expired, or will soon.
+    pub fn expiry(&self) -> Option<Expiry> {
+        *self.0.expiry.lock()
+    }
+
+    /// Keeps [`Self::expiry`] current, for as long as the node runs.
+    pub async fn watch_token(self) {
+        let mut check = wakes::ticks(CHECK_EVERY);
+        loop {
+            check.tick().await;
+            // The next call reports a file that can't be read.
+            let _or_unreadable = self.0.own_token().await;
+        }
+    }
+
+    /// Says in the log that no tenant trusts an account whose holder has called.
+    pub(crate) fn note_stranger(&self, account: &str) {
+        if self.0.problems.is_new(account, "stranger") {
+            tracing::warn!(
+                account,
+                "rejected a caller because no tenant trusts its account: see `pontoon tenant trust`"
+            );
+        }
+    }
+}
+
+impl Asked {
+    /// Whether this is still the answer, or will be.
+    fn counts(&self, now: Instant, cache: Duration) -> bool {
+        let counts_for = match self.answer.peek() {
+            None => return true,
+            Some(Ok(_)) => cache,
+            Some(Err(Fault::Unchecked)) => UNCHECKED_FOR.min(cache),
+            Some(Err(_)) => REFUSED_FOR.min(cache),
+        };
+        now.saturating_duration_since(self.at) < counts_for
+    }
+}
+
+/// What stands for a question in memory; credentials are kept nowhere.
+fn hash(credential: &str, function: FunctionId, version: Option<VersionId>) -> Hash {
+    let mut hash = Context::new(&SHA256);
+    hash.update(&function.to_bytes());
+    hash.update(&version.map_or([0; 16], VersionId::to_bytes));
+    hash.update(credential.as_bytes());
+    let mut bytes = [0; 32];
+    bytes.copy_from_slice(hash.finish().as_ref());
+    bytes
+}
+
+impl Inner {
+    async fn answer(&self, request: ProxyAuthRequest) -> Answer {
+        let deadline = clock::now() + self.settings.timeout;
+        let asked = timeout_at(deadline, async {
+            // It is never closed.
+            let _turn = self.questions.acquire().await;
+            self.asked(request, deadline).await
+        });
+        let endpoint = self.settings.endpoint.uri();
+        let why = match asked.await {
+            Ok(Ok(answer)) => {
+                if self.problems.clear("") {
+                    tracing::info!(%endpoint, "the authority is responding again");
+                }
+                return answer;
+            }
+            Ok(Err(why)) => why,
+            Err(_) => "request timed out".to_owned(),
+        };
+        if self.problems.is_new("", &why) {
+            tracing::warn!(%endpoint, why, "request to the authority failed: calls with its credentials will fail");
+        }
+        Err(Fault::Unchecked)
+    }
+
+    /// Asks until there is an answer; else why there is none.
+    async fn asked(&self, request: ProxyAuthRequest, deadline: Instant) -> Result<Answer, String> {
+        let mut attempts = ATTEMPTS;
+        loop {
+            attempts -= 1;
+            let now = clock::now();
+            let left = deadline.saturating_duration_since(now);
+            let until = if attempts == 0 {
+                deadline
+            } else {
+                now + left / 2
+            };
+            let attempt = timeout_at(until, self.attempt(request.clone()));
+            let why = match attempt.await {
+                Ok(Ok(approved)) => return Ok(approval(approved)),
+                Ok(Err(Failure::Status(status))) => match refusal(&status) {
+                    Some(fault) => return Ok(Err(fault)),
+                    // Its text may repeat the credential.
+                    None => format!("gRPC status {}", code_name(status.code())),
+                },
+                Ok(Err(Failure::Local(why))) => why,
+                Err(_) => "request timed out".to_owned(),
+            };
+            // The next attempt has a connection of its own.
+            *self.channel.lock().await = None;
+            if attempts == 0 {
+                return Err(why);
+            }
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+
+    async fn attempt(&self, request: ProxyAuthRequest) -> Result<ProxyAuthResponse, Failure> {
+        let token = self.own_token().await.map_err(Failure::Local)?;
+        let mut credential: MetadataValue<Ascii> =
+            format!("Bearer {}", token.0).parse().map_err(|_| {
+                let file = self.settings.credential_file.display();
+                Failure::Local(format!("{file} does not contain a valid token"))
+            })?;
+        credential.set_sensitive(true);
+        let channel = self.channel().await.map_err(Failure::Local)?;
+        let mut client = ProxyClient::new(channel)
+            .authorization(credential)
+            .max_decoding_message_size(ANSWER_MAX);
+        let answer = client.auth_stateful_work(request).await;
+        let has_expired = || matches!(token.expiry(clock::unix_seconds()), Some(Expiry::Past(_)));
+        match answer {
+            Ok(answer) => Ok(answer.into_inner()),
+            // The authority uses one code for this node's token and for the caller's key.
+            Err(status) if status.code() == Code::Unauthenticated && has_expired() => Err(
+                Failure::Local("this node's own token has expired".to_owned()),
+            ),
+            Err(status) => Err(Failure::Status(status)),
+        }
+    }
+
+    /// This node's own token, as the file has it now. Logs when it is about to expire, and when it has.
+    async fn own_token(&self) -> Result<OwnToken, String> {
+        let path = self.settings.credential_file.clone();
+        let read = tasks::blocking(move || OwnToken::read(&path)).await;
+        let token = read.map_err(|error| error.to_string())??;
+        let expiry = token.expiry(clock::unix_seconds());
+        let before = std::mem::replace(&mut *self.expiry.lock(), expiry);
+        let file = self.settings.credential_file.display();
+        match expiry {
+            _ if expiry == before => {}
+            None => tracing::info!(%file, "this node's token for the authority was renewed"),
+            Some(Expiry::Soon(at)) => {
+                tracing::warn!(%file, expires = clock::utc(at), "this node's token for the authority expires soon: write a new one to the file")
+            }
+            Some(Expiry::Past(at)) => {
+                tracing::error!(%file, expired = clock::utc(at), "this node's token for the authority has expired: \
+                     calls with its credentials fail until the file contains a new one")
+            }
+        }
+        Ok(token)
+    }
+
+    /// The connection, which is made when it is needed.
+    async fn channel(&self) -> Result<Channel, String> {
+        let mut channel = self.channel.lock().await;
+        if let Some(channel) = &*channel {
+            return Ok(channel.clone());
+        }
+        let endpoint = &self.settings.endpoint;
+        let stream = endpoint.http2(self.settings.timeout).await?;
+        let made =
+            grpc::channel(stream, "authority", |to| to.origin(endpoint.uri().clone())).await?;
+        *channel = Some(made.clone());
+        Ok(made)
+    }
+}
+
+enum Failure {
+    Status(Status),
+    Local(String),
+}
+
+fn approval(approved: ProxyAuthResponse) -> Answer {
+    let versions = approved.function_versions.iter();
+    let versions: Arc<[VersionId]> = versions
+        .filter_map(|version| version.function_version_id.parse().ok())
+        .collect();
+    if versions.is_empty() {
+        return Err(Fault::FunctionNotFound);
+    }
+    Ok(Arc::new(Approval {
+        account: approved.client_nca_id,
+        subject: approved.client_auth_subject.into(),
+        versions,
+    }))
+}
+
+/// What the authority refuses for good; none where it may say something else in a moment.
+fn refusal(status: &Status) -> Option<Fault> {
+    match status.code() {
+        Code::Unauthenticated => Some(Fault::InvalidCredential),
+        Code::PermissionDenied => Some(Fault::NotAuthorized),
+        Code::NotFound | Code::InvalidArgument | Code::FailedPrecondition => {
+            Some(Fault::FunctionNotFound)
+        }
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use pontoon_testing::{AuthorityServer, Mood};
+    use std::fs;
+
+    const FUNCTION: FunctionId = FunctionId(uuid::Uuid::from_u128(1));
+    const VERSION: VersionId = VersionId(uuid::Uuid::from_u128(2));
+    const OTHER: VersionId = VersionId(uuid::Uuid::from_u128(3));
+
+    struct World {
+        server: AuthorityServer,
+        token: tempfile::NamedTempFile,
+    }
+
+    impl World {
+        fn new() -> Self {
+            let server = AuthorityServer::start("of-the-node");
+            server.allow(&[&VERSION.to_string(), &OTHER.to_string()]);
+            server.know("nvapi-alice", Ok(("nca-1", "alice")));
+            let token = tempfile::NamedTempFile::new().unwrap();
+            fs::write(token.path(), "\u{feff}of-the-node\n").unwrap();
+            Self { server, token }
+        }
+
+        fn authority(&self, cache: Duration) -> Authority {
+            Authority::new(Settings {
+                endpoint: Outside::parse(&self.server.url, false).unwrap(),
+                credential_file: self.token.path().to_owned(),
+                timeout: Duration::from_secs(1),
+                cache,
+            })
+        }
+    }
+
+    #[tokio::test]
+    async fn callers_who_come_together_and_soon_after_cost_one_question() {
+        let world = World::new();
+        let authority = world.authority(Duration::from_secs(600));
+        let ask = |version| authority.ask("nvapi-alice", FUNCTION, version);
+        let (one, other) = tokio::join!(ask(None), ask(None));
+        let approval = one.unwrap();
+        assert_eq!(other.as_ref(), Ok(&approval));
+        assert_eq!((&*approval.account, &*approval.subject), ("nca-1", "alice"));
+        assert_eq!(*approval.versions, [VERSION, OTHER]);
+        world.server.set(Mood::Down);
+        assert_eq!(ask(None).await, Ok(approval));
+        assert_eq!(ask(Some(OTHER)).await, Err(Fault::Unchecked));
+        assert_eq!(world.server.asked().len(), 1);
+    }
+
+    #[tokio::test]
+    async fn what_the_authority_refuses_is_refused_and_its_silence_is_no_refusal() {
+        let world = World::new();
+        let authority = world.authority(Duration::ZERO);
+        let ask = |credential| authority.ask(credential, FUNCTION, Some(VERSION));
+        for (code, fault) in [
+            (Code::Unauthenticated, Fault::InvalidCredential),
+            (Code::PermissionDenied, Fault::NotAuthorized),
+            (Code::NotFound, Fault::FunctionNotFound),
+            (Code::Internal, Fault::Unchecked),
+        ] {
+            world.server.know("nvapi-bad", Err(code));
+            assert_eq!(ask("nvapi-bad").await, Err(fault), "{code:?}");
+        }
+        for mood in [Mood::Down, Mood::Silent] {
+            world.server.set(mood);
+            let asked = clock::now();
+            assert_eq!(ask("nvapi-alice").await, Err(Fault::Unchecked));
+            assert!(asked.elapsed() < Duration::from_secs(3), "{mood:?}");
+            world.server.set(Mood::Well);
+            assert!(ask("nvapi-alice").await.is_ok());
+        }
+    }
+
+    #[tokio::test]
+    async fn the_nodes_own_credential_is_read_again_when_it_has_changed() {
+        let world = World::new();
+        let authority = world.authority(Duration::ZERO);
+        let ask = || authority.ask("nvapi-alice", FUNCTION, None);
+        assert!(ask().await.is_ok());
+        world.server.set_token("a-new-one");
+        assert_eq!(ask().await, Err(Fault::InvalidCredential));
+        fs::write(world.token.path(), "a-new-one").unwrap();
+        assert!(ask().await.is_ok());
+        fs::remove_file(world.token.path()).unwrap();
+        assert_eq!(ask().await, Err(Fault::Unchecked));
+    }
+}

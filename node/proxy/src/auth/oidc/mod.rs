@@ -1,0 +1,180 @@
+//! Tokens of identity providers: JWTs (RFC 7519) by OpenID Connect.
+//!
+//! [`claims`] reads a token, [`keys`] verifies it, [`provider`] fetches and keeps the keys, and [`signature`] is the
+//! cryptography. The catalog's trusts are checked at each call, in `call::authenticate`.
+
+mod claims;
+mod keys;
+mod provider;
+mod signature;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use claims::Claims;
+pub use keys::public_keys;
+
+use super::recent::Recent;
+use keys::{KeySet, LEEWAY, Refusal};
+use parking_lot::Mutex;
+use pontoon_net::clock;
+use pontoon_proto::fault::Fault;
+use pontoon_proto::key;
+use pontoon_raft::catalog::command::SigningKeys;
+use provider::Provider;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// Number of verified tokens that are remembered, at about 100 bytes each.
+const REMEMBERED: usize = 10_000;
+
+/// Checks that this node can get an issuer's keys.
+///
+/// # Errors
+///
+/// Why not, for operators.
+pub async fn reach(issuer: &str, keys: &SigningKeys, clear_text: bool) -> Result<(), String> {
+    let keys = Provider::new(issuer, keys, clear_text).fetched().await?;
+    keys.require_key()
+        .map_err(|why| format!("its JWK Set {why}"))
+}
+
+/// A credential that was not accepted: the client's error, and the reason for the log. The reason never quotes the credential.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Rejected {
+    pub(crate) fault: Fault,
+    pub(crate) reason: Option<&'static str>,
+}
+
+impl Rejected {
+    /// The credential is certainly invalid.
+    pub(crate) fn invalid(reason: &'static str) -> Self {
+        Self {
+            fault: Fault::InvalidCredential,
+            reason: Some(reason),
+        }
+    }
+}
+
+impl From<Fault> for Rejected {
+    fn from(fault: Fault) -> Self {
+        Self {
+            fault,
+            reason: None,
+        }
+    }
+}
+
+/// The trust for which a token is verified.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Signer<'a> {
+    pub(crate) issuer: &'a str,
+    pub(crate) audience: &'a str,
+    pub(crate) keys: &'a SigningKeys,
+}
+
+/// An issuer, and the audience of the trust if that has keys of its own. Such keys verify no other trust's tokens: many
+/// Kubernetes clusters have the same issuer name.
+type ProviderId = (String, Option<String>);
+
+/// Verifies tokens.
+pub struct Tokens {
+    clear_text: bool,
+    /// One for each trust of which a token has arrived.
+    providers: Mutex<BTreeMap<ProviderId, Arc<Provider>>>,
+    verified: Mutex<Recent<Verified>>,
+}
+
+/// A token with a valid signature.
+struct Verified {
+    /// Seconds since 1970.
+    expires: u64,
+    /// The result holds for these keys only.
+    keys: Arc<KeySet>,
+}
+
+impl Tokens {
+    /// A verifier without any keys. `clear_text` allows providers without TLS beyond loopback.
+    pub fn new(clear_text: bool) -> Self {
+        signature::install();
+        Self {
+            clear_text,
+            providers: Mutex::default(),
+            verified: Mutex::new(Recent::new(REMEMBERED)),
+        }
+    }
+
+    /// Verifies a token's signature, issuer and lifetime.
+    ///
+    /// # Errors
+    ///
+    /// `InvalidCredential` if it is certainly invalid, `Unchecked` if its key is unknown and the provider is unavailable.
+    pub(crate) async fn verify(&self, signer: Signer<'_>, token: &str) -> Result<(), Rejected> {
+        let (provider, came) = (self.provider(signer), clock::now());
+        let mut fetched = None;
+        loop {
+            let keys = provider.keys().await;
+            let known = keys.is_some();
+            match keys.map(|keys| self.verify_with(keys, signer.issuer, token)) {
+                Some(Ok(())) => return Ok(()),
+                Some(Err(Refusal::Bad(reason))) => return Err(Rejected::invalid(reason)),
+                Some(Err(Refusal::UnknownKey)) | None => {}
+            }
+            match fetched {
+                None if known => fetched = Some(provider.fetch_since(came).await),
+                None => fetched = Some(provider.fetch().await),
+                Some(true) => return Err(Rejected::invalid("signed with an unknown key")),
+                Some(false) => {
+                    let reason = Some("cannot fetch the issuer's keys");
+                    return Err(Rejected {
+                        fault: Fault::Unchecked,
+                        reason,
+                    });
+                }
+            }
+        }
+    }
+
+    fn verify_with(&self, keys: Arc<KeySet>, issuer: &str, token: &str) -> Result<(), Refusal> {
+        let hash = key::hash(token);
+        let remembered = {
+            let mut verified = self.verified();
+            let known = verified
+                .get(&hash)
+                .filter(|known| Arc::ptr_eq(&known.keys, &keys));
+            known.map(|known| known.expires)
+        };
+        match remembered {
+            Some(expires) if expires.saturating_add(LEEWAY) <= clock::unix_seconds() => {
+                Err(Refusal::Bad("expired"))
+            }
+            Some(_) => Ok(()),
+            None => {
+                let expires = keys.verify(token, issuer)?;
+                self.verified().put(hash, Verified { expires, keys });
+                Ok(())
+            }
+        }
+    }
+
+    fn verified(&self) -> parking_lot::MutexGuard<'_, Recent<Verified>> {
+        self.verified.lock()
+    }
+
+    fn provider(&self, signer: Signer<'_>) -> Arc<Provider> {
+        let own = *signer.keys != SigningKeys::Discovery;
+        let id = (
+            signer.issuer.to_owned(),
+            own.then(|| signer.audience.to_owned()),
+        );
+        let mut providers = self.providers.lock();
+        if let Some(known) = providers
+            .get(&id)
+            .filter(|known| known.has_source(signer.keys))
+        {
+            return Arc::clone(known);
+        }
+        let new = Arc::new(Provider::new(signer.issuer, signer.keys, self.clear_text));
+        providers.insert(id, Arc::clone(&new));
+        new
+    }
+}

@@ -1,0 +1,371 @@
+//! Bodies: where the bytes of one direction come from and where they go, over HTTP/2, in an HTTP/1.1 message, or raw after
+//! an upgrade.
+//!
+//! Both are as an HTTP/2 stream is: a source gives bytes and then trailers, a sink has room, takes
+//! bytes, and may be reset. What another protocol can't say is said as closely as it can.
+
+use super::failure::Failure;
+use crate::call::fault;
+use crate::call::rewrite::grpc_web::{self, GrpcWeb};
+use crate::call::rewrite::headers;
+use crate::io::pipe::{self, Writer};
+use crate::tunnel::Lease;
+use bytes::{Bytes, BytesMut};
+use h2::{FlowControl, Reason, RecvStream, SendStream};
+use http::HeaderMap;
+use hyper::body::{Body as _, Incoming};
+use hyper::upgrade::Upgraded;
+use hyper_util::rt::TokioIo;
+use pontoon_net::http2::FRAME_MAX;
+use pontoon_net::tasks::{self, Kind};
+use std::mem::MaybeUninit;
+use std::pin::Pin;
+use std::task::{Context, Poll, Waker, ready};
+use std::time::Duration;
+use tokio::io::{AsyncRead as _, AsyncWriteExt as _, ReadBuf, ReadHalf, WriteHalf};
+use tokio::time::sleep;
+
+/// How much of a request goes with its head: the usual unary message.
+const WITH_HEAD: usize = FRAME_MAX as usize;
+
+/// How much of an upgraded connection is read at a time.
+const READ: usize = 16 * 1024;
+
+/// How much of a buffered body is passed on at a time.
+const SLICE: usize = 64 * 1024;
+
+/// Where bytes come from.
+pub(crate) enum Source {
+    /// An HTTP/2 stream.
+    H2(RecvStream),
+    /// The body of an HTTP/1.1 message.
+    H1(Message),
+    /// An upgraded connection.
+    Raw(ReadHalf<TokioIo<Upgraded>>),
+    /// One of the above in base64, and what has come of its next four letters.
+    Text(Box<Source>, BytesMut),
+    /// The rest of a body that is in memory, and its trailers.
+    Buffered(Bytes, Option<Box<HeaderMap>>),
+}
+
+/// The body of an HTTP/1.1 message, and the trailers that came behind it.
+pub(crate) struct Message {
+    body: Incoming,
+    trailers: Option<Box<HeaderMap>>,
+    /// The tunnel that it comes through, which can't be used again before.
+    _lease: Option<Lease>,
+}
+
+/// Where bytes go.
+pub(crate) enum Sink {
+    /// An HTTP/2 stream, and how much of the body may follow the head before there is room: h2 gives a request none until its
+    /// head was written, and the two would cost two writes at each hop.
+    H2(SendStream<Bytes>, usize),
+    /// Whoever reads the pipe: an HTTP/1.1 connection, or the task that writes an upgraded one.
+    Pipe(Writer),
+    /// One of the above, for a client that speaks gRPC-Web.
+    Web(Box<Sink>, GrpcWeb),
+}
+
+/// Both halves of an upgraded connection, as a direction needs them.
+pub(crate) fn raw(upgraded: Upgraded) -> (Source, Sink) {
+    let (read, write) = tokio::io::split(TokioIo::new(upgraded));
+    let (writer, reader) = pipe::pipe();
+    tasks::spawn(
+        Kind::Worker,
+        "upgraded connection",
+        write_out(write, reader),
+    );
+    (Source::Raw(read), Sink::Pipe(writer))
+}
+
+/// How long a write may go on whose pipe was cut meanwhile.
+const CUT_WITHIN: Duration = Duration::from_secs(1);
+
+/// Writes what comes through a pipe to an upgraded connection, and ends it as the pipe ends: a pipe
+/// that is cut drops its half without a word.
+async fn write_out(mut io: WriteHalf<TokioIo<Upgraded>>, mut from: pipe::Reader) {
+    loop {
+        let frame = std::future::poll_fn(|cx| Pin::new(&mut from).poll_frame(cx)).await;
+        let written = match frame {
+            Some(Ok(frame)) => match frame.into_data() {
+                Ok(data) => {
+                    let write = async { io.write_all(&data).await.and(io.flush().await) };
+                    tokio::select! {
+                        written = write => written,
+                        () = async { from.cut().await; sleep(CUT_WITHIN).await } => return,
+                    }
+                }
+                Err(_trailers) => Ok(()),
+            },
+            Some(Err(pipe::Aborted)) => return,
+            None => {
+                let _or_gone = io.shutdown().await;
+                return;
+            }
+        };
+        if written.is_err() {
+            return;
+        }
+    }
+}
+
+impl Source {
+    /// The body of an HTTP/1.1 message.
+    pub(crate) fn message(body: Incoming, lease: Option<Lease>) -> Self {
+        Source::H1(Message {
+            body,
+            trailers: None,
+            _lease: lease,
+        })
+    }
+
+    /// Whether it is certain that nothing more will come.
+    pub(crate) fn is_end(&self) -> bool {
+        match self {
+            Source::H2(stream) => stream.is_end_stream(),
+            Source::H1(message) => message.body.is_end_stream() && message.trailers.is_none(),
+            Source::Raw(_) => false,
+            Source::Text(text, rest) => rest.is_empty() && text.is_end(),
+            Source::Buffered(rest, trailers) => rest.is_empty() && trailers.is_none(),
+        }
+    }
+
+    /// Whether the peer stops by itself when we don't take what it sends; where it does not, the
+    /// direction has to stop reading.
+    pub(crate) fn has_window(&self) -> bool {
+        match self {
+            Source::H2(_) => true,
+            Source::H1(_) | Source::Raw(_) | Source::Buffered(..) => false,
+            Source::Text(text, _) => text.has_window(),
+        }
+    }
+
+    /// The next bytes; `None` at the end of the body.
+    pub(crate) fn poll_data(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Bytes, Failure>>> {
+        match self {
+            Source::H2(stream) => stream.poll_data(cx).map_err(Failure::from),
+            Source::Buffered(rest, _) => {
+                Poll::Ready((!rest.is_empty()).then(|| Ok(rest.split_to(rest.len().min(SLICE)))))
+            }
+            Source::H1(message) => loop {
+                let Some(frame) = ready!(Pin::new(&mut message.body).poll_frame(cx)) else {
+                    return Poll::Ready(None);
+                };
+                let Ok(frame) = frame else {
+                    return Poll::Ready(Some(Err(Failure::default())));
+                };
+                match frame.into_data() {
+                    Ok(data) => return Poll::Ready(Some(Ok(data))),
+                    Err(frame) => {
+                        // HTTP/1.1 lets through what HTTP/2 refuses, which would leave the other side
+                        // without an end.
+                        let mut trailers = frame.into_trailers().ok();
+                        trailers.iter_mut().for_each(headers::drop_hop_by_hop);
+                        message.trailers = trailers.map(Box::new);
+                    }
+                }
+            },
+            Source::Raw(io) => {
+                let mut space = [MaybeUninit::uninit(); READ];
+                let mut read = ReadBuf::uninit(&mut space);
+                Poll::Ready(match ready!(Pin::new(io).poll_read(cx, &mut read)) {
+                    Ok(()) if read.filled().is_empty() => None,
+                    Ok(()) => Some(Ok(Bytes::copy_from_slice(read.filled()))),
+                    Err(_broken) => Some(Err(Failure::default())),
+                })
+            }
+            Source::Text(text, rest) => match ready!(text.poll_data(cx)) {
+                Some(Ok(piece)) => {
+                    rest.extend_from_slice(&piece);
+                    let bytes = grpc_web::decode(rest)?;
+                    // The credit for the rest comes back with the bytes.
+                    text.release(piece.len().saturating_sub(bytes.len()));
+                    Poll::Ready(Some(Ok(bytes)))
+                }
+                None if !rest.is_empty() => Poll::Ready(Some(Err(Failure::default()))),
+                end => Poll::Ready(end),
+            },
+        }
+    }
+
+    /// The trailers behind the body.
+    pub(crate) fn poll_trailers(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<Option<HeaderMap>, Failure>> {
+        match self {
+            Source::H2(stream) => {
+                let trailers = stream.poll_trailers(cx).map_err(Failure::from);
+                trailers.map_ok(|trailers| trailers.map(fault::within_bounds))
+            }
+            Source::H1(message) => {
+                Poll::Ready(Ok(message.trailers.take().map(|trailers| *trailers)))
+            }
+            Source::Raw(_) => Poll::Ready(Ok(None)),
+            Source::Buffered(_, trailers) => {
+                Poll::Ready(Ok(trailers.take().map(|trailers| *trailers)))
+            }
+            Source::Text(text, _) => text.poll_trailers(cx),
+        }
+    }
+
+    /// The handle of its window, where it has one.
+    pub(crate) fn flow_control(&mut self) -> Option<FlowControl> {
+        match self {
+            Source::H2(stream) => Some(stream.flow_control().clone()),
+            Source::Text(text, _) => text.flow_control(),
+            Source::H1(_) | Source::Raw(_) | Source::Buffered(..) => None,
+        }
+    }
+
+    /// Gives the peer credit for this many bytes, which were passed on.
+    pub(crate) fn release(&mut self, len: usize) {
+        match self {
+            // It fails only for more than was received, which the caller's arithmetic excludes.
+            Source::H2(stream) => drop(stream.flow_control().release_capacity(len)),
+            Source::Text(text, _) => text.release(len),
+            Source::H1(_) | Source::Raw(_) | Source::Buffered(..) => {}
+        }
+    }
+}
+
+impl Sink {
+    /// The stream of a request whose head is about to be sent.
+    pub(crate) fn request(stream: SendStream<Bytes>) -> Self {
+        Sink::H2(stream, WITH_HEAD)
+    }
+
+    /// The stream of an answer whose head is about to be sent.
+    pub(crate) fn answer(stream: SendStream<Bytes>) -> Self {
+        Sink::H2(stream, 0)
+    }
+
+    /// Whether it is a request's, and has taken nothing of the body yet.
+    pub(crate) fn is_new(&self) -> bool {
+        matches!(self, Sink::H2(_, WITH_HEAD))
+    }
+
+    /// Ready when nobody takes the bytes any more.
+    pub(crate) fn poll_reset(&mut self, cx: &mut Context<'_>) -> Poll<Option<Reason>> {
+        match self {
+            Sink::H2(stream, _) => stream.poll_reset(cx).map(Result::ok),
+            Sink::Pipe(writer) => writer.poll_gone(cx).map(|()| None),
+            Sink::Web(sink, _) => sink.poll_reset(cx),
+        }
+    }
+
+    /// How many of the `wanted` bytes can be sent now; `Err` when it takes no more.
+    pub(crate) fn poll_room(
+        &mut self,
+        cx: &mut Context<'_>,
+        wanted: usize,
+    ) -> Poll<Result<usize, Option<Reason>>> {
+        match self {
+            Sink::H2(_, with_head @ 1..) => Poll::Ready(Ok(std::mem::take(with_head))),
+            Sink::H2(stream, _) => {
+                stream.reserve_capacity(wanted);
+                loop {
+                    let room = stream.capacity();
+                    if room > 0 {
+                        return Poll::Ready(Ok(room));
+                    }
+                    match ready!(stream.poll_capacity(cx)) {
+                        Some(Ok(_)) => {}
+                        Some(Err(error)) => return Poll::Ready(Err(error.reason())),
+                        None => return Poll::Ready(Err(reset_of(stream, cx))),
+                    }
+                }
+            }
+            Sink::Pipe(writer) => {
+                ready!(writer.poll_room(cx));
+                match writer.room() {
+                    0 => Poll::Ready(Err(None)),
+                    room => Poll::Ready(Ok(room)),
+                }
+            }
+            Sink::Web(sink, _) => sink.poll_room(cx, wanted),
+        }
+    }
+
+    /// Sends bytes for which there is room. `last` ends it.
+    pub(crate) fn send(
+        &mut self,
+        cx: &mut Context<'_>,
+        bytes: Bytes,
+        last: bool,
+    ) -> Result<(), Option<Reason>> {
+        match self {
+            Sink::H2(stream, _) => stream
+                .send_data(bytes, last)
+                .map_err(|_| reset_of(stream, cx)),
+            Sink::Pipe(writer) => {
+                let taken = writer.send(bytes) && (!last || writer.finish(None));
+                taken.then_some(()).ok_or(None)
+            }
+            Sink::Web(sink, web) => sink.send(cx, web.encode(bytes), last),
+        }
+    }
+
+    /// Ends it, with trailers or without.
+    pub(crate) fn finish(&mut self, trailers: Option<HeaderMap>) -> Result<(), Option<Reason>> {
+        match self {
+            Sink::H2(stream, _) => match trailers {
+                Some(trailers) => stream.send_trailers(trailers),
+                None => stream.send_data(Bytes::new(), true),
+            }
+            .map_err(|error| error.reason()),
+            Sink::Pipe(writer) => writer.finish(trailers).then_some(()).ok_or(None),
+            Sink::Web(sink, web) => {
+                if let Some(trailers) = trailers {
+                    let mut nobody = Context::from_waker(Waker::noop());
+                    sink.send(&mut nobody, web.trailers(&trailers), false)?;
+                }
+                sink.finish(None)
+            }
+        }
+    }
+
+    /// Resets it: what was sent must not look complete.
+    pub(crate) fn reset(&mut self, reason: Reason) {
+        match self {
+            Sink::H2(stream, _) => stream.send_reset(reason),
+            Sink::Pipe(writer) => writer.abort(),
+            Sink::Web(sink, _) => sink.reset(reason),
+        }
+    }
+}
+
+fn reset_of(stream: &mut SendStream<Bytes>, cx: &mut Context<'_>) -> Option<Reason> {
+    match stream.poll_reset(cx) {
+        Poll::Ready(Ok(reason)) => Some(reason),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures::FutureExt as _;
+    use http::Request;
+    use tokio::io::AsyncReadExt as _;
+
+    #[tokio::test]
+    async fn the_body_of_a_small_request_leaves_with_its_head() {
+        let (near, mut far) = tokio::io::duplex(1 << 16);
+        let (mut sender, mut connection) = h2::client::handshake(near).await.unwrap();
+        let (_answer, stream) = sender.send_request(Request::new(()), false).unwrap();
+        let mut sink = Sink::request(stream);
+        let mut cx = Context::from_waker(Waker::noop());
+        assert!(matches!(sink.poll_room(&mut cx, 4), Poll::Ready(Ok(4..))));
+        let body = Bytes::from_static(b"body");
+        sink.send(&mut cx, body, true).unwrap();
+        assert!(connection.poll_unpin(&mut cx).is_pending());
+        let mut said = vec![0; 1024];
+        let length = far.read(&mut said).await.unwrap();
+        assert!(said[..length].ends_with(b"body"));
+    }
+}

@@ -1,0 +1,539 @@
+//! Carries one exchange between a client and a worker, frame by frame.
+//!
+//! ```text
+//! attempt: request ──▶ worker            answer's head ──▶ both directions ──▶ Whole
+//!             │ refused, or never written: Failed { again: true }
+//!             │ tunnel broke before the head: Failed { again: false }
+//!             │ worker reset: passed on          tunnel broke after it: Broken
+//!             │ client reset or left: Cancelled, and the worker hears of it
+//! ```
+
+pub(crate) mod body;
+pub(crate) mod failure;
+pub(crate) mod flow;
+pub(crate) mod interim;
+pub(crate) mod pending_response;
+pub(crate) mod responder;
+pub(crate) mod upgrade;
+
+pub(super) use crate::telemetry::access_log::End;
+
+use super::rewrite::grpc_web::GrpcWeb;
+use super::rewrite::{cors, headers};
+use crate::io::window::Held;
+use crate::io::{linger, pipe};
+use crate::relay::AttemptId;
+use crate::tunnel::{StreamPermit, WorkerStream};
+use body::{Sink, Source};
+use bytes::{Bytes, BytesMut};
+use failure::Failure;
+use flow::{Flow, Stop};
+use h2::Reason;
+use h2::client::SendRequest;
+use http::header::{CONTENT_LENGTH, HeaderValue, TRANSFER_ENCODING};
+use http::{HeaderMap, Method, Request, Response, StatusCode};
+use pending_response::PendingResponse;
+use pontoon_net::tasks::{self, Kind};
+use pontoon_proto::fault::Fault;
+use responder::Responder;
+use std::future::poll_fn;
+use std::task::{Context, Poll};
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
+
+/// How long a worker may take to end an answer that the client has in full.
+const LAST_WORD: Duration = Duration::from_secs(1);
+
+/// How much of a request is taken, and for how long, after its answer was whole.
+const REST_MAX: usize = 16 << 20;
+const REST_WITHIN: Duration = Duration::from_secs(5);
+
+/// A request body without a length gets one if it has at most this many bytes and ends within this time. Many HTTP/1.1 servers,
+/// such as Django's and `http.server`, read a chunked body as empty (C-FWD-10).
+const MEASURED_MAX: usize = 64 << 10;
+const MEASURED_WITHIN: Duration = Duration::from_millis(50);
+
+/// A client's side of an exchange.
+pub(super) struct Exchange {
+    pub(super) responder: Responder,
+    /// The request's body, until the first attempt takes it.
+    pub(super) body: Option<Source>,
+    /// The way to the worker, from the first attempt on.
+    pub(super) up: Option<Flow>,
+    /// The way back, from the answer's head on.
+    pub(super) down: Option<Flow>,
+    /// The exchange's stream in its tunnel.
+    permit: Option<StreamPermit>,
+    /// What the client's connection has sent that can't go on yet.
+    pub(super) held: Held,
+    /// HEAD was asked: the answer has no body, whatever its head says.
+    head_only: bool,
+    /// The client left without a word while it waited.
+    vanished: bool,
+    /// The request may be sent again although its connection broke: its method is idempotent, and the connection had been
+    /// used before, so that the worker may have closed it in the same moment.
+    repeats: bool,
+    /// The client speaks gRPC-Web, and the worker gRPC.
+    pub(super) web: Option<GrpcWeb>,
+    /// The origin of the page that made such a call.
+    pub(super) web_origin: Option<Box<HeaderValue>>,
+    /// An attempt has failed after it may have reached the worker.
+    maybe_delivered: bool,
+    /// A worker has reset an attempt with `REFUSED_STREAM`.
+    was_refused: bool,
+}
+
+/// How the wait for the answer's head ended.
+pub(super) enum Head {
+    Response(Response<Source>),
+    Client(Option<Reason>),
+    Worker(Failure),
+}
+
+/// How the carriage of both directions ended.
+enum Carried {
+    Whole,
+    Client(Option<Reason>),
+    Worker(Failure),
+}
+
+impl Exchange {
+    /// The client's side, as it was accepted.
+    pub(super) fn new(body: Source, responder: Responder, held: Held) -> Self {
+        Self {
+            responder,
+            body: Some(body),
+            up: None,
+            down: None,
+            permit: None,
+            held,
+            head_only: false,
+            vanished: false,
+            repeats: false,
+            web: None,
+            web_origin: None,
+            maybe_delivered: false,
+            was_refused: false,
+        }
+    }
+
+    /// Whether the client's connection can become something else.
+    pub(super) fn switches(&self) -> bool {
+        self.body.as_ref().is_some_and(Source::is_end) && self.responder.switches()
+    }
+
+    /// Whether the request may have a body, before its first attempt.
+    pub(super) fn has_body(&self) -> bool {
+        self.body.as_ref().is_some_and(|body| !body.is_end())
+    }
+
+    /// Whether the client has a part of its answer.
+    pub(super) fn is_answered(&self) -> bool {
+        self.down.is_some()
+    }
+
+    /// Whether a call that ended so was cut: its client may come back for what it has missed.
+    pub(super) fn was_cut(&self, end: &End) -> bool {
+        match end {
+            End::Whole(_) | End::WorkerReset(_) => false,
+            // One that resets a call has made up its mind.
+            End::Cancelled => self.vanished,
+            End::Failed { .. } | End::Broken | End::Unsendable(_) => true,
+        }
+    }
+
+    /// Whether the tunnel of the last attempt was rejected before the worker saw anything.
+    pub(super) fn was_rejected(&self) -> bool {
+        let permit = self.permit.as_ref();
+        permit.is_some_and(|permit| permit.delivery().is_rejected())
+    }
+
+    /// Clients take `fault` to mean that no worker has seen the call, and retry. If one may have, it becomes C-ERR-9.
+    pub(super) fn unless_delivered(&self, fault: Fault) -> Fault {
+        match self.maybe_delivered {
+            true => Fault::WorkerLost,
+            false => fault,
+        }
+    }
+
+    /// The error of a call whose attempts are used up: C-ERR-7 only if none has reached a worker.
+    pub(super) fn last_fault(&self) -> Fault {
+        if self.maybe_delivered || self.was_refused {
+            Fault::WorkerLost
+        } else {
+            Fault::NoWorkerInTime
+        }
+    }
+
+    /// The `grpc-status` of the worker's response.
+    pub(super) fn grpc_status(&self) -> Option<u8> {
+        self.down.as_ref().and_then(Flow::grpc_status)
+    }
+
+    /// The id of the last attempt, if it was speculative.
+    pub(super) fn speculative_attempt(&self) -> Option<AttemptId> {
+        self.permit.as_ref()?.delivery().attempt
+    }
+
+    /// Body bytes carried: to the worker, to the client.
+    pub(super) fn bytes(&self) -> (u64, u64) {
+        let sent = |flow: &Option<Flow>| flow.as_ref().map_or(0, Flow::sent);
+        (sent(&self.up), sent(&self.down))
+    }
+
+    /// Returns when the client resets the stream or leaves, while nothing was sent to it yet.
+    pub(super) async fn client_leaves(&mut self) {
+        let _reset_or_gone = poll_fn(|cx| self.responder.poll_reset(cx)).await;
+    }
+
+    /// Ends the exchange. A client that has its answer may still be sending its request, and many read the answer only
+    /// after that: what comes is taken for a while and thrown away.
+    pub(super) fn finish(self) {
+        let request = self.body.or_else(|| self.up.map(Flow::into_source));
+        if let Some(mut request @ Source::H2(_)) = request
+            && !request.is_end()
+        {
+            tasks::spawn(Kind::Worker, "rest of a request", async move {
+                let rest = async {
+                    let mut taken = 0;
+                    while let Some(Ok(bytes)) = poll_fn(|cx| request.poll_data(cx)).await {
+                        taken += bytes.len();
+                        if taken > REST_MAX || !linger::takes(taken, bytes.len()) {
+                            return;
+                        }
+                        request.release(bytes.len());
+                    }
+                };
+                let _or_reset = timeout(REST_WITHIN, rest).await;
+            });
+        }
+    }
+
+    /// Answers without a worker. `trailers` follow the body; without them the body ends the answer.
+    pub(super) fn answer(&mut self, response: Response<Bytes>, trailers: Option<HeaderMap>) {
+        self.responder.send_all(response, trailers);
+    }
+
+    /// Whether the request can be sent once more: all that was taken of it is still here.
+    pub(super) fn can_repeat(&self) -> bool {
+        self.up.as_ref().is_none_or(Flow::can_restart)
+    }
+
+    /// Sends the request through a tunnel and carries what follows. `rewrite` makes the worker's
+    /// answer ours. After [`End::Failed`] the client waits for an answer or another attempt.
+    #[expect(
+        clippy::manual_async_fn,
+        reason = "an `async fn` keeps each of its arguments twice"
+    )]
+    pub(super) fn attempt(
+        &mut self,
+        request: Request<()>,
+        stream: WorkerStream,
+        mut rewrite: impl FnMut(&mut HeaderMap) + Send,
+    ) -> impl Future<Output = End> + Send {
+        async move {
+            let bodyless = match (&self.body, &self.up) {
+                (Some(body), _) => body.is_end(),
+                (None, Some(up)) => up.was_empty(),
+                (None, None) => true,
+            };
+            self.head_only = request.method() == Method::HEAD;
+            self.repeats = stream.is_reused() && request.method().is_idempotent();
+            let sent = match stream {
+                WorkerStream::H2(mut worker, permit) => {
+                    self.permit = Some(permit);
+                    let ready = self.ready(&mut worker).await;
+                    let sent = ready.and_then(|()| over_h2(&mut worker, request, bodyless));
+                    sent.and_then(|(answer, sink)| self.send_body(sink, bodyless).map(|()| answer))
+                }
+                WorkerStream::H1(lease) => {
+                    let (mut writer, reader) = pipe::pipe();
+                    let mut request = request.map(|()| reader);
+                    if bodyless {
+                        writer.finish(None);
+                    }
+                    let mut sent = self.send_body(Sink::Pipe(writer), bodyless);
+                    if sent.is_ok() && !bodyless && !request.headers().contains_key(CONTENT_LENGTH)
+                    {
+                        sent = Box::pin(self.frame_body(request.headers_mut())).await;
+                    }
+                    sent.map(|()| PendingResponse::over_h1(lease, request))
+                }
+            };
+            let head = match sent {
+                Ok(mut pending) => poll_fn(|cx| self.poll_head(cx, &mut pending)).await,
+                Err(end) => return end,
+            };
+            let (mut head, body) = match head {
+                Head::Response(answer) => answer.into_parts(),
+                Head::Client(reason) => return self.cancel(reason),
+                Head::Worker(failure) => return self.failed_before_head(failure),
+            };
+            rewrite(&mut head.headers);
+            self.answered(Response::from_parts(head, ()), body).await
+        }
+    }
+
+    /// Begins the client's answer with the worker's head, and carries the rest.
+    pub(super) fn answered(
+        &mut self,
+        head: Response<()>,
+        body: Source,
+    ) -> impl Future<Output = End> + Send {
+        let begun = self.begin_answer(head, body);
+        async move {
+            match begun {
+                Ok(status) => self.carry(status).await,
+                Err(end) => end,
+            }
+        }
+    }
+
+    fn begin_answer(&mut self, mut head: Response<()>, body: Source) -> Result<StatusCode, End> {
+        let status = head.status();
+        let web = self.web.filter(|web| web.answers(head.headers_mut()));
+        if self.web.is_some() {
+            cors::allow_translated(head.headers_mut(), self.web_origin.as_deref());
+        }
+        let ends = body.is_end();
+        let grpc_status = ends.then(|| headers::grpc_status(head.headers())).flatten();
+        let len = if self.head_only {
+            Some(0)
+        } else {
+            length(&head)
+        };
+        let sink = match self.responder.begin(head, ends) {
+            Ok(sink) => sink,
+            Err(reason) => return Err(self.cancel(reason)),
+        };
+        let sink = match web {
+            Some(web) => Sink::Web(Box::new(sink), web),
+            None => sink,
+        };
+        let mut down = Flow::new(body, sink, ends).expecting(len);
+        down.note_status(grpc_status);
+        if let Some(permit) = &self.permit {
+            down = down.counted(permit.held());
+        }
+        self.down = Some(down);
+        if let Some(up) = &mut self.up {
+            up.drop_replay();
+        }
+        Ok(status)
+    }
+
+    /// Waits until the tunnel takes a request, or the client leaves.
+    async fn ready(&mut self, worker: &mut SendRequest<Bytes>) -> Result<(), End> {
+        let ready = poll_fn(|cx| {
+            if let Poll::Ready(reason) = self.responder.poll_reset(cx) {
+                return Poll::Ready(Err(reason));
+            }
+            worker.poll_ready(cx).map(Ok)
+        });
+        match ready.await {
+            Err(reason) => Err(self.cancel(reason)),
+            Ok(ready) => ready.map_err(|_| End::Failed { again: true }),
+        }
+    }
+
+    /// Directs the request's body into this sink, from its first byte.
+    fn send_body(&mut self, sink: Sink, bodyless: bool) -> Result<(), End> {
+        let Some(body) = self.body.take() else {
+            let restarted = self
+                .up
+                .as_mut()
+                .is_some_and(|up| up.restart(sink, bodyless));
+            return restarted.then_some(()).ok_or(End::Failed { again: false });
+        };
+        let body = match self.web {
+            Some(GrpcWeb { text: true }) => Source::Text(Box::new(body), BytesMut::new()),
+            _ => body,
+        };
+        self.up = Some(Flow::new(body, sink, bodyless).counted(&self.held).keep());
+        Ok(())
+    }
+
+    /// Chooses the HTTP/1.1 framing of a body without a length: a length if it is short and ends soon, otherwise chunks.
+    async fn frame_body(&mut self, headers: &mut HeaderMap) -> Result<(), End> {
+        let mut length = None;
+        if let Some(up) = &mut self.up {
+            let buffered = poll_fn(|cx| up.poll_buffered(cx, MEASURED_MAX));
+            if let Ok(Err(Stop::Source(failure))) = timeout(MEASURED_WITHIN, buffered).await {
+                return Err(self.cancel(failure.reason));
+            }
+            length = up
+                .buffered_length()
+                .filter(|length| *length <= MEASURED_MAX);
+        }
+        match length {
+            Some(length) => headers.insert(CONTENT_LENGTH, length.into()),
+            // Explicit, because the codec otherwise assumes that a GET has no body.
+            None => headers.insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked")),
+        };
+        Ok(())
+    }
+
+    /// Carries both directions to their ends.
+    pub(super) async fn carry(&mut self, status: StatusCode) -> End {
+        let mut listens = true;
+        let mut last_word = None;
+        let both = poll_fn(|cx| {
+            let carried = self.poll_both(cx, &mut listens);
+            if carried.is_pending() && self.down.as_ref().is_some_and(Flow::is_sated) {
+                let wait = last_word.get_or_insert_with(|| Box::pin(sleep(LAST_WORD)));
+                return wait.as_mut().poll(cx).map(|()| Carried::Whole);
+            }
+            carried
+        });
+        match both.await {
+            Carried::Whole => End::Whole(status),
+            Carried::Client(reason) => self.cancel(reason),
+            Carried::Worker(failure) => self.failed_after_head(failure),
+        }
+    }
+
+    /// Waits for the answer's head; the request goes on, interim answers pass.
+    pub(super) fn poll_head(
+        &mut self,
+        cx: &mut Context<'_>,
+        answer: &mut PendingResponse,
+    ) -> Poll<Head> {
+        if let Poll::Ready(reason) = self.responder.poll_reset(cx) {
+            return Poll::Ready(Head::Client(reason));
+        }
+        if let Some(up) = &mut self.up
+            && let Poll::Ready(Err(Stop::Source(failure))) = up.poll(cx)
+        {
+            return Poll::Ready(Head::Client(failure.reason));
+        }
+        // A worker that stops listening may answer all the same, and why it did says the answer.
+        answer
+            .poll(cx, |interim| self.responder.inform(interim))
+            .map(|answer| match answer {
+                Ok(answer) => Head::Response(answer),
+                Err(failure) => Head::Worker(failure),
+            })
+    }
+
+    /// Carries both directions to their ends. `listens` is whether the worker still takes the
+    /// request: one that has answered may stop, and that is no failure (RFC 9113 8.1).
+    fn poll_both(&mut self, cx: &mut Context<'_>, listens: &mut bool) -> Poll<Carried> {
+        let Some(down) = &mut self.down else {
+            return Poll::Ready(Carried::Whole);
+        };
+        match down.poll(cx) {
+            Poll::Ready(Err(Stop::Source(failure))) => {
+                return Poll::Ready(Carried::Worker(failure));
+            }
+            Poll::Ready(Err(Stop::Sink(reason))) => return Poll::Ready(Carried::Client(reason)),
+            _ => {}
+        }
+        if let Some(up) = self.up.as_mut().filter(|_| *listens) {
+            match up.poll(cx) {
+                // Who has the whole answer may leave the rest of the request unsaid.
+                Poll::Ready(Err(Stop::Source(_))) if down.is_done() || down.is_sated() => {
+                    *listens = false;
+                }
+                Poll::Ready(Err(Stop::Source(failure))) => {
+                    return Poll::Ready(Carried::Client(failure.reason));
+                }
+                Poll::Ready(Err(Stop::Sink(_))) => *listens = false,
+                _ => {}
+            }
+        }
+        let up_is_done = !*listens || self.up.as_ref().is_none_or(Flow::is_done);
+        if down.is_done() && up_is_done {
+            return Poll::Ready(Carried::Whole);
+        }
+        Poll::Pending
+    }
+
+    /// The client has left: the worker hears of it.
+    pub(super) fn cancel(&mut self, reason: Option<Reason>) -> End {
+        self.vanished = reason.is_none();
+        if let Some(up) = &mut self.up {
+            up.reset(match reason {
+                // Neither is a client's to send, and both would say something else to the worker.
+                None | Some(Reason::NO_ERROR | Reason::REFUSED_STREAM) => Reason::CANCEL,
+                Some(reason) => reason,
+            });
+        }
+        End::Cancelled
+    }
+
+    /// Resets both directions, as far as they have begun.
+    pub(super) fn abort(&mut self) -> End {
+        if let Some(down) = &mut self.down {
+            down.reset(Reason::CANCEL);
+        }
+        self.cancel(Some(Reason::CANCEL))
+    }
+
+    pub(super) fn failed_before_head(&mut self, failure: Failure) -> End {
+        let refused = failure.reset && failure.reason == Some(Reason::REFUSED_STREAM);
+        self.was_refused |= refused;
+        self.maybe_delivered |= !(refused || failure.left_out || self.was_rejected());
+        match failure.reason {
+            Some(Reason::REFUSED_STREAM) if failure.reset => End::Failed { again: true },
+            Some(reason) if failure.reset => {
+                let reason = for_client(reason);
+                match self.responder.reset(reason) {
+                    true => End::WorkerReset(reason),
+                    false => End::Failed { again: false },
+                }
+            }
+            _ => End::Failed {
+                again: failure.left_out || self.was_rejected() || self.repeats,
+            },
+        }
+    }
+
+    fn failed_after_head(&mut self, failure: Failure) -> End {
+        let reset = failure.reason.filter(|_| failure.reset).map(for_client);
+        if let Some(down) = &mut self.down {
+            down.reset(reset.unwrap_or(Reason::INTERNAL_ERROR));
+        }
+        match reset {
+            Some(reason) => End::WorkerReset(reason),
+            None => End::Broken,
+        }
+    }
+}
+
+/// Sends a request over HTTP/2; the sink takes its body.
+fn over_h2(
+    worker: &mut SendRequest<Bytes>,
+    request: Request<()>,
+    bodyless: bool,
+) -> Result<(PendingResponse, Sink), End> {
+    match worker.send_request(request, bodyless) {
+        Ok((response, sink)) => Ok((PendingResponse::over_h2(response), Sink::request(sink))),
+        Err(error) if error.reason().is_none() && !error.is_io() => {
+            Err(End::Unsendable(Fault::Internal))
+        }
+        Err(_) => Err(End::Failed { again: true }),
+    }
+}
+
+/// How long the body of an answer is, where its head says so.
+fn length(head: &Response<()>) -> Option<usize> {
+    match head.status() {
+        StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED => Some(0),
+        _ => head
+            .headers()
+            .get(CONTENT_LENGTH)?
+            .to_str()
+            .ok()?
+            .parse()
+            .ok(),
+    }
+}
+
+/// A worker's reason as the client may read it: one that says "nothing happened" or "no error" is
+/// untrue once the worker has seen the request, and clients would repeat the call on it.
+fn for_client(reason: Reason) -> Reason {
+    match reason {
+        Reason::NO_ERROR | Reason::REFUSED_STREAM => Reason::INTERNAL_ERROR,
+        reason => reason,
+    }
+}

@@ -1,0 +1,119 @@
+//! The response that a worker is about to give: interim responses first, then the head.
+
+use super::body::Source;
+use super::failure::Failure;
+use crate::io::pipe::Reader;
+use crate::tunnel::Lease;
+use futures::StreamExt as _;
+use futures::channel::mpsc;
+use futures::future::BoxFuture;
+use h2::client::ResponseFuture;
+use http::{Request, Response};
+use hyper::ext::on_informational;
+use parking_lot::Mutex;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+/// How many interim answers of an HTTP/2 worker are passed on, and how many of an HTTP/1.1 worker may wait. More are
+/// dropped, as HTTP allows: they have no flow control, and a client that reads nothing would make them pile up.
+const INTERIM_MAX: usize = 8;
+
+/// A response that is awaited.
+pub(crate) enum PendingResponse {
+    H2(OverH2),
+    H1(OverH1),
+}
+
+pub(crate) struct OverH2 {
+    response: ResponseFuture,
+    /// No interim answer can come any more.
+    all_interim: bool,
+    /// How many came.
+    interim: usize,
+}
+
+pub(crate) struct OverH1 {
+    response: BoxFuture<'static, Result<Response<Source>, Failure>>,
+    interim: mpsc::Receiver<Response<()>>,
+}
+
+impl PendingResponse {
+    /// The answer to a request that was sent over HTTP/2.
+    pub(crate) fn over_h2(response: ResponseFuture) -> Self {
+        PendingResponse::H2(OverH2 {
+            response,
+            all_interim: false,
+            interim: 0,
+        })
+    }
+
+    /// Sends a request over HTTP/1.1, for its answer. The tunnel goes back when the answer's body is
+    /// dropped.
+    pub(crate) fn over_h1(mut lease: Lease, mut request: Request<Reader>) -> Self {
+        // Tokio's channel would allocate 4 KiB for each call. This one has a further place for its sender.
+        let (sender, interim) = mpsc::channel(INTERIM_MAX - 1);
+        let sender = Mutex::new(sender);
+        on_informational(&mut request, move |interim| {
+            let mut response = Response::new(());
+            *response.status_mut() = interim.status();
+            *response.headers_mut() = interim.headers().clone();
+            let _too_many = sender.lock().try_send(response);
+        });
+        let response = async move {
+            let Some(response) = lease.send(request) else {
+                return Err(Failure::untouched());
+            };
+            match response.await {
+                Ok(answer) => {
+                    lease.note_keep_alive(answer.headers());
+                    Ok(answer.map(|body| Source::message(body, Some(lease))))
+                }
+                // The request came back: nothing of it was written.
+                Err(error) if error.message().is_some() => Err(Failure::untouched()),
+                Err(_broken) if lease.is_undelivered() => Err(Failure::untouched()),
+                Err(_broken) => Err(Failure::default()),
+            }
+        };
+        PendingResponse::H1(OverH1 {
+            response: Box::pin(response),
+            interim,
+        })
+    }
+
+    /// Ready with the answer's head; interim answers are handed over on the way.
+    pub(crate) fn poll(
+        &mut self,
+        cx: &mut Context<'_>,
+        mut inform: impl FnMut(Response<()>),
+    ) -> Poll<Result<Response<Source>, Failure>> {
+        match self {
+            // The future skips interim answers, so it is asked only when none can come any more.
+            PendingResponse::H2(over) => {
+                while !over.all_interim {
+                    match ready!(over.response.poll_informational(cx)) {
+                        Some(Ok(interim)) => {
+                            over.interim += 1;
+                            if over.interim <= INTERIM_MAX {
+                                inform(interim);
+                            }
+                        }
+                        Some(Err(error)) => return Poll::Ready(Err(error.into())),
+                        None => over.all_interim = true,
+                    }
+                }
+                let answer = ready!(Pin::new(&mut over.response).poll(cx));
+                Poll::Ready(match answer {
+                    Ok(answer) => Ok(answer.map(Source::H2)),
+                    Err(error) => Err(error.into()),
+                })
+            }
+            PendingResponse::H1(over) => {
+                let answer = over.response.as_mut().poll(cx);
+                while let Poll::Ready(Some(interim)) = over.interim.poll_next_unpin(cx) {
+                    inform(interim);
+                }
+                answer
+            }
+        }
+    }
+}

@@ -1,0 +1,168 @@
+//! `POST /.pontoon/tokens`: a backend mints a session token with its key (C-TOK-1).
+
+use crate::auth::identity::Caller;
+use crate::auth::session_token::{
+    LIFETIME_DEFAULT, LIFETIME_MAX, SUBJECT_MAX, SessionToken, TokenSession,
+};
+use crate::call::exchange::Exchange;
+use crate::call::route::function;
+use crate::call::route::wanted;
+use crate::call::{Call, SUBJECT_RULE, is_unambiguous_subject, local};
+use crate::session::SessionService;
+use bytes::Bytes;
+use http::{Response, StatusCode};
+use pontoon_net::{clock, random};
+use pontoon_proto::fault::Fault;
+use pontoon_proto::head;
+use pontoon_proto::id::RequestId;
+use pontoon_raft::catalog::Catalog;
+use pontoon_raft::catalog::command::{Command, TokenSecret};
+use serde::Deserialize;
+use serde_json::json;
+use std::borrow::Cow;
+
+/// The maximum size of a request: the longest texts with every character escaped.
+const BODY_MAX: usize = 8 << 10;
+
+const USAGE: &str = r#"send a JSON object such as {"function": "NAME", "subject": "USER", "expires_in": 3600}, optionally with "session" or "name""#;
+
+/// Unknown fields are rejected, because a mistyped `session` would yield a token with more rights.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct MintRequest {
+    function: Option<String>,
+    subject: String,
+    expires_in: Option<u64>,
+    session: Option<String>,
+    name: Option<String>,
+}
+
+/// A valid request.
+struct Wanted {
+    function: Option<String>,
+    subject: String,
+    lifetime: u64,
+    session: Option<TokenSession>,
+}
+
+/// Validates a request; the error says what to do.
+fn parse(body: &[u8]) -> Result<Wanted, Cow<'static, str>> {
+    let request: MintRequest = serde_json::from_slice(body).map_err(|_| USAGE)?;
+    head::name(request.subject.as_bytes(), SUBJECT_MAX)
+        .ok_or("subject must have 1 to 256 bytes and no control characters")?;
+    if !is_unambiguous_subject(&request.subject) {
+        return Err(format!("subject {SUBJECT_RULE}").into());
+    }
+    let lifetime = Some(request.expires_in.unwrap_or(LIFETIME_DEFAULT))
+        .filter(|seconds| (1..=LIFETIME_MAX).contains(seconds));
+    let session = match (request.session, request.name) {
+        (None, None) => None,
+        (Some(_), Some(_)) => return Err("give session or name, not both".into()),
+        (Some(id), None) => {
+            let id = id
+                .parse::<RequestId>()
+                .ok()
+                .filter(|id| id.region().is_some());
+            Some(TokenSession::Id(
+                id.ok_or("session must be the nvcf-reqid of a session")?,
+            ))
+        }
+        (None, Some(name)) => {
+            wanted::session_name(name.as_bytes())
+                .ok_or("name must have 1 to 256 bytes and no control characters, and must not start or end with whitespace")?;
+            Some(TokenSession::Name(name))
+        }
+    };
+    Ok(Wanted {
+        function: request.function,
+        subject: request.subject,
+        lifetime: lifetime.ok_or("expires_in must be 1 to 86400 seconds")?,
+        session,
+    })
+}
+
+fn invalid(problem: &str) -> Response<Bytes> {
+    local::text(
+        StatusCode::BAD_REQUEST,
+        format!("invalid token request: {problem}"),
+    )
+}
+
+impl<J: SessionService> Call<'_, J> {
+    /// The response to the request; `None` if the client has left.
+    pub(crate) async fn mint(
+        &mut self,
+        exchange: &mut Exchange,
+        caller: &Caller,
+    ) -> Result<Option<Response<Bytes>>, Fault> {
+        let cx = self.cx;
+        let catalog = cx.catalog.state();
+        let Some(key) = caller
+            .key()
+            .filter(|key| catalog.may_mint(*key))
+            .and_then(|key| catalog.key(key))
+        else {
+            self.log.reason = Some("only a key with --may-mint mints session tokens");
+            return Err(Fault::NotAuthorized);
+        };
+        let Some(body) = self
+            .buffer_body(exchange, (caller.tenant, caller.owner), BODY_MAX)
+            .await?
+        else {
+            return Ok(None);
+        };
+        let wanted = match parse(&body) {
+            Ok(wanted) => wanted,
+            Err(problem) => return Ok(Some(invalid(&problem))),
+        };
+        let function = match (&wanted.function, caller.only_function()) {
+            (Some(name), _) => {
+                let find = |catalog: &Catalog| {
+                    let function = function::by_name(catalog, caller, name)?;
+                    match (
+                        caller.may_invoke(function),
+                        catalog.may_call(caller.tenant, function),
+                    ) {
+                        (false, _) => Err(Fault::NotAuthorized),
+                        (_, false) => Err(Fault::FunctionNotFound),
+                        _ => Ok(function),
+                    }
+                };
+                self.in_catalog(find).await?
+            }
+            (None, Some(function)) => function,
+            (None, None) => return Ok(Some(invalid(USAGE))),
+        };
+        self.log.function = Some(function);
+        let token = SessionToken {
+            key: Some(key.id),
+            function,
+            function_epoch: cx.catalog.state().function_epoch(function),
+            subject: wanted.subject,
+            expires_unix: (clock::unix_seconds() + wanted.lifetime)
+                .min(key.expires_unix.unwrap_or(u64::MAX)),
+            session: wanted.session,
+        };
+        let text = token.sign(self.token_secret().await?, &key.hash);
+        let url = cx.link_base.as_ref().map(|base| base.url(function, &text));
+        Ok(Some(local::json(
+            StatusCode::OK,
+            &json!({"token": text, "expires_at": token.expires_unix, "url": url}),
+        )))
+    }
+
+    /// The signing secret, which the cluster's first token creates.
+    async fn token_secret(&self) -> Result<(u64, TokenSecret), Fault> {
+        if let Some(secret) = self.cx.catalog.state().token_secret() {
+            return Ok(secret);
+        }
+        let create = Command::SetTokenSecret {
+            secret: TokenSecret(random::bytes()),
+            rotated_by: None,
+        };
+        let catalog = self.cx.catalog.write(create).await;
+        catalog
+            .and_then(|catalog| catalog.token_secret())
+            .ok_or(Fault::DirectoryUnavailable)
+    }
+}

@@ -1,0 +1,345 @@
+//! Rewrites headers: of responses for the client (C-RSP), and what both directions have in common. [`super::request_head`]
+//! has requests.
+//!
+//! Pure: headers in, headers out.
+
+use http::HeaderMap;
+use http::header::{
+    CONNECTION, CONTENT_LENGTH, DATE, HeaderName, HeaderValue, SEC_WEBSOCKET_PROTOCOL, SET_COOKIE,
+    TRANSFER_ENCODING,
+};
+use pontoon_net::clock;
+use pontoon_proto::cookies::{self, COOKIE_NAME};
+use pontoon_proto::head::REQUEST_ID;
+use pontoon_proto::id::RequestId;
+use pontoon_proto::protocols::Protocols;
+use std::borrow::Cow;
+use std::fmt::Write as _;
+use std::time::Duration;
+use uuid::Uuid;
+
+/// The header that names a session.
+pub(crate) const SESSION: HeaderName = HeaderName::from_static(REQUEST_ID);
+
+/// The attributes of our cookie (C-RSP-2).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CookiePolicy {
+    /// Pages can't read it. A page can't read the headers of a WebSocket's answer either, so it
+    /// never learns its session's id.
+    pub http_only: bool,
+    /// It is sent with requests that pages of other sites make; browsers want TLS for that.
+    pub cross_site: bool,
+}
+
+impl CookiePolicy {
+    /// The attributes towards a client that speaks TLS to us, or not.
+    pub fn attributes(self, tls: bool) -> &'static str {
+        match (self.cross_site, tls, self.http_only) {
+            (true, _, false) => "Path=/; SameSite=None; Secure; Partitioned",
+            (true, _, true) => "Path=/; SameSite=None; Secure; Partitioned; HttpOnly",
+            (false, true, false) => "Path=/; SameSite=Lax; Secure",
+            (false, true, true) => "Path=/; SameSite=Lax; Secure; HttpOnly",
+            (false, false, false) => "Path=/; SameSite=Lax",
+            (false, false, true) => "Path=/; SameSite=Lax; HttpOnly",
+        }
+    }
+}
+
+/// The answer's headers as the client sees them: the worker's, minus what belongs to its connection,
+/// with the session's id in place of whatever it said; and behind its cookies ours with these
+/// attributes, when this is the session's first answer on this client connection.
+pub(crate) fn for_client(headers: &mut HeaderMap, session: RequestId, cookie: Option<&str>) {
+    fix_length(headers);
+    drop_hop_by_hop(headers);
+    cookies::drop_set_token(headers);
+    name_session(headers, session);
+    if let Some(attributes) = cookie
+        && let Ok(value) = HeaderValue::from_str(&format!("{COOKIE_NAME}={session}; {attributes}"))
+    {
+        headers.append(SET_COOKIE, value);
+    }
+}
+
+/// Names the session, in place of whatever was said of one.
+pub(crate) fn name_session(headers: &mut HeaderMap, session: RequestId) {
+    let mut buffer = Uuid::encode_buffer();
+    let text = session.0.hyphenated().encode_lower(&mut buffer);
+    put(headers, &SESSION, HeaderValue::from_str(text).ok());
+}
+
+/// The length of an answer's body is what its framing says: a length beside `chunked` doesn't count, and one that is said
+/// twice is said once (RFC 9112 6.3).
+fn fix_length(headers: &mut HeaderMap) {
+    if headers.contains_key(TRANSFER_ENCODING) {
+        headers.remove(CONTENT_LENGTH);
+    }
+    let mut lengths = headers.get_all(CONTENT_LENGTH).iter();
+    let Some(length) = lengths.next() else {
+        return;
+    };
+    if lengths.next().is_none() && length.as_bytes().iter().all(u8::is_ascii_digit) {
+        return;
+    }
+
+    let once = length.as_bytes().split(|&byte| byte == b',').next();
+    let once = once.map(<[u8]>::trim_ascii).map(HeaderValue::from_bytes);
+    if let Some(Ok(once)) = once {
+        headers.insert(CONTENT_LENGTH, once);
+    }
+}
+
+/// Dates an answer whose sender has not (RFC 9110 6.6.1).
+pub(crate) fn date(headers: &mut HeaderMap) {
+    if headers.contains_key(DATE) {
+        return;
+    }
+    let now = std::time::UNIX_EPOCH + Duration::from_secs(clock::unix_seconds());
+    if let Ok(now) = HeaderValue::from_str(&httpdate::fmt_http_date(now)) {
+        headers.insert(DATE, now);
+    }
+}
+
+/// Clears the client's cookie, in the form without a path that older cookies have, byte for byte,
+/// and in the form that we set.
+pub(crate) fn clear_cookie(headers: &mut HeaderMap, attributes: &str) {
+    const BARE: &str = "nvcf-request-id=; Max-Age=0";
+    headers.append(SET_COOKIE, HeaderValue::from_static(BARE));
+    if let Ok(value) = HeaderValue::from_str(&format!("{BARE}; {attributes}")) {
+        headers.append(SET_COOKIE, value);
+    }
+}
+
+/// The items of a header that is a list, over all of its lines, in order (RFC 9110 5.6.1).
+pub(crate) fn items<'a>(
+    headers: &'a HeaderMap,
+    name: &HeaderName,
+) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+    let all = headers.get_all(name).into_iter();
+    all.flat_map(|value| value.as_bytes().split(|&b| b == b','))
+        .map(<[u8]>::trim_ascii)
+}
+
+/// Splits a header's value at each `separator` outside of a quoted string, and trims the parts.
+pub(crate) fn split_unquoted(value: &[u8], separator: u8) -> impl Iterator<Item = &[u8]> {
+    let (mut is_quoted, mut is_escaped) = (false, false);
+    let parts = value.split(move |&byte| {
+        is_quoted ^= byte == b'"' && !is_escaped;
+        is_escaped = is_quoted && byte == b'\\' && !is_escaped;
+        byte == separator && !is_quoted
+    });
+    parts.map(<[u8]>::trim_ascii)
+}
+
+/// Tells which of these headers concern one connection only (RFC 9110 7.6.1), also those that `connection` names.
+pub(crate) fn hop_by_hop(headers: &HeaderMap) -> impl Fn(&HeaderName) -> bool + use<> {
+    let named: Vec<HeaderName> = items(headers, &CONNECTION)
+        .filter_map(|name| HeaderName::from_bytes(name).ok())
+        .collect();
+    move |name| {
+        matches!(
+            name.as_str(),
+            "connection"
+                | "http2-settings"
+                | "keep-alive"
+                | "proxy-authenticate"
+                | "proxy-authorization"
+                | "proxy-connection"
+                | "te"
+                | "transfer-encoding"
+                | "upgrade"
+        ) || named.contains(name)
+    }
+}
+
+/// Drops what concerns one connection only.
+pub(crate) fn drop_hop_by_hop(headers: &mut HeaderMap) {
+    let is_hop_by_hop = hop_by_hop(headers);
+    let all = headers.keys().filter(|name| is_hop_by_hop(name));
+    for name in all.cloned().collect::<Vec<_>>() {
+        headers.remove(name);
+    }
+}
+
+/// Puts into an accepted handshake what the client is told was selected of its list (C-WSP-2).
+pub(crate) fn select_protocol(offered: &HeaderMap, answer: &mut HeaderMap) {
+    let chosen = answer.remove(SEC_WEBSOCKET_PROTOCOL);
+    let chosen = chosen.as_ref().and_then(|chosen| chosen.to_str().ok());
+    if let Some(selected) = Protocols::read(offered).selected(chosen)
+        && let Ok(selected) = HeaderValue::from_str(selected)
+    {
+        answer.insert(SEC_WEBSOCKET_PROTOCOL, selected);
+    }
+}
+
+/// Whether `name` differs from `original` only in punctuation. Servers with CGI's variables map `-`, `_` and often any other
+/// punctuation to `_`, and so can't tell the two apart.
+pub(crate) fn is_respelling(name: &str, original: &str) -> bool {
+    name != original && with_hyphens(name) == with_hyphens(original)
+}
+
+/// A header name with all its punctuation replaced by `-`.
+pub(crate) fn with_hyphens(name: &str) -> Cow<'_, str> {
+    let is_other = |c: char| !c.is_ascii_alphanumeric() && c != '-';
+    if name.contains(is_other) {
+        name.replace(is_other, "-").into()
+    } else {
+        name.into()
+    }
+}
+
+/// Sets a header, or removes it.
+pub(crate) fn put(headers: &mut HeaderMap, name: &HeaderName, value: Option<HeaderValue>) {
+    match value {
+        Some(value) => headers.insert(name, value),
+        None => headers.remove(name),
+    };
+}
+
+/// What stands for a text in a header.
+pub(crate) fn value(text: &str) -> Option<HeaderValue> {
+    let value = match text.is_ascii() {
+        true => HeaderValue::from_str(text).or_else(|_| {
+            let plain: String = text.chars().filter(|c| !c.is_control()).collect();
+            HeaderValue::from_str(&plain)
+        }),
+        false => HeaderValue::from_str(&percent_encoded(text)),
+    };
+    value.ok()
+}
+
+/// The rule of [`is_unambiguous_subject`], for errors.
+pub const SUBJECT_RULE: &str = "must not start or end with whitespace, contain control characters, or be the percent-encoding of a non-ASCII text";
+
+/// Whether no other subject reaches a worker as the same `nvcf-sub` (C-FWD-13).
+pub fn is_unambiguous_subject(subject: &str) -> bool {
+    let is_encoding = || {
+        let decoded = percent_encoding::percent_decode_str(subject).decode_utf8();
+        decoded.is_ok_and(|other| !other.is_ascii() && percent_encoded(&other) == subject)
+    };
+    subject.trim() == subject
+        && !subject.contains(char::is_control)
+        && !(subject.contains('%') && is_encoding())
+}
+
+/// A text with the bytes outside of `0x20..=0x7e` and `%` itself percent-encoded.
+pub(crate) fn percent_encoded(text: &str) -> String {
+    let mut encoded = String::with_capacity(text.len());
+    for byte in text.bytes() {
+        if (0x20..=0x7e).contains(&byte) && byte != b'%' {
+            encoded.push(char::from(byte));
+        } else {
+            let _infallible = write!(encoded, "%{byte:02X}");
+        }
+    }
+    encoded
+}
+
+/// The `grpc-status` of a response's headers or trailers.
+pub(crate) fn grpc_status(headers: &HeaderMap) -> Option<u8> {
+    static NAME: HeaderName = HeaderName::from_static("grpc-status");
+    headers.get(&NAME)?.to_str().ok()?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ID: &str = "67e55044-10b1-826f-9247-bb680e5fe0c8";
+
+    #[test]
+    fn c_fwd_5_the_length_of_an_answer_is_what_its_framing_says() {
+        for (lines, length) in [
+            (
+                &[("content-length", "5"), ("transfer-encoding", "chunked")][..],
+                None,
+            ),
+            (
+                &[("content-length", "7"), ("content-length", "7")],
+                Some("7"),
+            ),
+            (&[("content-length", "7, 7")], Some("7")),
+            (&[("content-length", "7")], Some("7")),
+            (&[], None),
+        ] {
+            let mut headers = HeaderMap::new();
+            for (name, value) in lines {
+                headers.append(*name, HeaderValue::from_static(value));
+            }
+            for_client(&mut headers, ID.parse().unwrap(), None);
+            let found: Vec<_> = headers.get_all("content-length").iter().collect();
+            assert_eq!(found, length.as_slice(), "{lines:?}");
+        }
+    }
+
+    #[test]
+    fn c_fwd_13_ambiguous_subjects_are_those_that_would_reach_a_worker_as_another() {
+        for subject in [
+            "",
+            "ada",
+            "a b",
+            "jürgen",
+            "100%",
+            "a%20b",
+            "j%c3%bcrgen",
+            "%C3",
+            "ü%C3%BC",
+            "%C3%BC%",
+        ] {
+            assert!(is_unambiguous_subject(subject), "{subject:?}");
+        }
+        for subject in [
+            " ada",
+            "ada ",
+            "jürgen\u{a0}",
+            "a\tb",
+            "a\u{85}",
+            "j%C3%BCrgen",
+            "%C3%BC%25",
+        ] {
+            assert!(!is_unambiguous_subject(subject), "{subject:?}");
+        }
+    }
+
+    #[test]
+    fn c_rsp_1_and_2_the_id_replaces_the_workers_and_the_cookie_comes_last() {
+        let id = ID.parse().unwrap();
+        let mut headers = HeaderMap::new();
+        headers.append("nvcf-reqid", HeaderValue::from_static("theirs"));
+        headers.append("nvcf-reqid", HeaderValue::from_static("theirs too"));
+        headers.append("set-cookie", HeaderValue::from_static("theirs=1"));
+        for_client(&mut headers, id, Some("Path=/; SameSite=Lax"));
+        let ids: Vec<_> = headers.get_all("nvcf-reqid").iter().collect();
+        assert_eq!(ids, [ID]);
+        let cookies: Vec<_> = headers.get_all("set-cookie").iter().collect();
+        assert_eq!(
+            cookies,
+            [
+                "theirs=1",
+                &format!("nvcf-request-id={ID}; Path=/; SameSite=Lax")
+            ]
+        );
+        let mut headers = HeaderMap::new();
+        for_client(&mut headers, id, None);
+        assert!(!headers.contains_key("set-cookie"));
+    }
+
+    #[test]
+    fn c_rsp_2_cookies_are_secure_over_tls_and_cross_site_where_that_is_wanted() {
+        let plain = CookiePolicy::default();
+        assert_eq!(plain.attributes(false), "Path=/; SameSite=Lax");
+        assert_eq!(plain.attributes(true), "Path=/; SameSite=Lax; Secure");
+        let hidden = CookiePolicy {
+            http_only: true,
+            ..plain
+        };
+        assert_eq!(hidden.attributes(false), "Path=/; SameSite=Lax; HttpOnly");
+        let abroad = CookiePolicy {
+            cross_site: true,
+            ..plain
+        };
+        for tls in [false, true] {
+            let attributes = "Path=/; SameSite=None; Secure; Partitioned";
+            assert_eq!(abroad.attributes(tls), attributes);
+        }
+    }
+}

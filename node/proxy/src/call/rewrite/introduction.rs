@@ -1,0 +1,96 @@
+//! What a worker is told of who calls, and what (C-FWD-3).
+
+use super::headers::value;
+use crate::auth::identity::Caller;
+use crate::call::route::admit::Terms;
+use http::{HeaderName, HeaderValue};
+use pontoon_proto::id::{FunctionId, TenantId, VersionId};
+
+/// The headers. What a client says under these names doesn't pass.
+pub(crate) const NAMES: [&str; 6] = [
+    "nvcf-ncaid",
+    "nvcf-sub",
+    "nvcf-function-id",
+    "nvcf-function-version-id",
+    "nvcf-function-name",
+    "nvcf-region",
+];
+
+/// Who calls, and what.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Introduced<'a> {
+    /// `nvcf-ncaid`.
+    pub tenant: TenantId,
+    /// `nvcf-sub`.
+    pub subject: &'a str,
+    /// `nvcf-function-id`.
+    pub function: FunctionId,
+    /// `nvcf-function-version-id`.
+    pub version: VersionId,
+    /// `nvcf-function-name`.
+    pub function_name: &'a str,
+    /// `nvcf-region`: the entry node's.
+    pub region: &'a str,
+}
+
+impl<'a> Introduced<'a> {
+    /// What a call says that runs on this version, at a node of this region.
+    pub(crate) fn of(
+        caller: &'a Caller,
+        terms: &'a Terms,
+        version: VersionId,
+        region: &'a str,
+    ) -> Self {
+        Self {
+            tenant: caller.tenant,
+            subject: caller.subject(),
+            function: terms.function.id,
+            version,
+            function_name: &terms.function.name,
+            region,
+        }
+    }
+}
+
+/// The same as headers. A connection keeps it: most of its calls say the same.
+#[derive(Debug)]
+pub(crate) struct Introduction {
+    ids: (TenantId, FunctionId, VersionId),
+    subject: String,
+    function_name: String,
+    headers: [Option<(HeaderName, HeaderValue)>; NAMES.len()],
+}
+
+impl Introduction {
+    /// Writes the headers.
+    pub(crate) fn new(of: &Introduced<'_>) -> Self {
+        let (tenant, function) = (of.tenant.to_string(), of.function.to_string());
+        let said = [
+            &tenant[..],
+            of.subject,
+            &function,
+            &of.version.to_string(),
+            of.function_name,
+            of.region,
+        ];
+        let header = |at: usize| Some((HeaderName::from_static(NAMES[at]), value(said[at])?));
+        Self {
+            ids: (of.tenant, of.function, of.version),
+            subject: of.subject.to_owned(),
+            function_name: of.function_name.to_owned(),
+            headers: std::array::from_fn(header),
+        }
+    }
+
+    /// The headers, but for those of an operator's text that can't be in one.
+    pub(crate) fn headers(&self) -> impl Iterator<Item = (HeaderName, HeaderValue)> {
+        self.headers.iter().flatten().cloned()
+    }
+
+    /// Whether it says this. The region is always this node's.
+    pub(crate) fn says(&self, this: &Introduced<'_>) -> bool {
+        self.ids == (this.tenant, this.function, this.version)
+            && self.subject == this.subject
+            && self.function_name == this.function_name
+    }
+}

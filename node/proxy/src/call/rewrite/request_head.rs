@@ -1,0 +1,654 @@
+//! Rewrites the head of a request for its worker (C-FWD).
+//!
+//! Pure: a head in, a head out.
+
+use super::forwarded;
+use super::headers::{hop_by_hop, items, name_session, put, value, with_hyphens};
+use super::introduction::{self, Introduction};
+use crate::call::Origin;
+use http::header::{
+    AUTHORIZATION, CONNECTION, COOKIE, HOST, HeaderName, HeaderValue, SEC_WEBSOCKET_PROTOCOL, TE,
+};
+use http::uri::{Authority, Scheme};
+use http::{HeaderMap, Request, Uri, Version, request};
+use pontoon_proto::cookies;
+use pontoon_proto::head::{
+    API_KEY, CREDENTIAL, Head, REQUEST_ID, SESSION_NAME, TIMEOUT, X_API_KEY, grpc_timeout,
+};
+use pontoon_proto::id::RequestId;
+use pontoon_proto::protocols::Protocols;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The number of headers that every request gets: the introduction and the session.
+const OURS: usize = introduction::NAMES.len() + 1;
+
+/// The number of headers that [`forward`] adds.
+const FORWARDED: usize = 4;
+
+/// What the worker is told about a call (C-FWD-3).
+#[derive(Clone, Debug)]
+pub(crate) struct CallInfo {
+    /// The session.
+    pub session: RequestId,
+    /// Who calls, and what.
+    pub introduction: Arc<Introduction>,
+    /// Whether credentials reach the worker.
+    pub forward_credentials: bool,
+    /// The client, where the worker is told its address (C-FWD-9).
+    pub client: Option<Origin>,
+    /// Whether the client uses TLS.
+    pub tls: bool,
+    /// How long the call has waited for its worker.
+    pub waited: Duration,
+    /// The source of the call's credential.
+    pub credential: CredentialSource,
+}
+
+/// The source of a call's credential.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum CredentialSource {
+    /// `x-pontoon-authorization`, `authorization` or the WebSocket protocol list.
+    Usual,
+    /// `x-api-key` or `api-key`.
+    ApiKey,
+    /// The cookie of a link.
+    Cookie,
+}
+
+/// A head that can't be passed on: it has neither an authority nor a `host`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct NoAuthority;
+
+/// Whom the request is for.
+///
+/// # Errors
+///
+/// See [`NoAuthority`].
+pub(crate) fn authority(request: &request::Parts) -> Result<Authority, NoAuthority> {
+    let host = || {
+        let host = request.headers.get(HOST)?;
+        Authority::try_from(host.as_bytes()).ok()
+    };
+    let authority = request.uri.authority().cloned().or_else(host).map(first);
+    // HTTP/1.0 knows no `host`.
+    let nobody = || Authority::from_static("localhost");
+    let may_lack_it = request.version == Version::HTTP_10;
+    authority
+        .or_else(|| may_lack_it.then(nobody))
+        .ok_or(NoAuthority)
+}
+
+/// The first of several: gRPC's core library names all nodes that it was given.
+fn first(authority: Authority) -> Authority {
+    match authority.as_str().split_once(',') {
+        Some((first, _)) => Authority::try_from(first).unwrap_or(authority),
+        None => authority,
+    }
+}
+
+/// The request as it goes through the tunnel. Method, path and authority stay; the scheme is `http`.
+///
+/// # Errors
+///
+/// [`NoAuthority`], which HTTP/2 can't express and HTTP/1.1 forbids.
+pub(crate) fn for_worker(
+    request: &request::Parts,
+    call_info: &CallInfo,
+) -> Result<Request<()>, NoAuthority> {
+    let authority = authority(request)?;
+    let mut uri = request.uri.clone().into_parts();
+    uri.scheme = Some(Scheme::HTTP);
+    uri.authority = Some(authority);
+    if uri.path_and_query.is_none() {
+        uri.path_and_query = Some(http::uri::PathAndQuery::from_static("/"));
+    }
+
+    let mut headers = headers(&request.headers, call_info);
+    if call_info.waited >= WAITED {
+        shorten_timeout(&mut headers, call_info.waited);
+    }
+    if let Some(client) = call_info.client {
+        forward(&mut headers, client, uri.authority.as_ref());
+    } else if call_info.tls {
+        headers.insert(forwarded::PROTO, HeaderValue::from_static("https"));
+    }
+
+    let mut out = Request::new(());
+    *out.method_mut() = request.method.clone();
+    *out.version_mut() = Version::HTTP_2;
+    *out.uri_mut() = Uri::from_parts(uri).map_err(|_| NoAuthority)?;
+    *out.headers_mut() = headers;
+    Ok(out)
+}
+
+/// The worker's headers: ours, and the client's without those that stay behind.
+fn headers(said: &HeaderMap, call_info: &CallInfo) -> HeaderMap {
+    let is_hop_by_hop = hop_by_hop(said);
+    let credential =
+        credential(said, call_info.credential).filter(|_| !call_info.forward_credentials);
+    // Some clients send their key in several headers.
+    let has_credential = |value: &HeaderValue| {
+        let mut words = value.as_bytes().split(|byte| b" \t,".contains(byte));
+        credential.is_some_and(|credential| words.any(|word| word == credential))
+    };
+    let is_authorization =
+        is_authorization(said, call_info.credential) && !call_info.forward_credentials;
+    let stays_behind = |name: &HeaderName, value: &HeaderValue| match name.as_str() {
+        // Whoever expects `100 Continue` has it from us. HTTP/1.1 has the host beside the authority, HTTP/2 in its place.
+        "expect" | "host" => true,
+        "authorization" if is_authorization => true,
+        "authorization" | X_API_KEY | API_KEY if has_credential(value) => true,
+        text => is_ours(text) || is_hop_by_hop(name),
+    };
+    let added = OURS + call_info.client.map_or(0, |_| FORWARDED);
+    let mut headers = HeaderMap::with_capacity(said.len() + added);
+    headers.extend(call_info.introduction.headers());
+    name_session(&mut headers, call_info.session);
+    for (name, value) in said
+        .iter()
+        .filter(|(name, value)| !stays_behind(name, value))
+    {
+        headers.append(name, value.clone());
+    }
+    // The only part of `te` that isn't for one connection: gRPC asks for it end to end.
+    if items(said, &TE).any(|item| item.eq_ignore_ascii_case(b"trailers")) {
+        headers.insert(TE, HeaderValue::from_static("trailers"));
+    }
+    match call_info.forward_credentials {
+        true => cookies::drop_token(&mut headers),
+        false => cookies::drop_ours(&mut headers),
+    }
+    offer_protocols(&mut headers, call_info.forward_credentials);
+    headers
+}
+
+/// Whether the call's credential is in `authorization`. Otherwise that header is the worker's.
+pub(crate) fn is_authorization(headers: &HeaderMap, source: CredentialSource) -> bool {
+    static OWN_HEADER: HeaderName = HeaderName::from_static(CREDENTIAL);
+    let has = |name| {
+        headers
+            .get(name)
+            .is_some_and(|value: &HeaderValue| !value.is_empty())
+    };
+    source == CredentialSource::Usual && has(&AUTHORIZATION) && !has(&OWN_HEADER)
+}
+
+/// The call's credential, if a header that would reach the worker may repeat it.
+fn credential(headers: &HeaderMap, source: CredentialSource) -> Option<&[u8]> {
+    let has_api_key = headers
+        .keys()
+        .any(|name| matches!(name.as_str(), X_API_KEY | API_KEY));
+    if !has_api_key && is_authorization(headers, source) {
+        return None;
+    }
+    let head = Head::read(headers);
+    let credential = match source {
+        CredentialSource::Usual => head.credential.ok(),
+        CredentialSource::ApiKey => head.api_key,
+        CredentialSource::Cookie => cookies::token(headers),
+    };
+    credential.map(str::as_bytes)
+}
+
+/// Whether only Pontoon may set a header, in any spelling: the caller (C-FWD-3), its address (C-FWD-9) or the session.
+pub(crate) fn is_ours(name: &str) -> bool {
+    let canonical = with_hyphens(name);
+    matches!(
+        &*canonical,
+        REQUEST_ID | SESSION_NAME | CREDENTIAL | "forwarded"
+    ) || canonical.starts_with("x-forwarded-")
+        || canonical.starts_with("nvcf-")
+            && (canonical != name || introduction::NAMES.contains(&name))
+}
+
+/// A wait that a worker need not hear of: less than a network takes.
+const WAITED: Duration = Duration::from_millis(10);
+
+/// Tells the worker how much is left of the time that the client gives its call.
+fn shorten_timeout(headers: &mut HeaderMap, waited: Duration) {
+    let said = headers.get(TIMEOUT).map(HeaderValue::as_bytes);
+    let Some(timeout) = said.and_then(grpc_timeout) else {
+        return;
+    };
+    let left = timeout.saturating_sub(waited).as_millis().max(1);
+    // The grammar has eight digits.
+    let (amount, unit) = match left {
+        0..100_000_000 => (left, 'm'),
+        _ => (left / 1000, 'S'),
+    };
+    set(headers, TIMEOUT, &format!("{amount}{unit}"));
+}
+
+/// Makes a worker's request one for HTTP/1.1: the path alone, the authority as `host`, cookies in one
+/// line (RFC 9113 8.2.3).
+pub(crate) fn over_http1(request: &mut Request<()>) {
+    *request.version_mut() = Version::HTTP_11;
+    let path = request.uri().path_and_query().cloned();
+    let host = request
+        .uri()
+        .authority()
+        .and_then(|authority| HeaderValue::from_str(authority.as_str()).ok());
+    if let Some(path) = path {
+        *request.uri_mut() = Uri::from(path);
+    }
+    let headers = request.headers_mut();
+    if let Some(host) = host {
+        headers.insert(HOST, host);
+    }
+    if headers.contains_key(TE) {
+        headers.insert(CONNECTION, HeaderValue::from_static("te"));
+    }
+    if headers.get_all(COOKIE).iter().nth(1).is_some() {
+        let all: Vec<&[u8]> = headers
+            .get_all(COOKIE)
+            .iter()
+            .map(HeaderValue::as_bytes)
+            .collect();
+        if let Ok(one) = HeaderValue::from_bytes(&all.join(&b"; "[..])) {
+            headers.insert(COOKIE, one);
+        }
+    }
+}
+
+/// Tells the worker where the client is, in both spellings that servers read (RFC 7239).
+fn forward(headers: &mut HeaderMap, client: Origin, authority: Option<&Authority>) {
+    let ip = client.peer.ip().to_canonical();
+    let proto = if client.tls { "https" } else { "http" };
+    let node = match ip {
+        IpAddr::V4(ip) => ip.to_string(),
+        IpAddr::V6(ip) => format!("\"[{ip}]\""),
+    };
+    let host = authority.map_or("", Authority::as_str);
+    set(
+        headers,
+        "forwarded",
+        &format!("for={node};proto={proto};host=\"{host}\""),
+    );
+    set(headers, "x-forwarded-for", &ip.to_string());
+    set(headers, "x-forwarded-proto", proto);
+    set(headers, "x-forwarded-host", host);
+}
+
+/// Offers the worker what it may see of the WebSocket protocol list (C-WSP-2).
+fn offer_protocols(headers: &mut HeaderMap, keep_ours: bool) {
+    if !headers.contains_key(SEC_WEBSOCKET_PROTOCOL) {
+        return;
+    }
+    let kept = Protocols::read(headers).forwarded(keep_ours);
+    headers.remove(SEC_WEBSOCKET_PROTOCOL);
+    if !kept.is_empty()
+        && let Ok(kept) = HeaderValue::from_str(&kept)
+    {
+        headers.insert(SEC_WEBSOCKET_PROTOCOL, kept);
+    }
+}
+
+/// Sets a header to a value that may come from an operator's keyboard: what can't be in a header is
+/// left out of it. Whatever the client said under that name is gone in any case. Letters outside of ASCII are
+/// percent-encoded, as in `grpc-message`: many servers read headers as ASCII.
+fn set(headers: &mut HeaderMap, name: &'static str, text: &str) {
+    put(headers, &HeaderName::from_static(name), value(text));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::introduction::Introduced;
+    use super::*;
+
+    const ID: &str = "67e55044-10b1-826f-9247-bb680e5fe0c8";
+
+    fn introduced() -> Introduced<'static> {
+        Introduced {
+            tenant: "11111111-1111-4111-8111-111111111111".parse().unwrap(),
+            subject: "alice",
+            function: "22222222-2222-4222-8222-222222222222".parse().unwrap(),
+            version: "33333333-3333-4333-8333-333333333333".parse().unwrap(),
+            function_name: "echo",
+            region: "us-east",
+        }
+    }
+
+    fn call_info() -> CallInfo {
+        CallInfo {
+            session: ID.parse().unwrap(),
+            introduction: Arc::new(Introduction::new(&introduced())),
+            forward_credentials: false,
+            client: None,
+            tls: false,
+            waited: Duration::ZERO,
+            credential: CredentialSource::Usual,
+        }
+    }
+
+    fn introduced_as(of: &Introduced<'_>) -> CallInfo {
+        CallInfo {
+            introduction: Arc::new(Introduction::new(of)),
+            ..call_info()
+        }
+    }
+
+    #[test]
+    fn c_err_7_the_worker_is_told_what_is_left_of_a_calls_time() {
+        for (said, waited, left) in [
+            ("5S", 0, "5S"),
+            ("5S", 1_500, "3500m"),
+            ("100m", 300, "1m"),
+            ("99999H", 1_000, "359996399S"),
+            ("soon", 1_000, "soon"),
+        ] {
+            let call = CallInfo {
+                waited: Duration::from_millis(waited),
+                ..call_info()
+            };
+            let out = for_worker(&request(&[("grpc-timeout", said)]), &call).unwrap();
+            assert_eq!(out.headers()["grpc-timeout"], left);
+        }
+    }
+
+    #[test]
+    fn c_fwd_3_a_name_outside_of_ascii_reaches_a_worker_that_reads_ascii() {
+        let call = introduced_as(&Introduced {
+            function_name: "größe 100%",
+            ..introduced()
+        });
+        let out = for_worker(&request(&[]), &call).unwrap();
+        assert_eq!(
+            out.headers()["nvcf-function-name"],
+            "gr%C3%B6%C3%9Fe 100%25"
+        );
+    }
+
+    fn request(headers: &[(&str, &str)]) -> request::Parts {
+        let mut builder = Request::builder()
+            .method("POST")
+            .uri("http://example.com:10081/pkg.Service/Method?q=1");
+        for (name, value) in headers {
+            builder = builder.header(*name, *value);
+        }
+        builder.body(()).unwrap().into_parts().0
+    }
+
+    fn dressed(headers: &[(&str, &str)]) -> Request<()> {
+        for_worker(&request(headers), &call_info()).unwrap()
+    }
+
+    #[test]
+    fn c_fwd_1_hop_by_hop_headers_stay_behind_and_te_trailers_passes() {
+        let out = dressed(&[
+            ("te", "trailers, deflate"),
+            ("connection", "x-mine, keep-alive, te"),
+            ("x-mine", "1"),
+            ("keep-alive", "300"),
+            ("proxy-connection", "keep-alive"),
+            ("proxy-authorization", "secret"),
+            ("transfer-encoding", "chunked"),
+            ("upgrade", "h2c"),
+            ("x-other", "stays"),
+            ("nvcf-reqid", "a made-up one"),
+        ]);
+        for gone in [
+            "connection",
+            "x-mine",
+            "keep-alive",
+            "proxy-connection",
+            "proxy-authorization",
+            "transfer-encoding",
+            "upgrade",
+        ] {
+            assert!(!out.headers().contains_key(gone), "{gone}");
+        }
+        assert_eq!(out.headers()["te"], "trailers");
+        assert_eq!(out.headers()["x-other"], "stays");
+        assert_eq!(out.headers()["nvcf-reqid"], ID);
+        assert!(!dressed(&[("te", "gzip")]).headers().contains_key("te"));
+    }
+
+    #[test]
+    fn c_fwd_2_the_credential_and_our_cookie_stay_behind() {
+        let cookie = format!("a=1; nvcf-request-id={ID}; b=\"2;\"");
+        let out = dressed(&[
+            ("authorization", "Bearer secret"),
+            ("cookie", &cookie),
+            ("cookie", "nvcf-request-id=x"),
+            ("cookie", "c=3"),
+            (
+                "sec-websocket-protocol",
+                "authorization.secret, function-id.x, graphql",
+            ),
+        ]);
+        assert!(!out.headers().contains_key("authorization"));
+        let cookies: Vec<_> = out.headers().get_all("cookie").iter().collect();
+        assert_eq!(cookies, ["a=1; b=\"2; \"", "c=3"]);
+        assert_eq!(out.headers()["sec-websocket-protocol"], "graphql");
+        assert!(!format!("{out:?}").contains("secret"));
+    }
+
+    #[test]
+    fn c_fwd_2_the_workers_own_credential_passes_where_ours_has_its_own_header() {
+        let out = dressed(&[
+            ("x-pontoon-authorization", "Bearer ours"),
+            ("authorization", "Bearer theirs"),
+        ]);
+        assert_eq!(out.headers()["authorization"], "Bearer theirs");
+        assert!(!format!("{out:?}").contains("ours"));
+        let empty = dressed(&[
+            ("x-pontoon-authorization", ""),
+            ("authorization", "Bearer ours"),
+        ]);
+        assert!(!format!("{empty:?}").contains("ours"));
+    }
+
+    #[test]
+    fn c_fwd_2_a_credential_that_is_repeated_in_another_header_is_removed() {
+        let (own, bearer) = ("x-pontoon-authorization", "Bearer pnt_c_secret");
+        for (credential, headers) in [
+            (
+                CredentialSource::Usual,
+                [(own, bearer), ("authorization", bearer)],
+            ),
+            (
+                CredentialSource::Usual,
+                [(own, bearer), ("authorization", "pnt_c_secret")],
+            ),
+            (
+                CredentialSource::Usual,
+                [(own, "Bearer a.secret.jwt"), ("api-key", "a.secret.jwt")],
+            ),
+            (
+                CredentialSource::Usual,
+                [("authorization", bearer), ("x-api-key", bearer)],
+            ),
+            (
+                CredentialSource::Usual,
+                [
+                    ("sec-websocket-protocol", "authorization.pnt_c_secret"),
+                    ("x-api-key", "pnt_c_secret"),
+                ],
+            ),
+            (
+                CredentialSource::ApiKey,
+                [
+                    ("x-api-key", "pnt_c_secret"),
+                    ("authorization", "Token pnt_c_secret"),
+                ],
+            ),
+        ] {
+            let out = for_worker(
+                &request(&headers),
+                &CallInfo {
+                    credential,
+                    ..call_info()
+                },
+            );
+            assert!(
+                !format!("{out:?}").contains("secret"),
+                "{headers:?}: {out:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn c_fwd_13_a_client_sets_no_identity_header_in_any_spelling() {
+        for name in [
+            "x-pontoon-session",
+            "x_pontoon_session",
+            "x.pontoon~session",
+            "nvcf.sub",
+            "nvcf_reqid",
+            "x.forwarded.for",
+        ] {
+            let out = dressed(&[(name, "mallory")]);
+            assert!(!format!("{out:?}").contains("mallory"), "{name}");
+        }
+        assert_eq!(
+            dressed(&[("nvcf-other", "stays")]).headers()["nvcf-other"],
+            "stays"
+        );
+    }
+
+    #[test]
+    fn c_fwd_2_a_version_may_want_the_credentials() {
+        let cookie = format!("nvcf-request-id={ID}");
+        let parts = request(&[
+            ("authorization", "Bearer secret"),
+            ("cookie", &cookie),
+            (
+                "sec-websocket-protocol",
+                "authorization.secret, function-id.x",
+            ),
+        ]);
+        let wants = CallInfo {
+            forward_credentials: true,
+            ..call_info()
+        };
+        let out = for_worker(&parts, &wants).unwrap();
+        assert_eq!(out.headers()["authorization"], "Bearer secret");
+        assert_eq!(out.headers()["cookie"], cookie);
+        assert_eq!(out.headers()["sec-websocket-protocol"], "function-id.x");
+    }
+
+    #[test]
+    fn c_fwd_3_the_worker_is_told_who_calls_and_the_client_is_not_believed() {
+        let out = dressed(&[
+            ("nvcf-ncaid", "mallory"),
+            ("nvcf-sub", "mallory"),
+            ("nvcf-region", "mallory"),
+            ("nvcf-function-name", "mallory"),
+            ("nvcf-function-id", "mallory"),
+            ("nvcf-function-version-id", "mallory"),
+        ]);
+        for (name, value) in [
+            ("nvcf-ncaid", "11111111-1111-4111-8111-111111111111"),
+            ("nvcf-sub", "alice"),
+            ("nvcf-function-id", "22222222-2222-4222-8222-222222222222"),
+            (
+                "nvcf-function-version-id",
+                "33333333-3333-4333-8333-333333333333",
+            ),
+            ("nvcf-function-name", "echo"),
+            ("nvcf-region", "us-east"),
+        ] {
+            let all: Vec<_> = out.headers().get_all(name).iter().collect();
+            assert_eq!(all, [value], "{name}");
+        }
+        let odd = introduced_as(&Introduced {
+            subject: "a\r\nx: y",
+            ..introduced()
+        });
+        let out = for_worker(&request(&[]), &odd).unwrap();
+        assert_eq!(out.headers()["nvcf-sub"], "ax: y");
+    }
+
+    #[test]
+    fn c_fwd_4_method_path_and_authority_stay_and_the_scheme_is_http() {
+        let mut parts = request(&[("traceparent", "00-1-2-01"), ("grpc-timeout", "5S")]);
+        parts.uri = "https://example.com:10081/pkg.Service/Method?q=1"
+            .parse()
+            .unwrap();
+        let out = for_worker(&parts, &call_info()).unwrap();
+        assert_eq!(out.method(), "POST");
+        assert_eq!(out.uri(), "http://example.com:10081/pkg.Service/Method?q=1");
+        assert_eq!(out.headers()["traceparent"], "00-1-2-01");
+        assert_eq!(out.headers()["grpc-timeout"], "5S");
+
+        parts.uri = "/only/a/path".parse().unwrap();
+        assert_eq!(for_worker(&parts, &call_info()).unwrap_err(), NoAuthority);
+        parts
+            .headers
+            .insert("host", HeaderValue::from_static("example.com"));
+        let out = for_worker(&parts, &call_info()).unwrap();
+        assert_eq!(out.uri(), "http://example.com/only/a/path");
+    }
+
+    #[test]
+    fn c_fwd_9_a_client_does_not_say_where_it_comes_from() {
+        let out = dressed(&[
+            ("forwarded", "for=1.2.3.4"),
+            ("x-forwarded-for", "1.2.3.4"),
+            ("x-forwarded-proto", "https"),
+            ("x_forwarded_for", "1.2.3.4"),
+            ("nvcf_ncaid", "another tenant"),
+            ("my_own", "stays"),
+        ]);
+        let headers = format!("{:?}", out.headers());
+        assert!(!headers.contains("forwarded") && !headers.contains("another tenant"));
+        assert_eq!(out.headers()["my_own"], "stays");
+    }
+
+    #[test]
+    fn c_fwd_9_a_worker_may_be_told_the_clients_address() {
+        for (peer, tls, forwarded, of) in [
+            (
+                "192.0.2.7:4711",
+                true,
+                "for=192.0.2.7;proto=https;host=\"example.com:10081\"",
+                "192.0.2.7",
+            ),
+            (
+                "[2001:db8::1]:4711",
+                false,
+                "for=\"[2001:db8::1]\";proto=http;host=\"example.com:10081\"",
+                "2001:db8::1",
+            ),
+        ] {
+            let told = CallInfo {
+                client: Some(Origin {
+                    peer: peer.parse().unwrap(),
+                    tls,
+                }),
+                ..call_info()
+            };
+            let forged = request(&[("x-forwarded-for", "10.0.0.1"), ("forwarded", "for=x")]);
+            let out = for_worker(&forged, &told).unwrap();
+            assert_eq!(out.headers()["forwarded"], forwarded);
+            assert_eq!(out.headers()["x-forwarded-for"], of);
+            assert_eq!(out.headers()["x-forwarded-host"], "example.com:10081");
+        }
+    }
+
+    #[test]
+    fn c_fwd_9_tls_scheme_is_forwarded_without_the_address() {
+        let forged = request(&[("x-forwarded-proto", "gopher")]);
+        for (tls, expected) in [(true, &["https"][..]), (false, &[])] {
+            let out = for_worker(&forged, &CallInfo { tls, ..call_info() }).unwrap();
+            let schemes: Vec<_> = out.headers().get_all("x-forwarded-proto").iter().collect();
+            assert_eq!(schemes, expected);
+            assert!(!out.headers().contains_key("x-forwarded-for"));
+            assert!(!out.headers().contains_key("forwarded"));
+        }
+    }
+
+    #[test]
+    fn c_fwd_4_over_http_1_1_the_authority_is_the_host_and_cookies_are_one_line() {
+        let mut out = dressed(&[("cookie", "a=1"), ("cookie", "b=2"), ("te", "trailers")]);
+        over_http1(&mut out);
+        assert_eq!(out.version(), Version::HTTP_11);
+        assert_eq!(out.uri(), "/pkg.Service/Method?q=1");
+        assert_eq!(out.headers()["host"], "example.com:10081");
+        assert_eq!(out.headers()["connection"], "te");
+        let cookies: Vec<_> = out.headers().get_all("cookie").iter().collect();
+        assert_eq!(cookies, ["a=1; b=2"]);
+    }
+}

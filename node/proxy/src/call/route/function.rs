@@ -1,0 +1,137 @@
+//! Decides which function a call means (C-FUN). Pure.
+
+use super::{admit, host};
+use crate::auth::identity::Caller;
+use http::{Method, request};
+use pontoon_proto::fault::Fault;
+use pontoon_proto::head::{Dialect, Head};
+use pontoon_proto::id::FunctionId;
+use pontoon_raft::catalog::Catalog;
+
+/// The prefix of the paths of OpenAI's API.
+pub(crate) const API: &str = "/v1/";
+
+/// The path of its list of models.
+pub(crate) const MODELS: &str = "/v1/models";
+
+/// The path at which session tokens are minted.
+const TOKENS: &str = "/.pontoon/tokens";
+
+/// The destination of an authenticated request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Route<'a> {
+    Id(FunctionId),
+    /// The function with the name in `function-id`.
+    Name(&'a str),
+    /// The function with the name in the host, which has no case.
+    Host(&'a str),
+    /// The function with the name in the request's `model`.
+    Model,
+    /// The node lists the models, or describes one.
+    Models(Option<&'a str>),
+    /// The node mints a session token.
+    Mint,
+}
+
+pub(crate) fn route<'a>(
+    request: &'a request::Parts,
+    head: &Head<'a>,
+    caller: &Caller,
+    catalog: &Catalog,
+) -> Result<Route<'a>, Fault> {
+    match (head.function, head.function_name) {
+        (Ok(id), _) => return Ok(Route::Id(id)),
+        (_, Some(name)) if host::names_function(request) => return Ok(Route::Host(name)),
+        (_, Some(name)) => return Ok(Route::Name(name)),
+        (Err(Fault::NoFunctionId), None) => {}
+        (Err(fault), None) => return Err(fault),
+    }
+    let path = if head.dialect == Dialect::Plain {
+        request.uri.path()
+    } else {
+        ""
+    };
+    if path == TOKENS && request.method == Method::POST {
+        return Ok(Route::Mint);
+    }
+    let only = caller.only_function();
+    if request.method == Method::GET
+        && let Some(rest) = path.strip_prefix(MODELS)
+        && (rest.is_empty() || rest.starts_with('/'))
+        && only.is_none_or(|function| admit::serves_openai(catalog, function))
+    {
+        return Ok(Route::Models(rest.get(1..).filter(|id| !id.is_empty())));
+    }
+    match only {
+        Some(function) => Ok(Route::Id(function)),
+        None if path.starts_with(API) => Ok(Route::Model),
+        None => Err(Fault::NoFunctionId),
+    }
+}
+
+/// The function with this id, name or alias.
+pub(crate) fn by_name(catalog: &Catalog, caller: &Caller, name: &str) -> Result<FunctionId, Fault> {
+    find(catalog, caller, name, |_| true)
+}
+
+/// The same among the functions that have a version with `--api openai`.
+pub(crate) fn by_model(
+    catalog: &Catalog,
+    caller: &Caller,
+    model: &str,
+) -> Result<FunctionId, Fault> {
+    let serves = |id| catalog.may_call(caller.tenant, id) && admit::serves_openai(catalog, id);
+    find(catalog, caller, model, serves)
+}
+
+/// As [`by_name`], but the names of the caller's own functions match in any case.
+pub(crate) fn by_host(
+    catalog: &Catalog,
+    caller: &Caller,
+    label: &str,
+) -> Result<FunctionId, Fault> {
+    let own = catalog
+        .functions_of(caller.tenant)
+        .filter(|function| function.name.eq_ignore_ascii_case(label));
+    only(own.map(|function| function.id)).unwrap_or_else(|| by_name(catalog, caller, label))
+}
+
+/// Own functions win over shared ones, and those that the credential covers over the others, for which `admit` returns 403.
+fn find(
+    catalog: &Catalog,
+    caller: &Caller,
+    name: &str,
+    accepts: impl Fn(FunctionId) -> bool,
+) -> Result<FunctionId, Fault> {
+    if let Ok(id) = name.parse() {
+        return accepts(id).then_some(id).ok_or(Fault::FunctionNotFound);
+    }
+    let own = || {
+        catalog
+            .functions_named(caller.tenant, name)
+            .filter(|id| accepts(*id))
+    };
+    let shared = || {
+        let all = catalog.functions_shared_with(caller.tenant);
+        let named = all.filter(|one| {
+            one.name == name || catalog.aliases(one.id).iter().any(|alias| alias == name)
+        });
+        named.map(|function| function.id).filter(|id| accepts(*id))
+    };
+    let covered = |id: &FunctionId| caller.may_invoke(*id);
+    only(own().filter(covered))
+        .or_else(|| only(shared().filter(covered)))
+        .unwrap_or_else(|| own().chain(shared()).next().ok_or(Fault::FunctionNotFound))
+}
+
+/// `None` if there is no function. Of several with one name, none is meant.
+fn only(mut functions: impl Iterator<Item = FunctionId>) -> Option<Result<FunctionId, Fault>> {
+    let first = functions.next()?;
+    Some(
+        functions
+            .next()
+            .is_none()
+            .then_some(first)
+            .ok_or(Fault::FunctionNotFound),
+    )
+}

@@ -1,0 +1,439 @@
+//! Finds the session that a call belongs to (C-RID-4, C-PIN).
+//!
+//! ```text
+//! header or protocol item ──▶ that session, even on a connection pinned elsewhere
+//! name ──▶ the session of that name, see `named`
+//! cookie ──live and usable──▶ that session
+//!    │ ended, and there is a live pin, or another function's: as if absent
+//!    │ certainly ended, without a pin ──▶ no existing session found; for a navigation, as if absent
+//! pin ──live──▶ that session          ended: as if absent
+//! else ──▶ open; concurrent calls of one key share it
+//! ```
+
+use super::admit;
+use crate::admission::CallRequest;
+use crate::balance::Assignment;
+use crate::call::connection::{Connection, Failed, Joining, Pinned, SessionHold};
+use crate::call::context::Context;
+use crate::session::pin::Key;
+use crate::session::{Relation, SessionHandle, SessionService, SpeculativeStream};
+use crate::tunnel::WorkerStream;
+use crate::upstream::Purpose;
+use futures::FutureExt as _;
+use futures::future::join_all;
+use http::Method;
+use pontoon_proto::fault::Fault;
+use pontoon_proto::head::{Head, Wanted};
+use pontoon_proto::id::{RequestId, VersionId};
+use pontoon_raft::catalog::command::Pin;
+use pontoon_raft::directory::command::EnvelopeKey;
+use std::sync::Arc;
+use tokio::sync::oneshot;
+use tokio::time::timeout_at;
+
+/// How often a pinned session may turn out to have ended, or a shared open or resume to have had an earlier deadline, before the
+/// call fails. Each attempt costs a whole open, so this only limits a loop.
+pub(crate) const ATTEMPTS: usize = 16;
+
+/// The search for a call's session.
+pub(crate) struct Lookup<'a, J: SessionService> {
+    pub(crate) cx: &'a Arc<Context<J>>,
+    pub(crate) connection: &'a Arc<Connection<J::Handle>>,
+    pub(crate) head: &'a Head<'a>,
+    pub(crate) request: CallRequest,
+    /// Calls of a connection with the same key may share a session.
+    pub(crate) key: Key,
+    /// Whether this call does.
+    pub(crate) pins: bool,
+    /// A browser loads a page with a cookie.
+    pub(crate) is_navigation: bool,
+}
+
+/// The destination of a call.
+pub(crate) struct Located<M: SessionHandle> {
+    /// The request id: the session's, or a stateless call's own.
+    pub(crate) id: RequestId,
+    pub(crate) version: VersionId,
+    pub(crate) envelope_key: Option<EnvelopeKey>,
+    pub(crate) backend: Backend<M>,
+    /// The stream for the next attempt.
+    pub(crate) stream: Option<WorkerStream>,
+}
+
+/// A call's claim on a worker, which also yields the streams for its retries.
+pub(crate) enum Backend<M: SessionHandle> {
+    Session(SessionHold<M>),
+    /// The session is still opening, and the first attempt is speculative.
+    Opening(Joining<M>),
+    Stateless(Box<Assignment>),
+}
+
+impl<M: SessionHandle> Located<M> {
+    pub(crate) fn session(held: SessionHold<M>, stream: Option<WorkerStream>) -> Self {
+        Self {
+            id: held.joined.id(),
+            version: held.joined.version(),
+            envelope_key: held.joined.envelope_key(),
+            backend: Backend::Session(held),
+            stream,
+        }
+    }
+}
+
+/// The reason why a call fails, with the headers that the response needs.
+pub(crate) struct CallError {
+    pub(crate) fault: Fault,
+    /// The call's request id, if it has one yet.
+    pub(crate) session: Option<RequestId>,
+    /// That id names no session, and gets no cookie.
+    pub(crate) is_stateless: bool,
+    /// The client's cookie names a session that has ended (C-RSP-3).
+    pub(crate) clear_cookie: bool,
+}
+
+impl CallError {
+    /// The error of a call in this session.
+    pub(crate) fn of(session: RequestId, fault: Fault) -> Self {
+        Self {
+            session: Some(session),
+            ..fault.into()
+        }
+    }
+}
+
+impl From<Fault> for CallError {
+    fn from(fault: Fault) -> Self {
+        Self {
+            fault,
+            session: None,
+            is_stateless: false,
+            clear_cookie: false,
+        }
+    }
+}
+
+/// `None` if the search continues elsewhere.
+type Search<M> = Result<Option<Located<M>>, CallError>;
+
+/// Turns "not found" into `None`.
+fn if_found<T>(result: Result<T, Fault>) -> Result<Option<T>, Fault> {
+    match result {
+        Err(Fault::SessionNotFound) => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+impl<J: SessionService> Lookup<'_, J> {
+    /// Finds or opens the session, and gets a stream to its worker.
+    pub(crate) async fn locate(&self) -> Result<Located<J::Handle>, CallError> {
+        if self.request.name.is_some() {
+            return Box::pin(self.locate_by_name()).await;
+        }
+        if let Some(located) = self.find_named().await? {
+            return Ok(located);
+        }
+        if let Some(id) = self.cx.sessions.shared(&self.request)
+            && let Some(located) = self.join(id).await?
+        {
+            return Ok(located);
+        }
+        for _ in 0..ATTEMPTS {
+            if let Some(located) = self.find_pinned_or_open().await? {
+                return Ok(located);
+            }
+        }
+        Err(Fault::NoWorkerInTime.into())
+    }
+
+    /// Handles `POST` and `DELETE` with absorb, which open or end a session without a call (C-ABS). Returns the session that a
+    /// `POST` opened or found.
+    pub(crate) async fn absorb(&self, method: &Method) -> Result<Option<RequestId>, CallError> {
+        match (method == Method::DELETE, self.request.name.is_some()) {
+            (true, true) => return Ok(self.release_by_name().await.map(|()| None)?),
+            (true, false) => return self.release().await.map(|()| None),
+            (false, true) => return Ok(Some(self.absorb_by_name().await?)),
+            (false, false) => {}
+        }
+        Ok(Some(match self.find_named().await? {
+            Some(located) => located.id,
+            None => self.cx.sessions.absorb(&self.request).await?,
+        }))
+    }
+
+    /// Ends the first named session that is the caller's. A cookie jar may also name ended ones.
+    async fn release(&self) -> Result<(), CallError> {
+        let (sessions, cookies) = (&self.cx.sessions, &self.head.cookies);
+        let named: &[RequestId] = match &self.head.session {
+            Wanted::Named(id) => std::slice::from_ref(id),
+            Wanted::Cookie => cookies,
+            Wanted::Any => &[],
+        };
+        for id in named.iter().filter(|id| id.region().is_some()) {
+            let mut released = if_found(sessions.release(*id, &self.request).await)?;
+            if released.is_none()
+                && let Some(request) = self.refresh_versions(*id).await?
+            {
+                released = if_found(sessions.release(*id, &request).await)?;
+            }
+            if released.is_some() {
+                return Ok(());
+            }
+        }
+        let has_ended = !cookies.is_empty() && named.iter().all(|id| cookies.contains(id));
+        let clear_cookie = has_ended && !self.has_foreign_cookie();
+        Err(self.not_found(named, clear_cookie).await)
+    }
+
+    /// The error for a call that names only sessions that were not found, once no node admits a resume of them (C-RSM-10).
+    async fn not_found(&self, ids: &[RequestId], clear_cookie: bool) -> CallError {
+        let confirm = |&id| self.cx.sessions.confirm_end(id, &self.request);
+        join_all(ids.iter().map(confirm)).await;
+        CallError {
+            clear_cookie,
+            ..Fault::SessionNotFound.into()
+        }
+    }
+
+    /// The session that the call names.
+    async fn find_named(&self) -> Search<J::Handle> {
+        let cookies = &self.head.cookies;
+        match self.head.session {
+            Wanted::Any => Ok(None),
+            Wanted::Cookie => Box::pin(self.find_by_cookie()).await,
+            Wanted::Named(id) => match self.join(id).await {
+                // The cookie is also cleared if none was sent: a jar may keep it for another path.
+                Ok(None) => {
+                    let clear_cookie = cookies.is_empty() || cookies.contains(&id);
+                    Err(self.not_found(&[id], clear_cookie).await)
+                }
+                found => found.map_err(|fault| CallError::of(id, fault)),
+            },
+        }
+    }
+
+    /// The first cookie that names a live session of this tenant, function and version.
+    async fn find_by_cookie(&self) -> Search<J::Handle> {
+        let cookies = &self.head.cookies;
+        for &id in cookies.iter() {
+            if self.is_usable(id)
+                && let Some(located) = self
+                    .join(id)
+                    .await
+                    .map_err(|fault| CallError::of(id, fault))?
+            {
+                return Ok(Some(located));
+            }
+        }
+        match self.pinned() {
+            Pinned::Opening(_) => return Ok(None),
+            Pinned::Session(id) if self.is_usable(id) => return Ok(None),
+            _ => {}
+        }
+        // This replica may lag: only the home group can tell that a session has ended.
+        for &id in cookies.iter() {
+            if let Some(located) = self.join(id).await? {
+                return Ok(Some(located));
+            }
+        }
+        match self.is_navigation || self.has_foreign_cookie() {
+            true => Ok(None),
+            false => Err(self.not_found(cookies, true).await),
+        }
+    }
+
+    /// Whether a session is live and usable, by local state.
+    fn is_usable(&self, id: RequestId) -> bool {
+        self.connection.is_in(id, &self.request) || self.relation(id) == Relation::Usable
+    }
+
+    /// Whether a cookie names a live session of another function on the same origin. Clearing the cookie would lose that
+    /// session (H-31).
+    fn has_foreign_cookie(&self) -> bool {
+        let is_foreign = |id: &RequestId| {
+            matches!(
+                self.relation(*id),
+                Relation::Foreign | Relation::OtherVersion
+            )
+        };
+        self.head.cookies.iter().any(is_foreign)
+    }
+
+    pub(crate) fn relation(&self, id: RequestId) -> Relation {
+        self.cx.sessions.relation(id, &self.request)
+    }
+
+    fn pinned(&self) -> Pinned<J::Handle> {
+        match self.pins {
+            true => self.connection.pinned(&self.key),
+            false => Pinned::No,
+        }
+    }
+
+    /// The pinned session or a new one. `None` if the pinned one has ended, or its open had an earlier deadline.
+    pub(crate) async fn find_pinned_or_open(&self) -> Search<J::Handle> {
+        let (id, found) = match self.pinned() {
+            Pinned::Session(id) => (id, self.join(id).await),
+            pinned => {
+                let (sender, speculative) = oneshot::channel();
+                let open = match pinned {
+                    Pinned::Opening(open) => open,
+                    _ => self.open(sender),
+                };
+                let opened = tokio::select! {
+                    biased;
+                    Ok(SpeculativeStream { id, version, envelope_key, stream }) = speculative => {
+                        let (backend, stream) = (Backend::Opening(open), Some(stream));
+                        return Ok(Some(Located { id, version, envelope_key, backend, stream }));
+                    }
+                    opened = within(&self.request, open.clone()) => opened,
+                };
+                let held = match opened {
+                    Ok(joined) => self.connection.hold_new(&joined, &self.request),
+                    Err(failed) if failed.had_less_time(&self.request) => return Ok(None),
+                    Err(failed) => return Err(failed.fault.into()),
+                };
+                match (held.joined.id(), self.with_stream(held).await) {
+                    (id, located) if self.pins => (id, if_found(located)),
+                    (_, located) => return Ok(Some(located?)),
+                }
+            }
+        };
+        if let Ok(None) = found {
+            self.connection.unpin(&self.key, id);
+        }
+        found.map_err(|fault| CallError::of(id, fault))
+    }
+
+    /// Starts an open, which runs while any call waits for it. If the call pins, concurrent calls share the open, and its
+    /// session becomes the pin.
+    fn open(&self, speculative: oneshot::Sender<SpeculativeStream>) -> Joining<J::Handle> {
+        let (cx, request) = (self.cx.clone(), self.request.clone());
+        let pin = self
+            .pins
+            .then(|| (self.connection.clone(), self.key.clone()));
+        let open = async move {
+            let joined = cx.sessions.open(&request, speculative).await.map(Arc::new);
+            if let Some((connection, key)) = pin {
+                // The function may also have a version that never pins.
+                let never_pins = |id| {
+                    request
+                        .versions
+                        .iter()
+                        .any(|one| one.id == id && one.policy.pin == Pin::Never)
+                };
+                let pinned = joined
+                    .as_ref()
+                    .ok()
+                    .filter(|joined| !never_pins(joined.version()));
+                connection.opened(&key, pinned.map(|joined| joined.id()));
+            }
+            joined.map_err(|fault| Failed::of(fault, &request))
+        };
+        match self.pins {
+            true => self.connection.opens(&self.key, open.boxed()),
+            false => open.boxed().shared(),
+        }
+    }
+
+    /// Joins an existing session; `None` if there is none for this caller.
+    pub(crate) async fn join(&self, id: RequestId) -> Result<Option<Located<J::Handle>>, Fault> {
+        let held = match self.connection.hold(id, &self.request) {
+            Some(held) => held,
+            None if id.region().is_none() => return Ok(None),
+            // Boxed, because most calls don't need its memory.
+            None => match if_found(Box::pin(self.resume(id)).await)? {
+                Some(held) => held,
+                None => return Ok(None),
+            },
+        };
+        if_found(self.with_stream(held).await)
+    }
+
+    async fn resume(&self, id: RequestId) -> Result<SessionHold<J::Handle>, Fault> {
+        if let Some(held) = if_found(self.shared_resume(id, &self.request).await)? {
+            return Ok(held);
+        }
+        match self.refresh_versions(id).await? {
+            Some(request) => self.shared_resume(id, &request).await,
+            // The resume was that of another call, which knew fewer versions.
+            None if self.relation(id) == Relation::Usable => {
+                self.shared_resume(id, &self.request).await
+            }
+            None => Err(Fault::SessionNotFound),
+        }
+    }
+
+    /// Waits for the resume that the caller's concurrent calls share.
+    async fn shared_resume(
+        &self,
+        id: RequestId,
+        request: &CallRequest,
+    ) -> Result<SessionHold<J::Handle>, Fault> {
+        // The session may be private although this replica doesn't know its version yet.
+        let key = &Key {
+            owner: Some((request.owner, request.reach)),
+            ..self.key.clone()
+        };
+        for _ in 0..ATTEMPTS {
+            let resume = {
+                let (cx, connection) = (self.cx.clone(), self.connection.clone());
+                let (request, key) = (request.clone(), key.clone());
+                async move {
+                    let joined = cx.sessions.resume(id, &request).await.map(Arc::new);
+                    connection.resumed(id, &key);
+                    joined.map_err(|fault| Failed::of(fault, &request))
+                }
+                .boxed()
+            };
+            match within(request, self.connection.resumes(id, key, resume)).await {
+                Ok(joined) => return Ok(self.connection.hold_new(&joined, request)),
+                Err(failed) if failed.had_less_time(request) => {}
+                Err(failed) => return Err(failed.fault),
+            }
+        }
+        Err(Fault::NoWorkerInTime)
+    }
+
+    /// The request with the latest versions, if a session was rejected only for its version. This replica of the catalog may
+    /// not know that version yet (H-7).
+    async fn refresh_versions(&self, id: RequestId) -> Result<Option<CallRequest>, Fault> {
+        if self.request.named || self.relation(id) != Relation::OtherVersion {
+            return Ok(None);
+        }
+        match self.cx.catalog.read().await {
+            Some(catalog) => {
+                let mut request = self
+                    .request
+                    .with_versions(admit::active(&catalog, self.request.function));
+                request.private = admit::any_private(&catalog, &request.versions);
+                Ok(Some(request))
+            }
+            None if matches!(self.head.session, Wanted::Named(_)) => {
+                Err(Fault::DirectoryUnavailable)
+            }
+            // A cookie or a pin of another version counts as absent.
+            None => Ok(None),
+        }
+    }
+
+    async fn with_stream(&self, held: SessionHold<J::Handle>) -> Result<Located<J::Handle>, Fault> {
+        let request = &self.request;
+        if let Some(window) = request.window {
+            held.joined.request_window(window);
+        }
+        let stream = held
+            .joined
+            .stream(request.kind, Purpose::Normal, request.deadline);
+        let stream = within(request, stream).await?;
+        Ok(Located::session(held, Some(stream)))
+    }
+}
+
+/// Waits until the call's deadline at most.
+fn within<T, E: From<Fault>>(
+    request: &CallRequest,
+    future: impl Future<Output = Result<T, E>>,
+) -> impl Future<Output = Result<T, E>> {
+    let in_time = timeout_at(request.deadline, future);
+    in_time.map(|result| result.unwrap_or_else(|_elapsed| Err(Fault::NoWorkerInTime.into())))
+}

@@ -1,0 +1,134 @@
+//! Finds the `model` of a request to OpenAI's API, in JSON or in a multipart form (C-API-2).
+//!
+//! Pure, and copies only strings with escapes, one at a time. A body that names it twice has none: the worker might read the other one.
+
+use super::multipart;
+use pontoon_proto::head::FUNCTION_NAME_MAX;
+use serde::de::{DeserializeSeed, Deserializer, Error as _, IgnoredAny, MapAccess, Visitor};
+use std::fmt;
+
+const FIELD: &str = "model";
+
+/// The model in a body. Any content type but a multipart form is read as JSON, because `curl -d` sends a wrong one.
+pub(crate) fn in_body(content_type: &str, body: &[u8]) -> Option<String> {
+    let essence = content_type.split(';').next().unwrap_or_default().trim();
+    match essence.eq_ignore_ascii_case("multipart/form-data") {
+        true => multipart::only_field(content_type, body, FIELD)
+            .and_then(|model| str::from_utf8(model).ok())
+            .map(shortened),
+        false => in_json(body),
+    }
+}
+
+/// The model in a query, where a WebSocket has it.
+pub(crate) fn in_query(query: &str) -> Option<String> {
+    let mut models = form_urlencoded::parse(query.as_bytes()).filter(|(name, _)| name == FIELD);
+    let (_, model) = models.next()?;
+    models.next().is_none().then(|| model.into_owned())
+}
+
+/// A copy that is still too long for a function's name if the model is.
+fn shortened(model: &str) -> String {
+    model[..model.ceil_char_boundary(FUNCTION_NAME_MAX + 1)].to_owned()
+}
+
+fn in_json(body: &[u8]) -> Option<String> {
+    let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
+    // serde copies a string of the wrong type into its error, in up to six times its size.
+    if !body.trim_ascii_start().starts_with(b"{") {
+        return None;
+    }
+    let mut json = serde_json::Deserializer::from_slice(body);
+    let model = json.deserialize_map(ModelField).ok()?;
+    json.end().ok().and(model)
+}
+
+/// Reads a string as [`shortened`].
+struct Shortened;
+
+impl<'de> DeserializeSeed<'de> for Shortened {
+    type Value = String;
+
+    fn deserialize<D: Deserializer<'de>>(self, from: D) -> Result<String, D::Error> {
+        from.deserialize_str(self)
+    }
+}
+
+impl Visitor<'_> for Shortened {
+    type Value = String;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a string")
+    }
+
+    fn visit_str<E>(self, text: &str) -> Result<String, E> {
+        Ok(shortened(text))
+    }
+}
+
+struct ModelField;
+
+impl<'de> Visitor<'de> for ModelField {
+    type Value = Option<String>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Self::Value, A::Error> {
+        let mut model = None;
+        while let Some(name) = fields.next_key_seed(Shortened)? {
+            // Go's decoder, which Ollama uses, ignores the case of field names.
+            if !name.eq_ignore_ascii_case(FIELD) {
+                fields.next_value::<IgnoredAny>()?;
+            } else if name != FIELD || model.replace(fields.next_value_seed(Shortened)?).is_some() {
+                return Err(A::Error::duplicate_field(FIELD));
+            }
+        }
+        Ok(model)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn json_has_exactly_one_top_level_model() {
+        let deep = format!(
+            r#"{{"a":{}{},"model":"m"}}"#,
+            "[".repeat(100_000),
+            "]".repeat(100_000)
+        );
+        for (body, model) in [
+            (
+                r#"{"messages":[{"model":"inner"}],"model":"org/m:7.1b"}"#,
+                Some("org/m:7.1b"),
+            ),
+            (r#" {"\u006dodel" : "org\/m"} "#, Some("org/m")),
+            ("\u{feff}{\"model\":\"m\"}\r\n", Some("m")),
+            (&deep, Some("m")),
+            (r#"{"messages":[{"model":"inner"}]}"#, None),
+            (r#"{"model":"m","model":"m"}"#, None),
+            (r#"{"model":"m","\u006dodel":"n"}"#, None),
+            (r#"{"model":"m","Model":"n"}"#, None),
+            (r#"{"model":null}"#, None),
+            (r#"{"model":"m"}{"model":"n"}"#, None),
+            (r#"{"model":"m""#, None),
+            (r#"["m"]"#, None),
+            ("", None),
+        ] {
+            assert_eq!(
+                in_body("application/json", body.as_bytes()).as_deref(),
+                model,
+                "{body:.60}"
+            );
+        }
+    }
+
+    #[test]
+    fn query_has_exactly_one_model() {
+        assert_eq!(in_query("a=1&model=org%2Fm").as_deref(), Some("org/m"));
+        assert_eq!(in_query("model=a&model=b"), None);
+    }
+}

@@ -1,0 +1,81 @@
+//! Stateless calls: their workers keep nothing between calls, so each goes to any worker with a free slot.
+//!
+//! Such a call has a request id like any other, in the worker's request, the response and the log. It names no session.
+
+use super::locate::{Backend, Located, Lookup};
+use crate::admission::{CallRequest, route};
+use crate::call::Call;
+use crate::call::connection::Pinned;
+use crate::session::SessionService;
+use http::header::HeaderValue;
+use pontoon_net::random;
+use pontoon_proto::fault::Fault;
+use pontoon_proto::head::Wanted;
+use pontoon_proto::id::{RequestId, VersionId};
+use ring::digest::{SHA256, digest};
+use std::sync::Arc;
+
+impl<J: SessionService> Lookup<'_, J> {
+    /// Decides whether the call is stateless, and narrows its versions to that kind. If a function has both kinds, a call that
+    /// belongs to a session stays with it. The others are divided by weight, and without weights they are stateless.
+    pub(crate) fn choose_stateless(&mut self) -> bool {
+        let is_named = self.request.name.is_some();
+        let (catalog, versions) = (self.cx.catalog.state(), &mut self.request.versions);
+        let count = versions
+            .iter()
+            .filter(|one| catalog.stateless(one.id))
+            .count();
+        if count == 0 || count == versions.len() {
+            return count > 0;
+        }
+        let has_session = self.head.absorb
+            || is_named
+            || self.head.session != Wanted::Any
+            || !matches!(self.connection.pinned(&self.key), Pinned::No);
+        let random = u64::from_le_bytes(random::bytes());
+        match route::draw(&catalog, self.key.function, versions, random) {
+            Some(drawn) if !has_session => *versions = Arc::new([drawn]),
+            _ => {
+                let of_kind = versions
+                    .iter()
+                    .filter(|one| catalog.stateless(one.id) != has_session);
+                *versions = of_kind.cloned().collect();
+            }
+        }
+        catalog.stateless(versions[0].id)
+    }
+}
+
+impl<J: SessionService> Call<'_, J> {
+    /// Admits a stateless call, and waits for a stream to a worker.
+    pub(crate) async fn assign(&self, request: &CallRequest) -> Result<Located<J::Handle>, Fault> {
+        let mut assignment = Box::new(self.cx.balancer.admit(request)?);
+        let version = assignment.version;
+        let stream = Some(assignment.stream(request, self.affinity(version)).await?);
+        Ok(Located {
+            id: RequestId::from_random(random::bytes()),
+            version,
+            envelope_key: None,
+            backend: Backend::Stateless(assignment),
+            stream,
+        })
+    }
+
+    /// A hash of the header by which a version groups calls. Nothing else of the header is kept.
+    pub(crate) fn affinity(&self, version: VersionId) -> Option<u64> {
+        let catalog = self.cx.catalog.state();
+        let name = catalog.affinity(version).filter(|name| !name.is_empty())?;
+        // Clients may split a cookie into several headers.
+        let values = self.parts.headers.get_all(name);
+        let value: Vec<u8> = values
+            .iter()
+            .flat_map(HeaderValue::as_bytes)
+            .copied()
+            .collect();
+        if value.is_empty() {
+            return None;
+        }
+        let hash = digest(&SHA256, &value);
+        Some(u64::from_be_bytes(*hash.as_ref().first_chunk()?))
+    }
+}

@@ -1,0 +1,148 @@
+//! Decides which session a call asks for (C-RID-5): the token's session, `nvcf-reqid`, the session header, the name, the cookie or
+//! the pin. [`super::locate`] then finds it. Pure.
+
+use super::admit::Terms;
+use crate::auth::identity::Caller;
+use crate::auth::session_token::TokenSession;
+use crate::call::rewrite::envelope;
+use http::{Method, request};
+use pontoon_proto::fault::Fault;
+use pontoon_proto::head::{self, Head, SESSION_NAME_MAX, Wanted};
+use pontoon_proto::id::RequestId;
+use pontoon_raft::catalog::Catalog;
+use pontoon_raft::catalog::command::SessionKey;
+use pontoon_raft::directory::command::Name;
+use std::borrow::Cow;
+use std::sync::Arc;
+
+/// The condition on which a call ends its session, if the session's version has a session header (C-APP-2).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Ends {
+    Never,
+    /// The call opens the session, which no client can find again unless the response has the header.
+    UnlessIssued,
+    /// The call is a `DELETE` with the header.
+    IfAccepted,
+}
+
+/// Updates `head.session`, and returns the session's name if the call is routed by one.
+pub(crate) fn choose(
+    head: &mut Head<'_>,
+    request: &request::Parts,
+    caller: &Caller,
+    terms: &Terms,
+    catalog: &Catalog,
+) -> Result<Option<Arc<Name>>, Fault> {
+    let granted = caller.granted_session();
+    if granted.is_none() && head.session_name.is_none() && terms.interfaces.iter().next().is_none()
+    {
+        return Ok(None);
+    }
+    if terms
+        .versions
+        .iter()
+        .all(|version| catalog.stateless(version.id))
+    {
+        return granted.map_or(Ok(None), |_| Err(Fault::NoSessions));
+    }
+    let has_header = terms.interfaces.all(|one| one.session_header.is_some());
+    if has_header {
+        head.cookies.clear();
+        if head.session == Wanted::Cookie {
+            head.session = Wanted::Any;
+        }
+    }
+    let id = match (granted, head.session, enveloped(request, terms)) {
+        (Some(TokenSession::Name(name)), ..) => {
+            // Releases up to 0.3.0 minted tokens for ambiguous names.
+            let name = session_name(name.as_bytes()).ok_or(Fault::MalformedSessionName)?;
+            return Ok(Some(by_name(head, name, caller, terms)));
+        }
+        (Some(&TokenSession::Id(id)), ..) | (_, Wanted::Named(id), _) | (.., Some(Some(id))) => id,
+        (.., Some(None)) if has_header => return Err(Fault::SessionNotFound),
+        _ => {
+            let Some(name) = head
+                .session_name
+                .map(Cow::Borrowed)
+                .or_else(|| session_key(request, terms))
+            else {
+                return Ok(None);
+            };
+            let name = session_name(&name).ok_or(Fault::MalformedSessionName)?;
+            return Ok(Some(by_name(head, name, caller, terms)));
+        }
+    };
+    head.session = Wanted::Named(id);
+    Ok(None)
+}
+
+/// When the call ends its session. `head` has been through [`choose`].
+pub(crate) fn ends(
+    head: &Head<'_>,
+    request: &request::Parts,
+    terms: &Terms,
+    is_named: bool,
+) -> Ends {
+    match head.session {
+        Wanted::Named(id)
+            if request.method == Method::DELETE && enveloped(request, terms) == Some(Some(id)) =>
+        {
+            Ends::IfAccepted
+        }
+        Wanted::Any | Wanted::Cookie if !is_named => Ends::UnlessIssued,
+        _ => Ends::Never,
+    }
+}
+
+/// Validates a session's name. A worker would trim outer whitespace, and take it for another name (C-FWD-13).
+pub(crate) fn session_name(bytes: &[u8]) -> Option<&str> {
+    head::name(bytes, SESSION_NAME_MAX).filter(|name| name.trim() == *name)
+}
+
+fn by_name(head: &mut Head<'_>, text: &str, caller: &Caller, terms: &Terms) -> Arc<Name> {
+    head.session = Wanted::Any;
+    Arc::new(Name {
+        function: terms.function.id,
+        tenant: caller.tenant,
+        text: text.to_owned(),
+    })
+}
+
+/// `None` without a session header, and `Some(None)` if its value has no valid envelope.
+fn enveloped(request: &request::Parts, terms: &Terms) -> Option<Option<RequestId>> {
+    let mut values = terms
+        .interfaces
+        .iter()
+        .filter_map(|one| request.headers.get(one.session_header.as_deref()?));
+    let value = values.find(|value| !value.is_empty())?;
+    Some(envelope::open(value).map(|(id, _)| id))
+}
+
+/// The name in the header or query parameter that a version has as its session key.
+fn session_key<'a>(request: &'a request::Parts, terms: &Terms) -> Option<Cow<'a, [u8]>> {
+    let mut names =
+        terms
+            .interfaces
+            .iter()
+            .filter_map(|interface| match interface.session_key.as_ref()? {
+                SessionKey::Header(header) => {
+                    Some(request.headers.get(header)?.as_bytes().trim_ascii().into())
+                }
+                SessionKey::Query(parameter) => {
+                    let mut pairs = request
+                        .uri
+                        .query()?
+                        .split('&')
+                        .filter_map(|pair| pair.split_once('='));
+                    pairs
+                        .find(|(name, _)| decode(name) == parameter.as_bytes())
+                        .map(|(_, value)| Cow::Owned(decode(value)))
+                }
+            });
+    names.find(|name: &Cow<'a, [u8]>| !name.is_empty())
+}
+
+/// Decodes a part of a query to bytes. Decoding to text would give different invalid names the same replacement.
+fn decode(text: &str) -> Vec<u8> {
+    percent_encoding::percent_decode_str(&text.replace('+', " ")).collect()
+}

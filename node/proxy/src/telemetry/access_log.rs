@@ -1,0 +1,308 @@
+//! The access log: one event per call, with all that is known of it, and the counters that go with it. Calls that reached
+//! no session are logged up to a limit (see `log_limiter`).
+//!
+//! It holds no secrets: no header but ids, no query, no cause that a peer wrote.
+
+use super::counters::Counters;
+use super::log_limiter::LogLimiter;
+use super::traffic::{Finished, Status};
+use crate::auth::identity::Caller;
+use h2::Reason;
+use http::{HeaderMap, StatusCode, request};
+use pontoon_net::clock;
+use pontoon_net::log;
+use pontoon_net::traces::{self, Span};
+use pontoon_proto::fault::Fault;
+use pontoon_proto::id::{FunctionId, RequestId, VersionId};
+use pontoon_proto::trace::Trace;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// How much of a path is logged: gRPC paths are shorter, and a log line has to stay one.
+const PATH_MAX: usize = 256;
+
+/// How much of a method is logged: clients may make up their own.
+const METHOD_MAX: usize = 32;
+
+/// A client that leaves after waiting this long for a worker has probably timed out, so its call counts as failed.
+const ABANDONED_AFTER: Duration = Duration::from_secs(1);
+
+/// The entry of one call, filled in as the call proceeds.
+pub(crate) struct AccessLog {
+    connection: u64,
+    started_at: Instant,
+    response_at: Option<Instant>,
+    /// What the client says that the call is a part of.
+    pub(crate) trace: Option<Trace>,
+    pub(crate) caller: Option<Caller>,
+    pub(crate) function: Option<FunctionId>,
+    /// When the wait for a worker began; set once the caller is authorized for the function.
+    pub(crate) admitted_at: Option<Instant>,
+    /// The time from then to the first attempt.
+    queued: Option<Duration>,
+    pub(crate) version: Option<VersionId>,
+    pub(crate) session: Option<RequestId>,
+    /// The session that the client has named.
+    pub(crate) wanted: Option<RequestId>,
+    /// Why the credential was rejected.
+    pub(crate) reason: Option<&'static str>,
+    /// The `grpc-status` of the worker's response.
+    pub(crate) grpc_status: Option<u8>,
+    pub(crate) attempts: u32,
+    /// The number of the tunnel that the last attempt went over, as that tunnel's own line has it.
+    pub(crate) tunnel: Option<u64>,
+    span: Span,
+}
+
+/// How an attempt ended.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum End {
+    /// Both directions came to their ends.
+    Whole(StatusCode),
+    /// The client reset the stream or left.
+    Cancelled,
+    /// The worker reset the stream; so did we.
+    WorkerReset(Reason),
+    /// The tunnel broke before any answer; nothing was sent to the client.
+    Failed {
+        /// The worker has surely not acted on it: another attempt is safe.
+        again: bool,
+    },
+    /// The tunnel broke after the answer had begun: the client's stream was reset (C-ERR-10).
+    Broken,
+    /// The request can't be sent.
+    Unsendable(Fault),
+}
+
+/// How a call ended, for the log and the counters.
+pub(crate) enum Ending {
+    /// Answered here: health, info, an absorbed call.
+    Here,
+    /// Carried to some end.
+    Carried(End),
+    /// A fault was reported.
+    Fault(Fault),
+    /// The client left before there was anything to carry.
+    LeftEarly,
+}
+
+impl AccessLog {
+    /// Starts the entry of a call whose head has arrived.
+    pub(crate) fn start(connection: u64, request: &request::Parts) -> Self {
+        Self {
+            connection,
+            started_at: clock::now(),
+            response_at: None,
+            trace: Trace::read(&request.headers),
+            caller: None,
+            admitted_at: None,
+            queued: None,
+            function: None,
+            version: None,
+            session: None,
+            wanted: None,
+            reason: None,
+            grpc_status: None,
+            attempts: 0,
+            tunnel: None,
+            span: traces::request("call", &request.headers),
+        }
+    }
+
+    /// When the call's head arrived.
+    pub(crate) fn started_at(&self) -> Instant {
+        self.started_at
+    }
+
+    /// Notes that the call goes to its worker by this tunnel, and makes what the worker does a part of the call's span.
+    pub(crate) fn sent(&mut self, tunnel: u64, headers: &mut HeaderMap) {
+        self.attempts += 1;
+        self.tunnel = Some(tunnel);
+        if self.attempts == 1 {
+            self.queued = self.admitted_at.map(|at| at.elapsed());
+            let mut span = self.span.first_part("tunnel");
+            span.set("pontoon.tunnel", tunnel as i64);
+        }
+        self.span.lead(headers);
+    }
+
+    /// Notes the beginning of the worker's answer.
+    pub(crate) fn response_started(&mut self) {
+        self.response_at = Some(clock::now());
+    }
+
+    /// Counts and logs a call that is over. `bytes` went to the worker and to the client.
+    pub(crate) fn finish(
+        mut self,
+        request: &request::Parts,
+        counters: &Counters,
+        log_limiter: &Arc<LogLimiter>,
+        ending: &Ending,
+        bytes: (u64, u64),
+    ) {
+        counters.bytes_up.add_many(bytes.0);
+        counters.bytes_down.add_many(bytes.1);
+        let (outcome, fault, status) = match ending {
+            Ending::Here => ("answered here", None, None),
+            Ending::Fault(fault) => {
+                counters.fault(*fault);
+                ("fault", Some(*fault), None)
+            }
+            Ending::LeftEarly | Ending::Carried(End::Cancelled) => {
+                counters.calls_cancelled.add();
+                ("cancelled", None, None)
+            }
+            Ending::Carried(End::Whole(status)) => ("whole", None, Some(status.as_u16())),
+            Ending::Carried(End::WorkerReset(_)) => ("reset by the worker", None, None),
+            Ending::Carried(_) => {
+                counters.calls_broken.add();
+                ("broken", None, None)
+            }
+        };
+        let total = self.started_at.elapsed();
+        let first_byte = self
+            .response_at
+            .map(|at| at.saturating_duration_since(self.started_at));
+        let queued = self.queued.or_else(|| Some(self.admitted_at?.elapsed()));
+        counters.traffic.record(&Finished {
+            function: self.admitted_at.and(self.function),
+            status: self.status(ending, queued),
+            duration: total,
+            first_byte,
+            queued,
+        });
+        // A method is a token, so each byte is a character.
+        let method = request.method.as_str();
+        let method = &method[..method.len().min(METHOD_MAX)];
+        let path = request.uri.path();
+        let path = &path[..path.floor_char_boundary(PATH_MAX)];
+        let is_whole = status.is_some();
+        if self.span.is_recorded() {
+            self.describe(method, path, outcome, ending);
+        }
+        let (fault, error) = fault
+            .map(Fault::row)
+            .map(|row| (row.label, row.text))
+            .unzip();
+        let is_logged = match self.session {
+            None => log_limiter.allows(fault.unwrap_or(outcome), counters),
+            Some(_) => !is_whole || log_limiter.samples(),
+        };
+        if !is_logged || !tracing::enabled!(target: log::CALLS, tracing::Level::INFO) {
+            return;
+        }
+        // A copy: the head's own bytes would keep its connection's buffer.
+        let (both, between) = ([method, path].concat(), method.len());
+        log::defer(move || {
+            let (method, path) = both.split_at(between);
+            let other_session = self.wanted.filter(|wanted| self.session != Some(*wanted));
+            let caller = self.caller.as_ref();
+            tracing::info!(
+                target: log::CALLS,
+                connection = self.connection,
+                method,
+                path,
+                tenant = caller.map(|caller| display(caller.tenant)),
+                function = self.function.map(display),
+                version = self.version.map(display),
+                session = self.session.map(display),
+                wanted = other_session.map(display),
+                trace = self.trace.map(display),
+                span = self.trace.map(|trace| display(trace.span())),
+                attempts = self.attempts,
+                tunnel = self.tunnel,
+                outcome,
+                fault,
+                reason = self.reason,
+                status,
+                bytes_up = bytes.0,
+                bytes_down = bytes.1,
+                first_byte_us = first_byte.map(|time| time.as_micros() as u64),
+                total_us = total.as_micros() as u64,
+                subject = caller.map(Caller::subject),
+                key = caller.and_then(Caller::billed_key).map(display),
+                error,
+                "call"
+            );
+        });
+    }
+
+    fn status(&self, ending: &Ending, queued: Option<Duration>) -> Status {
+        match ending {
+            Ending::Here => Status::Ok,
+            Ending::LeftEarly if self.attempts == 0 && queued >= Some(ABANDONED_AFTER) => {
+                Status::Abandoned
+            }
+            Ending::LeftEarly | Ending::Carried(End::Cancelled) => Status::Cancelled,
+            Ending::Fault(fault) => match fault.row().http_status {
+                429 => Status::Limited,
+                500.. => Status::Unavailable,
+                _ => Status::ClientError,
+            },
+            Ending::Carried(End::Whole(status)) => match (status.as_u16(), self.grpc_status) {
+                (500.., _) => Status::WorkerError,
+                (_, Some(code)) if GRPC_SERVER_ERRORS.contains(&code) => Status::WorkerError,
+                (400.., _) | (_, Some(1..)) => Status::ClientError,
+                _ => Status::Ok,
+            },
+            Ending::Carried(_) => Status::WorkerError,
+        }
+    }
+
+    /// Tells its span what the log says. The names outside `pontoon.` are those of OpenTelemetry's conventions.
+    fn describe(&mut self, method: &str, path: &str, outcome: &'static str, ending: &Ending) {
+        let span = &mut self.span;
+        span.show("http.request.method", Some(method));
+        span.show("url.path", Some(path));
+        span.show(
+            "pontoon.tenant",
+            self.caller.as_ref().map(|caller| caller.tenant),
+        );
+        span.show("pontoon.function", self.function);
+        span.show("pontoon.version", self.version);
+        span.show("pontoon.session", self.session.or(self.wanted));
+        span.set("pontoon.connection", self.connection as i64);
+        span.set("pontoon.attempts", i64::from(self.attempts));
+        span.set("pontoon.outcome", outcome);
+        let status = match ending {
+            Ending::Fault(fault) => Some(fault.row().http_status),
+            Ending::Carried(End::Whole(status)) => Some(status.as_u16()),
+            _ => None,
+        };
+        if let Some(status) = status {
+            span.set("http.response.status_code", i64::from(status));
+        }
+        if let Some(code) = self.grpc_status {
+            span.set("rpc.grpc.status_code", i64::from(code));
+        }
+        if let Ending::Fault(fault) = ending {
+            span.set("pontoon.fault", fault.row().label);
+        }
+        if let Some(error) = server_error(ending, outcome, self.grpc_status) {
+            span.set("error.type", error.clone());
+            span.fail(error);
+        }
+    }
+}
+
+/// The gRPC codes that are errors of the server: UNKNOWN, DEADLINE_EXCEEDED, UNIMPLEMENTED, INTERNAL, UNAVAILABLE and DATA_LOSS.
+const GRPC_SERVER_ERRORS: [u8; 6] = [2, 4, 12, 13, 14, 15];
+
+/// The `error.type` of a server span, if the call failed. By OpenTelemetry's conventions for HTTP and gRPC, a mistake of the
+/// client (4xx) is not an error of the server.
+fn server_error(ending: &Ending, outcome: &str, grpc_status: Option<u8>) -> Option<String> {
+    match ending {
+        Ending::Here | Ending::LeftEarly | Ending::Carried(End::Cancelled) => None,
+        Ending::Fault(fault) => {
+            (fault.row().http_status >= 500).then(|| fault.row().label.to_owned())
+        }
+        Ending::Carried(End::Whole(status)) if status.is_server_error() => {
+            Some(status.as_str().to_owned())
+        }
+        Ending::Carried(End::Whole(_)) => grpc_status
+            .filter(|code| GRPC_SERVER_ERRORS.contains(code))
+            .map(|code| code.to_string()),
+        Ending::Carried(_) => Some(outcome.to_owned()),
+    }
+}

@@ -1,0 +1,214 @@
+//! Keeps a worker attached: opens control streams to the nodes that the [`NodeSelector`] chooses, and reacts to their
+//! end.
+
+use super::outage::OutageLog;
+use super::selector::{KnownNode, NodeSelector, Outcome, StreamId};
+use super::stream::{self, StreamEnd, StreamEvents};
+use crate::life::Life;
+use crate::options::Settings;
+use futures::StreamExt as _;
+use futures::future::OptionFuture;
+use futures::stream::FuturesUnordered;
+use parking_lot::{Mutex, MutexGuard};
+use pontoon_net::log::RepeatFilter;
+use pontoon_net::{clock, random};
+use pontoon_proto::id::WorkerId;
+use pontoon_proto::worker::refused::Reason;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+/// The pause between one dial and the next, unless a node answers sooner.
+const STAGGER: Duration = Duration::from_millis(50);
+
+/// Why a worker is no longer attached.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum DetachReason {
+    /// The nodes refuse this sidecar for good: the key, the version or the region is wrong.
+    Refused(Reason, String),
+    /// The worker's id can't be used any more.
+    Spent(String),
+    /// The nodes know the worker's process under this id, which the sidecar should take over.
+    Redirected(WorkerId),
+    /// The worker has died, and every attached node knows.
+    DeathReported,
+}
+
+/// Whether the same hello may be accepted later, or by another node.
+fn is_temporary(reason: Reason) -> bool {
+    matches!(reason, Reason::Unavailable | Reason::AttachedHere)
+}
+
+/// The node selector, shared by the control streams of a worker.
+pub(crate) struct Attachment {
+    selector: Mutex<NodeSelector>,
+    /// The last list of nodes that a node has sent.
+    learned: Mutex<Vec<KnownNode>>,
+    started: Instant,
+    /// The number of attached nodes.
+    attached: watch::Sender<usize>,
+    /// The worker's process was attached before under another id, so a rejection is not a mistake in the options.
+    was_attached: bool,
+    /// The last rejection of each address. A sidecar with a revoked key retries every second.
+    rejections: RepeatFilter,
+}
+
+impl StreamEvents for Attachment {
+    fn welcomed(&self, stream: StreamId, node: &str) -> bool {
+        let new = self.lock().welcomed(stream, node);
+        self.count();
+        new
+    }
+
+    fn learn(&self, nodes: Vec<KnownNode>) {
+        self.learned.lock().clone_from(&nodes);
+        self.lock().learn(nodes);
+        self.count();
+    }
+
+    fn leaving(&self, stream: StreamId) {
+        let now = self.now();
+        self.lock().leaving(stream, now);
+        self.count();
+    }
+
+    fn staying(&self, stream: StreamId) {
+        self.lock().staying(stream);
+        self.count();
+    }
+
+    fn set_suspect(&self, stream: StreamId, is_suspect: bool) {
+        self.lock().set_suspect(stream, is_suspect);
+        self.count();
+    }
+}
+
+impl Attachment {
+    pub(crate) fn new(
+        selector: NodeSelector,
+        attached: watch::Sender<usize>,
+        was_attached: bool,
+    ) -> Self {
+        Self {
+            was_attached,
+            selector: Mutex::new(selector),
+            learned: Mutex::default(),
+            rejections: RepeatFilter::default(),
+            started: clock::now(),
+            attached,
+        }
+    }
+
+    /// A selector for the next life. It keeps the nodes that were learned, because the configured ones may be gone.
+    pub(crate) fn successor(&self, settings: &Settings) -> NodeSelector {
+        let mut selector = NodeSelector::new(&settings.region, &settings.nodes);
+        selector.learn(self.learned.lock().clone());
+        selector
+    }
+
+    /// Attaches, and stays attached until the worker has died or the nodes refuse it.
+    pub(crate) async fn run(&self, life: &Arc<Life>) -> DetachReason {
+        let mut streams = FuturesUnordered::new();
+        let mut attached = self.attached.subscribe();
+        let mut status = life.status.subscribe();
+        let mut welcomed_ever = self.was_attached;
+        let mut outage = OutageLog::default();
+        loop {
+            welcomed_ever |= *attached.borrow_and_update() > 0;
+            let over = status.borrow_and_update().dead.is_some();
+            if over && streams.is_empty() {
+                return DetachReason::DeathReported;
+            }
+            if !over {
+                let is_connected = self.lock().is_connected();
+                outage.update(is_connected, life);
+            }
+            let mut pause = self.lock().changes_in(self.now());
+            if !over && let Some((address, stream)) = self.dial() {
+                pause = Some(STAGGER);
+                streams.push(async move {
+                    let ended = stream::run((&address, stream), life, self).await;
+                    (address, stream, ended)
+                });
+            }
+            {
+                let (selector, mut routes) = (self.lock(), life.routes());
+                routes.attached_through(selector.reached());
+                routes.avoid(selector.leavers());
+            }
+            tokio::select! {
+                Some((address, stream, ended)) = streams.next() => {
+                    self.ended(&address, stream, &ended, outage);
+                    match ended {
+                        StreamEnd::Refused(Reason::WorkerId, text) => return DetachReason::Spent(text),
+                        StreamEnd::Refused(Reason::Replaced, text) => return DetachReason::Refused(Reason::Replaced, text),
+                        StreamEnd::Redirected(id) if !welcomed_ever => return DetachReason::Redirected(id),
+                        // Once attached, a refusal is not the end: live sessions go on.
+                        StreamEnd::Refused(reason, text)
+                            if !is_temporary(reason) && !welcomed_ever =>
+                        {
+                            return DetachReason::Refused(reason, text);
+                        }
+                        _ => {}
+                    }
+                }
+                _ = attached.changed() => {}
+                _ = status.changed() => {}
+                Some(()) = OptionFuture::from(pause.map(sleep)) => {}
+            }
+        }
+    }
+
+    fn dial(&self) -> Option<(String, StreamId)> {
+        let now = self.now();
+        let mut selector = self.lock();
+        let address = selector.next(now, random::fraction())?;
+        let stream = selector.dialing(&address, now);
+        Some((address, stream))
+    }
+
+    fn ended(&self, address: &str, stream: StreamId, ended: &StreamEnd, outage: OutageLog) {
+        let now = self.now();
+        let outcome = match ended {
+            _ if self.lock().is_replaced(stream) => Outcome::Unneeded,
+            StreamEnd::Unneeded | StreamEnd::Refused(Reason::AttachedHere, _) => Outcome::Unneeded,
+            _ => Outcome::Failed,
+        };
+        self.lock().ended(stream, outcome, now, random::fraction());
+        self.count();
+        match ended {
+            _ if outcome == Outcome::Unneeded => {
+                tracing::debug!(
+                    address,
+                    "closed: this sidecar needs no connection to that node"
+                );
+            }
+            // An outage has several failed dials a second.
+            StreamEnd::Lost(cause)
+                if outage.is_lost() && !self.rejections.is_new(address, cause) => {}
+            StreamEnd::Lost(cause) => tracing::info!(address, cause, "not attached to this node"),
+            StreamEnd::Refused(reason, text) if self.rejections.is_new(address, text) => {
+                tracing::warn!(address, reason = %reason.as_str_name(), text, "a node rejected this sidecar");
+            }
+            StreamEnd::Refused(..)
+            | StreamEnd::Redirected(_)
+            | StreamEnd::DeathReported
+            | StreamEnd::Unneeded => {}
+        }
+    }
+
+    /// Publishes the number of attached nodes, which also makes [`Self::run`] ask the selector again.
+    fn count(&self) {
+        let attached = self.lock().attached().len();
+        self.attached.send_replace(attached);
+    }
+
+    fn now(&self) -> Duration {
+        clock::now().saturating_duration_since(self.started)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, NodeSelector> {
+        self.selector.lock()
+    }
+}

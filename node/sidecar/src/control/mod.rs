@@ -1,0 +1,13 @@
+//! The control streams to nodes.
+//!
+//! [`attach`] keeps them open to the nodes that [`selector`] chooses, and [`stream`] runs one of them, on which it reports the
+//! worker's [`status`]. [`contact`] has their shared state, and [`outage`] logs the loss of all of them. [`quorum`] decides when
+//! this sidecar confirms sessions itself.
+
+pub(crate) mod attach;
+pub(crate) mod contact;
+pub(crate) mod outage;
+pub(crate) mod quorum;
+pub(crate) mod selector;
+pub(crate) mod status;
+pub(crate) mod stream;

@@ -1,0 +1,49 @@
+//! Logs one line when a sidecar loses contact with all nodes, and one when it is back.
+
+use crate::life::Life;
+use pontoon_net::clock;
+use tokio::time::Instant;
+
+/// Whether the sidecar has a working control stream.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) enum OutageLog {
+    #[default]
+    NeverConnected,
+    Connected,
+    LostSince(Instant),
+}
+
+impl OutageLog {
+    /// Logs a change.
+    pub(crate) fn update(&mut self, is_connected: bool, life: &Life) {
+        let survivors = || (life.held().len(), life.counters.tunnels_open.get());
+        match (*self, is_connected) {
+            (Self::Connected, false) => {
+                let ((sessions, tunnels), grace) = (survivors(), life.grace());
+                tracing::warn!(
+                    sessions,
+                    tunnels,
+                    ?grace,
+                    "lost contact with the cluster; redialing, and keeping sessions for the grace period"
+                );
+                *self = Self::LostSince(clock::now());
+            }
+            (Self::LostSince(since), true) => {
+                let ((sessions, tunnels), seconds) = (survivors(), since.elapsed().as_secs_f32());
+                tracing::info!(
+                    sessions,
+                    tunnels,
+                    seconds,
+                    "contact with the cluster is restored"
+                );
+                *self = Self::Connected;
+            }
+            (Self::NeverConnected, true) => *self = Self::Connected,
+            _ => {}
+        }
+    }
+
+    pub(crate) fn is_lost(self) -> bool {
+        matches!(self, Self::LostSince(_))
+    }
+}

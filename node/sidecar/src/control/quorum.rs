@@ -1,0 +1,56 @@
+//! What the attached nodes say of their quorum in the worker's home group.
+//!
+//! Pure. While none of them has one, the group can't say whether a session lives, and the sidecar does: it fences its
+//! slots by the order of bindings. Where one has, the session may have ended, and its slot be another one's.
+
+use super::selector::StreamId;
+use std::collections::BTreeMap;
+
+/// Whether each attached node says that it has no quorum.
+#[derive(Debug, Default)]
+pub(crate) struct Quorums(BTreeMap<StreamId, bool>);
+
+impl Quorums {
+    /// A node has accepted this sidecar, for which it needed a quorum, or has said how it is now.
+    pub(crate) fn said(&mut self, stream: StreamId, no_quorum: bool) {
+        self.0.insert(stream, no_quorum);
+    }
+
+    /// The sidecar is no longer attached there.
+    pub(crate) fn ended(&mut self, stream: StreamId) {
+        self.0.remove(&stream);
+    }
+
+    /// Whether no attached node has a quorum; false while none is attached.
+    pub(crate) fn is_lost(&self) -> bool {
+        !self.0.is_empty() && self.0.values().all(|no_quorum| *no_quorum)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::control::selector::NodeSelector;
+    use std::time::Duration;
+
+    #[test]
+    fn one_node_with_a_quorum_forbids_it() {
+        let mut selector = NodeSelector::new("home", &[]);
+        let mut stream = |address| selector.dialing(address, Duration::ZERO);
+        let (one, other) = (stream("a:1"), stream("b:1"));
+        let mut quorums = Quorums::default();
+        assert!(!quorums.is_lost(), "nobody says so");
+        quorums.said(one, true);
+        assert!(quorums.is_lost());
+        quorums.said(other, false);
+        assert!(!quorums.is_lost());
+        quorums.said(other, true);
+        assert!(quorums.is_lost());
+        quorums.said(one, false);
+        assert!(!quorums.is_lost(), "it has one again");
+        quorums.ended(one);
+        assert!(quorums.is_lost());
+        quorums.ended(other);
+        assert!(!quorums.is_lost());
+    }
+}

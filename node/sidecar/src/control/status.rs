@@ -1,0 +1,47 @@
+//! What a sidecar reports to every node about its worker.
+//!
+//! Each control stream sends the fields that differ from its last report, so all nodes get the same status, whenever
+//! they were attached.
+
+use pontoon_proto::id::RequestId;
+
+/// The worker's present status.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct WorkerStatus {
+    /// The worker's health check says that it accepts new sessions.
+    pub(crate) serving: bool,
+    /// The sidecar is draining.
+    pub(crate) draining: bool,
+    /// The drain keeps sessions without a connection for a successor.
+    pub(crate) keeps_sessions: bool,
+    /// The sidecar exits after such a drain. Nodes get that report instead of `dead`.
+    pub(crate) stopped: bool,
+    /// Why the worker is dead, if it is.
+    pub(crate) dead: Option<String>,
+    /// The sessions whose processes have exited while others live, with their bindings.
+    pub(crate) lost: Vec<(RequestId, u64)>,
+}
+
+impl WorkerStatus {
+    /// Whether the worker may get new sessions and calls.
+    pub(crate) fn takes_work(&self) -> bool {
+        self.serving && !self.draining && self.dead.is_none()
+    }
+}
+
+/// The reasons for a drain that are reported to the worker.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Drains {
+    /// `pontoon worker drain`.
+    pub(crate) operator: bool,
+    /// The sidecar has received SIGTERM or SIGINT.
+    pub(crate) sidecar: bool,
+}
+
+impl Drains {
+    pub(crate) fn reason(self) -> Option<&'static str> {
+        [(self.sidecar, "sidecar"), (self.operator, "operator")]
+            .into_iter()
+            .find_map(|(is_set, reason)| is_set.then_some(reason))
+    }
+}

@@ -1,0 +1,466 @@
+//! The sidecar's side of one control stream.
+
+use super::selector::{KnownNode, StreamId};
+use super::status::WorkerStatus;
+use crate::life::{Life, message};
+use crate::timeouts;
+use crate::transport::ConnectOptions;
+use pontoon_net::clock;
+use pontoon_net::grpc;
+use pontoon_proto::connect::printable;
+use pontoon_proto::id::{RequestId, WorkerId};
+use pontoon_proto::worker::refused::Reason;
+use pontoon_proto::worker::sidecar_message::Message;
+use pontoon_proto::worker::worker_client::WorkerClient;
+use pontoon_proto::worker::{
+    Draining, Health, Hello, Holding, NodeList, NodeMessage, Pong, SessionEnded, SidecarMessage,
+    Stopping, WorkerDead, node_message,
+};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio::time::{MissedTickBehavior, interval, timeout};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::metadata::MetadataValue;
+use tonic::{Code, Request, Streaming};
+
+/// How often a node gets the list of open sessions.
+const HOLDING_EVERY: Duration = Duration::from_secs(10);
+
+/// Length of the queue of messages to one node. When it is full, senders wait, or drop messages that the next list of
+/// sessions makes up for.
+const QUEUE: usize = 256;
+
+/// The range for timers that a node may set, so that a wrong one can't keep a dead connection open.
+const TIMER_BOUNDS: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(30));
+
+/// Why a node answers with such a status: its admin port knows no sidecars, and its client port takes no worker keys. The
+/// port for sidecars refuses a key in the stream.
+const NO_WORKER_PORT: &str = "this is not a worker port: set --nodes to the nodes' worker addresses (`listen.worker`, port \
+ 10086 by default)";
+
+/// Receives the events of control streams.
+pub(crate) trait StreamEvents: Send + Sync {
+    /// A node has accepted this sidecar. Returns false when the stream is not needed.
+    fn welcomed(&self, id: StreamId, node: &str) -> bool;
+    /// A node has sent the list of the cluster's nodes.
+    fn learn(&self, nodes: Vec<KnownNode>);
+    /// The node is draining.
+    fn leaving(&self, id: StreamId);
+    /// The node is no longer draining.
+    fn staying(&self, id: StreamId);
+    /// The node has sent nothing for too long, or has sent something again.
+    fn set_suspect(&self, id: StreamId, is_suspect: bool);
+}
+
+/// How a control stream ended.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum StreamEnd {
+    /// It could not be opened, broke, or fell silent.
+    Lost(String),
+    /// The node refused this sidecar.
+    Refused(Reason, String),
+    /// The node knows the worker's process under this id.
+    Redirected(WorkerId),
+    /// The node knows that the worker has died.
+    DeathReported,
+    /// The sidecar needs no stream to this node.
+    Unneeded,
+}
+
+/// Attaches to one node, and stays until the stream ends.
+pub(crate) async fn run(
+    (address, id): (&str, StreamId),
+    life: &Arc<Life>,
+    events: &impl StreamEvents,
+) -> StreamEnd {
+    let serving = life.status.borrow().serving;
+    let (number, sender, mut inbound) = match attach(address, life, serving).await {
+        Ok(attached) => attached,
+        Err(cause) => return StreamEnd::Lost(cause),
+    };
+    let mut stream = Stream {
+        address,
+        id,
+        number,
+        life,
+        events,
+        sender,
+        drained: None,
+        reported: WorkerStatus {
+            serving,
+            ..WorkerStatus::default()
+        },
+    };
+    let ended = match stream.welcome(&mut inbound).await {
+        Ok(timers) => stream.serve(&mut inbound, timers).await,
+        Err(ended) => ended,
+    };
+    life.quorums().ended(id);
+    ended
+}
+
+/// A stream's entry in the life's [`Contact`](super::contact::Contact). Dropping it removes the entry.
+struct StreamNumber<'a> {
+    life: &'a Life,
+    value: u64,
+    round_trip: Duration,
+}
+
+impl StreamNumber<'_> {
+    fn set_round_trip(&mut self, round_trip: Duration) {
+        self.round_trip = self.life.contact().set_round_trip(self.value, round_trip);
+    }
+}
+
+impl Drop for StreamNumber<'_> {
+    fn drop(&mut self) {
+        self.life.contact().close(self.value);
+    }
+}
+
+/// The silences after which a stream is suspect and after which it is closed, each without the allowance for round trips.
+#[derive(Clone, Copy)]
+struct Timers {
+    suspect: Duration,
+    close: Duration,
+}
+
+type Inbound = Streaming<NodeMessage>;
+
+async fn attach<'a>(
+    address: &str,
+    life: &'a Arc<Life>,
+    serving: bool,
+) -> Result<(StreamNumber<'a>, mpsc::Sender<SidecarMessage>, Inbound), String> {
+    let settings = &life.settings;
+    let within = life.dial_timeout(timeouts::CONTROL_DIAL);
+    let transport = &settings.transport;
+    let options = ConnectOptions {
+        http2: true,
+        ..ConnectOptions::new(within)
+    };
+    transport.verify(address, options).await?;
+    let began = clock::now();
+    let stream = transport
+        .connect(address, options)
+        .await
+        .map_err(|error| error.cause)?;
+    let authority = transport.authority(address);
+    let channel = timeout(
+        within,
+        grpc::channel(stream, &authority, |endpoint| endpoint),
+    )
+    .await
+    .map_err(|_| "connection timed out".to_owned())??;
+    let (sender, receiver) = mpsc::channel(QUEUE);
+    let (value, live_streams) = life.contact().open();
+    let mut number = StreamNumber {
+        life,
+        value,
+        round_trip: Duration::ZERO,
+    };
+    let (succession, connected) = (life.lock().succession, clock::now());
+    let hello = Hello {
+        worker_id: life.id.to_bytes().to_vec().into(),
+        version_id: settings
+            .version
+            .map(|version| version.to_bytes().to_vec())
+            .unwrap_or_default()
+            .into(),
+        slots: settings.slots,
+        region: settings.region.clone(),
+        held: life.held(),
+        name: settings.name.clone(),
+        build: env!("CARGO_PKG_VERSION").to_owned(),
+        idle_links: settings.spares,
+        stateless: !settings.recycle,
+        not_serving: !serving,
+        incarnation: life.incarnation(),
+        instance: life.instance,
+        stream: value,
+        live_streams,
+        handshake_us: began.elapsed().as_micros() as u64,
+        process: life.process.map(Vec::from).unwrap_or_default().into(),
+        succession: succession.into(),
+    };
+    let _room = sender.try_send(message(Message::Hello(hello)));
+    let mut request = Request::new(ReceiverStream::new(receiver));
+    let mut bearer = MetadataValue::try_from(format!("Bearer {}", settings.current_key().0))
+        .map_err(|_| "the worker key is not a valid header value".to_owned())?;
+    bearer.set_sensitive(true);
+    request.metadata_mut().insert("authorization", bearer);
+    let response = timeout(within, WorkerClient::new(channel).attach(request))
+        .await
+        .map_err(|_| "request timed out".to_owned())?
+        .map_err(|status| match status.code() {
+            Code::Unimplemented | Code::Unauthenticated | Code::PermissionDenied => {
+                NO_WORKER_PORT.to_owned()
+            }
+            _ => printable(status.message()),
+        })?;
+    // Nodes respond before they read the hello.
+    number.set_round_trip(connected.elapsed());
+    Ok((number, sender, response.into_inner()))
+}
+
+struct Stream<'a, K> {
+    address: &'a str,
+    id: StreamId,
+    number: StreamNumber<'a>,
+    life: &'a Arc<Life>,
+    events: &'a K,
+    sender: mpsc::Sender<SidecarMessage>,
+    reported: WorkerStatus,
+    /// Whether an operator has drained the worker, by this node's last ping.
+    drained: Option<bool>,
+}
+
+impl<K: StreamEvents> Stream<'_, K> {
+    /// Waits for the welcome and applies it.
+    async fn welcome(&mut self, inbound: &mut Inbound) -> Result<Timers, StreamEnd> {
+        let first = timeout(timeouts::WELCOME, inbound.message())
+            .await
+            .map_err(|_| {
+                StreamEnd::Lost("timed out waiting for the node to accept the worker".to_owned())
+            })?;
+        let welcome = match first {
+            Ok(Some(NodeMessage {
+                message: Some(node_message::Message::Welcome(welcome)),
+            })) => welcome,
+            Ok(Some(NodeMessage {
+                message: Some(node_message::Message::Refused(refused)),
+            })) => {
+                let reason = refused.reason();
+                return Err(match WorkerId::from_slice(&refused.predecessor) {
+                    Some(id) if reason == Reason::TakeOver => StreamEnd::Redirected(id),
+                    _ => StreamEnd::Refused(reason, printable(&refused.text)),
+                });
+            }
+            Ok(_) => {
+                return Err(StreamEnd::Lost(
+                    "the node did not respond with a welcome".to_owned(),
+                ));
+            }
+            Err(status) => return Err(StreamEnd::Lost(printable(status.message()))),
+        };
+        if !self
+            .life
+            .settle_succession(welcome.inherited, welcome.generation)
+        {
+            return Err(StreamEnd::Lost(
+                "the node sent no bindings for the takeover".to_owned(),
+            ));
+        }
+        if !self.events.welcomed(self.id, &welcome.node_name) {
+            return Err(StreamEnd::Unneeded);
+        }
+        self.life.quorums().said(self.id, false);
+        // The node may request a tunnel at once, and this address is known to lead there.
+        self.life.routes().attached(self.address);
+        tracing::info!(
+            node = welcome.node_name,
+            address = self.address,
+            "attached to a node"
+        );
+        self.life.raise(welcome.generation);
+        self.life.contact().set_grace_ms(welcome.grace_ms);
+        self.life.contact().restartable |= welcome.restartable;
+        self.life.join_incarnation(&welcome.incarnation);
+        for id in welcome
+            .let_go
+            .iter()
+            .filter_map(|id| RequestId::from_slice(id))
+        {
+            self.life
+                .end_and_confirm(id, 0, "gone", self.sender.clone());
+        }
+        self.learn(welcome.nodes.unwrap_or_default());
+        let bounded = |ms| Duration::from_millis(ms).clamp(TIMER_BOUNDS.0, TIMER_BOUNDS.1);
+        let interval = bounded(welcome.ping_interval_ms);
+        Ok(Timers {
+            suspect: interval + timeouts::PING_LATE,
+            close: interval + bounded(welcome.silence_max_ms),
+        })
+    }
+
+    fn timer(&self, silence: Duration) -> clock::IdleTimer {
+        clock::IdleTimer::new(silence + 4 * self.number.round_trip)
+    }
+
+    /// A suspect stream stays in use, but another one is dialed and may replace it.
+    fn set_suspect(&self, is_suspect: bool) {
+        self.life
+            .contact()
+            .set_suspect(self.number.value, is_suspect);
+        self.events.set_suspect(self.id, is_suspect);
+    }
+
+    /// Handles messages until the stream ends.
+    async fn serve(&mut self, inbound: &mut Inbound, timers: Timers) -> StreamEnd {
+        let mut status = self.life.status.subscribe();
+        let mut holding = interval(HOLDING_EVERY);
+        holding.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let (mut late, mut silence) = (self.timer(timers.suspect), self.timer(timers.close));
+        let mut is_suspect = false;
+        // Nodes up to 0.2.0 ignore the health in the hello.
+        if !self.reported.serving {
+            self.send(Message::Health(Health { serving: false }));
+        }
+        self.report(&status.borrow_and_update().clone());
+        loop {
+            tokio::select! {
+                () = silence.expired() => return self.end("the node stopped sending heartbeats"),
+                () = late.expired(), if !is_suspect => {
+                    is_suspect = true;
+                    self.set_suspect(true);
+                }
+                received = inbound.message() => {
+                    match received {
+                        Ok(Some(NodeMessage { message: Some(received) })) => {
+                            if let Some(ended) = self.handle(received) {
+                                return ended;
+                            }
+                        }
+                        Ok(Some(_)) => {}
+                        Ok(None) => return self.end("the node closed the stream"),
+                        Err(status) => return self.end(status.message()),
+                    }
+                    (late, silence) = (self.timer(timers.suspect), self.timer(timers.close));
+                    if std::mem::take(&mut is_suspect) {
+                        self.set_suspect(false);
+                    }
+                }
+                Ok(()) = status.changed() => {
+                    let now = status.borrow_and_update().clone();
+                    self.report(&now);
+                }
+                _ = holding.tick() => {
+                    let held = self.life.held();
+                    self.send(Message::Holding(Holding { held }));
+                    // Sends status changes for which the queue had no room before.
+                    let now = status.borrow().clone();
+                    self.report(&now);
+                }
+            }
+        }
+    }
+
+    fn end(&self, cause: &str) -> StreamEnd {
+        match self.reported.dead {
+            Some(_) => StreamEnd::DeathReported,
+            None => StreamEnd::Lost(printable(cause)),
+        }
+    }
+
+    /// Sends what has changed since the last report. A node ends the stream when the worker has died.
+    fn report(&mut self, now: &WorkerStatus) {
+        let serving = now.serving;
+        if serving != self.reported.serving && self.send(Message::Health(Health { serving })) {
+            self.reported.serving = serving;
+        }
+        if now.draining != self.reported.draining
+            && (!now.draining
+                || self.send(Message::Draining(Draining {
+                    keeps_sessions: now.keeps_sessions,
+                })))
+        {
+            self.reported.draining = now.draining;
+        }
+        while let Some((id, index)) = now.lost.get(self.reported.lost.len()) {
+            let ended = SessionEnded {
+                request_id: id.to_bytes().to_vec().into(),
+                binding_index: *index,
+                lost: true,
+            };
+            if !self.send(Message::SessionEnded(ended)) {
+                break;
+            }
+            self.reported.lost.push((*id, *index));
+        }
+        if let (Some(cause), None) = (&now.dead, &self.reported.dead) {
+            let cause = printable(cause);
+            let report = match now.stopped {
+                true => Message::Stopping(Stopping {}),
+                false => Message::WorkerDead(WorkerDead { cause }),
+            };
+            if self.send(report) {
+                self.reported.dead.clone_from(&now.dead);
+            }
+        }
+    }
+
+    /// Handles a message; returns how the stream ended, if it did.
+    fn handle(&mut self, received: node_message::Message) -> Option<StreamEnd> {
+        use node_message::Message as From;
+        self.life.record_contact();
+        match received {
+            From::Ping(ping) => {
+                self.life.quorums().said(self.id, ping.no_quorum);
+                self.life.join_incarnation(&ping.incarnation);
+                self.life.contact().set_grace_ms(ping.grace_ms);
+                self.life.contact().connected_sessions = ping.connected_sessions;
+                self.note_drain(ping.drained);
+                if ping.round_trip_us != 0 {
+                    self.number
+                        .set_round_trip(Duration::from_micros(ping.round_trip_us));
+                }
+                self.send(Message::Pong(Pong {
+                    nonce: ping.nonce,
+                    resumed_tunnels: self.life.counters.tunnels_resumed.get(),
+                }));
+            }
+            From::OpenTunnel(open) => self.life.open_tunnel(open, self.sender.clone()),
+            From::OpenWithoutQuorum(open) => {
+                self.life.open_without_quorum(open, self.sender.clone());
+            }
+            From::ResumeTunnel(request) => self.life.resume_tunnel(request, &self.sender),
+            From::EndSession(end) => self.life.end_session(&end, self.sender.clone()),
+            From::Forget(forget) => self.life.forget(forget, &self.sender),
+            From::Refused(refused) => {
+                let reason = refused.reason();
+                return Some(StreamEnd::Refused(reason, printable(&refused.text)));
+            }
+            From::NodeDraining(_) => self.events.leaving(self.id),
+            From::NodeStaying(_) => self.events.staying(self.id),
+            From::Nodes(nodes) => self.learn(nodes),
+            From::Welcome(_) => {}
+        }
+        None
+    }
+
+    /// Applies only changes, so that a node whose replica lags does not undo another node's report.
+    fn note_drain(&mut self, drained: Option<bool>) {
+        if let Some(is_drained) = drained
+            && self.drained.replace(is_drained) != drained
+            && self.life.drains.send_if_modified(|drains| {
+                std::mem::replace(&mut drains.operator, is_drained) != is_drained
+            })
+        {
+            match is_drained {
+                true => tracing::info!(
+                    "an operator has drained this worker: it gets no new sessions or calls"
+                ),
+                false => tracing::info!("an operator has returned this worker to service"),
+            }
+        }
+    }
+
+    fn learn(&self, nodes: NodeList) {
+        let transport = &self.life.settings.transport;
+        let known = nodes.nodes.into_iter().map(|node| KnownNode {
+            address: match transport.may_dial(&node.worker) {
+                true => node.worker,
+                false => String::new(),
+            },
+            name: Some(node.name),
+            region: Some(node.region),
+        });
+        self.events.learn(known.collect());
+    }
+
+    /// Queues a message; false when the queue is full.
+    fn send(&self, what: Message) -> bool {
+        self.sender.try_send(message(what)).is_ok()
+    }
+}

@@ -1,0 +1,134 @@
+//! The nodes through which calls without sessions come: their credits, and what each is told next.
+
+use super::credits::Credits;
+use parking_lot::{Mutex, MutexGuard};
+use pontoon_proto::id::RequestId;
+use pontoon_proto::worker::{Grant, OpenTunnel};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Notify;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+/// The calls of one worker life.
+pub(crate) struct Callers {
+    state: Mutex<State>,
+    /// The tunnels of all nodes.
+    pub(crate) tunnels: TaskTracker,
+    /// Limits the tunnels for calls without a credit.
+    pub(crate) unslotted: tokio::sync::Semaphore,
+}
+
+impl Default for Callers {
+    fn default() -> Self {
+        Self {
+            state: Mutex::default(),
+            tunnels: TaskTracker::new(),
+            unslotted: tokio::sync::Semaphore::new(pontoon_proto::UNSLOTTED_MAX),
+        }
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct State {
+    pub(crate) credits: Credits,
+    /// What there is to tell each node.
+    outboxes: BTreeMap<u64, Outbox>,
+    /// By their ids.
+    pub(crate) leases: BTreeMap<u64, Lease>,
+    /// Each open tunnel that is not resumable, with the token that resets it.
+    pub(crate) resets: BTreeMap<RequestId, CancellationToken>,
+    /// Numbers the nodes.
+    last: u64,
+}
+
+/// The handle of the task that serves a lease.
+pub(crate) struct Lease {
+    /// The latest request for a stream.
+    pub(crate) request: watch::Sender<OpenTunnel>,
+    pub(crate) tunnels: TaskTracker,
+    /// Resets its tunnels.
+    pub(crate) reset: CancellationToken,
+}
+
+/// What a node is told next.
+#[derive(Default)]
+struct Outbox {
+    /// What it says of numbers as they are now stays; the rest was sent once it is taken out.
+    grant: Grant,
+    filled: Arc<Notify>,
+}
+
+impl State {
+    /// A number for a node that asks for credits.
+    pub(crate) fn next_number(&mut self) -> u64 {
+        self.last += 1;
+        self.last
+    }
+
+    /// A node has a new credit stream. Returns the notification of messages for it.
+    pub(crate) fn join(&mut self, node: u64, slots: u32) -> Arc<Notify> {
+        self.credits.join(node, slots);
+        let filled = Arc::<Notify>::default();
+        let outbox = Outbox {
+            grant: Grant::default(),
+            filled: Arc::clone(&filled),
+        };
+        self.outboxes.insert(node, outbox);
+        filled
+    }
+
+    /// Its stream has ended: nothing more is queued for it.
+    pub(crate) fn disconnect(&mut self, node: u64) {
+        self.outboxes.remove(&node);
+    }
+
+    /// Grants what is free, and has the nodes told.
+    pub(crate) fn settle(&mut self, now: Duration) {
+        for (node, grant) in self.credits.settle(now) {
+            self.tell(node, |told| {
+                told.credits += grant.credits;
+                (told.wanted, told.active_elsewhere) = (grant.wanted, grant.active_elsewhere);
+            });
+        }
+    }
+
+    /// Adds to what a node is told next.
+    pub(crate) fn tell(&mut self, node: u64, what: impl FnOnce(&mut Grant)) {
+        if let Some(outbox) = self.outboxes.get_mut(&node) {
+            what(&mut outbox.grant);
+            outbox.filled.notify_one();
+        }
+    }
+
+    /// What a node is told now.
+    pub(crate) fn take(&mut self, node: u64) -> Option<Grant> {
+        let outbox = self.outboxes.get_mut(&node)?;
+        let left = Grant {
+            wanted: outbox.grant.wanted,
+            active_elsewhere: outbox.grant.active_elsewhere,
+            valid_until_ms: outbox.grant.valid_until_ms,
+            ..Grant::default()
+        };
+        Some(std::mem::replace(&mut outbox.grant, left))
+    }
+}
+
+impl Callers {
+    /// How many calls may be under way.
+    pub(crate) fn granted(&self) -> usize {
+        self.lock().credits.granted() as usize
+    }
+
+    /// Returns when the last tunnel has closed.
+    pub(crate) async fn closed(&self) {
+        self.tunnels.close();
+        self.tunnels.wait().await;
+    }
+
+    pub(crate) fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock()
+    }
+}

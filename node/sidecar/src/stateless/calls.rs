@@ -1,0 +1,373 @@
+//! Calls of a version without sessions.
+//!
+//! Each node through which such calls come has a credit stream: over it, it learns how many of them it may have in flight
+//! ([`super::credits`]), and asks for tunnels. A tunnel carries any number of calls, one after the other or, over HTTP/2, at
+//! once; the node counts them.
+//!
+//! A node's credits and tunnels belong to its lease, which outlives a broken credit stream (K-CRD-1). They return when
+//!
+//! * the node asks for a new stream: those without a call immediately, the others when their calls end;
+//! * it has neither a stream nor a tunnel, so that it can't begin a call;
+//! * it has neither renewed the lease nor responded on a tunnel for [`timeouts::RECLAIM_AFTER`]: its tunnels are reset first.
+//!   While no other node is reachable either, none could use the credits, and the lease lasts for the grace period.
+//!
+//! Nodes of 0.2.0 ask for no lease. Their credits don't expire, and those without a call return when the stream ends.
+
+use super::callers::{Lease, State};
+use crate::timeouts;
+use futures::future::BoxFuture;
+use pontoon_proto::ticket::Ticket;
+use std::time::Duration;
+use tokio::time::sleep;
+use tokio_util::task::task_tracker::TaskTrackerToken;
+
+use crate::life::Life;
+use crate::tunnel::dial::{self, Dialed, NodeConnection, TunnelRequest};
+use pontoon_net::{clock, messages, tasks};
+use pontoon_proto::connect::printable;
+use pontoon_proto::id::RequestId;
+use pontoon_proto::worker::{Demand, EndedTunnel, OpenTunnel};
+use std::io;
+use std::sync::Arc;
+use tokio::sync::Notify;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+/// Maximum length of a node's message, in bytes: it may ask for a tunnel for each of the worker's slots.
+const DEMAND_MAX: usize = 8 << 20;
+
+/// How often a renewal is confirmed if there is nothing else to send, in milliseconds of the node's clock.
+const CONFIRM_EVERY_MS: u64 = 500;
+
+/// The time after which a renewal is late. Nodes send one every second.
+const RENEWAL_LATE: Duration = Duration::from_secs(2);
+
+/// How often the state of links is checked while a lease waits for it.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Handles a node's request for a credit stream.
+pub(crate) fn lend(life: &Arc<Life>, request: OpenTunnel) {
+    let mut state = life.callers.lock();
+    let id = request.lease.map(|lease| lease.id);
+    if let Some(known) = id.and_then(|id| state.leases.get(&id)) {
+        // Requests may be repeated and reordered on their way through other nodes.
+        let sent = |request: &OpenTunnel| request.lease.map(|lease| lease.sent_ms);
+        if sent(&request) > sent(&known.request.borrow()) {
+            known.request.send_replace(request);
+        }
+        return;
+    }
+    let (sender, requests) = watch::channel(request);
+
+    let node = Caller {
+        life: Arc::clone(life),
+        number: state.next_number(),
+        lease: id,
+        tunnels: TaskTracker::new(),
+        reset: life.over.child_token(),
+        renewed: Notify::new(),
+    };
+    let lease = Lease {
+        request: sender,
+        tunnels: node.tunnels.clone(),
+        reset: node.reset.clone(),
+    };
+    state.leases.extend(id.map(|id| (id, lease)));
+    tasks::spawn(tasks::Kind::Worker, "sidecar-credits", node.run(requests));
+}
+
+/// A tunnel that may be made for stateless calls.
+pub(crate) struct CallTunnel {
+    life: Arc<Life>,
+    reset: CancellationToken,
+    /// Count it as open, for its node and for the worker.
+    tokens: [TaskTrackerToken; 2],
+}
+
+/// Admits a tunnel under a lease; `None` if that has ended.
+pub(crate) fn admit(life: &Arc<Life>, lease: u64) -> Option<CallTunnel> {
+    let state = life.callers.lock();
+    let lease = state.leases.get(&lease)?;
+    Some(CallTunnel::new(life, &lease.tunnels, &lease.reset))
+}
+
+impl CallTunnel {
+    fn new(life: &Arc<Life>, tunnels: &TaskTracker, reset: &CancellationToken) -> Self {
+        Self {
+            life: Arc::clone(life),
+            reset: reset.child_token(),
+            tokens: [tunnels.token(), life.callers.tunnels.token()],
+        }
+    }
+
+    /// Makes the tunnel, and forwards bytes until it closes or is reset. Returns the number that the worker has received, unless
+    /// it was reset.
+    ///
+    /// # Errors
+    ///
+    /// If the tunnel could not be made.
+    pub(crate) async fn carry(
+        self,
+        order: &TunnelRequest,
+        up: BoxFuture<'_, Result<Dialed<'_>, String>>,
+    ) -> Result<Option<u64>, String> {
+        let Self {
+            life,
+            reset,
+            tokens,
+        } = self;
+        let mut permit = None;
+        let up = async {
+            if order.unslotted {
+                let free = clock::within(timeouts::DIAL, life.callers.unslotted.acquire()).await;
+                permit = Some(free.ok_or("too many calls without a slot are in flight")?);
+            }
+            up.await
+        };
+        let Some(up) = reset.run_until_cancelled(up).await.transpose()? else {
+            return Ok(None);
+        };
+        let mut delivered = None;
+        let closed = |count| {
+            delivered = count;
+            drop((tokens, permit));
+        };
+        up.forward(&life, order, (None, &reset), closed).await;
+        Ok(delivered)
+    }
+}
+
+/// One node that sends calls.
+struct Caller {
+    life: Arc<Life>,
+    number: u64,
+    /// The id of its lease.
+    lease: Option<u64>,
+    tunnels: TaskTracker,
+    /// Resets its tunnels.
+    reset: CancellationToken,
+    renewed: Notify,
+}
+
+impl Caller {
+    /// Serves the node's streams, one after the other, until its credits return.
+    async fn run(self, mut requests: watch::Receiver<OpenTunnel>) {
+        let mut is_new = true;
+        loop {
+            let request = requests.borrow_and_update().clone();
+            self.tunnels.reopen();
+            tokio::select! {
+                biased;
+                () = self.reset.cancelled() => break,
+                Ok(()) = requests.changed() => {}
+                () = self.serve_until_idle(&request, &mut is_new) => break,
+                () = self.expired(&request) => {
+                    tracing::warn!(tunnels = self.tunnels.len(), "a node has not renewed its lease: its tunnels are reset, and its credits go to other nodes");
+                    break;
+                }
+            }
+        }
+        self.update(|state| {
+            state.leases.retain(|id, _| Some(*id) != self.lease);
+            state.disconnect(self.number);
+            state.credits.suspend(self.number);
+        });
+        self.reset.cancel();
+        self.tunnels.close();
+        self.tunnels.wait().await;
+        self.update(|state| state.credits.leave(self.number));
+    }
+
+    /// Changes the state, and grants what that has freed.
+    fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+        let mut state = self.life.callers.lock();
+        let result = change(&mut state);
+        state.settle(self.life.age());
+        result
+    }
+
+    /// Returns when the node has not renewed the lease in time, and its tunnels are unresponsive too; never without a lease.
+    async fn expired(&self, request: &OpenTunnel) {
+        if self.lease.is_none() {
+            return std::future::pending().await;
+        }
+        let node = Ticket::parse(&request.ticket).map(|ticket| ticket.issuer);
+        let (mut since, mut wait) = (clock::now(), RENEWAL_LATE);
+        loop {
+            if clock::within(wait, self.renewed.notified()).await.is_some() {
+                (since, wait) = (clock::now(), RENEWAL_LATE);
+                continue;
+            }
+            // Tunnels resume by themselves, while a new credit stream needs a control stream first.
+            let silence = node
+                .filter(|_| !self.tunnels.is_empty())
+                .and_then(|node| self.life.links.silence_of(node));
+            since = silence.map_or(since, |silence| since.max(clock::now() - silence));
+            if since.elapsed() >= timeouts::RECLAIM_AFTER
+                && self.life.has_lost_node(since, Duration::ZERO)
+            {
+                return;
+            }
+            wait = POLL_INTERVAL;
+        }
+    }
+
+    /// Waits briefly for the node's suspended tunnels. The calls that it no longer counts end only when those are resumed.
+    async fn await_resumes(&self, request: &OpenTunnel) {
+        let Some(Ticket { issuer, .. }) = Ticket::parse(&request.ticket) else {
+            return;
+        };
+        let resumed = async {
+            while self.life.links.has_suspended(issuer.node) {
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        let _or_late = clock::within(2 * timeouts::REDIAL, resumed).await;
+    }
+
+    /// Serves one stream, and then waits for the node's last tunnel.
+    async fn serve_until_idle(&self, request: &OpenTunnel, is_new: &mut bool) {
+        self.await_resumes(request).await;
+        self.update(|state| {
+            state.disconnect(self.number);
+            let carried = request.lease.map_or(0, |lease| lease.carried);
+            state.credits.carry_over(self.number, carried);
+        });
+        if let Err(error) = self.serve(request, is_new).await {
+            let cause = printable(&error.to_string());
+            tracing::info!(cause, "a node's credit stream has ended");
+        }
+        self.update(|state| {
+            state.disconnect(self.number);
+            match self.lease {
+                Some(_) => state.credits.suspend(self.number),
+                None => state.credits.lose(self.number),
+            }
+        });
+        self.tunnels.close();
+        self.tunnels.wait().await;
+    }
+
+    async fn serve(&self, request: &OpenTunnel, is_new: &mut bool) -> io::Result<()> {
+        let order = self.order(request).ok_or(io::ErrorKind::InvalidInput)?;
+        let NodeConnection {
+            stream: mut node,
+            ahead: mut read,
+            ..
+        } = dial::dial_node(&self.life, &order)
+            .await
+            .map_err(io::Error::other)?;
+        let mut status = self.life.status.subscribe();
+        let open = status.borrow_and_update().takes_work();
+        let filled = self.update(|state| {
+            state.credits.set_open(open);
+            let filled = state.join(self.number, request.credits);
+            if let Some(lease) = request.lease {
+                state.tell(self.number, |grant| {
+                    grant.valid_until_ms = Some(valid_until(lease.sent_ms));
+                    grant.new_lease = std::mem::take(is_new);
+                });
+            }
+            filled
+        });
+        let mut confirmed_ms = 0;
+        loop {
+            tokio::select! {
+                demand = messages::next(&mut node, &mut read, DEMAND_MAX) => match demand? {
+                    Some(demand) => self.on_demand(demand, &mut confirmed_ms),
+                    None => return Ok(()),
+                },
+                () = filled.notified() => {
+                    let grant = self.life.callers.lock().take(self.number);
+                    if let Some(grant) = grant {
+                        messages::send(&mut node, &grant).await?;
+                    }
+                }
+                Ok(()) = status.changed() => {
+                    let open = status.borrow_and_update().takes_work();
+                    self.update(|state| state.credits.set_open(open));
+                }
+            }
+        }
+    }
+
+    fn on_demand(&self, demand: Demand, confirmed_ms: &mut u64) {
+        self.life.record_contact();
+        self.update(|state| {
+            let abandoned = demand
+                .abandoned
+                .iter()
+                .filter_map(|id| RequestId::from_slice(id));
+            abandoned
+                .filter_map(|id| state.resets.get(&id))
+                .for_each(CancellationToken::cancel);
+            state.credits.hear(self.number, &demand, self.life.age());
+            if self.lease.is_some()
+                && demand.sent_ms.saturating_sub(*confirmed_ms) >= CONFIRM_EVERY_MS
+            {
+                *confirmed_ms = demand.sent_ms;
+                self.renewed.notify_one();
+                state.tell(self.number, |grant| {
+                    grant.valid_until_ms = Some(valid_until(demand.sent_ms))
+                });
+            }
+        });
+        for open in &demand.tunnels {
+            self.open(open);
+        }
+    }
+
+    fn order(&self, open: &OpenTunnel) -> Option<TunnelRequest> {
+        let id = RequestId::from_slice(&open.request_id)?;
+        Some(TunnelRequest {
+            slot: None,
+            ..TunnelRequest::new(&self.life, id, open)
+        })
+    }
+
+    /// Dials a tunnel for calls.
+    fn open(&self, open: &OpenTunnel) {
+        let Some(order) = self.order(open) else {
+            return;
+        };
+        let (life, number) = (Arc::clone(&self.life), self.number);
+        let tunnel = CallTunnel::new(&life, &self.tunnels, &self.reset);
+        // A link carries resets and the number of delivered bytes itself.
+        if !order.is_link {
+            life.callers
+                .lock()
+                .resets
+                .insert(order.id, tunnel.reset.clone());
+        }
+        tasks::spawn(tasks::Kind::Worker, "sidecar-call-tunnel", async move {
+            let carried = tunnel
+                .carry(&order, Box::pin(dial::dial(&life, &order)))
+                .await;
+            let mut state = life.callers.lock();
+            state.resets.remove(&order.id);
+            match carried {
+                Ok(Some(delivered)) if !order.is_link => {
+                    let request_id = order.id.to_bytes().to_vec().into();
+                    state.tell(number, |told| {
+                        told.ended.push(EndedTunnel {
+                            request_id,
+                            delivered,
+                        })
+                    });
+                }
+                Ok(_) => {}
+                Err(cause) => {
+                    life.counters.dials_failed.add();
+                    tracing::warn!(cause, "cannot open a tunnel for calls");
+                    state.tell(number, |told| told.failed.push(order.ticket));
+                }
+            }
+        });
+    }
+}
+
+/// The end of a lease that a node renewed at this time, both by that node's clock.
+fn valid_until(sent_ms: u64) -> u64 {
+    sent_ms.saturating_add(timeouts::LEASE.as_millis() as u64)
+}

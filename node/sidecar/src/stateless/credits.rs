@@ -1,0 +1,421 @@
+//! How many calls each node may have under way at a worker without sessions.
+//!
+//! Pure. A credit is the right to one call, and there are as many as the worker has slots. So the worker never gets more
+//! calls than it can take, whichever nodes they come through. A node keeps what it has, so its next call waits for nobody.
+//! While others wait, it gives each back after its call, and the one goes to whoever has waited longest. A node that has
+//! none to spare gets one of those who have several: its calls would pass this worker by.
+//!
+//! Credits are leased to nodes that ask for that. `calls.rs` has the timer, and decides when they return.
+
+use pontoon_proto::worker::{Demand, Grant};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// The credits of one worker life.
+#[derive(Debug, Default)]
+pub(crate) struct Credits {
+    slots: u32,
+    /// No credit is granted, and all are wanted back.
+    closed: bool,
+    nodes: BTreeMap<u64, Node>,
+}
+
+#[derive(Debug, Default)]
+struct Node {
+    granted: u32,
+    /// Those of them with a call, as far as is known.
+    active: u32,
+    /// Credits of earlier streams whose calls are still in flight; not among `granted`.
+    carried: u32,
+    waiting: u32,
+    /// Since when the first of the waiting calls has waited.
+    since: Duration,
+    /// The last `wanted` and `active_elsewhere`.
+    told: (u32, u32),
+    /// Its stream has ended, and calls of it go on.
+    gone: bool,
+}
+
+impl Node {
+    /// Credits without a call.
+    fn idle(&self) -> u32 {
+        self.granted - self.active
+    }
+
+    /// Whether its next call would find none.
+    fn lacks(&self) -> bool {
+        !self.gone && self.idle() == 0
+    }
+}
+
+impl Credits {
+    /// A node has a credit stream from now on. `slots` are the worker's.
+    pub(crate) fn join(&mut self, node: u64, slots: u32) {
+        self.slots = slots;
+        self.nodes.entry(node).or_default().gone = false;
+    }
+
+    /// A node's stream has ended: what it has no call for is free.
+    pub(crate) fn lose(&mut self, node: u64) {
+        if let Some(node) = self.nodes.get_mut(&node) {
+            (node.granted, node.waiting, node.gone) = (node.active, 0, true);
+        }
+    }
+
+    /// The stream of a node with a lease has ended. It keeps all its credits: it may have used more than it has reported.
+    pub(crate) fn suspend(&mut self, node: u64) {
+        if let Some(node) = self.nodes.get_mut(&node) {
+            (node.waiting, node.gone) = (0, true);
+        }
+    }
+
+    /// A node has given up its stream with this many calls in flight: its other credits are free.
+    pub(crate) fn carry_over(&mut self, node: u64, calls: u32) {
+        if let Some(node) = self.nodes.get_mut(&node) {
+            let carried = calls.min(node.granted + node.carried);
+            *node = Node {
+                carried,
+                gone: true,
+                ..Node::default()
+            };
+        }
+    }
+
+    /// The last tunnel of a node without a stream has closed: all its credits are free.
+    pub(crate) fn leave(&mut self, node: u64) {
+        self.nodes.remove(&node);
+    }
+
+    /// Opens or closes the worker for new calls.
+    pub(crate) fn set_open(&mut self, open: bool) {
+        self.closed = !open;
+    }
+
+    /// Takes what a node says. `now` is the time since any fixed moment.
+    pub(crate) fn hear(&mut self, node: u64, demand: &Demand, now: Duration) {
+        if demand.slots > 0 {
+            self.slots = demand.slots;
+        }
+        if let Some(node) = self.nodes.get_mut(&node) {
+            node.granted = node.granted.saturating_sub(demand.returned);
+            node.active = demand.active.min(node.granted);
+            node.carried = node.carried.min(demand.carried);
+            node.waiting = demand.waiting;
+            node.since = now.saturating_sub(Duration::from_millis(demand.waited_ms));
+        }
+    }
+
+    /// The credits that nodes have.
+    pub(crate) fn granted(&self) -> u32 {
+        self.nodes
+            .values()
+            .map(|node| node.granted + node.carried)
+            .sum()
+    }
+
+    /// Grants what is free; gives what there is to tell, by node.
+    pub(crate) fn settle(&mut self, now: Duration) -> Vec<(u64, Grant)> {
+        let mut granted: BTreeMap<u64, u32> = BTreeMap::new();
+        if !self.closed {
+            let mut free = self.slots.saturating_sub(self.granted());
+            while free > 0
+                && let Some((number, node)) = self.next_in_line()
+            {
+                node.granted += 1;
+                // When the next one of them came is not known; they came evenly, as a guess.
+                node.since += now.saturating_sub(node.since) / node.waiting;
+                node.waiting -= 1;
+                *granted.entry(number).or_default() += 1;
+                free -= 1;
+            }
+            let ahead = self.ahead(free);
+            for (number, node) in self.nodes.iter_mut().filter(|(_, node)| !node.gone) {
+                // Those that were just granted are for calls that wait.
+                let used = node.active + granted.get(number).copied().unwrap_or(0);
+                let more = (used + ahead).saturating_sub(node.granted).min(free);
+                if more > 0 {
+                    node.granted += more;
+                    *granted.entry(*number).or_default() += more;
+                    free -= more;
+                }
+            }
+        }
+        let waiting: u32 = self.nodes.values().map(|node| node.waiting).sum();
+        let active: u32 = self
+            .nodes
+            .values()
+            .map(|node| node.active + node.carried)
+            .sum();
+        let lacking = self.nodes.values().filter(|node| node.lacks()).count() as u32;
+        // Above 0 after the slots were lowered.
+        let excess = self.granted().saturating_sub(self.slots);
+        let mut tell = Vec::new();
+        for (number, node) in self.nodes.iter_mut().filter(|(_, node)| !node.gone) {
+            let credits = granted.get(number).copied().unwrap_or(0);
+            let wanted = match self.closed {
+                true => node.granted,
+                false if excess > 0 => excess.min(node.granted),
+                false if waiting > 0 => waiting - node.waiting,
+                false => lacking.min(node.idle().saturating_sub(1)),
+            };
+            let told = (wanted, active - node.active - node.carried);
+            if credits > 0 || told != node.told {
+                node.told = told;
+                let grant = Grant {
+                    credits,
+                    wanted,
+                    active_elsewhere: told.1,
+                    ..Grant::default()
+                };
+                tell.push((*number, grant));
+            }
+        }
+        tell
+    }
+
+    /// The node whose call has waited longest.
+    fn next_in_line(&mut self) -> Option<(u64, &mut Node)> {
+        let waiting = self.nodes.iter_mut().filter(|(_, node)| node.waiting > 0);
+        let next = waiting.min_by_key(|(_, node)| node.since);
+        next.map(|(number, node)| (*number, node))
+    }
+
+    /// How many credits without a call each node has while nobody waits: half of them are shared out, so that one whose
+    /// calls become more finds the rest here.
+    fn ahead(&self, free: u32) -> u32 {
+        let nodes = self.nodes.values().filter(|node| !node.gone);
+        let (count, idle) = nodes.fold((0, 0), |(count, idle), node| {
+            (count + 1, idle + node.idle())
+        });
+        match count {
+            0 => 0,
+            count => ((free + idle) / (2 * count)).max(1),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    const MS: Duration = Duration::from_millis(1);
+
+    fn says(active: u32, waiting: u32, waited_ms: u64) -> Demand {
+        Demand {
+            active,
+            waiting,
+            waited_ms,
+            ..Demand::default()
+        }
+    }
+
+    fn credits(told: &[(u64, Grant)], node: u64) -> u32 {
+        let to = told.iter().filter(|(to, _)| *to == node);
+        to.map(|(_, grant)| grant.credits).sum()
+    }
+
+    #[test]
+    fn a_node_has_some_credits_before_it_asks_and_all_of_them_when_it_does() {
+        let mut all = Credits::default();
+        all.join(1, 8);
+        assert_eq!(credits(&all.settle(MS), 1), 4);
+        all.hear(1, &says(4, 16, 0), MS);
+        assert_eq!(credits(&all.settle(MS), 1), 4);
+        assert_eq!(all.granted(), 8);
+    }
+
+    #[test]
+    fn a_node_gets_a_credit_of_those_who_have_several_before_a_call_of_its_waits() {
+        let mut all = Credits::default();
+        all.join(1, 4);
+        all.hear(1, &says(0, 4, 0), MS);
+        assert_eq!(credits(&all.settle(MS), 1), 4);
+        all.hear(1, &says(0, 0, 0), MS);
+        for node in [2, 3] {
+            all.join(node, 4);
+        }
+        let told = all.settle(MS);
+        let wanted: Vec<(u64, u32)> = told.iter().map(|(to, grant)| (*to, grant.wanted)).collect();
+        assert_eq!(wanted, [(1, 2)]);
+        let back = Demand {
+            returned: 2,
+            ..Demand::default()
+        };
+        all.hear(1, &back, MS);
+        let told = all.settle(MS);
+        assert_eq!((credits(&told, 2), credits(&told, 3)), (1, 1));
+        // The last one is nobody else's.
+        let mut scarce = Credits::default();
+        scarce.join(1, 1);
+        scarce.settle(MS);
+        scarce.join(2, 1);
+        assert_eq!(scarce.settle(MS), []);
+    }
+
+    #[test]
+    fn who_has_waited_longest_gets_what_comes_back() {
+        let mut all = Credits::default();
+        all.join(1, 1);
+        assert_eq!(credits(&all.settle(MS), 1), 1);
+        all.hear(1, &says(1, 3, 10), 100 * MS);
+        all.join(2, 1);
+        all.hear(2, &says(0, 1, 50), 100 * MS);
+        let told = all.settle(100 * MS);
+        let wanted: Vec<u32> = told.iter().map(|(_, grant)| grant.wanted).collect();
+        assert_eq!(wanted, [1, 3]);
+        let back = Demand {
+            returned: 1,
+            ..says(0, 3, 20)
+        };
+        all.hear(1, &back, 110 * MS);
+        let told = all.settle(110 * MS);
+        assert_eq!((credits(&told, 1), credits(&told, 2)), (0, 1));
+    }
+
+    #[test]
+    fn calls_of_a_node_that_is_gone_keep_their_credits_until_they_end() {
+        let mut all = Credits::default();
+        all.join(1, 2);
+        all.hear(1, &says(0, 2, 0), MS);
+        assert_eq!(credits(&all.settle(MS), 1), 2);
+        all.hear(1, &says(1, 0, 0), MS);
+        all.lose(1);
+        all.join(2, 2);
+        all.hear(2, &says(0, 2, 0), MS);
+        assert_eq!(credits(&all.settle(MS), 2), 1);
+        all.leave(1);
+        assert_eq!(credits(&all.settle(MS), 2), 1);
+    }
+
+    #[test]
+    fn a_closed_worker_grants_nothing_and_wants_all_back() {
+        let mut all = Credits::default();
+        all.join(1, 8);
+        all.settle(MS);
+        all.set_open(false);
+        all.hear(1, &says(1, 5, 9), MS);
+        let told = all.settle(MS);
+        assert_eq!((told[0].1.credits, told[0].1.wanted), (0, 4));
+    }
+
+    #[test]
+    fn a_change_of_slots_recalls_or_grants_the_difference() {
+        let mut all = Credits::default();
+        all.join(1, 4);
+        all.hear(1, &says(0, 9, 0), MS);
+        assert_eq!(credits(&all.settle(MS), 1), 4);
+        all.hear(
+            1,
+            &Demand {
+                slots: 1,
+                ..says(4, 5, 0)
+            },
+            MS,
+        );
+        assert_eq!(all.settle(MS)[0].1.wanted, 3);
+        all.hear(
+            1,
+            &Demand {
+                returned: 3,
+                ..says(1, 5, 0)
+            },
+            MS,
+        );
+        assert_eq!(credits(&all.settle(MS), 1), 0);
+        all.hear(
+            1,
+            &Demand {
+                slots: 3,
+                ..says(1, 5, 0)
+            },
+            MS,
+        );
+        assert_eq!(credits(&all.settle(MS), 1), 2);
+    }
+
+    /// Node 1 has all 4 credits and has reported one call. Node 2 has 4 waiting calls.
+    fn contended() -> Credits {
+        let mut all = Credits::default();
+        all.join(1, 4);
+        all.hear(1, &says(0, 4, 0), MS);
+        assert_eq!(credits(&all.settle(MS), 1), 4);
+        all.hear(1, &says(1, 0, 0), MS);
+        all.join(2, 4);
+        all.hear(2, &says(0, 4, 0), MS);
+        all
+    }
+
+    #[test]
+    fn k_crd_1_a_suspended_node_keeps_all_credits_until_it_leaves() {
+        let mut all = contended();
+        all.suspend(1);
+        let grants = all.settle(MS);
+        assert!(
+            grants
+                .iter()
+                .all(|(to, grant)| *to == 2 && grant.credits == 0)
+        );
+        all.leave(1);
+        assert_eq!(credits(&all.settle(MS), 2), 4);
+    }
+
+    #[test]
+    fn k_crd_1_each_carried_credit_returns_when_its_call_ends() {
+        let mut all = contended();
+        // It has started more calls than it could report.
+        all.carry_over(1, 3);
+        all.join(1, 4);
+        assert_eq!(credits(&all.settle(MS), 2), 1);
+        for (carried, freed) in [(3, 0), (2, 1), (3, 0), (0, 2)] {
+            all.hear(
+                1,
+                &Demand {
+                    carried,
+                    ..Demand::default()
+                },
+                MS,
+            );
+            assert_eq!(credits(&all.settle(MS), 2), freed);
+            assert_eq!(all.granted(), 4);
+        }
+    }
+
+    #[test]
+    fn k_crd_1_a_node_carries_over_at_most_the_credits_that_it_has() {
+        let mut all = contended();
+        for (node, claimed, left) in [(1, 9, 4), (2, 9, 4), (3, 9, 4), (1, 2, 2), (1, 3, 2)] {
+            all.carry_over(node, claimed);
+            assert_eq!(all.granted(), left);
+        }
+    }
+
+    proptest! {
+        /// Whatever nodes say, there are never more credits than slots, and none is kept from those who wait.
+        #[test]
+        fn credits_are_as_many_as_slots(
+            slots in 1u32..9,
+            steps in proptest::collection::vec((0u64..4, 0u32..9, 0u32..9, 0u32..4, 0u8..11), 1..80),
+        ) {
+            let mut all = Credits::default();
+            for (at, (node, active, waiting, returned, what)) in steps.into_iter().enumerate() {
+                let now = MS * at as u32;
+                match what {
+                    0 => all.lose(node),
+                    1 => all.leave(node),
+                    2 => all.suspend(node),
+                    3 => all.carry_over(node, active),
+                    _ if !all.nodes.contains_key(&node) => all.join(node, slots),
+                    _ => {
+                        let demand = Demand { returned, ..says(active, waiting, 3) };
+                        all.hear(node, &demand, now);
+                    }
+                }
+                all.settle(now);
+                prop_assert!(all.granted() <= slots);
+                let waits = all.nodes.values().any(|node| node.waiting > 0);
+                prop_assert!(!waits || all.granted() == slots);
+            }
+        }
+    }
+}

@@ -1,0 +1,166 @@
+//! Keeps the sidecar's end of a resumable tunnel: replaces its link when that fails, and frees it at the end.
+
+use super::redial::{Reason, Redial, Redialed};
+use super::{FirstLink, TunnelRequest};
+use crate::life::Life;
+use crate::timeouts;
+use crate::tunnel::links::{NodeLink, Registration};
+use futures::FutureExt;
+use futures::future::{BoxFuture, OptionFuture};
+use pontoon_net::clock;
+use pontoon_net::link::{Driver, Event, Handle};
+use pontoon_proto::link::RoundTrip;
+use std::io;
+use std::sync::atomic::Ordering;
+use tokio::time::Instant;
+
+/// Runs until the tunnel is over.
+pub(super) async fn keep(
+    life: &Life,
+    order: &TunnelRequest,
+    registration: Registration<'_>,
+    mut driver: Driver,
+    first: FirstLink,
+) {
+    let (links, handle, secret) = (&life.links, driver.handle().clone(), &registration.secret);
+    registration.start(handle.clone());
+    let join = |address| links.paths.join((address, secret.issuer.node), &handle);
+    let (mut address, mut round_trip, mut member) = match first {
+        FirstLink::Confirmed(first) => {
+            let NodeLink { link, address } = *first;
+            let round_trip = link.round_trip();
+            driver.attach(link);
+            (address.clone(), round_trip, Some(join(address)))
+        }
+        FirstLink::Unconfirmed(address) => {
+            driver.suspend();
+            let smoothed = life.round_trip();
+            (
+                address,
+                RoundTrip {
+                    min: smoothed,
+                    smoothed,
+                },
+                None,
+            )
+        }
+    };
+    let mut redial: Option<BoxFuture<'_, Redialed>> = None;
+    let mut stall = Stall::default();
+    // Set from a resume until the node has responded to it, to whether it took a detour.
+    let mut resumed = None;
+    loop {
+        let event = tokio::select! {
+            biased;
+            event = driver.event() => event,
+            Some(dialed) = OptionFuture::from(redial.as_mut()) => {
+                redial = None;
+                match dialed {
+                    Ok(Some((NodeLink { link, address: new }, is_detour))) => {
+                        (address, resumed, member) = (new, Some(is_detour), None);
+                        stall.resumes += 1;
+                        driver.resume_on(link);
+                    }
+                    Ok(None) => {}
+                    Err(error) => driver.fail(&error),
+                }
+                continue;
+            }
+        };
+        round_trip = handle.round_trip().unwrap_or(round_trip);
+        let reason = match event {
+            Event::Closed(link) => {
+                let link = link.map(|link| NodeLink {
+                    link: *link,
+                    address,
+                });
+                return link.into_iter().for_each(|link| links.release(link));
+            }
+            Event::Overdue => {
+                member
+                    .iter()
+                    .for_each(|member| member.probe_others(round_trip));
+                continue;
+            }
+            Event::Up => {
+                redial = None;
+                member.get_or_insert_with(|| join(address.clone()));
+                let Some(is_detour) = resumed.take() else {
+                    continue;
+                };
+                life.counters.tunnels_resumed.add();
+                tracing::debug!(session = %order.id, %address, "a tunnel was resumed");
+                if !is_detour {
+                    continue;
+                }
+                Reason::Detour
+            }
+            Event::Move if redial.is_some() => continue,
+            Event::Move => Reason::Requested,
+            Event::Down => {
+                member
+                    .take()
+                    .iter()
+                    .for_each(|member| member.probe_others(round_trip));
+                let (since, cause) = handle
+                    .suspended()
+                    .unwrap_or((clock::now(), io::ErrorKind::Other));
+                match cause {
+                    io::ErrorKind::TimedOut => Reason::Silent(since),
+                    _ => Reason::Closed(since),
+                }
+            }
+        };
+        if matches!(reason, Reason::Silent(_) | Reason::Requested)
+            && let Err(error) = stall.check(life, &handle, &address)
+        {
+            driver.fail(&error);
+            continue;
+        }
+        // The addresses through which the sidecar is attached are forgotten during an outage.
+        let mut urls = registration.urls();
+        urls.push(address.to_string());
+        let dial = Redial {
+            life,
+            order: order.for_resume(secret, urls),
+            current: address.clone(),
+            round_trip: round_trip.smoothed,
+            reason,
+        };
+        redial = Some(dial.run().boxed());
+    }
+}
+
+/// Detects a path that passes the small packets of a resume, and drops full ones.
+#[derive(Default)]
+struct Stall {
+    /// The offset at which data was waiting at the last check, and since when.
+    at: Option<(u64, Instant)>,
+    /// The number of resumes since then.
+    resumes: u32,
+}
+
+impl Stall {
+    /// Call it before each resume of a link that has gone silent. Fails if smaller segments have not helped.
+    fn check(&mut self, life: &Life, tunnel: &Handle, address: &str) -> io::Result<()> {
+        let offset = tunnel.stalled_at();
+        let Some((_, since)) = self.at.filter(|(at, _)| Some(*at) == offset) else {
+            (self.at, self.resumes) = (offset.map(|at| (at, clock::now())), 0);
+            return Ok(());
+        };
+        if self.resumes >= 2 && !life.links.has_small_mtu.swap(true, Ordering::Relaxed) {
+            tracing::warn!(
+                address,
+                "connections to the node work, but large packets do not arrive: the path's MTU is probably smaller than \
+                 this machine's, and ICMP is filtered. Using small segments from now on. Lower the interface's MTU, or set \
+                 net.ipv4.tcp_mtu_probing=1"
+            );
+        }
+        match self.resumes >= 3 && since.elapsed() >= timeouts::STALLED {
+            true => Err(io::Error::other(
+                "the path passes no data, probably because of its MTU",
+            )),
+            false => Ok(()),
+        }
+    }
+}

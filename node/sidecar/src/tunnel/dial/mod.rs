@@ -1,0 +1,534 @@
+//! A tunnel: connects to the worker and to the entry node, sends CONNECT, and copies bytes both ways ([`splice`]). On a link, its
+//! [`keeper`] has it resumed with a [`redial`] when the link fails.
+
+mod keeper;
+mod redial;
+mod splice;
+
+use crate::life::Life;
+use futures::future::BoxFuture;
+use pontoon_net::on_wake::OnWake;
+
+use super::routes::Route;
+use crate::timeouts;
+use crate::transport::ConnectOptions;
+use crate::worker::processes;
+use crate::worker::target::{self, Connection};
+use bytes::BytesMut;
+use futures::StreamExt as _;
+use futures::future::OptionFuture;
+use futures::stream::FuturesUnordered;
+use pontoon_net::clock;
+
+use super::attempts::Attempt;
+use super::links::{NodeLink, Registration};
+use futures::FutureExt;
+use pontoon_net::link::{self, Link};
+use pontoon_net::socket::{self, TcpStream};
+use pontoon_net::tls::Stream;
+use pontoon_proto::backoff::Backoff;
+use pontoon_proto::connect::Speaks;
+use pontoon_proto::connect::printable;
+use pontoon_proto::id::{RequestId, WorkerId};
+use pontoon_proto::ticket::Ticket;
+use pontoon_proto::worker::OpenTunnel;
+use splice::NodeStream;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::sync::Notify;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+/// How long a process that is not busy may take to accept a connection.
+const ACCEPTED_WITHIN: Duration = Duration::from_millis(100);
+
+/// The TCP segment size on a path that drops large packets. It fits the minimum MTU of IPv6, 1,280 bytes.
+const SMALL_SEGMENT: u32 = 1200;
+
+/// Maximum length of the response to a CONNECT, in bytes.
+const RESPONSE_MAX: usize = 16 * 1024;
+
+/// The responses to a CONNECT after which there is certainly no tunnel. After any other failure there may be one whose
+/// 200 was lost. (Older relaying nodes send 502 where newer ones send 504; that matters to a session only if its
+/// entry node dies in the same moment.)
+const REJECTED: [u16; 5] = [400, 401, 403, 502, 503];
+
+/// A tunnel that a node has requested.
+pub(crate) struct TunnelRequest {
+    pub(crate) id: RequestId,
+    pub(crate) worker: WorkerId,
+    pub(crate) ticket: String,
+    pub(crate) urls: Vec<String>,
+    /// The worker's protocol.
+    pub(crate) speaks: Speaks,
+    /// The tunnel is for gRPC calls.
+    pub(crate) is_grpc: bool,
+    /// The slot of the session; `None` if there is no session.
+    pub(crate) slot: Option<u32>,
+    /// The CONNECT begins a link.
+    pub(crate) is_link: bool,
+    /// The secret of a resumable tunnel.
+    pub(crate) secret: Option<Ticket>,
+    /// It is for one stateless call without a credit.
+    pub(crate) unslotted: bool,
+}
+
+impl TunnelRequest {
+    pub(crate) fn new(life: &Life, id: RequestId, open: &OpenTunnel) -> Self {
+        let has_session =
+            !open.probe && !open.idle_link && open.credits == 0 && open.lease.is_none();
+        let secret = Ticket::parse(&open.resume);
+        Self {
+            id,
+            worker: life.id,
+            ticket: open.ticket.clone(),
+            urls: open.urls.clone(),
+            speaks: match life.settings.grpc_worker {
+                Some(_) => Speaks::Http1AndGrpc,
+                None => life.worker.speaks,
+            },
+            is_grpc: open.grpc,
+            slot: has_session.then_some(open.slot),
+            is_link: open.idle_link || secret.is_some(),
+            unslotted: open.unslotted,
+            secret,
+        }
+    }
+
+    pub(crate) fn session(&self) -> Option<RequestId> {
+        self.slot.map(|_| self.id)
+    }
+
+    /// Whether the tunnel may be resumed if its CONNECT gets no response. A speculative one may not: another node has issued its
+    /// ticket, and may have reported a failure, after which the call is retried.
+    fn may_resume_unconfirmed(&self) -> bool {
+        let issuers = Ticket::parse(&self.ticket).zip(self.secret);
+        issuers.is_some_and(|(ticket, secret)| ticket.issuer.node == secret.issuer.node)
+    }
+
+    /// The request for another link of this tunnel.
+    fn for_resume(&self, secret: &Ticket, urls: Vec<String>) -> Self {
+        Self {
+            ticket: secret.encode(),
+            urls,
+            slot: None,
+            ..*self
+        }
+    }
+}
+
+/// A connection whose CONNECT a node has accepted.
+pub(crate) struct NodeConnection {
+    pub(crate) stream: Stream,
+    /// The bytes that followed the response.
+    pub(crate) ahead: BytesMut,
+    address: String,
+    /// The time that the response took.
+    round_trip: Duration,
+}
+
+impl NodeConnection {
+    pub(crate) fn into_link(self) -> NodeLink {
+        NodeLink {
+            link: Link::dialed(Box::new(self.stream), &self.ahead, self.round_trip),
+            address: self.address.into(),
+        }
+    }
+}
+
+/// The first link of a resumable tunnel.
+pub(crate) enum FirstLink {
+    Confirmed(Box<NodeLink>),
+    /// The CONNECT to this address got no response. The node may have accepted it, so the tunnel begins with a resume.
+    Unconfirmed(Arc<str>),
+}
+
+/// The node's side of a tunnel.
+pub(crate) enum NodeSide<'a> {
+    Link(Registration<'a>, FirstLink),
+    /// Raw bytes, for nodes of 0.2.0 and clusters that have any.
+    Plain(Box<NodeConnection>),
+}
+
+/// Both sides of a tunnel that is up.
+pub(crate) struct Dialed<'a> {
+    pub(crate) node: NodeSide<'a>,
+    pub(crate) worker: Connection,
+}
+
+/// The status of a rejected CONNECT.
+#[derive(Debug, thiserror::Error)]
+#[error("CONNECT failed with status {0}")]
+struct Status(u16);
+
+impl Status {
+    fn of(error: &io::Error) -> Option<u16> {
+        let Self(code) = error.get_ref()?.downcast_ref::<Self>()?;
+        Some(*code)
+    }
+}
+
+impl<'a> Dialed<'a> {
+    /// Copies bytes until the tunnel ends or is `cut`. Then the worker's connection is closed, and `closed` gets the number of
+    /// bytes that the worker has received, unless it was cut. A link may need longer to deliver the last bytes.
+    ///
+    /// The future is boxed, so that it holds no copy of its arguments.
+    pub(crate) fn forward(
+        self,
+        life: &'a Life,
+        order: &'a TunnelRequest,
+        (attempt, cut): (Option<&'a Attempt>, &'a CancellationToken),
+        closed: impl FnOnce(Option<u64>) + Send + 'a,
+    ) -> BoxFuture<'a, ()> {
+        let copy = move |node| {
+            let splice = splice::splice(life, node, self.worker, order.id, attempt);
+            let (splice, cancelled) = (splice.boxed(), OnWake::new(cut.cancelled()));
+            let delivered = async move {
+                tokio::select! {
+                    biased;
+                    delivered = splice, if !cut.is_cancelled() => Some(delivered),
+                    () = cancelled => None,
+                }
+            };
+            delivered.map(closed)
+        };
+        match self.node {
+            NodeSide::Link(registration, first) => {
+                let (stream, driver) = link::tunnel(link::Side::Sidecar);
+                let handle = driver.handle().clone();
+                let keeper = keeper::keep(life, order, registration, driver, first).boxed();
+                link::drive(handle, copy(NodeStream::resumable(stream)), keeper).boxed()
+            }
+            NodeSide::Plain(node) => copy(NodeStream::plain(node.stream, node.ahead)).boxed(),
+        }
+    }
+}
+
+/// Makes a tunnel and closes it immediately, to test the connection.
+pub(crate) async fn probe(life: &Life, order: &TunnelRequest) -> Result<(), String> {
+    dial(life, order).await.map(drop)
+}
+
+/// Connects to both sides: first to the worker, so that no CONNECT is sent while it can't be reached.
+///
+/// # Errors
+///
+/// Which side failed, and why.
+pub(crate) async fn dial<'a>(life: &'a Life, order: &TunnelRequest) -> Result<Dialed<'a>, String> {
+    let worker = dial_worker(life, order).await?;
+    let register = |secret| life.links.register(secret, &order.urls);
+    let registration = order.secret.map(register).transpose()?;
+    let mut unconfirmed = None;
+    let dialed = try_routes_in_time(life, order, &mut unconfirmed).await;
+    let node = match (dialed, registration, unconfirmed) {
+        (Ok(node), None, _) => NodeSide::Plain(Box::new(node)),
+        (Ok(node), Some(registration), _) => NodeSide::Link(
+            registration,
+            FirstLink::Confirmed(Box::new(node.into_link())),
+        ),
+        (Err(cause), Some(registration), Some(address)) if order.may_resume_unconfirmed() => {
+            tracing::info!(session = %order.id, cause, "a CONNECT got no response; resuming its tunnel");
+            NodeSide::Link(registration, FirstLink::Unconfirmed(address))
+        }
+        (Err(cause), ..) => return Err(cause),
+    };
+    Ok(Dialed { node, worker })
+}
+
+/// Connects to the worker. If several processes share its main port, all connections of a session go to one of them.
+pub(crate) async fn dial_worker(life: &Life, order: &TunnelRequest) -> Result<Connection, String> {
+    if let Some(port) = life.settings.grpc_worker.as_ref().filter(|_| order.is_grpc) {
+        return port
+            .dial(timeouts::DIAL, Speaks::Http2)
+            .await
+            .map_err(of_worker);
+    }
+    clock::within(timeouts::DIAL, dial_process(life, order.session()))
+        .await
+        .ok_or_else(|| "connection to the worker timed out".to_owned())?
+}
+
+async fn dial_process(life: &Life, session: Option<RequestId>) -> Result<Connection, String> {
+    let mut stream = dial_any(life).await?;
+    let Some(id) = session else { return Ok(stream) };
+    let (processes, mut wanted) = life.processes(id);
+    if processes.len() < 2 {
+        return Ok(stream);
+    }
+    // The other connections stay open, so that a process that serves one at a time does not accept the next.
+    let mut others = Vec::new();
+    for attempt in 1..=timeouts::PROCESS_ATTEMPTS {
+        let Some(socket) = target::tcp(&stream) else {
+            return Ok(stream);
+        };
+        let Some(process) = accepted_by(socket, &processes, wanted.is_none()).await else {
+            return Ok(stream);
+        };
+        let has_it = life.settle(id, process);
+        if has_it == process {
+            return Ok(stream);
+        }
+        wanted = Some(has_it);
+        others.push(stream);
+        sleep(timeouts::PROCESS_DELAY_STEP * attempt).await;
+        stream = dial_any(life).await?;
+    }
+    Err(format!(
+        "{} processes share the worker's port, and the one that owns the session does not accept connections",
+        processes.len()
+    ))
+}
+
+/// Which process has accepted a connection. None, where it `may_wait` for that and all are busy.
+async fn accepted_by(stream: &TcpStream, among: &[u32], may_wait: bool) -> Option<u32> {
+    let mut backoff = Backoff::new(Duration::from_millis(1), ACCEPTED_WITHIN);
+    let mut waited = Duration::ZERO;
+    loop {
+        if let Some(process) = processes::accepted_by(stream, among) {
+            return Some(process);
+        }
+        if may_wait && waited >= ACCEPTED_WITHIN {
+            return None;
+        }
+        let delay = backoff.next_delay();
+        sleep(delay).await;
+        waited += delay;
+    }
+}
+
+async fn dial_any(life: &Life) -> Result<Connection, String> {
+    let worker = &life.worker;
+    let speaks = match life.settings.grpc_worker {
+        Some(_) => Speaks::Http1,
+        None => worker.speaks,
+    };
+    let dial = worker.target.dial(timeouts::DIAL, speaks);
+    let stream = dial.await.map_err(of_worker)?;
+    // The exit of a process that may be seen is noticed by itself.
+    if worker.processes.is_empty()
+        && let (Some(before), Some(now)) = (&worker.sockets, worker.target.sockets())
+        && before.is_disjoint(&now)
+    {
+        return Err("the worker was restarted".to_owned());
+    }
+    Ok(stream)
+}
+
+fn of_worker(error: io::Error) -> String {
+    printable(&format!("cannot connect to the worker: {error}"))
+}
+
+/// Connects to the node, within [`timeouts::DIAL`].
+pub(crate) async fn dial_node(
+    life: &Life,
+    order: &TunnelRequest,
+) -> Result<NodeConnection, String> {
+    try_routes_in_time(life, order, &mut None).await
+}
+
+/// Notifies on drop. A node's timeout is shorter than the sidecar's, so a dial that hangs is usually cancelled.
+struct ReportFailure<'a>(Option<&'a Notify>);
+
+impl Drop for ReportFailure<'_> {
+    fn drop(&mut self) {
+        self.0.inspect(|failed| failed.notify_one());
+    }
+}
+
+async fn try_routes_in_time(
+    life: &Life,
+    order: &TunnelRequest,
+    unconfirmed: &mut Option<Arc<str>>,
+) -> Result<NodeConnection, String> {
+    let mut report = ReportFailure(Some(&life.links.dial_failed));
+    let dial = try_routes(life, order, unconfirmed);
+    let dialed = clock::within(life.dial_timeout(timeouts::DIAL), dial).await;
+    let connection = dialed.ok_or("timed out opening the tunnel")??;
+    report.0.take();
+    Ok(connection)
+}
+
+/// Tries the routes in order: the next one when the previous one has failed or its head start is over. Only one CONNECT is in
+/// flight at a time, because a ticket works once. `unconfirmed` is the address of the last one that the node may have accepted.
+async fn try_routes(
+    life: &Life,
+    order: &TunnelRequest,
+    unconfirmed: &mut Option<Arc<str>>,
+) -> Result<NodeConnection, String> {
+    let started = clock::now();
+    let routes = life.routes().order(life.age(), &order.urls);
+    let accepted: Vec<_> = routes.iter().map(|_| AtomicBool::new(false)).collect();
+    let mut waiting = routes.iter().zip(&accepted);
+    let mut dialed: Vec<&String> = Vec::new();
+    let mut dials = FuturesUnordered::new();
+    let mut causes = Vec::new();
+    loop {
+        let next = waiting.next();
+        if let Some((Route { address, .. }, accepted)) = next {
+            dialed.push(address);
+            dials.push(async move {
+                let began = clock::now();
+                let reached = reach(life, address, order.speaks, accepted);
+                (address, began, reached.await)
+            });
+        } else if dials.is_empty() {
+            break;
+        }
+        let (url, began, reached) = tokio::select! {
+            // Where this process was too busy to notice either, the address was reached.
+            biased;
+            Some(reached) = dials.next() => reached,
+            Some(()) = OptionFuture::from(next.map(head_start_over)) => continue,
+        };
+        let ahead = dialed.iter().take_while(|other| **other != url).count();
+        dialed.retain(|other| *other != url);
+        let connected = match reached {
+            Ok(stream) => {
+                life.routes().reached(url);
+                if order.slot.is_some_and(|slot| !life.offer(order.id, slot)) {
+                    *unconfirmed = None;
+                    return Err("the session has ended".to_owned());
+                }
+                let earlier = unconfirmed.replace(url.as_str().into());
+                let connected = connect(life, stream, url, order).await;
+                // 504 is a relay's timeout.
+                if connected
+                    .as_ref()
+                    .err()
+                    .and_then(Status::of)
+                    .is_some_and(|code| code != 504)
+                {
+                    *unconfirmed = earlier;
+                }
+                connected
+            }
+            Err(error) => {
+                life.routes().failed(life.age(), url);
+                Err(error)
+            }
+        };
+        match connected {
+            Ok(tunnel) => {
+                let mut routes = life.routes();
+                let (now, node) = (life.age(), order.urls.first());
+                let node = node.map_or("", String::as_str);
+                // Those that began before it were slower; later ones had too little time.
+                for slow in dialed.into_iter().take(ahead) {
+                    routes.overtaken(now, node, slow);
+                }
+                routes.measured(now, node, url, began.elapsed());
+                drop(routes);
+                let took = started.elapsed();
+                tracing::debug!(session = %order.id, url, ?took, "a tunnel is open");
+                return Ok(tunnel);
+            }
+            Err(error) => causes.push(format!("{url}: {error}")),
+        }
+    }
+    if causes.is_empty() {
+        causes.push("the node sent no URL".to_owned());
+    }
+    Err(printable(&causes.join("; ")))
+}
+
+/// Returns when the next route is to be tried as well.
+async fn head_start_over((route, accepted): (&Route, &AtomicBool)) {
+    sleep(route.head_start).await;
+    if accepted.load(Ordering::Relaxed) {
+        sleep(route.handshake).await;
+    }
+}
+
+/// Connects to a node's worker port, with TLS where it is configured. Sets `accepted` before the handshake.
+async fn reach(
+    life: &Life,
+    url: &str,
+    speaks: Speaks,
+    accepted: &AtomicBool,
+) -> io::Result<Stream> {
+    let options = ConnectOptions {
+        accepted: Some(accepted),
+        max_segment: life
+            .links
+            .has_small_mtu
+            .load(Ordering::Relaxed)
+            .then_some(SMALL_SEGMENT),
+        ..ConnectOptions::new(life.dial_timeout(timeouts::CONNECT))
+    };
+    let stream = life.settings.transport.connect(url, options).await?;
+    socket::keep_alive(stream.socket())?;
+    if speaks == Speaks::Http2 {
+        socket::set_user_timeout(stream.socket())?;
+    }
+    Ok(stream)
+}
+
+/// Sends CONNECT, and waits for the response.
+async fn connect(
+    life: &Life,
+    stream: Stream,
+    url: &str,
+    order: &TunnelRequest,
+) -> io::Result<NodeConnection> {
+    let response = clock::within(
+        life.dial_timeout(timeouts::CONNECT_RESPONSE),
+        exchange(life, stream, url, order),
+    )
+    .await;
+    response.unwrap_or_else(|| Err(io::Error::new(io::ErrorKind::TimedOut, "CONNECT timed out")))
+}
+
+async fn exchange(
+    life: &Life,
+    mut stream: Stream,
+    url: &str,
+    order: &TunnelRequest,
+) -> io::Result<NodeConnection> {
+    let authority = life.settings.transport.authority(url);
+    let host = life.settings.host.as_ref();
+    let host = host.map_or(String::new(), |host| format!("X-Worker-Host: {host}\r\n"));
+    let link = if order.is_link { "X-Link: 1\r\n" } else { "" };
+    let head = format!(
+        "CONNECT /v1/proxy HTTP/1.1\r\nHost: {authority}\r\nAuthorization: Bearer {}\r\n\
+         X-Request-ID: {}\r\nX-Worker-ID: {}\r\nX-Worker-Protocol: {}\r\n{host}{link}\r\n",
+        order.ticket,
+        order.id,
+        order.worker,
+        order.speaks.label()
+    );
+    let sent = clock::now();
+    stream.write_all(head.as_bytes()).await?;
+    let mut read = BytesMut::with_capacity(1024);
+    let length = loop {
+        if stream.read_buf(&mut read).await? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        let mut headers = [httparse::EMPTY_HEADER; 32];
+        let mut response = httparse::Response::new(&mut headers);
+        match response.parse(&read).map_err(io::Error::other)? {
+            httparse::Status::Complete(length) => match response.code {
+                Some(200) => break length,
+                code => {
+                    let code = code.unwrap_or(0);
+                    if let Some(slot) = order.slot.filter(|_| REJECTED.contains(&code)) {
+                        life.retract(order.id, slot);
+                    }
+                    return Err(io::Error::other(Status(code)));
+                }
+            },
+            httparse::Status::Partial if read.len() < RESPONSE_MAX => {}
+            httparse::Status::Partial => {
+                return Err(io::Error::other("the response to CONNECT is too long"));
+            }
+        }
+    };
+    Ok(NodeConnection {
+        stream,
+        ahead: read[length..].into(),
+        address: url.to_owned(),
+        round_trip: sent.elapsed(),
+    })
+}

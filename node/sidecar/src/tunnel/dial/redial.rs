@@ -1,0 +1,203 @@
+//! Dials another link for a tunnel, and decides when to abort the tunnel.
+//!
+//! The secret of a tunnel works any number of times, so addresses are tried concurrently, and the first link wins.
+
+use super::{Status, TunnelRequest, connect, reach};
+use crate::life::Life;
+use crate::timeouts;
+use crate::tunnel::links::NodeLink;
+use crate::tunnel::routes::Route;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use pontoon_net::clock;
+use pontoon_proto::backoff::Backoff;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, sleep_until};
+
+/// The delay before a tunnel that was resumed through a relay tries the preferred address again.
+const DETOUR_DELAY: Duration = Duration::from_secs(1);
+
+/// The delay before the first round. It limits the rate of resumes if every new link is closed.
+const FIRST_DELAY: Duration = Duration::from_millis(10);
+
+/// The delay before the second round after a link was closed, even if the first has not failed yet.
+const EARLY_REDIAL: Duration = Duration::from_millis(200);
+
+/// The maximum number of rounds in flight for one tunnel. It is reached only while they wait for the limit on all dials.
+const ROUNDS_MAX: usize = 6;
+
+/// The reason for another link.
+#[derive(Clone, Copy)]
+pub(super) enum Reason {
+    /// The link was closed or reset at this time.
+    Closed(Instant),
+    /// It has not responded since this time.
+    Silent(Instant),
+    /// The node has asked for it.
+    Requested,
+    /// The last resume took a detour, probably because the uplink came back in the middle of a round.
+    Detour,
+}
+
+/// The new link, and whether it is a detour; `None` if a link that still works could not be replaced. An error means that a
+/// suspended tunnel can't be resumed any more.
+pub(super) type Redialed = io::Result<Option<(NodeLink, bool)>>;
+
+/// The dial of one link.
+pub(super) struct Redial<'a> {
+    pub(super) life: &'a Life,
+    /// With the tunnel's secret as its ticket.
+    pub(super) order: TunnelRequest,
+    /// The address of the current link.
+    pub(super) current: Arc<str>,
+    pub(super) round_trip: Duration,
+    pub(super) reason: Reason,
+}
+
+/// The reasons why a round got no link.
+#[derive(Clone, Copy, Default)]
+struct Failure {
+    /// The entry node no longer has the tunnel.
+    is_unknown: bool,
+    /// Its own address, which worked before, refuses connections.
+    is_refused: bool,
+    /// Its own address accepts connections, and does not respond.
+    is_paused: bool,
+    /// A relay can't reach it.
+    is_unreachable: bool,
+}
+
+impl Redial<'_> {
+    pub(super) async fn run(self) -> Redialed {
+        let avoid = match self.reason {
+            Reason::Silent(_) | Reason::Requested => Some(&*self.current),
+            Reason::Closed(_) | Reason::Detour => None,
+        };
+        let routes = || {
+            self.life
+                .routes()
+                .order_for_resume(self.life.age(), &self.order.urls, avoid)
+        };
+        match self.reason {
+            Reason::Closed(since) | Reason::Silent(since) => {
+                self.until_hopeless(since, routes).await.map(Some)
+            }
+            Reason::Requested => Ok(self
+                .round(routes())
+                .await
+                .ok()
+                .map(|(link, _)| (link, false))),
+            Reason::Detour => {
+                sleep(DETOUR_DELAY).await;
+                let mut preferred = routes();
+                preferred.truncate(1);
+                preferred.retain(|route| route.address != *self.current);
+                Ok(self.round(preferred).await.ok())
+            }
+        }
+    }
+
+    /// Starts a round at least once a second, so that a lost SYN does not delay the next.
+    async fn until_hopeless(
+        &self,
+        since: Instant,
+        routes: impl Fn() -> Vec<Route>,
+    ) -> io::Result<(NodeLink, bool)> {
+        let reset = |text| Err(io::Error::new(io::ErrorKind::ConnectionReset, text));
+        let mut rounds = FuturesUnordered::new();
+        let mut backoff = Backoff::new(Duration::from_millis(100), timeouts::REDIAL / 2);
+        let (mut next, mut is_paused) = (clock::now() + FIRST_DELAY, false);
+        loop {
+            tokio::select! {
+                biased;
+                () = self.life.over.cancelled() => return reset("the worker is dead"),
+                Some(round) = rounds.next() => match round {
+                    Ok(dialed) => return Ok(dialed),
+                    Err(Failure { is_unknown: true, .. }) => return reset("the entry node has closed the tunnel"),
+                    Err(Failure { is_refused: true, is_unreachable: true, .. }) => return reset("the entry node is down"),
+                    Err(failure) => {
+                        is_paused = failure.is_paused && matches!(self.reason, Reason::Silent(_));
+                        next = next.min(clock::now() + backoff.next_delay());
+                    }
+                },
+                () = sleep_until(next) => {
+                    // A paused process continues with its streams (H-10).
+                    let waits = is_paused && since.elapsed() < timeouts::NODE_PAUSED;
+                    if !waits && self.life.has_lost_node(since, 8 * self.round_trip) {
+                        return Err(io::Error::new(io::ErrorKind::TimedOut, "the entry node is unreachable"));
+                    }
+                    if rounds.len() < ROUNDS_MAX { rounds.push(self.round(routes())); }
+                    // A proxy that restarts is back soon, and its round may still wait for addresses that a firewall drops.
+                    next = clock::now() + match self.reason {
+                        Reason::Closed(_) => (2 * since.elapsed()).clamp(EARLY_REDIAL, timeouts::REDIAL),
+                        _ => timeouts::REDIAL,
+                    };
+                }
+            }
+        }
+    }
+
+    /// Tries each route once: the next when the previous one has failed, or its head start is over.
+    async fn round(&self, routes: Vec<Route>) -> Result<(NodeLink, bool), Failure> {
+        let mut waiting = routes.iter().enumerate();
+        let (mut attempts, mut failure) = (FuturesUnordered::new(), Failure::default());
+        loop {
+            let next = waiting.next();
+            if let Some((position, route)) = next {
+                attempts.push(async move { (position, route, self.attempt(&route.address).await) });
+            } else if attempts.is_empty() {
+                return Err(failure);
+            }
+            // TCP, TLS and the CONNECT take three round trips.
+            let head_start = next.map(|(_, route)| route.head_start.max(4 * self.round_trip));
+            let (position, route, result) = tokio::select! {
+                biased;
+                Some(finished) = attempts.next() => finished,
+                () = sleep(head_start.unwrap_or_default()), if head_start.is_some() => continue,
+            };
+            let is_own = self.order.urls.first() == Some(&route.address);
+            match result {
+                Ok(link) => return Ok((link, position > 0)),
+                Err(Attempt::NotReached(io::ErrorKind::ConnectionRefused)) => {
+                    failure.is_refused |= is_own && route.address == *self.current
+                }
+                Err(Attempt::NoResponse) => failure.is_paused |= is_own,
+                Err(Attempt::Status(502)) => failure.is_unreachable = true,
+                Err(Attempt::Status(403)) => {
+                    failure.is_unknown = true;
+                    return Err(failure);
+                }
+                Err(_) => {}
+            }
+        }
+    }
+
+    async fn attempt(&self, address: &str) -> Result<NodeLink, Attempt> {
+        let _permit = self.life.links.redials.acquire().await;
+        let (life, order, accepted) = (self.life, &self.order, AtomicBool::new(false));
+        let stream = reach(life, address, order.speaks, &accepted).await;
+        let stream = stream.map_err(|error| match accepted.into_inner() {
+            true if error.kind() == io::ErrorKind::TimedOut => Attempt::NoResponse,
+            _ => Attempt::NotReached(error.kind()),
+        })?;
+        let connected = connect(life, stream, address, order).await;
+        connected
+            .map(super::NodeConnection::into_link)
+            .map_err(|error| match Status::of(&error) {
+                Some(code) => Attempt::Status(code),
+                None if error.kind() == io::ErrorKind::TimedOut => Attempt::NoResponse,
+                None => Attempt::NotReached(error.kind()),
+            })
+    }
+}
+
+/// The failure of one attempt.
+enum Attempt {
+    NotReached(io::ErrorKind),
+    /// The address has accepted the connection.
+    NoResponse,
+    Status(u16),
+}

@@ -1,0 +1,219 @@
+//! Copies the bytes of a tunnel. They are not parsed; half-closes and resets of one side are passed on to the other.
+
+use crate::life::Life;
+use crate::tunnel::attempts::Attempt;
+use crate::worker::target::{self, Connection};
+use bytes::BytesMut;
+use futures::FutureExt as _;
+use futures::future::FusedFuture as _;
+use pontoon_net::clock;
+use pontoon_net::link;
+use pontoon_net::socket::ResetLatch;
+use pontoon_net::tls::Stream;
+use pontoon_proto::id::RequestId;
+use std::cell::RefCell;
+use std::future::poll_fn;
+use std::io;
+use std::pin::{Pin, pin};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
+use tokio::time::sleep;
+use tokio_util::either::Either;
+use tokio_util::io::InspectReader;
+
+/// How long a worker that reads no more may take to send the rest of its response.
+const EARLY_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long a node may take to read it, before the tunnel is reset.
+const DELIVERED_WITHIN: Duration = Duration::from_millis(50);
+
+/// How much is read at once: at 100 MB/s 1,600 turns a second.
+const READ_MAX: usize = 64 * 1024;
+
+thread_local! {
+    /// What all tunnels of a thread read into. Each keeps only what its other side can't take at once, so one that waits for
+    /// the next token of a response has no buffer.
+    static BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; READ_MAX]);
+}
+
+/// The node's side of a tunnel.
+pub(super) struct NodeStream {
+    stream: Either<link::Stream, Box<Stream>>,
+    /// The bytes that followed the response to the CONNECT of a plain tunnel.
+    ahead: BytesMut,
+}
+
+impl NodeStream {
+    pub(super) fn resumable(stream: link::Stream) -> Self {
+        Self {
+            stream: Either::Left(stream),
+            ahead: BytesMut::new(),
+        }
+    }
+
+    /// Closing it resets the connection until all of the worker's bytes were sent, so that an aborted stream never looks
+    /// complete: not when its session ends, and not when this process is killed.
+    pub(super) fn plain(stream: Stream, ahead: BytesMut) -> Self {
+        let _or_closed = stream.socket().set_reset_on_close(true);
+        let stream = Either::Right(Box::new(stream));
+        Self { stream, ahead }
+    }
+}
+
+/// How one direction of a tunnel broke.
+#[derive(Debug)]
+enum Broken {
+    Reading(io::Error),
+    Writing(io::Error),
+}
+
+/// Copies bytes until both sides have finished. When one breaks, the other is reset too. Returns how many the worker was
+/// sent before it closed its side: it responds to nothing that came later.
+///
+/// A worker may respond and close before it has the whole request. That response is still delivered.
+pub(super) async fn splice(
+    life: &Life,
+    NodeStream {
+        stream: mut node,
+        ahead,
+    }: NodeStream,
+    worker: Connection,
+    id: RequestId,
+    attempt: Option<&Attempt>,
+) -> u64 {
+    let counters = &life.counters;
+    counters.tunnels_opened.add();
+    let _open = counters.tunnels_open.enter();
+    let started = clock::now();
+
+    let mut worker = InspectReader::new(worker, |_: &[u8]| counters.heard.note());
+    let (sent, received) = (AtomicU64::new(0), AtomicU64::new(0));
+    let mut delivered = None;
+    let reset = ResetLatch::default();
+    let mut is_unread = false;
+    let spliced = {
+        let (from_node, mut to_node) = tokio::io::split(&mut node);
+        let (from_worker, mut to_worker) = tokio::io::split(&mut worker);
+        let from_node = ahead.chain(from_node);
+        let upward = async {
+            copy(from_node, &mut to_worker, &sent, attempt).await?;
+            to_worker.shutdown().await.map_err(Broken::Writing)
+        };
+        let downward = async {
+            copy(from_worker, &mut to_node, &received, None).await?;
+            reset.check_eof().map_err(Broken::Reading)?;
+            to_node.shutdown().await.map_err(Broken::Writing)
+        };
+        let (mut upward, mut downward) = (pin!(upward.fuse()), pin!(downward.fuse()));
+        loop {
+            tokio::select! {
+                done = &mut downward => match done {
+                    Ok(()) if upward.is_terminated() => break Ok(()),
+                    Ok(()) => delivered = Some(sent.load(Ordering::Relaxed)),
+                    Err(broken) => break Err(broken),
+                },
+                done = &mut upward => match done {
+                    Ok(()) if downward.is_terminated() => break Ok(()),
+                    Ok(()) => {}
+                    // The worker has stopped reading, and its response may say why.
+                    Err(Broken::Writing(error)) if !downward.is_terminated() => {
+                        reset.write_failed(&error);
+                        is_unread = true;
+                        let rest = clock::within(EARLY_RESPONSE_TIMEOUT, &mut downward).await;
+                        break rest.unwrap_or(Err(Broken::Writing(error)));
+                    }
+                    Err(Broken::Writing(_)) => {
+                        is_unread = true;
+                        break Ok(());
+                    }
+                    Err(broken) => break Err(broken),
+                },
+            }
+        }
+    };
+    if let (Err(Broken::Reading(_)), Either::Right(_)) = (&spliced, &node) {
+        // A reset overtakes nothing that the node has read by then.
+        sleep(DELIVERED_WITHIN).await;
+    }
+
+    let (up, down) = (sent.into_inner(), received.into_inner());
+    let seconds = started.elapsed().as_secs_f64();
+    match spliced {
+        Ok(()) => {
+            if let Either::Right(plain) = &node {
+                let _or_closed = plain.socket().set_reset_on_close(false);
+            }
+            if is_unread && matches!(node, Either::Right(_)) {
+                // Closing a socket with unread data resets it, and discards the part of the response that is not sent yet.
+                let mut sink = tokio::io::sink();
+                let discard = Box::pin(tokio::io::copy(&mut node, &mut sink));
+                let _or_late = clock::within(EARLY_RESPONSE_TIMEOUT, discard).await;
+            }
+
+            tracing::info!(session = %id, down, up, seconds, "a tunnel has closed");
+        }
+        Err(Broken::Reading(error) | Broken::Writing(error)) => {
+            target::reset(worker.into_inner());
+            tracing::info!(session = %id, %error, seconds, "a tunnel failed");
+        }
+    }
+    delivered.unwrap_or(up)
+}
+
+/// Copies until the end of the input, and counts the bytes.
+async fn copy(
+    mut from: impl AsyncRead + Unpin,
+    mut to: impl AsyncWrite + Unpin,
+    count: &AtomicU64,
+    attempt: Option<&Attempt>,
+) -> Result<(), Broken> {
+    loop {
+        let mut pass = |cx: &mut Context<'_>, buffer: &mut [u8]| {
+            let mut read = ReadBuf::new(buffer);
+            ready!(Pin::new(&mut from).poll_read(cx, &mut read)).map_err(Broken::Reading)?;
+            let read = read.filled();
+            if read.is_empty() {
+                return Poll::Ready(Ok(None));
+            }
+            // From its first byte on, it counts as begun.
+            if count.load(Ordering::Relaxed) == 0 && !attempt.is_none_or(Attempt::begin) {
+                let given_up = io::Error::other("the call was cancelled");
+                return Poll::Ready(Err(Broken::Writing(given_up)));
+            }
+            let written = match Pin::new(&mut to).poll_write(cx, read) {
+                Poll::Ready(written) => written.map_err(Broken::Writing)?,
+                Poll::Pending => 0,
+            };
+            Poll::Ready(Ok(Some((read.len(), read[written..].to_vec()))))
+        };
+        let passed = poll_fn(|cx| BUFFER.with_borrow_mut(|buffer| pass(cx, buffer)));
+        let Some((length, rest)) = passed.await? else {
+            return Ok(());
+        };
+        to.write_all(&rest).await.map_err(Broken::Writing)?;
+        to.flush().await.map_err(Broken::Writing)?;
+        count.fetch_add(length as u64, Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn tunnels_that_share_a_buffer_keep_their_bytes_while_their_readers_are_slow() {
+        let tunnel = async |period: usize, room| {
+            let sent: Vec<u8> = (0..5 * READ_MAX).map(|at| (at % period) as u8).collect();
+            let (to, mut reader) = tokio::io::duplex(room);
+            let (count, mut received) = (AtomicU64::new(0), Vec::new());
+            let copied = copy(&sent[..], to, &count, None);
+            let (copied, read) = tokio::join!(copied, reader.read_to_end(&mut received));
+            copied.unwrap();
+            assert_eq!(read.unwrap() as u64, count.into_inner());
+            assert!(received == sent);
+        };
+        tokio::join!(tunnel(251, 1000), tunnel(241, READ_MAX), tunnel(239, 777));
+    }
+}

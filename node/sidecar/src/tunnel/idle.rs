@@ -1,0 +1,111 @@
+//! Idle links. Each waits for the node to open a tunnel on it, which is validated like an order on a control stream.
+
+use super::dial::{self, Dialed, FirstLink, NodeSide, TunnelRequest};
+use super::links::NodeLink;
+use crate::life::Life;
+use crate::stateless::calls;
+use bytes::Bytes;
+use futures::FutureExt;
+use pontoon_net::tasks;
+use pontoon_proto::link::{Frame, Violation};
+use pontoon_proto::worker::OpenTunnel;
+use prost::Message as _;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::timeout;
+
+/// How often an idle link checks whether a keepalive is due.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Serves the idle links of a worker until it is dead.
+pub(crate) async fn run(life: Arc<Life>) {
+    while let Some(links) = life.over.run_until_cancelled(life.links.released()).await {
+        for link in links {
+            let serve = serve(Arc::clone(&life), link);
+            tasks::spawn(tasks::Kind::Worker, "sidecar-link", serve);
+        }
+    }
+}
+
+async fn serve(life: Arc<Life>, mut idle: NodeLink) {
+    let counted = life.counters.spares_open.enter();
+    let open = match life.over.run_until_cancelled(next_order(&mut idle)).await {
+        Some(Ok(open)) => open,
+        Some(Err(error)) => return tracing::debug!(%error, "an idle link has ended"),
+        None => return,
+    };
+    drop(counted);
+    let order = match life.addressed(&open) {
+        Ok(id) => TunnelRequest::new(&life, id, &open),
+        Err(cause) => return reject(idle, cause).await,
+    };
+    let carried = match open.lease {
+        Some(lease) => match calls::admit(&life, lease.id) {
+            Some(admitted) => admitted
+                .carry(&order, join(&life, &order, idle).boxed())
+                .await
+                .map(drop),
+            None => return reject(idle, "the lease has expired").await,
+        },
+        None => match life.admit(order.id, &open) {
+            Ok(Some(admitted)) => {
+                life.carry(admitted, &order, join(&life, &order, idle).boxed())
+                    .await
+            }
+            Ok(None) => return reject(idle, "the secret is in use").await,
+            Err(cause) => return reject(idle, cause).await,
+        },
+    };
+    if let Err(cause) = carried {
+        tracing::info!(session = %order.id, cause, "a tunnel on an idle link was not opened");
+    }
+}
+
+async fn next_order(idle: &mut NodeLink) -> io::Result<OpenTunnel> {
+    loop {
+        match timeout(CHECK_INTERVAL, idle.link.next()).await {
+            Ok(Ok(Frame::Open(order))) => return Ok(OpenTunnel::decode(order)?),
+            Ok(Ok(_)) => return Err(Violation("an unexpected frame").into()),
+            Ok(Err(error)) => return Err(error),
+            Err(_) => idle.link.keep_alive()?,
+        }
+    }
+}
+
+/// Connects to the worker, and confirms the tunnel.
+async fn join<'a>(
+    life: &'a Life,
+    order: &TunnelRequest,
+    mut idle: NodeLink,
+) -> Result<Dialed<'a>, String> {
+    let prepare = async {
+        let secret = order.secret.ok_or("the tunnel request has no secret")?;
+        let registration = life.links.register(secret, &order.urls)?;
+        Ok::<_, String>((registration, dial::dial_worker(life, order).await?))
+    };
+    let (registration, worker) = match prepare.await {
+        Ok(prepared) => prepared,
+        Err(cause) => {
+            reject(idle, &cause).await;
+            return Err(cause);
+        }
+    };
+    // If the node has died since its order, no client knows the session, and its slot is free again soon (H-15).
+    if idle.link.next().now_or_never().is_some() {
+        return Err("the node has closed the link".to_owned());
+    }
+    if order.slot.is_some_and(|slot| !life.offer(order.id, slot)) {
+        return Err("the session has ended".to_owned());
+    }
+    idle.link.send(&Frame::RoundTrip(idle.link.round_trip()));
+    idle.link.send(&Frame::Opened);
+    let node = NodeSide::Link(registration, FirstLink::Confirmed(Box::new(idle)));
+    Ok(Dialed { node, worker })
+}
+
+async fn reject(mut idle: NodeLink, cause: &str) {
+    let cause = Bytes::copy_from_slice(cause.as_bytes());
+    idle.link.send(&Frame::Rejected(cause));
+    let _or_closed = timeout(CHECK_INTERVAL, idle.link.flush()).await;
+}

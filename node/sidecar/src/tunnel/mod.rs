@@ -1,0 +1,16 @@
+//! The tunnels between nodes and the worker.
+//!
+//! [`orders`] handles a node's request for one. [`dial`] makes it over one of the [`routes`], and resumes it when its link fails.
+//! [`links`] has the state of all links, and [`idle`] serves those without a tunnel. [`readiness`] notices that dials no longer work.
+//!
+//! [`slots`] keeps a slot to one session, [`handover`] makes the next one wait, and [`attempts`] decides which calls may be retried.
+
+pub(crate) mod attempts;
+pub(crate) mod dial;
+pub(crate) mod handover;
+pub(crate) mod idle;
+pub(crate) mod links;
+pub(crate) mod orders;
+pub(crate) mod readiness;
+pub(crate) mod routes;
+pub(crate) mod slots;

@@ -1,0 +1,176 @@
+//! Tunnels of a worker life: asked for by nodes, dialed, and carried until their end.
+
+use super::dial::{self, Dialed, TunnelRequest};
+use super::slots::Fence;
+use crate::life::{Admitted, Life, Reply, message};
+use crate::stateless::calls;
+
+use futures::future::BoxFuture;
+use pontoon_net::tasks;
+use pontoon_proto::worker::sidecar_message::Message;
+use pontoon_proto::worker::{DialFailed, OpenTunnel};
+use std::sync::Arc;
+
+/// Why a session gets no tunnel although the slot is its own.
+const BUSY: &str = "a call of the slot's previous session is still in flight";
+
+impl Life {
+    fn try_open(self: &Arc<Self>, open: &OpenTunnel, reply: &Reply) -> Result<(), &'static str> {
+        let id = self.addressed(open)?;
+        let order = TunnelRequest::new(self, id, open);
+        if open.probe {
+            self.probe(order);
+            return Ok(());
+        }
+        if open.idle_link {
+            self.dial_idle_link(order);
+            return Ok(());
+        }
+        if open.credits > 0 {
+            calls::lend(self, open.clone());
+            return Ok(());
+        }
+        let Some(admitted) = self.admit(id, open)? else {
+            return Ok(());
+        };
+        let (life, reply, index) = (Arc::clone(self), reply.clone(), open.binding_index);
+        tasks::spawn(tasks::Kind::Worker, "sidecar-tunnel", async move {
+            let up = Box::pin(dial::dial(&life, &order));
+            if let Err(cause) = life.carry(admitted, &order, up).await {
+                life.counters.dials_failed.add();
+                tracing::warn!(session = %order.id, cause, "cannot open a tunnel");
+                let failed = DialFailed {
+                    request_id: order.id.to_bytes().to_vec().into(),
+                    binding_index: index,
+                    busy: cause == BUSY,
+                    cause,
+                    ticket: order.ticket,
+                };
+                let _or_gone = reply.try_send(message(Message::DialFailed(failed)));
+            }
+        });
+        Ok(())
+    }
+
+    /// Handles a node's request for a tunnel.
+    pub(crate) fn open_tunnel(self: &Arc<Self>, open: OpenTunnel, reply: Reply) {
+        let opened = self.try_open(&open, &reply);
+        self.report_rejection(opened, open, &reply);
+    }
+
+    /// Handles a node's request for a tunnel to a session that no quorum can confirm.
+    pub(crate) fn open_without_quorum(self: &Arc<Self>, open: OpenTunnel, reply: Reply) {
+        let confirmed = self.confirm(&open);
+        let opened = confirmed.and_then(|()| self.try_open(&open, &reply));
+        self.report_rejection(opened, open, &reply);
+    }
+
+    /// Handles a node's request to move a tunnel to another link.
+    pub(crate) fn resume_tunnel(&self, request: OpenTunnel, reply: &Reply) {
+        if let Err(cause) = self.links.request_move(&request) {
+            reject(request, cause, reply);
+        }
+    }
+
+    /// Whether the session of this request lives, as far as this sidecar may say. It forgets ended sessions after a
+    /// while, so one that is merely not known to have ended is rejected, too.
+    fn confirm(&self, open: &OpenTunnel) -> Result<(), &'static str> {
+        let id = self.addressed(open)?;
+        let fence = Fence {
+            generation: open.generation,
+            index: open.binding_index,
+        };
+        if !self.quorums().is_lost() {
+            return Err("a node has a quorum, so the directory must validate the session");
+        }
+        match self.lock().slots.carries(id, open.slot, fence) {
+            true => Ok(()),
+            false => Err("the slot does not hold the session with this binding"),
+        }
+    }
+
+    fn report_rejection(&self, opened: Result<(), &str>, open: OpenTunnel, reply: &Reply) {
+        if let Err(cause) = opened {
+            self.counters.dials_failed.add();
+            reject(open, cause, reply);
+        }
+    }
+
+    /// Makes a tunnel, and forwards bytes until it closes or its session ends.
+    ///
+    /// # Errors
+    ///
+    /// When the tunnel could not be made.
+    pub(crate) async fn carry(
+        &self,
+        admitted: Admitted,
+        order: &TunnelRequest,
+        // Boxed, so that its memory is free once the tunnel is up.
+        up: BoxFuture<'_, Result<Dialed<'_>, String>>,
+    ) -> Result<(), String> {
+        let Admitted {
+            ticket,
+            token,
+            cut,
+            handover,
+            attempt,
+        } = admitted;
+        let closed = |_| {
+            self.lock().tickets.remove(&ticket);
+            drop(token);
+        };
+        let up = match &handover {
+            Some(handover) if !handover.over().await => Err(BUSY.to_owned()),
+            _ => cut
+                .run_until_cancelled(up)
+                .await
+                .unwrap_or_else(|| Err("the session has ended".to_owned())),
+        };
+        match up {
+            Ok(up) => {
+                up.forward(self, order, (attempt.as_deref(), &cut), closed)
+                    .await
+            }
+            Err(cause) => {
+                closed(None);
+                return Err(cause);
+            }
+        }
+        Ok(())
+    }
+
+    /// Handles a node's request for a link without a tunnel.
+    fn dial_idle_link(self: &Arc<Self>, order: TunnelRequest) {
+        let life = Arc::clone(self);
+        tasks::spawn(tasks::Kind::Worker, "sidecar-idle-link", async move {
+            match dial::dial_node(&life, &order).await {
+                Ok(connection) => life.links.release(connection.into_link()),
+                Err(cause) => tracing::info!(cause, "cannot dial an idle link"),
+            }
+        });
+    }
+
+    /// Handles a node's request to test whether this sidecar can reach it.
+    fn probe(self: &Arc<Self>, order: TunnelRequest) {
+        let life = Arc::clone(self);
+        tasks::spawn(tasks::Kind::Worker, "sidecar-probe", async move {
+            if let Err(cause) = dial::probe(&life, &order).await {
+                tracing::warn!(
+                    cause,
+                    "the connection test that a node requested has failed"
+                );
+            }
+        });
+    }
+}
+
+fn reject(order: OpenTunnel, cause: &str, reply: &Reply) {
+    let failed = DialFailed {
+        request_id: order.request_id,
+        binding_index: order.binding_index,
+        cause: cause.to_owned(),
+        ticket: order.ticket,
+        busy: false,
+    };
+    let _or_gone = reply.try_send(message(Message::DialFailed(failed)));
+}

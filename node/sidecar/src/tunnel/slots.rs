@@ -1,0 +1,414 @@
+//! Which session each slot has: fencing by the order of bindings, not by timers (hazard H-4 in `docs/internals/hazards.md`).
+//!
+//! Pure. Requests may come in any order and more than once. A slot belongs to the newest binding that was ever
+//! requested, by (generation, binding index); older ones are refused for good, and so are sessions that have ended.
+
+use pontoon_proto::id::RequestId;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+/// How many ended sessions are remembered, so that a late `OpenTunnel` does not reopen one.
+///
+/// Nodes forget an ended session after 60 s, so this covers 68 ends per second of one worker.
+const ENDED_MAX: usize = 4096;
+
+/// The age of a binding: higher is newer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Fence {
+    /// The generation of the home region's group; it counts first.
+    pub generation: u64,
+    /// The log index that made the binding.
+    pub index: u64,
+}
+
+/// The decision on an `OpenTunnel`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Decision {
+    /// Make the tunnel, once those of the evicted session are closed.
+    Dial {
+        /// The session that had this slot by an older binding.
+        evicted: Option<RequestId>,
+    },
+    /// Refuse it for good.
+    Refuse(Refusal),
+}
+
+/// Why a tunnel is refused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Refusal {
+    /// There was a newer binding of the slot, or the group has a newer generation.
+    Older,
+    /// The session has ended.
+    Ended,
+    /// Another session has the same binding, which no group ever grants.
+    Conflict,
+}
+
+impl Refusal {
+    /// The text for logs and for the node.
+    pub(crate) fn text(self) -> &'static str {
+        match self {
+            Refusal::Older => "the slot already had a newer binding",
+            Refusal::Ended => "the session has ended",
+            Refusal::Conflict => "the slot has another session with the same binding",
+        }
+    }
+}
+
+/// All slots of one worker life.
+#[derive(Debug, Default)]
+pub(crate) struct Slots {
+    slots: BTreeMap<u32, Slot>,
+    /// Each session with its slot, so that an end need not scan all slots.
+    index: BTreeSet<(RequestId, u32)>,
+    generation: u64,
+    /// Bindings up to this one were made before a takeover. Only those that were inherited are valid.
+    takeover: Option<Fence>,
+    ended: BTreeSet<RequestId>,
+    ended_order: VecDeque<RequestId>,
+}
+
+#[derive(Debug)]
+struct Slot {
+    fence: Fence,
+    carries: Option<RequestId>,
+    /// The number of its tunnels that were offered to a node and not certainly refused. Above 0, a client may know of
+    /// the session.
+    offered: u32,
+}
+
+impl Slots {
+    /// Sets the generation of the home region's group; lower ones are refused from now on.
+    pub(crate) fn raise(&mut self, generation: u64) {
+        self.generation = self.generation.max(generation);
+    }
+
+    /// Whether a generation of the home region's group is outdated, as far as this sidecar knows. 0 is from an older
+    /// build, and never is.
+    pub(crate) fn is_over(&self, generation: u64) -> bool {
+        generation != 0 && generation < self.generation
+    }
+
+    /// Loads the bindings of a predecessor, of which `last` is the newest possible one.
+    pub(crate) fn inherit(
+        &mut self,
+        sessions: impl IntoIterator<Item = (RequestId, u32, Fence)>,
+        last: Fence,
+    ) {
+        self.takeover = Some(last);
+        for (id, number, fence) in sessions {
+            // The predecessor may have offered a tunnel.
+            let slot = Slot {
+                fence,
+                carries: Some(id),
+                offered: 1,
+            };
+            let replaced = self.slots.insert(number, slot);
+            self.reindex(number, replaced.and_then(|slot| slot.carries), Some(id));
+        }
+    }
+
+    /// Whether a binding was made before a takeover, so that another sidecar may have served it.
+    pub(crate) fn predates_takeover(&self, fence: Fence) -> bool {
+        self.takeover.is_some_and(|last| fence <= last)
+    }
+
+    /// Decides on a node's request for a tunnel.
+    pub(crate) fn open(&mut self, id: RequestId, slot: u32, fence: Fence) -> Decision {
+        if fence.generation < self.generation {
+            return Decision::Refuse(Refusal::Older);
+        }
+        if self.ended.contains(&id) {
+            return Decision::Refuse(Refusal::Ended);
+        }
+        if self.predates_takeover(fence) && !self.carries(id, slot, fence) {
+            return Decision::Refuse(Refusal::Older);
+        }
+        self.raise(fence.generation);
+        let Some(present) = self.slots.get_mut(&slot) else {
+            let fresh = Slot {
+                fence,
+                carries: Some(id),
+                offered: 0,
+            };
+            self.slots.insert(slot, fresh);
+            self.reindex(slot, None, Some(id));
+            return Decision::Dial { evicted: None };
+        };
+        if fence < present.fence {
+            return Decision::Refuse(Refusal::Older);
+        }
+        let evicted = present.carries.filter(|carried| *carried != id);
+        if evicted.is_some() && fence == present.fence {
+            return Decision::Refuse(Refusal::Conflict);
+        }
+        present.fence = fence;
+        if present.carries != Some(id) {
+            present.offered = 0;
+        }
+        present.carries = Some(id);
+        self.reindex(slot, evicted, Some(id));
+        if let Some(evicted) = evicted {
+            self.remember(evicted);
+        }
+        Decision::Dial { evicted }
+    }
+
+    /// Whether a slot has this session, by this very binding.
+    pub(crate) fn carries(&self, id: RequestId, slot: u32, fence: Fence) -> bool {
+        let slot = self.slots.get(&slot);
+        slot.is_some_and(|slot| slot.carries == Some(id) && slot.fence == fence)
+    }
+
+    /// Ends a session; returns the slot that it had. Every later `OpenTunnel` for it is refused, also one that was sent
+    /// before the end and arrives after it.
+    pub(crate) fn end(&mut self, id: RequestId) -> Option<u32> {
+        let mut had = None;
+        while let Some(&(_, number)) = self.index.range((id, 0)..=(id, u32::MAX)).next() {
+            self.vacate(id, number);
+            had = Some(number);
+        }
+        self.remember(id);
+        had
+    }
+
+    /// Records that a tunnel of a session is about to be offered to a node; false when the session has ended.
+    pub(crate) fn offer(&mut self, id: RequestId, slot: u32) -> bool {
+        let carried = self.carrying(id, slot);
+        carried.map(|slot| slot.offered += 1).is_some()
+    }
+
+    /// Records that the node has refused the offered tunnel.
+    pub(crate) fn retract(&mut self, id: RequestId, slot: u32) {
+        if let Some(slot) = self.carrying(id, slot) {
+            slot.offered = slot.offered.saturating_sub(1);
+        }
+    }
+
+    /// Ends a session whose entry node was lost, unless one of its tunnels may have been used (hazard H-15). True when
+    /// the session has ended.
+    pub(crate) fn forget(&mut self, id: RequestId, slot: u32) -> bool {
+        let unknown = self.carrying(id, slot).is_none_or(|slot| slot.offered == 0);
+        if unknown {
+            self.vacate(id, slot);
+            self.remember(id);
+        }
+        unknown
+    }
+
+    /// Removes a session from a slot, if it is there.
+    fn vacate(&mut self, id: RequestId, number: u32) {
+        if let Some(slot) = self.carrying(id, number) {
+            slot.carries = None;
+        }
+        self.reindex(number, Some(id), None);
+    }
+
+    fn reindex(&mut self, slot: u32, old: Option<RequestId>, new: Option<RequestId>) {
+        if let Some(old) = old {
+            self.index.remove(&(old, slot));
+        }
+        self.index.extend(new.map(|new| (new, slot)));
+    }
+
+    fn carrying(&mut self, id: RequestId, slot: u32) -> Option<&mut Slot> {
+        let slot = self.slots.get_mut(&slot);
+        slot.filter(|slot| slot.carries == Some(id))
+    }
+
+    /// The sessions with their slots, in slot order.
+    pub(crate) fn carried(&self) -> impl Iterator<Item = (RequestId, u32, Fence)> {
+        let each = |(slot, s): (&u32, &Slot)| Some((s.carries?, *slot, s.fence));
+        self.slots.iter().filter_map(each)
+    }
+
+    /// The number of sessions.
+    pub(crate) fn len(&self) -> usize {
+        self.index.len()
+    }
+
+    fn remember(&mut self, id: RequestId) {
+        if self.ended.insert(id) {
+            self.ended_order.push_back(id);
+        }
+        if self.ended_order.len() > ENDED_MAX
+            && let Some(oldest) = self.ended_order.pop_front()
+        {
+            self.ended.remove(&oldest);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use pontoon_proto::id::RegionId;
+    use proptest::prelude::*;
+
+    fn id(n: u8) -> RequestId {
+        RequestId::mint(RegionId(1), [n; 16])
+    }
+
+    fn fence(generation: u64, index: u64) -> Fence {
+        Fence { generation, index }
+    }
+
+    const FREE: Decision = Decision::Dial { evicted: None };
+
+    #[test]
+    fn h_4_a_slot_carries_only_the_newest_binding_whatever_the_order_of_messages() {
+        let (s, t) = (id(1), id(2));
+        let mut slots = Slots::default();
+        assert_eq!(slots.open(s, 0, fence(1, 10)), FREE);
+        // OpenTunnel(T) overtakes EndSession(S), ...
+        let evicts = Decision::Dial { evicted: Some(s) };
+        assert_eq!(slots.open(t, 0, fence(1, 20)), evicts);
+        // ... which comes too late to matter, ...
+        assert_eq!(slots.end(s), None);
+        // ... and a lagging node opens S again.
+        let again = slots.open(s, 0, fence(1, 10));
+        assert_eq!(again, Decision::Refuse(Refusal::Ended));
+        let carried: Vec<_> = slots.carried().map(|(id, ..)| id).collect();
+        assert_eq!(carried, [t]);
+    }
+
+    #[test]
+    fn h_4_an_end_that_overtakes_its_open_wins() {
+        let mut slots = Slots::default();
+        assert_eq!(slots.end(id(1)), None);
+        let late = slots.open(id(1), 0, fence(1, 10));
+        assert_eq!(late, Decision::Refuse(Refusal::Ended));
+        assert_eq!(slots.open(id(2), 0, fence(1, 10)), FREE);
+    }
+
+    #[test]
+    fn h_23_a_lower_generation_is_refused_for_good_and_a_higher_one_keeps_the_session() {
+        let mut slots = Slots::default();
+        assert_eq!(slots.open(id(1), 0, fence(1, 10)), FREE);
+        assert_eq!(slots.open(id(1), 0, fence(2, 10)), FREE);
+        let old = slots.open(id(2), 1, fence(1, 99));
+        assert_eq!(old, Decision::Refuse(Refusal::Older));
+        slots.raise(3);
+        let old = slots.open(id(1), 0, fence(2, 10));
+        assert_eq!(old, Decision::Refuse(Refusal::Older));
+        assert!(slots.is_over(2));
+        assert!(!slots.is_over(3) && !slots.is_over(4));
+        assert!(!slots.is_over(0), "an older build doesn't say");
+    }
+
+    #[test]
+    fn a_further_tunnel_of_the_same_session_is_dialed() {
+        let mut slots = Slots::default();
+        assert_eq!(slots.open(id(1), 0, fence(1, 10)), FREE);
+        assert_eq!(slots.open(id(1), 0, fence(1, 10)), FREE);
+        assert_eq!(slots.len(), 1);
+        let other = slots.open(id(2), 0, fence(1, 10));
+        assert_eq!(other, Decision::Refuse(Refusal::Conflict));
+    }
+
+    #[test]
+    fn h_15_a_session_is_forgotten_for_good_unless_a_tunnel_of_it_was_offered() {
+        let mut slots = Slots::default();
+        // Never heard of, and asked for but not offered, or not taken.
+        assert!(slots.forget(id(1), 0));
+        assert_eq!(slots.open(id(2), 0, fence(1, 10)), FREE);
+        assert!(slots.offer(id(2), 0));
+        slots.retract(id(2), 0);
+        assert!(slots.forget(id(2), 0));
+        for forgotten in [id(1), id(2)] {
+            assert!(!slots.offer(forgotten, 0));
+            let late = slots.open(forgotten, 1, fence(1, 11));
+            assert_eq!(late, Decision::Refuse(Refusal::Ended));
+        }
+        // Offered, and opened once more.
+        assert_eq!(slots.open(id(3), 0, fence(1, 20)), FREE);
+        assert!(slots.offer(id(3), 0));
+        assert_eq!(slots.open(id(3), 0, fence(1, 20)), FREE);
+        assert!(slots.offer(id(3), 0));
+        slots.retract(id(3), 0);
+        assert!(!slots.forget(id(3), 0));
+        // What was offered of the slot's last session says nothing of the next one.
+        let evicts = Decision::Dial {
+            evicted: Some(id(3)),
+        };
+        assert_eq!(slots.open(id(4), 0, fence(1, 30)), evicts);
+        assert!(slots.forget(id(4), 0));
+        assert_eq!(slots.len(), 0);
+    }
+
+    proptest! {
+        /// Sessions of one slot are bound one after the other; what nodes say of them arrives in any
+        /// order, any number of times.
+        #[test]
+        fn h_4_no_older_binding_is_ever_dialed_after_a_newer_one(
+            messages in proptest::collection::vec((0u8..6, any::<bool>()), 1..60),
+        ) {
+            let mut slots = Slots::default();
+            let mut newest = None;
+            let mut ended = BTreeSet::new();
+            for (n, end) in messages {
+                if end {
+                    slots.end(id(n));
+                    ended.insert(n);
+                    continue;
+                }
+                let dialed = slots.open(id(n), 0, fence(1, u64::from(n)));
+                let may = newest.is_none_or(|newest| n >= newest) && !ended.contains(&n);
+                prop_assert_eq!(matches!(dialed, Decision::Dial { .. }), may);
+                if may {
+                    newest = Some(n);
+                }
+                prop_assert!(slots.len() <= 1);
+            }
+        }
+
+        #[test]
+        fn index_matches_the_slots(
+            steps in proptest::collection::vec((0u8..5, 0u8..8, 0u32..4, 0u64..20), 1..80),
+        ) {
+            let mut slots = Slots::default();
+            for (kind, n, slot, index) in steps {
+                match kind {
+                    0 => {
+                        let had = slots.carried().filter(|one| one.0 == id(n)).last();
+                        prop_assert_eq!(slots.end(id(n)), had.map(|one| one.1));
+                    }
+                    1 => _ = slots.forget(id(n), slot),
+                    2 => slots.inherit([(id(n), slot, fence(1, index))], fence(1, 0)),
+                    _ => _ = slots.open(id(n), slot, fence(1, index)),
+                }
+                let carried = slots.carried().map(|(id, slot, _)| (id, slot));
+                prop_assert_eq!(&slots.index, &carried.collect());
+            }
+        }
+    }
+
+    #[test]
+    fn the_memory_of_ended_sessions_is_bounded() {
+        let mut slots = Slots::default();
+        for n in 0..=ENDED_MAX as u128 {
+            slots.end(RequestId::mint(RegionId(1), n.to_be_bytes()));
+        }
+        assert_eq!(slots.ended.len(), ENDED_MAX);
+        assert_eq!(slots.ended_order.len(), ENDED_MAX);
+    }
+
+    #[test]
+    fn h_21_after_a_takeover_only_inherited_and_newer_bindings_are_valid() {
+        let session = |number| RequestId::from_random([number; 16]);
+        let at = |index| Fence {
+            generation: 1,
+            index,
+        };
+        let mut slots = Slots::default();
+        slots.inherit([(session(1), 0, at(5))], at(9));
+        let (dial, older) = (
+            Decision::Dial { evicted: None },
+            Decision::Refuse(Refusal::Older),
+        );
+        assert_eq!(slots.open(session(2), 0, at(7)), older);
+        assert_eq!(slots.open(session(3), 1, at(9)), older);
+        assert!(!slots.forget(session(1), 0));
+        assert_eq!(slots.open(session(1), 0, at(5)), dial);
+        assert_eq!(slots.open(session(4), 1, at(10)), dial);
+    }
+}

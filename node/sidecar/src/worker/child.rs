@@ -1,0 +1,151 @@
+//! The worker as a child process: `pontoon sidecar ... -- COMMAND`.
+//!
+//! The exit of the child is noticed immediately, and the next child counts as another worker. It runs below a [`supervisor`],
+//! which exits only after all of the worker's descendants.
+
+use super::{processes, supervisor};
+use crate::Stop;
+use crate::credentials::{KEY_VARIABLE, TOKEN_VARIABLE};
+use pontoon_net::clock;
+use pontoon_proto::backoff::Backoff;
+use rustix::process::{Pid, Signal, kill_process};
+use std::ffi::OsString;
+use std::io;
+use std::process::ExitStatus;
+use std::time::Duration;
+use tokio::process::{Child as Process, Command};
+use tokio::time::{Instant, sleep, timeout};
+
+/// How long the supervisor may take to stop, before it is killed. Its own timeouts are shorter, unless a worker has suspended it.
+const STOP_TIMEOUT: Duration = supervisor::GRACE
+    .saturating_add(supervisor::KILL_TIMEOUT)
+    .saturating_add(Duration::from_secs(1));
+
+/// The delays before a child that has exited by itself is restarted.
+const RESTART: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(10));
+
+/// A child that has run for this time did not fail at its start: the next delay is the shortest again.
+const STABLE_AFTER: Duration = Duration::from_secs(10);
+
+/// The exit codes for a command that can't be run, and for one that does not exist, as of a shell.
+const NO_COMMAND: [i32; 2] = [126, 127];
+
+/// The worker, where the sidecar runs it.
+pub(crate) struct Child {
+    command: Vec<OsString>,
+    /// The supervisor.
+    running: Option<Process>,
+    /// The sidecar's children from before, as after `server & exec pontoon sidecar`.
+    unrelated: Vec<u32>,
+    /// A supervisor was killed, so this process has inherited the worker's descendants.
+    has_orphans: bool,
+    started: Instant,
+    /// Whether the last child exited by itself.
+    failed: bool,
+    backoff: Backoff,
+}
+
+impl Child {
+    /// A child that does not run yet. With an empty command it never will.
+    pub(crate) fn new(command: &[OsString]) -> Self {
+        Self {
+            command: command.to_vec(),
+            running: None,
+            unrelated: Vec::new(),
+            has_orphans: false,
+            started: clock::now(),
+            failed: false,
+            backoff: RESTART,
+        }
+    }
+
+    /// Starts the worker, unless it runs or there is no command; after a delay if the last one exited by itself.
+    ///
+    /// # Errors
+    ///
+    /// When no process can be started.
+    pub(crate) async fn start(&mut self) -> Result<(), Stop> {
+        if self.command.is_empty() || self.running.is_some() {
+            return Ok(());
+        }
+        if self.failed {
+            self.delay_restart().await;
+        }
+        self.kill_orphans().await;
+        self.unrelated = processes::children(std::process::id());
+        let mut command = Command::from(supervisor::own_command("supervise", &self.command));
+        // The worker must not have the key, with which it could attach others.
+        command.env_remove(KEY_VARIABLE).env_remove(TOKEN_VARIABLE);
+        let started = supervisor::adopt_orphans().and_then(|()| command.spawn());
+        let child = started.map_err(|error| Stop {
+            code: 71,
+            text: format!("cannot start the worker: {error}"),
+        })?;
+        self.running = Some(child);
+        self.failed = false;
+        self.started = clock::now();
+        Ok(())
+    }
+
+    /// Waits until the worker exits by itself; returns how. Never returns while none runs.
+    ///
+    /// # Errors
+    ///
+    /// When its command can't be run, so that another start would be of no use.
+    pub(crate) async fn exited(&mut self) -> Result<String, Stop> {
+        let Some(child) = &mut self.running else {
+            return std::future::pending().await;
+        };
+        let status = child.wait().await;
+        self.running = None;
+        self.has_orphans = was_killed(&status);
+        self.failed = true;
+        match status {
+            Ok(status) if status.code().is_some_and(|code| NO_COMMAND.contains(&code)) => {
+                let name = self.command.first().cloned().unwrap_or_default();
+                Err(Stop {
+                    code: 64,
+                    text: format!("cannot run the worker's command {name:?}; see the error above"),
+                })
+            }
+            Ok(status) => Ok(describe(status)),
+            Err(error) => Ok(format!("cannot wait for the worker: {error}")),
+        }
+    }
+
+    async fn delay_restart(&mut self) {
+        if self.started.elapsed() >= STABLE_AFTER {
+            self.backoff.reset();
+        }
+        sleep(self.backoff.next_delay()).await;
+    }
+
+    /// Stops the worker with SIGTERM, and kills its descendants.
+    pub(crate) async fn stop(&mut self) {
+        if let Some(mut child) = self.running.take() {
+            let pid = child.id().and_then(|id| Pid::from_raw(id as i32));
+            let _or_gone = pid.map(|pid| kill_process(pid, Signal::TERM));
+            if timeout(STOP_TIMEOUT, child.wait()).await.is_err() {
+                let _or_gone = child.start_kill();
+            }
+            self.has_orphans = was_killed(&child.wait().await);
+        }
+        self.kill_orphans().await;
+    }
+
+    /// A worker has the same user as its supervisor, and can kill it.
+    async fn kill_orphans(&mut self) {
+        if self.has_orphans {
+            supervisor::kill_descendants(&self.unrelated).await;
+            self.has_orphans = false;
+        }
+    }
+}
+
+fn was_killed(status: &io::Result<ExitStatus>) -> bool {
+    !status.as_ref().is_ok_and(|status| status.code().is_some())
+}
+
+fn describe(status: ExitStatus) -> String {
+    format!("the worker has exited: {status}")
+}

@@ -1,0 +1,728 @@
+//! Health checks of the worker, and the detection of restarts (contract K-HLT-1, C-RSM-7).
+//!
+//! A worker that computes may leave its health check without an answer for minutes, so only a refused port, an exit and a
+//! long silence are its death. On this machine, a new listening socket or another process behind it shows that the worker
+//! was restarted. Of a remote worker, an HTTP/2 connection that broke without GOAWAY counts as a restart, and
+//! [`super::remote`] probes its port between checks.
+//!
+//! A check on another port, including the one of `--grpc-worker`, only decides whether the worker serves. Its life and death are
+//! always those of its own port.
+//!
+//! No connection stays open that says nothing: a server that takes one at a time would wait for it.
+
+use super::http;
+use super::processes::{self, Exits};
+use super::protocol;
+use super::target::{Connection, Target};
+use bytes::{BufMut as _, Bytes, BytesMut};
+use h2::client::SendRequest;
+use pontoon_net::{clock, tasks};
+use pontoon_proto::connect::Speaks;
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep, timeout};
+
+/// Timeout of a check.
+const WITHIN: Duration = Duration::from_secs(2);
+
+/// A cause of death.
+pub(crate) const REFUSES: &str = "the port refuses connections";
+
+/// How long a worker may take to say what it speaks, before it is taken for one of HTTP/1.1.
+const SILENT_MAX: Duration = Duration::from_secs(15);
+
+/// How often, and after which pauses, a new worker's processes are counted again.
+const FORK_LOOKS: u32 = 4;
+const FORK_LOOK: Duration = Duration::from_millis(50);
+
+/// Maximum length of a service's name in a gRPC health check, so that its length takes one byte.
+const SERVICE_MAX: usize = 127;
+
+/// The path at which llama-server, vLLM and others return 503 while they load their model.
+const LOADING_PATH: &str = "/health";
+
+/// The kind of health check.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Check {
+    /// As `Alive`, but an HTTP worker is loading while `GET /health` returns 503, until it has passed once.
+    Auto,
+    /// gRPC's health service if the worker supports HTTP/2, else a connection. Any response other than `NOT_SERVING` passes.
+    Alive,
+    /// `grpc.health.v1.Health/Check` for a service; the empty name is the whole server. A gRPC server without this service
+    /// counts as serving.
+    Grpc(String),
+    /// A GET request for this path: 2xx is serving.
+    Http(String),
+    /// A TCP connection.
+    Tcp,
+}
+
+impl Check {
+    /// Parses `auto`, `grpc`, `grpc:SERVICE`, `http:/PATH` or `tcp`.
+    pub fn parse(text: &str) -> Option<Self> {
+        match text.split_once(':') {
+            None if text == "auto" => Some(Check::Auto),
+            None if text == "grpc" => Some(Check::Grpc(String::new())),
+            None if text == "tcp" => Some(Check::Tcp),
+            Some(("http", path)) if path.starts_with('/') => Some(Check::Http(path.to_owned())),
+            Some(("grpc", service))
+                if (1..=SERVICE_MAX).contains(&service.len()) && !service.contains(['/', ':']) =>
+            {
+                Some(Check::Grpc(service.to_owned()))
+            }
+            _ => None,
+        }
+    }
+}
+
+/// When the worker was last heard of over any of its connections.
+#[derive(Clone, Debug)]
+pub struct LastHeard {
+    origin: Instant,
+    /// Milliseconds after the origin.
+    millis: Arc<AtomicU64>,
+}
+
+impl Default for LastHeard {
+    fn default() -> Self {
+        Self {
+            origin: clock::now(),
+            millis: Arc::default(),
+        }
+    }
+}
+
+impl LastHeard {
+    /// It says something.
+    pub(crate) fn note(&self) {
+        let now = clock::now().saturating_duration_since(self.origin);
+        self.millis.store(now.as_millis() as u64, Ordering::Relaxed);
+    }
+
+    fn at(&self) -> Instant {
+        self.origin + Duration::from_millis(self.millis.load(Ordering::Relaxed))
+    }
+}
+
+/// The result of one check.
+#[derive(Debug)]
+enum Finding {
+    Serving,
+    NotServing,
+    /// It answers, and not what was asked for by name.
+    Wrong(String),
+    /// The connection was refused.
+    Refused,
+    /// It can't be reached.
+    Failed(String),
+    /// It accepts connections, and doesn't answer.
+    Busy(String),
+}
+
+/// What the first look at a worker came to.
+enum Look {
+    Known,
+    Unreachable(io::Error),
+    /// It accepts connections, and doesn't answer.
+    Silent,
+}
+
+/// The worker's state after a check.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    /// It is the same process as before.
+    Alive {
+        /// Whether it accepts new sessions.
+        serving: bool,
+    },
+    /// The check has failed, and the worker may live all the same.
+    Unsure(String),
+    /// No connection reaches its machine, and it may live all the same.
+    Unreachable(String),
+    /// It has died or was restarted.
+    Dead(String),
+}
+
+/// What is known of a worker that lives.
+#[derive(Clone, Debug)]
+pub(crate) struct Found {
+    /// The address that answered: a name may have several.
+    pub(crate) target: Target,
+    /// Its protocol.
+    pub(crate) speaks: Speaks,
+    /// Its listening sockets, where it is on this machine.
+    pub(crate) sockets: Option<BTreeSet<u64>>,
+    /// The processes that accept connections on them, as far as they may be seen.
+    pub(crate) processes: Vec<u32>,
+}
+
+/// Checks one worker.
+pub(crate) struct Probe {
+    target: Target,
+    check: Check,
+    /// How long a worker may say nothing.
+    silence: Duration,
+    heard: LastHeard,
+    /// It was found healthy.
+    well: bool,
+    /// The present check has got a connection.
+    accepted: bool,
+    found: Found,
+    looked: bool,
+    /// Since when it has not said what it speaks.
+    silent_since: Option<Instant>,
+    kept: Option<Kept>,
+    /// All processes that have the listening sockets.
+    owners: Vec<u32>,
+    /// Whether that was only one when it first answered: it accepts connections itself.
+    alone: Option<bool>,
+    exits: Exits,
+    /// An HTTP/2 connection to it broke without GOAWAY.
+    broke: bool,
+    /// The checks on other ports.
+    other_ports: Vec<Probe>,
+    loading: Loading,
+    /// Its HTTP/2 port has responded with a gRPC status.
+    is_grpc: bool,
+}
+
+/// The progress of [`Check::Auto`] with an HTTP worker.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Loading {
+    Unknown,
+    Reported,
+    Done,
+}
+
+/// The HTTP/2 connection that stays open.
+struct Kept {
+    sender: SendRequest<Bytes>,
+    /// Resolves when the connection closes.
+    closed: oneshot::Receiver<()>,
+}
+
+impl Probe {
+    pub(crate) fn new(target: &Target, check: Check, silence: Duration, heard: LastHeard) -> Self {
+        heard.note();
+        Self {
+            target: target.clone(),
+            check,
+            silence,
+            heard,
+            well: false,
+            accepted: false,
+            found: Found {
+                target: target.clone(),
+                speaks: Speaks::Http1,
+                sockets: None,
+                processes: Vec::new(),
+            },
+            looked: false,
+            silent_since: None,
+            kept: None,
+            owners: Vec::new(),
+            alone: None,
+            exits: Exits::default(),
+            broke: false,
+            other_ports: Vec::new(),
+            loading: Loading::Unknown,
+            is_grpc: false,
+        }
+    }
+
+    /// A probe for [`Self::with_other_ports`]. The port supports HTTP/2, unless the check is an HTTP one.
+    pub(crate) fn for_other_port(
+        port: &Target,
+        check: Check,
+        silence: Duration,
+        heard: LastHeard,
+    ) -> Self {
+        let mut probe = Self::new(port, check, silence, heard);
+        if !matches!(probe.check, Check::Http(_)) {
+            probe.found.speaks = Speaks::Http2;
+        }
+        probe
+    }
+
+    /// The worker serves only while these checks pass too.
+    pub(crate) fn with_other_ports(self, other_ports: Vec<Probe>) -> Self {
+        Self {
+            other_ports,
+            ..self
+        }
+    }
+
+    /// Forgets the results so far, because a new worker is expected.
+    pub(crate) fn reset(&mut self) {
+        let others = self.other_ports.iter().map(|other| {
+            Self::for_other_port(
+                &other.target,
+                other.check.clone(),
+                self.silence,
+                self.heard.clone(),
+            )
+        });
+        *self = Self::new(
+            &self.target,
+            self.check.clone(),
+            self.silence,
+            self.heard.clone(),
+        )
+        .with_other_ports(others.collect());
+    }
+
+    /// What is known of the worker, once a check has found it alive.
+    pub(crate) fn found(&self) -> &Found {
+        &self.found
+    }
+
+    /// The identity of the worker's process, if it has only one and that is visible.
+    pub(crate) fn identity(&self) -> Option<[u8; 32]> {
+        processes::identity(self.found.sockets.as_ref()?, &self.owners)
+    }
+
+    /// Waits until the open connection closes, or a process of the worker exits.
+    pub(crate) async fn closed(&mut self) {
+        let closed = async {
+            match &mut self.kept {
+                Some(kept) => drop((&mut kept.closed).await),
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            () = closed => {
+                let mut kept = self.kept.take();
+                let graceful = kept.as_mut().is_none_or(|kept| said_goaway(&mut kept.sender));
+                self.broke |= !graceful;
+            }
+            // It would be told again and again.
+            () = self.exits.next() => self.exits = Exits::default(),
+        }
+    }
+
+    /// Checks the worker.
+    pub(crate) async fn check(&mut self) -> Verdict {
+        self.accepted = self.kept.is_some();
+        if !self.looked {
+            match self.look().await {
+                Look::Known => self.looked = true,
+                // It may be there a moment later, and then it is looked at first.
+                Look::Unreachable(error) => {
+                    return match unreachable(&error) {
+                        Finding::Failed(cause) => Verdict::Unsure(cause),
+                        _ => Verdict::Dead(REFUSES.to_owned()),
+                    };
+                }
+                Look::Silent => {
+                    let cause =
+                        "the worker accepts connections, but its protocol is not detected yet";
+                    return Verdict::Unsure(cause.to_owned());
+                }
+            }
+        }
+        let mut finding = match timeout(WITHIN, self.ask()).await {
+            Ok(Finding::Failed(cause)) if self.accepted => Finding::Busy(cause),
+            Ok(finding) => finding,
+            Err(_) if self.accepted => {
+                Finding::Busy(format!("no response within {} s", WITHIN.as_secs()))
+            }
+            Err(_) => Finding::Failed("connection timed out".to_owned()),
+        };
+        if let Finding::Failed(_) | Finding::Refused | Finding::Busy(_) = finding {
+            self.kept = None;
+        }
+        let now = self.found.target.sockets();
+        if let Some(verdict) = self.restarted(&finding, now.as_ref()) {
+            return verdict;
+        }
+        if matches!(finding, Finding::Serving) && self.is_loading().await {
+            finding = Finding::NotServing;
+        }
+        for other in &mut self.other_ports {
+            if matches!(finding, Finding::Serving) {
+                finding = other.ask_other_port().await;
+            }
+        }
+        match finding {
+            Finding::Serving => self.lives(now, true).await,
+            Finding::NotServing => self.lives(now, false).await,
+            // It lives, and is not asked for more until it answers as it should.
+            Finding::Wrong(_) if self.well => self.lives(now, false).await,
+            Finding::Wrong(cause) => Verdict::Unsure(cause),
+            Finding::Refused => Verdict::Dead(REFUSES.to_owned()),
+            Finding::Failed(_) | Finding::Busy(_)
+                if self.well && self.heard.at().elapsed() >= self.silence =>
+            {
+                Verdict::Dead(format!(
+                    "unresponsive for {:.0?}",
+                    self.heard.at().elapsed()
+                ))
+            }
+            Finding::Failed(cause) if now.is_none() => self.without_connection(cause).await,
+            // The queue of a local worker's connections is full.
+            Finding::Failed(cause) | Finding::Busy(cause) => Verdict::Unsure(cause),
+        }
+    }
+
+    /// The verdict on a remote worker that no connection has reached.
+    async fn without_connection(&self, cause: String) -> Verdict {
+        if !self.well {
+            // The next check starts again, at any address of its name.
+            return Verdict::Dead(cause);
+        }
+        let moved = clock::within(WITHIN, self.target.has_moved_from(&self.found.target));
+        if moved.await == Some(true) {
+            return Verdict::Dead("it is unreachable, and its name has another address".to_owned());
+        }
+        Verdict::Unreachable(cause)
+    }
+
+    /// Whether an HTTP worker that has never passed [`Check::Auto`] is still loading. Only 503 means that.
+    async fn is_loading(&mut self) -> bool {
+        if self.check != Check::Auto || self.loading == Loading::Done || self.is_grpc {
+            return false;
+        }
+        let status = match &self.kept {
+            Some(kept) => {
+                http::get_over_http2(kept.sender.clone(), &self.target, LOADING_PATH, WITHIN).await
+            }
+            None => http::get(&self.found.target, LOADING_PATH, WITHIN).await,
+        };
+        if status.ok() != Some(::http::StatusCode::SERVICE_UNAVAILABLE) {
+            self.loading = Loading::Done;
+            return false;
+        }
+        if std::mem::replace(&mut self.loading, Loading::Reported) == Loading::Unknown {
+            tracing::warn!(
+                "GET {LOADING_PATH} returned 503, so the worker counts as loading and gets no calls yet; if that status means something else, use --health tcp"
+            );
+        }
+        true
+    }
+
+    /// Runs the check of a worker that lives, on another port. Any failure, also a timeout, only takes it out of service.
+    async fn ask_other_port(&mut self) -> Finding {
+        let cause = match timeout(WITHIN, self.ask()).await {
+            Err(_) => "request timed out".to_owned(),
+            Ok(Finding::Refused) => REFUSES.to_owned(),
+            Ok(Finding::Failed(cause) | Finding::Busy(cause)) => cause,
+            Ok(finding) => return finding,
+        };
+        self.kept = None;
+        Finding::Wrong(format!("the health check at {}: {cause}", self.target))
+    }
+
+    async fn lives(&mut self, sockets: Option<BTreeSet<u64>>, serving: bool) -> Verdict {
+        self.well = true;
+        self.heard.note();
+        // A server that forks may start more of them at any time.
+        let mut owners = match &sockets {
+            Some(sockets) if self.found.sockets.is_none() || !self.owners.is_empty() => {
+                processes::owners(sockets, &self.owners)
+            }
+            _ => Vec::new(),
+        };
+        if let (None, Some(sockets), false) = (self.alone, &sockets, owners.is_empty()) {
+            // One that forks for each connection is alone again soon after our first one.
+            for _ in 0..FORK_LOOKS {
+                if owners.len() > 1 {
+                    sleep(FORK_LOOK).await;
+                    owners = processes::owners(sockets, &owners);
+                }
+            }
+            self.alone = Some(owners.len() == 1);
+        } else if self.alone == Some(true) {
+            // What it starts later has inherited the socket, and is its own matter.
+            owners.retain(|pid| self.owners.contains(pid));
+        }
+        if owners != self.owners {
+            self.exits = Exits::of(&owners);
+            self.owners = owners;
+        }
+        self.found.processes = processes::acceptors(&self.owners);
+        self.found.sockets = sockets;
+        Verdict::Alive { serving }
+    }
+
+    /// The verdict if another worker answers than before.
+    fn restarted(&mut self, finding: &Finding, now: Option<&BTreeSet<u64>>) -> Option<Verdict> {
+        if let Finding::Refused | Finding::Failed(_) | Finding::Busy(_) = finding {
+            return None;
+        }
+        let restarted = match (&self.found.sockets, now) {
+            (Some(before), Some(now)) => before.is_disjoint(now),
+            _ => self.broke,
+        };
+        self.broke = false;
+        restarted.then(|| Verdict::Dead("it was restarted".to_owned()))
+    }
+
+    /// The first look at a worker: which of its addresses answers, and what it speaks.
+    async fn look(&mut self) -> Look {
+        let dial = |speaks| self.target.dial(WITHIN, speaks);
+        let connection = match dial(Speaks::Http2).await {
+            Ok(connection) => connection,
+            Err(error) if !self.target.has_tls() => return Look::Unreachable(error),
+            // A server with TLS may refuse what it doesn't speak; or it has just begun to listen.
+            Err(_) => match (dial(Speaks::Http1).await, dial(Speaks::Http2).await) {
+                (Err(error), _) => return Look::Unreachable(error),
+                (Ok(_), Ok(connection)) => connection,
+                (Ok(connection), Err(_)) => {
+                    self.found.target = self.target.pinned(&connection);
+                    self.found.speaks = Speaks::Http1;
+                    return Look::Known;
+                }
+            },
+        };
+        self.found.target = self.target.pinned(&connection);
+        let spoken = match self.check {
+            Check::Grpc(_) => Some(Speaks::Http2),
+            _ => match protocol::detect(connection).await {
+                Ok(spoken) => spoken,
+                // Some HTTP/1.1 servers close without a response, but so does any process that is killed.
+                Err(_) => match dial(Speaks::Http2).await {
+                    Ok(again) => protocol::detect(again).await.unwrap_or(Some(Speaks::Http1)),
+                    Err(error) => return Look::Unreachable(error),
+                },
+            },
+        };
+        let since = *self.silent_since.get_or_insert_with(clock::now);
+        self.found.speaks = match spoken {
+            Some(speaks) => speaks,
+            None if since.elapsed() < SILENT_MAX => return Look::Silent,
+            None => Speaks::Http1,
+        };
+        Look::Known
+    }
+
+    async fn ask(&mut self) -> Finding {
+        let service = match &self.check {
+            Check::Grpc(service) => Some(service.clone()),
+            Check::Auto | Check::Alive if self.found.speaks == Speaks::Http2 => Some(String::new()),
+            _ => None,
+        };
+        if let Some(service) = service {
+            let sender = match &self.kept {
+                Some(kept) => kept.sender.clone(),
+                None => match self.keep().await {
+                    Ok(sender) => sender,
+                    Err(error) => return unreachable(&error),
+                },
+            };
+            return match grpc(sender, self.target.host(), &service, &mut self.is_grpc).await {
+                // It has answered, which is all that was asked.
+                Ok(Finding::Wrong(_)) if !matches!(self.check, Check::Grpc(_)) => Finding::Serving,
+                Ok(finding) => finding,
+                Err(error) => Finding::Failed(error.to_string()),
+            };
+        }
+        if let Check::Http(path) = &self.check {
+            let answer = http::get(&self.found.target, path, WITHIN).await;
+            return match answer {
+                Ok(status) if status.is_success() => Finding::Serving,
+                Ok(::http::StatusCode::SERVICE_UNAVAILABLE) => Finding::NotServing,
+                Ok(status) => Finding::Wrong(format!(
+                    "GET {path} returned {status}, but --health http:{path} requires 2xx; --health auto accepts any response"
+                )),
+                Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => Finding::Refused,
+                Err(error) => {
+                    // Whether it was the connection or the answer that failed, a new connection tells.
+                    self.accepted = self.dial().await.is_ok();
+                    Finding::Failed(error.to_string())
+                }
+            };
+        }
+        match self.dial().await {
+            Ok(_closes_at_once) => Finding::Serving,
+            Err(error) => unreachable(&error),
+        }
+    }
+
+    async fn dial(&self) -> io::Result<Connection> {
+        self.found.target.dial(WITHIN, self.found.speaks).await
+    }
+
+    /// Opens the HTTP/2 connection that stays open.
+    async fn keep(&mut self) -> io::Result<SendRequest<Bytes>> {
+        let stream = self.dial().await?;
+        self.accepted = true;
+        let (close, closed) = oneshot::channel();
+        let (sender, connection) = h2::client::Builder::new()
+            .enable_push(false)
+            .handshake::<_, Bytes>(stream)
+            .await
+            .map_err(io::Error::other)?;
+        tasks::spawn(tasks::Kind::Worker, "worker-kept", async move {
+            let _how = connection.await;
+            drop(close);
+        });
+        let kept = Kept {
+            sender: sender.clone(),
+            closed,
+        };
+        self.kept = Some(kept);
+        Ok(sender)
+    }
+}
+
+fn unreachable(error: &io::Error) -> Finding {
+    match error.kind() {
+        io::ErrorKind::ConnectionRefused => Finding::Refused,
+        _ => Finding::Failed(error.to_string()),
+    }
+}
+
+/// Whether the connection behind this sender was told GOAWAY before it closed.
+fn said_goaway(sender: &mut SendRequest<Bytes>) -> bool {
+    let mut cx = std::task::Context::from_waker(std::task::Waker::noop());
+    match sender.poll_ready(&mut cx) {
+        std::task::Poll::Ready(Err(error)) => error.is_go_away(),
+        _ => false,
+    }
+}
+
+/// gRPC's status "unimplemented".
+const UNIMPLEMENTED: &[u8] = b"12";
+
+/// One uncompressed gRPC message: `HealthCheckRequest`, whose only field is the service's name.
+fn health_request(service: &str) -> Bytes {
+    let mut field = BytesMut::new();
+    if !service.is_empty() {
+        field.put_u8(0x0a);
+        field.put_u8(service.len() as u8);
+        field.put_slice(service.as_bytes());
+    }
+    let mut message = BytesMut::new();
+    message.put_u8(0);
+    message.put_u32(field.len() as u32);
+    message.put_slice(&field);
+    message.freeze()
+}
+
+/// One `grpc.health.v1.Health/Check`. Sets `is_grpc` if the response has a gRPC status.
+async fn grpc(
+    sender: SendRequest<Bytes>,
+    authority: &str,
+    service: &str,
+    is_grpc: &mut bool,
+) -> Result<Finding, h2::Error> {
+    let request = ::http::Request::post(format!("http://{authority}/grpc.health.v1.Health/Check"))
+        .header("content-type", "application/grpc")
+        .header("te", "trailers")
+        .body(());
+    let Ok(request) = request else {
+        return Ok(Finding::Failed(
+            "the worker's address can't be used in a URL".to_owned(),
+        ));
+    };
+    let (answer, mut body) = sender.ready().await?.send_request(request, false)?;
+    body.send_data(health_request(service), true)?;
+    let answer = answer.await?;
+    let mut status = answer.headers().get("grpc-status").cloned();
+    let http_status = answer.status();
+    let mut body = answer.into_body();
+    let mut message = Vec::new();
+    while let Some(data) = body.data().await {
+        let data = data?;
+        body.flow_control().release_capacity(data.len())?;
+        if message.len() < 64 {
+            message.extend_from_slice(&data);
+        }
+    }
+    if let Some(trailers) = body.trailers().await? {
+        status = trailers.get("grpc-status").cloned().or(status);
+    }
+    let status = status.as_ref().map(|value| value.as_bytes());
+    *is_grpc |= status.is_some();
+    Ok(match (status, message.get(5..7)) {
+        // Field 1, status: 1 is SERVING.
+        (Some(b"0"), Some([0x08, 1])) => Finding::Serving,
+        (Some(b"0"), _) => Finding::NotServing,
+        (Some(UNIMPLEMENTED), _) => Finding::Serving,
+        (Some(status), _) => {
+            let status = String::from_utf8_lossy(status);
+            Finding::Wrong(format!(
+                "the gRPC health check returned status {status}; --health grpc:SERVICE checks one service, and \
+                 --health auto accepts any response"
+            ))
+        }
+        (None, _) => Finding::Wrong(format!(
+            "the response is not gRPC: HTTP status {http_status}; --health auto accepts any response"
+        )),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn target(address: &str) -> Target {
+        Target::parse(address, None, None).unwrap()
+    }
+
+    const LONG: Duration = Duration::from_secs(300);
+
+    #[test]
+    fn checks_are_read_as_documented() {
+        let grpc = |name: &str| Some(Check::Grpc(name.to_owned()));
+        assert_eq!(Check::parse("auto"), Some(Check::Auto));
+        assert_eq!(Check::parse("grpc"), grpc(""));
+        assert_eq!(Check::parse("grpc:a.B"), grpc("a.B"));
+        assert_eq!(Check::parse("tcp"), Some(Check::Tcp));
+        assert_eq!(
+            Check::parse("http:/a:b"),
+            Some(Check::Http("/a:b".to_owned()))
+        );
+        for wrong in ["http:a", "grpc:/a", "grpc:", "", "http"] {
+            assert_eq!(Check::parse(wrong), None, "{wrong}");
+        }
+    }
+
+    #[test]
+    fn a_health_request_names_its_service() {
+        assert_eq!(health_request("")[..], [0, 0, 0, 0, 0]);
+        assert_eq!(health_request("a.B")[..], *b"\0\0\0\0\x05\x0a\x03a.B");
+    }
+
+    #[tokio::test]
+    async fn k_hlt_1_a_refused_port_is_dead_at_once_and_a_restarted_listener_too() {
+        let bind = |address: &str| std::net::TcpListener::bind(address).unwrap();
+        // A child that another test is starting has a copy of each socket until `exec`. shutdown(2) ends that copy's listening too.
+        let close =
+            |listener| rustix::net::shutdown(listener, rustix::net::Shutdown::Read).unwrap();
+        let first = bind("127.0.0.1:0");
+        let address = first.local_addr().unwrap().to_string();
+        let mut probe = Probe::new(&target(&address), Check::Tcp, LONG, LastHeard::default());
+        // It will not say what it speaks.
+        probe.looked = true;
+        assert_eq!(probe.check().await, Verdict::Alive { serving: true });
+        assert_eq!(probe.found().processes, [std::process::id()]);
+        close(first);
+        let second = bind(&address);
+        assert!(matches!(probe.check().await, Verdict::Dead(_)));
+        probe.reset();
+        probe.looked = true;
+        assert_eq!(probe.check().await, Verdict::Alive { serving: true });
+        close(second);
+        assert!(matches!(probe.check().await, Verdict::Dead(_)));
+    }
+
+    #[tokio::test]
+    async fn k_hlt_1_who_accepts_connections_and_says_nothing_is_busy_and_dead_only_after_long() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let check = Check::Http("/".to_owned());
+        let silence = Duration::from_secs(3);
+        let mut probe = Probe::new(&target(&address), check, silence, LastHeard::default());
+        // As after a first healthy answer.
+        (probe.well, probe.looked) = (true, true);
+        assert!(matches!(probe.check().await, Verdict::Unsure(_)));
+        probe.heard.note();
+        assert!(matches!(probe.check().await, Verdict::Unsure(_)));
+        assert!(matches!(probe.check().await, Verdict::Dead(_)));
+    }
+}

@@ -1,0 +1,84 @@
+//! Protocol detection: a worker that answers an HTTP/2 preface with SETTINGS speaks HTTP/2.
+//!
+//! This is tested once in a worker's life, on a connection of its own, because an HTTP/1.1 server answers with an error
+//! and closes it.
+
+use pontoon_proto::connect::PREFACE;
+use pontoon_proto::connect::Speaks;
+use std::io;
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::time::timeout;
+
+/// Timeout of the test: the worker has just answered its health check.
+const WITHIN: Duration = Duration::from_secs(1);
+
+/// The empty SETTINGS frame that follows the client's preface (RFC 9113 3.4).
+const EMPTY_SETTINGS: &[u8; HEAD] = &[0, 0, 0, SETTINGS, 0, 0, 0, 0, 0];
+
+/// The length of a frame header, and the type of a SETTINGS frame (RFC 9113 4.1, 6.5).
+const HEAD: usize = 9;
+const SETTINGS: u8 = 4;
+
+/// Detects the worker's protocol on a new connection; `None` without an answer in time: it may be busy.
+///
+/// # Errors
+///
+/// If the connection ends without a response.
+pub(crate) async fn detect(
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+) -> io::Result<Option<Speaks>> {
+    let Ok(is_http2) = timeout(WITHIN, answers_preface(stream)).await else {
+        return Ok(None);
+    };
+    Ok(Some(if is_http2? {
+        Speaks::Http2
+    } else {
+        Speaks::Http1
+    }))
+}
+
+async fn answers_preface(mut stream: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<bool> {
+    let asks = [&PREFACE[..], EMPTY_SETTINGS].concat();
+    stream.write_all(&asks).await?;
+    let mut head = [0; HEAD];
+    stream.read_exact(&mut head).await?;
+    // An HTTP/1.1 status line has "P/1" where the type and the stream stand.
+    Ok(head[3] == SETTINGS && head[5..] == [0; 4])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use pontoon_net::socket;
+
+    #[tokio::test]
+    async fn k_hlt_1_a_server_that_answers_the_preface_speaks_http2() {
+        for (answer, speaks) in [
+            (
+                &b"\0\0\0\x04\0\0\0\0\0\0\0\0\x04\x01\0\0\0\0"[..],
+                Some(Speaks::Http2),
+            ),
+            (
+                &b"HTTP/1.1 400 Bad Request\r\n\r\n"[..],
+                Some(Speaks::Http1),
+            ),
+            (&b""[..], None),
+        ] {
+            let listener = socket::listen("test", "127.0.0.1:0").await.unwrap();
+            let address = listener.local_addr().unwrap().to_string();
+            let answers = async {
+                let (mut stream, _) = listener.accept().await.unwrap();
+                stream.write_all(answer).await.unwrap();
+                let mut read = [0; PREFACE.len()];
+                let _all = stream.read_exact(&mut read).await;
+            };
+            let asks = async {
+                let stream = socket::dial(&address, WITHIN).await.unwrap();
+                detect(stream).await
+            };
+            let (found, ()) = tokio::join!(asks, answers);
+            assert_eq!(found.ok(), speaks.map(Some));
+        }
+    }
+}

@@ -1,0 +1,168 @@
+//! `pontoon supervise`: the process between a sidecar and its worker, which ends all of the worker's descendants (K-END-2).
+//!
+//! A job can leave the worker's process group and session, as with `setsid` or tmux, but not its ancestry: as a subreaper
+//! (prctl(2)), this process inherits every orphan. It outlives a sidecar that is killed.
+
+use super::processes;
+use pontoon_net::clock;
+use rustix::io::Errno;
+use rustix::process::{
+    DumpableBehavior, Pid, Signal, WaitOptions, getpid, getppid, kill_process, kill_process_group,
+    set_child_subreaper, set_dumpable_behavior, set_parent_process_death_signal, wait, waitpid,
+};
+use std::ffi::OsString;
+use std::io;
+use std::os::unix::process::CommandExt as _;
+use std::process::Command;
+use std::time::Duration;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::{sleep, sleep_until};
+
+/// How long a worker may take to exit after SIGTERM.
+pub(crate) const GRACE: Duration = Duration::from_secs(10);
+
+/// How long killed processes may take to exit. Freeing a GPU's memory takes seconds.
+pub(crate) const KILL_TIMEOUT: Duration = Duration::from_secs(30);
+
+const KILL_POLL: Duration = Duration::from_millis(2);
+
+/// The program that runs now, also if an upgrade has replaced its file, with one of its hidden commands.
+pub(crate) fn own_command(name: &str, command: &[OsString]) -> Command {
+    let mut own = Command::new("/proc/self/exe");
+    own.arg0("pontoon")
+        .args([name, &std::process::id().to_string(), "--"])
+        .args(command);
+    // Signals from the terminal must only reach the sidecar, which stops the worker last.
+    own.process_group(0);
+    own
+}
+
+/// Keeps other processes of this user from reading this one's environment and memory. It also disables core dumps.
+pub(crate) fn protect_memory() -> io::Result<()> {
+    Ok(set_dumpable_behavior(DumpableBehavior::NotDumpable)?)
+}
+
+/// Makes this process the parent of its orphaned descendants.
+pub(crate) fn adopt_orphans() -> io::Result<()> {
+    Ok(set_child_subreaper(Some(getpid()))?)
+}
+
+/// Runs a worker until it exits, SIGTERM stops it, or `parent` exits, and then kills its descendants. Returns the worker's exit
+/// code, as a shell would.
+///
+/// # Errors
+///
+/// If the worker could not be started.
+pub async fn supervise(parent: u32, command: &[OsString]) -> io::Result<u8> {
+    let [exits, stop, orphaned] = [
+        SignalKind::child(),
+        SignalKind::terminate(),
+        SignalKind::hangup(),
+    ]
+    .map(signal);
+    let (mut exits, mut stop, mut orphaned) = (exits?, stop?, orphaned?);
+    protect_memory()?;
+    adopt_orphans()?;
+    follow_parent(parent, Signal::HUP)?;
+    pontoon_net::log::start(pontoon_net::log::FILTER, pontoon_net::log::LogFormat::Text)
+        .map_err(io::Error::other)?;
+    let worker = Pid::from_child(&own_command("leashed", command).spawn()?);
+    tracing::info!(target: "pontoon_sidecar::worker::child", pid = worker.as_raw_pid(), "the worker was started");
+
+    let mut deadline = None;
+    let code = loop {
+        if let Some(code) = reap(worker) {
+            break code;
+        }
+        tokio::select! {
+            _ = exits.recv() => {}
+            _ = stop.recv(), if deadline.is_none() => {
+                deadline = Some(clock::now() + GRACE);
+                let _or_gone = kill_process_group(worker, Signal::TERM);
+            }
+            () = sleep_until(deadline.unwrap_or_else(clock::now)), if deadline.is_some() => {
+                tracing::warn!(target: "pontoon_sidecar::worker::child", "the worker did not exit within {} s of SIGTERM; killing it", GRACE.as_secs());
+                break 128 + Signal::KILL.as_raw();
+            }
+            // An orphan would keep its port, and a later sidecar would send sessions to it.
+            _ = orphaned.recv() => break 128 + Signal::KILL.as_raw(),
+        }
+    };
+    let _or_gone = kill_process_group(worker, Signal::KILL);
+    kill_descendants(&[]).await;
+    Ok(code as u8)
+}
+
+/// Reaps the children that have exited. Returns the exit code of `worker` if it is one of them.
+fn reap(worker: Pid) -> Option<i32> {
+    let mut exited = std::iter::from_fn(|| wait(WaitOptions::NOHANG).ok().flatten());
+    let (_, status) = exited.find(|(pid, _)| *pid == worker)?;
+    status
+        .exit_status()
+        .or_else(|| Some(128 + status.terminating_signal()?))
+}
+
+/// Kills the children of this subreaper other than `spared`, and theirs as it inherits them, until none is left.
+pub(crate) async fn kill_descendants(spared: &[u32]) {
+    let (deadline, mut spared) = (clock::now() + KILL_TIMEOUT, spared.to_vec());
+    loop {
+        let mut children = processes::children(std::process::id());
+        children.retain(|child| !spared.contains(child));
+        if children.is_empty() {
+            return;
+        }
+        if clock::now() >= deadline {
+            return tracing::error!(
+                ?children,
+                "processes of the worker have not exited after SIGKILL"
+            );
+        }
+        for child in children {
+            match kill_child(child) {
+                Ok(()) => {}
+                Err(error) => {
+                    tracing::error!(pid = child, %error, "cannot kill a process of the worker");
+                    spared.push(child);
+                }
+            }
+        }
+        sleep(KILL_POLL).await;
+    }
+}
+
+/// Reaps a child or kills it. Until it is reaped, no other process can get its id.
+fn kill_child(child: u32) -> Result<(), Errno> {
+    let pid = Pid::from_raw(child as i32).ok_or(Errno::SRCH)?;
+    match waitpid(Some(pid), WaitOptions::NOHANG)? {
+        Some(_) => Ok(()),
+        None => kill_process(pid, Signal::KILL),
+    }
+}
+
+/// Has the kernel send a signal when the parent exits.
+fn follow_parent(parent: u32, signal: Signal) -> io::Result<()> {
+    set_parent_process_death_signal(Some(signal))?;
+    // The parent may have exited before that call.
+    let is_parent = getppid().is_some_and(|pid| u32::try_from(pid.as_raw_pid()) == Ok(parent));
+    is_parent
+        .then_some(())
+        .ok_or_else(|| io::Error::other("the sidecar has exited"))
+}
+
+/// `pontoon leashed`: replaces this process with a command that the kernel kills if `parent`, its supervisor, is killed.
+///
+/// Returns only on failure, with an exit code and the cause: the command can't be run, or the parent has exited.
+pub fn exec_with_parent(parent: u32, command: &[OsString]) -> (u8, String) {
+    let Some((program, arguments)) = command.split_first() else {
+        return (64, "no command was given".to_owned());
+    };
+    if let Err(error) = follow_parent(parent, Signal::KILL) {
+        return (71, format!("cannot start the worker: {error}"));
+    }
+    let error = Command::new(program).args(arguments).exec();
+    let code = match error.kind() {
+        io::ErrorKind::NotFound => 127,
+        _ => 126,
+    };
+    (code, format!("cannot run {program:?}: {error}"))
+}

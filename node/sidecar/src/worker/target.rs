@@ -1,0 +1,198 @@
+//! Where a worker listens: on a TCP port, in clear text or with TLS, or on a Unix socket.
+
+use super::listener;
+use pontoon_net::discovery::{self, address::Address};
+use pontoon_net::socket::{self, TcpStream, UnixStream};
+use pontoon_net::tls::Stream;
+use pontoon_net::tls::dial::Trust;
+use pontoon_proto::connect::Speaks;
+use std::collections::BTreeSet;
+use std::fmt;
+use std::io;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use tokio_util::either::Either;
+
+/// A worker's address.
+#[derive(Clone, Debug)]
+pub struct Target {
+    said: String,
+    way: Way,
+    /// The host of requests that the sidecar makes itself.
+    host: String,
+}
+
+#[derive(Clone, Debug)]
+enum Way {
+    Tcp(String),
+    /// With the address that the certificate is for.
+    Tls(String, String, Trust),
+    Unix(PathBuf),
+}
+
+/// A connection to a worker.
+pub(crate) type Connection = Either<Stream, UnixStream>;
+
+impl Target {
+    /// Reads `HOST:PORT`, `https://HOST:PORT` or `unix:/PATH`. `ca` has the CAs of a certificate, `host` is what requests name in
+    /// place of the address.
+    ///
+    /// # Errors
+    ///
+    /// What is wrong.
+    pub fn parse(text: &str, ca: Option<&Path>, host: Option<&str>) -> Result<Self, String> {
+        let way = if let Some(path) = text.strip_prefix("unix:") {
+            if !path.starts_with('/') {
+                return Err(format!("{text:?} is not unix:/PATH"));
+            }
+            Way::Unix(path.into())
+        } else if let Some(address) = text.strip_prefix("https://") {
+            let address = address.trim_end_matches('/');
+            address.parse::<Address>()?;
+            let ca = ca.ok_or(
+                "https:// requires --worker-ca-file, the CA that signed the worker's certificate",
+            )?;
+            let trust = Trust::open(ca).map_err(|problem| problem.0)?;
+            Way::Tls(address.to_owned(), address.to_owned(), trust)
+        } else {
+            text.parse::<Address>()?;
+            Way::Tcp(text.to_owned())
+        };
+        let own = match &way {
+            Way::Tcp(address) | Way::Tls(address, ..) => address,
+            Way::Unix(_) => "localhost",
+        };
+        Ok(Self {
+            said: text.to_owned(),
+            host: host.unwrap_or(own).to_owned(),
+            way,
+        })
+    }
+
+    /// Connects to the worker.
+    pub(crate) async fn dial(&self, within: Duration, speaks: Speaks) -> io::Result<Connection> {
+        match &self.way {
+            Way::Tcp(address) => {
+                let stream = socket::dial(address, within).await?;
+                Ok(Either::Left(Stream::clear(stream)))
+            }
+            Way::Tls(address, named, trust) => {
+                let stream = socket::dial(address, within).await?;
+                let attempt = discovery::Attempt::new(address);
+                let handshake = async {
+                    match speaks {
+                        Speaks::Http2 => trust.http2(stream, named).await,
+                        Speaks::Http1 | Speaks::Http1AndGrpc => trust.http1(stream, named).await,
+                    }
+                };
+                let stream = tokio::time::timeout(within, handshake).await;
+                let stream = stream.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?;
+                let stream = stream.map_err(io::Error::other)?;
+                attempt.succeeded();
+                Ok(Either::Left(stream))
+            }
+            Way::Unix(path) => match UnixStream::connect(path).await {
+                // A server removes its file when it stops.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                    Err(io::Error::new(io::ErrorKind::ConnectionRefused, error))
+                }
+                connected => connected.map(Either::Right),
+            },
+        }
+    }
+
+    /// The same worker, always at the address that this connection has: a name may have several.
+    pub(crate) fn pinned(&self, connection: &Connection) -> Self {
+        let mut pinned = self.clone();
+        let peer = tcp(connection).and_then(|stream| stream.peer_addr().ok());
+        if let (Way::Tcp(address) | Way::Tls(address, ..), Some(peer)) = (&mut pinned.way, peer) {
+            *address = peer.to_string();
+        }
+        pinned
+    }
+
+    /// The TCP address that [`Self::pinned`] has chosen.
+    pub(crate) fn socket_address(&self) -> Option<SocketAddr> {
+        self.address()?.parse().ok()
+    }
+
+    /// Whether its name now resolves only to other addresses than that of `pinned`.
+    pub(crate) async fn has_moved_from(&self, pinned: &Self) -> bool {
+        let (Some(name), Some(pinned)) = (self.address(), pinned.socket_address()) else {
+            return false;
+        };
+        discovery::report_failure(name);
+        socket::resolve(name)
+            .await
+            .is_ok_and(|now| !now.contains(&pinned))
+    }
+
+    fn address(&self) -> Option<&str> {
+        match &self.way {
+            Way::Tcp(address) | Way::Tls(address, ..) => Some(address),
+            Way::Unix(_) => None,
+        }
+    }
+
+    /// Its listening sockets, where it is on this machine.
+    pub(crate) fn sockets(&self) -> Option<BTreeSet<u64>> {
+        match &self.way {
+            Way::Tcp(address) | Way::Tls(address, ..) => listener::inodes(address),
+            Way::Unix(path) => listener::file_id(path).map(|id| [id].into()),
+        }
+    }
+
+    /// Whether it has TLS.
+    pub(crate) fn has_tls(&self) -> bool {
+        matches!(self.way, Way::Tls(..))
+    }
+
+    /// The host that requests to it name.
+    pub(crate) fn host(&self) -> &str {
+        &self.host
+    }
+}
+
+impl fmt::Display for Target {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.said)
+    }
+}
+
+/// The TCP connection beneath, if there is one.
+pub(crate) fn tcp(connection: &Connection) -> Option<&TcpStream> {
+    match connection {
+        Either::Left(stream) => Some(stream.socket()),
+        Either::Right(_) => None,
+    }
+}
+
+/// Closes a connection with a reset, where it can have one.
+pub(crate) fn reset(connection: Connection) {
+    if let Some(stream) = tcp(&connection) {
+        let _or_gone = stream.set_reset_on_close(true);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn k_hlt_1_addresses_of_workers_are_judged_at_once() {
+        for good in ["127.0.0.1:8000", "localhost:8000", "unix:/run/worker.sock"] {
+            assert_eq!(Target::parse(good, None, None).unwrap().to_string(), good);
+        }
+        for (bad, why) in [
+            ("8000", "8000"),
+            ("unix:worker.sock", "unix:/PATH"),
+            ("https://localhost:8443", "--worker-ca-file"),
+        ] {
+            let error = Target::parse(bad, None, None).unwrap_err();
+            assert!(error.contains(why), "{bad}: {error}");
+        }
+        let named = Target::parse("unix:/x", None, Some("app.example")).unwrap();
+        assert_eq!(named.host(), "app.example");
+    }
+}
