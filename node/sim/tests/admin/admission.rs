@@ -1,6 +1,6 @@
 //! Nodes that must not join, and the error that each reports.
 
-use crate::support::{
+use crate::admin::support::{
     assert_contains, await_exit, await_log, duplicate, rows, single_node, start_rejected,
 };
 use pontoon_sim::{Cluster, run};

@@ -1,6 +1,6 @@
 //! `pontoon cluster export` and `pontoon cluster import`.
 
-use crate::support::{assert_contains, create_key, error_text, fails, single_node, text};
+use crate::admin::support::{assert_contains, create_key, error_text, fails, single_node, text};
 use pontoon_ctl::exit::Code;
 use pontoon_sim::{Client, Cluster, Function, Node, Sidecar, Sim, millis, run, secs};
 use serde_json::{Value, json};

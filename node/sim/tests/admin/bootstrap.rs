@@ -1,6 +1,6 @@
 //! The first start: a cluster is created once, by exactly its initial members.
 
-use crate::support::{
+use crate::admin::support::{
     assert_contains, await_equal_replicas, await_groups, await_log, rows, set_members, text,
 };
 use pontoon_net::socket::TcpListener;

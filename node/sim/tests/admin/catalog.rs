@@ -1,6 +1,6 @@
 //! Commands for tenants, functions, versions and keys, their authorization, and the audit log.
 
-use crate::support::{
+use crate::admin::support::{
     assert_contains, body, create_key, deploy, error_text, fails, open_session, rows, single_node,
     text,
 };

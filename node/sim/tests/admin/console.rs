@@ -1,6 +1,6 @@
 //! The files and the data of the console (O-CON-1). Simulated nodes listen beyond loopback, so it requires a token.
 
-use crate::support::{
+use crate::admin::support::{
     HttpResponse, assert_contains, body, create_key, deploy, header, open_session, rows,
     single_node,
 };

@@ -1,6 +1,6 @@
 //! Data directories that a node must not run with: copies, outdated ones, and those of other nodes.
 
-use crate::support::{
+use crate::admin::support::{
     ONE_NODE, assert_contains, await_equal_replicas, duplicate, single_node, start_rejected,
 };
 use pontoon_raft::store::memory::SimulatedDisk;

@@ -1,6 +1,6 @@
 //! `pontoon session explain` (O-WHY-1).
 
-use crate::support::{assert_contains, deploy, fails, rows, single_node, text};
+use crate::admin::support::{assert_contains, deploy, fails, rows, single_node, text};
 use pontoon_ctl::exit::Code;
 use pontoon_sim::{Client, Cluster, Node, Sidecar, Sim, millis, run, secs};
 use serde_json::{Value, json};

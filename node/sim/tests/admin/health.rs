@@ -1,6 +1,6 @@
 //! `pontoon cluster health` and the probes of the ops port.
 
-use crate::support::{assert_contains, await_log, deploy, fails};
+use crate::admin::support::{assert_contains, await_log, deploy, fails};
 use pontoon_ctl::exit::Code;
 use pontoon_sim::{Client, Cluster, Function, Node, Sim, millis, run, secs};
 use std::time::Duration;

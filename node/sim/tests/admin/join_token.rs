@@ -1,6 +1,6 @@
 //! Rotation of the join token in a running cluster.
 
-use crate::support::{assert_contains, await_log, deploy, start_rejected};
+use crate::admin::support::{assert_contains, await_log, deploy, start_rejected};
 use pontoon_sim::{Client, Cluster, Node, Sim, run};
 
 const OLD: &str = "the join token before the rotation";

@@ -1,6 +1,6 @@
 //! Rate limits and quotas for new sessions (C-ERR-8).
 
-use crate::support::{
+use crate::admin::support::{
     HttpResponse, assert_contains, body, create_key, deploy, error_text, fails, header,
     open_session, single_node,
 };

@@ -1,6 +1,6 @@
 //! Limits, timeouts and the PROXY protocol of the client listener.
 
-use crate::support::{ONE_NODE, deploy, single_node};
+use crate::admin::support::{ONE_NODE, deploy, single_node};
 use pontoon_net::socket::TcpStream;
 use pontoon_proto::connect::PREFACE;
 use pontoon_sim::{Client, Cluster, Exit, Node, millis, run, secs};

@@ -1,6 +1,6 @@
 //! Commands that list and show the state of a cluster.
 
-use crate::support::{
+use crate::admin::support::{
     assert_contains, await_equal_replicas, await_groups, deploy, fails, rows, single_node, text,
 };
 use pontoon_ctl::exit::Code;

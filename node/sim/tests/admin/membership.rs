@@ -1,6 +1,6 @@
 //! Commands that change nodes, regions, leaders and the autopilot.
 
-use crate::support::{
+use crate::admin::support::{
     assert_contains, await_exit, await_groups, await_log, fails, has_member, rows, single_node,
     start_rejected,
 };

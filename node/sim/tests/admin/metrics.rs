@@ -1,6 +1,6 @@
 //! `/metrics` of a node.
 
-use crate::support::{deploy, single_node};
+use crate::admin::support::{deploy, single_node};
 use pontoon_sim::{Client, Cluster, Function, SUM, Sidecar, millis, run, secs};
 
 /// The prefix of the names that existing dashboards use.

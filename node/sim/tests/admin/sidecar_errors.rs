@@ -1,6 +1,6 @@
 //! The errors of a sidecar with a wrong key, worker address or node port.
 
-use crate::support::{EXIT_TIMEOUT, assert_contains, await_log, single_node};
+use crate::admin::support::{EXIT_TIMEOUT, assert_contains, await_log, single_node};
 use pontoon_sim::{Function, Sidecar, Worker, run, secs};
 use serde_json::json;
 

@@ -1,6 +1,6 @@
 //! The webhook that reports calls which wait for a worker.
 
-use crate::support::{ONE_NODE, text};
+use crate::admin::support::{ONE_NODE, text};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use http::{Request, Response, StatusCode};

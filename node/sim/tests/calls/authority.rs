@@ -1,6 +1,6 @@
 //! Credentials of another system, which nodes validate at its authority.
 
-use crate::support::{
+use crate::calls::support::{
     Authority, Fixture, INVALID_CREDENTIAL, NOT_AUTHORIZED, ONE_NODE, assert_took, with_credential,
 };
 use pontoon_net::clock;

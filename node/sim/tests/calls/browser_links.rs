@@ -1,6 +1,6 @@
 //! Links that a browser opens, and their cookie.
 
-use crate::support::{App, Fixture, ONE_NODE, Reply, text};
+use crate::calls::support::{App, Fixture, ONE_NODE, Reply, text};
 use pontoon_sim::{Cluster, Function, Sim, run, secs};
 
 const NAVIGATION: [(&str, &str); 3] = [

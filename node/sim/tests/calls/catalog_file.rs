@@ -1,6 +1,6 @@
 //! `pontoon apply` and `pontoon catalog show` against a cluster. `node/src/admin/apply/tests.rs` tests the format.
 
-use crate::support::{Fixture, ONE_NODE, text};
+use crate::calls::support::{Fixture, ONE_NODE, text};
 use pontoon_ctl::exit::{Code, Failure};
 use pontoon_net::random;
 use pontoon_proto::key::{self, KeyClass};

@@ -1,6 +1,6 @@
 //! Notes, warnings and audit entries of the commands that grant and withdraw access.
 
-use crate::support::{Fixture, ONE_NODE, Provider, trust};
+use crate::calls::support::{Fixture, ONE_NODE, Provider, trust};
 use pontoon_sim::{Cluster, run, secs};
 use serde_json::{Value, json};
 

@@ -1,6 +1,8 @@
 //! `pontoon session end` for keys, subjects and stateless calls.
 
-use crate::support::{Fixture, HOLD, NO_SESSION, NO_WORKER, bearer_only, text, with_credential};
+use crate::calls::support::{
+    Fixture, HOLD, NO_SESSION, NO_WORKER, bearer_only, text, with_credential,
+};
 use pontoon_sim::{Call, Cluster, ECHO, Function, SUM, run, secs};
 use serde_json::{Value, json};
 

@@ -1,6 +1,6 @@
 //! The error responses of the contract.
 
-use crate::support::{
+use crate::calls::support::{
     Fixture, Headers, INVALID_CREDENTIAL, NO_FUNCTION, NO_SESSION, NO_WORKER, NOT_AUTHORIZED,
     ONE_NODE, UNKNOWN_ID, any_version, assert_took, cookie, with_credential,
 };

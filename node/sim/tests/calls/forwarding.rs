@@ -1,6 +1,6 @@
 //! The path from a node to a worker: headers, streams, cancellation and idle links.
 
-use crate::support::{Fixture, HOLD, ONE_NODE, cookie};
+use crate::calls::support::{Fixture, HOLD, ONE_NODE, cookie};
 use futures::future::join_all;
 use pontoon_sim::{Client, Cluster, ECHO, Exit, Sidecar, Worker, millis, run, secs};
 

@@ -1,6 +1,6 @@
 //! Calls that have no function id, or no `authorization` header.
 
-use crate::support::{
+use crate::calls::support::{
     App, Fixture, NO_FUNCTION, NOT_AUTHORIZED, ONE_NODE, Provider, bearer_only, trust,
     with_credential,
 };
@@ -18,7 +18,7 @@ async fn worker_of(fixture: &Fixture, caller: &Function, name: &str) -> String {
         )
         .await;
     match reply.status {
-        200 => crate::support::text(&reply.json()["worker"]),
+        200 => crate::calls::support::text(&reply.json()["worker"]),
         _ => reply.body,
     }
 }

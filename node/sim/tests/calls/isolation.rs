@@ -1,6 +1,6 @@
 //! Tenants and users stay apart: in browsers, in shared caches, and at the worker.
 
-use crate::support::{
+use crate::calls::support::{
     App, Fixture, NAME, NOT_AUTHORIZED, ONE_NODE, Provider, Reply, bearer_only, text, trust,
     with_credential,
 };

@@ -1,6 +1,6 @@
 //! Versions with `--api openai`: routing by model, the model list, and errors as JSON.
 
-use crate::support::{
+use crate::calls::support::{
     App, Fixture, HOLD, NO_FUNCTION, NO_WORKER, ONE_NODE, Reply, assert_took, bearer_only, text,
 };
 use futures::future::join_all;

@@ -1,6 +1,6 @@
 //! The version and the region of a new session, as in `docs/internals/openings.md`.
 
-use crate::support::{Fixture, NO_WORKER, ONE_NODE, any_version, assert_took};
+use crate::calls::support::{Fixture, NO_WORKER, ONE_NODE, any_version, assert_took};
 use pontoon_proto::id::RequestId;
 use pontoon_sim::{Cluster, ECHO, Function, Sidecar, Sim, run, secs};
 

@@ -1,6 +1,6 @@
 //! Sessions that only their owners may resume or end.
 
-use crate::support::{
+use crate::calls::support::{
     ABSORB, Authority, Fixture, Headers, Http, NO_SESSION, Provider, Reply, any_version, cookie,
     trust, with_credential,
 };

@@ -1,6 +1,6 @@
 //! Opens that wait for a slot.
 
-use crate::support::{
+use crate::calls::support::{
     Fixture, Headers, NO_SESSION, NO_WORKER, ONE_NODE, any_version, assert_took, text,
 };
 use futures::FutureExt as _;
@@ -185,7 +185,7 @@ fn c_err_8_tenants_take_turns_in_the_queue() {
     run(async |sim| {
         let fixture = Fixture::start(&sim, &Cluster::THREE_REGIONS).await;
         let (owner, _) = fixture.serve("owner", &ONE_SLOT).await;
-        let guest = crate::sharing::guest(&fixture, &owner).await;
+        let guest = crate::calls::sharing::guest(&fixture, &owner).await;
         fixture
             .admin(&["function", "share", &owner.function, "--tenant", "guest"])
             .await;

@@ -1,6 +1,6 @@
 //! The number of round trips between regions that a call takes, as in `docs/guides/regions.md`.
 
-use crate::support::Fixture;
+use crate::calls::support::Fixture;
 use pontoon_sim::{Cluster, Function, Sim, millis, run, secs};
 use std::time::Duration;
 

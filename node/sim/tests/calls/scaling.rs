@@ -1,6 +1,6 @@
 //! Changing a version's slots, packing sessions onto few workers, and draining a worker.
 
-use crate::support::{Fixture, HOLD, ONE_NODE, serve, text};
+use crate::calls::support::{Fixture, HOLD, ONE_NODE, serve, text};
 use bytes::Bytes;
 use http::{Request, Response};
 use http_body_util::{BodyExt as _, Empty};
@@ -136,7 +136,7 @@ fn a_changed_wait_applies_to_the_next_call() {
         fixture
             .admin(&["version", "set", "llm/blue", "--wait", "2s"])
             .await;
-        crate::support::assert_took(
+        crate::calls::support::assert_took(
             fixture.post(0, &function.headers(&[])).await.elapsed,
             secs(2),
         );

@@ -1,6 +1,6 @@
 //! Versions with `--session-header`, whose workers issue their own session ids.
 
-use crate::support::{
+use crate::calls::support::{
     App, Fixture, Http, NAME, NO_SESSION, NO_WORKER, ONE_NODE, Reply, UNKNOWN_ID, cookie, text,
 };
 use pontoon_sim::{Cluster, Function, run, secs};
@@ -108,7 +108,11 @@ fn c_app_2_session_ends_without_issued_value_or_with_accepted_delete() {
                 404
             );
         }
-        let abandoned = connection.send("GET", "/mcp", &function.headers(&[crate::support::HOLD]));
+        let abandoned = connection.send(
+            "GET",
+            "/mcp",
+            &function.headers(&[crate::calls::support::HOLD]),
+        );
         sim.advance(secs(1)).await;
         drop(abandoned);
 

@@ -1,6 +1,6 @@
 //! Sessions that callers get or create by name.
 
-use crate::support::{
+use crate::calls::support::{
     ABSORB, App, Fixture, NAME, NO_SESSION, ONE_NODE, Reply, any_version, cookie, text,
 };
 use futures::future::join_all;

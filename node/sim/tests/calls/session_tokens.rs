@@ -1,6 +1,6 @@
 //! Session tokens, which a backend mints with its key.
 
-use crate::support::{
+use crate::calls::support::{
     ABSORB, App, Fixture, INVALID_CREDENTIAL, NAME, NO_FUNCTION, NO_SESSION, NOT_AUTHORIZED,
     ONE_NODE, Reply, bearer_only, cookie, text, with_credential,
 };

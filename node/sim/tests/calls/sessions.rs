@@ -1,6 +1,8 @@
 //! Opening, pinning, resuming and ending sessions.
 
-use crate::support::{Fixture, NO_SESSION, ONE_NODE, UNKNOWN_ID, any_version, cookie, set_cookies};
+use crate::calls::support::{
+    Fixture, NO_SESSION, ONE_NODE, UNKNOWN_ID, any_version, cookie, set_cookies,
+};
 use futures::future::join_all;
 use pontoon_sim::{Cluster, Function, Response, run, secs};
 use tonic::Code;

@@ -1,6 +1,6 @@
 //! Functions that their owner shares with another tenant.
 
-use crate::support::{
+use crate::calls::support::{
     ABSORB, Fixture, Headers, NO_FUNCTION, NO_SESSION, ONE_NODE, any_version, text, with_credential,
 };
 use futures::future::join_all;

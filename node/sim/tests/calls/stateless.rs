@@ -1,6 +1,6 @@
 //! Versions without sessions: each call takes a free slot of any worker, or waits for one.
 
-use crate::support::{ABSORB, Fixture, ONE_NODE, Reply, any_version, text};
+use crate::calls::support::{ABSORB, Fixture, ONE_NODE, Reply, any_version, text};
 use bytes::Bytes;
 use futures::future::{join, join_all};
 use h2::server::SendResponse;

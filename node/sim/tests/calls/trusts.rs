@@ -1,6 +1,6 @@
 //! Restrictions and signing keys of trusts, and the tokens of common identity providers.
 
-use crate::support::{
+use crate::calls::support::{
     Fixture, INVALID_CREDENTIAL, NO_SESSION, ONE_NODE, Provider, trust, with_credential,
 };
 use pontoon_ctl::exit::Code;

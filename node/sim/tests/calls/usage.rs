@@ -1,6 +1,6 @@
 //! The log fields and metrics from which usage is billed and functions are monitored.
 
-use crate::support::{Fixture, NO_SESSION, ONE_NODE, UNKNOWN_ID};
+use crate::calls::support::{Fixture, NO_SESSION, ONE_NODE, UNKNOWN_ID};
 use pontoon_sim::{run, secs};
 
 #[test]

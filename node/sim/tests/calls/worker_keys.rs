@@ -1,6 +1,6 @@
 //! Workers whose key is revoked, expires or is rotated, and their eviction.
 
-use crate::support::{Fixture, Key, NO_SESSION, NO_WORKER, ONE_NODE, Reply, text};
+use crate::calls::support::{Fixture, Key, NO_SESSION, NO_WORKER, ONE_NODE, Reply, text};
 use futures::future::{BoxFuture, join_all};
 use pontoon_ctl::exit::Code;
 use pontoon_sim::{Cluster, Function, Sidecar, Sim, Worker, run, secs};

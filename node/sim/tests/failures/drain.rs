@@ -1,7 +1,7 @@
 //! Nodes that are drained by `pontoon node drain` or by SIGTERM (O-DRN-1).
 
-use crate::groups;
-use crate::setup::{
+use crate::failures::groups;
+use crate::failures::setup::{
     Setup, assert_at_most, assert_between, assert_echoes, await_readiness, command_error, text,
 };
 use pontoon_ctl::exit::Code as ExitCode;

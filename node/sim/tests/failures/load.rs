@@ -1,6 +1,6 @@
 //! Clients that continuously open and resume sessions at random nodes, and validate every response.
 
-use crate::setup::{LONG_WINDOW, Session, Setup, UNAVAILABLE, is_retryable};
+use crate::failures::setup::{LONG_WINDOW, Session, Setup, UNAVAILABLE, is_retryable};
 use parking_lot::Mutex;
 use pontoon_sim::{Client, Connection, Function, Node, Response, Sim, millis, secs};
 use std::collections::BTreeMap;

@@ -1,8 +1,8 @@
 //! Nodes that fail, join, leave and lose their disks while clients call.
 
-use crate::groups::{self, Group, Groups, number};
-use crate::load::Load;
-use crate::setup::{SIX_NODES, Setup, assert_between};
+use crate::failures::groups::{self, Group, Groups, number};
+use crate::failures::load::Load;
+use crate::failures::setup::{SIX_NODES, Setup, assert_between};
 use pontoon_sim::{Cluster, Node, Sim, run, secs};
 
 /// The lowest `cluster.node_dead_after_ms`.

@@ -2,8 +2,8 @@
 //!
 //! The simulation has no DNS cache; `node/tests/failures/new_address.rs` tests that.
 
-use crate::groups;
-use crate::setup::{assert_at_most, await_readiness};
+use crate::failures::groups;
+use crate::failures::setup::{assert_at_most, await_readiness};
 use pontoon_sim::{Cluster, run, secs};
 
 const HOST: &str = "n3.pods.test";

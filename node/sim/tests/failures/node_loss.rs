@@ -1,7 +1,7 @@
 //! Nodes that are killed: a directory's leader, an entry node, or all of them.
 
-use crate::groups;
-use crate::setup::{
+use crate::failures::groups;
+use crate::failures::setup::{
     LONG_WINDOW, NODE_LOST_AFTER, Session, Setup, assert_at_most, assert_between, is_retryable,
     session_states,
 };

@@ -1,6 +1,6 @@
 //! A node that is paused, and receives calls before its replicas have caught up.
 
-use crate::setup::{
+use crate::failures::setup::{
     NODE_LOST_AFTER, NOT_FOUND, Session, Setup, assert_between, assert_echoes, is_retryable,
     session_states, text,
 };

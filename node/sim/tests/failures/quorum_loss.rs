@@ -1,7 +1,7 @@
 //! A directory without a quorum: open calls continue, sidecars confirm resumes, and opens are rejected.
 
-use crate::groups;
-use crate::setup::{
+use crate::failures::groups;
+use crate::failures::setup::{
     LAST_ATTEMPT, NOT_FOUND, OUTAGE, SIX_NODES, Session, Setup, UNAVAILABLE, assert_at_most,
     assert_between, assert_echoes, unknown_id,
 };

@@ -1,7 +1,7 @@
 //! The loss of a whole region whose group has all its voters there (`survive = "zone"`).
 
-use crate::groups::{self, Groups, number};
-use crate::setup::{
+use crate::failures::groups::{self, Groups, number};
+use crate::failures::setup::{
     LAST_ATTEMPT, NOT_FOUND, OUTAGE, Session, Setup, UNAVAILABLE, assert_at_most, unknown_id,
 };
 use futures::future::join_all;

@@ -1,6 +1,6 @@
 //! A backup is restored into a new cluster with the same configuration, while the sidecars keep running (H-42).
 
-use crate::setup::{NOT_FOUND, Setup, await_readiness};
+use crate::failures::setup::{NOT_FOUND, Setup, await_readiness};
 use pontoon_sim::{Cluster, Function, Node, Sidecar, Sim, run};
 use tonic::Code;
 

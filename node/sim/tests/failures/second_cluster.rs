@@ -1,7 +1,7 @@
 //! The only initial member of a cluster that has grown loses its disk (H-41).
 
-use crate::groups;
-use crate::setup::{await_readiness, block_peer_port, sorted_column, text};
+use crate::failures::groups;
+use crate::failures::setup::{await_readiness, block_peer_port, sorted_column, text};
 use pontoon_sim::{Cluster, Node, Sim, run, secs};
 use serde_json::{Value, json};
 use std::fs;

@@ -1,6 +1,8 @@
 //! A session ends while its sidecar and one of the sidecar's nodes can't learn of that (H-19, C-RSM-10).
 
-use crate::setup::{NOT_FOUND, Setup, assert_at_most, assert_between, session_states, unknown_id};
+use crate::failures::setup::{
+    NOT_FOUND, Setup, assert_at_most, assert_between, session_states, unknown_id,
+};
 use futures::FutureExt as _;
 use futures::future::{LocalBoxFuture, join};
 use pontoon_sim::{Node, Sim, millis, run, secs};

@@ -1,6 +1,6 @@
 //! A cluster with one worker, and a client's model of a session.
 
-use crate::groups;
+use crate::failures::groups;
 use pontoon_ctl::exit::Code as ExitCode;
 use pontoon_sim::{
     Call, Client, Cluster, Connection, ECHO, Firewall, Function, Node, Response, Sidecar, Sim, secs,

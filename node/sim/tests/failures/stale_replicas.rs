@@ -1,7 +1,7 @@
 //! Nodes that may have missed a revocation: behind a leader that can't dial them, or without a quorum (C-KEY-5).
 
-use crate::groups;
-use crate::setup::{
+use crate::failures::groups;
+use crate::failures::setup::{
     Setup, UNAVAILABLE, assert_at_most, assert_between, await_readiness, block_peer_port, text,
 };
 use futures::future::BoxFuture;

@@ -1,8 +1,8 @@
 //! Workers that lose their attachment (K-ATT-5) or their key (K-ATT-4).
 
-use crate::fixture::{Fixture, ONE_NODE, PROMPTLY, worker_ports};
-use crate::load_balancer::LoadBalancer;
-use crate::server::GatedServer;
+use crate::workers::fixture::{Fixture, ONE_NODE, PROMPTLY, worker_ports};
+use crate::workers::load_balancer::LoadBalancer;
+use crate::workers::server::GatedServer;
 use pontoon_sim::{Cluster, Sidecar, Worker, millis, run, secs};
 use tonic::Code;
 

@@ -1,7 +1,7 @@
 //! `pontoon sidecar --check` (K-OPS-2).
 
-use crate::fixture::{Fixture, ONE_NODE, worker_ports};
-use crate::http_proxy::{self, Behavior};
+use crate::workers::fixture::{Fixture, ONE_NODE, worker_ports};
+use crate::workers::http_proxy::{self, Behavior};
 use pontoon_sim::{Function, Sidecar, Worker, run};
 use serde_json::json;
 

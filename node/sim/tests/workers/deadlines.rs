@@ -1,7 +1,7 @@
 //! First calls to a remote worker whose deadlines pass while their sessions are being committed.
 
-use crate::fixture::Fixture;
-use crate::server::GatedServer;
+use crate::workers::fixture::Fixture;
+use crate::workers::server::GatedServer;
 use futures::future::join_all;
 use pontoon_sim::{Cluster, Sidecar, Worker, millis, run, secs};
 

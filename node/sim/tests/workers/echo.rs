@@ -1,6 +1,6 @@
 //! A stream of numbered messages that a worker echoes, in each protocol that Pontoon forwards.
 
-use crate::fixture::Fixture;
+use crate::workers::fixture::Fixture;
 use pontoon_net::clock;
 use pontoon_net::socket::{TcpListener, TcpStream};
 use pontoon_net::tasks::{self, Kind};

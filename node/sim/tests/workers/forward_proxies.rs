@@ -1,7 +1,7 @@
 //! A sidecar never sends the password of `--proxy` to a proxy that it can't use, and never prints it (K-CON-1).
 
-use crate::fixture::offline_sidecar;
-use crate::server::{RequestHeaders, listen, respond};
+use crate::workers::fixture::offline_sidecar;
+use crate::workers::server::{RequestHeaders, listen, respond};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use pontoon_sim::{Worker, run, secs};

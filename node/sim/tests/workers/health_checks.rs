@@ -1,8 +1,8 @@
 //! A worker gets work only while it passes its health check, which may be on another port (K-HLT-1).
 
-use crate::fixture::{Fixture, ONE_NODE, PROMPTLY, offline_sidecar};
-use crate::http_client::session_of;
-use crate::server::{GatedServer, RequestHeaders, Stream, listen, respond};
+use crate::workers::fixture::{Fixture, ONE_NODE, PROMPTLY, offline_sidecar};
+use crate::workers::http_client::session_of;
+use crate::workers::server::{GatedServer, RequestHeaders, Stream, listen, respond};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Response};
 use pontoon_sim::{Cluster, Process, SUM, Sidecar, Sim, Worker, millis, run, secs};

@@ -1,6 +1,6 @@
 //! A plain HTTP client that keeps its connection, and whose request bodies are streams.
 
-use crate::fixture::Headers;
+use crate::workers::fixture::Headers;
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt as _};
 use http::{Request, Response};

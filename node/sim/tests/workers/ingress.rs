@@ -1,8 +1,10 @@
 //! Sidecars behind an HTTP proxy (K-CON-5, K-CON-6).
 
-use crate::fixture::{Fixture, ONE_NODE, assert_echoes, close_stream, open_stream, worker_ports};
-use crate::http_proxy::{self, Behavior};
-use crate::load_balancer::LoadBalancer;
+use crate::workers::fixture::{
+    Fixture, ONE_NODE, assert_echoes, close_stream, open_stream, worker_ports,
+};
+use crate::workers::http_proxy::{self, Behavior};
+use crate::workers::load_balancer::LoadBalancer;
 use pontoon_sim::{Cluster, Sidecar, Worker, run, secs};
 
 #[test]

@@ -1,6 +1,8 @@
 //! Sessions, sidecars and drains leave no tunnel, relay, task or socket behind.
 
-use crate::fixture::{Fixture, RELAYS_ACTIVE, SIDECAR_TUNNELS, TUNNELS_ACTIVE, slots_used};
+use crate::workers::fixture::{
+    Fixture, RELAYS_ACTIVE, SIDECAR_TUNNELS, TUNNELS_ACTIVE, slots_used,
+};
 use futures::future::join_all;
 use pontoon_sim::{Cluster, Function, Sidecar, run, secs};
 use std::collections::BTreeMap;

@@ -1,8 +1,8 @@
 //! Credits of stateless workers when a node or relay hangs, a credit stream breaks, or its relay drains (K-CRD-1), and after a
 //! caller's mistake (C-ANY-6).
 
-use crate::fixture::{Fixture, ONE_NODE, PROMPTLY, Request, worker_ports};
-use crate::server::GatedServer;
+use crate::workers::fixture::{Fixture, ONE_NODE, PROMPTLY, Request, worker_ports};
+use crate::workers::server::GatedServer;
 use pontoon_sim::{
     Cluster, Firewall, Function, Node, Sidecar, Sim, TcpConnection, Worker, millis, run, secs,
 };

@@ -1,8 +1,10 @@
 //! The end of a session, as its client, its worker and the directory see it.
 
-use crate::fixture::{ABSORB, Fixture, ONE_NODE, PROMPTLY, close_stream, open_stream, slots_used};
-use crate::http_client::session_of;
-use crate::server::GatedServer;
+use crate::workers::fixture::{
+    ABSORB, Fixture, ONE_NODE, PROMPTLY, close_stream, open_stream, slots_used,
+};
+use crate::workers::http_client::session_of;
+use crate::workers::server::GatedServer;
 use pontoon_sim::{Client, Cluster, Function, SUM, Sidecar, Sim, Worker, millis, run, secs};
 use serde_json::{Value, json};
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! Links save dials, and limit their memory.
 
-use crate::fixture::{Fixture, ONE_NODE, PROMPTLY, SIDECAR_TUNNELS, worker_ports};
-use crate::server::{RequestHeaders, listen, respond};
+use crate::workers::fixture::{Fixture, ONE_NODE, PROMPTLY, SIDECAR_TUNNELS, worker_ports};
+use crate::workers::server::{RequestHeaders, listen, respond};
 use futures::future::join_all;
 use pontoon_sim::{Cluster, Worker, run, secs};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

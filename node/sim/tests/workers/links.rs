@@ -1,11 +1,11 @@
 //! Workers that no tunnel reaches, clients that vanish, and pages that call two functions.
 
-use crate::fixture::{
+use crate::workers::fixture::{
     ABSORB, Fixture, ONE_NODE, PROMPTLY, SIDECAR_TUNNELS, assert_echoes, open_stream, slots_used,
     text,
 };
-use crate::http_client::{HttpConnection, Protocol, session_of};
-use crate::load_balancer::LoadBalancer;
+use crate::workers::http_client::{HttpConnection, Protocol, session_of};
+use crate::workers::load_balancer::LoadBalancer;
 use futures::future::join_all;
 use pontoon_sim::{Client, Cluster, Function, SUM, Worker, millis, run, secs};
 use std::collections::BTreeSet;

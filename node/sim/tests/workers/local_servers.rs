@@ -1,7 +1,7 @@
 //! Servers that are made for localhost: they check `host` and `origin`, and listen before their model is loaded.
 
-use crate::fixture::{Fixture, ONE_NODE, PROMPTLY};
-use crate::server::{RequestHeaders, Stream, listen, respond};
+use crate::workers::fixture::{Fixture, ONE_NODE, PROMPTLY};
+use crate::workers::server::{RequestHeaders, Stream, listen, respond};
 use pontoon_sim::{SUM, Sidecar, Worker, millis, run, secs};
 use std::io;
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! The ops port of a sidecar, the reasons of closed tunnels, and traces in the log.
 
-use crate::fixture::{Fixture, ONE_NODE, PROMPTLY, text};
+use crate::workers::fixture::{Fixture, ONE_NODE, PROMPTLY, text};
 use futures::future::join_all;
 use pontoon_sim::{Cluster, Node, Sidecar, Worker, run};
 use serde_json::Value;

@@ -1,7 +1,7 @@
 //! Unreachable workers (K-ATT-6), and control streams on failing and slow paths (K-ATT-7).
 
-use crate::fixture::{Fixture, ONE_NODE, PROMPTLY, worker_ports};
-use crate::load_balancer::LoadBalancer;
+use crate::workers::fixture::{Fixture, ONE_NODE, PROMPTLY, worker_ports};
+use crate::workers::load_balancer::LoadBalancer;
 use pontoon_sim::{Cluster, Firewall, Function, Sidecar, Worker, millis, run, secs};
 use tonic::Code;
 
@@ -291,10 +291,10 @@ fn c_err_7_failed_dial_is_retried_until_the_wait_ends() {
             fixture.function(&["--wait", "10s"]).await,
         );
         let worker = Worker::new(&sim, "worker", "eu");
-        let server = crate::server::GatedServer::start(&worker, Worker::ADDRESS);
+        let server = crate::workers::server::GatedServer::start(&worker, Worker::ADDRESS);
         let sidecar = Sidecar::start_without_on_end(&fixture.cluster, &function, &worker, &[]);
         sidecar.attached(1).await;
-        let id = crate::http_client::session_of(
+        let id = crate::workers::http_client::session_of(
             &fixture.post(node, &function, "/", &[]).returns(200).await,
         );
         let call = |path: &str| fixture.post(node, &function, path, &[("nvcf-reqid", &id)]);

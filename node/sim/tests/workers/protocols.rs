@@ -1,8 +1,8 @@
 //! gRPC beside HTTP/1.1: on two ports of one worker (K-CON-9), and on different workers of one version (C-ANY-7).
 
-use crate::fixture::{Fixture, ONE_NODE, PROMPTLY, close_stream, open_stream};
-use crate::http_client::session_of;
-use crate::server::GatedServer;
+use crate::workers::fixture::{Fixture, ONE_NODE, PROMPTLY, close_stream, open_stream};
+use crate::workers::http_client::session_of;
+use crate::workers::server::GatedServer;
 use pontoon_sim::{Cluster, Function, SUM, Sidecar, Worker, millis, run, secs};
 use tonic::Code;
 

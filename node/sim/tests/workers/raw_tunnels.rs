@@ -1,7 +1,7 @@
 //! Tunnels without links, as a cluster has them while one of its nodes runs 0.2.0 (K-CON-1).
 
-use crate::echo::{Echo, Protocol};
-use crate::fixture::{Fixture, PROMPTLY, RELAYED, UNREACHABLE, worker_ports};
+use crate::workers::echo::{Echo, Protocol};
+use crate::workers::fixture::{Fixture, PROMPTLY, RELAYED, UNREACHABLE, worker_ports};
 use futures::future::join_all;
 use pontoon_proto::id::NodeId;
 use pontoon_raft::catalog::command::{Command, Node};

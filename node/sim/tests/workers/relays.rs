@@ -2,11 +2,11 @@
 //!
 //! All nodes advertise an unreachable worker port, so a sidecar can dial only the addresses through which it is attached.
 
-use crate::fixture::{
+use crate::workers::fixture::{
     ABSORB, Fixture, PROMPTLY, RELAYED, RELAYS_ACTIVE, SIDECAR_TUNNELS, TUNNELS_ACTIVE,
     UNREACHABLE, assert_echoes, close_stream, open_stream, slots_used, worker_ports,
 };
-use crate::load_balancer::LoadBalancer;
+use crate::workers::load_balancer::LoadBalancer;
 use futures::StreamExt as _;
 use futures::future::join_all;
 use pontoon_proto::cluster::{self, JoinTokens};

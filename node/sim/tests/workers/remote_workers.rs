@@ -1,8 +1,8 @@
 //! A worker on another machine than its sidecar, which can't see its process (C-RSM-7, K-HLT-1).
 
-use crate::fixture::{Fixture, ONE_NODE};
-use crate::http_client::session_of;
-use crate::server::{RequestHeaders, Stream, listen, respond};
+use crate::workers::fixture::{Fixture, ONE_NODE};
+use crate::workers::http_client::session_of;
+use crate::workers::server::{RequestHeaders, Stream, listen, respond};
 use pontoon_sim::{Function, Process, Sidecar, Sim, Worker, millis, run, secs};
 
 /// Serves HTTP/1.1 on all addresses of a machine.

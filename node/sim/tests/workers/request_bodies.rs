@@ -1,8 +1,8 @@
 //! The framing with which a request body without a length reaches an HTTP/1.1 worker (C-FWD-10).
 
-use crate::fixture::{Fixture, Headers, ONE_NODE};
-use crate::http_client::{HttpConnection, Protocol, Upload};
-use crate::server::{RequestHeaders, Stream, listen, read_text, respond};
+use crate::workers::fixture::{Fixture, Headers, ONE_NODE};
+use crate::workers::http_client::{HttpConnection, Protocol, Upload};
+use crate::workers::server::{RequestHeaders, Stream, listen, read_text, respond};
 use bytes::Bytes;
 use futures::stream::{self, StreamExt as _};
 use http::{HeaderMap, HeaderValue};

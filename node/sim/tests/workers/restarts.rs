@@ -1,6 +1,8 @@
 //! A sidecar that restarts while its worker's process lives on (K-ATT-8).
 
-use crate::fixture::{Fixture, ONE_NODE, PROMPTLY, assert_echoes, close_stream, open_stream};
+use crate::workers::fixture::{
+    Fixture, ONE_NODE, PROMPTLY, assert_echoes, close_stream, open_stream,
+};
 use pontoon_sim::{Cluster, Function, Sidecar, Worker, millis, run, secs};
 
 impl Fixture {

@@ -1,8 +1,8 @@
 //! Streams continue, byte for byte, when the network between a sidecar and the nodes fails (K-CON-8).
 
-use crate::echo::{Echo, Protocol};
-use crate::fixture::{Fixture, ONE_NODE, PROMPTLY, RELAYS_ACTIVE, worker_ports};
-use crate::load_balancer::LoadBalancer;
+use crate::workers::echo::{Echo, Protocol};
+use crate::workers::fixture::{Fixture, ONE_NODE, PROMPTLY, RELAYS_ACTIVE, worker_ports};
+use crate::workers::load_balancer::LoadBalancer;
 use futures::future::join_all;
 use pontoon_net::clock;
 use pontoon_sim::{

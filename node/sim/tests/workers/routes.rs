@@ -1,7 +1,7 @@
 //! The route of a tunnel if there are several: direct, also in a burst, unless a relay is faster.
 
-use crate::fixture::{Fixture, RELAYED};
-use crate::load_balancer::LoadBalancer;
+use crate::workers::fixture::{Fixture, RELAYED};
+use crate::workers::load_balancer::LoadBalancer;
 use futures::future::join_all;
 use pontoon_sim::{Cluster, Response, Sim, Worker, millis, run, secs};
 use std::time::Duration;

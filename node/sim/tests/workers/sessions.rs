@@ -1,6 +1,6 @@
 //! Checks of sessions and workers, as clients and the admin API see them.
 
-use crate::fixture::{ABSORB, Fixture, PROMPTLY, text};
+use crate::workers::fixture::{ABSORB, Fixture, PROMPTLY, text};
 use pontoon_sim::{Connection, Function, Node, Sidecar};
 use serde_json::Value;
 use std::time::Duration;

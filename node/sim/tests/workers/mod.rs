@@ -4,8 +4,6 @@
 //! [`http_client`] a client without gRPC, [`load_balancer`] a TCP proxy, and [`http_proxy`] an ingress. [`echo`] has
 //! streams in each protocol. The other modules have the tests.
 
-#![allow(unreachable_pub, reason = "a module tree inside a test binary")]
-
 mod echo;
 mod fixture;
 mod http_client;

@@ -1,7 +1,5 @@
 //! Calls as clients see them: sessions, placement, stateless functions, errors and access control.
 
-#![allow(unreachable_pub, reason = "a module tree inside a test binary")]
-
 mod support;
 
 mod authority;

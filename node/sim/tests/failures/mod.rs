@@ -3,8 +3,6 @@
 //! [`setup`], [`groups`] and [`load`] are helpers; each other module is a topic. Failures that need a real process or a real
 //! disk are in `node/tests/failures`.
 
-#![allow(unreachable_pub, reason = "a module tree inside a test binary")]
-
 mod groups;
 mod load;
 mod setup;
