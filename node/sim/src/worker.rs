@@ -183,6 +183,8 @@ impl Worker {
         server
             .http2()
             .max_concurrent_streams(1024)
+            // As in gRPC's servers, a stream that the handler doesn't read must not use up the connection's window.
+            .initial_connection_window_size(1 << 30)
             .max_local_error_reset_streams(None);
         server.http2().auto_date_header(false);
         if self.state.lock().is_http1_only {
