@@ -25,7 +25,7 @@ pub(super) fn read(path: &Path, max: usize, advice: &str) -> io::Result<Vec<u8>>
     (length <= max).then_some(content).ok_or_else(too_large)
 }
 
-/// Writes to standard output, or a file as [`write`] does.
+/// Writes to standard output, or a file as [`write()`] does.
 pub(super) fn put(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     match is_stream(path) {
         true => io::stdout().write_all(content),

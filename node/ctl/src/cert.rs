@@ -1,6 +1,6 @@
 //! `pontoon cert`: a cluster's own CA, and its nodes' certificates.
 //!
-//! [`make`](pontoon_net::tls::make) issues them; this file writes them and prints the next steps. `docs/reference/configuration.md`
+//! [`make`] issues them; this file writes them and prints the next steps. `docs/reference/configuration.md`
 //! lists what certificates of another CA need, under `[tls]`.
 //!
 //! There is no renewal command: make a new certificate with `--force`, and running nodes load it.

@@ -365,6 +365,7 @@ pub enum ContextVerb {
     /// Creates or changes a context. Omitted flags keep their values.
     ///
     /// Example: pontoon context set prod --endpoint https://gw.example.com:10080 --ca-file ca.pem
+    #[allow(rustdoc::bare_urls, reason = "this is a help text")]
     Set(SetContext),
     /// Deletes a context.
     Delete {

@@ -1,6 +1,6 @@
 //! The admin API.
 //!
-//! Any node responds: [`lists`] and [`read`] use its own replicas, and [`write`] forwards to the catalog's leader. [`service`] has
+//! Any node responds: [`lists`] and [`read`] use its own replicas, and [`mod@write`] forwards to the catalog's leader. [`service`] has
 //! the methods with their roles, [`access`] authorizes them, and [`view`] converts records to messages. [`apply`] handles catalog
 //! files, and [`backup`] exports and imports. [`functions`] and [`warnings`] report what callers experience, [`explain`] the
 //! history of a session, and [`advice`] what to do without a leader.

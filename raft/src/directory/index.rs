@@ -4,7 +4,7 @@
 //! [`Indexes`] is built again from them. Every change of a record passes through one of the
 //! `*_changed` functions here, which compare the index keys of the record before and after.
 //!
-//! Read next: [`slots`] and [`stakes`], which have one item per session, and `bulk`, which builds all
+//! Read next: [`slots`] and [`mod@stakes`], which have one item per session, and `bulk`, which builds all
 //! of this from a snapshot's records.
 
 mod bulk;

@@ -33,7 +33,7 @@ pub(super) fn io(error: &io::Error) -> String {
     }
 }
 
-/// As [`io`], for a server that may be an HTTP proxy instead of a node.
+/// As [`io()`], for a server that may be an HTTP proxy instead of a node.
 pub(super) fn ingress(error: &io::Error) -> String {
     match error.get_ref().and_then(|inner| inner.downcast_ref()) {
         Some(Error::InvalidCertificate(
@@ -46,7 +46,7 @@ pub(super) fn ingress(error: &io::Error) -> String {
     }
 }
 
-/// As [`io`], for a server outside the cluster, which is verified with this machine's CAs.
+/// As [`io()`], for a server outside the cluster, which is verified with this machine's CAs.
 pub(super) fn outside(error: &io::Error) -> String {
     use CertificateError as E;
     match error

@@ -8,8 +8,7 @@
 //! [`files`] reads and checks the configured files, [`material`] builds rustls configurations from them, [`verify`]
 //! checks that a certificate belongs to a node of the cluster, [`accept`] accepts connections, [`dial`] makes them for
 //! sidecars and operators, [`reload`] watches the files, [`explain`] turns errors into texts for operators, [`make`]
-//! issues certificates, [`connector`] gives tonic a connection that is already there, and [`repeat_filter`] keeps
-//! repeated problems out of the log. [`frontend`] is TLS towards clients, and [`Certificate`] either's for the ops port.
+//! issues certificates. [`frontend`] is TLS towards clients, and [`Certificate`] either's for the ops port.
 //! [`outside`] is TLS to servers that are no part of Pontoon.
 //!
 //! TLS 1.3 only, except for clients and ingresses: every other program that connects is part of Pontoon or recent. Between nodes,

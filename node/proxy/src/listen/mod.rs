@@ -2,7 +2,7 @@
 //!
 //! [`acceptor`] prepares each connection: a PROXY header where the listener expects one, TLS where it has it, then HTTP/2
 //! or HTTP/1.1 by ALPN or by the first bytes. [`h2`] and [`h1`] serve it; an HTTP/1.1 request that asks for `h2c` goes on
-//! in HTTP/2 by [`h2c`]. Both close in stages, by [`linger`]. [`guard`] watches the frames of HTTP/2 connections, and [`throttle`] slows down clients that
+//! in HTTP/2 by [`h2c`]. Both close in stages, by [`crate::io::linger`]. [`guard`] watches the frames of HTTP/2 connections, and [`throttle`] slows down clients that
 //! waste our work.
 
 mod acceptor;

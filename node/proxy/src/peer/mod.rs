@@ -5,7 +5,7 @@
 //! connections ([`link`]) to each node that it speaks to: one for Raft and what must not wait behind
 //! bulk, one for relayed tunnels, one for the rest. [`transport`] is the face that the raft crate sees, [`pings`] measures
 //! round trips, [`questions`] lets small messages share a stream, [`copies`] notices data folders from backups, [`catalogs`] a
-//! catalog that was recovered, [`serve`] is the other end.
+//! catalog that was recovered, [`mod@serve`] is the other end.
 //!
 //! Nothing is retried here. An error says whether the message surely never left this node, because
 //! only the caller knows whether its message may arrive twice.

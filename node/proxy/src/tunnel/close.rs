@@ -81,7 +81,7 @@ pub(crate) struct Close {
     pub code: Option<u32>,
     /// What went wrong with the byte stream.
     pub error: Option<std::io::ErrorKind>,
-    /// The other side's text, or the error's; printable and at most [`TEXT_MAX`] bytes.
+    /// The other side's text, or the error's; printable and at most [`pontoon_proto::connect::TEXT_MAX`] bytes.
     pub text: String,
 }
 

@@ -1,6 +1,6 @@
 //! Catalog files: `pontoon apply` and `pontoon catalog show`.
 //!
-//! [`file`] reads a file, with [`table`] and [`pieces`] for its TOML. [`plan`] turns it into commands, and tries them on a copy of the catalog.
+//! [`mod@file`] reads a file, with [`table`] and [`pieces`] for its TOML. [`plan`] turns it into commands, and tries them on a copy of the catalog.
 //! [`fields`] describes a record in the file's terms, both for the diff and for [`show`].
 
 mod fields;

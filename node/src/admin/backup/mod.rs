@@ -1,6 +1,6 @@
 //! Takes the catalog into a file, and what a file has into the catalog.
 //!
-//! [`file`] is the file, [`plan`] says what an import comes to. Here is what both need of the node.
+//! [`mod@file`] is the file, [`plan`] says what an import comes to. Here is what both need of the node.
 
 mod file;
 mod plan;
