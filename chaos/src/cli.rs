@@ -6,7 +6,7 @@
 use crate::bench::{balance, calls, cost, distance, failover, floods, idle, opens, sessions};
 use crate::error::Error;
 use crate::part::Part;
-use crate::{run, sim};
+use crate::{run, sim, suite};
 use clap::Parser;
 use std::io::Write as _;
 use std::net::SocketAddr;
@@ -35,6 +35,8 @@ enum Command {
     Sim(sim::Options),
     /// Run a cluster of real processes under faults, and check what its clients saw
     Run(run::Options),
+    /// Run every scenario with a new seed, the long ones shortened
+    Suite(suite::Options),
     /// Run a helper process of a benchmark
     #[command(subcommand, hide = true)]
     Part(Part),
@@ -82,7 +84,7 @@ pub fn main() -> ExitCode {
         Command::Bench(Bench::EventWorker { .. }) | Command::Part(_) | Command::Sim(_) => {
             Builder::new_current_thread()
         }
-        Command::Bench(_) | Command::Run(_) => Builder::new_multi_thread(),
+        Command::Bench(_) | Command::Run(_) | Command::Suite(_) => Builder::new_multi_thread(),
     };
     let runtime = runtime.enable_all().build();
     let ended = match runtime {
@@ -160,6 +162,7 @@ async fn perform(command: Command) -> Result<Option<String>, Error> {
             Command::Sim(options) => sim::command(&options),
             Command::Part(part) => part.run().await.map(|()| String::new()),
             Command::Run(options) => run::run(&options).await,
+            Command::Suite(options) => suite::run(&options).await,
             Command::Bench(Bench::Cost(options)) => cost::run(&options).await,
             Command::Bench(Bench::EventWorker { listen }) => {
                 cost::worker::run(listen).await.map(|()| String::new())

@@ -108,8 +108,8 @@ pub struct Op {
 pub struct Served {
     /// The worker's name and life.
     pub worker: String,
-    /// The most calls that it has had at once so far.
-    pub most: u32,
+    /// The ids of the most calls that it has had concurrently, at the latest such time. The last one had just arrived.
+    pub fullest: Vec<String>,
     /// The calls that it had in flight when this one began, including this one.
     pub concurrent: u32,
     /// How long it had this one, in microseconds.

@@ -4,9 +4,9 @@
 //!
 //! * [`run`] runs a cluster of real processes under faults. It reads a [`scenario`], starts a [`cluster`] with emulated
 //!   links ([`pontoon_netem`]) and its clients ([`workload`]), injects each [`fault`], and records the [`history`], for the [`check`]s and
-//!   the [`report`].
+//!   the [`report`]. [`suite`] runs all scenarios.
 //! * [`sim`] simulates control planes, each in one thread and from one seed.
-//! * [`bench`] measures Pontoon beside other systems. [`part`] has its helper processes.
+//! * [`mod@bench`] measures Pontoon beside other systems. [`part`] has its helper processes.
 //!
 //! `run` and `bench` test the real binary from outside, through its ports. Of the node's code, they only use the types of its
 //! configuration and of the demo function's messages.
@@ -24,4 +24,5 @@ pub mod report;
 pub mod run;
 pub mod scenario;
 pub mod sim;
+pub mod suite;
 pub mod workload;

@@ -6,11 +6,12 @@
 //! ```
 
 use crate::check::{self, Kills, Resources, Verdict};
+use crate::cluster::balance::Balance;
 use crate::cluster::folder;
 use crate::cluster::plan::{Plan, Region, Workers};
 use crate::cluster::pontoon::program;
 use crate::cluster::process::Process;
-use crate::cluster::world::{self, Balance, World};
+use crate::cluster::world::{self, World};
 use crate::error::Error;
 use crate::fault::injector::{ActiveFault, Injector};
 use crate::fault::{self, Planned};
@@ -107,9 +108,11 @@ pub async fn run(options: &Options) -> Result<String, Error> {
     }
 }
 
-fn scenario_file(given: &PathBuf) -> PathBuf {
-    let known = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("scenarios");
-    let known = known.join(given).with_extension("toml");
+/// The directory of the shipped scenarios.
+pub(crate) const SCENARIOS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/scenarios");
+
+pub(crate) fn scenario_file(given: &PathBuf) -> PathBuf {
+    let known = Path::new(SCENARIOS).join(given).with_extension("toml");
     match given.is_file() || !known.is_file() {
         true => given.clone(),
         false => known,
@@ -235,7 +238,12 @@ impl RunResult {
         // A client can't release a session whose id it doesn't know: that is held until its window ends.
         let opens = history.ops.iter().filter(|op| op.kind == Kind::Open);
         let unreleased = opens.filter(|op| !op.ok()).count();
-        let balance = check_balance(world, workers, unreleased).await;
+        let mut balance = check_balance(world, workers, unreleased).await;
+        if balance.is_ok() && unreleased > 0 {
+            // The remaining sessions could hide a leaked slot.
+            world.end_sessions().await?;
+            balance = check_balance(world, workers, 0).await.and(balance);
+        }
         let agreed = world.wait_until_replicas_agree(within).await;
         let after = settled_resources(scenario, world, before).await;
         let kills = Kills {
@@ -261,7 +269,7 @@ impl RunResult {
             ("no acknowledged session lost", check::not_lost(&history)),
             ("no wrong NOT_FOUND", check::not_found(&history)),
             ("no id resurrected", check::not_resurrected(&history)),
-            ("holds end", check::held_no_longer(&history)),
+            ("holds end", check::held_no_longer(&history, expect.expired)),
             ("an order for each session", check::linear(&history)),
             ("tenants keep apart", check::isolated(&history)),
             (

@@ -16,6 +16,12 @@ pub struct Scenario {
     /// The seed of all random choices.
     #[serde(default)]
     pub seed: u64,
+    /// Whether `suite` runs nothing beside it: it keeps the machine busy, or must see no failure at all.
+    #[serde(default)]
+    pub alone: bool,
+    /// The values of `--set` with which `suite` shortens it.
+    #[serde(default)]
+    pub short: Vec<String>,
     /// The cluster.
     pub topology: Topology,
     /// The clients.
@@ -132,6 +138,9 @@ pub struct Workload {
     /// Maximum time without a connection before such a resume, in milliseconds.
     #[serde(default)]
     pub away_ms: u64,
+    /// Whether clients request `topology.window_ms` as their window. Otherwise a clean close reserves no slot.
+    #[serde(default)]
+    pub request_window: bool,
     /// Maximum number of operations in a session, for the mode `churn`.
     #[serde(default = "calls")]
     pub calls_max: usize,
@@ -309,6 +318,8 @@ pub struct Expect {
     pub node_kills: usize,
     /// Minimal number of sessions that end with their worker, and whose clients are told.
     pub lost: usize,
+    /// Minimum number of sessions that end after their window.
+    pub expired: usize,
     /// Maximum time from the loss of a worker until a client is told, in milliseconds.
     pub told_ms: Option<u64>,
     /// Minimal number of operations during each fault.
@@ -344,6 +355,7 @@ impl Default for Expect {
             worker_kills: 0,
             node_kills: 0,
             lost: 0,
+            expired: 0,
             told_ms: None,
             ops_in_fault: 5,
             ops_in_faults: 200,
@@ -417,6 +429,11 @@ impl Scenario {
         }
         if self.workload.clients == 0 {
             return Err(Error("workload.clients: set at least 1".into()));
+        }
+        if self.workload.request_window && !topology.window_ms.is_multiple_of(1_000) {
+            return Err(Error(
+                "workload.request_window: set topology.window_ms to whole seconds".into(),
+            ));
         }
         let end = match self.workload.mode {
             Mode::Race => self.workload.count,

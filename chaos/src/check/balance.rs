@@ -1,7 +1,7 @@
 //! After a run, the slots in use equal the sessions, all nodes' replicas agree on that, and all workers are ready.
 
 use super::Verdict;
-use crate::cluster::world::Balance;
+use crate::cluster::balance::Balance;
 
 /// Checks the counts of all nodes, after every client has released its sessions. At most `left` sessions may remain:
 /// those whose clients don't know of them.
@@ -16,17 +16,20 @@ pub fn balance(seen: &[Balance], workers: usize, left: usize) -> Verdict {
         ready,
         slots,
         bound,
+        held,
         queued,
         ref examples,
     } = *first;
-    if slots as usize != bound || queued != 0 {
+    // A cleanly closed session doesn't count as using its slot, because a waiting call may take that (C-RSM-6).
+    let sessions = bound + held;
+    if !(bound..=sessions).contains(&(slots as usize)) || queued != 0 {
         return Err(format!(
-            "{slots} slots are in use for {bound} sessions, and {queued} more sessions wait"
+            "{slots} slots are in use for {bound} sessions with a client and {held} without, and {queued} more sessions wait"
         ));
     }
-    if bound > left {
+    if sessions > left {
         return Err(format!(
-            "{bound} sessions are left, {left} are allowed: {}",
+            "{sessions} sessions are left, {left} are allowed: {}",
             examples.join("; "),
         ));
     }
@@ -34,7 +37,7 @@ pub fn balance(seen: &[Balance], workers: usize, left: usize) -> Verdict {
         return Err(format!("{ready} of {workers} workers are ready"));
     }
     Ok(format!(
-        "{slots} slots, {bound} sessions, {ready} workers ready, on {} nodes",
+        "{slots} slots, {sessions} sessions, {ready} workers ready, on {} nodes",
         seen.len()
     ))
 }
@@ -61,6 +64,15 @@ mod tests {
         let session = Balance { bound: 1, ..slot };
         assert!(balance(std::slice::from_ref(&session), 3, 0).is_err());
         assert!(balance(&[session], 3, 1).is_ok());
+        for (slots, bound, passes) in [(0, 0, true), (3, 0, true), (4, 0, false), (0, 1, false)] {
+            let left = Balance {
+                slots,
+                bound,
+                held: 3,
+                ..good.clone()
+            };
+            assert_eq!(balance(&[left], 3, 4).is_ok(), passes);
+        }
         let queued = Balance { queued: 1, ..good };
         assert!(balance(&[queued], 3, 0).is_err());
     }

@@ -1,38 +1,73 @@
-//! No worker ever gets more calls without sessions than it has slots.
+//! No worker gets more stateless calls than it has slots, apart from aborted ones that it has not noticed yet (C-ANY-1).
 
-use super::Verdict;
-use crate::history::History;
+use super::{Verdict, reject};
+use crate::history::{History, Op, Served};
+use std::collections::BTreeSet;
 
-/// Checks what workers say of the calls that they had at once. One must have been full.
+/// Checks the calls that workers had beside each other. One worker must have been full.
 pub fn crowded(history: &History, slots: u32) -> Verdict {
-    let served = history.ops.iter().filter_map(|op| op.served.as_ref());
-    let most = served.max_by_key(|served| served.most);
-    let Some(most) = most else {
-        return Err("no call was answered".to_owned());
-    };
-    let figures = format!(
-        "{} had {} calls at once, and has {slots} slots",
-        most.worker, most.most
-    );
-    match most.most == slots {
-        true => Ok(figures),
-        false => Err(figures),
+    let answered = history.ops.iter().filter(|op| op.ok());
+    let answered: BTreeSet<&str> = answered.map(|op| &*op.session).collect();
+    let (mut wrong, mut aborted, mut seen) = (Vec::new(), Vec::new(), BTreeSet::new());
+    let mut was_full = false;
+    for Op { served, end, .. } in &history.ops {
+        let Some(Served {
+            worker, fullest, ..
+        }) = served
+        else {
+            continue;
+        };
+        let Some((last, earlier)) = fullest.split_last().filter(|(last, _)| seen.insert(*last))
+        else {
+            continue;
+        };
+        // A call that arrives counts even if it was aborted.
+        let live = earlier
+            .iter()
+            .filter(|id| answered.contains(&***id))
+            .count() as u32
+            + 1;
+        let place = format!("{worker} with {last}, before {} ms", end / 1_000);
+        was_full |= live == slots;
+        if live > slots {
+            wrong.push(format!("{live} calls on {slots} slots: {place}"));
+        } else if fullest.len() as u32 > slots {
+            aborted.push(place);
+        }
     }
+    reject(&wrong)?;
+    if !was_full {
+        return Err(format!("no worker has used its {slots} slots"));
+    }
+    Ok(format!(
+        "no worker exceeded {slots} calls, except with an aborted one: {aborted:?}"
+    ))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::example::{history, served};
+    use super::super::example::{failed, history, op, served};
     use super::*;
+    use crate::history::Kind;
 
     #[test]
-    fn a_crowded_worker_and_a_run_without_a_full_one_are_refused() {
-        let history = history(vec![
-            served("a", "w/1", (0, 5, 9), 2),
-            served("b", "v/1", (0, 5, 9), 3),
+    fn crowded_worker_and_run_without_a_full_one_are_rejected() {
+        let mut last = served("c", "w/1", (0, 5, 9), 3);
+        last.served.as_mut().unwrap().fullest = ["a", "b", "c"].map(str::to_owned).into();
+        let first = served("a", "w/1", (0, 1, 9), 1);
+        let all = history(vec![
+            first.clone(),
+            served("b", "w/1", (0, 2, 9), 2),
+            last.clone(),
         ]);
-        assert!(crowded(&history, 2).is_err());
-        assert!(crowded(&history, 3).is_ok());
-        assert!(crowded(&history, 4).is_err());
+        assert!(crowded(&all, 2).is_err());
+        assert!(crowded(&all, 3).is_ok());
+        assert!(crowded(&all, 4).is_err());
+        let aborted = history(vec![first, op("b", Kind::Open, 0, failed(14)), last]);
+        assert!(crowded(&aborted, 2).is_ok());
+        assert!(crowded(&aborted, 1).is_err());
+        let mut late = aborted;
+        late.ops[2].served.as_mut().unwrap().fullest.swap(1, 2);
+        assert!(crowded(&late, 2).is_err());
     }
 }

@@ -16,7 +16,7 @@ type Spans = Vec<(u64, u64)>;
 
 /// Finds the longest time for which a call waited while one and the same worker had a free slot, and checks that it is within
 /// the bound, which is in milliseconds. A call that waits for a worker which stands still doesn't count until that goes on.
-/// Outages of nodes don't count: remote calls leave slots free while they travel, and [`super::capacity`] checks that time.
+/// Outages of nodes don't count: remote calls leave slots free while they travel, and [`super::capacity()`] checks that time.
 pub fn idle(history: &History, slots: u32, idle_ms: Option<u64>) -> Verdict {
     let mut changes = BTreeMap::<&str, Vec<(u64, i64)>>::new();
     let mut waits = Vec::new();

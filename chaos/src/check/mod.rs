@@ -80,13 +80,13 @@ pub(crate) mod example {
         }
     }
 
-    /// A call without a session: when it was sent, begun by its worker and answered, and the most that this one has had.
-    pub(crate) fn served(id: &str, worker: &str, times: (u64, u64, u64), most: u32) -> Op {
+    /// A call without a session: when it was sent, begun by its worker and answered, and the number of calls that the worker had then.
+    pub(crate) fn served(id: &str, worker: &str, times: (u64, u64, u64), concurrent: u32) -> Op {
         let (start, begun, end) = times;
         let served = Served {
             worker: worker.to_owned(),
-            most,
-            concurrent: most,
+            fullest: Vec::new(),
+            concurrent,
             took: end - begun,
         };
         Op {

@@ -88,6 +88,12 @@ impl DnsServer {
         }
     }
 
+    /// A function that restores the right answers for these nodes.
+    pub fn healer(&self, nodes: Vec<usize>) -> impl FnOnce() + use<> {
+        let state = Arc::clone(&self.state);
+        move || state.overrides().retain(|node, _| !nodes.contains(node))
+    }
+
     /// Number of queries so far that got a wrong answer, or none.
     pub fn wrong_answers(&self) -> u64 {
         self.state.wrong_answers.load(Ordering::Relaxed)

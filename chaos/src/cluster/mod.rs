@@ -10,6 +10,7 @@
 //! [`process`] starts and ends processes, [`folder`] is where they write.
 
 pub(crate) mod admin;
+pub mod balance;
 pub mod certificates;
 pub mod clocks;
 mod config;

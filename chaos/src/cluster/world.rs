@@ -103,21 +103,8 @@ pub struct Function {
     pub id: String,
     /// Its version's id.
     pub version: String,
-}
-
-/// Slots and sessions of all regions, in the replicas of one node.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Balance {
-    /// Number of workers that are ready.
-    pub ready: usize,
-    /// Number of slots in use.
-    pub slots: u32,
-    /// Number of sessions that have a worker.
-    pub bound: usize,
-    /// Number of sessions that wait for a worker.
-    pub queued: usize,
-    /// Up to three of these sessions, for error messages.
-    pub examples: Vec<String>,
+    /// The window of its sessions.
+    pub window: Duration,
 }
 
 impl World {
@@ -283,6 +270,7 @@ impl World {
         };
 
         self.function = self.create_function(policy).await?;
+        self.function.window = plan.window;
         let mut admin = self.admin(0);
         let guest = admin::create_tenant(&mut admin, "guest").await?;
         self.function.guest_key = admin::create_client_key(&mut admin, &guest).await?;
@@ -328,6 +316,7 @@ impl World {
             guest_key: String::new(),
             id,
             version,
+            window: Duration::ZERO,
         })
     }
 
@@ -656,36 +645,6 @@ impl World {
             }
         }
         Some(sum as u64)
-    }
-
-    /// Counts slots and sessions in the replicas of one node.
-    pub async fn balance(&self, node: usize) -> Result<Balance, Error> {
-        let mut balance = Balance::default();
-        for worker in self.list_workers(node).await? {
-            balance.ready += usize::from(worker.state == "ready");
-            balance.slots += worker.slots_used;
-        }
-        for region in &self.regions {
-            let request = timed(pb::ListSessionsRequest {
-                region: region.clone(),
-                limit: 100_000,
-                ..Default::default()
-            });
-            let list = self.admin(node).list_sessions(request).await?;
-            for session in list.into_inner().sessions {
-                if balance.examples.len() < 3 {
-                    let (id, state) = (&session.request_id, &session.state);
-                    let at = session.entered_at.join(", ");
-                    let example = format!("{id} ({state}, entered at [{at}])");
-                    balance.examples.push(example);
-                }
-                match session.worker_id.is_empty() {
-                    true => balance.queued += 1,
-                    false => balance.bound += 1,
-                }
-            }
-        }
-        Ok(balance)
     }
 }
 

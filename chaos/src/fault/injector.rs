@@ -57,9 +57,30 @@ pub struct ActiveFault {
     links: Vec<(Site, Site)>,
     /// The value of [`counter`] before the fault.
     counted_before: u64,
-    // The tasks of the flood, which end when this is dropped.
-    flood: JoinSet<()>,
+    /// The tasks of a flood, and the timer that heals the network. They end when this is dropped.
+    tasks: JoinSet<()>,
     flood_writes: Arc<AtomicU64>,
+}
+
+/// A function that undoes a fault of links or names.
+fn heal_network(world: &World, active: &ActiveFault) -> impl FnOnce() + use<> {
+    let (emulator, cut) = (world.emulator.clone(), active.links.clone());
+    let is_dns = active.planned.fault.harm == Harm::Names;
+    let names = nodes(&active.victims).ok().filter(|_| is_dns);
+    let dns = world
+        .dns
+        .as_ref()
+        .zip(names)
+        .map(|(dns, nodes)| dns.healer(nodes));
+    move || {
+        dns.into_iter().for_each(|heal| heal());
+        emulator.change(|links| {
+            for (from, to) in cut {
+                links.heal(from, to);
+                links.heal(to, from);
+            }
+        });
+    }
 }
 
 impl Injector {
@@ -107,10 +128,18 @@ impl Injector {
             links: links(&victims, &others),
             victims,
             counted_before: counter(world, planned.fault.harm),
-            flood: JoinSet::new(),
+            tasks: JoinSet::new(),
             flood_writes: Arc::default(),
         };
         self.faults[active.index].evidence = self.apply(world, &mut active).await?;
+        if let Some(duration) = planned.duration() {
+            // The schedule stands still while another fault waits for the cluster, which may need this one to end.
+            let heal = heal_network(world, &active);
+            active.tasks.spawn(async move {
+                tokio::time::sleep(duration).await;
+                heal();
+            });
+        }
         Ok(active)
     }
 
@@ -195,7 +224,7 @@ impl Injector {
                 for node in nodes(&active.victims)? {
                     let to = world.nodes[node].listen.client;
                     let writes = Arc::clone(&active.flood_writes);
-                    active.flood.spawn(async move {
+                    active.tasks.spawn(async move {
                         // A flood that can't start leaves no evidence at its end.
                         if let Ok(clients) = flood::start(flood, to, &writes).await {
                             clients.join_all().await;
@@ -284,9 +313,6 @@ impl Injector {
                 (Harm::Clock, Victim::Site(Site::Node(node))) => {
                     world.set_clock(*node, 0)?;
                 }
-                (Harm::Names, Victim::Site(Site::Node(node))) => {
-                    world.set_dns_answer(*node, None)?
-                }
                 (Harm::Expire, Victim::Site(Site::Node(node))) => {
                     world.renew_certificate(*node).await?
                 }
@@ -319,12 +345,7 @@ impl Injector {
             };
             world.move_voters(*region, back).await?;
         }
-        world.emulator.change(|links| {
-            for (from, to) in &active.links {
-                links.heal(*from, *to);
-                links.heal(*to, *from);
-            }
-        });
+        heal_network(world, &active)();
         self.record_late_evidence(world, &active);
         self.faults[active.index].until = self.record.now();
         Ok(())

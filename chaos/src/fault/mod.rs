@@ -36,6 +36,31 @@ pub fn plan(scenario: &Scenario) -> Result<Vec<Planned>, Error> {
     planned.collect()
 }
 
+/// Whether the seed's schedule can kill as many nodes and workers as the scenario expects.
+pub fn has_expected_kills(scenario: &Scenario) -> Result<bool, Error> {
+    let (mut nodes, mut workers, topology) = (0, 0, &scenario.topology);
+    for planned in plan(scenario)? {
+        let kills = matches!(
+            planned.fault.harm,
+            Harm::Kill | Harm::Damage | Harm::LoseDisk | Harm::Power
+        );
+        match planned.target.filter(|_| kills) {
+            Some(Target::Node(_) | Target::Leader(_) | Target::Attached(..) | Target::AnyNode) => {
+                nodes += 1
+            }
+            Some(Target::Worker(_) | Target::AnyWorker) => workers += 1,
+            Some(Target::Nodes(_)) => nodes += topology.nodes,
+            Some(Target::AllNodes) => nodes += scenario.node_names().len(),
+            Some(Target::Region(_) | Target::AnyRegion) => {
+                nodes += topology.nodes;
+                workers += topology.workers;
+            }
+            Some(Target::Sidecar(_) | Target::AnySidecar | Target::Clients(_)) | None => {}
+        }
+    }
+    Ok(nodes >= scenario.expect.node_kills && workers >= scenario.expect.worker_kills)
+}
+
 fn draw(nemesis: &Nemesis, mut seed: Seed) -> Vec<Fault> {
     let begins = (nemesis.from_ms..nemesis.until_ms).step_by(nemesis.every_ms.max(1) as usize);
     let faults = begins.map(|at_ms| {

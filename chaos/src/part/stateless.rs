@@ -13,7 +13,7 @@ use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use pontoon_net::clock;
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
 use std::rc::Rc;
 use std::time::Duration;
@@ -34,18 +34,23 @@ pub(crate) const BEGINS: &str = " begins ";
 #[derive(Debug)]
 pub(super) struct Worker {
     name: String,
-    calls: Cell<u32>,
-    most: Cell<u32>,
+    /// The ids of the calls in flight.
+    calls: RefCell<Vec<String>>,
+    /// See [`Served::fullest`].
+    fullest: RefCell<Vec<String>>,
     lies: Cell<bool>,
     serving: Cell<bool>,
 }
 
 /// A call under way, until this is dropped.
-struct Call<'a>(&'a Worker);
+struct Call<'a>(&'a Worker, &'a str);
 
 impl Drop for Call<'_> {
     fn drop(&mut self) {
-        self.0.calls.set(self.0.calls.get() - 1);
+        let mut calls = self.0.calls.borrow_mut();
+        if let Some(position) = calls.iter().position(|id| id == self.1) {
+            calls.swap_remove(position);
+        }
     }
 }
 
@@ -53,8 +58,8 @@ impl Worker {
     pub(super) fn new(name: &str) -> Rc<Self> {
         Rc::new(Self {
             name: name.to_owned(),
-            calls: Cell::new(0),
-            most: Cell::new(0),
+            calls: RefCell::default(),
+            fullest: RefCell::default(),
             lies: Cell::new(false),
             serving: Cell::new(true),
         })
@@ -103,18 +108,21 @@ impl Worker {
 
     async fn work(&self, headers: &HeaderMap) -> Vec<u8> {
         let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
-        println!("{}{BEGINS}{}", self.name, text("nvcf-reqid").unwrap_or("?"));
+        let id = text("nvcf-reqid").unwrap_or("?");
+        println!("{}{BEGINS}{id}", self.name);
         let began = clock::now();
-        self.calls.set(self.calls.get() + 1);
-        self.most.set(self.most.get().max(self.calls.get()));
-        let concurrent = self.calls.get();
-        let _until_over = Call(self);
+        self.calls.borrow_mut().push(id.to_owned());
+        let concurrent = self.calls.borrow().len();
+        if concurrent >= self.fullest.borrow().len() {
+            self.fullest.replace(self.calls.borrow().clone());
+        }
+        let _until_over = Call(self, id);
         let takes = text(TAKES).and_then(|takes| takes.parse().ok());
         tokio::time::sleep(Duration::from_millis(takes.unwrap_or(0))).await;
         let served = Served {
             worker: self.name.clone(),
-            most: self.most.get(),
-            concurrent,
+            concurrent: concurrent as u32,
+            fullest: self.fullest.borrow().clone(),
             took: began.elapsed().as_micros() as u64,
         };
         serde_json::to_vec(&served).unwrap_or_default()

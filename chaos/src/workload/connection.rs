@@ -40,6 +40,7 @@ const UNSENT: &str = "it was not sent";
 pub(super) struct Connection {
     send: SendRequest<Body>,
     function: Function,
+    window_secs: Option<u64>,
     // The connection's tasks, which end when this is dropped.
     _driver: JoinSet<()>,
     _tasks: Tasks,
@@ -101,12 +102,19 @@ impl Connection {
             let connection = Self {
                 send,
                 function: function.clone(),
+                window_secs: None,
                 _driver: driver,
                 _tasks: tasks,
             };
             Ok(first_bytes.await.ok().map(|()| connection))
         };
         within(dial).await
+    }
+
+    /// Requests this reconnect window with each call.
+    pub(super) fn with_window(mut self, seconds: Option<u64>) -> Self {
+        self.window_secs = seconds;
+        self
     }
 
     /// Calls with the key of the other tenant from now on.
@@ -130,12 +138,15 @@ impl Connection {
     }
 
     fn request(&self, method: Method, path: &str, id: Option<&str>) -> http::request::Builder {
-        let request = Request::builder()
+        let mut request = Request::builder()
             .method(method)
             .uri(format!("http://pontoon.test{path}"))
             .header("authorization", format!("Bearer {}", self.function.key))
             .header("function-id", &self.function.id)
             .header("function-version-id", &self.function.version);
+        if let Some(seconds) = self.window_secs {
+            request = request.header("x-nvcf-reconnect-window-secs", seconds);
+        }
         match id {
             Some(id) => request.header("nvcf-reqid", id),
             None => request,

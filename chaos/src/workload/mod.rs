@@ -34,6 +34,8 @@ const FINISH_WITHIN: Duration = Duration::from_secs(60);
 struct Shared {
     workload: Workload,
     function: Function,
+    /// The window that clients request.
+    window_secs: Option<u64>,
     nodes: Vec<NodePorts>,
     /// The indices of all nodes.
     all: Vec<usize>,
@@ -91,6 +93,9 @@ impl Clients {
             entries: entries.collect(),
             workload: workload.clone(),
             function: world.function.clone(),
+            window_secs: workload
+                .request_window
+                .then_some(world.function.window.as_secs()),
             farthest: farthest.collect(),
             nodes,
             regions: world.regions.len(),
@@ -188,7 +193,9 @@ impl Client {
             let place = &shared.nodes[*node];
             let port = place.ports[from.unwrap_or(place.region)];
             match Connection::dial(port, &shared.function).await.transpose() {
-                Some(answered) => return (*node, answered),
+                Some(dialed) => {
+                    return (*node, dialed.map(|one| one.with_window(shared.window_secs)));
+                }
                 None => continue,
             }
         }

@@ -1,6 +1,6 @@
 //! Versions without sessions: each call takes a free slot of any worker, or waits for one.
 
-use crate::calls::support::{ABSORB, Fixture, ONE_NODE, Reply, any_version, text};
+use crate::calls::support::{ABSORB, Fixture, HOLD, ONE_NODE, Reply, any_version, text};
 use bytes::Bytes;
 use futures::future::{join, join_all};
 use h2::server::SendResponse;
@@ -327,5 +327,33 @@ fn worker_closing_one_connection_does_not_abort_other_http_calls() {
             );
         }
         assert_eq!(slow.await.body, "part ".repeat(10));
+    });
+}
+
+#[test]
+fn c_any_1_aborted_call_exceeds_the_slots_only_until_the_worker_reads_its_reset() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &Cluster::ONE_REGION).await;
+        let function = fixture
+            .create("app", &["--stateless", "--slots", "2"])
+            .await;
+        let worker = fixture.attach(&function, "app").await.worker;
+        let (first, second) = (fixture.connect(0).await, fixture.connect(1).await);
+        assert!(second.sum(&function.headers(&[]), 1).await.is_ok());
+        let headers = function.headers(&[HOLD]);
+        let aborted = first.sum(&headers, 1);
+        sim.advance(secs(1)).await;
+
+        // The worker will read the second node's connection first, and then the reset on the first one's.
+        worker.process().pause();
+        let calls = [(); 3].map(|()| second.sum(&headers, 1));
+        sim.advance(secs(1)).await;
+        drop(aborted);
+        sim.advance(secs(1)).await;
+        worker.process().resume();
+        sim.advance(millis(1)).await;
+        assert!(worker.peak() <= 3, "{}", worker.peak());
+        assert_eq!((worker.in_flight(), worker.received().len()), (2, 4));
+        drop(calls);
     });
 }
