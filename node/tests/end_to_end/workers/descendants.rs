@@ -74,7 +74,7 @@ fn k_end_2_detached_job_ends_with_its_worker_its_supervisor_or_its_sidecar() {
 
 #[test]
 fn k_end_2_worker_of_the_same_user_cannot_read_the_sidecars_environment_or_memory() {
-    // Root can read everything, and another user may not be able to reach the build directory.
+    // Root can read everything, and another user may not be able to reach the build directory or our PATH.
     let directory = tempfile::tempdir().expect("a temporary directory");
     let mut command = Command::new(PONTOON);
     if geteuid().is_root() {
@@ -94,6 +94,7 @@ fn k_end_2_worker_of_the_same_user_cannot_read_the_sidecars_environment_or_memor
         .expect("our directory");
         command = Command::new(copy);
         command.uid(65534).gid(65534).current_dir("/");
+        command.env("PATH", "/usr/bin:/bin");
     }
     let script = r#"sidecar=$(cut -d ' ' -f 4 /proc/$PPID/stat)
         opens() { if (: <"$1") 2>/dev/null; then echo 1; else echo 0; fi; }
