@@ -1,6 +1,5 @@
 //! The checks from outside: they compare what clients have seen with what workers have received, at the end of a run.
 
-use super::replicas::End;
 use super::world::World;
 use pontoon_proto::head::REQUEST_ID;
 use pontoon_proto::id::RequestId;
@@ -49,6 +48,14 @@ pub(super) struct Session {
     pub(super) is_delete_sent: bool,
     /// The first time that a client was notified of its end.
     pub(super) ended: Option<Duration>,
+}
+
+/// The first observation of a session's end in a replica.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct End {
+    pub(super) index: u64,
+    pub(super) at: Duration,
+    pub(super) reason: EndReason,
 }
 
 /// The observations of all clients.

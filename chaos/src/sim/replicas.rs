@@ -2,6 +2,7 @@
 
 use super::consensus::GroupKey;
 use super::deployment::node_id;
+use super::history::End;
 use super::world::World;
 use parking_lot::Mutex;
 use pontoon_proto::id::{NodeId, RegionId, RequestId};
@@ -13,7 +14,6 @@ use pontoon_raft::store::memory::Held;
 use pontoon_sim::Node;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 /// States are hashed and validated at multiples of this index. Doing that for each would double the cost of a run.
 const VALIDATE_EVERY: u64 = 4;
@@ -26,14 +26,6 @@ pub(super) struct Session {
     index: u64,
     pub(super) binding: Option<Binding>,
     pub(super) end: Option<End>,
-}
-
-/// The first observation of a session's end.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct End {
-    pub(super) index: u64,
-    pub(super) at: Duration,
-    pub(super) reason: EndReason,
 }
 
 #[derive(Default)]

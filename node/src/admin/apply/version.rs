@@ -1,7 +1,7 @@
 //! Converts between a [`VersionSpec`] and its keys in a catalog file.
 
-use super::fields::{self, Fields};
 use super::table::{self, Table};
+use super::values::{self, Fields};
 use crate::admin::version_settings::{from_message, to_message};
 use pontoon_proto::admin as pb;
 use pontoon_proto::head::AFFINITY;
@@ -124,7 +124,7 @@ fn duration(
     least: Duration,
     most: Duration,
 ) -> Option<u64> {
-    let [from, to] = [least, most].map(|limit| fields::duration(limit.as_millis() as u64));
+    let [from, to] = [least, most].map(|limit| values::duration(limit.as_millis() as u64));
     let expected = format!(
         "a duration from \"{from}\" to \"{to}\": an integer and ms, s, m, h or d, in quotes"
     );
@@ -181,7 +181,7 @@ pub(super) fn show(spec: &VersionSpec, fields: &mut Fields) {
         ("protect", policy.protect_ms, has_defaults.then_some(0)),
         ("grace", policy.grace_ms, Some(GRACE_MS)),
     ] {
-        fields.put(key, ms.filter(|_| ms != default).map(fields::duration));
+        fields.put(key, ms.filter(|_| ms != default).map(values::duration));
     }
     match &spec.regions {
         Regions::Any => {}

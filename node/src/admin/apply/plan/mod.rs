@@ -7,9 +7,10 @@ mod access;
 mod functions;
 mod prune;
 
-use super::fields::{self, Fields, Record};
+use super::fields::{self, Record};
 use super::file::{self, File};
 use super::table::{self, Error, Place};
+use super::values::Fields;
 use crate::admin::steps::Steps;
 use crate::admin::trust;
 use pontoon_ctl::derived_id;

@@ -1,0 +1,50 @@
+//! Writes values as a catalog file has them.
+
+use serde_json::Value;
+
+/// Keys with their values in TOML.
+#[derive(Debug, Default, PartialEq)]
+pub(super) struct Fields(pub(super) Vec<(&'static str, String)>);
+
+impl Fields {
+    /// Adds a value unless it is null, false or empty.
+    pub(super) fn put(&mut self, key: &'static str, value: impl Into<Value>) {
+        let text = match value.into() {
+            Value::Null | Value::Bool(false) => return,
+            Value::String(text) if text.is_empty() => return,
+            Value::Array(items) if items.is_empty() => return,
+            Value::Array(items) => format!(
+                "[{}]",
+                items
+                    .iter()
+                    .map(Value::to_string)
+                    .collect::<Vec<_>>()
+                    .join(", ")
+            ),
+            other => other.to_string(),
+        };
+        self.0.push((key, text));
+    }
+
+    pub(super) fn get(&self, key: &str) -> &str {
+        self.0
+            .iter()
+            .find(|(name, _)| *name == key)
+            .map_or("", |(_, value)| value)
+    }
+}
+
+/// Milliseconds in the largest unit that divides them.
+pub(super) fn duration(ms: u64) -> String {
+    let units = [
+        (86_400_000, "d"),
+        (3_600_000, "h"),
+        (60_000, "m"),
+        (1_000, "s"),
+    ];
+    match units.into_iter().find(|(unit, _)| ms.is_multiple_of(*unit)) {
+        _ if ms == 0 => "0s".to_owned(),
+        Some((unit, name)) => format!("{}{name}", ms / unit),
+        None => format!("{ms}ms"),
+    }
+}
