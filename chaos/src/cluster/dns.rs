@@ -88,7 +88,7 @@ impl DnsServer {
         }
     }
 
-    /// A function that restores the right answers for these nodes.
+    /// A function that restores the correct records of these nodes.
     pub fn healer(&self, nodes: Vec<usize>) -> impl FnOnce() + use<> {
         let state = Arc::clone(&self.state);
         move || state.overrides().retain(|node, _| !nodes.contains(node))

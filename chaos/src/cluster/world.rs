@@ -103,8 +103,8 @@ pub struct Function {
     pub id: String,
     /// Its version's id.
     pub version: String,
-    /// The window of its sessions.
-    pub window: Duration,
+    /// The reconnect window that a client requests, if its workload says so.
+    pub window: Option<Duration>,
 }
 
 impl World {
@@ -270,7 +270,7 @@ impl World {
         };
 
         self.function = self.create_function(policy).await?;
-        self.function.window = plan.window;
+        self.function.window = Some(plan.window);
         let mut admin = self.admin(0);
         let guest = admin::create_tenant(&mut admin, "guest").await?;
         self.function.guest_key = admin::create_client_key(&mut admin, &guest).await?;
@@ -316,7 +316,7 @@ impl World {
             guest_key: String::new(),
             id,
             version,
-            window: Duration::ZERO,
+            window: None,
         })
     }
 

@@ -40,7 +40,6 @@ const UNSENT: &str = "it was not sent";
 pub(super) struct Connection {
     send: SendRequest<Body>,
     function: Function,
-    window_secs: Option<u64>,
     // The connection's tasks, which end when this is dropped.
     _driver: JoinSet<()>,
     _tasks: Tasks,
@@ -102,19 +101,12 @@ impl Connection {
             let connection = Self {
                 send,
                 function: function.clone(),
-                window_secs: None,
                 _driver: driver,
                 _tasks: tasks,
             };
             Ok(first_bytes.await.ok().map(|()| connection))
         };
         within(dial).await
-    }
-
-    /// Requests this reconnect window with each call.
-    pub(super) fn with_window(mut self, seconds: Option<u64>) -> Self {
-        self.window_secs = seconds;
-        self
     }
 
     /// Calls with the key of the other tenant from now on.
@@ -144,8 +136,8 @@ impl Connection {
             .header("authorization", format!("Bearer {}", self.function.key))
             .header("function-id", &self.function.id)
             .header("function-version-id", &self.function.version);
-        if let Some(seconds) = self.window_secs {
-            request = request.header("x-nvcf-reconnect-window-secs", seconds);
+        if let Some(window) = self.function.window {
+            request = request.header("x-nvcf-reconnect-window-secs", window.as_secs());
         }
         match id {
             Some(id) => request.header("nvcf-reqid", id),

@@ -34,8 +34,6 @@ const FINISH_WITHIN: Duration = Duration::from_secs(60);
 struct Shared {
     workload: Workload,
     function: Function,
-    /// The window that clients request.
-    window_secs: Option<u64>,
     nodes: Vec<NodePorts>,
     /// The indices of all nodes.
     all: Vec<usize>,
@@ -92,10 +90,10 @@ impl Clients {
             all: (0..nodes.len()).collect(),
             entries: entries.collect(),
             workload: workload.clone(),
-            function: world.function.clone(),
-            window_secs: workload
-                .request_window
-                .then_some(world.function.window.as_secs()),
+            function: Function {
+                window: world.function.window.filter(|_| workload.request_window),
+                ..world.function.clone()
+            },
             farthest: farthest.collect(),
             nodes,
             regions: world.regions.len(),
@@ -193,9 +191,7 @@ impl Client {
             let place = &shared.nodes[*node];
             let port = place.ports[from.unwrap_or(place.region)];
             match Connection::dial(port, &shared.function).await.transpose() {
-                Some(dialed) => {
-                    return (*node, dialed.map(|one| one.with_window(shared.window_secs)));
-                }
+                Some(dialed) => return (*node, dialed),
                 None => continue,
             }
         }
