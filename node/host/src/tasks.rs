@@ -54,7 +54,7 @@ pub async fn blocking_io<T: Send + 'static>(
     blocking(work).await.map_err(io::Error::other)?
 }
 
-/// Spawns a short task that ends by itself, and whose end nobody waits for.
+/// Spawns a short task that ends by itself, and is not awaited.
 pub fn detach(future: impl Future<Output = ()> + Send + 'static) -> AbortHandle {
     spawn(Box::pin(future)).abort_handle()
 }

@@ -21,7 +21,7 @@ pub enum Setting {
     Protect(VersionId),
     /// 1: all calls with this key share one session at a time.
     OneSession(KeyId),
-    /// 1: calls for this tenant are refused.
+    /// 1: calls for this tenant are rejected.
     Suspended(TenantId),
     /// 1: the catalog has gone through this generation. Only a recovery says so.
     Generation(u64),

@@ -234,9 +234,9 @@ pub struct Open {
     pub at: NodeBoot,
     /// The first sequence number of (entry node, session).
     pub seq: u64,
-    /// The state clock that the proposer saw: an `Open` older than the tombstones is refused.
+    /// The state clock that the proposer saw: an `Open` older than the tombstones is rejected.
     pub asked: Clock,
-    /// Maximum time in the queue, in milliseconds. 0: answer `NoSlot` instead of queueing.
+    /// Maximum time in the queue, in milliseconds. 0: reply with `NoSlot` instead of queueing.
     pub wait_ms: u64,
     /// The reconnect window, milliseconds, capped by the proposer.
     pub window_ms: u64,

@@ -64,12 +64,12 @@ pub(crate) enum End {
     Cancelled,
     /// The worker reset the stream; so did we.
     WorkerReset(Reason),
-    /// The tunnel broke before any answer; nothing was sent to the client.
+    /// The tunnel broke before any response; nothing was sent to the client.
     Failed {
         /// The worker has surely not acted on it: another attempt is safe.
         again: bool,
     },
-    /// The tunnel broke after the answer had begun: the client's stream was reset (C-ERR-10).
+    /// The tunnel broke after the response had begun: the client's stream was reset (C-ERR-10).
     Broken,
     /// The request can't be sent.
     Unsendable(Fault),
