@@ -203,3 +203,49 @@ tests:
             exp_annotations:
               summary: Function llm of tenant acme has no ready worker, and its calls fail.
               runbook: docs/alerts.md#pontoonfunctiondown
+
+  - name: a function pages if nearly all of its calls fail in its workers
+    interval: 15s
+    input_series:
+      - series: pontoon_function_calls_total{job="pontoon", tenant="acme", function="llm", function_id="1", status="worker_error"}
+        values: 0+50x60
+      - series: pontoon_function_calls_total{job="pontoon", tenant="acme", function="llm", function_id="1", status="ok"}
+        values: 0+1x60
+      - series: pontoon_function_calls_total{job="pontoon", tenant="acme", function="half", function_id="2", status="worker_error"}
+        values: 0+5x60
+      - series: pontoon_function_calls_total{job="pontoon", tenant="acme", function="half", function_id="2", status="ok"}
+        values: 0+5x60
+      - series: pontoon_function_calls_total{job="pontoon", tenant="acme", function="once", function_id="3", status="worker_error"}
+        values: 0x6 1x54
+    alert_rule_test:
+      - alertname: PontoonFunctionFails
+        eval_time: 6m
+      - alertname: PontoonFunctionFails
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: {severity: page, job: pontoon, tenant: acme, function: llm, function_id: "1"}
+            exp_annotations:
+              summary: More than 90 % of the calls to function llm of tenant acme fail in its workers.
+              runbook: docs/alerts.md#pontoonfunctionfails
+
+  - name: a stall needs 15 minutes and three calls, and an ejection 15 minutes
+    interval: 1m
+    input_series:
+      - series: pontoon_worker_stalled_seconds{job="pontoon", worker="hung", worker_id="1"}
+        values: 0+60x20
+      - series: pontoon_worker_stalled_calls{job="pontoon", worker="hung", worker_id="1"}
+        values: 3x20
+      - series: pontoon_worker_stalled_seconds{job="pontoon", worker="slow", worker_id="2"}
+        values: 0+60x20
+      - series: pontoon_worker_stalled_calls{job="pontoon", worker="slow", worker_id="2"}
+        values: 2x20
+      - series: pontoon_worker_ejected{job="pontoon", worker="broken", worker_id="3"}
+        values: 1x20
+    promql_expr_test:
+      - expr: count by (alertname, worker) (ALERTS{alertstate="firing"})
+        eval_time: 14m
+      - expr: count by (alertname, worker) (ALERTS{alertstate="firing"})
+        eval_time: 16m
+        exp_samples:
+          - { labels: '{alertname="PontoonWorkerStalled", worker="hung"}', value: 1 }
+          - { labels: '{alertname="PontoonWorkerEjected", worker="broken"}', value: 1 }

@@ -46,6 +46,40 @@ groups:
           summary: Function {{ $labels.function }} of tenant {{ $labels.tenant }} has no ready worker, and its calls fail.
           runbook: docs/alerts.md#pontoonfunctiondown
 
+      # A client's own errors say nothing about the workers, so they count neither way.
+      - alert: PontoonFunctionFails
+        expr: |
+          sum by (job, tenant, function, function_id) (
+            rate(pontoon_function_calls_total{status="worker_error", function_id!=""}[5m])
+          ) > 0.9 * sum by (job, tenant, function, function_id) (
+            rate(pontoon_function_calls_total{status=~"worker_error|ok"}[5m])
+          )
+        for: 6m
+        labels:
+          severity: page
+        annotations:
+          summary: More than 90 % of the calls to function {{ $labels.function }} of tenant {{ $labels.tenant }} fail in its workers.
+          runbook: docs/alerts.md#pontoonfunctionfails
+
+      - alert: PontoonWorkerStalled
+        expr: |
+          max by (job, worker, worker_id) (pontoon_worker_stalled_seconds) >= 900
+            and max by (job, worker, worker_id) (pontoon_worker_stalled_calls) >= 3
+        labels:
+          severity: page
+        annotations:
+          summary: Worker {{ $labels.worker }} has produced no output for {{ $value | humanizeDuration }}, although calls wait for it.
+          runbook: docs/alerts.md#pontoonworkerstalled
+
+      - alert: PontoonWorkerEjected
+        expr: max by (job, worker, worker_id) (pontoon_worker_ejected) == 1
+        for: 15m
+        labels:
+          severity: ticket
+        annotations:
+          summary: Worker {{ $labels.worker }} is ejected.
+          runbook: docs/alerts.md#pontoonworkerejected
+
       # A group of one or two voters tolerates no failure by design.
       - alert: PontoonNoLossOutlived
         expr: |

@@ -20,6 +20,9 @@ pub const TIMEOUT: &str = "grpc-timeout";
 /// The header that gets or creates a session by its name.
 pub const SESSION_NAME: &str = "x-pontoon-session";
 
+/// The header that says why a call has timed out in its queue.
+pub const REASON: &str = "x-pontoon-reason";
+
 /// The header in which an HTTP/1.1 server states its idle timeout.
 pub const KEEP_ALIVE: http::HeaderName = http::HeaderName::from_static("keep-alive");
 

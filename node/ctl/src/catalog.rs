@@ -2,7 +2,7 @@
 
 use super::args::{ApiArgs, ListArgs, Output};
 use super::values::{count, duration, lifetime, rate, weight};
-use super::version_flags::{Placement, Policy};
+use super::version_flags::{Placement, Policy, Switch};
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand, ValueEnum};
 use std::path::PathBuf;
@@ -323,7 +323,7 @@ pub struct Share {
 
 /// The arguments of `pontoon version set`.
 #[derive(Args, Clone, Debug)]
-#[command(group = clap::ArgGroup::new("change").args(["slots", "window", "window_max", "idle", "wait", "placement"]).multiple(true).required(true))]
+#[command(group = clap::ArgGroup::new("change").args(["slots", "window", "window_max", "idle", "wait", "placement", "per_user", "retry", "eject"]).multiple(true).required(true))]
 pub struct SetVersion {
     /// Id, name or FUNCTION/NAME of the version.
     pub id: String,
@@ -346,6 +346,16 @@ pub struct SetVersion {
     /// How a worker is selected for a new session or call.
     #[arg(long, value_enum)]
     pub placement: Option<Placement>,
+    /// Maximum number of slots that one key, JWT subject or token subject holds; 0 removes the limit. Sessions that were opened
+    /// without a limit don't count.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(0..=16384))]
+    pub per_user: Option<u32>,
+    /// Whether a failed stateless call is retried once on another worker. The call may then run twice.
+    #[arg(long, value_enum, num_args = 0..=1, default_missing_value = "on")]
+    pub retry: Option<Switch>,
+    /// Whether a worker gets no new work for a while after five consecutive failures.
+    #[arg(long, value_enum)]
+    pub eject: Option<Switch>,
     /// Validate the request, but change nothing.
     #[arg(long)]
     pub dry_run: bool,
@@ -458,7 +468,7 @@ pub enum VersionVerb {
         #[command(flatten)]
         api: ApiArgs,
     },
-    /// Changes the slots, timeouts or placement of a version. Its workers and their keys are unaffected.
+    /// Changes the slots, timeouts, placement or failure handling of a version. Its workers and their keys are unaffected.
     ///
     /// Example: pontoon version set llm/v1 --slots 16
     Set(SetVersion),

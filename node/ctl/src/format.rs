@@ -21,15 +21,25 @@ pub(super) async fn require_access(
     client: &mut Client,
     options: &str,
 ) -> Result<(), Failure> {
+    require(ACCESS_FORMAT, api, client, options).await
+}
+
+/// Fails unless the cluster has this stored format, which `options` need.
+pub(super) async fn require(
+    format: u32,
+    api: &ApiArgs,
+    client: &mut Client,
+    options: &str,
+) -> Result<(), Failure> {
     let began = clock::now();
     loop {
         let cluster = into_reply(api, client.get_cluster(pb::GetClusterRequest {}).await)?;
-        if cluster.format >= ACCESS_FORMAT {
+        if cluster.format >= format {
             return Ok(());
         }
-        if cluster.format_supported < ACCESS_FORMAT || began.elapsed() >= RISES_WITHIN {
+        if cluster.format_supported < format || began.elapsed() >= RISES_WITHIN {
             let text = format!(
-                "stored format {ACCESS_FORMAT} is needed for {options}, and the cluster has format {}, so nothing was changed: upgrade all nodes first",
+                "stored format {format} is needed for {options}, and the cluster has format {}, so nothing was changed: upgrade all nodes first",
                 cluster.format
             );
             return Err(Failure::new(Code::Other, text));

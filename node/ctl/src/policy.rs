@@ -6,7 +6,7 @@ use super::format;
 use super::nouns::{ApiArgs, SetVersion};
 use super::reply::{CommandResult, into_reply, note_dry_run};
 use super::table::show;
-use super::version_flags::{Policy, VERSION, ms, placement};
+use super::version_flags::{Policy, Switch, VERSION, first_of_format_8, ms, placement};
 use pontoon_proto::admin as pb;
 
 impl Policy {
@@ -16,6 +16,9 @@ impl Policy {
         api: &ApiArgs,
         client: &mut Client,
     ) -> Result<(), Failure> {
+        if let Some(flag) = self.first_of_format_8() {
+            return format::require(8, api, client, flag).await;
+        }
         match self.first_of_format_7() {
             Some(flag) => format::require_access(api, client, flag).await,
             None => Ok(()),
@@ -68,9 +71,20 @@ pub(super) async fn set(options: SetVersion) -> CommandResult {
         idle_ms: ms(options.idle),
         wait_ms: ms(options.wait),
         placement: placement(options.placement),
+        per_user: options.per_user,
+        retry: options.retry.map(Switch::is_on),
+        eject: options.eject.map(Switch::is_on),
         dry_run,
     };
     let mut client = client::connect(&api).await?;
+    let newer = first_of_format_8(
+        request.per_user.is_some(),
+        request.retry.is_some(),
+        request.eject.is_some(),
+    );
+    if let Some(flag) = newer {
+        format::require(8, &api, &mut client, flag).await?;
+    }
     let version = into_reply(&api, client.update_version(request).await)?;
     note_dry_run(dry_run, "change this version");
     Ok(show(api.output, &version, VERSION))

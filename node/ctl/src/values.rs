@@ -1,5 +1,6 @@
 //! Reads the values of flags. Each error says what to write instead.
 
+pub use pontoon_net::duration::parse as duration;
 use std::time::Duration;
 
 /// Reads `VERSION=WEIGHT`.
@@ -12,30 +13,6 @@ pub(super) fn weight(text: &str) -> Result<(String, u32), String> {
                 .into(),
         ),
     }
-}
-
-/// Reads `90s`, `15m`, `12h`, `30d` or `250ms`.
-///
-/// # Errors
-///
-/// What to write instead.
-pub fn duration(text: &str) -> Result<Duration, String> {
-    let digits = text.bytes().take_while(u8::is_ascii_digit).count();
-    let (number, unit) = text.split_at(digits);
-    let unit = match unit {
-        "ms" => 1,
-        "s" => 1000,
-        "m" => 60 * 1000,
-        "h" => 3600 * 1000,
-        "d" => 24 * 3600 * 1000,
-        _ => return Err("expected a number and a unit (ms, s, m, h or d), for example 90s".into()),
-    };
-    number
-        .parse::<u64>()
-        .ok()
-        .and_then(|number| number.checked_mul(unit))
-        .map(Duration::from_millis)
-        .ok_or_else(|| "expected a number and a unit (ms, s, m, h or d), for example 90s".into())
 }
 
 /// Reads the lifetime of a key.

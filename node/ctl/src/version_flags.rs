@@ -62,6 +62,15 @@ pub struct Policy {
     /// How a worker is selected for a new session or call [default: spread].
     #[arg(long, value_enum)]
     pub placement: Option<Placement>,
+    /// Maximum number of slots that one key, JWT subject or token subject holds; further calls wait [default: no limit].
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=16384))]
+    pub per_user: Option<u32>,
+    /// Retry a call once on another worker after a lost connection or a 500, 502 or 503. The call may then run twice.
+    #[arg(long, requires = "no_sessions")]
+    pub retry: bool,
+    /// Whether a worker gets no new work for a while after five consecutive failures [default: on].
+    #[arg(long, value_enum)]
+    pub eject: Option<Switch>,
 }
 
 /// The fields of a version in tables.
@@ -94,7 +103,25 @@ pub(super) const VERSION: &[&str] = &[
     "policy.placement",
     "function",
     "name",
+    "policy.per_user",
+    "policy.retry",
+    "policy.eject",
 ];
+
+/// The value of a setting that is on or off.
+#[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Switch {
+    #[value(alias = "true")]
+    On,
+    #[value(alias = "false")]
+    Off,
+}
+
+impl Switch {
+    pub(super) fn is_on(self) -> bool {
+        self == Self::On
+    }
+}
 
 /// The worker that a new session or call goes to.
 #[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
@@ -137,6 +164,11 @@ impl Policy {
             .find_map(|(flag, is_set)| is_set.then_some(flag))
     }
 
+    /// The same for format 8.
+    pub(super) fn first_of_format_8(&self) -> Option<&'static str> {
+        first_of_format_8(self.per_user.is_some(), self.retry, self.eject.is_some())
+    }
+
     /// The first flag that differs from the settings of an existing version. Flags with their default values never differ.
     pub(super) fn differs_from(&self, existing: &pb::VersionPolicy) -> Option<&'static str> {
         let wanted = self.message();
@@ -174,6 +206,16 @@ impl Policy {
             ("--api", text(&wanted.api, &existing.api)),
             ("--placement", text(&wanted.placement, &existing.placement)),
             (
+                "--per-user",
+                self.per_user
+                    .is_some_and(|limit| limit != existing.per_user),
+            ),
+            ("--retry", wanted.retry && !existing.retry),
+            (
+                "--eject",
+                wanted.eject.is_some() && wanted.eject != existing.eject,
+            ),
+            (
                 "--session-header",
                 text(&wanted.session_header, &existing.session_header),
             ),
@@ -209,8 +251,22 @@ impl Policy {
             session_key: self.session_key.clone().unwrap_or_default(),
             affinity: self.affinity.clone().unwrap_or_default(),
             placement: placement(self.placement),
+            per_user: self.per_user.unwrap_or(0),
+            retry: self.retry,
+            eject: self.eject.map(Switch::is_on),
         }
     }
+}
+
+/// The first of these flags that is set.
+pub(super) fn first_of_format_8(per_user: bool, retry: bool, eject: bool) -> Option<&'static str> {
+    [
+        ("--per-user", per_user),
+        ("--retry", retry),
+        ("--eject", eject),
+    ]
+    .into_iter()
+    .find_map(|(flag, is_set)| is_set.then_some(flag))
 }
 
 pub(super) fn ms(span: Option<Duration>) -> Option<u64> {

@@ -28,6 +28,7 @@ const WORKER: &[&str] = &[
     "key_id",
     "round_trip_ms",
     "resumed_tunnels",
+    "problem",
 ];
 const CLOSE: &[&str] = &[
     "ago_ms",

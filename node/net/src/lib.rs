@@ -21,6 +21,7 @@ pub mod cores;
 pub mod descriptors;
 pub mod discovery;
 pub mod drain;
+pub mod duration;
 mod fingerprint;
 pub mod forward_proxy;
 pub mod grpc;

@@ -14,12 +14,14 @@
 //! | [`telemetry`] | the access log, counters and recent events |
 //! | [`auth`] | credentials, and the callers behind them |
 //! | [`tunnel`], [`relay`] | one running tunnel, and those that pass through this node |
+//! | [`health`] | failing and stalled workers |
 //! | [`io`] | buffers, windows and wrappers of byte streams |
 
 pub mod admission;
 pub mod auth;
 pub mod balance;
 pub mod call;
+pub mod health;
 pub mod io;
 pub mod listen;
 pub mod peer;

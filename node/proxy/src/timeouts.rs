@@ -80,6 +80,10 @@ pub(crate) const AUTHENTICATE: Duration = Duration::from_secs(20);
 /// The interval of pings on a control stream.
 pub(crate) const PING_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The time without a pong, in addition to a round trip, after which calls wait for the sidecar to confirm their tunnel. Until then
+/// they can still go to another worker if its machine has died.
+pub(crate) const PONG_LATE: Duration = Duration::from_millis(1500);
+
 /// How long a ping may wait for its pong, in addition to four round trips.
 pub(crate) const PING: Duration = Duration::from_secs(4);
 

@@ -52,7 +52,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tunnel::{idle, readiness};
-use worker::{drain_hook, health, remote, supervisor};
+use worker::{canary, drain_hook, health, health_poll, remote, supervisor};
 
 /// How often the worker's health is checked.
 const CHECK_EVERY: Duration = Duration::from_secs(2);
@@ -271,7 +271,16 @@ async fn lives(
             LifeEnd::Refused(stop) => return Err(stop),
             LifeEnd::Detached if drain.stage() >= Stage::Draining => return Ok(()),
             LifeEnd::Detached if !is_used => Some(life.status.borrow().serving),
-            LifeEnd::Detached | LifeEnd::Died => {
+            LifeEnd::Hung if settings.command.is_empty() => {
+                // Its health check still passes, so only a canary can tell that it works again.
+                let command = settings.canary.as_deref().unwrap_or_default();
+                tokio::select! {
+                    () = canary::repeat(command, settings.silence) => probe.reset(),
+                    () = drain.reached(Stage::Draining) => return Ok(()),
+                }
+                None
+            }
+            LifeEnd::Detached | LifeEnd::Died | LifeEnd::Hung => {
                 child.stop().await;
                 probe.reset();
                 None
@@ -307,6 +316,8 @@ enum LifeEnd {
     Redirected(WorkerId),
     /// The worker has died or must be restarted; a new life may begin.
     Died,
+    /// Its calls have stalled, and no canary has passed.
+    Hung,
 }
 
 /// Serves one life of the worker, from the first control stream to the end of the last tunnel.
@@ -339,6 +350,11 @@ async fn live(
         "sidecar-drain-hook",
         drain_hook::run(Arc::clone(life)),
     );
+    tasks::spawn(
+        tasks::Kind::Worker,
+        "sidecar-health-poll",
+        health_poll::run(Arc::clone(life)),
+    );
     let mut attach = pin!(attachment.run(life).fuse());
     let mut leaving = drain.clone();
     let (ended, cause) = tokio::select! {
@@ -349,6 +365,7 @@ async fn live(
             DetachReason::DeathReported => (LifeEnd::Died, String::new()),
         },
         cause = watch_worker(life, probe) => (LifeEnd::Died, cause),
+        cause = canary::run(life) => (LifeEnd::Hung, cause),
         () = remote::refuses(life) => (LifeEnd::Died, health::REFUSES.to_owned()),
         exited = child.exited() => match exited {
             Ok(cause) => (LifeEnd::Died, cause),
@@ -363,7 +380,9 @@ async fn live(
         _ if stopped => {
             tracing::info!(%worker, sessions = life.held().len(), "stopping; sessions end unless another sidecar takes over within 8 s")
         }
-        LifeEnd::Detached => tracing::warn!(%worker, cause, "closing this worker's sessions"),
+        LifeEnd::Detached | LifeEnd::Hung => {
+            tracing::warn!(%worker, cause, "closing this worker's sessions")
+        }
         _ => tracing::info!(%worker, cause, "closing this worker's sessions"),
     }
     if matches!(ended, LifeEnd::Refused(_)) {
@@ -381,7 +400,7 @@ async fn live(
             match ended {
                 LifeEnd::Died => life.flush().await,
                 LifeEnd::Detached => life.end_all().await,
-                LifeEnd::Left | LifeEnd::Refused(_) | LifeEnd::Redirected(_) => {}
+                LifeEnd::Left | LifeEnd::Hung | LifeEnd::Refused(_) | LifeEnd::Redirected(_) => {}
             }
             life.die(&cause).await;
         };

@@ -11,6 +11,7 @@ use super::stateless::callers::Callers;
 use super::tunnel::attempts::{Attempt, Attempts};
 
 use super::control::quorum::Quorums;
+use super::control::stalls::Stalls;
 use super::control::status::Drains;
 use super::control::status::WorkerStatus;
 use super::options::Settings;
@@ -80,6 +81,7 @@ pub(super) struct Life {
     routes: Mutex<Routes>,
     quorums: Mutex<Quorums>,
     contact: Mutex<Contact>,
+    stalls: Mutex<Stalls>,
     state: Mutex<State>,
 }
 
@@ -164,6 +166,7 @@ impl Life {
             instance: (clock::unix_ms() << 16) | u64::from(u16::from_le_bytes(random::bytes())),
             process,
             contact: Mutex::default(),
+            stalls: Mutex::default(),
             settings,
             counters,
             status: watch::Sender::new(status),
@@ -240,6 +243,11 @@ impl Life {
     /// The state of the control streams.
     pub(super) fn contact(&self) -> MutexGuard<'_, Contact> {
         self.contact.lock()
+    }
+
+    /// The stalls that nodes report.
+    pub(super) fn stalls(&self) -> MutexGuard<'_, Stalls> {
+        self.stalls.lock()
     }
 
     /// How long the worker keeps its sessions and streams while it is unreachable, as the nodes last reported it.

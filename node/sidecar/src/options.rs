@@ -7,6 +7,7 @@ use super::worker::health::{Check, LastHeard, Probe};
 use super::worker::target::Target;
 use http::uri::Authority;
 use pontoon_net::discovery::address::Address;
+use pontoon_net::duration;
 use pontoon_net::forward_proxy::ForwardProxy;
 use pontoon_net::tls::dial::Trust;
 
@@ -22,7 +23,7 @@ use std::time::Duration;
 ///
 /// With the token that `pontoon publish` prints, in PONTOON_WORKER_TOKEN or --worker-token-file, it needs only --worker.
 /// Otherwise give --nodes, --region, and a worker key in PONTOON_WORKER_KEY or --worker-key-file. Secrets are never flag
-/// values, because other users of the machine can read those.
+/// values, because other users of the machine can read those. A duration without a unit is in seconds.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Options {
     /// Address of the worker, which is a gRPC or HTTP server: HOST:PORT, https://HOST:PORT or unix:/PATH
@@ -57,9 +58,10 @@ pub struct Options {
     /// Maximum number of concurrent sessions, 1 to 16384; the version's own limit applies too
     #[arg(long, value_name = "N")]
     pub slots: Option<u32>,
-    /// Minimum number of idle connections to each attached node, 0 to 64. They save new and resumed sessions a dial
-    #[arg(long, value_name = "N", default_value_t = 1)]
-    pub spare_tunnels: u32,
+    /// Minimum number of idle connections to each attached node, 0 to 64. They save a call the round trips of a dial
+    /// [default: one for each slot, at most 8]
+    #[arg(long, value_name = "N")]
+    pub spare_tunnels: Option<u32>,
     /// Name of the worker in lists [default: its address]
     #[arg(long, value_name = "NAME")]
     pub name: Option<String>,
@@ -69,9 +71,13 @@ pub struct Options {
     #[arg(long, value_name = "HOW", default_value = "auto")]
     pub health: String,
     /// Time after which a worker is considered dead if it accepts connections, but responds to no health check
-    /// and sends no data
-    #[arg(long, value_name = "SECONDS", default_value_t = 300)]
-    pub dead_after: u64,
+    /// and sends no data, or if no --canary passes
+    #[arg(long, value_name = "DURATION", default_value = "300s", value_parser = duration::or_seconds)]
+    pub dead_after: Duration,
+    /// Shell command that makes one small inference, such as a curl line. It runs only after calls have stalled, and takes no
+    /// slot. If none exits with 0 within --dead-after, the worker is dead
+    #[arg(long, value_name = "COMMAND", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    pub canary: Option<String>,
     /// URL that receives a POST of {"request_id", "reason"} when a session has ended
     #[arg(long, value_name = "http://HOST:PORT/PATH")]
     pub on_end: Option<String>,
@@ -83,11 +89,11 @@ pub struct Options {
     #[arg(long, value_name = "HOST:PORT")]
     pub ops: Option<String>,
     /// Timeout for sessions to end after SIGTERM; the remaining ones are aborted
-    #[arg(long, value_name = "SECONDS", default_value_t = 300)]
-    pub drain_timeout: u64,
+    #[arg(long, value_name = "DURATION", default_value = "300s", value_parser = duration::or_seconds)]
+    pub drain_timeout: Duration,
     /// Exit if the worker isn't healthy within this time [default: wait forever]
-    #[arg(long, value_name = "SECONDS")]
-    pub worker_wait: Option<u64>,
+    #[arg(long, value_name = "DURATION", value_parser = duration::or_seconds)]
+    pub worker_wait: Option<Duration>,
     /// File with the worker token
     #[arg(long, value_name = "PATH")]
     pub worker_token_file: Option<PathBuf>,
@@ -160,8 +166,8 @@ pub struct Settings {
     pub version: Option<VersionId>,
     /// Maximum number of concurrent sessions; 0 for the version's own limit.
     pub slots: u32,
-    /// The minimum number of idle links per attached node.
-    pub spares: u32,
+    /// The minimum number of idle links per attached node; `None` follows the slots.
+    pub spares: Option<u32>,
     /// The worker's name in lists.
     pub name: String,
     /// The health check of the worker.
@@ -170,6 +176,8 @@ pub struct Settings {
     pub health_port: Option<Target>,
     /// How long a worker that accepts connections may say nothing.
     pub silence: Duration,
+    /// The shell command that tests a stalled worker.
+    pub canary: Option<String>,
     /// The URL that is told of ended sessions.
     pub on_end: Option<http::Uri>,
     /// The URL that is notified of drains.
@@ -264,17 +272,14 @@ impl Options {
                 "--slots must be 1 with --recycle, because each session gets a process of its own",
             ));
         }
-        if self.spare_tunnels > SPARES_MAX {
-            let text = format!(
-                "--spare-tunnels {} is not from 0 to {SPARES_MAX}",
-                self.spare_tunnels
-            );
+        if let Some(spares) = self.spare_tunnels.filter(|spares| *spares > SPARES_MAX) {
+            let text = format!("--spare-tunnels {spares} is not from 0 to {SPARES_MAX}");
             return Err(usage(&text));
         }
         let (check, health_port) = health(&self.health, ca)?;
-        if self.dead_after < 2 {
+        if self.dead_after < Duration::from_secs(2) {
             return Err(usage(
-                "--dead-after must be 2 or more, because the worker is checked every 2 s",
+                "--dead-after must be 2s or more, because the worker is checked every 2 s",
             ));
         }
         let on_end = self
@@ -313,12 +318,13 @@ impl Options {
             spares: self.spare_tunnels,
             check,
             health_port,
-            silence: Duration::from_secs(self.dead_after),
+            silence: self.dead_after,
+            canary: self.canary,
             on_end,
             on_drain,
             ops: self.ops,
-            drain_timeout: Duration::from_secs(self.drain_timeout),
-            worker_wait: self.worker_wait.map(Duration::from_secs),
+            drain_timeout: self.drain_timeout,
+            worker_wait: self.worker_wait,
             key,
             key_file,
         })
@@ -482,15 +488,16 @@ mod tests {
             worker_token_file: None,
             version_id: None,
             slots: None,
-            spare_tunnels: 0,
+            spare_tunnels: None,
             name: None,
             health: "auto".to_owned(),
-            dead_after: 300,
+            dead_after: Duration::from_secs(300),
+            canary: None,
             on_end: None,
             on_drain: None,
             ops: None,
             dns: Vec::new(),
-            drain_timeout: 300,
+            drain_timeout: Duration::from_secs(300),
             worker_wait: None,
             worker_key_file: Some("/nowhere/key".into()),
             ca_file: None,
@@ -508,7 +515,7 @@ mod tests {
             ("--grpc-worker", |o| o.grpc_worker = Some(o.worker.clone())),
             ("--host", |o| o.host = Some("a b".to_owned())),
             ("--proxy", |o| o.proxy = Some("ftp://x".to_owned())),
-            ("--dead-after", |o| o.dead_after = 0),
+            ("--dead-after", |o| o.dead_after = Duration::ZERO),
             ("--worker", |o| o.worker = "8001".to_owned()),
             ("--nodes", |o| o.nodes = vec!["a:0".to_owned()]),
             ("--nodes", |o| o.nodes = vec!["http://a".to_owned()]),
@@ -521,7 +528,7 @@ mod tests {
             }),
             ("--version-id", |o| o.version_id = Some("7".to_owned())),
             ("--slots", |o| o.slots = Some(0)),
-            ("--spare-tunnels", |o| o.spare_tunnels = 65),
+            ("--spare-tunnels", |o| o.spare_tunnels = Some(65)),
             ("--slots", |o| (o.slots, o.recycle) = (Some(2), true)),
             ("--health", |o| o.health = "icmp".to_owned()),
             ("--on-end", |o| o.on_end = Some("https://x/".to_owned())),

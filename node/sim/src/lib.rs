@@ -27,7 +27,7 @@ pub use network::{Cut, Firewall, Network, TcpConnection};
 pub use node::{Node, WrapTransport};
 pub use sidecar::Sidecar;
 pub use sim::{Sim, run, simulate};
-pub use worker::{ECHO, Received, SUM, Worker};
+pub use worker::{Condition, ECHO, Received, SUM, Worker};
 
 use std::time::Duration;
 

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
 use http_body_util::combinators::UnsyncBoxBody;
-use http_body_util::{BodyExt as _, BodyStream, StreamBody};
+use http_body_util::{BodyExt as _, BodyStream, Full, StreamBody};
 use hyper::body::{Frame, Incoming};
 use hyper_util::rt::TokioIo;
 use hyper_util::server::conn::auto;
@@ -20,6 +20,7 @@ use pontoon_proto::head::REQUEST_ID;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 /// Adds the number in the request to the session's sum, and responds with the JSON `{"worker", "session", "sum"}`.
@@ -52,6 +53,20 @@ pub struct Received {
     pub headers: HeaderMap,
 }
 
+/// The state of a worker's engine. Its health check passes in each.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Condition {
+    /// Calls succeed.
+    #[default]
+    Good,
+    /// Calls fail immediately, with status 500 or gRPC's INTERNAL.
+    Failing,
+    /// Calls get their response headers, and nothing else.
+    Hung,
+    /// Calls take this much longer.
+    Slow(Duration),
+}
+
 /// A worker on a machine of its own. Clones share it.
 #[derive(Clone)]
 pub struct Worker {
@@ -73,6 +88,7 @@ struct State {
     in_flight: usize,
     peak: usize,
     released: CancellationToken,
+    condition: Condition,
     is_unhealthy: bool,
     is_http1_only: bool,
 }
@@ -173,6 +189,11 @@ impl Worker {
         std::mem::take(&mut self.state.lock().released).cancel();
     }
 
+    /// Sets what happens to the calls that arrive from now on.
+    pub fn set_condition(&self, condition: Condition) {
+        self.state.lock().condition = condition;
+    }
+
     /// Sets whether [`Worker::HEALTH`] returns 200 or 503.
     pub fn set_healthy(&self, healthy: bool) {
         self.state.lock().is_unhealthy = !healthy;
@@ -235,7 +256,7 @@ impl Worker {
             is_grpc(&parts.headers),
             header(REQUEST_ID).unwrap_or_default().to_owned(),
         );
-        let released = {
+        let (released, condition) = {
             let mut state = self.state.lock();
             state.received.push(Received {
                 session: session.clone(),
@@ -243,10 +264,14 @@ impl Worker {
             });
             state.in_flight += 1;
             state.peak = state.peak.max(state.in_flight);
-            state.released.clone()
+            (state.released.clone(), state.condition)
         };
         let in_flight = InFlight(Arc::clone(&self.state));
-        let data = if parts.uri.path() == ECHO {
+        if condition == Condition::Failing {
+            body.collect().await?;
+            return Ok(failure(grpc, &self.name));
+        }
+        let mut data = if parts.uri.path() == ECHO {
             futures::StreamExt::boxed(BodyStream::new(body))
         } else {
             let body = body.collect().await?.to_bytes();
@@ -263,6 +288,11 @@ impl Worker {
             }))])
             .boxed()
         };
+        match condition {
+            Condition::Hung => data = stream::pending().boxed(),
+            Condition::Slow(delay) => tokio::time::sleep(delay).await,
+            Condition::Good | Condition::Failing => {}
+        }
         if header("x-hold").is_some() {
             released.cancelled().await;
         }
@@ -283,4 +313,18 @@ impl Worker {
         }
         Ok(response)
     }
+}
+
+/// The response of [`Condition::Failing`].
+fn failure(is_grpc: bool, worker: &str) -> Response<Body> {
+    let response = if is_grpc {
+        let head = Response::builder().header("content-type", "application/grpc");
+        head.header("grpc-status", 13)
+            .header("grpc-message", worker)
+            .body(Body::default())
+    } else {
+        let body = Full::new(format!("{worker} has failed").into()).map_err(|never| match never {});
+        Response::builder().status(500).body(Body::new(body))
+    };
+    response.expect("valid headers")
 }

@@ -193,6 +193,12 @@ impl Context {
             worker,
         );
         shown.slots_used += self.peers.usage().total(Counted::Worker(worker.id)) as u32;
+        if let Some(problem) = self.peers.workers().problem(worker.id) {
+            shown.problem = problem.to_string();
+            if problem.is_ejected && shown.state == "ready" {
+                shown.state = "ejected".to_owned();
+            }
+        }
         shown
     }
 

@@ -31,7 +31,15 @@ pub(super) fn from_message(mut asked: pb::VersionPolicy) -> Result<VersionSpec, 
     if affinity.is_some() {
         without_sessions(&asked)?;
     }
+    if asked.retry && affinity.is_none() {
+        return Err(Status::invalid_argument(
+            "retry applies only to stateless versions: omit it, or make the version stateless",
+        ));
+    }
     Ok(VersionSpec {
+        per_user: Some(asked.per_user).filter(|limit| *limit > 0),
+        retries: asked.retry,
+        no_ejection: asked.eject == Some(false),
         protect_ms: asked.protect_ms.unwrap_or(0),
         private: asked.private,
         grace_ms: asked.grace_ms,
@@ -63,6 +71,9 @@ pub(super) fn to_message(spec: &VersionSpec) -> pb::VersionPolicy {
         protect_ms: of_sessions(spec.protect_ms),
         stateless,
         private: spec.private,
+        per_user: spec.per_user.unwrap_or(0),
+        retry: spec.retries,
+        eject: Some(!spec.no_ejection),
         placement: if spec.packs { "pack" } else { "spread" }.into(),
         api: interface.api.map_or("", |Api::Openai| "openai").into(),
         session_header: interface.session_header.unwrap_or_default(),

@@ -106,13 +106,24 @@ impl Context {
             change,
             actor: actor(),
         }];
-        if !request.placement.is_empty() {
-            commands.push(Command::Set {
-                setting: Setting::Pack(id),
-                value: packs(&request.placement)?.into(),
+        let placement = Some(&request.placement).filter(|name| !name.is_empty());
+        let packs = placement.map(|name| packs(name)).transpose()?;
+        let settings = [
+            (Setting::Pack(id), packs.map(u64::from)),
+            (Setting::PerUser(id), request.per_user.map(u64::from)),
+            (Setting::Retry(id), request.retry.map(u64::from)),
+            (
+                Setting::NoEjection(id),
+                request.eject.map(|on| u64::from(!on)),
+            ),
+        ];
+        commands.extend(settings.into_iter().filter_map(|(setting, value)| {
+            Some(Command::Set {
+                setting,
+                value: value?,
                 actor: actor(),
-            });
-        }
+            })
+        }));
         let written = self.write_newer(
             &caller,
             Command::All(commands),

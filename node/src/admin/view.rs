@@ -211,6 +211,7 @@ pub(super) fn worker(
             format!("draining ({})", reasons.join(", "))
         },
         attached_at: attached,
+        problem: String::new(),
         function: catalog
             .function(worker.function)
             .map(|function| function.name.clone())
@@ -310,5 +311,6 @@ fn end_reason(reason: EndReason) -> &'static str {
         EndReason::TimedOut => "timed out",
         EndReason::NodeLost => "node lost",
         EndReason::Operator => "operator",
+        EndReason::QueueFull => "queue_full",
     }
 }

@@ -2,9 +2,10 @@
 
 use super::{Context, FunctionStatus, function_statuses, trust};
 use pontoon_proto::admin as pb;
-
+use pontoon_proxy::health::Problem;
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::directory::command::DrainReason;
+use pontoon_raft::directory::worker::Worker;
 
 impl Context {
     /// The warnings of all nodes that respond, of trusts, of functions, and of workers.
@@ -25,6 +26,14 @@ impl Context {
         warnings.extend(of_nodes.chain(of_trusts));
         for (_, group) in self.cluster.regions() {
             let directory = group.state();
+            warnings.extend(directory.workers().filter_map(|worker| {
+                let problem = self.peers.workers().problem(worker.id)?;
+                Some(of_worker(
+                    worker,
+                    &catalog.function(worker.function)?.name,
+                    &problem,
+                ))
+            }));
             let drained = directory
                 .workers()
                 .filter(|worker| worker.draining.contains(&DrainReason::Key));
@@ -49,6 +58,28 @@ impl Context {
             .iter()
             .filter_map(|(id, status)| of_function(&catalog.function(*id)?.name, status))
             .collect()
+    }
+}
+
+fn of_worker(worker: &Worker, function: &str, problem: &Problem) -> pb::Warning {
+    let (state, cure) = match (problem.is_ejected, problem.silence()) {
+        (true, _) => (
+            "is ejected",
+            "see the worker's log and its GPU; it returns to service by itself once it works",
+        ),
+        (false, Some(_)) => (
+            "has stalled",
+            "if it hangs, restart it; `pontoon sidecar --canary` does that by itself",
+        ),
+        (false, None) => ("fails", "see the worker's log and its GPU"),
+    };
+    let name = Some(worker.name.to_string()).filter(|name| !name.is_empty());
+    pb::Warning {
+        what: format!(
+            "worker {} of function {function} {state}: {problem}",
+            name.unwrap_or_else(|| worker.id.to_string())
+        ),
+        cure: cure.to_owned(),
     }
 }
 

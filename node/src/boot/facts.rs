@@ -285,7 +285,7 @@ fn overview(parts: &Parts) -> Arc<dyn Fn() -> Overview + Send + Sync> {
         Overview {
             nodes: nodes.collect(),
             versions: versions(),
-            workers: workers(&cluster),
+            workers: workers(&cluster, &peers),
             disk: disk(&data),
             functions: functions(&cluster, &peers, &catalog),
             commits: commits(&cluster, &catalog),
@@ -319,7 +319,7 @@ fn commits(cluster: &Cluster, catalog: &Catalog) -> Vec<(String, Arc<Histogram>)
         .collect()
 }
 
-fn workers(cluster: &Cluster) -> Vec<WorkerFacts> {
+fn workers(cluster: &Cluster, peers: &Peers) -> Vec<WorkerFacts> {
     let mut workers = Vec::new();
     for (_, group) in cluster.regions() {
         let state = group.state();
@@ -332,6 +332,7 @@ fn workers(cluster: &Cluster) -> Vec<WorkerFacts> {
                 unreachable: state.is_unreachable(worker.id),
                 round_trip: contact.map(|one| std::time::Duration::from_micros(one.round_trip_us)),
                 resumed_tunnels: contact.map_or(0, |one| one.resumed_tunnels),
+                problem: peers.workers().problem(worker.id).unwrap_or_default(),
             }
         }));
     }
@@ -382,7 +383,7 @@ fn count_versions(cluster: &Cluster, peers: &Peers, catalog: &Catalog) -> Vec<Ve
             true => peers.usage().total(of),
             false => 0,
         };
-        let waiting = sum(Directory::queued, id) + calls(Counted::Waiting(id));
+        let waiting = sum(Directory::queued, id) + peers.usage().total(Counted::Waiting(id));
         let has_worker = directories.iter().any(|one| one.has_worker(id));
         (has_worker || waiting > 0).then(|| VersionFacts {
             function: version.function,

@@ -263,6 +263,7 @@ fn fresh(identity: &Arc<Identity>) -> Handlers {
         folder: identity.folder(),
         closes: Arc::new(|_| pb::ClosesReply::default()),
         end_calls: Arc::new(|_| Default::default()),
+        recall: Arc::new(|_| ()),
         hand_over: Arc::new(|_, _| async { Err("it is starting".to_owned()) }.boxed()),
         diagnose: Arc::new(Vec::new),
         switch: pontoon_net::drain::DrainControl::default(),

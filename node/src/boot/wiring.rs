@@ -24,6 +24,7 @@ use pontoon_proxy::auth::oidc::Tokens;
 use pontoon_proxy::balance::Balancer;
 use pontoon_proxy::call;
 use pontoon_proxy::call::Limits;
+use pontoon_proxy::health::Health;
 use pontoon_proxy::peer;
 use pontoon_proxy::peer::Peers;
 use pontoon_proxy::port::{self, Identity, WorkerPort};
@@ -75,10 +76,23 @@ impl Parts {
             name: config.name.clone(),
         };
         let (directories, nodes) = (Arc::new(replicas.clone()), Arc::new(peers.clone()));
-        let port = WorkerPort::new(identity, directories, nodes, metrics.clone(), stop.clone());
+        let health = Health::start(cluster.clone(), peers.workers().clone());
+        let port = WorkerPort::new(
+            identity,
+            directories,
+            nodes,
+            metrics.clone(),
+            health,
+            stop.clone(),
+        );
         let upstream = Upstream::start(port.clone());
         let limiter = Limiter::start(cluster.clone(), peers.usage().clone(), metrics.clone());
-        let balancer = Balancer::new(upstream.clone(), limiter.clone(), &config.region);
+        let balancer = Balancer::start(
+            upstream.clone(),
+            limiter.clone(),
+            peers.clone(),
+            &config.region,
+        );
         let sessions = Sessions::start(upstream, limiter, &config.region, config.without_quorum);
         let count = count(&cluster, &port, &sessions, &counters, &metrics);
         let drain = DrainHandle::new(cluster.clone(), port.clone(), count, config.drain_notice());
@@ -145,6 +159,10 @@ impl Parts {
             folder: self.cluster.identity().folder(),
             closes: closes.clone(),
             end_calls: end_calls.clone(),
+            recall: {
+                let balancer = self.balancer.clone();
+                Arc::new(move |request| balancer.recall(request))
+            },
             hand_over: {
                 let cluster = self.cluster.clone();
                 Arc::new(move |group, to| {

@@ -84,12 +84,20 @@ pub struct Options {
     /// Send the calls as messages of one stream, one per second, without a timeout
     #[arg(long, conflicts_with = "timeout")]
     pub stream: bool,
-    /// Timeout for each call, in seconds
-    #[arg(long, default_value_t = 30, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=86_400))]
-    pub timeout: u64,
+    /// Timeout for each call, from 1s to 1d; a bare number is in seconds
+    #[arg(long, default_value = "30s", value_name = "DURATION", value_parser = timeout)]
+    pub timeout: Duration,
     /// Output format
     #[arg(short, long, value_enum, default_value_t = Output::Text)]
     pub output: Output,
+}
+
+fn timeout(text: &str) -> Result<Duration, String> {
+    let timeout = pontoon_net::duration::or_seconds(text)?;
+    let is_valid = (Duration::from_secs(1)..=Duration::from_secs(86_400)).contains(&timeout);
+    is_valid
+        .then_some(timeout)
+        .ok_or_else(|| "must be from 1s to 1d".to_owned())
 }
 
 /// Why a call failed, in words for the person who made it.
@@ -208,7 +216,7 @@ fn settings(options: Options) -> Result<CallSettings, Error> {
             .function_version_id
             .filter(|version| !version.is_empty()),
         request_id: options.request_id,
-        timeout: Duration::from_secs(options.timeout),
+        timeout: options.timeout,
     })
 }
 

@@ -3,6 +3,7 @@
 use crate::admin::FunctionStatus;
 use pontoon_net::metrics::{Histogram, header, sample};
 use pontoon_proto::id::{FunctionId, VersionId, WorkerId};
+use pontoon_proxy::health::Problem;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use std::time::Duration;
 /// in id order are shown.
 pub const VERSIONS_MAX: usize = 10_000;
 
-/// Workers with series of their own, at about 400 bytes each. Beyond it, the first by region and id are shown.
+/// Workers with series of their own, at about 750 bytes each. Beyond it, the first by region and id are shown.
 pub const WORKERS_MAX: usize = 2_000;
 
 /// What a node knows beyond its groups.
@@ -75,6 +76,8 @@ pub struct WorkerFacts {
     /// `None` before stored format 7.
     pub round_trip: Option<Duration>,
     pub resumed_tunnels: u64,
+    /// The observations of all nodes.
+    pub problem: Problem,
 }
 
 /// A file system.
@@ -89,7 +92,7 @@ pub struct DiskFacts {
 impl Overview {
     fn render_workers(&self, out: &mut String) {
         type Value = fn(&WorkerFacts) -> Option<f64>;
-        let series: [(&str, &str, &str, Value); 3] = [
+        let series: [(&str, &str, &str, Value); 6] = [
             (
                 "pontoon_worker_unreachable",
                 "gauge",
@@ -107,6 +110,24 @@ impl Overview {
                 "counter",
                 "Tunnels that a worker's sidecar has resumed on another connection.",
                 |worker| Some(worker.resumed_tunnels as f64),
+            ),
+            (
+                "pontoon_worker_ejected",
+                "gauge",
+                "Whether any node has ejected a worker.",
+                |worker| Some(f64::from(u8::from(worker.problem.is_ejected))),
+            ),
+            (
+                "pontoon_worker_stalled_seconds",
+                "gauge",
+                "How long a worker with stalled calls has produced no output.",
+                |worker| Some(worker.problem.silence().unwrap_or_default().as_secs_f64()),
+            ),
+            (
+                "pontoon_worker_stalled_calls",
+                "gauge",
+                "Calls that have stalled at a worker since its last output.",
+                |worker| Some(worker.problem.stalled_calls.into()),
             ),
         ];
         for (name, kind, help, value) in series {

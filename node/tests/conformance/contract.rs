@@ -76,6 +76,13 @@ const ELSEWHERE: &[(&str, &str)] = &[
     ("C-ANY-5", "needs a version without sessions: src/balance"),
     ("C-ANY-6", "needs a version without sessions: src/balance"),
     ("C-ANY-7", "needs workers of two protocols: protocols.rs"),
+    ("C-ANY-8", "needs a worker that fails: ejection.rs"),
+    ("C-QUE-1", "needs a flood: turns.rs"),
+    ("C-QUE-2", "needs --per-user: turns.rs"),
+    ("C-QUE-3", "needs versions without a free slot: turns.rs"),
+    ("C-EJE-1", "needs a worker that fails: ejection.rs"),
+    ("C-EJE-2", "needs workers that fail: ejection.rs"),
+    ("C-EJE-3", "needs a worker that hangs: stalls.rs"),
     ("C-RSM-4", "needs nodes without a quorum: losses.rs"),
     ("C-RSM-5", "needs a worker that dies: calls/sessions.rs"),
     (

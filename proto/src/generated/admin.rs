@@ -386,7 +386,7 @@ pub struct Worker {
     pub slots: u32,
     #[prost(uint32, tag = "7")]
     pub slots_used: u32,
-    /// ready, draining (with reasons), unreachable (up to 0.2.0: detached), lost
+    /// ready, ejected, draining (with reasons), unreachable (up to 0.2.0: detached), lost
     #[prost(string, tag = "8")]
     pub state: ::prost::alloc::string::String,
     #[prost(string, repeated, tag = "9")]
@@ -403,6 +403,9 @@ pub struct Worker {
     /// The number of tunnels that its sidecar has resumed since its start.
     #[prost(uint64, tag = "13")]
     pub resumed_tunnels: u64,
+    /// Why its calls fail or stall, as any node reports it; empty if none does.
+    #[prost(string, tag = "14")]
+    pub problem: ::prost::alloc::string::String,
 }
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DrainWorkerRequest {
@@ -1142,6 +1145,15 @@ pub struct VersionPolicy {
     /// `spread` (default): new sessions and calls go to the least busy worker. `pack`: to the busiest one with a free slot.
     #[prost(string, tag = "16")]
     pub placement: ::prost::alloc::string::String,
+    /// The maximum number of slots that one key, JWT subject or token subject holds; 0: no limit. Needs format 8, like the fields below.
+    #[prost(uint32, tag = "17")]
+    pub per_user: u32,
+    /// For stateless versions: a call that fails before its response has begun is tried once more, on another worker. It may run twice.
+    #[prost(bool, tag = "18")]
+    pub retry: bool,
+    /// Whether failing workers are ejected; unset: true.
+    #[prost(bool, optional, tag = "19")]
+    pub eject: ::core::option::Option<bool>,
 }
 #[derive(serde::Serialize, Clone, PartialEq, ::prost::Message)]
 pub struct Version {
@@ -1198,6 +1210,12 @@ pub struct UpdateVersionRequest {
     pub placement: ::prost::alloc::string::String,
     #[prost(bool, tag = "8")]
     pub dry_run: bool,
+    #[prost(uint32, optional, tag = "9")]
+    pub per_user: ::core::option::Option<u32>,
+    #[prost(bool, optional, tag = "10")]
+    pub retry: ::core::option::Option<bool>,
+    #[prost(bool, optional, tag = "11")]
+    pub eject: ::core::option::Option<bool>,
 }
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetVersionRegionsRequest {

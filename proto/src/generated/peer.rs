@@ -370,7 +370,56 @@ pub struct PingReply {
     /// The functions with failed calls there; at most 100.
     #[prost(message, repeated, tag = "14")]
     pub failures: ::prost::alloc::vec::Vec<RecentCalls>,
+    /// The workers that fail or stall there, or elsewhere; at most 1,000.
+    #[prost(message, repeated, tag = "15")]
+    pub workers: ::prost::alloc::vec::Vec<WorkerReport>,
 }
+/// One node's observations of a worker. Times are ages in milliseconds.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WorkerReport {
+    /// 16 bytes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub worker: ::prost::bytes::Bytes,
+    /// The node has ejected it.
+    #[prost(bool, tag = "2")]
+    pub ejected: bool,
+    /// Its sidecar is attached to the node, and reports that `/health` fails.
+    #[prost(bool, tag = "3")]
+    pub unhealthy: bool,
+    /// The number of consecutive failures, if it is enough for an ejection, and the last of them.
+    #[prost(uint32, tag = "4")]
+    pub failures: u32,
+    #[prost(string, tag = "5")]
+    pub last_failure: ::prost::alloc::string::String,
+    /// The number of calls that have stalled since the last output. If it is not 0: the last of them, and the start of the silence.
+    #[prost(uint32, tag = "6")]
+    pub stalled_calls: u32,
+    #[prost(uint64, tag = "7")]
+    pub stalled_ms: u64,
+    #[prost(uint64, tag = "8")]
+    pub silent_ms: u64,
+    /// Its last output at the node.
+    #[prost(uint64, optional, tag = "9")]
+    pub output_ms: ::core::option::Option<u64>,
+    /// The last canary that passed, if its sidecar is attached to the node.
+    #[prost(uint64, optional, tag = "10")]
+    pub canary_passed_ms: ::core::option::Option<u64>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecallRequest {
+    #[prost(message, optional, tag = "1")]
+    pub envelope: ::core::option::Option<Envelope>,
+    /// 16 bytes each.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub version: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub worker: ::prost::bytes::Bytes,
+    /// The number of calls that wait at the sender.
+    #[prost(uint32, tag = "4")]
+    pub credits: u32,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecallReply {}
 /// A function's calls at one node in the last five minutes.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RecentCalls {
@@ -411,6 +460,8 @@ pub mod call_count {
         Worker = 3,
         /// Those of a version that wait for a free worker.
         Waiting = 4,
+        /// Those in flight of one user on a version with a per-user limit. The id is a hash of both.
+        User = 5,
     }
     impl Of {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -424,6 +475,7 @@ pub mod call_count {
                 Self::Version => "OF_VERSION",
                 Self::Worker => "OF_WORKER",
                 Self::Waiting => "OF_WAITING",
+                Self::User => "OF_USER",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -434,6 +486,7 @@ pub mod call_count {
                 "OF_VERSION" => Some(Self::Version),
                 "OF_WORKER" => Some(Self::Worker),
                 "OF_WAITING" => Some(Self::Waiting),
+                "OF_USER" => Some(Self::User),
                 _ => None,
             }
         }
@@ -1420,6 +1473,13 @@ pub mod peer_client {
             self.0
                 .unary("/pontoon.peer.v1.Peer/Traffic", request.into_request())
         }
+        pub fn recall(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RecallRequest>,
+        ) -> Answer<super::RecallReply> {
+            self.0
+                .unary("/pontoon.peer.v1.Peer/Recall", request.into_request())
+        }
     }
 }
 pub mod peer_server {
@@ -1474,6 +1534,10 @@ pub mod peer_server {
             &self,
             request: tonic::Request<super::TrafficRequest>,
         ) -> Result<tonic::Response<super::TrafficReply>, tonic::Status>;
+        async fn recall(
+            &self,
+            request: tonic::Request<super::RecallRequest>,
+        ) -> Result<tonic::Response<super::RecallReply>, tonic::Status>;
     }
     #[derive(Clone)]
     pub struct PeerServer {
@@ -1559,6 +1623,11 @@ pub mod peer_server {
                 "/pontoon.peer.v1.Peer/Traffic" => {
                     grpc::serve_unary(self.limits, request, move |request| {
                         Box::pin(async move { inner.traffic(request).await })
+                    })
+                }
+                "/pontoon.peer.v1.Peer/Recall" => {
+                    grpc::serve_unary(self.limits, request, move |request| {
+                        Box::pin(async move { inner.recall(request).await })
                     })
                 }
                 _ => grpc::unimplemented(),

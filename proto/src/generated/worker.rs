@@ -71,6 +71,9 @@ pub struct Hello {
     /// The number of idle links that each node keeps ready.
     #[prost(uint32, tag = "20")]
     pub idle_links: u32,
+    /// Keep one for each slot instead, at most 8. Releases up to 0.3.0 ignore it.
+    #[prost(bool, tag = "21")]
+    pub idle_links_by_slots: bool,
     /// Whether this sidecar can serve a version without sessions: no build before 0.2.0 can, and none with --recycle.
     #[prost(bool, tag = "10")]
     pub stateless: bool,
@@ -123,6 +126,9 @@ pub struct Pong {
     /// The number of tunnels that the sidecar has resumed since its start.
     #[prost(uint64, tag = "2")]
     pub resumed_tunnels: u64,
+    /// The time since a canary last passed, in milliseconds; unset after a minute.
+    #[prost(uint64, optional, tag = "3")]
+    pub canary_passed_ms: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SessionEnded {
@@ -139,6 +145,9 @@ pub struct Health {
     /// False: draining for reason of health.
     #[prost(bool, tag = "1")]
     pub serving: bool,
+    /// `GET /health` has returned 503 after an earlier 200, so nodes eject the worker.
+    #[prost(bool, tag = "2")]
+    pub failing: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DialFailed {
@@ -152,7 +161,8 @@ pub struct DialFailed {
     /// Which dial: the ticket of its OpenTunnel. It opens nothing any more.
     #[prost(string, tag = "4")]
     pub ticket: ::prost::alloc::string::String,
-    /// The slot's last session still has a call, which is not cut: another slot has to do.
+    /// The slot's previous session still has a call, so another slot is needed. For a `resume_tunnel` with `pipelined`: the worker has
+    /// received nothing of that tunnel, and never will.
     #[prost(bool, tag = "5")]
     pub busy: bool,
 }
@@ -305,6 +315,22 @@ pub struct Ping {
     /// Whether an operator has drained the worker; unset if the node can't tell.
     #[prost(bool, optional, tag = "7")]
     pub drained: ::core::option::Option<bool>,
+    /// Set while any node reports a stall of the worker.
+    #[prost(message, optional, tag = "8")]
+    pub stall: ::core::option::Option<Stall>,
+    /// All nodes report stalls and output. Releases up to 0.3.0 don't.
+    #[prost(bool, tag = "9")]
+    pub all_report_stalls: bool,
+}
+/// Calls have waited for the worker without any output.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Stall {
+    /// The time since the last call stalled, in milliseconds.
+    #[prost(uint64, tag = "1")]
+    pub stalled_ms: u64,
+    /// The time since any node saw output, in milliseconds; unset if none has.
+    #[prost(uint64, optional, tag = "2")]
+    pub output_ms: ::core::option::Option<u64>,
 }
 /// Dial back and splice (contract K-CON-1).
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -363,6 +389,22 @@ pub struct OpenTunnel {
     /// The tunnel is for one stateless call without a credit. The sidecar delays it while four such tunnels are open.
     #[prost(bool, tag = "19")]
     pub unslotted: bool,
+    /// The node can send data right behind an Open frame, so the sidecar begins each link with an Instance frame.
+    #[prost(bool, tag = "20")]
+    pub pipelining: bool,
+    /// Set in an Open frame that data may follow, and in a `resume_tunnel` while that open is not confirmed.
+    #[prost(message, optional, tag = "21")]
+    pub pipelined: ::core::option::Option<PipelinedOpen>,
+}
+/// Identifies an open whose data was sent before the sidecar confirmed it.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PipelinedOpen {
+    /// The instance that has dialed the link. No other can tell whether the data has reached the worker.
+    #[prost(fixed64, tag = "1")]
+    pub instance: u64,
+    /// Rises with each tunnel of the node's process.
+    #[prost(uint64, tag = "2")]
+    pub number: u64,
 }
 /// Renews a lease, and replaces its credit stream. Credits of the earlier stream without a call are void.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -390,7 +432,7 @@ pub struct Demand {
     /// Its calls that wait for a credit, of this worker or another one.
     #[prost(uint32, tag = "3")]
     pub waiting: u32,
-    /// How long the first of them has waited, milliseconds.
+    /// How long the tenant whose turn is next has waited since its last turn, in milliseconds.
     #[prost(uint64, tag = "4")]
     pub waited_ms: u64,
     /// Tunnels to dial, each for calls of no session: with request_id, ticket and urls.
@@ -434,6 +476,9 @@ pub struct Grant {
     /// Only in the first grant of a stream: the sidecar did not know the lease, so its earlier tunnels are closed.
     #[prost(bool, tag = "7")]
     pub new_lease: bool,
+    /// While the sidecar has no credit left: another node that has some without a call. 0: none.
+    #[prost(uint64, tag = "8")]
+    pub idle_at: u64,
 }
 /// The end of a tunnel for calls without sessions. A call whose first byte comes behind those that the worker was sent was
 /// never begun.

@@ -26,6 +26,7 @@ const ROUND_TRIP: u8 = 10;
 const OPEN: u8 = 11;
 const OPENED: u8 = 12;
 const REJECTED: u8 = 13;
+const INSTANCE: u8 = 14;
 
 /// A frame other than data. Offsets count the bytes of one direction since the tunnel began.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -62,6 +63,8 @@ pub enum Frame {
     Opened,
     /// It has not, for this reason. The link ends.
     Rejected(Bytes),
+    /// The sidecar's instance. Data may follow an `Open` on this link before `Opened`. Only sent to nodes that ask for it.
+    Instance(u64),
 }
 
 /// The state of one end of a tunnel when it moves to another link.
@@ -113,6 +116,7 @@ impl Frame {
             Self::Open(order) => put_bytes(out, OPEN, order),
             Self::Opened => put_header(out, OPENED, 0),
             Self::Rejected(reason) => put_bytes(out, REJECTED, reason),
+            Self::Instance(instance) => put_numbers(out, INSTANCE, &[*instance]),
         }
     }
 
@@ -144,6 +148,7 @@ impl Frame {
             OPEN => Self::Open(Bytes::copy_from_slice(payload)),
             OPENED => numbers(payload).map(|[]| Self::Opened)?,
             REJECTED => Self::Rejected(Bytes::copy_from_slice(payload)),
+            INSTANCE => numbers(payload).map(|[instance]| Self::Instance(instance))?,
             _ => return Err(Violation("unknown frame type")),
         })
     }

@@ -13,6 +13,10 @@ pub const WINDOW_INITIAL: usize = 256 << 10;
 /// The largest window: 640 MB/s over a round trip of 100 ms.
 pub const WINDOW_MAX: usize = 64 << 20;
 
+/// Data is acknowledged after this fraction of the window, but at least 512 KiB or half of the window. The sender can't use the unacknowledged part,
+/// so it limits the rate on a long path.
+const ACKS_PER_WINDOW: usize = 16;
+
 /// A buffer up to this capacity, in bytes, is kept for the next small message.
 const REUSED_MAX: usize = 1 << 10;
 
@@ -337,13 +341,15 @@ impl Tunnel {
         }
     }
 
-    /// Acknowledges along with other frames if possible, and alone only after half a window or on request.
+    /// Acknowledges along with other frames if possible, and alone only after a part of the window or on request.
     fn transmit_ack(&mut self, out: &mut Vec<u8>, has_company: bool) {
-        let (half, receive) = (self.receive_window() as u64 / 2, &mut self.receive);
+        let part = (self.receive_window() / ACKS_PER_WINDOW).max(WINDOW_INITIAL * 2);
+        let part = part.min(self.receive_window() / 2) as u64;
+        let receive = &mut self.receive;
         let (received, consumed) = (receive.received, receive.consumed);
         let news = (received - receive.reported.0).max(consumed - receive.reported.1);
         let is_due = std::mem::take(&mut receive.is_ack_due) || receive.is_window_due;
-        if news > 0 && (has_company || is_due || news >= half) {
+        if news > 0 && (has_company || is_due || news >= part) {
             receive.reported = (received, consumed);
             Frame::Ack { received, consumed }.encode(out);
         }

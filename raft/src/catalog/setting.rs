@@ -5,7 +5,10 @@
 use super::command::{Command, KeyKind, LIMITS_FORMAT, Reply, SETTINGS_FORMAT, Skipped};
 use super::valid::{SPAN_MS_MAX, ensure};
 use super::{Catalog, Effect, Outcome};
-use crate::machine::{ACCESS_FORMAT, Clock, GRACE_DEFAULT, GRACE_MAX, GRACE_MIN, Machine as _};
+use crate::machine::{
+    ACCESS_FORMAT, Clock, GRACE_DEFAULT, GRACE_MAX, GRACE_MIN, ISOLATION_FORMAT, Machine as _,
+    SLOTS_MAX,
+};
 use pontoon_proto::id::{KeyId, TenantId, VersionId};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -36,6 +39,12 @@ pub enum Setting {
     MayMint(KeyId),
     /// 1: new sessions and calls of a version go to its busiest worker with a free slot. From format 7 on.
     Pack(VersionId),
+    /// The maximum number of a version's slots that one user holds. This and the following settings need format 8.
+    PerUser(VersionId),
+    /// 1: a failed call of a stateless version is retried on another worker.
+    Retry(VersionId),
+    /// 1: the failing workers of a version are not ejected.
+    NoEjection(VersionId),
 }
 
 impl Catalog {
@@ -45,7 +54,10 @@ impl Catalog {
             Setting::Protect(version)
             | Setting::Private(version)
             | Setting::Grace(version)
-            | Setting::Pack(version) => self.version(version).is_some(),
+            | Setting::Pack(version)
+            | Setting::PerUser(version)
+            | Setting::Retry(version)
+            | Setting::NoEjection(version) => self.version(version).is_some(),
             Setting::OneSession(key) | Setting::MayMint(key) => self.key(key).is_some(),
             Setting::Suspended(tenant) => self.tenant(tenant).is_some(),
             Setting::Generation(_) | Setting::Skipped(_) => true,
@@ -62,9 +74,7 @@ impl Catalog {
         self.in_format(SETTINGS_FORMAT, "this setting needs")?;
         let what = match setting {
             Setting::Protect(version) => {
-                if self.version(version).is_none() {
-                    return Err(Reply::NotFound(format!("there is no version {version}")));
-                }
+                self.has_version(version)?;
                 ensure(value <= SPAN_MS_MAX, || {
                     format!("protect_ms must be at most {SPAN_MS_MAX}, not {value}")
                 })?;
@@ -92,17 +102,13 @@ impl Catalog {
             }
             Setting::Private(version) => {
                 self.in_format(ACCESS_FORMAT, "private versions need")?;
-                if self.version(version).is_none() {
-                    return Err(Reply::NotFound(format!("there is no version {version}")));
-                }
+                self.has_version(version)?;
                 ensure(value == 1, || "a private version stays private".to_owned())?;
                 format!("make sessions of version {version} private")
             }
             Setting::Grace(version) => {
                 self.in_format(ACCESS_FORMAT, "a grace period needs")?;
-                if self.version(version).is_none() {
-                    return Err(Reply::NotFound(format!("there is no version {version}")));
-                }
+                self.has_version(version)?;
                 let grace = Duration::from_millis(value);
                 ensure((GRACE_MIN..=GRACE_MAX).contains(&grace), || {
                     format!(
@@ -116,12 +122,38 @@ impl Catalog {
             }
             Setting::Pack(version) => {
                 self.in_format(ACCESS_FORMAT, "a placement needs")?;
-                if self.version(version).is_none() {
-                    return Err(Reply::NotFound(format!("there is no version {version}")));
-                }
+                self.has_version(version)?;
                 ensure(value <= 1, || "pack is 0 or 1".to_owned())?;
                 let placement = if value == 1 { "pack" } else { "spread" };
                 format!("set the placement of version {version} to {placement}")
+            }
+            Setting::PerUser(version) => {
+                self.in_format(ISOLATION_FORMAT, "a per-user limit needs")?;
+                self.has_version(version)?;
+                ensure(value <= SLOTS_MAX.into(), || {
+                    format!("per_user must be at most {SLOTS_MAX}, not {value}")
+                })?;
+                match value {
+                    0 => format!("remove the per-user limit of version {version}"),
+                    _ => format!("limit each user of version {version} to {value} slots"),
+                }
+            }
+            Setting::Retry(version) => {
+                self.in_format(ISOLATION_FORMAT, "retries need")?;
+                self.has_version(version)?;
+                ensure(value <= 1, || "retry is 0 or 1".to_owned())?;
+                ensure(value == 0 || self.stateless(version), || {
+                    "retry applies only to stateless versions".to_owned()
+                })?;
+                let state = if value == 1 { "on" } else { "off" };
+                format!("turn retries of version {version} {state}")
+            }
+            Setting::NoEjection(version) => {
+                self.in_format(ISOLATION_FORMAT, "turning ejection off needs")?;
+                self.has_version(version)?;
+                ensure(value <= 1, || "eject is 0 or 1".to_owned())?;
+                let state = if value == 1 { "off" } else { "on" };
+                format!("turn ejection of version {version} {state}")
             }
             Setting::Generation(_) | Setting::Skipped(_) => {
                 return Err(Reply::Refused("only a recovery sets this".to_owned()));
@@ -133,6 +165,11 @@ impl Catalog {
         self.log(index, actor, what);
         self.put_setting(setting, value);
         Ok(())
+    }
+
+    fn has_version(&self, version: VersionId) -> Outcome {
+        let missing = || Reply::NotFound(format!("there is no version {version}"));
+        self.version(version).map(drop).ok_or_else(missing)
     }
 
     fn client_key_exists(&self, key: KeyId) -> Outcome {
@@ -203,6 +240,21 @@ impl Catalog {
     /// Whether new sessions and calls of a version go to its busiest worker with a free slot.
     pub fn packs(&self, version: VersionId) -> bool {
         self.setting(Setting::Pack(version)) == 1
+    }
+
+    /// The maximum number of a version's slots that one user holds.
+    pub fn per_user(&self, version: VersionId) -> Option<u32> {
+        Some(self.setting(Setting::PerUser(version)) as u32).filter(|limit| *limit > 0)
+    }
+
+    /// Whether a failed call of a version is retried on another worker.
+    pub fn retries(&self, version: VersionId) -> bool {
+        self.setting(Setting::Retry(version)) == 1
+    }
+
+    /// Whether the failing workers of a version are ejected.
+    pub fn ejects(&self, version: VersionId) -> bool {
+        self.setting(Setting::NoEjection(version)) == 0
     }
 
     /// How long an unreachable worker of a version keeps its sessions and streams.

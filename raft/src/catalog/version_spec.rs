@@ -51,6 +51,15 @@ pub struct VersionSpec {
     /// New sessions and calls go to the busiest worker with a free slot.
     #[serde(default, skip_serializing_if = "is_default")]
     pub packs: bool,
+    /// The maximum number of slots that one user holds.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub per_user: Option<u32>,
+    /// A failed stateless call is retried on another worker.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub retries: bool,
+    /// Failing workers are not ejected.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub no_ejection: bool,
 }
 
 /// [`Spill`] with the names of regions, whose numbers differ between clusters.
@@ -103,6 +112,9 @@ impl Catalog {
             interface: self.interface(id).map(|one| Interface::clone(one)),
             name: self.version_name(id).map(str::to_owned),
             packs: self.packs(id),
+            per_user: self.per_user(id),
+            retries: self.retries(id),
+            no_ejection: !self.ejects(id),
         }
     }
 
@@ -118,6 +130,9 @@ impl Catalog {
             Setting::Private,
             Setting::Grace,
             Setting::Pack,
+            Setting::PerUser,
+            Setting::Retry,
+            Setting::NoEjection,
         ] {
             self.put_setting(setting(id), 0);
         }
@@ -141,6 +156,9 @@ impl VersionSpec {
             interface: None,
             name: None,
             packs: false,
+            per_user: None,
+            retries: false,
+            no_ejection: false,
         }
     }
 
@@ -218,6 +236,19 @@ impl VersionSpec {
         }
         if self.packs != before.packs {
             commands.push(("placement", set(Setting::Pack(id), self.packs.into())));
+        }
+        if self.per_user != before.per_user {
+            let limit = self.per_user.unwrap_or(0);
+            commands.push(("per_user", set(Setting::PerUser(id), limit.into())));
+        }
+        if self.retries != before.retries {
+            commands.push(("retry", set(Setting::Retry(id), self.retries.into())));
+        }
+        if self.no_ejection != before.no_ejection {
+            commands.push((
+                "eject",
+                set(Setting::NoEjection(id), self.no_ejection.into()),
+            ));
         }
         if self.state != before.state && !is_new {
             commands.push((

@@ -7,6 +7,7 @@ use super::command::{
 };
 use super::contact::Contact;
 use super::names::Names;
+use super::users::Users;
 use super::worker::{Attaching, Worker};
 use super::{Directory, Step};
 use crate::machine::SLOTS_MAX;
@@ -36,6 +37,9 @@ pub(super) struct Access {
     /// Only private sessions with a session header have one. They came with format 8, so [`super::image`] writes them last.
     #[serde(skip)]
     pub(super) envelope_keys: OrdMap<RequestId, EnvelopeKey>,
+    /// They came with format 8 too.
+    #[serde(skip)]
+    pub(super) users: Users,
 }
 
 impl Directory {

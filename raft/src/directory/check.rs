@@ -23,6 +23,9 @@ pub(super) fn check(state: &Directory) -> Result<(), String> {
             .is_consistent(|id| state.sessions.contains_key(id)),
         || "a name has no session, or several".to_owned(),
     )?;
+    ensure(state.access.users.is_consistent(state), || {
+        "the records of users differ from their sessions".to_owned()
+    })?;
     let mut owned = state
         .access
         .owners

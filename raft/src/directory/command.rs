@@ -265,6 +265,17 @@ pub struct OpenOptions {
     pub credential: Option<Credential>,
     /// The key that signs the application's session ids. Formats before [`ISOLATION_FORMAT`] drop it.
     pub envelope_key: Option<EnvelopeKey>,
+    /// The caller, for its turn in the queue and its limit. Formats before [`ISOLATION_FORMAT`] drop it.
+    pub user: Option<User>,
+}
+
+/// The caller of an open.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct User {
+    /// Its identity within its tenant.
+    pub owner: Owner,
+    /// The number of the version's slots that it may hold in this region. At that limit the reply is `InUse`.
+    pub limit: Option<u32>,
 }
 
 /// A secret of one private session, which binds the application's own session ids to it (C-APP-4).
@@ -384,6 +395,8 @@ pub enum EndReason {
     NodeLost,
     /// An operator ended it.
     Operator,
+    /// It waited in a full queue, and its user had the most opens there. From format [`ISOLATION_FORMAT`] on.
+    QueueFull,
 }
 
 /// Where a session lives: written once, never changed.
@@ -428,7 +441,7 @@ pub enum Reply {
     NotFound,
     /// An open that shares or has a name: this session exists already.
     Shared(RequestId),
-    /// `RetireNames`: the function has named sessions.
+    /// `RetireNames`: the function has named sessions. `Open`: the user is at its limit.
     InUse,
 }
 

@@ -11,6 +11,7 @@ use super::index::Indexes;
 use super::names::Scoped;
 use super::records::{self, Item};
 use super::session::Session;
+use super::users::{Line, UserId, Users};
 use super::worker::Worker;
 use super::{Directory, Life, Tomb};
 use crate::machine::{Clock, FORMAT};
@@ -46,11 +47,14 @@ pub(super) struct Image {
 /// Set in the stored region number if [`Access`] follows the image. Region numbers have 12 bits.
 const HAS_ACCESS: u16 = 1 << 15;
 
-/// Also set if [`EnvelopeKeys`] follow that.
-const HAS_ENVELOPE_KEYS: u16 = 1 << 14;
+/// Also set if the parts of [`Format8`] follow that.
+const HAS_FORMAT_8: u16 = 1 << 14;
 
 #[derive(Serialize, Deserialize)]
-struct EnvelopeKeys(#[serde(with = "records")] OrdMap<RequestId, EnvelopeKey>);
+struct Format8(
+    #[serde(with = "records")] OrdMap<RequestId, EnvelopeKey>,
+    Users,
+);
 
 /// The stored form of a directory. It has only the parts that are in use, so older builds read it until the format rises.
 pub(super) struct Stored(Image);
@@ -65,11 +69,16 @@ impl Serialize for Stored {
             region: RegionId(image.region.0 | flags),
             ..image.clone()
         };
-        if image.access.envelope_keys.is_empty() {
+        let Access {
+            envelope_keys,
+            users,
+            ..
+        } = &image.access;
+        if envelope_keys.is_empty() && *users == Users::default() {
             return (marked(HAS_ACCESS), &image.access).serialize(to);
         }
-        let keys = EnvelopeKeys(image.access.envelope_keys.clone());
-        (marked(HAS_ACCESS | HAS_ENVELOPE_KEYS), &image.access, keys).serialize(to)
+        let newer = Format8(envelope_keys.clone(), users.clone());
+        (marked(HAS_ACCESS | HAS_FORMAT_8), &image.access, newer).serialize(to)
     }
 }
 
@@ -95,9 +104,10 @@ impl<'de> Visitor<'de> for Parts {
             image.region.0 &= !HAS_ACCESS;
             image.access = parts.next_element()?.ok_or_else(missing)?;
         }
-        if image.region.0 & HAS_ENVELOPE_KEYS != 0 {
-            image.region.0 &= !HAS_ENVELOPE_KEYS;
-            EnvelopeKeys(image.access.envelope_keys) = parts.next_element()?.ok_or_else(missing)?;
+        if image.region.0 & HAS_FORMAT_8 != 0 {
+            image.region.0 &= !HAS_FORMAT_8;
+            Format8(image.access.envelope_keys, image.access.users) =
+                parts.next_element()?.ok_or_else(missing)?;
         }
         Ok(Stored(image))
     }
@@ -226,3 +236,4 @@ macro_rules! pairs {
 
 pairs!(RequestId => Tomb, RequestId => Owner, WorkerId => Clock, WorkerId => KeyId, WorkerId => Contact);
 pairs!(RequestId => Scoped, RequestId => Credential, RequestId => EnvelopeKey, FunctionId => u64);
+pairs!(RequestId => (UserId, u64), RequestId => UserId, UserId => Line);

@@ -64,7 +64,7 @@ pub(super) struct Indexes {
 }
 
 /// An odd number of random bits: multiplied by it, neighbours end far from each other.
-const MIXER: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
+pub(super) const MIXER: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
 
 /// A tenant and a version in one number. Two pairs may share one, so whoever asks by it compares the version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -87,9 +87,6 @@ impl Rank for Precedence {
         self.0
     }
 }
-
-/// Maximum number of a queue's tenants that are compared to find out which open may go elsewhere.
-const TENANTS_MAX: usize = 256;
 
 /// Sums over the ready workers and the queue of one version.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -527,28 +524,16 @@ impl Indexes {
         self.first_of(version, tenant).map(|(id, _)| id)
     }
 
-    /// Whether an open is among the first `count` of a version's queue, when each round draws another order of its
-    /// tenants. Each tenant counts as if it had no end of opens.
-    pub(super) fn is_among_first(
+    /// The number of a tenant's opens that arrived earlier and still wait, at most `most`.
+    pub(super) fn queued_before(
         &self,
-        count: usize,
-        round: u64,
         version: VersionId,
-        (tenant, arrival): (TenantId, u64),
-    ) -> bool {
-        let draw = |tenant: TenantId| {
-            let drawn = (tenant.0.as_u128() ^ u128::from(round)).wrapping_mul(MIXER);
-            (drawn ^ drawn >> 64).wrapping_mul(MIXER) >> 64
-        };
-        let (mut tenants, mut turn, mut seen) = (0, 0, false);
-        for (_, other) in self.turns.of(version).take(TENANTS_MAX) {
-            tenants += 1;
-            turn += usize::from(draw(other) < draw(tenant));
-            seen |= other == tenant;
-        }
+        tenant: TenantId,
+        arrival: u64,
+        most: usize,
+    ) -> usize {
         let before = (version, tenant, 0)..(version, tenant, arrival);
-        let before = self.queue.range(before).take(count).count();
-        seen && before * tenants + turn < count
+        self.queue.range(before).take(most).count()
     }
 
     /// The first of a tenant's opens that wait for a version, and the tenant's turn.

@@ -25,6 +25,7 @@ mod read;
 mod records;
 pub mod released;
 pub mod session;
+mod users;
 pub mod worker;
 
 #[cfg(test)]
@@ -305,6 +306,7 @@ impl Directory {
         self.access.credentials.remove(&id);
         self.access.envelope_keys.remove(&id);
         self.access.names.remove(id);
+        self.access.users.remove(id);
         self.indexes.session_changed(before.as_deref(), None);
         before
     }

@@ -1,7 +1,7 @@
 //! Applies the options of an open. [`super::session`] creates the session itself.
 
 use super::Step;
-use super::command::{Open, OpenOptions, Reply};
+use super::command::{Open, OpenOptions, Reply, User};
 use super::session::{Opening, Session, State, Waiting};
 use crate::machine::Clock;
 use imbl::OrdMap;
@@ -19,6 +19,7 @@ impl Step<'_> {
             opened_by,
             credential,
             envelope_key,
+            user,
         } = options;
         let id = open.id;
         let name = match name.map(|claim| self.claim_name(id, claim)) {
@@ -32,7 +33,7 @@ impl Step<'_> {
             return Reply::Shared(other.id);
         }
         (self.packs, self.avoided) = (pack, avoid);
-        let reply = self.open(self.opening(open));
+        let reply = self.open(self.opening(open, user));
         self.packs = false;
         self.avoided.clear();
 
@@ -49,7 +50,7 @@ impl Step<'_> {
         reply
     }
 
-    fn opening(&self, open: Open) -> Opening {
+    fn opening(&self, open: Open, user: Option<User>) -> Opening {
         let (at, seq) = (open.at, open.seq);
         let session = Session {
             id: open.id,
@@ -74,6 +75,7 @@ impl Step<'_> {
             at,
             seq,
             asked: open.asked,
+            user,
             wait: Duration::from_millis(open.wait_ms),
         }
     }

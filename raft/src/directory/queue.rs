@@ -1,6 +1,6 @@
 //! Who gets the next slot.
 //!
-//! Per version, tenants take turns, and within a tenant it goes by arrival. A tenant's turn is the
+//! Per version, tenants take turns, and within a tenant its [users](super::users) do. A tenant's turn is the
 //! arrival of its first waiting open, or a number drawn when it was last served, where that is later:
 //! arrivals and turns are counted together, so who comes anew stands behind everybody who has not been
 //! served since, and nobody waits for more than one open of each other tenant. The drawn number is
@@ -49,7 +49,8 @@ impl Step<'_> {
     /// Gives slots to the waiting opens of a version until either runs out, or the step has touched
     /// enough; the next tick goes on then.
     pub(super) fn serve(&mut self, version: VersionId) {
-        while let Some(id) = self.state.indexes.first_queued(version) {
+        while let Some(oldest) = self.state.indexes.first_queued(version) {
+            let id = self.state.access.users.next(oldest);
             let Some(session) = self.state.sessions.get(&id).cloned() else {
                 return;
             };
@@ -72,6 +73,10 @@ impl Step<'_> {
                 }
                 let binding = self.bind(Session::clone(&session), worker, waiting.at, waiting.seq);
                 self.served(version, session.tenant);
+                self.state
+                    .access
+                    .users
+                    .dequeue(id, Some(self.state.arrivals));
                 self.effects.push(Effect::Bound { id, binding });
             } else if self.state.format < LEFT_FORMAT
                 && let Some(victim) = self.preemptible(version)
@@ -305,13 +310,6 @@ impl Step<'_> {
 }
 
 impl Directory {
-    /// Whether one more open of this tenant may wait for this version. Proposers ask their replica
-    /// first, so that a flood is refused before it is proposed.
-    pub fn has_room(&self, version: VersionId, tenant: TenantId) -> bool {
-        self.queued(version) < QUEUE_MAX
-            && self.indexes.queued_by(version, tenant) < QUEUE_TENANT_MAX
-    }
-
     /// Number of opens that wait for a version.
     pub fn queued(&self, version: VersionId) -> u32 {
         self.indexes.pool(version).queued

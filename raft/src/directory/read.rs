@@ -4,7 +4,7 @@
 //! the following ticks.
 
 use super::command::{Binding, EndReason};
-use super::index::{Load, Stake};
+use super::index::{Load, MIXER, Stake};
 use super::session::{Session, State, TOMBSTONE};
 use super::worker::Worker;
 use super::{Directory, Found};
@@ -18,6 +18,30 @@ use std::time::Duration;
 
 /// For how long the same tenant comes first among those who may go elsewhere, milliseconds.
 const ROUND_MS: u64 = 2_000;
+
+/// The maximum number of a queue's tenants, or of a tenant's users, that are compared to find the opens that may go elsewhere.
+const COMPARED_MAX: usize = 256;
+
+/// The position of an open among those of all `parties`, if they are served in an order that each round draws anew, and each has
+/// enough opens. `before` of its own party's opens precede it. `None` if that party is not among the compared ones.
+fn rotated_position(
+    round: u64,
+    parties: impl Iterator<Item = u128>,
+    own: u128,
+    before: usize,
+) -> Option<usize> {
+    let draw = |party: u128| {
+        let drawn = (party ^ u128::from(round)).wrapping_mul(MIXER);
+        (drawn ^ drawn >> 64).wrapping_mul(MIXER) >> 64
+    };
+    let (mut count, mut turn, mut is_seen) = (0, 0, false);
+    for party in parties.take(COMPARED_MAX) {
+        count += 1;
+        turn += usize::from(draw(party) < draw(own));
+        is_seen |= party == own;
+    }
+    is_seen.then_some(before * count + turn)
+}
 
 /// The end of a session, by its tombstone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -170,10 +194,45 @@ impl Directory {
         let waiting = session.and_then(|session| Some((session, session.waiting()?)));
         waiting.is_some_and(|(session, waiting)| {
             let round = self.clock.0 / ROUND_MS;
-            let of = (session.tenant, waiting.arrival);
-            let indexes = &self.indexes;
-            indexes.is_among_first(slots, round, session.version, of)
+            let (version, tenant, users) = (session.version, session.tenant, &self.access.users);
+            let in_tenant = match users.position(id, slots) {
+                Some((owner, before)) => {
+                    let owners = users
+                        .owners(version, tenant)
+                        .map(|owner| u128::from_be_bytes(owner.0));
+                    rotated_position(round, owners, u128::from_be_bytes(owner.0), before)
+                }
+                None => Some(
+                    self.indexes
+                        .queued_before(version, tenant, waiting.arrival, slots),
+                ),
+            };
+            let tenants = self
+                .indexes
+                .turns
+                .of(version)
+                .map(|(_, tenant)| tenant.0.as_u128());
+            in_tenant
+                .and_then(|before| rotated_position(round, tenants, tenant.0.as_u128(), before))
+                .is_some_and(|position| position < slots)
         })
+    }
+
+    /// The number of a version's ready workers. A hint, like [`Self::free_slots`].
+    pub fn ready_workers(&self, version: VersionId) -> u32 {
+        self.indexes.pool(version).ready
+    }
+
+    /// As [`Self::free_slots`], without those of these workers, which must be workers of that version.
+    pub fn free_slots_except(&self, version: VersionId, avoided: &BTreeSet<WorkerId>) -> u32 {
+        let theirs: u32 = avoided.iter().map(|id| self.free_slots_at(*id)).sum();
+        self.free_slots(version).saturating_sub(theirs)
+    }
+
+    /// The number of free slots of a worker; 0 if it is not ready.
+    pub fn free_slots_at(&self, id: WorkerId) -> u32 {
+        let worker = self.worker(id).filter(|_| self.indexes.is_ready(id));
+        worker.map_or(0, |worker| worker.slots.saturating_sub(self.slots_used(id)))
     }
 
     /// The versions that have a ready worker or a waiting open here.

@@ -24,8 +24,9 @@
 //! ([`Directory::hold`](super::Directory::hold)).
 
 pub use super::command::Leaving;
-use super::command::{Binding, Effect, EndReason, Reply};
+use super::command::{Binding, Effect, EndReason, Reply, User};
 use super::precedence::{PREEMPT_AFTER, Precedence};
+use super::users::UserId;
 use super::{Directory, Found, Life, SESSIONS_MAX, Step};
 use crate::machine::Clock;
 use crate::maps::SortedMap;
@@ -438,6 +439,7 @@ pub(super) struct Opening {
     pub(super) seq: u64,
     pub(super) asked: Clock,
     pub(super) wait: Duration,
+    pub(super) user: Option<User>,
 }
 
 impl Step<'_> {
@@ -449,6 +451,7 @@ impl Step<'_> {
             seq,
             asked,
             wait,
+            user,
         } = opening;
         let (id, version) = (session.id, session.version);
         match self.state.find(id) {
@@ -466,21 +469,33 @@ impl Step<'_> {
         }
         // Who waits already comes first, also when slots have just come.
         self.serve(version);
+        let limit = user.and_then(|user| user.limit);
+        let user = user.map(|user| (version, session.tenant, user.owner));
+        let limited = user.zip(limit);
+        if limited.is_some_and(|(user, limit)| !self.fits_limit(user, limit)) {
+            return Reply::InUse;
+        }
         let avoided = std::mem::take(&mut self.avoided);
         if self.state.queued(version) == 0
             && let Some(worker) = self.make_room(version, session.tenant, &avoided)
         {
-            self.announce(&session, at);
+            self.announce(&session, at, limited.map(|(user, _)| user));
             return Reply::Bound(self.bind(session, worker, at, seq));
         }
         if wait.is_zero() {
             return Reply::NoSlot;
         }
-        if !self.state.has_room(version, session.tenant) {
+        if !self.fits_queue(&session, user) {
             return Reply::QueueFull;
         }
-        self.announce(&session, at);
+        self.announce(&session, at, limited.map(|(user, _)| user));
         self.enqueue(session, at, seq, wait);
+        if let Some(user) = user {
+            self.state
+                .access
+                .users
+                .enqueue(id, user, self.state.arrivals);
+        }
         self.serve(version);
         match self.state.find(id) {
             Found::Live(session) => session.answer(),
@@ -489,8 +504,11 @@ impl Step<'_> {
         }
     }
 
-    /// Tells the other nodes of a new session, so that limits on their rate count it.
-    fn announce(&mut self, session: &Session, at: NodeBoot) {
+    /// Counts a new session against the rate limits of other nodes, and against its user's limit if there is one.
+    fn announce(&mut self, session: &Session, at: NodeBoot, limited: Option<UserId>) {
+        if let Some(user) = limited {
+            self.state.access.users.count(session.id, user);
+        }
         self.effects.push(Effect::Opened {
             tenant: session.tenant,
             version: session.version,

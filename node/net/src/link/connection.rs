@@ -7,7 +7,7 @@ use pontoon_proto::link::{Decoder, Frame, Item, Liveness, RoundTrip, Tunnel, Vio
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll, Waker, ready};
 use std::thread::{self, ThreadId};
 use std::time::Duration;
 use tokio::io::ReadBuf;
@@ -43,6 +43,8 @@ pub struct Link {
     kept_alive: Duration,
     /// The thread whose runtime has the socket, once a tunnel has moved it.
     thread: Option<ThreadId>,
+    /// The instance of a sidecar that accepts data right behind an `Open`.
+    instance: Option<u64>,
 }
 
 impl Link {
@@ -61,6 +63,7 @@ impl Link {
             started: clock::now(),
             kept_alive: Duration::ZERO,
             thread: None,
+            instance: None,
         }
     }
 
@@ -78,6 +81,28 @@ impl Link {
     /// The current estimate.
     pub fn round_trip(&self) -> RoundTrip {
         self.liveness.round_trip()
+    }
+
+    /// The instance of the sidecar, if it has announced that data may follow an `Open` on this link.
+    pub fn instance(&self) -> Option<u64> {
+        self.instance
+    }
+
+    /// Whether the peer has closed the link, as far as a short read ahead shows. Nothing is consumed.
+    pub fn is_closed_by_peer(&mut self) -> bool {
+        let cx = &mut Context::from_waker(Waker::noop());
+        let mut buffer = [0; 512];
+        for _ in 0..READS_MAX {
+            let mut read = ReadBuf::new(&mut buffer);
+            match Pin::new(&mut *self.io).poll_read(cx, &mut read) {
+                Poll::Pending => return false,
+                Poll::Ready(Ok(())) if !read.filled().is_empty() => {
+                    self.unparsed.extend_from_slice(read.filled());
+                }
+                Poll::Ready(_) => return true,
+            }
+        }
+        false
     }
 
     /// Whether the socket belongs to this thread's runtime.
@@ -179,6 +204,7 @@ impl Link {
             Frame::Ping(number) => self.pong = Some(number),
             Frame::Pong(number) => self.liveness.pong(self.age(), number),
             Frame::RoundTrip(round_trip) => self.liveness.set_round_trip(round_trip),
+            Frame::Instance(instance) => self.instance = Some(instance),
             _ => return false,
         }
         true

@@ -3,6 +3,7 @@
 use super::connection::{KEEPALIVE, Link};
 use super::state::{ACK_DELAY, Activity, Health, LastRead, Shared, Side, State};
 use crate::clock;
+use bytes::Bytes;
 use futures::future::maybe_done;
 use pontoon_proto::link::{Frame, Resume, RoundTrip, Verdict};
 use std::fmt;
@@ -40,6 +41,8 @@ pub enum Event {
     Overdue,
     /// [`Handle::request_move`] was called.
     Move,
+    /// The sidecar has rejected the order of [`Driver::open_on`], for this reason. The keeper must [fail](Driver::fail) the tunnel.
+    Rejected(Bytes),
     /// The tunnel is over. After a clean close, its link is free for another one.
     Closed(Option<Box<Link>>),
 }
@@ -96,6 +99,14 @@ impl Driver {
             link.liveness.received(link.age());
             (state.link, state.last_read) = (Some(link), LastRead::Unknown);
         }
+    }
+
+    /// Sends an order on an idle link, and makes that the first link, so that data follows immediately. [`Event::Up`] or
+    /// [`Event::Rejected`] is the response.
+    pub fn open_on(&self, mut link: Link, order: Bytes) {
+        link.send(&Frame::Open(order));
+        self.handle.0.state.lock().is_opening = true;
+        self.attach(link);
     }
 
     /// Begins without a link, because the first one has failed during its CONNECT. [`Event::Down`] follows.
@@ -210,6 +221,9 @@ fn next_event(state: &mut State) -> Option<Event> {
         state.link = None;
         return Some(Event::Closed(None));
     }
+    if let Some(cause) = state.signals.rejected.take() {
+        return Some(Event::Rejected(cause));
+    }
     if is_written {
         let mut link = state.link.take()?;
         link.liveness.cancel_ping();
@@ -238,6 +252,11 @@ impl Handle {
     /// Whether the tunnel waits for a working link.
     pub fn is_suspended(&self) -> bool {
         self.0.is_suspended.load(Ordering::Relaxed)
+    }
+
+    /// Whether the sidecar has not confirmed the order of [`Driver::open_on`] yet.
+    pub fn is_opening(&self) -> bool {
+        self.0.state.lock().is_opening
     }
 
     /// Since when, and the last link's error: `TimedOut` if it was only silent.
@@ -291,7 +310,7 @@ impl Handle {
             }
             link.begin_with(&Frame::Resume(state.tunnel.accept(resume)?));
             (state.link, state.is_write_blocked) = (Some(link), false);
-            state.last_read = LastRead::Unknown;
+            (state.last_read, state.is_opening) = (LastRead::Unknown, false);
             state.set_health(Health::Up);
             Ok(())
         })

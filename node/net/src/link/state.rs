@@ -6,6 +6,7 @@
 use super::connection::Link;
 use crate::budget::{self, Booked};
 use crate::clock;
+use bytes::Bytes;
 use parking_lot::Mutex;
 use pontoon_proto::link::{Frame, Item, Tunnel, WINDOW_INITIAL};
 use std::cell::RefCell;
@@ -111,6 +112,8 @@ pub(super) struct State {
     pub(super) failure: Option<(io::ErrorKind, String)>,
     /// The offset up to which the peer had data at the last resume.
     pub(super) peer_end: u64,
+    /// The node has sent an `Open`, and neither a response nor a resume has arrived.
+    pub(super) is_opening: bool,
     pub(super) signals: Signals,
 
     pub(super) driver: Waker,
@@ -147,6 +150,8 @@ pub(super) struct Signals {
     /// The timer must be set again.
     pub(super) check: bool,
     pub(super) is_canary: bool,
+    /// The sidecar's reason for rejecting the `Open`.
+    pub(super) rejected: Option<Bytes>,
 }
 
 impl Shared {
@@ -161,6 +166,7 @@ impl Shared {
             suspended: None,
             failure: None,
             peer_end: 0,
+            is_opening: false,
             signals: Signals::default(),
             driver: Waker::noop().clone(),
             reader: None,
@@ -251,6 +257,15 @@ impl State {
                         bytes.copy_within(from..position, *length);
                     }
                     *length += position - from;
+                }
+                Some(Item::Frame(Frame::Opened)) if self.is_opening => {
+                    (self.is_opening, self.signals.changed) = (false, true);
+                }
+                // The application must not see the failure before the keeper has recorded that nothing was delivered.
+                Some(Item::Frame(Frame::Rejected(cause))) if self.is_opening => {
+                    (self.link, self.signals.rejected) = (None, Some(cause));
+                    self.driver.wake_by_ref();
+                    return Ok(());
                 }
                 Some(Item::Frame(frame)) => {
                     match frame {

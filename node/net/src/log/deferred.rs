@@ -35,6 +35,8 @@ static THREAD: OnceLock<Thread> = OnceLock::new();
 thread_local! {
     /// The time of the deferred event that this thread is logging.
     static HAPPENED: Cell<Option<Duration>> = const { Cell::new(None) };
+    /// The second of the last one, and its text.
+    static SECOND: RefCell<(Option<u64>, String)> = const { RefCell::new((None, String::new())) };
     /// The lines of those that it has logged and not written.
     static LINES: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
 }
@@ -97,8 +99,15 @@ impl FormatTime for Timer {
         let Some(happened) = HAPPENED.get() else {
             return SystemTime.format_time(to);
         };
-        let (second, micros) = (clock::utc(happened.as_secs()), happened.subsec_micros());
-        write!(to, "{}.{micros:06}Z", second.trim_end_matches('Z'))
+        SECOND.with_borrow_mut(|(second, text)| {
+            if second.replace(happened.as_secs()) != Some(happened.as_secs()) {
+                *text = clock::utc(happened.as_secs()).replace('Z', ".");
+            }
+            to.write_str(text)
+        })?;
+        // The leading 1 keeps the zeros.
+        to.write_str(&itoa::Buffer::new().format(1_000_000 + happened.subsec_micros())[1..])?;
+        to.write_str("Z")
     }
 }
 

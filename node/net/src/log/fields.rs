@@ -1,76 +1,68 @@
 //! The fields of a line for people: `name=value`, as the subscriber itself writes them. Its way leads through the styles of a
 //! terminal, which costs each call as much as everything else in its line.
 
-use std::fmt::{self, Debug};
+use std::fmt::{self, Debug, Write as _};
 use tracing::field::{Field, Visit};
 use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::fmt::FormatFields;
 use tracing_subscriber::fmt::format::Writer;
+
+/// The size of a call's line.
+const CAPACITY: usize = 768;
 
 /// Writes fields.
 #[derive(Debug)]
 pub(super) struct Fields;
 
 impl<'writer> FormatFields<'writer> for Fields {
-    fn format_fields<R: RecordFields>(&self, writer: Writer<'writer>, fields: R) -> fmt::Result {
-        let mut line = Line {
-            writer,
-            has_some: false,
-            written: Ok(()),
-        };
+    fn format_fields<R: RecordFields>(
+        &self,
+        mut writer: Writer<'writer>,
+        fields: R,
+    ) -> fmt::Result {
+        // Each write to `writer` is a dynamic call.
+        let mut line = Line(String::with_capacity(CAPACITY));
         fields.record(&mut line);
-        line.written
+        writer.write_str(line.0.get(1..).unwrap_or_default())
     }
 }
 
-struct Line<'writer> {
-    writer: Writer<'writer>,
-    has_some: bool,
-    written: fmt::Result,
-}
+/// The fields so far, each after a space.
+struct Line(String);
 
-impl Line<'_> {
+impl Line {
     /// Writes a field with what `value` writes of it.
-    fn write(&mut self, field: &Field, value: impl FnOnce(&mut Writer<'_>) -> fmt::Result) {
+    fn write(&mut self, field: &Field, value: impl FnOnce(&mut String)) {
         let name = field.name();
         // Where a line of another library's log came from: the line has that already.
-        if self.written.is_ok() && !name.starts_with("log.") {
-            self.written = self.name(name).and_then(|()| value(&mut self.writer));
+        if name.starts_with("log.") {
+            return;
         }
-    }
-
-    fn name(&mut self, name: &str) -> fmt::Result {
-        if std::mem::replace(&mut self.has_some, true) {
-            self.writer.write_char(' ')?;
-        }
+        self.0.push(' ');
         if name != "message" {
-            self.writer.write_str(name)?;
-            self.writer.write_char('=')?;
+            self.0.push_str(name);
+            self.0.push('=');
         }
-        Ok(())
+        value(&mut self.0);
     }
 }
 
-impl Visit for Line<'_> {
+impl Visit for Line {
     fn record_str(&mut self, field: &Field, value: &str) {
         let plain = |byte: u8| matches!(byte, b' '..=b'~') && byte != b'"' && byte != b'\\';
         match (field.name(), value.bytes().all(plain)) {
-            ("message", _) => self.write(field, |to| to.write_str(value)),
-            (_, true) => self.write(field, |to| {
-                to.write_char('"')?;
-                to.write_str(value)?;
-                to.write_char('"')
-            }),
-            (_, false) => self.write(field, |to| write!(to, "{value:?}")),
+            ("message", _) => self.write(field, |to| to.push_str(value)),
+            (_, true) => self.write(field, |to| to.extend(["\"", value, "\""])),
+            (_, false) => self.record_debug(field, &value),
         }
     }
 
     fn record_u64(&mut self, field: &Field, value: u64) {
-        self.write(field, |to| to.write_str(itoa::Buffer::new().format(value)));
+        self.write(field, |to| to.push_str(itoa::Buffer::new().format(value)));
     }
 
     fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
-        self.write(field, |to| write!(to, "{value:?}"));
+        self.write(field, |to| write!(to, "{value:?}").unwrap_or_default());
     }
 }
 

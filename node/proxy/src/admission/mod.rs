@@ -19,7 +19,7 @@ use ledger::{Gate, Ledger, Rejection};
 use parking_lot::{Mutex, MutexGuard};
 use pontoon_net::{clock, random, tasks};
 use pontoon_proto::fault::{Fault, retry_after};
-use pontoon_proto::id::{TenantId, VersionId};
+use pontoon_proto::id::{RegionId, TenantId, VersionId};
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::{Limited, Version};
 use pontoon_raft::cluster::Cluster;
@@ -129,7 +129,7 @@ impl Limiter {
                 let of = match of {
                     Counted::Tenant(id) => Limited::Tenant(id),
                     Counted::Version(id) => Limited::Version(id),
-                    Counted::Waiting(_) | Counted::Worker(_) => continue,
+                    Counted::Waiting(_) | Counted::Worker(_) | Counted::User(_) => continue,
                 };
                 if let Some(rate) = catalog.limit(of).rate {
                     let mut ledger = self.lock();
@@ -190,6 +190,27 @@ pub fn count_sessions(cluster: &Cluster, of: Limited) -> u64 {
         Limited::Version(id) => group.state().sessions_of_version(id),
     });
     counts.sum()
+}
+
+/// The number of further sessions that a version's per-user limit allows a caller; `None` without a limit. Its sessions in the
+/// region `except` are not counted.
+pub(crate) fn sessions_left(
+    cluster: &Cluster,
+    request: &CallRequest,
+    version: VersionId,
+    except: Option<RegionId>,
+) -> Option<u32> {
+    let limit = cluster.catalog().state().per_user(version)?;
+    let regions = cluster
+        .regions()
+        .into_iter()
+        .filter(|(region, _)| Some(*region) != except);
+    let held = regions.map(|(_, group)| {
+        group
+            .state()
+            .slots_of_user(version, request.tenant, request.owner)
+    });
+    Some(limit.saturating_sub(held.sum()))
 }
 
 /// The check of one open or stateless call against its limits. It is charged once to its tenant, and once to each version that

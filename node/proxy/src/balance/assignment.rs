@@ -1,15 +1,20 @@
 //! One stateless call, from its admission to its worker's slot.
 
 use super::Balancer;
-use super::Slot;
 use super::pool::Counts;
+use super::queue::Need;
 use super::unslotted::Unslotted;
+use super::version::{Slot, Version};
 use crate::admission::{Admission, CallRequest};
 use crate::peer::{Counted, CountedCall};
 use crate::tunnel::{TunnelError, WorkerStream};
+use crate::upstream::Reuse;
 use pontoon_net::clock;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::{VersionId, WorkerId};
+use pontoon_raft::catalog::command as catalog;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use tokio::time::timeout_at;
 
 /// Admits stateless calls. Tests of `call` have an implementation without a cluster.
@@ -20,12 +25,17 @@ pub trait Balance: Send + Sync + 'static {
     ///
     /// `LimitReached` if a limit of the tenant or of all versions is exhausted.
     fn admit(&self, request: &CallRequest) -> Result<Assignment, Fault>;
+
+    /// The reason why a call or a new session has timed out in its queue (C-QUE-3).
+    fn explain(&self, request: &CallRequest) -> &'static str;
 }
 
 /// An admitted stateless call. It counts against its limits, once however many workers it tries, until this is dropped.
 pub struct Assignment {
     balancer: Balancer,
-    pub(crate) version: VersionId,
+    version: Arc<Version>,
+    /// The worker at which the call has failed.
+    failed_at: Option<WorkerId>,
     slot: Option<Slot>,
     unslotted: Option<Box<Unslotted>>,
     _admission: Admission,
@@ -40,15 +50,17 @@ impl Balance for Balancer {
         let request = drawn.as_ref().unwrap_or(request);
         loop {
             // Limits count the calls that take a slot.
-            let version = match request.unslotted {
-                true => self.least_busy(&request.versions),
-                false => self.least_busy(&admission.allowed(request)?.versions),
+            let version = if request.unslotted {
+                self.least_busy(&request.versions)
+            } else {
+                self.least_busy(&admission.allowed(request)?.versions)
             };
             let version = version.ok_or(Fault::FunctionNotFound)?;
             if request.unslotted || admission.charge(version) {
                 return Ok(Assignment {
                     balancer: self.clone(),
-                    version,
+                    version: self.use_version(version),
+                    failed_at: None,
                     slot: None,
                     unslotted: None,
                     _admission: admission,
@@ -57,9 +69,45 @@ impl Balance for Balancer {
             }
         }
     }
+
+    fn explain(&self, request: &CallRequest) -> &'static str {
+        self.timeout_reason(request)
+    }
+}
+
+impl Balancer {
+    fn least_busy(&self, among: &[Arc<catalog::Version>]) -> Option<VersionId> {
+        if let [only] = among {
+            return Some(only.id);
+        }
+        let busy = |version: &&Arc<catalog::Version>| {
+            let counts = self.use_version(version.id).lock().counts();
+            let load = u64::from(counts.active) * 1_000 / u64::from(counts.slots.max(1));
+            (counts.slots == 0, counts.waiting, load)
+        };
+        among.iter().min_by_key(busy).map(|version| version.id)
+    }
 }
 
 impl Assignment {
+    pub(crate) fn version(&self) -> VersionId {
+        self.version.id
+    }
+
+    /// Whether a failure is retried on another worker (C-ANY-8).
+    pub(crate) fn may_fail_over(&self) -> bool {
+        self.failed_at.is_none() && self.version.retries.load(Ordering::Relaxed)
+    }
+
+    /// The call has failed at its current worker, so its next stream leads to another one.
+    pub(crate) fn fail_over(&mut self) {
+        let unslotted = self
+            .unslotted
+            .as_ref()
+            .map(|tunnel| tunnel.0.state.destination().worker());
+        self.failed_at = self.slot.as_ref().map(Slot::worker).or(unslotted);
+    }
+
     /// Frees the call's previous slot, and returns a stream to a worker with a free one. Calls with the same `affinity` are routed
     /// to the same worker while it has a free slot.
     ///
@@ -75,7 +123,7 @@ impl Assignment {
             self.unslotted = None;
             let found = timeout_at(
                 request.deadline,
-                Box::pin(self.balancer.unslotted(self.version)),
+                Box::pin(self.version.unslotted(self.need(request, affinity))),
             )
             .await;
             let (tunnel, stream) = found.unwrap_or(Err(Fault::NoWorkerInTime))?;
@@ -83,13 +131,28 @@ impl Assignment {
             return Ok(stream);
         }
         loop {
-            self.slot = None;
-            let slot = match self.balancer.take(self.version, request.kind, affinity) {
-                Some(slot) => slot,
-                None => self.wait(request).await?,
+            // A call has few attempts, so only its first may be sent before its tunnel is confirmed.
+            let reuse = self
+                .slot
+                .take()
+                .map_or(Reuse::Pipelined, |_| Reuse::Confirmed);
+            // The scope keeps the slot out of the future's state.
+            let stream = {
+                let free = self.version.take(&self.need(request, affinity));
+                let slot = match free {
+                    Some(slot) => slot,
+                    None => {
+                        Box::pin(self.version.wait(
+                            self.need(request, affinity),
+                            request.deadline,
+                            || self.count_wait(request),
+                        ))
+                        .await?
+                    }
+                };
+                self.count(request, slot.worker());
+                self.slot.insert(slot).stream(request.kind, reuse)
             };
-            self.count(request, slot.worker());
-            let stream = self.slot.insert(slot).stream(request.kind);
             match timeout_at(request.deadline, stream).await {
                 Ok(Ok(stream)) => return Ok(stream),
                 Ok(Err(TunnelError::SpeaksHttp1)) => return Err(Fault::WorkerSpeaksHttp1),
@@ -109,10 +172,19 @@ impl Assignment {
         }
     }
 
-    async fn wait(&self, request: &CallRequest) -> Result<Slot, Fault> {
-        let (shared, version) = (&self.balancer.0, self.version);
-        let waiting = [Some(Counted::Waiting(version)), None, None];
-        let _until_served = shared.limiter.usage.count(waiting);
+    fn need(&self, request: &CallRequest, affinity: Option<u64>) -> Need {
+        let (user, kind) = ((request.tenant, request.owner), request.kind);
+        Need {
+            user,
+            kind,
+            affinity,
+            except: self.failed_at,
+        }
+    }
+
+    /// Logs a call that waits, and counts it until the result is dropped.
+    fn count_wait(&self, request: &CallRequest) -> Option<CountedCall> {
+        let (shared, version) = (&self.balancer.0, self.version.id);
         let (function, tenant) = (request.function, request.tenant);
         let metrics = &shared.upstream.port.metrics;
         metrics.session_waits(function, version, tenant, clock::now());
@@ -121,19 +193,23 @@ impl Assignment {
                 waiting,
                 active,
                 slots,
-            } = self.balancer.counts(version);
+            } = self.version.lock().counts();
             tracing::info!(%function, %version, waiting, active, slots, "calls are waiting for a free worker");
         }
-        self.balancer
-            .wait(version, tenant, request.kind, request.deadline)
-            .await
+        let counts_itself = self.version.lock().shares.limit.is_none();
+        counts_itself.then(|| {
+            shared
+                .limiter
+                .usage
+                .count([Some(Counted::Waiting(version)), None, None])
+        })
     }
 
     fn count(&mut self, request: &CallRequest, worker: WorkerId) {
         if let Some(counted) = &mut self.counted {
             return counted.moves_to(worker);
         }
-        let (shared, version, now) = (&self.balancer.0, self.version, clock::now());
+        let (shared, version, now) = (&self.balancer.0, self.version.id, clock::now());
         let (function, tenant) = (request.function, request.tenant);
         let metrics = &shared.upstream.port.metrics;
         metrics.session_opened(function, version, tenant, now, now - request.began);

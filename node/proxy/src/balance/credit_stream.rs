@@ -4,13 +4,18 @@
 //! begin. If the lease ends, the stream counts as dead and is replaced; calls in flight continue. A sidecar of 0.2.0 states no
 //! lease, and its silence means nothing. The other end is `calls.rs` of the sidecar.
 
-use super::{Version, pool};
+use super::pool;
+use super::version::Version;
+use super::worker::Worker;
+use crate::peer::Peers;
 use crate::timeouts;
 use crate::tunnel::Transport;
 use crate::upstream::StatelessWorker;
 use bytes::{Bytes, BytesMut};
-use pontoon_net::{clock, messages, random};
+use pontoon_net::{clock, messages, random, tasks};
 use pontoon_proto::connect::Speaks;
+use pontoon_proto::id::NodeId;
+use pontoon_proto::peer::RecallRequest;
 use pontoon_proto::worker::{Demand, Grant, LeaseRequest};
 use pontoon_raft::wakes;
 use std::io;
@@ -24,6 +29,9 @@ const REST: Duration = Duration::from_millis(250);
 /// The maximum delay of reports that are not urgent: the number of calls in flight.
 const TELL_WITHIN: Duration = Duration::from_millis(20);
 
+/// The timeout of a request to another node to return credits. The sidecar makes the same request.
+const RECALL_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// Maximum length of a sidecar's message, in bytes: it may name a ticket for each of the worker's slots.
 const GRANT_MAX: usize = 4 << 20;
 
@@ -31,6 +39,7 @@ const GRANT_MAX: usize = 4 << 20;
 struct Lease<'a> {
     link: &'a StatelessWorker,
     version: &'a Arc<Version>,
+    peers: Peers,
     /// The start of the lease's clock.
     epoch: Instant,
     /// Whether the current stream was opened with a request for a lease.
@@ -51,11 +60,13 @@ enum Terms {
 }
 
 /// Keeps a credit stream to a worker open.
-pub(super) async fn run(link: &StatelessWorker, version: &Arc<Version>) {
+pub(super) async fn run(link: Arc<StatelessWorker>, version: Arc<Version>, peers: Peers) {
+    let (link, version) = (&*link, &version);
     let (id, worker) = (u64::from_le_bytes(random::bytes()), link.to.worker);
     let mut lease = Lease {
         link,
         version,
+        peers,
         epoch: clock::now(),
         is_requested: false,
         terms: Terms::Unknown,
@@ -63,22 +74,27 @@ pub(super) async fn run(link: &StatelessWorker, version: &Arc<Version>) {
     };
     loop {
         lease.is_requested = all_nodes_know_leases(link);
+        let Some((slots, carried)) = version
+            .lock()
+            .worker(worker)
+            .map(|one| (one.known.slots, one.carried))
+        else {
+            return;
+        };
         let request = lease.is_requested.then(|| LeaseRequest {
             id,
             sent_ms: lease.clock(),
-            carried: version.lock().carried(worker),
+            carried,
         });
-        let Some(slots) = version.lock().slots(worker) else {
-            return;
-        };
         match link.dial_credit_stream(slots, request).await {
             Ok(transport) => {
-                let Some(number) = version.lock().join(worker) else {
+                let join = |worker: &mut Worker| {
+                    worker.is_http1 |= transport.speaks == Some(Speaks::Http1);
+                    worker.next_stream()
+                };
+                let Some(number) = version.lock().worker(worker).map(join) else {
                     return;
                 };
-                if transport.speaks == Some(Speaks::Http1) {
-                    version.lock().set_http1(worker);
-                }
                 link.open(number, request);
                 let ended = lease.serve(transport).await;
                 tracing::debug!(%worker, ?ended, "a credit stream has ended");
@@ -87,7 +103,7 @@ pub(super) async fn run(link: &StatelessWorker, version: &Arc<Version>) {
                 tracing::debug!(%worker, %error, "a worker's sidecar opened no credit stream")
             }
         }
-        version.lock().lose(worker);
+        version.lock().worker(worker).map(Worker::next_stream);
         link.close();
         sleep(REST.mul_f64(1.0 + random::fraction())).await;
     }
@@ -112,8 +128,8 @@ impl Lease<'_> {
         let worker = link.to.worker;
         let mut read = BytesMut::new();
         let mut renew = wakes::ticks(timeouts::RENEW_INTERVAL);
-        // The active, waiting and carried calls and the slots of the last report.
-        let mut told = None;
+        // The active, waiting and carried calls and the slots that the sidecar assumes.
+        let mut told: Option<(u32, u32, u32, u32)> = None;
         // The time of the next report.
         let mut due: Option<Instant> = None;
         if let Terms::Until(_) = self.terms {
@@ -125,7 +141,10 @@ impl Lease<'_> {
             let mut renews = false;
             tokio::select! {
                 grant = messages::next(&mut stream, &mut read, GRANT_MAX) => match grant? {
-                    Some(grant) => self.hear(&grant),
+                    Some(grant) => {
+                        self.apply(&grant);
+                        told = told.map(|(active, waiting, carried, slots)| (active, waiting.saturating_sub(grant.credits), carried, slots));
+                    }
                     None => return Ok(()),
                 },
                 () = link.changed.notified() => {
@@ -155,10 +174,8 @@ impl Lease<'_> {
                 }
             }
             let tunnels = link.take_orders();
-            let (demand, waits) = {
-                let mut pool = version.lock();
-                (pool.demand(worker, clock::now()), pool.has_waiting())
-            };
+            let (demand, idle_at) = version.lock().demand(worker, clock::now());
+            let waiting = demand.waiting;
             let calls = Some((demand.active, demand.waiting, demand.carried, demand.slots));
             if renews
                 || !abandoned.is_empty()
@@ -179,12 +196,24 @@ impl Lease<'_> {
                 .await?;
                 told = calls;
             }
-            if waits {
-                // Waiting calls may soon qualify for more distant workers.
-                due = Some(clock::now() + TELL_WITHIN);
-                version.serve();
+            if let Some(node) = idle_at {
+                self.recall(node, waiting);
             }
         }
+    }
+
+    /// Asks another node to return idle credits, which saves the round trip of the sidecar's own request.
+    fn recall(&self, node: NodeId, credits: u32) {
+        let request = RecallRequest {
+            envelope: None,
+            version: self.version.id.to_bytes().to_vec().into(),
+            worker: self.link.to.worker.to_bytes().to_vec().into(),
+            credits,
+        };
+        let reply = self.peers.recall(node, request, RECALL_TIMEOUT);
+        tasks::spawn(tasks::Kind::Worker, "credit-recall", async move {
+            drop(reply.await)
+        });
     }
 
     fn remember(&mut self, abandoned: &[Bytes]) {
@@ -193,14 +222,16 @@ impl Lease<'_> {
             .extend(abandoned.iter().map(|id| (now, id.clone())));
     }
 
-    fn hear(&mut self, grant: &Grant) {
+    fn apply(&mut self, grant: &Grant) {
         let (link, worker) = (self.link, self.link.to.worker);
         if grant.new_lease && matches!(self.terms, Terms::Until(_)) {
             link.abort();
         }
         self.terms = pool::valid_until(grant, self.epoch).map_or(Terms::Unlimited, Terms::Until);
-        self.version.lock().hear(worker, grant, self.epoch);
+        self.version
+            .lock()
+            .apply(worker, grant, self.epoch, clock::now());
         link.apply(grant);
-        self.version.serve();
+        self.version.serve(false);
     }
 }

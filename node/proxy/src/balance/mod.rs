@@ -1,49 +1,48 @@
 //! Stateless calls: each goes to a worker with a free slot, in any region.
 //!
 //! A worker's sidecar counts the calls of all nodes, and grants each node credits, the right to one call each
-//! ([`credit_stream`]). [`pool`] chooses among the [`workers`] for which this node has credits, and [`queue`] holds the calls that
-//! wait. A call's [`Assignment`] takes it through these steps. Nothing of a call is replicated or outlives it.
+//! ([`credit_stream`]). A [`version`] has a [`pool`] of the [`workers`] that the directories list. Its [`choice`] picks one for
+//! which this node has a credit, and its [`queue`] holds the calls that wait. A call's [`Assignment`] takes it through these steps.
+//! Nothing of a call is replicated or outlives it.
 
 mod assignment;
+mod choice;
 mod credit_stream;
-pub mod pool;
+mod explain;
+mod pool;
 mod queue;
+mod shares;
 mod unslotted;
+mod version;
+mod worker;
 mod workers;
 
 pub use assignment::{Assignment, Balance};
 
 use crate::admission::Limiter;
-use crate::tunnel::{CallKind, Tunnel, TunnelError, WorkerRef, WorkerStream};
+use crate::peer::{Counted, CountedCall, Peers};
+use crate::tunnel::WorkerRef;
 use crate::upstream::{StatelessWorker, Upstream};
-use parking_lot::{Mutex, MutexGuard};
-use pontoon_net::host::Local;
+use parking_lot::Mutex;
 use pontoon_net::log::RepeatFilter;
-use pontoon_net::{clock, random, tasks};
-use pontoon_proto::fault::{Fault, retry_after};
-use pontoon_proto::id::{TenantId, VersionId, WorkerId};
-use pontoon_raft::catalog::command as catalog;
+use pontoon_net::{clock, tasks};
+use pontoon_proto::id::{VersionId, WorkerId};
+use pontoon_proto::peer::RecallRequest;
 use pontoon_raft::wakes;
-use pool::{Counts, Credit, Pool};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tokio::sync::oneshot;
-use tokio::task::JoinHandle;
-use tokio::time::{Instant, timeout_at};
+use version::{Linked, Version};
 
-/// How often the workers of a version in use are read from the directories.
+/// How often the workers of a version in use are read from the directories...
 const REFRESH_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How long after its last call a version's workers are forgotten.
-const FORGOTTEN_AFTER: Duration = Duration::from_secs(300);
+/// ...and those of an idle one.
+const IDLE_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How long a worker gets no call after no tunnel to it came up.
-const UNREACHED_FOR: Duration = Duration::from_secs(2);
-
-/// How long it gets none after a tunnel broke under a call: when a process dies, its connections close one by one.
-const BROKEN_FOR: Duration = Duration::from_millis(50);
+/// How long after its last call a version is idle.
+const IDLE_AFTER: Duration = Duration::from_secs(300);
 
 /// How often the log reports that calls of a version wait.
 const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -55,308 +54,197 @@ pub struct Balancer(Arc<Inner>);
 struct Inner {
     upstream: Arc<Upstream>,
     limiter: Arc<Limiter>,
+    peers: Peers,
     /// This node's region, by name.
     region: String,
     /// Limits the lines about waiting calls.
     wait_log: RepeatFilter<VersionId>,
+    /// The versions that are in use, or have a worker that is attached here.
     versions: Mutex<BTreeMap<VersionId, Arc<Version>>>,
 }
 
-/// The calls of one version.
-struct Version {
-    id: VersionId,
-    pool: Mutex<Pool<oneshot::Sender<Slot>>>,
-    links: Mutex<BTreeMap<WorkerId, Linked>>,
-    used: Mutex<Instant>,
-    unslotted_waiting: tokio::sync::Semaphore,
-}
-
-/// A link, and the task that keeps it.
-struct Linked {
-    link: Arc<StatelessWorker>,
-    task: JoinHandle<()>,
-}
-
-impl Drop for Linked {
-    fn drop(&mut self) {
-        self.task.abort();
-        self.link.close();
-    }
-}
-
-/// A worker's slot, for one call. Dropped, it is free for the next one.
-struct Slot {
-    version: Arc<Version>,
-    link: Arc<StatelessWorker>,
-    credit: Credit,
-    /// The call's tunnel and kind, and the bytes sent on the tunnel before the call.
-    tunnel: Option<(Tunnel, CallKind, u64)>,
-}
-
 impl Balancer {
-    /// The balancer of a node in the region named `region`.
-    pub fn new(upstream: Arc<Upstream>, limiter: Arc<Limiter>, region: &str) -> Self {
-        Self(Arc::new(Inner {
+    /// Starts the balancer of a node in the region named `region`.
+    pub fn start(
+        upstream: Arc<Upstream>,
+        limiter: Arc<Limiter>,
+        peers: Peers,
+        region: &str,
+    ) -> Self {
+        let balancer = Self(Arc::new(Inner {
             upstream,
             limiter,
+            peers,
             region: region.to_owned(),
             wait_log: RepeatFilter::every(WAIT_LOG_INTERVAL),
             versions: Mutex::default(),
-        }))
+        }));
+        tasks::spawn(
+            tasks::Kind::Critical,
+            "stateless-attached",
+            balancer.clone().link_attached(),
+        );
+        balancer
     }
 
-    /// The least busy of these versions.
-    fn least_busy(&self, among: &[Arc<catalog::Version>]) -> Option<VersionId> {
-        if let [only] = among {
-            return Some(only.id);
+    /// Returns idle credits to a sidecar, for calls that wait at another node.
+    pub fn recall(&self, request: &RecallRequest) {
+        let version = VersionId::from_slice(&request.version).and_then(|id| self.find(id));
+        let Some((version, id)) = version.zip(WorkerId::from_slice(&request.worker)) else {
+            return;
+        };
+        let links = version.links();
+        if let Some((linked, worker)) = links.get(&id).zip(version.lock().worker(id)) {
+            worker.return_idle(request.credits);
+            linked.link.notify(true);
         }
-        let busy = |version: &&Arc<catalog::Version>| {
-            let counts = self.counts(version.id);
-            let load = u64::from(counts.active) * 1_000 / u64::from(counts.slots.max(1));
-            (counts.slots == 0, counts.waiting, load)
-        };
-        among.iter().min_by_key(busy).map(|version| version.id)
     }
 
-    /// A slot for a new call, if it need not wait.
-    fn take(&self, version: VersionId, kind: CallKind, affinity: Option<u64>) -> Option<Slot> {
-        let version = self.version(version);
-        let now = clock::now();
-        *version.used.lock() = now;
-        let credit = version.lock().take(kind, affinity, number(), now);
-        version.slot(credit?)
+    fn find(&self, id: VersionId) -> Option<Arc<Version>> {
+        self.0.versions.lock().get(&id).cloned()
     }
 
-    /// A slot for a call once it is the call's turn.
-    ///
-    /// # Errors
-    ///
-    /// `NoWorkerInTime` at the deadline, `TooManyWait` if that is sure to come first, and `RateExceeded` if the queue is full.
-    async fn wait(
-        &self,
-        version: VersionId,
-        tenant: TenantId,
-        kind: CallKind,
-        deadline: Instant,
-    ) -> Result<Slot, Fault> {
-        let version = self.version(version);
-        let left = deadline.saturating_duration_since(clock::now());
-        let (sender, slot) = oneshot::channel();
-        let number = {
-            let mut pool = version.lock();
-            if pool.is_full(tenant) {
-                return Err(Fault::RateExceeded);
+    /// The state of a version for a call. It is in use from now on.
+    fn use_version(&self, id: VersionId) -> Arc<Version> {
+        self.update(id, |version| {
+            version.used.lock().replace(clock::now()).is_none()
+        })
+    }
+
+    /// Has each worker linked as soon as it attaches, so that its first call needs no dial.
+    async fn link_attached(self) {
+        let sidecars = &self.0.upstream.port.sidecars;
+        loop {
+            for (version, worker) in sidecars.stateless() {
+                self.update(version, |version| version.attached.lock().insert(worker));
             }
-            if let Some(late) = pool.too_late(tenant, left) {
-                return Err(Fault::TooManyWait {
-                    retry_after: retry_after(late),
-                    waiting: pool.counts().waiting as u32,
-                });
-            }
-            pool.wait(tenant, kind, clock::now(), sender)
-        };
-        let _until_served = Waiting {
-            number,
-            version: &version,
-        };
-        version.notify_all();
-        let slot = timeout_at(deadline, slot).await.ok().and_then(Result::ok);
-        slot.ok_or(Fault::NoWorkerInTime)
+            sidecars.stateless_attached.notified().await;
+        }
     }
 
-    /// How many calls of a version there are, as far as is known here.
-    fn counts(&self, version: VersionId) -> Counts {
-        self.version(version).lock().counts()
-    }
-
-    fn version(&self, id: VersionId) -> Arc<Version> {
-        let mut versions = self.lock();
+    /// Applies a change to a version, which is created if necessary. `change` returns whether it needs other links now.
+    fn update(&self, id: VersionId, change: impl FnOnce(&Version) -> bool) -> Arc<Version> {
+        let mut versions = self.0.versions.lock();
         let version = versions.entry(id).or_insert_with(|| {
-            let version = Arc::new(Version {
-                id,
-                pool: Mutex::default(),
-                links: Mutex::default(),
-                used: Mutex::new(clock::now()),
-                unslotted_waiting: tokio::sync::Semaphore::new(unslotted::WAITING_MAX),
-            });
-            self.refresh(&version);
-            let watch = self.clone().watch(Arc::clone(&version));
-            tasks::spawn(tasks::Kind::Worker, "workers-watch", watch);
+            let version = Arc::new(Version::new(id, self.0.limiter.usage.clone()));
+            tasks::spawn(
+                tasks::Kind::Worker,
+                "workers-watch",
+                self.clone().watch(Arc::clone(&version)),
+            );
             version
         });
+        if change(version) {
+            self.refresh(version);
+            version.woken.notify_one();
+        }
         Arc::clone(version)
     }
 
-    /// Follows the directories for as long as the version is called.
+    /// Follows the directories for as long as a version is in use, or has an attached worker.
     async fn watch(self, version: Arc<Version>) {
-        let mut ticks = wakes::ticks(REFRESH_INTERVAL);
+        let (mut fast, mut slow) = (
+            wakes::ticks(REFRESH_INTERVAL),
+            wakes::ticks(IDLE_REFRESH_INTERVAL),
+        );
+        let (mut is_settled, mut waiting) = (false, Vec::new());
         loop {
-            ticks.tick().await;
-            self.refresh(&version);
-            version.serve();
-            let used = *version.used.lock();
-            let is_idle = {
-                let pool = version.lock();
-                !pool.has_waiting() && !pool.has_local_calls()
-            };
-            if used.elapsed() >= FORGOTTEN_AFTER && is_idle {
-                self.lock().remove(&version.id);
-                version.links().clear();
-                return;
+            tokio::select! {
+                biased;
+                _ = fast.tick(), if !is_settled => {}
+                _ = slow.tick(), if is_settled => {}
+                () = version.woken.notified() => {}
             }
+            self.refresh(&version);
+            version.serve(true);
+            count_limited(&version, &mut waiting);
+            let mut versions = self.0.versions.lock();
+            let has_calls = {
+                let pool = version.lock();
+                pool.has_waiting() || pool.has_local_calls()
+            };
+            let is_idle = {
+                let mut used = version.used.lock();
+                used.take_if(|used| used.elapsed() >= IDLE_AFTER && !has_calls);
+                used.is_none()
+            };
+            let mut attached = version.attached.lock();
+            attached.retain(|worker| self.0.upstream.port.sidecars.round_trip(*worker).is_some());
+            if is_idle && attached.is_empty() {
+                versions.remove(&version.id);
+                return version.links().clear();
+            }
+            is_settled = is_idle
+                && attached
+                    .iter()
+                    .all(|worker| version.links().contains_key(worker));
         }
     }
 
-    /// Applies the current list of workers, and links the new ones.
+    /// Applies the current settings and workers of a version, and links the workers that it needs.
     fn refresh(&self, version: &Arc<Version>) {
         let Inner {
             upstream,
             limiter,
+            peers,
             region,
             ..
         } = &*self.0;
-        let known = workers::list(&limiter.cluster, &*upstream.port.nodes, region, version.id);
-        version.lock().list(&known);
-        version.lock().packs = limiter.cluster.catalog().state().packs(version.id);
+        let known = workers::list(&limiter.cluster, &upstream.port, region, version.id);
+        let catalog = limiter.cluster.catalog().state();
+        version
+            .retries
+            .store(catalog.retries(version.id), Ordering::Relaxed);
+        let only = version
+            .used
+            .lock()
+            .is_none()
+            .then(|| version.attached.lock().clone());
+        let is_needed = |id: &WorkerId| only.as_ref().is_none_or(|only| only.contains(id));
         let mut links = version.links();
-        links.retain(|id, _| version.lock().has(*id));
-        for (&worker, one) in known.iter().filter(|(_, known)| known.open) {
+        let mut pool = version.lock();
+        pool.list(&known);
+        (pool.packs, pool.shares.limit) = (catalog.packs(version.id), catalog.per_user(version.id));
+        pool.refresh_shares(|user| version.calls_elsewhere(user));
+        links.retain(|id, _| match pool.worker(*id) {
+            Some(worker) if !is_needed(id) => {
+                worker.next_stream();
+                false
+            }
+            worker => worker.is_some(),
+        });
+        for (&worker, known) in known
+            .iter()
+            .filter(|(id, known)| known.open && is_needed(id))
+        {
             links.entry(worker).or_insert_with(|| {
-                let region = one.region;
-                let link = Arc::new(StatelessWorker::new(
-                    Arc::clone(upstream),
-                    WorkerRef { worker, region },
-                ));
-                let (kept, version) = (Arc::clone(&link), Arc::clone(version));
-                let task = tasks::spawn(tasks::Kind::Worker, "worker-link", async move {
-                    credit_stream::run(&kept, &version).await;
-                });
-                Linked { link, task }
+                pool.worker(worker)
+                    .into_iter()
+                    .for_each(|worker| worker.linked = Some(clock::now()));
+                let to = WorkerRef {
+                    worker,
+                    region: known.region,
+                };
+                let link = Arc::new(StatelessWorker::new(Arc::clone(upstream), to));
+                let stream =
+                    credit_stream::run(Arc::clone(&link), Arc::clone(version), peers.clone());
+                Linked {
+                    link,
+                    task: tasks::spawn(tasks::Kind::Worker, "worker-link", stream),
+                }
             });
         }
     }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<VersionId, Arc<Version>>> {
-        self.0.versions.lock()
-    }
 }
 
-impl Version {
-    fn lock(&self) -> MutexGuard<'_, Pool<oneshot::Sender<Slot>>> {
-        self.pool.lock()
-    }
-
-    fn links(&self) -> MutexGuard<'_, BTreeMap<WorkerId, Linked>> {
-        self.links.lock()
-    }
-
-    /// The slot for which there is this credit.
-    fn slot(self: &Arc<Self>, credit: Credit) -> Option<Slot> {
-        let link = self.links().get(&credit.worker())?.link.clone();
-        // The sidecar reports its load to other nodes.
-        link.notify(false);
-        Some(Slot {
-            version: Arc::clone(self),
-            link,
-            credit,
-            tunnel: None,
-        })
-    }
-
-    /// Gives free slots to those that wait.
-    fn serve(self: &Arc<Self>) {
-        while self.lock().has_waiting() {
-            let served = self.lock().serve(number(), clock::now());
-            let Some((call, credit)) = served else { return };
-            if let Some(slot) = self.slot(credit) {
-                // Dropped where the call has just left, and then free again.
-                let _or_gone = call.send(slot);
-            }
-        }
-    }
-
-    fn notify_all(&self) {
-        for linked in self.links().values() {
-            linked.link.notify(true);
-        }
-    }
-}
-
-/// A call that waits; dropped, it leaves the queue.
-struct Waiting<'a> {
-    version: &'a Version,
-    number: u64,
-}
-
-impl Drop for Waiting<'_> {
-    fn drop(&mut self) {
-        self.version.lock().leave(self.number);
-    }
-}
-
-impl Slot {
-    fn worker(&self) -> WorkerId {
-        self.credit.worker()
-    }
-
-    /// A stream to the worker. Fails if no tunnel came up, or the credit's lease has ended meanwhile.
-    async fn stream(&mut self, kind: CallKind) -> Result<WorkerStream, TunnelError> {
-        let (tunnel, stream) = self.link.stream(kind).await.inspect_err(|error| {
-            use TunnelError::{Closed, NoDial, NotAttached};
-            // The other errors are caused by the call or by this node.
-            if matches!(error, NoDial | NotAttached | Closed) {
-                self.version
-                    .lock()
-                    .shun(self.credit, clock::now() + UNREACHED_FOR);
-            }
-        })?;
-        // The sidecar may have granted this credit again, and the tunnel may belong to a later lease.
-        let (credit, now) = (self.credit, clock::now());
-        if !credit.is_unexpired(self.link.credit_stream(), now)
-            && !self.version.lock().is_valid(credit, now)
-        {
-            return Err(TunnelError::NoDial);
-        }
-        let sent = tunnel.state.sent();
-        self.tunnel = Some((tunnel, kind, sent));
-        Ok(stream)
-    }
-
-    /// Whether the worker has certainly seen nothing of the call, after its tunnel broke.
-    async fn is_undelivered(&self) -> bool {
-        let Some((tunnel, _, before)) = &self.tunnel else {
-            return true;
-        };
-        let delivered = self.link.delivered(tunnel).await;
-        let is_undelivered = delivered.is_some_and(|delivered| delivered <= *before);
-        // A worker that has read the request may have closed the connection because of it.
-        if is_undelivered {
-            let until = clock::now() + BROKEN_FOR;
-            self.version.lock().shun(self.credit, until);
-        }
-        is_undelivered
-    }
-}
-
-impl Drop for Slot {
-    fn drop(&mut self) {
-        let mut pool = self.version.lock();
-        // A sidecar of 0.2.0 frees the credits of an earlier stream only when all its tunnels have closed.
-        if let Some((tunnel, kind, _)) = self.tunnel.take_if(|_| pool.is_current(self.credit)) {
-            self.link.release(kind, tunnel);
-        }
-        let (is_wanted, has_waiting) = (pool.give_back(self.credit), pool.has_waiting());
-        drop(pool);
-        self.link.notify(is_wanted);
-        if has_waiting {
-            self.version.serve();
-        }
-    }
-}
-
-/// A number for a choice between workers. Nobody gains by guessing it, so it asks the operating system once.
-fn number() -> u64 {
-    static LAST: Local<AtomicU64> =
-        Local::new(|| AtomicU64::new(u64::from_le_bytes(random::bytes())));
-    pool::mix(LAST.with(|last| last.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed)))
+/// Counts the waiting calls of a version with a per-user limit, except those that more workers would not help. The calls of other
+/// versions count themselves.
+fn count_limited(version: &Version, counted: &mut Vec<CountedCall>) {
+    let pool = version.lock();
+    let waiting = pool.shares.limit.map_or(0, |_| pool.waiting_for_slots());
+    counted.resize_with(waiting, || {
+        version
+            .usage
+            .count([Some(Counted::Waiting(version.id)), None, None])
+    });
 }

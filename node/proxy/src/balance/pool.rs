@@ -1,29 +1,32 @@
-//! The workers of one version, as one node sees them: which of them may take a call, and who waits.
+//! The workers and the waiting calls of one version at one node. It reads no clock.
 //!
-//! Pure. Each worker's sidecar grants credits, each the right to one call; see `credits.rs` of the sidecar. A call takes
-//! one of the less busy of two workers, near ones first. Where there is none, it waits, and goes farther once it has waited
-//! for as long as the way there takes. gRPC calls avoid workers that only support HTTP/1.1, unless all open workers are such.
+//! Each worker's sidecar grants credits, each the right to one call; see `credits.rs` of the sidecar. The pool gives them to calls
+//! in the order of the [`Queue`], by the rules of [`Choice`] and [`Shares`], and tells the sidecars its demand.
 
-use super::queue::Queue;
+use super::choice::{Choice, Workers, rank};
+use super::queue::{Need, Place, Queue, User};
+use super::shares::Shares;
+use super::worker::{Credit, Known, Worker};
+use crate::health::Standing;
 use crate::tunnel::CallKind;
-use pontoon_proto::id::{RegionId, TenantId, WorkerId};
+use pontoon_proto::fault::{Fault, retry_after};
+use pontoon_proto::id::{NodeId, WorkerId};
 use pontoon_proto::worker::{Demand, Grant};
-use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// For how many round trips a call from afar keeps a slot from work: its credit, the call, its answer and the credit's return
-/// take half of one each. It counts as having waited for so much less, because else, once calls wait everywhere, most slots
-/// are on their way.
+/// For how many round trips a call from afar keeps a slot idle: its credit, the request, the response and the credit's return take
+/// half of one each. It counts as having waited that much less. Otherwise, once calls wait everywhere, most credits are in transit.
 const IDLE_TRIPS: u32 = 2;
 
-/// The workers and the waiting calls of one version. `T` is how a call hears of its worker.
+/// The workers and the waiting calls of one version. `T` notifies a call of its worker.
 #[derive(Debug)]
-pub struct Pool<T> {
-    workers: BTreeMap<WorkerId, Worker>,
+pub(super) struct Pool<T> {
+    workers: Workers,
     queue: Queue<T>,
     pace: Pace,
+    pub(super) shares: Shares,
     /// Calls go to the busiest worker with a credit, so that other workers become idle.
     pub(super) packs: bool,
 }
@@ -61,119 +64,18 @@ impl Pace {
 /// After how many calls it can be said how long others will wait.
 const SURE: u32 = 32;
 
-/// What is known of a worker.
-#[derive(Debug, Default)]
-struct Worker {
-    /// How far it is.
-    away: Duration,
-    slots: u32,
-    /// It takes new calls, as far as the directory knows.
-    open: bool,
-    /// It only supports HTTP/1.1. Known from its first credit stream on.
-    is_http1: bool,
-    /// Numbers its credit streams: what an earlier one granted is void. 0: it has had none.
-    stream: u64,
-    /// Credits without a call.
-    idle: u32,
-    /// Calls of this node under way.
-    active: u32,
-    /// Calls of this node that began under earlier credit streams. Their credits return to the sidecar when they end.
-    carried: u32,
-    /// The end of the lease on its credits; `None` for a sidecar that grants them without one.
-    valid_until: Option<Instant>,
-    /// Those of other nodes, as its sidecar said last.
-    elsewhere: u32,
-    /// Credits that others wait for.
-    wanted: u32,
-    /// Credits that were given back, and its sidecar has not heard of.
-    returned: u32,
-    shunned: Option<Instant>,
-}
-
-impl Worker {
-    fn is_free(&self, now: Instant) -> bool {
-        self.open
-            && self.idle > 0
-            && self.has_lease(now)
-            && self.shunned.is_none_or(|until| until <= now)
-    }
-
-    fn has_lease(&self, now: Instant) -> bool {
-        self.valid_until.is_none_or(|until| now < until)
-    }
-
-    fn has_local_calls(&self) -> bool {
-        self.active + self.carried > 0
-    }
-
-    /// The calls in flight, of all nodes.
-    fn calls(&self) -> u32 {
-        self.active + self.carried + self.elsewhere
-    }
-
-    /// Whether it has fewer calls than another one, for its size.
-    fn is_less_busy(&self, other: &Worker) -> bool {
-        let busy = |worker: &Worker| u64::from(worker.calls());
-        busy(self) * u64::from(other.slots) < busy(other) * u64::from(self.slots)
-    }
-
-    /// A credit has no call any more.
-    fn free(&mut self) {
-        match self.wanted {
-            0 => self.idle += 1,
-            _ => {
-                self.wanted -= 1;
-                self.returned += 1;
-            }
-        }
-    }
-}
-
-/// The right to one call at a worker.
+/// The calls of a version, as far as one node knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Credit {
-    worker: WorkerId,
-    stream: u64,
-    /// The end of the lease when the credit was taken.
-    valid_until: Option<Instant>,
-}
-
-impl Credit {
-    /// Whether it is valid even without later renewals, given the number of the open credit stream. If not,
-    /// [`Pool::is_valid`] decides.
-    pub(super) fn is_unexpired(&self, stream: u64, now: Instant) -> bool {
-        self.stream == stream && self.valid_until.is_none_or(|until| now < until)
-    }
-
-    /// The worker.
-    pub fn worker(&self) -> WorkerId {
-        self.worker
-    }
-}
-
-/// How many calls of a version there are, as far as one node knows.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Counts {
+pub(super) struct Counts {
     /// Those that wait at this node.
-    pub waiting: usize,
-    /// Those that are under way, of all nodes.
-    pub active: u32,
-    /// How many there may be.
-    pub slots: u32,
+    pub(super) waiting: usize,
+    /// Those in flight, of all nodes.
+    pub(super) active: u32,
+    pub(super) slots: u32,
 }
 
-/// A worker, as the directories know it.
-#[derive(Clone, Copy, Debug)]
-pub struct Known {
-    /// Its home region.
-    pub region: RegionId,
-    /// How many calls it may have at once.
-    pub slots: u32,
-    /// Whether it takes new calls.
-    pub open: bool,
-    /// How far it is.
-    pub away: Duration,
-}
+/// The choices of first attempts: of gRPC calls, and of others.
+struct Choices<'a>([Choice<'a>; 2]);
 
 impl<T> Default for Pool<T> {
     fn default() -> Self {
@@ -181,237 +83,188 @@ impl<T> Default for Pool<T> {
             workers: BTreeMap::new(),
             queue: Queue::default(),
             pace: Pace::default(),
+            shares: Shares::default(),
             packs: false,
         }
     }
 }
 
+/// Calls.
 impl<T> Pool<T> {
-    /// Applies the directories' current list. A worker that is no longer listed stays until this node's calls to it have ended,
-    /// because they need its lease.
-    pub fn list(&mut self, known: &BTreeMap<WorkerId, Known>) {
-        self.workers.retain(|id, worker| {
-            worker.open = false;
-            known.contains_key(id) || worker.has_local_calls()
-        });
-        for (id, known) in known {
-            let worker = self.workers.entry(*id).or_default();
-            (worker.slots, worker.open, worker.away) = (known.slots, known.open, known.away);
+    /// A credit for a new call, if it need not wait.
+    pub(super) fn take(&mut self, need: &Need, random: u64, now: Instant) -> Option<Credit> {
+        if self.has_waiting() || self.shares.room(need.user) == 0 {
+            return None;
         }
+        let id = self
+            .choice(need, now)
+            .pick(need.affinity, Duration::ZERO, self.packs, random)?;
+        self.acquire(id, need.user, now)
     }
 
-    /// Whether a worker is listed, or still has calls of this node.
-    pub fn has(&self, id: WorkerId) -> bool {
-        self.workers.contains_key(&id)
+    /// Queues a call that can wait for `left`. The `T` of another call is dropped if that loses its place.
+    ///
+    /// # Errors
+    ///
+    /// `RateExceeded` if the queue is full, `TooManyWait` if its turn would surely be too late, and `NoWorkerInTime` for a retry
+    /// that no worker may serve.
+    pub(super) fn wait(
+        &mut self,
+        need: Need,
+        left: Duration,
+        now: Instant,
+        waiter: T,
+    ) -> Result<Place, Fault> {
+        let choice = self.choice(&need, now);
+        if need.except.is_some() && choice.usable().next().is_none() {
+            return Err(Fault::NoWorkerInTime);
+        }
+        let free = choice
+            .usable()
+            .map(|(_, worker)| worker.known.slots.saturating_sub(worker.calls()) as usize);
+        let (free, ahead) = (free.sum(), self.queue.ahead_of(need.user));
+        // Under a per-user limit, the pace may be that of another user. Durations vary, so half of the estimate may be enough.
+        let expected = self
+            .pace
+            .of(ahead.saturating_sub(free))
+            .filter(|_| self.shares.limit.is_none());
+        if let Some(expected) = expected.filter(|expected| *expected / 2 > left) {
+            let (retry_after, waiting) = (retry_after(expected - left), self.queue.len() as u32);
+            return Err(Fault::TooManyWait {
+                retry_after,
+                waiting,
+            });
+        }
+        if !self.queue.make_room(need.user, free) {
+            return Err(Fault::RateExceeded);
+        }
+        Ok(self.queue.push(need, now, waiter))
     }
 
-    /// Whether this node has calls in flight at any worker, including those that take no new ones.
-    pub fn has_local_calls(&self) -> bool {
-        self.workers.values().any(Worker::has_local_calls)
+    /// A call leaves the queue. Returns whether it was still there.
+    pub(super) fn leave(&mut self, place: Place) -> bool {
+        let has_left = self.queue.remove(place).is_some();
+        self.pace.last.take_if(|_| self.queue.len() == 0);
+        has_left
     }
 
-    /// Whether a credit was granted on its worker's current credit stream.
-    pub fn is_current(&mut self, credit: Credit) -> bool {
-        self.of(credit).is_some()
+    /// The next waiting call for which there is a credit.
+    pub(super) fn serve(&mut self, random: u64, now: Instant) -> Option<(T, Credit)> {
+        let (place, user, id) = self.next(random, now)?;
+        let waiter = self.queue.serve(place, now)?;
+        self.pace.served(now, self.has_waiting());
+        Some((waiter, self.acquire(id, user, now)?))
     }
 
-    /// Whether calls wait.
-    pub fn has_waiting(&self) -> bool {
+    fn next(&self, random: u64, now: Instant) -> Option<(Place, User, WorkerId)> {
+        if !self.has_waiting() {
+            return None;
+        }
+        let choices = self.choices(now);
+        let delays = choices
+            .0
+            .each_ref()
+            .map(|choice| choice.with_credit().map(|(.., delay)| delay).min());
+        let least = delays.into_iter().flatten().min()?;
+        let lines = self
+            .queue
+            .in_turn()
+            .filter(|(user, ..)| self.shares.room(*user) > 0);
+        let mut calls = lines
+            .flat_map(|(_, line, _)| line.values().take_while(|call| call.since + least <= now));
+        calls.find_map(|call| {
+            let (need, kind) = (&call.need, Choices::index(call.need.kind));
+            delays[kind]?;
+            let pick =
+                |choice: &Choice| choice.pick(need.affinity, now - call.since, self.packs, random);
+            let id = need
+                .except
+                .map_or_else(|| pick(&choices.0[kind]), |_| pick(&self.choice(need, now)))?;
+            Some((call.place, need.user, id))
+        })
+    }
+
+    fn acquire(&mut self, id: WorkerId, user: User, now: Instant) -> Option<Credit> {
+        let mut credit = self.workers.get_mut(&id)?.take(id, now);
+        credit.user = self.shares.take(user);
+        Some(credit)
+    }
+
+    /// A call has ended, or never began. Returns whether its sidecar needs a report immediately.
+    pub(super) fn give_back(&mut self, credit: Credit, now: Instant) -> bool {
+        credit.user.inspect(|user| self.shares.give_back(*user));
+        let has_waiting = self.has_waiting();
+        let worker = self.workers.get_mut(&credit.worker);
+        worker.is_some_and(|worker| worker.give_back(credit, has_waiting, now))
+    }
+
+    /// The next time at which a call that has waited since then may use another worker.
+    pub(super) fn next_change(&self, need: &Need, since: Instant, now: Instant) -> Option<Instant> {
+        self.choice(need, now).next_change(need, since)
+    }
+
+    /// A random one of the nearest workers among these, whether or not it has a free slot.
+    pub(super) fn any_worker(
+        &self,
+        need: &Need,
+        among: impl Fn(WorkerId) -> bool,
+        random: u64,
+        now: Instant,
+    ) -> Option<WorkerId> {
+        let order = |(id, worker): &(WorkerId, &Worker)| {
+            (
+                worker.known.away,
+                worker.known.standing != Standing::Good,
+                rank(random, *id),
+            )
+        };
+        let choice = self.choice(need, now);
+        Some(
+            choice
+                .usable()
+                .filter(|(id, _)| among(*id))
+                .min_by_key(order)?
+                .0,
+        )
+    }
+
+    pub(super) fn has_waiting(&self) -> bool {
         self.queue.len() > 0
     }
 
-    /// A call arrives: a credit for it, if it needn't wait.
-    pub fn take(
-        &mut self,
-        kind: CallKind,
-        near: Option<u64>,
-        random: u64,
-        now: Instant,
-    ) -> Option<Credit> {
-        if self.has_waiting() {
-            return None;
-        }
-        let skips_http1 = kind == CallKind::Grpc && self.has_http2();
-        self.choose(self.nearest(), skips_http1, near, random, now)
+    /// The number of waiting calls that the per-user limit would admit.
+    pub(super) fn waiting_for_slots(&self) -> usize {
+        self.queue
+            .in_turn()
+            .map(|(user, line, _)| line.len().min(self.shares.room(user)))
+            .sum()
     }
 
-    /// How much too late a call of this tenant would surely be served that can wait for so long; none where that isn't sure.
-    pub fn too_late(&self, tenant: TenantId, wait: Duration) -> Option<Duration> {
-        let expected = self.pace.of(self.queue.ahead_of(tenant))?;
-        // Calls take unlike times, so half of that may be enough.
-        (expected / 2 > wait).then(|| expected - wait)
+    /// Updates the calls that users have at other nodes.
+    pub(super) fn refresh_shares(&mut self, elsewhere: impl Fn(User) -> u32) {
+        self.shares
+            .refresh(|user| self.queue.len_of(user) > 0, elsewhere);
     }
 
-    /// Whether a call of this tenant finds no room in the queue.
-    pub fn is_full(&self, tenant: TenantId) -> bool {
-        self.queue.is_full(tenant)
+    /// Whether this node has calls in flight at any worker, including those that take no new ones.
+    pub(super) fn has_local_calls(&self) -> bool {
+        self.workers.values().any(Worker::has_local_calls)
     }
 
-    /// A call waits.
-    pub fn wait(&mut self, tenant: TenantId, kind: CallKind, now: Instant, call: T) -> u64 {
-        self.queue.push(tenant, kind, now, call)
+    /// Whether any worker could take a call, given a credit.
+    pub(super) fn is_connected(&self, now: Instant) -> bool {
+        self.workers
+            .values()
+            .any(|worker| worker.known.open && worker.is_connected(now))
     }
 
-    /// A waiting call leaves.
-    pub fn leave(&mut self, number: u64) {
-        self.queue.remove(number);
-    }
-
-    /// The next waiting call with its credit, if there is one for it.
-    pub fn serve(&mut self, random: u64, now: Instant) -> Option<(T, Credit)> {
-        // Only gRPC calls may be waiting, which can't use the credit of an HTTP/1.1 worker.
-        self.serve_on(false, random, now)
-            .or_else(|| self.serve_on(true, random, now))
-    }
-
-    fn serve_on(&mut self, skips_http1: bool, random: u64, now: Instant) -> Option<(T, Credit)> {
-        let oldest = self.queue.oldest()?;
-        let nearest = self.nearest();
-        let reach = nearest + now.saturating_duration_since(oldest);
-        let credit = self.choose(reach, skips_http1, None, random, now)?;
-        let away = self.workers.get(&credit.worker)?.away;
-        let came_by = now.checked_sub(away.saturating_sub(nearest));
-        let skips_grpc = self.is_avoided_by_grpc(credit.worker);
-        match came_by.and_then(|came_by| self.queue.pop(came_by, skips_grpc)) {
-            Some(call) => {
-                self.pace.served(now, self.has_waiting());
-                Some((call, credit))
-            }
-            None => {
-                self.give_back(credit);
-                None
-            }
-        }
-    }
-
-    /// A call has ended, or never began. Says whether others wait for its credit.
-    pub fn give_back(&mut self, credit: Credit) -> bool {
-        let Some(worker) = self.workers.get_mut(&credit.worker) else {
-            return false;
-        };
-        if worker.stream != credit.stream {
-            worker.carried = worker.carried.saturating_sub(1);
-            return true;
-        }
-        worker.active = worker.active.saturating_sub(1);
-        worker.free();
-        worker.returned > 0
-    }
-
-    /// Whether a call may still begin with this credit.
-    pub fn is_valid(&mut self, credit: Credit, now: Instant) -> bool {
-        self.of(credit).is_some_and(|worker| worker.has_lease(now))
-    }
-
-    /// The number of calls in flight that began under earlier credit streams of a worker.
-    pub fn carried(&self, id: WorkerId) -> u32 {
-        self.workers.get(&id).map_or(0, |worker| worker.carried)
-    }
-
-    /// A worker's number of slots.
-    pub fn slots(&self, id: WorkerId) -> Option<u32> {
-        self.workers.get(&id).map(|worker| worker.slots)
-    }
-
-    /// A worker gets no call until then.
-    pub fn shun(&mut self, credit: Credit, until: Instant) {
-        if let Some(worker) = self.of(credit) {
-            worker.shunned = worker.shunned.max(Some(until));
-        }
-    }
-
-    /// Records that a worker only supports HTTP/1.1.
-    pub fn set_http1(&mut self, id: WorkerId) {
-        if let Some(worker) = self.workers.get_mut(&id) {
-            worker.is_http1 = true;
-        }
-    }
-
-    /// A worker has a credit stream from now on.
-    pub fn join(&mut self, id: WorkerId) -> Option<u64> {
-        let worker = self.workers.get_mut(&id)?;
-        *worker = Worker {
-            away: worker.away,
-            slots: worker.slots,
-            open: worker.open,
-            is_http1: worker.is_http1,
-            stream: worker.stream + 1,
-            carried: worker.carried + worker.active,
-            ..Worker::default()
-        };
-        Some(worker.stream)
-    }
-
-    /// Its credit stream has ended.
-    pub fn lose(&mut self, id: WorkerId) {
-        // As if there were a new one, that has said nothing yet.
-        self.join(id);
-    }
-
-    /// Applies a grant; [`Pool::serve`] is due. `epoch` is the time from which the lease's clock counts.
-    pub fn hear(&mut self, id: WorkerId, grant: &Grant, epoch: Instant) {
-        if let Some(worker) = self.workers.get_mut(&id) {
-            worker.valid_until = valid_until(grant, epoch);
-            worker.idle += grant.credits;
-            (worker.wanted, worker.elsewhere) = (grant.wanted, grant.active_elsewhere);
-        }
-    }
-
-    /// What there is to tell a sidecar.
-    pub fn demand(&mut self, id: WorkerId, now: Instant) -> Demand {
-        let (nearest, skips_grpc) = (self.nearest(), self.is_avoided_by_grpc(id));
-        let Some(worker) = self.workers.get_mut(&id) else {
-            return Demand::default();
-        };
-        let back = worker.idle.min(worker.wanted);
-        worker.idle -= back;
-        worker.wanted -= back;
-        let returned = std::mem::take(&mut worker.returned) + back;
-        // A call goes farther once it has waited for as long as that takes.
-        let farther = worker.away.saturating_sub(nearest);
-        let came_by = now.checked_sub(farther);
-        let most = worker.slots as usize;
-        let waiting = came_by.map_or(0, |came_by| self.queue.came_by(came_by, most, skips_grpc));
-        let oldest = self.queue.oldest().filter(|_| waiting > 0);
-        let waited = oldest.map_or(Duration::ZERO, |since| now.saturating_duration_since(since));
-        Demand {
-            returned,
-            active: worker.active,
-            waiting: waiting as u32,
-            waited_ms: waited.saturating_sub(farther * IDLE_TRIPS).as_millis() as u64,
-            carried: worker.carried,
-            slots: worker.slots,
-            ..Demand::default()
-        }
-    }
-
-    /// Whether a sidecar should hear soon that calls wait or credits are free.
-    pub fn is_urgent(&self, id: WorkerId) -> bool {
-        let worker = self.workers.get(&id);
-        self.has_waiting() || worker.is_some_and(|worker| worker.returned + worker.wanted > 0)
-    }
-
-    /// Of these workers, a random one of the nearest that take new calls, whether or not it has a free slot.
-    pub fn nearest_open(
-        &self,
-        among: impl Iterator<Item = WorkerId>,
-        random: u64,
-    ) -> Option<WorkerId> {
-        let open = among.filter_map(|id| {
-            Some((
-                self.workers.get(&id).filter(|worker| worker.open)?.away,
-                rank(random, id),
-                id,
-            ))
-        });
-        open.min().map(|(_, _, id)| id)
-    }
-
-    /// How many calls there are.
-    pub fn counts(&self) -> Counts {
-        let open = self.workers.values().filter(|worker| worker.open);
-        let (active, slots) = open.fold((0, 0), |(active, slots), worker| {
-            (active + worker.calls(), slots + worker.slots)
+    pub(super) fn counts(&self) -> Counts {
+        let open = self.workers.values().filter(|worker| worker.known.open);
+        let (active, slots) = open.fold((0, 0), |(active, slots): (u32, u32), worker| {
+            (
+                active.saturating_add(worker.calls()),
+                slots.saturating_add(worker.known.slots),
+            )
         });
         Counts {
             waiting: self.queue.len(),
@@ -420,71 +273,133 @@ impl<T> Pool<T> {
         }
     }
 
-    fn of(&mut self, credit: Credit) -> Option<&mut Worker> {
-        let worker = self.workers.get_mut(&credit.worker)?;
-        (worker.stream == credit.stream).then_some(worker)
+    fn choice(&self, need: &Need, now: Instant) -> Choice<'_> {
+        Choice::new(&self.workers, need.kind, need.except, now)
     }
 
-    /// Whether an open worker may support gRPC.
-    fn has_http2(&self) -> bool {
-        self.workers
-            .values()
-            .any(|worker| worker.open && !worker.is_http1)
+    fn choices(&self, now: Instant) -> Choices<'_> {
+        Choices(
+            [CallKind::Plain, CallKind::Grpc]
+                .map(|kind| Choice::new(&self.workers, kind, None, now)),
+        )
+    }
+}
+
+impl Choices<'_> {
+    fn index(kind: CallKind) -> usize {
+        usize::from(kind == CallKind::Grpc)
+    }
+}
+
+/// Workers and their credit streams.
+impl<T> Pool<T> {
+    /// Applies the directories' current list. A worker that is no longer listed stays until this node's calls to it have ended,
+    /// because they need its lease.
+    pub(super) fn list(&mut self, known: &BTreeMap<WorkerId, Known>) {
+        self.workers.retain(|id, worker| {
+            worker.known.open = false;
+            known.contains_key(id) || worker.has_local_calls()
+        });
+        for (id, known) in known {
+            self.workers
+                .entry(*id)
+                .or_insert_with(|| Worker::new(*known))
+                .known = *known;
+        }
     }
 
-    fn is_avoided_by_grpc(&self, id: WorkerId) -> bool {
-        self.workers.get(&id).is_some_and(|worker| worker.is_http1) && self.has_http2()
+    /// A worker that is listed, or still has calls of this node.
+    pub(super) fn worker(&mut self, id: WorkerId) -> Option<&mut Worker> {
+        self.workers.get_mut(&id)
     }
 
-    /// How far the nearest open worker is.
-    fn nearest(&self) -> Duration {
-        let open = self.workers.values().filter(|worker| worker.open);
-        open.map(|worker| worker.away).min().unwrap_or_default()
+    /// The worker of a credit, if that was granted on its current credit stream.
+    pub(super) fn worker_of(&mut self, credit: Credit) -> Option<&mut Worker> {
+        self.worker(credit.worker)
+            .filter(|worker| worker.is_current(credit))
     }
 
-    /// Takes a credit of a worker within reach: of the nearest ones, the less busy of two, or the one that `near` prefers.
-    fn choose(
-        &mut self,
-        reach: Duration,
-        skips_http1: bool,
-        near: Option<u64>,
-        random: u64,
-        now: Instant,
-    ) -> Option<Credit> {
-        let free = |worker: &Worker| {
-            worker.is_free(now) && worker.away <= reach && !(skips_http1 && worker.is_http1)
+    /// Applies a grant; [`Pool::serve`] is due. `epoch` is the time from which the lease's clock counts.
+    pub(super) fn apply(&mut self, id: WorkerId, grant: &Grant, epoch: Instant, now: Instant) {
+        if let Some(worker) = self.worker(id) {
+            worker.apply(grant, valid_until(grant, epoch), now);
+        }
+    }
+
+    /// The next report to a sidecar, and a node that should return idle credits for it.
+    pub(super) fn demand(&mut self, id: WorkerId, now: Instant) -> (Demand, Option<NodeId>) {
+        let waiting = self
+            .has_waiting()
+            .then(|| self.waiting_for(&self.choices(now), id, now));
+        let (waiting, waited) = waiting.unwrap_or_default();
+        let Some(worker) = self.worker(id) else {
+            return Default::default();
         };
-        let away = self.workers.values().filter(|worker| free(worker));
-        let away = away.map(|worker| worker.away).min()?;
-        let candidates = || {
-            let workers = self.workers.iter();
-            workers.filter(|(_, worker)| free(worker) && worker.away == away)
+        worker.return_idle(worker.stream.wanted);
+        let lacks_credits = waiting > worker.stream.reported_waiting && worker.has_free_slot(now);
+        worker.stream.reported_waiting = waiting;
+        let demand = Demand {
+            returned: std::mem::take(&mut worker.stream.returned),
+            active: worker.stream.active,
+            waiting,
+            waited_ms: waited.as_millis() as u64,
+            carried: worker.carried,
+            slots: worker.known.slots,
+            ..Demand::default()
         };
-        let chosen = match near {
-            Some(near) => candidates().max_by_key(|(id, _)| rank(near, **id)),
-            None if self.packs => {
-                candidates().max_by_key(|(id, worker)| (worker.calls(), Reverse(**id)))
-            }
-            None => {
-                let count = candidates().count() as u64;
-                let one = candidates().nth((random % count) as usize)?;
-                let other = (random >> 32) % count;
-                let other = candidates().nth(other as usize)?;
-                match other.1.is_less_busy(one.1) {
-                    true => Some(other),
-                    false => Some(one),
-                }
-            }
+        (demand, worker.stream.idle_at.take_if(|_| lacks_credits))
+    }
+
+    /// The number of waiting calls that may use a worker, at most its slots; and how long the first one's tenant has waited for
+    /// its turn.
+    fn waiting_for(&self, choices: &Choices, id: WorkerId, now: Instant) -> (u32, Duration) {
+        let Some(worker) = self.workers.get(&id) else {
+            return Default::default();
         };
-        let id = *chosen?.0;
-        let worker = self.workers.get_mut(&id)?;
-        worker.idle -= 1;
-        worker.active += 1;
-        Some(Credit {
-            worker: id,
-            stream: worker.stream,
-            valid_until: worker.valid_until,
+        let delays = choices.0.each_ref().map(|choice| choice.delay(id, worker));
+        let Some(least) = delays.into_iter().flatten().min() else {
+            return Default::default();
+        };
+        let calls = self.queue.in_turn().flat_map(|(user, line, turn)| {
+            let calls = line.values().take_while(|call| call.since + least <= now);
+            let calls = calls.filter(|call| {
+                let delay = delays[Choices::index(call.need.kind)];
+                call.need.except != Some(id) && delay.is_some_and(|delay| call.since + delay <= now)
+            });
+            calls
+                .take(self.shares.room(user))
+                .map(move |call| turn.max(call.since))
+        });
+        let mut turns = calls.take(worker.known.slots as usize);
+        turns.next().map_or_else(Default::default, |first| {
+            (
+                1 + turns.count() as u32,
+                (now - first).saturating_sub(least * IDLE_TRIPS),
+            )
         })
+    }
+
+    /// The workers whose sidecars assume a wrong number of waiting calls. Unless it `is_exact`, it skips those that probably don't.
+    pub(super) fn outdated(&self, is_exact: bool, now: Instant) -> Vec<WorkerId> {
+        let choices = self.choices(now);
+        let is_outdated = |id: WorkerId, worker: &Worker| {
+            let (reported, slots) = (worker.stream.reported_waiting, worker.known.slots);
+            let is_saturated = reported >= slots && self.queue.len() >= slots as usize;
+            (is_exact || !is_saturated) && self.waiting_for(&choices, id, now).0 != reported
+        };
+        let outdated = self
+            .workers
+            .iter()
+            .filter(|(id, worker)| is_outdated(**id, worker));
+        outdated.map(|(id, _)| *id).collect()
+    }
+
+    /// Whether a report to a sidecar must not be delayed, because calls wait here or elsewhere.
+    pub(super) fn is_urgent(&self, id: WorkerId) -> bool {
+        let is_needed = |Worker { stream, .. }: &Worker| {
+            stream.returned > 0 || stream.wanted > 0 || stream.reported_waiting > 0
+        };
+        self.has_waiting() || self.workers.get(&id).is_some_and(is_needed)
     }
 }
 
@@ -492,20 +407,6 @@ impl<T> Pool<T> {
 pub(super) fn valid_until(grant: &Grant, epoch: Instant) -> Option<Instant> {
     let valid = Duration::from_millis(grant.valid_until_ms?);
     Some(epoch.checked_add(valid).unwrap_or(epoch))
-}
-
-/// How much calls of one kind prefer a worker: the highest wins, and without that one the others keep their order
-/// (rendezvous hashing).
-fn rank(near: u64, worker: WorkerId) -> u64 {
-    let (high, low) = worker.0.as_u64_pair();
-    mix(mix(near ^ high) ^ low)
-}
-
-/// The finaliser of SplitMix64: each bit of a number changes half of the answer's.
-pub(super) fn mix(number: u64) -> u64 {
-    let mixed = (number ^ (number >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    mixed ^ (mixed >> 31)
 }
 
 #[cfg(test)]

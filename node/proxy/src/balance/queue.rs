@@ -1,194 +1,274 @@
-//! Calls that wait for a free worker: tenants in turn, those of one in the order in which they came.
+//! The calls that wait for a free worker: tenants take turns, and so do the users within each tenant (C-QUE-1).
 //!
-//! Pure.
+//! It reads no clock.
 
 use crate::tunnel::CallKind;
-use pontoon_proto::id::TenantId;
+use pontoon_proto::id::{TenantId, WorkerId};
+use pontoon_raft::directory::command::Owner;
 use pontoon_raft::directory::queue::{QUEUE_MAX, QUEUE_TENANT_MAX};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use tokio::time::Instant;
+
+pub(super) type User = (TenantId, Owner);
+
+/// The properties of a call on which its turn and its worker depend.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Need {
+    pub(super) user: User,
+    pub(super) kind: CallKind,
+    /// Calls with the same value prefer the same worker.
+    pub(super) affinity: Option<u64>,
+    /// It is the retry of a call that has failed at this worker.
+    pub(super) except: Option<WorkerId>,
+}
+
+/// Identifies a waiting call.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Place {
+    user: User,
+    number: u64,
+}
+
+#[derive(Debug)]
+pub(super) struct Call<T> {
+    pub(super) place: Place,
+    pub(super) need: Need,
+    pub(super) since: Instant,
+    waiter: T,
+}
+
+/// The waiting calls of one user, by arrival.
+pub(super) type Line<T> = BTreeMap<u64, Call<T>>;
+
+#[derive(Debug)]
+struct Tenant {
+    /// Its users, in the order of their turns.
+    owners: VecDeque<Owner>,
+    calls: usize,
+    /// Its last turn, or the arrival of its first call.
+    since: Instant,
+}
 
 /// The waiting calls of one version at one node.
 #[derive(Debug)]
 pub(super) struct Queue<T> {
-    /// In the order in which they came.
-    calls: BTreeMap<u64, Call<T>>,
-    /// Those of each tenant that has any.
-    tenants: BTreeMap<TenantId, BTreeSet<u64>>,
-    /// Whose turn is next.
+    lines: BTreeMap<User, Line<T>>,
+    tenants: BTreeMap<TenantId, Tenant>,
     turns: VecDeque<TenantId>,
+    len: usize,
     last: u64,
-}
-
-#[derive(Debug)]
-struct Call<T> {
-    tenant: TenantId,
-    since: Instant,
-    kind: CallKind,
-    call: T,
-}
-
-impl<T> Call<T> {
-    fn fits(&self, skips_grpc: bool) -> bool {
-        !skips_grpc || self.kind != CallKind::Grpc
-    }
 }
 
 impl<T> Default for Queue<T> {
     fn default() -> Self {
         Self {
-            calls: BTreeMap::new(),
+            lines: BTreeMap::new(),
             tenants: BTreeMap::new(),
             turns: VecDeque::new(),
+            len: 0,
             last: 0,
         }
     }
 }
 
 impl<T> Queue<T> {
-    /// Takes a call in; gives the number with which it may leave.
-    pub(super) fn push(&mut self, tenant: TenantId, kind: CallKind, now: Instant, call: T) -> u64 {
-        self.last += 1;
-        let number = self.last;
-        let since = now;
-        let call = Call {
-            tenant,
-            since,
-            kind,
-            call,
-        };
-        self.calls.insert(number, call);
-        let its = self.tenants.entry(tenant).or_default();
-        if its.is_empty() {
-            self.turns.push_back(tenant);
+    /// Whether one more call may wait. The limits are those of sessions, and `spare` more. In a full queue, the last call of the
+    /// user who has the most is dropped, if that user has at least two more.
+    pub(super) fn make_room(&mut self, user: User, spare: usize) -> bool {
+        let is_tenant_full = self.calls_of(user.0) >= QUEUE_TENANT_MAX as usize + spare;
+        if !is_tenant_full && self.len < QUEUE_MAX as usize + spare {
+            return true;
         }
-        its.insert(number);
-        number
+        let rivals = self
+            .lines
+            .iter()
+            .filter(|(other, _)| !is_tenant_full || other.0 == user.0);
+        let longest = rivals.map(|(_, line)| line).max_by_key(|line| line.len());
+        let last = longest
+            .filter(|line| line.len() > self.len_of(user) + 1)
+            .and_then(|line| line.values().next_back());
+        last.map(|call| call.place)
+            .and_then(|place| self.remove(place))
+            .is_some()
     }
 
-    /// The next call of those that came by then, without gRPC calls if `skips_grpc`; its tenant's next turn is after all others'.
-    pub(super) fn pop(&mut self, came_by: Instant, skips_grpc: bool) -> Option<T> {
-        let (turn, number) = self.turns.iter().enumerate().find_map(|(turn, tenant)| {
-            let fits = |number: &&u64| {
-                self.calls
-                    .get(*number)
-                    .is_some_and(|call| call.fits(skips_grpc))
-            };
-            let first = *self.tenants.get(tenant)?.iter().find(fits)?;
-            (self.calls.get(&first)?.since <= came_by).then_some((turn, first))
-        })?;
-        let tenant = self.turns.remove(turn)?;
-        self.turns.push_back(tenant);
-        self.remove(number)
-    }
-
-    /// A call leaves.
-    pub(super) fn remove(&mut self, number: u64) -> Option<T> {
-        let Call { tenant, call, .. } = self.calls.remove(&number)?;
-        if let Some(its) = self.tenants.get_mut(&tenant) {
-            its.remove(&number);
-            if its.is_empty() {
-                self.tenants.remove(&tenant);
-                self.turns.retain(|other| *other != tenant);
+    pub(super) fn push(&mut self, need: Need, since: Instant, waiter: T) -> Place {
+        (self.last, self.len) = (self.last + 1, self.len + 1);
+        let (user @ (id, owner), number) = (need.user, self.last);
+        let tenant = self.tenants.entry(id).or_insert_with(|| {
+            self.turns.push_back(id);
+            Tenant {
+                owners: VecDeque::new(),
+                calls: 0,
+                since,
             }
+        });
+        tenant.calls += 1;
+        let line = self.lines.entry(user).or_insert_with(|| {
+            tenant.owners.push_back(owner);
+            Line::new()
+        });
+        let place = Place { user, number };
+        line.insert(
+            number,
+            Call {
+                place,
+                need,
+                since,
+                waiter,
+            },
+        );
+        place
+    }
+
+    /// The users with their lines, in the order of their turns. Each has the time of its tenant's last turn.
+    pub(super) fn in_turn(&self) -> impl Iterator<Item = (User, &Line<T>, Instant)> {
+        let tenants = self
+            .turns
+            .iter()
+            .filter_map(|id| self.tenants.get_key_value(id));
+        tenants.flat_map(move |(id, tenant)| {
+            let users = tenant.owners.iter().map(move |owner| (*id, *owner));
+            users.filter_map(move |user| Some((user, self.lines.get(&user)?, tenant.since)))
+        })
+    }
+
+    /// Removes a call that is served. Its user and its tenant go behind the others.
+    pub(super) fn serve(&mut self, place: Place, now: Instant) -> Option<T> {
+        let ((id, owner), waiter) = (place.user, self.remove(place)?);
+        if let Some(tenant) = self.tenants.get_mut(&id) {
+            tenant.since = now;
+            if take(&mut tenant.owners, &owner) {
+                tenant.owners.push_back(owner);
+            }
+            take(&mut self.turns, &id);
+            self.turns.push_back(id);
         }
-        Some(call)
+        Some(waiter)
     }
 
-    /// How many calls will have been served once one more of this tenant is.
-    pub(super) fn ahead_of(&self, tenant: TenantId) -> usize {
-        let its = self.tenants.get(&tenant).map_or(0, BTreeSet::len);
-        let others = self.tenants.values().map(BTreeSet::len).sum::<usize>() - its;
-        let turns = self.tenants.len() * (its + 1);
-        its + 1 + others.min(turns)
+    pub(super) fn remove(&mut self, Place { user, number }: Place) -> Option<T> {
+        let (line, tenant) = (self.lines.get_mut(&user)?, self.tenants.get_mut(&user.0)?);
+        let call = line.remove(&number)?;
+        (self.len, tenant.calls) = (self.len - 1, tenant.calls - 1);
+        if line.is_empty() {
+            self.lines.remove(&user);
+            take(&mut tenant.owners, &user.1);
+        }
+        if tenant.calls == 0 {
+            self.tenants.remove(&user.0);
+            take(&mut self.turns, &user.0);
+        }
+        Some(call.waiter)
     }
 
-    /// Whether a further call of this tenant would exceed the limits that also apply to waiting sessions.
-    pub(super) fn is_full(&self, tenant: TenantId) -> bool {
-        let its = self.tenants.get(&tenant).map_or(0, BTreeSet::len);
-        self.len() >= QUEUE_MAX as usize || its >= QUEUE_TENANT_MAX as usize
+    /// An upper bound of the number of calls that will have been served once one more of this user is.
+    pub(super) fn ahead_of(&self, user: User) -> usize {
+        let in_turns = |own: usize, others: usize, parties: usize| own + others.min(own * parties);
+        let (of_user, of_tenant) = (self.len_of(user), self.calls_of(user.0));
+        let users = self
+            .tenants
+            .get(&user.0)
+            .map_or(0, |tenant| tenant.owners.len());
+        let in_tenant = in_turns(
+            of_user + 1,
+            of_tenant - of_user,
+            users - usize::from(of_user > 0),
+        );
+        in_turns(
+            in_tenant,
+            self.len - of_tenant,
+            self.tenants.len() - usize::from(of_tenant > 0),
+        )
     }
 
-    /// How many wait.
     pub(super) fn len(&self) -> usize {
-        self.calls.len()
+        self.len
     }
 
-    /// How many of them came by then, `most` at most.
-    pub(super) fn came_by(&self, then: Instant, most: usize, skips_grpc: bool) -> usize {
-        let calls = self
-            .calls
-            .values()
-            .filter(|call| call.fits(skips_grpc))
-            .take(most);
-        calls.take_while(|call| call.since <= then).count()
+    pub(super) fn len_of(&self, user: User) -> usize {
+        self.lines.get(&user).map_or(0, Line::len)
     }
 
-    /// Since when the first of them waits.
-    pub(super) fn oldest(&self) -> Option<Instant> {
-        self.calls.values().next().map(|call| call.since)
+    fn calls_of(&self, tenant: TenantId) -> usize {
+        self.tenants.get(&tenant).map_or(0, |tenant| tenant.calls)
     }
 }
 
+/// Removes an item, which is usually the first. Returns whether it was there.
+fn take<I: PartialEq>(turns: &mut VecDeque<I>, item: &I) -> bool {
+    let at = turns.iter().position(|other| other == item);
+    at.and_then(|at| turns.remove(at)).is_some()
+}
+
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
-    use std::time::Duration;
+    use pontoon_net::clock;
 
-    fn tenant(number: u8) -> TenantId {
-        TenantId::from_random([number; 16])
-    }
-
-    #[test]
-    fn tenants_take_turns_and_each_ones_calls_keep_their_order() {
-        let now = pontoon_net::clock::now();
-        let mut queue = Queue::default();
-        for call in ["a1", "a2", "a3"] {
-            queue.push(tenant(1), CallKind::Plain, now, call);
+    pub(in crate::balance) fn need(tenant: u8, owner: u8) -> Need {
+        Need {
+            user: (TenantId::from_random([tenant; 16]), Owner([owner; 16])),
+            kind: CallKind::Plain,
+            affinity: None,
+            except: None,
         }
-        queue.push(tenant(2), CallKind::Plain, now, "b1");
-        let leaves = queue.push(tenant(3), CallKind::Plain, now, "c1");
-        queue.push(tenant(2), CallKind::Plain, now, "b2");
-        assert_eq!(queue.remove(leaves), Some("c1"));
-        assert_eq!(queue.ahead_of(tenant(1)), 6);
-        assert_eq!(queue.ahead_of(tenant(9)), 3);
-        assert_eq!(queue.remove(leaves), None);
-        let served: Vec<_> = std::iter::from_fn(|| queue.pop(now, false)).collect();
-        assert_eq!(served, ["a1", "b1", "a2", "b2", "a3"]);
-        assert_eq!((queue.len(), queue.turns.len()), (0, 0));
+    }
+
+    fn pop<T>(queue: &mut Queue<T>) -> Option<T> {
+        let place = queue.in_turn().next()?.1.values().next()?.place;
+        queue.serve(place, clock::now())
     }
 
     #[test]
-    fn c_any_6_the_queue_holds_1000_calls_of_a_tenant_and_10000_in_total() {
-        let now = pontoon_net::clock::now();
-        let mut queue = Queue::default();
-        let mut last = 0;
-        for number in 0..10 {
-            for _ in 0..1_000 {
-                assert!(!queue.is_full(tenant(number)));
-                last = queue.push(tenant(number), CallKind::Plain, now, ());
-            }
-            assert!(queue.is_full(tenant(number)));
+    fn c_que_1_tenants_take_turns_and_so_do_the_users_of_each() {
+        let (mut queue, now) = (Queue::default(), clock::now());
+        for (tenant, owner, call) in [
+            (1, 1, "a1"),
+            (1, 1, "a2"),
+            (1, 1, "a3"),
+            (1, 2, "b1"),
+            (2, 1, "c1"),
+            (2, 1, "c2"),
+        ] {
+            queue.push(need(tenant, owner), now, call);
         }
-        assert!(queue.is_full(tenant(10)));
-        queue.remove(last);
-        let full = [0, 9, 10].map(|number| queue.is_full(tenant(number)));
-        assert_eq!(full, [true, false, false]);
-    }
-
-    #[test]
-    fn a_call_that_came_later_waits_for_its_time() {
-        let now = pontoon_net::clock::now();
-        let later = now + Duration::from_millis(80);
-        let mut queue = Queue::default();
-        queue.push(tenant(1), CallKind::Plain, later, "late");
-        queue.push(tenant(2), CallKind::Plain, now, "early");
+        let leaves = queue.push(need(3, 1), now, "d1");
         assert_eq!(
-            (queue.came_by(now, 9, false), queue.came_by(later, 9, false)),
-            (0, 2)
+            [queue.remove(leaves), queue.remove(leaves)],
+            [Some("d1"), None]
         );
-        assert_eq!(queue.pop(now, false), Some("early"));
-        assert_eq!(queue.pop(now, false), None);
-        assert_eq!(queue.pop(later, false), Some("late"));
+        let ahead = [(1, 1), (1, 3), (9, 1)]
+            .map(|(tenant, owner)| queue.ahead_of(need(tenant, owner).user));
+        assert_eq!(ahead, [7, 5, 3]);
+        let served: Vec<_> = std::iter::from_fn(|| pop(&mut queue)).collect();
+        assert_eq!(served, ["a1", "c1", "b1", "c2", "a2", "a3"]);
+        assert_eq!(
+            (queue.len(), queue.turns.len(), queue.lines.len()),
+            (0, 0, 0)
+        );
+    }
+
+    #[test]
+    fn c_any_6_a_full_queue_rejects_the_user_with_the_most_calls() {
+        let (mut queue, now) = (Queue::default(), clock::now());
+        let mut fill = |need: Need| {
+            std::iter::from_fn(|| {
+                queue
+                    .make_room(need.user, 0)
+                    .then(|| queue.push(need, now, ()))
+            })
+            .count()
+        };
+        assert_eq!([1, 2].map(|owner| fill(need(0, owner))), [1_000, 500]);
+        assert!((1..10).all(|tenant| fill(need(tenant, 1)) == 1_000));
+        assert_eq!(fill(need(10, 1)), 900);
+        let lengths =
+            [(0, 1), (0, 2), (1, 1)].map(|(tenant, owner)| queue.len_of(need(tenant, owner).user));
+        assert_eq!((lengths, queue.len()), ([500, 500, 900], 10_000));
+        assert!(
+            queue.make_room(need(1, 1).user, 1),
+            "a call for a free slot only waits for its credit"
+        );
     }
 }

@@ -1,9 +1,9 @@
 //! Lists the workers of a version from the directories of the regions where it may run.
 
-use super::pool::Known;
+use super::worker::Known;
 use crate::admission;
 use crate::admission::route::Candidate;
-use crate::port::Nodes;
+use crate::port::WorkerPort;
 use pontoon_net::clock;
 use pontoon_proto::id::{VersionId, WorkerId};
 use pontoon_raft::cluster::Cluster;
@@ -19,13 +19,14 @@ const UNKNOWN_DISTANCE: Duration = Duration::from_millis(100);
 /// The workers of a version, as a node in the region named `own` sees them.
 pub(super) fn list(
     cluster: &Cluster,
-    nodes: &dyn Nodes,
+    port: &WorkerPort,
     own: &str,
     id: VersionId,
 ) -> BTreeMap<WorkerId, Known> {
     let (catalog, now) = (cluster.catalog().state(), clock::unix_seconds());
     let own_number = catalog.region_by_name(own).map(|region| region.number);
     let version = catalog.version(id).map_or(&[][..], std::slice::from_ref);
+    let suspects = BTreeMap::from_iter(port.health.suspects(id));
     let mut known = BTreeMap::new();
     for (Candidate { region, .. }, group) in admission::candidates(cluster, own, version) {
         let state = group.state();
@@ -37,7 +38,7 @@ pub(super) fn list(
         let attached = workers().flat_map(|worker| state.attached(worker));
         let distance = match own_number == Some(region) {
             true => Some(Duration::ZERO),
-            false => attached.filter_map(|at| nodes.distance(at.node)).min(),
+            false => attached.filter_map(|at| port.nodes.distance(at.node)).min(),
         };
         let steps = distance
             .unwrap_or(UNKNOWN_DISTANCE)
@@ -50,12 +51,20 @@ pub(super) fn list(
             let open = key.is_none_or(|key| key.is_valid(now))
                 && worker.draining.is_empty()
                 && state.attached(worker).next().is_some();
-            let slots = worker.slots;
+            let reported = state
+                .contact(worker.id)
+                .map(|contact| Duration::from_micros(contact.round_trip_us));
             known.insert(
                 worker.id,
                 Known {
                     region,
-                    slots,
+                    slots: worker.slots,
+                    round_trip: port
+                        .sidecars
+                        .round_trip(worker.id)
+                        .or(reported)
+                        .unwrap_or_default(),
+                    standing: suspects.get(&worker.id).copied().unwrap_or_default(),
                     open,
                     away,
                 },

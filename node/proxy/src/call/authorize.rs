@@ -1,7 +1,7 @@
 //! Finds the caller, the function and the terms of a call, in the contract's order (C-KEY-1).
 
 use super::authenticate::{authenticate, by_key_or_session_token};
-use super::cached_auth::CachedAuth;
+use super::cached_auth::{CachedAuth, Target};
 use super::local::openai;
 use super::rewrite::request_head::CredentialSource;
 use super::route::admit::{self, Terms};
@@ -53,24 +53,51 @@ impl<J: SessionService> Call<'_, J> {
         }
         let (catalog, now) = (cx.catalog.state(), clock::unix_seconds());
         let cached = self.connection.cached_auth();
-        if let Some((caller, terms)) = cached
-            .as_ref()
-            .and_then(|cached| cached.get(head, &catalog, now))
+        if let Some(cached) = &cached
+            && let Some(caller) = cached.caller(head, &catalog, now)
+            && let Some(authorized) = self.authorize_cached(cached, caller, head, &catalog)
         {
-            (self.log.caller, self.log.function) = (Some(caller.clone()), Some(terms.function.id));
-            if let Some(key) = caller.key() {
-                cx.counters.key_uses.note(key);
-            }
-            return Ok(Authorized::Call(caller, terms));
+            return Ok(authorized);
         }
         // Boxed, because most calls are cached.
         let authorized = Box::pin(self.authorize_uncached(head)).await?;
         // A valid entry is not replaced: if different calls alternate, the first kind stays fast and the others pay nothing.
-        if !cached.is_some_and(|cached| cached.is_by(&catalog)) {
-            self.connection
-                .cache_auth(CachedAuth::of(head, &catalog, now));
+        if let Authorized::Call(caller, terms) = &authorized
+            && !cached.is_some_and(|cached| cached.is_by(&catalog))
+        {
+            let route = function::route(self.parts, head, caller, &catalog).ok();
+            let target = route.and_then(|route| Target::of(route, self.model.as_deref()));
+            self.connection.cache_auth(
+                target.and_then(|target| CachedAuth::of(head, target, terms, &catalog, now)),
+            );
         }
         Ok(authorized)
+    }
+
+    fn authorize_cached(
+        &mut self,
+        cached: &CachedAuth,
+        caller: &Caller,
+        head: &Head<'_>,
+        catalog: &Catalog,
+    ) -> Option<Authorized> {
+        let route = function::route(self.parts, head, caller, catalog).ok()?;
+        let authorized = if route == Route::Model && self.model.is_none() {
+            self.registration.set_caller(caller, None);
+            Authorized::Local(Box::new(LocalStep::ReadModel((
+                caller.tenant,
+                caller.owner,
+            ))))
+        } else {
+            let terms = cached.terms(head, Target::of(route, self.model.as_deref())?)?;
+            self.log.function = Some(terms.function.id);
+            caller
+                .key()
+                .inspect(|key| self.cx.counters.key_uses.note(*key));
+            Authorized::Call(caller.clone(), terms)
+        };
+        self.log.caller = Some(caller.clone());
+        Some(authorized)
     }
 
     async fn authorize_uncached(&mut self, head: &Head<'_>) -> Result<Authorized, Fault> {

@@ -1,40 +1,78 @@
-//! A connection's cached authorization. A call with the same key and function is not validated again while the catalog is
-//! unchanged.
+//! A connection's cached authorization. A call with the same key and target is not validated again while the catalog is unchanged.
 
 use super::route::admit::{self, Terms};
+use super::route::function::Route;
 use crate::auth::identity::{self, Caller, Judged};
 use pontoon_proto::head::Head;
 use pontoon_proto::id::{FunctionId, VersionId};
 use pontoon_raft::catalog::Catalog;
 use std::sync::{Arc, Weak};
 
-/// An authorized caller and its terms.
+/// The way in which a call names its function.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Target<S> {
+    Id(FunctionId),
+    Name(S),
+    Host(S),
+    Model(S),
+}
+
+impl<'a> Target<&'a str> {
+    /// `None` if the route needs no function, or a model that was not read yet.
+    pub(super) fn of(route: Route<'a>, model: Option<&'a str>) -> Option<Self> {
+        match (route, model) {
+            (Route::Id(id), None) => Some(Self::Id(id)),
+            (Route::Name(name), None) => Some(Self::Name(name)),
+            (Route::Host(label), None) => Some(Self::Host(label)),
+            (Route::Model, Some(model)) => Some(Self::Model(model)),
+            _ => None,
+        }
+    }
+}
+
+impl<S> Target<S> {
+    fn map<'a, T>(&'a self, convert: impl FnOnce(&'a S) -> T) -> Target<T> {
+        match self {
+            Self::Id(id) => Target::Id(*id),
+            Self::Name(name) => Target::Name(convert(name)),
+            Self::Host(label) => Target::Host(convert(label)),
+            Self::Model(model) => Target::Model(convert(model)),
+        }
+    }
+}
+
+/// An authorized caller, and its terms for one target.
 pub(super) struct CachedAuth {
     credential: Box<str>,
-    function: FunctionId,
-    version: Option<VersionId>,
     /// The catalog that authorized it. Weak, so that old catalogs are freed.
     catalog: Weak<Catalog>,
     caller: Caller,
+    target: Target<Box<str>>,
+    version: Option<VersionId>,
     terms: Terms,
 }
 
 impl CachedAuth {
-    /// Authorizes a call by this catalog. `None` for an unknown credential, and for one that another system may revoke: a token,
-    /// or one that the authority approves.
-    pub(super) fn of(head: &Head<'_>, catalog: &Arc<Catalog>, unix_now: u64) -> Option<Self> {
-        let (credential, function) = (head.credential.ok()?, head.function.ok()?);
-        let version = head.version.ok()?;
+    /// Keeps the terms of a call that this catalog has authorized. `None` for a credential that another system may revoke: a
+    /// token, or one that the authority approves.
+    pub(super) fn of(
+        head: &Head<'_>,
+        target: Target<&str>,
+        terms: &Terms,
+        catalog: &Arc<Catalog>,
+        unix_now: u64,
+    ) -> Option<Self> {
+        let credential = head.credential.ok()?;
         let Judged::Caller(caller) = identity::judge(catalog, credential, unix_now) else {
             return None;
         };
         Some(Self {
             credential: credential.into(),
-            function,
-            version,
             catalog: Arc::downgrade(catalog),
-            terms: admit::admit(catalog, &caller, function, version, false, head).ok()?,
             caller,
+            target: target.map(|name| (*name).into()),
+            version: head.version.ok()?,
+            terms: terms.clone(),
         })
     }
 
@@ -43,27 +81,28 @@ impl CachedAuth {
         std::ptr::eq(self.catalog.as_ptr(), Arc::as_ptr(catalog))
     }
 
-    /// The caller and its terms, if this call matches the cached one. `unix_now` is the wall clock in seconds.
-    pub(super) fn get(
+    /// The caller, if this call has the same credential. `unix_now` is the wall clock in seconds.
+    pub(super) fn caller(
         &self,
         head: &Head<'_>,
         catalog: &Arc<Catalog>,
         unix_now: u64,
-    ) -> Option<(Caller, Terms)> {
-        let same = head.credential == Ok(&*self.credential)
-            && head.function == Ok(self.function)
-            && head.version == Ok(self.version)
+    ) -> Option<&Caller> {
+        let is_same = head.credential == Ok(&*self.credential)
             && self.is_by(catalog)
             && !self.caller.has_expired(unix_now);
-        same.then(|| {
-            let (function, versions) = (self.terms.function.clone(), self.terms.versions.clone());
-            let interfaces = self.terms.interfaces.clone();
-            (
-                self.caller.clone(),
-                Terms {
-                    interfaces,
-                    ..admit::terms(function, versions, head)
-                },
+        is_same.then_some(&self.caller)
+    }
+
+    /// The terms of that caller, if this call has the same target.
+    pub(super) fn terms(&self, head: &Head<'_>, target: Target<&str>) -> Option<Terms> {
+        let is_same = self.target.map(|name| &**name) == target && head.version == Ok(self.version);
+        is_same.then(|| Terms {
+            interfaces: self.terms.interfaces.clone(),
+            ..admit::terms(
+                self.terms.function.clone(),
+                self.terms.versions.clone(),
+                head,
             )
         })
     }
@@ -142,26 +181,42 @@ mod tests {
         let catalog = Arc::new(catalog);
         let said = headers(&key, &function.to_string());
         let head = Head::read(&said);
-        let cached_auth = CachedAuth::of(&head, &catalog, 99).unwrap();
-        let (caller, terms) = cached_auth.get(&head, &catalog, 99).unwrap();
-        assert_eq!((caller.subject(), terms.function.id), ("alice", function));
+        let (target, terms) = {
+            let Judged::Caller(caller) = identity::judge(&catalog, &key, 99) else {
+                panic!("a valid key");
+            };
+            (
+                Target::Model("echo"),
+                admit::admit(&catalog, &caller, function, None, false, &head).unwrap(),
+            )
+        };
+        let cached = CachedAuth::of(&head, target, &terms, &catalog, 99).unwrap();
+        assert_eq!(
+            cached.caller(&head, &catalog, 99).unwrap().subject(),
+            "alice"
+        );
+        assert_eq!(cached.terms(&head, target).unwrap().function.id, function);
 
-        assert!(cached_auth.get(&head, &catalog, 100).is_none());
-        assert!(CachedAuth::of(&head, &catalog, 100).is_none());
-        let changed = Arc::new(Catalog::clone(&catalog));
-        assert!(cached_auth.get(&head, &changed, 99).is_none());
-        let other = FunctionId::from_random([9; 16]).to_string();
-        let mut versioned = said.clone();
-        versioned.insert("function-version-id", other.parse().unwrap());
+        assert!(cached.caller(&head, &catalog, 100).is_none());
+        assert!(CachedAuth::of(&head, target, &terms, &catalog, 100).is_none());
+        assert!(
+            cached
+                .caller(&head, &Arc::new(Catalog::clone(&catalog)), 99)
+                .is_none()
+        );
         let another = key::mint(KeyClass::Client, [7; key::RANDOM_LEN]);
-        for said in [
-            headers(&key, &other),
-            headers(another.expose(), &function.to_string()),
-            versioned,
+        let another = headers(another.expose(), &function.to_string());
+        assert!(cached.caller(&Head::read(&another), &catalog, 99).is_none());
+        for other in [
+            Target::Id(function),
+            Target::Name("echo"),
+            Target::Host("echo"),
+            Target::Model("other"),
         ] {
-            let head = Head::read(&said);
-            assert!(cached_auth.get(&head, &catalog, 99).is_none(), "{said:?}");
-            assert!(CachedAuth::of(&head, &catalog, 99).is_none(), "{said:?}");
+            assert!(cached.terms(&head, other).is_none());
         }
+        let mut versioned = said.clone();
+        versioned.insert("function-version-id", function.to_string().parse().unwrap());
+        assert!(cached.terms(&Head::read(&versioned), target).is_none());
     }
 }

@@ -1,6 +1,7 @@
-//! Forwards a call to its worker, and retries it if the worker has certainly not acted on it.
+//! Forwards a call to its worker, and retries it if the worker has certainly not acted on it, or if its version has `--retry`.
 
 use super::connection::Joining;
+use super::exchange::verdict::Counts;
 use super::exchange::{End, Exchange};
 use super::prepare::Prepared;
 use super::rewrite::grpc_web::GrpcWeb;
@@ -64,6 +65,7 @@ impl<J: SessionService> Call<'_, J> {
 
             self.connection.needs_cookie(call.located.id);
         }
+        let mut has_failed_over = false;
         let fault = loop {
             if self.needs_grpc_port(call) {
                 (call.request.kind, call.located.stream) = (CallKind::Grpc, None);
@@ -90,6 +92,7 @@ impl<J: SessionService> Call<'_, J> {
                         .await
                 }
             };
+            exchange.end_attempt(&end);
             let is_safe = match end {
                 End::Failed { again } => again,
                 End::Unsendable(fault @ Fault::SessionNotFound) => {
@@ -98,32 +101,42 @@ impl<J: SessionService> Call<'_, J> {
                 End::Unsendable(fault) => break fault,
                 end => return Ending::Carried(end),
             };
-            let (is_safe, attempts_max) = match &call.located.backend {
-                Backend::Stateless(assignment) => (
-                    is_safe || assignment.is_undelivered().await,
-                    STATELESS_ATTEMPTS,
-                ),
+            let (is_safe, attempts_max) = match &mut call.located.backend {
+                Backend::Stateless(assignment) => {
+                    let is_kept = exchange.may_fail_over && exchange.has_first_response();
+                    let is_safe = is_safe || (!is_kept && assignment.is_undelivered().await);
+                    exchange.may_fail_over &= !is_safe;
+                    if exchange.may_fail_over {
+                        assignment.fail_over();
+                        // The first attempt may have outlasted the call's wait.
+                        call.request.deadline =
+                            clock::now() + (call.request.deadline - call.request.began);
+                    }
+                    (is_safe, STATELESS_ATTEMPTS)
+                }
                 _ => (is_safe && self.log.attempts == 1, SESSION_ATTEMPTS),
             };
             // The sidecar knows whether a speculative attempt was delivered, unless the open has moved to another worker.
             let unless_delivered = exchange
                 .speculative_attempt()
                 .filter(|_| !is_safe && call.located.id == sent_to);
-            let may_retry = is_safe || unless_delivered.is_some();
+            let may_retry = is_safe || exchange.may_fail_over || unless_delivered.is_some();
             if !may_retry || self.log.attempts >= attempts_max || !exchange.can_repeat() {
                 // The client still has the whole request, and may retry it.
-                if is_safe && exchange.responder.reset(Reason::REFUSED_STREAM) {
+                if is_safe && !has_failed_over && exchange.responder.reset(Reason::REFUSED_STREAM) {
                     return Ending::Carried(End::WorkerReset(Reason::REFUSED_STREAM));
                 }
                 break exchange.last_fault();
             }
             self.cx.counters.calls_retried.add();
-            let was_rejected = exchange.was_rejected();
+            has_failed_over |= exchange.may_fail_over;
+            let (was_rejected, failed_at) = (exchange.was_rejected(), clock::now());
             let stream = tokio::select! {
                 biased;
                 stream = Box::pin(self.retry_stream(call, unless_delivered)) => stream,
                 () = exchange.client_leaves() => return Ending::LeftEarly,
             };
+            self.log.waited_again(failed_at.elapsed());
             match stream {
                 Ok(stream) => call.located.stream = Some(stream),
                 Err(fault @ Fault::DirectoryUnavailable) => break exchange.unless_delivered(fault),
@@ -131,8 +144,16 @@ impl<J: SessionService> Call<'_, J> {
                 Err(fault @ Fault::SessionNotFound) if was_rejected => {
                     return self.reject(exchange, fault.into());
                 }
-                Err(_) => break exchange.unless_delivered(Fault::NoWorkerInTime),
+                Err(_) => break exchange.last_fault(),
             }
+        };
+        if let Some(end) = Box::pin(exchange.send_first_response()).await {
+            return Ending::Carried(end);
+        }
+        let fault = if has_failed_over {
+            Fault::WorkerLost
+        } else {
+            fault
         };
         let error = CallError {
             is_stateless,
@@ -230,6 +251,7 @@ impl<J: SessionService> Call<'_, J> {
                 end = &mut attempt => (end, None),
             }
         };
+        exchange.end_attempt(&end);
         let has_failed = matches!(end, End::Failed { .. });
         let opened = match opened {
             Some(opened) => opened,
@@ -308,6 +330,15 @@ impl<J: SessionService> Call<'_, J> {
         if self.log.attempts == 0 && self.model.is_none() && parts.headers.contains_key(EXPECT) {
             exchange.responder.send_continue();
         }
+        let counts = if call.request.unslotted {
+            Counts::Nothing
+        } else if call.upgrade.is_some() || parts.method == Method::GET {
+            Counts::Outcome
+        } else {
+            Counts::OutcomeAndOutput
+        };
+        exchange.begin_attempt(&stream, counts);
+        exchange.may_fail_over = matches!(&call.located.backend, Backend::Stateless(assignment) if assignment.may_fail_over());
         let tunnel = stream.count_call(self.log.trace);
         self.log.sent(tunnel, request.headers_mut());
         if let (Some(upgrade), WorkerStream::H1(_)) = (&call.upgrade, &stream) {

@@ -49,6 +49,7 @@ use in_flight::Registration;
 use pontoon_net::drain::{Draining, Stage};
 use pontoon_net::{random, tasks};
 use pontoon_proto::fault::{Blame, Fault};
+use pontoon_proto::head::REASON;
 use pontoon_proto::id::RequestId;
 use prepare::Next;
 use rewrite::request_head::CredentialSource;
@@ -73,6 +74,8 @@ struct Call<'a, J: SessionService> {
     model: Option<Box<str>>,
     /// The worker's response has its version's session header.
     is_session_issued: bool,
+    /// The client gets the log's `reason` too.
+    has_public_reason: bool,
 }
 
 /// Serves one call of a connection.
@@ -118,6 +121,7 @@ pub(crate) fn serve<J: SessionService>(
                 credential: CredentialSource::Usual,
                 model: None,
                 is_session_issued: false,
+                has_public_reason: false,
             };
             let ending = {
                 let run = pin!(call.run(&mut exchange, &mut draining));
@@ -138,7 +142,7 @@ pub(crate) fn serve<J: SessionService>(
             Ending::Carried(End::Cancelled) => !exchange.is_answered(),
             _ => false,
         };
-        log.grpc_status = exchange.grpc_status();
+        (log.grpc_status, log.worker) = (exchange.grpc_status(), exchange.worker().cloned());
         log.finish(
             &parts,
             &cx.counters,
@@ -278,6 +282,12 @@ impl<J: SessionService> Call<'_, J> {
             log_id,
         };
         let mut response = fault::render(error.fault, &self.format, extras);
+        if let Some(reason) = self.log.reason.filter(|_| self.has_public_reason) {
+            response
+                .headers_mut()
+                .insert(REASON, HeaderValue::from_static(reason));
+            cors::expose_name(response.headers_mut(), REASON);
+        }
         self.explain_to_browser(&mut response);
         exchange.answer(response, None);
         if let Some(id) = self.log.session.or(self.log.wanted) {

@@ -88,14 +88,16 @@ impl<'a, J: SessionService> Call<'a, J> {
         let absorbs = head.absorb && matches!(parts.method, Method::POST | Method::DELETE);
         let located = match (lookup.choose_stateless(), absorbs) {
             (true, true) => return Err(Fault::NoSessions.into()),
-            (true, false) => self.assign(&lookup.request).await?,
+            (true, false) => self.assign(&lookup.request).await.map_err(CallError::from),
             (false, true) => {
-                return Box::pin(lookup.absorb(&parts.method))
-                    .await
-                    .map(Next::Absorbed);
+                let absorbed = Box::pin(lookup.absorb(&parts.method)).await;
+                return absorbed
+                    .map(Next::Absorbed)
+                    .inspect_err(|error| self.explain_timeout(error, &lookup));
             }
-            (false, false) => lookup.locate().await?,
+            (false, false) => lookup.locate().await,
         };
+        let located = located.inspect_err(|error| self.explain_timeout(error, &lookup))?;
         (self.log.session, self.log.version) = (Some(located.id), Some(located.version));
         if !terms
             .versions
@@ -103,8 +105,12 @@ impl<'a, J: SessionService> Call<'a, J> {
             .any(|known| known.id == located.version)
         {
             // The session's version was newer than this replica of the catalog, which knows it by now (H-7).
-            terms = Box::pin(self.admit(&caller, terms.function.id, &head)).await?;
-            self.check_target(&head, &caller, &terms).await?;
+            let admit_again = async {
+                let terms = self.admit(&caller, terms.function.id, &head).await?;
+                self.check_target(&head, &caller, &terms).await?;
+                Ok::<_, CallError>(terms)
+            };
+            terms = Box::pin(admit_again).await?;
         }
         let interface = terms.interfaces.get(located.version);
         self.use_json_errors_if(interface.is_some_and(interface::is_openai));
@@ -121,6 +127,24 @@ impl<'a, J: SessionService> Call<'a, J> {
             upgrade,
             ends,
         })))
+    }
+
+    /// Records why a call without a session has timed out in its queue.
+    fn explain_timeout(&mut self, error: &CallError, lookup: &Lookup<'_, J>) {
+        let is_timeout = matches!(
+            error.fault,
+            Fault::NoWorkerInTime | Fault::TooManyWait { .. }
+        );
+        let is_resume = lookup.head.session != Wanted::Any
+            && lookup
+                .request
+                .versions
+                .iter()
+                .any(|one| !self.cx.catalog.state().stateless(one.id));
+        if is_timeout && error.session.is_none() && !is_resume {
+            self.log.reason = Some(self.cx.balancer.explain(&lookup.request));
+            self.has_public_reason = true;
+        }
     }
 
     /// Reads Pontoon's own headers.

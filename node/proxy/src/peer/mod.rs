@@ -30,9 +30,11 @@ pub use questions::Questions;
 pub use serve::regions_applied;
 pub use serve::{
     AdmitHandler, ClosesHandler, DiagnoseHandler, DiagnosisFile, EndCallsHandler, GreetHandler,
-    HandOverHandler, Handlers, PassHandler, ReachHandler, RelayHandler, incoming, serve,
+    HandOverHandler, Handlers, PassHandler, ReachHandler, RecallHandler, RelayHandler, incoming,
+    serve,
 };
 
+use crate::health::Reports;
 use crate::relay;
 use crate::telemetry::traffic::Traffic;
 use arc_swap::ArcSwap;
@@ -141,6 +143,7 @@ struct Inner {
     copies: Copies,
     usage: Usage,
     traffic: Traffic,
+    workers: Reports,
     catalogs: Catalogs,
     records: second_cluster::Records,
 }
@@ -164,6 +167,7 @@ impl Peers {
             copies: Copies::new(),
             usage: Usage::default(),
             traffic: Traffic::default(),
+            workers: Reports::default(),
             records: second_cluster::Records::default(),
             catalogs: Catalogs::default(),
         }));
@@ -373,6 +377,24 @@ impl Peers {
     /// The calls of each function here, and the recent failures at other nodes.
     pub fn traffic(&self) -> &Traffic {
         &self.0.traffic
+    }
+
+    /// The problems of workers at all nodes.
+    pub fn workers(&self) -> &Reports {
+        &self.0.workers
+    }
+
+    /// Asks a node to return idle credits to a sidecar. The envelope is filled in here.
+    pub fn recall(
+        &self,
+        to: NodeId,
+        mut request: pb::RecallRequest,
+        within: Duration,
+    ) -> BoxFuture<'static, Result<pb::RecallReply, Unreachable>> {
+        request.envelope = Some(self.envelope());
+        self.call(to, Class::Rest, within, |channel| async move {
+            peer_client(channel).recall(request).await
+        })
     }
 
     /// Requests a node's calls of the last hour. The envelope is filled in here.

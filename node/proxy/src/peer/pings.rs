@@ -205,6 +205,7 @@ pub(super) fn start(peers: &Peers) {
             let peers = Peers(inner);
             let known = peers.known();
             peers.0.pings.table().retain(|node, _| known.contains(node));
+            peers.0.workers.retain(&known);
             let failures = join_all(known.into_iter().map(|node| {
                 let peers = &peers;
                 async move {
@@ -220,10 +221,11 @@ pub(super) fn start(peers: &Peers) {
                             asked,
                             state: reply.state,
                         };
-                        (beat, (reply.calls, reply.failures))
+                        (beat, (reply.calls, reply.failures, reply.workers))
                     });
                     let (beat, counts) = beat.ok().unzip();
-                    let (calls, failures) = counts.unwrap_or_default();
+                    let (calls, failures, workers) = counts.unwrap_or_default();
+                    peers.0.workers.receive(node, &workers);
                     peers.0.usage.hear(node, calls);
                     peers.0.pings.note(node, beat);
                     (node, failures)

@@ -84,6 +84,9 @@ pub type ClosesHandler = Arc<dyn Fn(&pb::ClosesRequest) -> pb::ClosesReply + Sen
 /// Ends the calls at this node that a request selects.
 pub type EndCallsHandler = Arc<dyn Fn(&pb::EndCallsRequest) -> pb::EndCallsReply + Send + Sync>;
 
+/// Returns idle credits to a sidecar, for calls that wait at another node.
+pub type RecallHandler = Arc<dyn Fn(&pb::RecallRequest) + Send + Sync>;
+
 /// Asks another voter to lead a group that this node leads, or says why not.
 pub type HandOverHandler =
     Arc<dyn Fn(GroupId, NodeId) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
@@ -113,6 +116,8 @@ pub struct Handlers {
     pub closes: ClosesHandler,
     /// Ends calls for an operator.
     pub end_calls: EndCallsHandler,
+    /// Returns idle credits.
+    pub recall: RecallHandler,
     /// Groups that others shall lead.
     pub hand_over: HandOverHandler,
     /// What is told in reports of problems.
@@ -329,6 +334,7 @@ impl Peer for PeerService {
             says_regions: true,
             calls: self.peers.0.usage.own(),
             failures: self.peers.0.traffic.own_failures(),
+            workers: self.peers.0.workers.own(),
             regions_applied: self
                 .cluster
                 .as_ref()
@@ -456,6 +462,17 @@ impl Peer for PeerService {
         self.peers
             .admit(caller, request.get_ref().envelope.as_ref())?;
         Ok(Response::new((self.handlers.end_calls)(request.get_ref())))
+    }
+
+    async fn recall(
+        &self,
+        request: Request<pb::RecallRequest>,
+    ) -> Result<Response<pb::RecallReply>, Status> {
+        let caller = request.extensions().get::<Caller>();
+        self.peers
+            .admit(caller, request.get_ref().envelope.as_ref())?;
+        (self.handlers.recall)(request.get_ref());
+        Ok(Response::new(pb::RecallReply {}))
     }
 
     async fn traffic(

@@ -111,6 +111,7 @@ pub(super) fn start(
         admit: Arc::new(|_| async { Err(Status::unavailable("not here")) }.boxed()),
         folder: [7; 16],
         closes: Arc::new(|_| pb::ClosesReply::default()),
+        recall: Arc::new(|_| ()),
         end_calls: Arc::new(|_| pb::EndCallsReply::default()),
         hand_over: Arc::new(|_, _| async { Ok(()) }.boxed()),
         diagnose: Arc::new(Vec::new),

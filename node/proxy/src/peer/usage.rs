@@ -25,6 +25,8 @@ pub enum Counted {
     Waiting(VersionId),
     /// Those under way, by their worker.
     Worker(WorkerId),
+    /// Those in flight of one user on a version with a per-user limit, by a hash of both.
+    User([u8; 16]),
 }
 
 impl From<Limited> for Counted {
@@ -136,15 +138,16 @@ impl Usage {
     /// What other nodes are told.
     pub(super) fn own(&self) -> Vec<CallCount> {
         let mut state = self.lock();
-        state
-            .own
-            .retain(|_, count| count.now > 0 || count.last.elapsed() < KEPT_FOR);
+        state.own.retain(|of, count| {
+            count.now > 0 || (count.last.elapsed() < KEPT_FOR && !matches!(of, Counted::User(_)))
+        });
         let told = state.own.iter().map(|(of, count)| {
             let (of, id) = match of {
                 Counted::Tenant(id) => (Of::Tenant, id.to_bytes()),
                 Counted::Version(id) => (Of::Version, id.to_bytes()),
                 Counted::Waiting(id) => (Of::Waiting, id.to_bytes()),
                 Counted::Worker(id) => (Of::Worker, id.to_bytes()),
+                Counted::User(id) => (Of::User, *id),
             };
             CallCount {
                 of: of.into(),
@@ -166,6 +169,7 @@ impl Usage {
                 Of::Version => Counted::Version(VersionId::from_slice(&one.id)?),
                 Of::Waiting => Counted::Waiting(VersionId::from_slice(&one.id)?),
                 Of::Worker => Counted::Worker(WorkerId::from_slice(&one.id)?),
+                Of::User => Counted::User(one.id[..].try_into().ok()?),
             };
             let said = Said {
                 now: one.now,

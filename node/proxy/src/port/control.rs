@@ -11,6 +11,7 @@ use super::sidecars::{Registration, Report, Sender, end_session, try_send};
 use pontoon_raft::wakes;
 
 use super::{WorkerPort, propose};
+use crate::health::WorkerHealth;
 use crate::timeouts;
 use futures::future::{BoxFuture, OptionFuture};
 use pontoon_net::on_wake::OnWake;
@@ -130,11 +131,18 @@ pub(super) struct Control<'a> {
     probe: Option<JoinHandle<()>>,
     /// The read that verifies the sidecar's sessions.
     verifying: Option<JoinHandle<()>>,
+    /// The sidecar reports that `/health` fails.
+    is_unhealthy: bool,
+    /// Set once the sidecar has reported that, or a canary.
+    health: Option<Arc<WorkerHealth>>,
 }
 
 impl Drop for Control<'_> {
     /// Proposes the detach however the stream ended, even by a panic.
     fn drop(&mut self) {
+        self.health
+            .as_ref()
+            .inspect(|health| health.set_unhealthy(false));
         let Some(at) = self.attached else { return };
         let (worker, stream) = (self.hello.worker, self.registration.number);
         let delay = match (self.end, self.grace()) {
@@ -187,6 +195,8 @@ impl<'a> Control<'a> {
             failing_since: None,
             probe: None,
             verifying: None,
+            is_unhealthy: false,
+            health: None,
         }
     }
 
@@ -261,6 +271,7 @@ impl<'a> Control<'a> {
         let mut attaching = None;
         // A sidecar attaches again after its path has failed.
         port.close_links(self.hello.worker);
+        self.keep_ready();
         loop {
             tokio::select! {
                 end = &mut ended => return Ok(end),
@@ -294,7 +305,7 @@ impl<'a> Control<'a> {
                     self.sync_status();
                     self.sync_slots();
                     self.sync_contact();
-                    port.keep_links(self.hello.worker, self.hello.idle_links);
+                    self.keep_ready();
                 }
                 _ = check.tick() => {
                     self.send_nodes();
@@ -304,6 +315,32 @@ impl<'a> Control<'a> {
                 }
             }
         }
+    }
+
+    /// Prepares for the worker's next call, so that it takes one round trip.
+    fn keep_ready(&mut self) {
+        let (port, hello) = (self.port, &self.hello);
+        port.keep_links(hello.worker, hello.idle_links, hello.slots);
+        if hello.grant.stateless {
+            self.registration.set_stateless(hello.grant.version);
+        }
+        // The replica may not have had the worker when its sidecar reported.
+        if self.is_unhealthy && self.health.is_none() {
+            self.report_health();
+        }
+    }
+
+    fn health(&mut self) -> Option<&WorkerHealth> {
+        if self.health.is_none() {
+            self.health = self.port.health.worker(self.hello.worker);
+        }
+        self.health.as_deref()
+    }
+
+    fn report_health(&mut self) {
+        let is_unhealthy = self.is_unhealthy;
+        self.health()
+            .inspect(|health| health.set_unhealthy(is_unhealthy));
     }
 
     fn grace(&self) -> Option<Duration> {
@@ -316,7 +353,10 @@ impl<'a> Control<'a> {
 
     fn send_ping(&self) {
         let has_quorum = self.port.directories.has_quorum(self.hello.region);
+        let (stall, all_report_stalls) = self.port.health.stall(self.hello.worker);
         let ping = Ping {
+            stall,
+            all_report_stalls,
             nonce: Heartbeat::nonce(self.began.elapsed()),
             no_quorum: !has_quorum,
             incarnation: self.port.incarnation(),
@@ -361,6 +401,9 @@ impl<'a> Control<'a> {
                 self.registration
                     .set_round_trip(self.heartbeat.round_trip());
                 self.resumed_tunnels = pong.resumed_tunnels;
+                if let Some(age) = pong.canary_passed_ms.map(Duration::from_millis) {
+                    self.health().inspect(|health| health.pass_canary(age));
+                }
             }
             Message::Stopping(_) => return Some(StreamEnd::SidecarStopped),
             Message::SessionEnded(ended) => self.session_ended(&ended),
@@ -374,7 +417,12 @@ impl<'a> Control<'a> {
                 self.registration
                     .report(&Report::DialFailed(failed.ticket), outcome);
             }
-            Message::Health(health) => self.set_drain(DrainReason::Health, !health.serving),
+            Message::Health(health) => {
+                self.set_drain(DrainReason::Health, !health.serving);
+                if std::mem::replace(&mut self.is_unhealthy, health.failing) != health.failing {
+                    self.report_health();
+                }
+            }
             Message::Draining(drain) if drain.keeps_sessions && self.grace().is_some() => {
                 self.set_drain(DrainReason::Restart, true);
             }

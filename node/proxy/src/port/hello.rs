@@ -1,6 +1,7 @@
 //! Validates a sidecar's hello, and translates the directory's reply to its attach.
 
 use super::directories::{Directories, Grant, Unanswered};
+use super::links::Minimum;
 use super::sidecars::StreamId;
 use crate::timeouts;
 use pontoon_proto::connect::ROUND_TRIP_MAX;
@@ -32,8 +33,7 @@ pub(super) struct AcceptedHello {
     pub(super) slots: u32,
     /// The sidecar's own limit.
     slots_max: u32,
-    /// The number of idle links to keep ready.
-    pub(super) idle_links: u32,
+    pub(super) idle_links: Minimum,
     pub(super) grant: Grant,
     /// Whether the worker passed its health check.
     pub(super) serving: bool,
@@ -208,10 +208,10 @@ pub(super) async fn accept_hello(
         name,
         slots: grant.slots.clamp(1, slots_max),
         slots_max,
-        // Stateless calls share their tunnels, and rarely need a new one.
-        idle_links: match grant.stateless {
-            true => 0,
-            false => hello.idle_links.min(SPARES_MAX),
+        idle_links: if hello.idle_links_by_slots {
+            Minimum::BySlots
+        } else {
+            Minimum::Fixed(hello.idle_links.min(SPARES_MAX))
         },
         grant,
         serving: !hello.not_serving,

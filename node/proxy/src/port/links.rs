@@ -23,8 +23,30 @@ const TOTAL_MAX: u64 = 4096;
 /// How long a link beyond the sidecar's minimum stays idle.
 const SURPLUS_FOR: Duration = Duration::from_secs(10);
 
+/// The maximum number of links that a worker's slots justify. A larger burst dials.
+const BY_SLOTS_MAX: usize = 8;
+
+/// How long that many direct links of stateless calls stay idle at a node where the sidecar is not attached.
+const STATELESS_FOR: Duration = Duration::from_secs(300);
+
 /// The delay before a link is replaced. The dial would slow down the call that took it, and another link may become idle.
 const REFILL_DELAY: Duration = Duration::from_millis(2);
+
+/// The number of idle links that a sidecar wants at each node where it is attached.
+#[derive(Clone, Copy)]
+pub(super) enum Minimum {
+    Fixed(u32),
+    /// One for each slot, within the limits of the worker and the node.
+    BySlots,
+}
+
+/// The time for which a link beyond the minimum stays idle.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Retention {
+    Short,
+    /// The same node will probably get further calls for this worker.
+    Long,
+}
 
 /// A link, and what its CONNECT said.
 pub(crate) struct WorkerLink {
@@ -68,6 +90,7 @@ struct Pool {
 struct Idle {
     link: WorkerLink,
     since: Instant,
+    retention: Retention,
     _counted: GaugeGuard,
 }
 
@@ -95,13 +118,14 @@ impl WorkerPort {
     }
 
     /// Keeps a link for the worker's next tunnel, or closes it at a limit.
-    pub(crate) fn release_link(&self, worker: WorkerId, link: WorkerLink) {
+    pub(crate) fn release_link(&self, worker: WorkerId, link: WorkerLink, retention: Retention) {
         let mut pools = self.links.0.lock();
         let idle = &mut pools.entry(worker).or_default().idle;
         if idle.len() < SPARES_MAX as usize && self.metrics.spares_idle.get() < TOTAL_MAX {
             idle.push(Idle {
                 link,
                 since: clock::now(),
+                retention,
                 _counted: self.metrics.spares_idle.enter(),
             });
         }
@@ -116,13 +140,19 @@ impl WorkerPort {
 
     /// Keeps `minimum` links ready for as long as the worker's sidecar is attached here. A failed dial is retried by the next
     /// call.
-    pub(super) fn keep_links(self: &Arc<Self>, worker: WorkerId, minimum: u32) {
-        if minimum > 0 && self.supports_links() {
-            let mut pools = self.links.0.lock();
-            let pool = pools.entry(worker).or_default();
-            pool.minimum = minimum as usize;
-            self.refill(worker, pool);
+    pub(super) fn keep_links(self: &Arc<Self>, worker: WorkerId, minimum: Minimum, slots: u32) {
+        if !self.supports_links() {
+            return;
         }
+        let mut pools = self.links.0.lock();
+        // Half of the limit is left for links between two tunnels.
+        let share = (TOTAL_MAX as usize / 2 / pools.len().max(1)).max(1);
+        let pool = pools.entry(worker).or_default();
+        pool.minimum = match minimum {
+            Minimum::Fixed(count) => count as usize,
+            Minimum::BySlots => (slots as usize).min(BY_SLOTS_MAX).min(share),
+        };
+        self.refill(worker, pool);
     }
 
     /// Sends keepalives, and closes links that are dead or no longer needed. Call it once a second.
@@ -132,10 +162,14 @@ impl WorkerPort {
                 pool.minimum = 0;
                 pool.idle.clear();
             }
-            let surplus = pool.idle.len().saturating_sub(pool.minimum);
-            let is_old = |idle: &Idle| idle.since.elapsed() >= SURPLUS_FOR;
-            let expired = pool.idle[..surplus].partition_point(is_old);
-            pool.idle.drain(..expired);
+            let (mut newer, minimum) = (pool.idle.len(), pool.minimum);
+            pool.idle.retain(|idle| {
+                newer -= 1;
+                let is_long =
+                    idle.retention == Retention::Long && minimum == 0 && newer < BY_SLOTS_MAX;
+                newer < minimum
+                    || idle.since.elapsed() < if is_long { STATELESS_FOR } else { SURPLUS_FOR }
+            });
             pool.idle.retain_mut(|Idle { link, .. }| {
                 link.link.keep_alive().is_ok() && link.is_usable(&*self.nodes)
             });
@@ -164,10 +198,15 @@ impl WorkerPort {
         let is_needed = self.links.0.lock().get(&worker).is_some_and(is_short);
         let order = OpenTunnel {
             idle_link: true,
+            pipelining: true,
             ..OpenTunnel::default()
         };
         if is_needed && let Some(transport) = self.request_local_dial(worker, order).await {
-            self.release_link(worker, WorkerLink::new(transport, Duration::ZERO));
+            self.release_link(
+                worker,
+                WorkerLink::new(transport, Duration::ZERO),
+                Retention::Short,
+            );
         }
     }
 }

@@ -29,12 +29,13 @@ mod unauthenticated;
 pub use accept::serve;
 pub(crate) use directories::binding;
 pub use directories::{Directories, Grant, KeyRefused, Unanswered};
-pub(crate) use links::WorkerLink;
+pub(crate) use links::{Retention, WorkerLink};
 pub use nodes::{Nodes, RelayState};
 pub(crate) use request::session_order;
 pub(crate) use resumes::{ConnectInfo, Resumable, Secret};
 pub use sidecars::Sidecars;
 
+use crate::health::Health;
 use crate::telemetry::history::History;
 use crate::telemetry::metrics::Metrics;
 use crate::timeouts;
@@ -68,6 +69,7 @@ pub struct WorkerPort {
     pub(crate) directories: Arc<dyn Directories>,
     pub(crate) nodes: Arc<dyn Nodes>,
     pub(crate) metrics: Arc<Metrics>,
+    pub(crate) health: Health,
     pub(crate) history: History,
     pub(crate) stop: CancellationToken,
     /// The sidecars that are attached here.
@@ -84,6 +86,7 @@ impl WorkerPort {
         directories: Arc<dyn Directories>,
         nodes: Arc<dyn Nodes>,
         metrics: Arc<Metrics>,
+        health: Health,
         stop: CancellationToken,
     ) -> Arc<Self> {
         let at = *directories.boots().borrow();
@@ -93,6 +96,7 @@ impl WorkerPort {
             nodes,
             tickets: Tickets::new(at, Arc::clone(&metrics)),
             metrics,
+            health,
             history: History::default(),
             stop,
             sidecars: Sidecars::default(),
@@ -152,7 +156,7 @@ impl WorkerPort {
         let resumable = self
             .supports_links()
             .then(|| self.tickets.resumes.register(self.at()))?;
-        order.resume = resumable.secret.ticket.encode();
+        (order.resume, order.pipelining) = (resumable.secret.ticket.encode(), true);
         Some(resumable)
     }
 

@@ -12,7 +12,7 @@ use pontoon_proto::peer::PassRequest;
 use pontoon_proto::peer::pass_reply::Outcome;
 use pontoon_proto::ticket::Ticket;
 use pontoon_proto::worker::node_message::Message;
-use pontoon_proto::worker::{NodeMessage, OpenTunnel};
+use pontoon_proto::worker::{NodeMessage, OpenTunnel, PipelinedOpen};
 use pontoon_raft::directory::command::EndReason;
 use prost::Message as _;
 use std::collections::BTreeMap;
@@ -94,18 +94,20 @@ impl WorkerPort {
             .ok()
     }
 
-    /// Asks a sidecar for [`RESUME_REQUEST`] to replace the link with this number. Returns `NoDial` if it has no such tunnel, and
-    /// `NotAttached` if the worker is lost.
+    /// Asks a sidecar for [`RESUME_REQUEST`] to replace the link with this number. Returns `NoDial` if it has no such tunnel, `Busy`
+    /// if the worker has also received nothing of the `pipelined` open, and `NotAttached` if the worker is lost.
     pub(crate) async fn request_resume(
         &self,
         to: WorkerRef,
         secret: &Ticket,
         link_number: u64,
+        pipelined: Option<PipelinedOpen>,
     ) -> Option<TunnelError> {
         let order = OpenTunnel {
             ticket: secret.encode(),
             urls: self.dial_addresses(to),
             link_number,
+            pipelined,
             ..OpenTunnel::default()
         };
         let message = NodeMessage {

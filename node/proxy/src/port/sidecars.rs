@@ -3,9 +3,11 @@
 //! There is one control stream per worker id; a sidecar may replace its own. A sidecar whose queue is full counts as not
 //! attached, and its silence will end the stream.
 
+use crate::timeouts;
 use crate::tunnel::close::end_label;
 use parking_lot::Mutex;
-use pontoon_proto::id::{RequestId, WorkerId};
+use pontoon_net::clock;
+use pontoon_proto::id::{RequestId, VersionId, WorkerId};
 use pontoon_proto::peer::pass_reply::Outcome;
 use pontoon_proto::worker::node_message::Message;
 use pontoon_proto::worker::{EndSession, NodeMessage, Welcome};
@@ -14,8 +16,8 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use tokio::sync::{mpsc, oneshot};
-use tokio::time::timeout;
+use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
@@ -62,6 +64,8 @@ pub struct Sidecars {
     streams: Mutex<BTreeMap<WorkerId, Stream>>,
     /// The number of the last control stream.
     last: AtomicU64,
+    /// A stateless worker has attached.
+    pub(crate) stateless_attached: Notify,
 }
 
 /// A control stream as its sidecar numbers it. Both are 0 up to 0.2.0.
@@ -94,6 +98,10 @@ struct Stream {
     number: u64,
     id: StreamId,
     round_trip: Duration,
+    /// The arrival of the last pong.
+    ponged: Instant,
+    /// The worker's version, if that is stateless.
+    stateless: Option<VersionId>,
     replaced: CancellationToken,
     /// Cancelled when this entry has been removed.
     removed: CancellationToken,
@@ -152,9 +160,18 @@ pub(crate) struct Registration<'a> {
 }
 
 impl Registration<'_> {
+    /// Records a pong, and the round trip with it.
     pub(super) fn set_round_trip(&self, round_trip: Duration) {
         if let Some(stream) = self.sidecars.streams.lock().get_mut(&self.worker) {
-            stream.round_trip = round_trip;
+            (stream.round_trip, stream.ponged) = (round_trip, clock::now());
+        }
+    }
+
+    pub(super) fn set_stateless(&self, version: VersionId) {
+        if let Some(stream) = self.sidecars.streams.lock().get_mut(&self.worker)
+            && stream.stateless.replace(version).is_none()
+        {
+            self.sidecars.stateless_attached.notify_one();
         }
     }
 
@@ -270,6 +287,22 @@ impl Sidecars {
         Some(self.streams.lock().get(&worker)?.round_trip)
     }
 
+    /// Whether a sidecar is attached here, and has missed a pong.
+    pub(crate) fn is_late(&self, worker: WorkerId) -> bool {
+        let is_late =
+            |stream: &Stream| stream.ponged.elapsed() > timeouts::PONG_LATE + stream.round_trip;
+        self.streams.lock().get(&worker).is_some_and(is_late)
+    }
+
+    /// The stateless workers that are attached here, with their versions.
+    pub(crate) fn stateless(&self) -> Vec<(VersionId, WorkerId)> {
+        let streams = self.streams.lock();
+        let versions = streams
+            .iter()
+            .filter_map(|(worker, stream)| Some((stream.stateless?, *worker)));
+        versions.collect()
+    }
+
     pub(super) fn stream_number(&self, worker: WorkerId) -> Option<u64> {
         Some(self.streams.lock().get(&worker)?.number)
     }
@@ -306,6 +339,8 @@ impl Sidecars {
                         number,
                         id: new.id,
                         round_trip: new.round_trip,
+                        ponged: clock::now(),
+                        stateless: None,
                         replaced: new.replaced.clone(),
                         removed: CancellationToken::new(),
                         sender: new.sender,

@@ -56,6 +56,11 @@ impl DeliveryState {
         matches!(*self.stage.borrow(), Stage::Rejected(_))
     }
 
+    /// Whether the sidecar has rejected the tunnel, as it does if it can't connect to its worker.
+    pub(crate) fn is_unreachable(&self) -> bool {
+        *self.stage.borrow() == Stage::Rejected(Rejection::Unreachable)
+    }
+
     /// Whether the tunnel was confirmed.
     pub(crate) fn is_open(&self) -> bool {
         *self.stage.borrow() == Stage::Open

@@ -63,6 +63,7 @@ struct Inner {
     without_quorum: Duration,
     waiters: Waiters,
     http1_workers: open::Http1Workers,
+    lines: open::Lines,
     /// When the last free slot of each version in each region was taken.
     used_up: Lately,
     /// Limits the lines about waiting calls.
@@ -89,6 +90,7 @@ impl Sessions {
             without_quorum,
             waiters: Waiters::default(),
             http1_workers: open::Http1Workers::default(),
+            lines: open::Lines::default(),
             used_up: Lately::default(),
             wait_log: RepeatFilter::every(WAIT_LOG_INTERVAL),
             started: clock::now(),

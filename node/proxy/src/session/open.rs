@@ -2,14 +2,18 @@
 //!
 //! An open draws its version by weight, if its function has weights. Then it tries the regions where that version may run: first
 //! one with a free slot (replicas hint, the group decides), otherwise one [`queue`], from which it moves if a slot frees elsewhere.
+//! Its [`placement`] may make it wait in this node's [`lines`] first.
 //! It tries a second region only after the first has rejected it or confirmed its cancel (H-13), or two groups could bind one call.
 //! It is complete once its first tunnel is up; until then a client learns its id only from the response to a speculative call.
 
 mod http1;
+mod lines;
 mod options;
+mod placement;
 mod queue;
 
 pub(super) use http1::Http1Workers;
+pub(super) use lines::Lines;
 
 use super::SessionService as _;
 use super::Sessions;
@@ -17,17 +21,18 @@ use super::joined::JoinedSession;
 use super::retry::RETRY_PAUSE;
 use super::service::SpeculativeStream;
 use super::watch::Waiter;
-use crate::admission::route::{self, Candidate};
+use crate::admission::route::Candidate;
 use crate::admission::{self, Admission, CallRequest};
 use crate::relay::DeliveryState;
 use crate::timeouts;
 use crate::tunnel::{Target, Tunnel, TunnelError};
 use crate::upstream::{Return, SpeculativeTunnel, TunnelRequest};
+use lines::Member;
+use placement::Placement;
 use pontoon_net::clock;
 use pontoon_net::tasks::{self, Kind};
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::{GroupId, NodeBoot, RegionId, RequestId, VersionId};
-use pontoon_raft::catalog::command::Version;
 use pontoon_raft::directory::Directory;
 use pontoon_raft::directory::command::{self, Command, EndReason, EnvelopeKey, OpenOptions, Reply};
 use pontoon_raft::directory::session::Leaving;
@@ -160,8 +165,9 @@ impl Sessions {
                 }
             }
             let allowed = open.admission.allowed(request)?;
-            let (mut group, mut version, wait) = match self.choose(&allowed) {
-                Ok(choice) => choice,
+            let (placement, member) = match self.await_turn(&allowed).await {
+                Ok(Some(turn)) => turn,
+                Ok(None) => continue,
                 // All groups are between leaders, or this node was paused for a moment.
                 Err(Fault::DirectoryUnavailable) if self.may_recover(request) => {
                     why = RetryReason::Unavailable;
@@ -170,19 +176,10 @@ impl Sessions {
                 }
                 Err(fault) => return Err(fault),
             };
-            match self.place_grpc(&allowed) {
-                http1::Placement::At(there, of) if !wait => (group, version) = (there, of),
-                // The queue would bind it to an HTTP/1.1 worker immediately.
-                http1::Placement::Busy if !wait => {
-                    sleep(http1::POLL_INTERVAL.min(request.left())).await;
-                    continue;
-                }
-                _ => {}
-            }
-            if !open.admission.charge(version.id) {
+            if !open.admission.charge(placement.version.id) {
                 continue;
             }
-            match self.attempt(&mut open, &group, &version, wait).await? {
+            match self.attempt(&mut open, placement, member).await? {
                 Attempt::Found(found) => {
                     if let Found::New(Opened { version, .. }) = found {
                         let (function, tenant, now) =
@@ -263,53 +260,19 @@ impl Sessions {
         candidates.any(|candidate| candidate.region == region && candidate.version.id == version)
     }
 
-    /// The group and version for the next attempt, and whether it may be queued there.
-    fn choose(
-        &self,
-        request: &CallRequest,
-    ) -> Result<(Group<Directory>, Arc<Version>, bool), Fault> {
-        let candidates = self.candidates(request);
-        if candidates.is_empty() {
-            let catalog = self.0.cluster.catalog().state();
-            let mut versions = request.versions.iter();
-            if !versions.any(|version| route::is_active(&catalog, version.id)) {
-                return Err(Fault::FunctionNotFound);
-            }
-        }
-        let connected = || candidates.iter().filter(|(_, group)| group.connected());
-        let free = |(candidate, group): &&(Candidate, Group<Directory>)| {
-            let version = candidate.version.id;
-            let freeing = self.0.leaves.freeing(candidate.region, version);
-            freeing > 0 || group.state().free_slots(version) > 0
-        };
-        if let Some(first) = connected().find(free) {
-            // A session that was left keeps its slot while there are others as near.
-            let near = connected().filter(|(one, _)| one.region == first.0.region);
-            let mut unused =
-                near.filter(|(one, group)| group.state().unused_slots(one.version.id) > 0);
-            let (candidate, group) = unused.next().unwrap_or(first);
-            return Ok((group.clone(), candidate.version.clone(), false));
-        }
-        let served = |(candidate, group): &&(Candidate, Group<Directory>)| {
-            group.state().has_worker(candidate.version.id)
-        };
-        let nearest = connected().find(served).or_else(|| connected().next());
-        let nearest = nearest.ok_or(Fault::DirectoryUnavailable)?;
-        let near = connected().filter(|(one, _)| one.region == nearest.0.region);
-        let queues = near.filter(served);
-        let shortest = queues.min_by_key(|(one, group)| group.state().queued(one.version.id));
-        let (candidate, group) = shortest.unwrap_or(nearest);
-        Ok((group.clone(), candidate.version.clone(), true))
-    }
-
-    /// One attempt in one region. With `wait` it may be queued there.
+    /// One attempt in one region.
     async fn attempt(
         &self,
         open: &mut Open<'_>,
-        group: &Group<Directory>,
-        version: &Version,
-        wait: bool,
+        placement: Placement,
+        member: Option<Member<'_>>,
     ) -> Result<Attempt, Fault> {
+        let Placement {
+            ref group,
+            version,
+            wait,
+            avoid,
+        } = placement;
         let Open {
             request,
             ref mut admission,
@@ -381,8 +344,19 @@ impl Sessions {
             absorbed,
             window_asked: request.window.is_some(),
         };
-        let avoid = self.avoided_workers(request, group, version.id);
-        let open = Command::open(open, OpenOptions { avoid, ..options }, format);
+        let user = Some(command::User {
+            owner: request.owner,
+            limit: admission::sessions_left(&self.0.cluster, request, version.id, Some(region)),
+        });
+        let open = Command::open(
+            open,
+            OpenOptions {
+                avoid,
+                user,
+                ..options
+            },
+            format,
+        );
         // A speculative call reaches its worker once the open is committed, so the deadline must not cancel it in flight.
         let within = match guard.speculative {
             Some(_) => request
@@ -395,7 +369,7 @@ impl Sessions {
         if proposed.is_ok() {
             company.told();
         }
-        drop(company);
+        drop((company, member));
         let binding = match proposed {
             Ok(proposed) => match proposed.reply {
                 Reply::Bound(binding) => {
@@ -406,11 +380,17 @@ impl Sessions {
                     admission.replicated();
                     self.report_wait(request, region, version.id, &group.state());
                     match guard.wait_in_queue(request, region, version.id).await? {
+                        Some(binding)
+                            if self.is_misplaced(request, version.id, binding.worker)
+                                && !request.is_shared() =>
+                        {
+                            return guard.cancel(request, RetryReason::NoSlot).await;
+                        }
                         Some(binding) => binding,
                         None => return Ok(Attempt::Elsewhere(RetryReason::NoSlot)),
                     }
                 }
-                Reply::NoSlot => return Ok(guard.abandon(RetryReason::NoSlot)),
+                Reply::NoSlot | Reply::InUse => return Ok(guard.abandon(RetryReason::NoSlot)),
                 Reply::Shared(id) => {
                     guard.abandon(RetryReason::NoSlot);
                     // A replica that lags would find nothing to share.
@@ -602,7 +582,7 @@ impl OpenGuard<'_> {
                     .0
                     .http1_workers
                     .insert(version, target.binding.worker);
-                if !matches!(self.sessions.place_grpc(request), http1::Placement::Any) {
+                if self.sessions.has_http2_worker(request) {
                     return self.cancel(request, RetryReason::NoSlot).await;
                 }
                 Fault::WorkerSpeaksHttp1

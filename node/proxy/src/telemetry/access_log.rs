@@ -7,6 +7,7 @@ use super::counters::Counters;
 use super::log_limiter::LogLimiter;
 use super::traffic::{Finished, Status};
 use crate::auth::identity::Caller;
+use crate::health::WorkerHealth;
 use h2::Reason;
 use http::{HeaderMap, StatusCode, request};
 use pontoon_net::clock;
@@ -39,13 +40,15 @@ pub(crate) struct AccessLog {
     pub(crate) function: Option<FunctionId>,
     /// When the wait for a worker began; set once the caller is authorized for the function.
     pub(crate) admitted_at: Option<Instant>,
-    /// The time from then to the first attempt.
+    /// The time from then to the first attempt, and between attempts.
     queued: Option<Duration>,
     pub(crate) version: Option<VersionId>,
     pub(crate) session: Option<RequestId>,
     /// The session that the client has named.
     pub(crate) wanted: Option<RequestId>,
-    /// Why the credential was rejected.
+    /// The worker of the last attempt.
+    pub(crate) worker: Option<Arc<WorkerHealth>>,
+    /// Why the call was rejected, or got no slot.
     pub(crate) reason: Option<&'static str>,
     /// The `grpc-status` of the worker's response.
     pub(crate) grpc_status: Option<u8>,
@@ -102,6 +105,7 @@ impl AccessLog {
             version: None,
             session: None,
             wanted: None,
+            worker: None,
             reason: None,
             grpc_status: None,
             attempts: 0,
@@ -125,6 +129,11 @@ impl AccessLog {
             span.set("pontoon.tunnel", tunnel as i64);
         }
         self.span.lead(headers);
+    }
+
+    /// Adds the wait for a further attempt to the time in the queue.
+    pub(crate) fn waited_again(&mut self, time: Duration) {
+        self.queued = self.queued.map(|before| before + time);
     }
 
     /// Notes the beginning of the worker's answer.
@@ -165,9 +174,10 @@ impl AccessLog {
             .response_at
             .map(|at| at.saturating_duration_since(self.started_at));
         let queued = self.queued.or_else(|| Some(self.admitted_at?.elapsed()));
+        let counted = self.status(ending, queued);
         counters.traffic.record(&Finished {
             function: self.admitted_at.and(self.function),
-            status: self.status(ending, queued),
+            status: counted,
             duration: total,
             first_byte,
             queued,
@@ -192,6 +202,15 @@ impl AccessLog {
         if !is_logged || !tracing::enabled!(target: log::CALLS, tracing::Level::INFO) {
             return;
         }
+        let failed_at = self.worker.clone().filter(|_| {
+            matches!(
+                counted,
+                Status::WorkerError | Status::Unavailable | Status::Cancelled
+            )
+        });
+        let problem = failed_at
+            .as_ref()
+            .and_then(|worker| Some(Box::new(worker.problem()?)));
         // A copy: the head's own bytes would keep its connection's buffer.
         let (both, between) = ([method, path].concat(), method.len());
         log::defer(move || {
@@ -223,6 +242,10 @@ impl AccessLog {
                 subject = caller.map(Caller::subject),
                 key = caller.and_then(Caller::billed_key).map(display),
                 error,
+                queue_us = queued.map(|time| time.as_micros() as u64),
+                worker = self.worker.as_ref().map(|worker| display(worker.id)),
+                worker_name = failed_at.as_ref().map(|worker| &*worker.name),
+                worker_problem = problem.map(|problem| problem.to_string()),
                 "call"
             );
         });

@@ -112,7 +112,7 @@ impl Close {
             CloseReason::SessionEnded(Some(reason)) => match reason {
                 EndReason::Released | EndReason::Cancelled => "client_closed",
                 EndReason::Expired | EndReason::TimedOut => "ttl_expired",
-                EndReason::Preempted => "capacity_reached",
+                EndReason::Preempted | EndReason::QueueFull => "capacity_reached",
                 EndReason::Operator => "deleted",
                 EndReason::WorkerLost | EndReason::NoLink => "worker_closed",
                 EndReason::NodeLost => "unknown",
@@ -210,6 +210,7 @@ pub(crate) fn end_label(reason: EndReason) -> &'static str {
         EndReason::TimedOut => "timed_out",
         EndReason::NodeLost => "node_lost",
         EndReason::Operator => "operator",
+        EndReason::QueueFull => "queue_full",
     }
 }
 

@@ -3,7 +3,6 @@
 use super::state::TunnelState;
 use crate::io::pipe::Reader;
 use crate::io::window::Held;
-use crate::relay::DeliveryState;
 use bytes::Bytes;
 use http::uri::Authority;
 use http::{HeaderMap, Request, Response};
@@ -158,7 +157,7 @@ pub enum WorkerStream {
 }
 
 impl WorkerStream {
-    fn state(&self) -> &TunnelState {
+    pub(crate) fn state(&self) -> &Arc<TunnelState> {
         match self {
             Self::H2(_, permit) => &permit.0,
             Self::H1(lease) => &lease.tunnel.state,
@@ -196,10 +195,6 @@ impl WorkerStream {
 pub struct StreamPermit(Arc<TunnelState>);
 
 impl StreamPermit {
-    pub(crate) fn delivery(&self) -> &DeliveryState {
-        &self.0.delivery
-    }
-
     /// Bytes from the worker that the tunnel's clients have not accepted yet.
     pub(crate) fn held(&self) -> &Held {
         &self.0.held

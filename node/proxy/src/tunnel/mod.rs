@@ -31,8 +31,8 @@ pub(crate) enum TunnelError {
     /// The ticket table is full; no sidecar was asked.
     #[error("this node has too many pending tunnels")]
     Full,
-    /// The slot's previous session is finishing a call (H-36).
-    #[error("a call of the slot's previous session is still in flight")]
+    /// The slot's previous session is finishing a call (H-36), or the sidecar has too many dials. The worker is not to blame.
+    #[error("the slot or the sidecar is busy")]
     Busy,
     /// A gRPC call needs HTTP/2.
     #[error("the worker only supports HTTP/1.1")]

@@ -4,6 +4,7 @@ use super::close::{CloseReason, Closing};
 use super::destination::{Destination, Target};
 use super::metered::Meter;
 use super::transport::Transport;
+use crate::health::HealthCell;
 use crate::io::window::Held;
 use crate::relay::DeliveryState;
 use http::uri::Authority;
@@ -30,6 +31,7 @@ pub(crate) struct TunnelState {
     pub(crate) relay: Option<NodeId>,
     pub(crate) resumable: Option<Handle>,
     pub(crate) delivery: Arc<DeliveryState>,
+    pub(crate) health: HealthCell,
     /// The thread of the tunnel's task.
     pub(super) thread: ThreadId,
     pub(super) closing: Closing,
@@ -62,6 +64,7 @@ impl TunnelState {
             relay: transport.relay.filter(|_| transport.resumable.is_none()),
             resumable: transport.resumable.clone(),
             delivery: Arc::clone(&transport.delivery),
+            health: HealthCell::default(),
             thread: thread::current().id(),
             closing: Closing::default(),
             close: CancellationToken::new(),
@@ -95,6 +98,15 @@ impl TunnelState {
     /// Whether the tunnel has closed or is about to.
     pub(crate) fn is_closed(&self) -> bool {
         self.close.is_cancelled() || self.closed.load(Ordering::Acquire)
+    }
+
+    /// Whether this node has aborted the tunnel for a reason that says nothing about its worker.
+    pub(crate) fn was_ended_here(&self) -> bool {
+        let reason = self.closing.get().map(|close| close.reason);
+        matches!(
+            reason,
+            Some(CloseReason::SessionEnded(_) | CloseReason::NodeStopping | CloseReason::Released)
+        )
     }
 
     /// Accepts no new calls, and closes after the last one in flight.

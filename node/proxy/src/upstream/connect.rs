@@ -1,34 +1,37 @@
 //! Opens a tunnel on a link to the worker's sidecar: an idle one, or one that the sidecar dials now.
 //!
-//! An idle link takes one round trip, and a dial two or three. No call is sent before the sidecar has confirmed the tunnel: an
-//! idle link may have died unnoticed, and then it would be unknown whether the call may be retried.
+//! On an idle link, a call follows the order immediately, so it costs no round trip of its own (K-CON-10). If that link is dead, only
+//! the sidecar can tell whether the call may be retried; the [`Keeper`] asks it. Some orders wait for the sidecar's confirmation
+//! instead, which takes one round trip. A dial takes two or three.
 
 use super::Upstream;
 use super::keeper::Keeper;
-use crate::port::WorkerLink;
+use super::route::Reuse;
+use crate::port::{Resumable, WorkerLink};
+use crate::relay::DeliveryState;
 use crate::timeouts;
 use crate::tunnel::{CallKind, Destination, Transport, Tunnel, TunnelError};
 use futures::FutureExt;
 use pontoon_proto::connect::printable;
 use pontoon_proto::id::WorkerId;
 use pontoon_proto::link::Frame;
-use pontoon_proto::worker::OpenTunnel;
+use pontoon_proto::worker::{OpenTunnel, PipelinedOpen};
 use prost::Message as _;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tokio::time::timeout;
 
 /// A stream to a worker. It has a keeper if it is resumable.
 type Connected = (Transport, Option<Keeper>);
 
 impl Upstream {
-    /// Starts a tunnel for `order`. `dial` has the sidecar dial for an order. With `may_reuse`, an idle link is tried first.
+    /// Starts a tunnel for `order`. `dial` has the sidecar dial for an order, within `timeout`.
     pub(super) async fn connect<F>(
         self: &Arc<Self>,
         (destination, kind): (Destination, CallKind),
         order: OpenTunnel,
-        may_reuse: bool,
+        (reuse, timeout): (Reuse, Duration),
         dial: impl FnOnce(OpenTunnel) -> F,
     ) -> Result<Tunnel, TunnelError>
     where
@@ -39,16 +42,60 @@ impl Upstream {
             ..order
         };
         let (dialing, worker) = (self.pool.dialing(destination), destination.worker());
-        let idle = may_reuse.then(|| self.port.take_link(worker, kind));
+        let take_link = || (reuse != Reuse::Never).then(|| self.port.take_link(worker, kind))?;
+        let (mut idle, mut turn) = (take_link(), None);
+        if idle.is_none() {
+            turn = Some(self.dials.turn(worker, timeout).await?);
+            // A link may have become idle during the wait.
+            idle = take_link();
+        }
         let dial = |order| self.over_new_link(order, dial);
-        let (transport, keeper) = match idle.flatten() {
-            Some(link) => self.race(worker, link, order, dial).await?,
-            None => dial(order).await?,
+        let (transport, keeper) = match (idle, turn) {
+            (None, Some(turn)) => turn.finish(dial(order).await)?,
+            (None, None) => dial(order).await?,
+            (Some(idle), _) => match idle.link.instance() {
+                Some(instance)
+                    if reuse == Reuse::Pipelined && !self.port.sidecars.is_late(worker) =>
+                {
+                    self.pipeline(idle, instance, order)
+                        .ok_or(TunnelError::NoDial)?
+                }
+                _ => self.race(worker, idle, order, dial).await?,
+            },
         };
         self.run(dialing, kind, transport, keeper).await
     }
 
-    /// Opens on an idle link. If that fails or takes long, dials as well; the first tunnel wins.
+    /// Opens on an idle link without waiting for the response.
+    fn pipeline(
+        &self,
+        idle: WorkerLink,
+        instance: u64,
+        mut order: OpenTunnel,
+    ) -> Option<Connected> {
+        let resumable = self.for_idle_link(&mut order)?;
+        let number = self.last.fetch_add(1, Ordering::Relaxed) + 1;
+        order.pipelined = Some(PipelinedOpen { instance, number });
+        let (transport, keeper) = Keeper::pipelined(resumable, idle, &order);
+        let delivery = DeliveryState::pending(None);
+        Some((
+            Transport {
+                delivery,
+                ..transport
+            },
+            keeper,
+        ))
+    }
+
+    /// Registers a tunnel whose order needs no ticket.
+    fn for_idle_link(&self, order: &mut OpenTunnel) -> Option<Resumable> {
+        let resumable = self.port.resumable(order)?;
+        order.ticket.clone_from(&order.resume);
+        order.urls = vec![self.port.address().to_owned()];
+        Some(resumable)
+    }
+
+    /// Opens on an idle link, and waits for the response. If that fails or takes long, dials as well; the first tunnel wins.
     async fn race<F>(
         &self,
         worker: WorkerId,
@@ -61,7 +108,7 @@ impl Upstream {
     {
         let head_start = timeouts::OPEN_HEAD_START + 2 * link.link.round_trip().smoothed;
         let mut open = pin!(self.over_idle_link(link, order.clone()).fuse());
-        if let Ok(Some(opened)) = timeout(head_start, &mut open).await {
+        if let Ok(Some(opened)) = tokio::time::timeout(head_start, &mut open).await {
             return Ok(opened);
         }
         let is_silent = !futures::future::FusedFuture::is_terminated(&open);
@@ -85,9 +132,7 @@ impl Upstream {
         mut idle: WorkerLink,
         mut order: OpenTunnel,
     ) -> Option<Connected> {
-        let resumable = self.port.resumable(&mut order)?;
-        order.ticket.clone_from(&order.resume);
-        order.urls = vec![self.port.address().to_owned()];
+        let resumable = self.for_idle_link(&mut order)?;
         idle.link.settle();
         idle.link.send(&Frame::Open(order.encode_to_vec().into()));
         let response = idle.link.next().await;

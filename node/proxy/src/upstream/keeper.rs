@@ -1,16 +1,20 @@
 //! Keeps the node's end of a resumable tunnel while its link fails, and frees the link at its end.
 //!
 //! Only the sidecar can dial, and it usually notices a failure first. The node asks it anyway, over a control stream: a sidecar
-//! that was restarted or has aborted the tunnel responds that it has none, so calls need not wait for the grace period.
+//! that was restarted or has aborted the tunnel responds that it has none, so calls need not wait for the grace period. A sidecar
+//! can't notice that a pipelined open was lost, so the node asks about that too.
 
-use crate::port::{ConnectInfo, Resumable, Secret, WorkerLink, WorkerPort};
+use crate::port::{ConnectInfo, Resumable, Retention, Secret, WorkerLink, WorkerPort};
+use crate::relay::Rejection;
 use crate::timeouts;
-use crate::tunnel::{Transport, TunnelError, TunnelState};
+use crate::tunnel::{Destination, Transport, TunnelError, TunnelState};
 use futures::FutureExt;
 use futures::future::OptionFuture;
 use http::uri::Authority;
-use pontoon_net::link::{Driver, Event, Handle};
-use pontoon_proto::connect::Speaks;
+use pontoon_net::link::{Driver, Event, Handle, Link};
+use pontoon_proto::connect::{Speaks, printable};
+use pontoon_proto::worker::{OpenTunnel, PipelinedOpen};
+use prost::Message as _;
 use std::io;
 use std::time::Duration;
 use tokio::time::{sleep, sleep_until};
@@ -24,18 +28,45 @@ pub(super) struct Keeper {
     secret: Secret,
     speaks: Option<Speaks>,
     host: Option<Authority>,
+    pipelined: Option<PipelinedOpen>,
 }
 
 impl Keeper {
     /// Gives a tunnel its first link.
     pub(super) fn start(tunnel: Resumable, link: WorkerLink) -> (Transport, Option<Self>) {
+        Self::start_with(tunnel, link, Driver::attach)
+    }
+
+    /// Gives a tunnel an idle link, on which its data follows a pipelined order.
+    pub(super) fn pipelined(
+        tunnel: Resumable,
+        link: WorkerLink,
+        order: &OpenTunnel,
+    ) -> (Transport, Option<Self>) {
+        let open = |driver: &Driver, link| driver.open_on(link, order.encode_to_vec().into());
+        let (transport, keeper) = Self::start_with(tunnel, link, open);
+        let pipelined = order.pipelined;
+        (
+            transport,
+            keeper.map(|keeper| Self {
+                pipelined,
+                ..keeper
+            }),
+        )
+    }
+
+    fn start_with(
+        tunnel: Resumable,
+        link: WorkerLink,
+        attach: impl FnOnce(&Driver, Link),
+    ) -> (Transport, Option<Self>) {
         let WorkerLink {
             link,
             speaks,
             host,
             relay,
         } = link;
-        tunnel.driver.attach(link);
+        attach(&tunnel.driver, link);
         tunnel.secret.set_relay(relay);
         Self::with_link(
             tunnel,
@@ -71,6 +102,7 @@ impl Keeper {
                 secret,
                 speaks,
                 host,
+                pipelined: None,
             }),
         )
     }
@@ -87,16 +119,31 @@ impl Keeper {
             state,
             handle: &handle,
             secret: &self.secret,
+            pipelined: self.pipelined,
         };
-        let mut waiting = None;
+        let mut waiting = self
+            .pipelined
+            .map(|_| request.until_opened().map(Some).boxed());
         let link = loop {
             tokio::select! {
                 biased;
                 event = self.driver.event() => match event {
                     Event::Closed(link) => break link,
+                    // The link has recovered, but the order has no response yet.
+                    Event::Up if handle.is_opening() => waiting = Some(request.until_opened().map(Some).boxed()),
                     Event::Up => {
                         waiting = None;
+                        if self.pipelined.is_some() && !state.delivery.is_open() {
+                            port.metrics.spares.add("adopted");
+                        }
                         state.delivery.open();
+                    }
+                    Event::Rejected(cause) => {
+                        let cause = printable(&String::from_utf8_lossy(&cause));
+                        tracing::info!(cause, "a sidecar rejected a tunnel on an idle link");
+                        port.metrics.spares.add("refused");
+                        state.delivery.reject(Rejection::Unreachable);
+                        self.driver.fail(&reset("the sidecar has rejected the tunnel"));
                     }
                     Event::Down => waiting = Some(request.until_hopeless().map(Some).boxed()),
                     Event::Move if waiting.is_none() => waiting = Some(request.ask().boxed()),
@@ -105,12 +152,13 @@ impl Keeper {
                 Some(error) = OptionFuture::from(waiting.as_mut()) => {
                     waiting = None;
                     // A link that works may still deliver the last bytes of a tunnel that the sidecar has closed.
-                    if let Some(error) = error.filter(|_| handle.is_suspended()) {
+                    if let Some(error) = error.filter(|_| handle.is_suspended() || handle.is_opening()) {
                         self.driver.fail(&error);
                     }
                 }
             }
         };
+        state.delivery.lose();
         // The first link of a speculative tunnel is a detour.
         let is_detour = state.delivery.attempt.is_some() && handle.number() == 0;
         if let Some(link) = link.filter(|_| !is_detour) {
@@ -120,7 +168,14 @@ impl Keeper {
                 host: self.host,
                 relay: self.secret.relay(),
             };
-            port.release_link(state.destination().worker(), link);
+            let is_direct_call =
+                matches!(state.destination(), Destination::Stateless(..)) && link.relay.is_none();
+            let retention = if is_direct_call {
+                Retention::Long
+            } else {
+                Retention::Short
+            };
+            port.release_link(state.destination().worker(), link, retention);
         }
     }
 }
@@ -132,9 +187,22 @@ struct Request<'a> {
     state: &'a TunnelState,
     handle: &'a Handle,
     secret: &'a Secret,
+    pipelined: Option<PipelinedOpen>,
 }
 
 impl Request<'_> {
+    /// Returns when a pipelined open has failed. The keeper drops this future when the sidecar responds.
+    async fn until_opened(self) -> io::Error {
+        let round_trip = self.handle.round_trip().unwrap_or_default().smoothed;
+        sleep(timeouts::OPEN_HEAD_START + 2 * round_trip).await;
+        self.port.close_links(self.state.destination().worker());
+        loop {
+            if let Some(error) = self.ask().await {
+                return error;
+            }
+        }
+    }
+
     /// Returns when a suspended tunnel can't be resumed any more.
     async fn until_hopeless(self) -> io::Error {
         let ask = async {
@@ -171,7 +239,17 @@ impl Request<'_> {
             return None;
         };
         let (secret, number) = (&self.secret.ticket, self.handle.number());
-        match self.port.request_resume(worker, secret, number).await? {
+        let pipelined = self.pipelined.filter(|_| self.handle.is_opening());
+        match self
+            .port
+            .request_resume(worker, secret, number, pipelined)
+            .await?
+        {
+            TunnelError::Busy if pipelined.is_some() => {
+                self.port.metrics.spares.add("broken");
+                self.state.delivery.reject(Rejection::Retry);
+                Some(reset("the tunnel was opened on a dead link"))
+            }
             TunnelError::NotAttached => Some(reset("the worker is lost")),
             _ => Some(reset("the sidecar no longer has the tunnel")),
         }

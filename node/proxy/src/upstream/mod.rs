@@ -2,10 +2,11 @@
 //!
 //! A call takes its stream from a [`TunnelSet`]: that of its connection's session, or that of a [`StatelessWorker`]. If the set
 //! has none, it asks for another tunnel. For a session that is [`Upstream::tunnel`], which tries the [`route`]s of the request's
-//! [`Purpose`] in order: the [`pool`], a [`remote`] node, a link ([`connect`]). A [`keeper`] holds each tunnel while its link is
+//! [`Purpose`] in order: the [`pool`], a [`remote`] node, a link ([`connect`], [`dials`]). A [`keeper`] holds each tunnel while its link is
 //! replaced, and [`watch`] closes the tunnels of sessions that have ended.
 
 mod connect;
+mod dials;
 mod keeper;
 mod pool;
 mod remote;
@@ -19,7 +20,7 @@ mod watch;
 pub(crate) use pool::Return;
 pub(crate) use remote::SpeculativeTunnel;
 pub use route::Purpose;
-pub(crate) use route::TunnelRequest;
+pub(crate) use route::{Reuse, TunnelRequest};
 pub(crate) use set::{Scope, TunnelSet};
 pub(crate) use stateless::StatelessWorker;
 
@@ -52,6 +53,7 @@ use tokio::time::timeout;
 pub struct Upstream {
     pub(crate) port: Arc<WorkerPort>,
     pool: Pool,
+    dials: dials::Dials,
     protocols: ProtocolCache,
     /// The number of the last tunnel.
     last: AtomicU64,
@@ -63,6 +65,7 @@ impl Upstream {
         let upstream = Arc::new(Self {
             port,
             pool: Pool::default(),
+            dials: dials::Dials::default(),
             protocols: ProtocolCache::default(),
             last: AtomicU64::new(0),
         });
@@ -71,7 +74,7 @@ impl Upstream {
         upstream
     }
 
-    /// A tunnel to a session's worker, by the first route that yields one. One through a remote node is not confirmed yet.
+    /// A tunnel to a session's worker, by the first route that yields one. It may not be confirmed yet.
     pub(crate) async fn tunnel(
         self: &Arc<Self>,
         target: &Target,
@@ -104,9 +107,20 @@ impl Upstream {
                 let dial = self
                     .port
                     .dial_timeout(target.worker(), timeouts::FIRST_TUNNEL);
-                (speculative.bind(*target), request.timeout.max(dial))
+                let tunnel = speculative.bind(*target);
+                tunnel
+                    .state
+                    .health
+                    .set(self.port.health.worker(target.binding.worker));
+                (tunnel, request.timeout.max(dial))
             }
-            None => (self.tunnel(target, request).await?, request.timeout),
+            None => {
+                let request = TunnelRequest {
+                    purpose: Purpose::Open,
+                    ..request
+                };
+                (self.tunnel(target, request).await?, request.timeout)
+            }
         };
         match timeout(confirm_timeout, tunnel.state.delivery.settled()).await {
             Ok(Ok(())) => {
@@ -163,9 +177,10 @@ impl Upstream {
             self.port
                 .request_dial(target.id, target.worker(), order, message, request.timeout)
         };
-        let may_reuse = request.purpose != Purpose::NoQuorum;
         let to = (Destination::Session(*target), request.kind);
-        let tunnel = self.connect(to, order, may_reuse, dial).await?;
+        let tunnel = self
+            .connect(to, order, (request.purpose.reuse(), request.timeout), dial)
+            .await?;
         if let Some(version) = self.version_of(target) {
             self.protocols.learn(version, &tunnel.state);
         }
@@ -189,6 +204,11 @@ impl Upstream {
             .and_then(|node| self.port.nodes.distance(node));
         let handshake = driver::handshake(number, dialing.destination, kind, transport, distance);
         let (tunnel, running) = handshake.await.ok_or(TunnelError::NoDial)?;
+        let worker = dialing.destination.worker_ref();
+        tunnel
+            .state
+            .health
+            .set(worker.and_then(|to| self.port.health.worker(to.worker)));
         if !dialing.finish(&tunnel) {
             return Err(TunnelError::NoDial);
         }

@@ -9,6 +9,8 @@ use std::time::Duration;
 pub enum Purpose {
     /// Any route will do.
     Normal,
+    /// The first tunnel of a session. If its sidecar is unreachable, the session must still be able to open elsewhere.
+    Open,
     /// The slot may have been reassigned. Skips parked tunnels, so that the sidecar validates the resume.
     Revalidate,
     /// A call failed before its response. Only tunnels that are known to reach the worker will do.
@@ -31,12 +33,30 @@ pub(super) enum Route {
     Link,
 }
 
+/// The use of an idle link.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Reuse {
+    /// Calls follow the order immediately, if the sidecar supports that.
+    Pipelined,
+    /// They wait for the sidecar's confirmation.
+    Confirmed,
+    Never,
+}
+
 impl Purpose {
+    pub(super) fn reuse(self) -> Reuse {
+        match self {
+            Self::Normal | Self::Revalidate => Reuse::Pipelined,
+            Self::Open | Self::Retry { .. } => Reuse::Confirmed,
+            Self::NoQuorum => Reuse::Never,
+        }
+    }
+
     /// The routes to try, fastest first.
     pub(super) fn routes(self) -> &'static [Route] {
         use Route::{Link, Parked, Remote};
         match self {
-            Self::Normal => &[Parked, Remote, Link],
+            Self::Normal | Self::Open => &[Parked, Remote, Link],
             Self::Revalidate => &[Remote, Link],
             Self::Retry {
                 unless_delivered: None,

@@ -1,7 +1,9 @@
 //! This node's tunnels to one stateless worker. Dials are requested over the credit stream, which `balance` runs.
 
 use super::Upstream;
+use super::route::Reuse;
 use super::set::{Scope, TunnelSet};
+use crate::health::WorkerHealth;
 use crate::port::RelayState;
 use crate::timeouts;
 use crate::tunnel::close::CloseReason;
@@ -35,6 +37,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 pub(crate) struct StatelessWorker {
     pub(crate) to: WorkerRef,
     pub(crate) upstream: Arc<Upstream>,
+    pub(crate) health: Option<Arc<WorkerHealth>>,
     tunnels: TunnelSet,
     state: Mutex<State>,
     /// The number of the open credit stream; 0 if there is none.
@@ -70,6 +73,7 @@ impl StatelessWorker {
     pub(crate) fn new(upstream: Arc<Upstream>, to: WorkerRef) -> Self {
         Self {
             to,
+            health: upstream.port.health.worker(to.worker),
             upstream,
             tunnels: TunnelSet::new(Scope::Node),
             state: Mutex::default(),
@@ -87,8 +91,12 @@ impl StatelessWorker {
     pub(crate) async fn stream(
         self: &Arc<Self>,
         kind: CallKind,
+        reuse: Reuse,
     ) -> Result<(Tunnel, WorkerStream), TunnelError> {
-        let (tunnel, stream) = self.tunnels.stream(kind, || self.dial(kind, false)).await?;
+        let (tunnel, stream) = self
+            .tunnels
+            .stream(kind, || self.dial(kind, reuse, false))
+            .await?;
         if kind == CallKind::Grpc
             && !tunnel.is_local()
             && self.cross_core_calls.fetch_add(1, Ordering::Relaxed) % LOCAL_AFTER
@@ -96,7 +104,10 @@ impl StatelessWorker {
         {
             let worker = Arc::clone(self);
             tasks::spawn(tasks::Kind::Worker, "own-tunnel", async move {
-                worker.tunnels.add_local(worker.dial(kind, false)).await;
+                worker
+                    .tunnels
+                    .add_local(worker.dial(kind, Reuse::Confirmed, false))
+                    .await;
             });
         }
         Ok((tunnel, stream))
@@ -115,12 +126,17 @@ impl StatelessWorker {
             .acquire_owned()
             .await
             .map_err(|_| TunnelError::Closed)?;
-        let tunnel = self.dial(CallKind::Plain, true).await?;
+        let tunnel = self.dial(CallKind::Plain, Reuse::Confirmed, true).await?;
         let (tunnel, stream) = self.tunnels.add(CallKind::Plain, tunnel).await?;
         Ok(((tunnel, permit), stream))
     }
 
-    async fn dial(&self, kind: CallKind, unslotted: bool) -> Result<Tunnel, TunnelError> {
+    async fn dial(
+        &self,
+        kind: CallKind,
+        reuse: Reuse,
+        unslotted: bool,
+    ) -> Result<Tunnel, TunnelError> {
         // A version 4 UUID is never the id of a session.
         let id = RequestId::from_random(random::bytes());
         let order = OpenTunnel {
@@ -130,12 +146,18 @@ impl StatelessWorker {
             unslotted,
             ..OpenTunnel::default()
         };
-        let (to, may_reuse) = (
-            (Destination::Stateless(id, self.to), kind),
-            order.lease.is_some(),
-        );
-        let dial = |order| self.request_dial(id, order);
-        let tunnel = self.upstream.connect(to, order, may_reuse, dial).await?;
+        let to = (Destination::Stateless(id, self.to), kind);
+        // The sidecar admits a tunnel on an idle link by its lease.
+        let reuse = order.lease.map_or(Reuse::Never, |_| reuse);
+        let within = self
+            .upstream
+            .port
+            .dial_timeout(self.to, timeouts::FIRST_TUNNEL);
+        let dial = |order| self.request_dial(id, order, within);
+        let tunnel = self
+            .upstream
+            .connect(to, order, (reuse, within), dial)
+            .await?;
         if tunnel.state.relay.is_some() {
             self.relayed.lock().push((Arc::clone(&tunnel.state), false));
         }
@@ -146,6 +168,7 @@ impl StatelessWorker {
         &self,
         id: RequestId,
         mut order: OpenTunnel,
+        within: Duration,
     ) -> Result<Transport, TunnelError> {
         let port = &self.upstream.port;
         let mut pending = port.tickets.issue(id, self.to.worker, &mut order)?;
@@ -160,7 +183,7 @@ impl StatelessWorker {
         tokio::select! {
             biased;
             _closed = open.changed() => Err(TunnelError::NoDial),
-            transport = pending.wait(port.dial_timeout(self.to, timeouts::FIRST_TUNNEL)) => transport,
+            transport = pending.wait(within) => transport,
         }
     }
 

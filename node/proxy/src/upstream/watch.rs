@@ -40,6 +40,7 @@ pub(super) async fn run(upstream: Arc<Upstream>) {
             _ = sweep.tick() => {}
         }
         pool.sweep(&*port.nodes);
+        upstream.dials.sweep();
         // Its reads and writes would use up the cooperative budget of this task, and the last links would starve.
         tokio::task::coop::unconstrained(async { port.sweep_links() }).await;
         port.tickets.resumes.leave_avoided_relays(&*port.nodes);

@@ -9,5 +9,6 @@ pub(crate) mod contact;
 pub(crate) mod outage;
 pub(crate) mod quorum;
 pub(crate) mod selector;
+pub(crate) mod stalls;
 pub(crate) mod status;
 pub(crate) mod stream;

@@ -10,6 +10,8 @@ use pontoon_proto::id::RequestId;
 pub(crate) struct WorkerStatus {
     /// The worker's health check says that it accepts new sessions.
     pub(crate) serving: bool,
+    /// `GET /health` has returned 503 after an earlier 200.
+    pub(crate) is_failing: bool,
     /// The sidecar is draining.
     pub(crate) draining: bool,
     /// The drain keeps sessions without a connection for a successor.

@@ -173,7 +173,8 @@ async fn attach<'a>(
         held: life.held(),
         name: settings.name.clone(),
         build: env!("CARGO_PKG_VERSION").to_owned(),
-        idle_links: settings.spares,
+        idle_links: settings.spares.unwrap_or(1),
+        idle_links_by_slots: settings.spares.is_none(),
         stateless: !settings.recycle,
         not_serving: !serving,
         incarnation: life.incarnation(),
@@ -305,7 +306,7 @@ impl<K: StreamEvents> Stream<'_, K> {
         let mut is_suspect = false;
         // Nodes up to 0.2.0 ignore the health in the hello.
         if !self.reported.serving {
-            self.send(Message::Health(Health { serving: false }));
+            self.send(Message::Health(Health::default()));
         }
         self.report(&status.borrow_and_update().clone());
         loop {
@@ -355,9 +356,11 @@ impl<K: StreamEvents> Stream<'_, K> {
 
     /// Sends what has changed since the last report. A node ends the stream when the worker has died.
     fn report(&mut self, now: &WorkerStatus) {
-        let serving = now.serving;
-        if serving != self.reported.serving && self.send(Message::Health(Health { serving })) {
-            self.reported.serving = serving;
+        let (serving, failing) = (now.serving, now.is_failing);
+        if (serving, failing) != (self.reported.serving, self.reported.is_failing)
+            && self.send(Message::Health(Health { serving, failing }))
+        {
+            (self.reported.serving, self.reported.is_failing) = (serving, failing);
         }
         if now.draining != self.reported.draining
             && (!now.draining
@@ -401,6 +404,7 @@ impl<K: StreamEvents> Stream<'_, K> {
                 self.life.contact().set_grace_ms(ping.grace_ms);
                 self.life.contact().connected_sessions = ping.connected_sessions;
                 self.note_drain(ping.drained);
+                self.life.stalls().on_ping(&ping, self.life.age());
                 if ping.round_trip_us != 0 {
                     self.number
                         .set_round_trip(Duration::from_micros(ping.round_trip_us));
@@ -408,6 +412,7 @@ impl<K: StreamEvents> Stream<'_, K> {
                 self.send(Message::Pong(Pong {
                     nonce: ping.nonce,
                     resumed_tunnels: self.life.counters.tunnels_resumed.get(),
+                    canary_passed_ms: self.life.stalls().passed_ms(self.life.age()),
                 }));
             }
             From::OpenTunnel(open) => self.life.open_tunnel(open, self.sender.clone()),

@@ -91,6 +91,7 @@ impl State {
             self.tell(node, |told| {
                 told.credits += grant.credits;
                 (told.wanted, told.active_elsewhere) = (grant.wanted, grant.active_elsewhere);
+                told.idle_at = grant.idle_at;
             });
         }
     }
@@ -109,6 +110,7 @@ impl State {
         let left = Grant {
             wanted: outbox.grant.wanted,
             active_elsewhere: outbox.grant.active_elsewhere,
+            idle_at: outbox.grant.idle_at,
             valid_until_ms: outbox.grant.valid_until_ms,
             ..Grant::default()
         };

@@ -263,6 +263,11 @@ impl Caller {
         let filled = self.update(|state| {
             state.credits.set_open(open);
             let filled = state.join(self.number, request.credits);
+            if let Some(ticket) = Ticket::parse(&request.ticket) {
+                state
+                    .credits
+                    .identify(self.number, ticket.issuer.node.0.into());
+            }
             if let Some(lease) = request.lease {
                 state.tell(self.number, |grant| {
                     grant.valid_until_ms = Some(valid_until(lease.sent_ms));

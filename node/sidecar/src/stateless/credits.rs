@@ -2,14 +2,17 @@
 //!
 //! Pure. A credit is the right to one call, and there are as many as the worker has slots. So the worker never gets more
 //! calls than it can take, whichever nodes they come through. A node keeps what it has, so its next call waits for nobody.
-//! While others wait, it gives each back after its call, and the one goes to whoever has waited longest. A node that has
-//! none to spare gets one of those who have several: its calls would pass this worker by.
+//! While others wait, it returns credits, and each goes to the node whose next tenant has waited longest for its turn. A node with
+//! few idle credits gets some from those with many, or its calls would pass this worker by.
 //!
 //! Credits are leased to nodes that ask for that. `calls.rs` has the timer, and decides when they return.
 
 use pontoon_proto::worker::{Demand, Grant};
 use std::collections::BTreeMap;
 use std::time::Duration;
+
+/// The number of idle credits that each node gets if there are enough, so that a small burst needs no request for more.
+const BURST: u32 = 8;
 
 /// The credits of one worker life.
 #[derive(Debug, Default)]
@@ -22,16 +25,18 @@ pub(crate) struct Credits {
 
 #[derive(Debug, Default)]
 struct Node {
+    /// Its id in the cluster.
+    id: u64,
     granted: u32,
     /// Those of them with a call, as far as is known.
     active: u32,
     /// Credits of earlier streams whose calls are still in flight; not among `granted`.
     carried: u32,
     waiting: u32,
-    /// Since when the first of the waiting calls has waited.
+    /// Since when its next tenant has waited for its turn.
     since: Duration,
-    /// The last `wanted` and `active_elsewhere`.
-    told: (u32, u32),
+    /// The last `wanted`, `active_elsewhere` and `idle_at`.
+    told: (u32, u32, u64),
     /// Its stream has ended, and calls of it go on.
     gone: bool,
 }
@@ -41,11 +46,6 @@ impl Node {
     fn idle(&self) -> u32 {
         self.granted - self.active
     }
-
-    /// Whether its next call would find none.
-    fn lacks(&self) -> bool {
-        !self.gone && self.idle() == 0
-    }
 }
 
 impl Credits {
@@ -53,6 +53,13 @@ impl Credits {
     pub(crate) fn join(&mut self, node: u64, slots: u32) {
         self.slots = slots;
         self.nodes.entry(node).or_default().gone = false;
+    }
+
+    /// Records a node's id in the cluster, by which other nodes can recall its idle credits.
+    pub(crate) fn identify(&mut self, node: u64, id: u64) {
+        if let Some(node) = self.nodes.get_mut(&node) {
+            node.id = id;
+        }
     }
 
     /// A node's stream has ended: what it has no call for is free.
@@ -122,13 +129,14 @@ impl Credits {
                 && let Some((number, node)) = self.next_in_line()
             {
                 node.granted += 1;
-                // When the next one of them came is not known; they came evenly, as a guess.
-                node.since += now.saturating_sub(node.since) / node.waiting;
+                // Its next report says whether another tenant there has waited longer.
+                node.since = now;
                 node.waiting -= 1;
                 *granted.entry(number).or_default() += 1;
                 free -= 1;
             }
-            let ahead = self.ahead(free);
+            let share = self.share(free);
+            let ahead = (share / 2).max(share.min(BURST)).max(1);
             for (number, node) in self.nodes.iter_mut().filter(|(_, node)| !node.gone) {
                 // Those that were just granted are for calls that wait.
                 let used = node.active + granted.get(number).copied().unwrap_or(0);
@@ -146,7 +154,17 @@ impl Credits {
             .values()
             .map(|node| node.active + node.carried)
             .sum();
-        let lacking = self.nodes.values().filter(|node| node.lacks()).count() as u32;
+        let least = (self.share(0) / 2).max(1);
+        let connected = || self.nodes.values().filter(|node| !node.gone);
+        let lacking: u32 = connected()
+            .map(|node| least.saturating_sub(node.idle()))
+            .sum();
+        let richest = connected()
+            .filter(|node| node.idle() > 0)
+            .max_by_key(|node| node.idle());
+        let idle_at = richest
+            .filter(|_| self.granted() >= self.slots)
+            .map_or(0, |node| node.id);
         // Above 0 after the slots were lowered.
         let excess = self.granted().saturating_sub(self.slots);
         let mut tell = Vec::new();
@@ -156,15 +174,17 @@ impl Credits {
                 true => node.granted,
                 false if excess > 0 => excess.min(node.granted),
                 false if waiting > 0 => waiting - node.waiting,
-                false => lacking.min(node.idle().saturating_sub(1)),
+                false => lacking.min(node.idle().saturating_sub(least)),
             };
-            let told = (wanted, active - node.active - node.carried);
+            let idle_at = if idle_at == node.id { 0 } else { idle_at };
+            let told = (wanted, active - node.active - node.carried, idle_at);
             if credits > 0 || told != node.told {
                 node.told = told;
                 let grant = Grant {
                     credits,
                     wanted,
                     active_elsewhere: told.1,
+                    idle_at,
                     ..Grant::default()
                 };
                 tell.push((*number, grant));
@@ -173,24 +193,20 @@ impl Credits {
         tell
     }
 
-    /// The node whose call has waited longest.
+    /// The node whose next tenant has waited longest.
     fn next_in_line(&mut self) -> Option<(u64, &mut Node)> {
         let waiting = self.nodes.iter_mut().filter(|(_, node)| node.waiting > 0);
         let next = waiting.min_by_key(|(_, node)| node.since);
         next.map(|(number, node)| (*number, node))
     }
 
-    /// How many credits without a call each node has while nobody waits: half of them are shared out, so that one whose
-    /// calls become more finds the rest here.
-    fn ahead(&self, free: u32) -> u32 {
+    /// An equal share of the idle credits and `free` more. Nodes get half of a large one, so that a growing load finds the rest here.
+    fn share(&self, free: u32) -> u32 {
         let nodes = self.nodes.values().filter(|node| !node.gone);
         let (count, idle) = nodes.fold((0, 0), |(count, idle), node| {
             (count + 1, idle + node.idle())
         });
-        match count {
-            0 => 0,
-            count => ((free + idle) / (2 * count)).max(1),
-        }
+        (free + idle).checked_div(count).unwrap_or(0)
     }
 }
 
@@ -218,11 +234,26 @@ mod tests {
     #[test]
     fn a_node_has_some_credits_before_it_asks_and_all_of_them_when_it_does() {
         let mut all = Credits::default();
+        all.join(1, 32);
+        assert_eq!(credits(&all.settle(MS), 1), 16);
+        all.hear(1, &says(16, 32, 0), MS);
+        assert_eq!(credits(&all.settle(MS), 1), 16);
+        assert_eq!(all.granted(), 32);
+    }
+
+    #[test]
+    fn nodes_share_all_credits_of_a_small_worker_and_know_where_the_idle_ones_are() {
+        let mut all = Credits::default();
         all.join(1, 8);
-        assert_eq!(credits(&all.settle(MS), 1), 4);
-        all.hear(1, &says(4, 16, 0), MS);
-        assert_eq!(credits(&all.settle(MS), 1), 4);
-        assert_eq!(all.granted(), 8);
+        all.identify(1, 11);
+        assert_eq!(credits(&all.settle(MS), 1), 8);
+        all.join(2, 8);
+        all.identify(2, 12);
+        let told = all.settle(MS).into_iter();
+        let told: Vec<_> = told
+            .map(|(to, grant)| (to, grant.wanted, grant.idle_at))
+            .collect();
+        assert_eq!(told, [(1, 2, 0), (2, 0, 11)]);
     }
 
     #[test]
@@ -296,7 +327,7 @@ mod tests {
         all.set_open(false);
         all.hear(1, &says(1, 5, 9), MS);
         let told = all.settle(MS);
-        assert_eq!((told[0].1.credits, told[0].1.wanted), (0, 4));
+        assert_eq!((told[0].1.credits, told[0].1.wanted), (0, 8));
     }
 
     #[test]

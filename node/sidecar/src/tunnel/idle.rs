@@ -1,4 +1,5 @@
-//! Idle links. Each waits for the node to open a tunnel on it, which is validated like an order on a control stream.
+//! Idle links. Each waits for the node to open a tunnel on it, which is validated like an order on a control stream. Only
+//! then does the sidecar connect to the worker. Data that follows the order waits in the socket.
 
 use super::dial::{self, Dialed, FirstLink, NodeSide, TunnelRequest};
 use super::links::NodeLink;
@@ -92,11 +93,22 @@ async fn join<'a>(
         }
     };
     // If the node has died since its order, no client knows the session, and its slot is free again soon (H-15).
-    if idle.link.next().now_or_never().is_some() {
+    if idle.link.is_closed_by_peer() {
         return Err("the node has closed the link".to_owned());
     }
-    if order.slot.is_some_and(|slot| !life.offer(order.id, slot)) {
-        return Err("the session has ended".to_owned());
+    let id = order
+        .pipelined
+        .map(|number| (registration.secret.issuer, number));
+    let rejection = if order.slot.is_some_and(|slot| !life.offer(order.id, slot)) {
+        Some("the session has ended")
+    } else {
+        id.filter(|id| !life.links.pipelined.lock().begin(*id))
+            .map(|_| "the node has cancelled the tunnel")
+    };
+    if let Some(cause) = rejection {
+        drop((registration, worker));
+        reject(idle, cause).await;
+        return Err(cause.to_owned());
     }
     idle.link.send(&Frame::RoundTrip(idle.link.round_trip()));
     idle.link.send(&Frame::Opened);

@@ -3,7 +3,8 @@
 //! [`orders`] handles a node's request for one. [`dial`] makes it over one of the [`routes`], and resumes it when its link fails.
 //! [`links`] has the state of all links, and [`idle`] serves those without a tunnel. [`readiness`] notices that dials no longer work.
 //!
-//! [`slots`] keeps a slot to one session, [`handover`] makes the next one wait, and [`attempts`] decides which calls may be retried.
+//! [`slots`] keeps a slot to one session, [`handover`] makes the next one wait, and [`attempts`] and [`pipelined`] decide
+//! which calls may be retried.
 
 pub(crate) mod attempts;
 pub(crate) mod dial;
@@ -11,6 +12,7 @@ pub(crate) mod handover;
 pub(crate) mod idle;
 pub(crate) mod links;
 pub(crate) mod orders;
+pub(crate) mod pipelined;
 pub(crate) mod readiness;
 pub(crate) mod routes;
 pub(crate) mod slots;

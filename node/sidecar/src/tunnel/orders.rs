@@ -7,6 +7,7 @@ use crate::stateless::calls;
 
 use futures::future::BoxFuture;
 use pontoon_net::tasks;
+use pontoon_proto::ticket::Ticket;
 use pontoon_proto::worker::sidecar_message::Message;
 use pontoon_proto::worker::{DialFailed, OpenTunnel};
 use std::sync::Arc;
@@ -67,9 +68,22 @@ impl Life {
 
     /// Handles a node's request to move a tunnel to another link.
     pub(crate) fn resume_tunnel(&self, request: OpenTunnel, reply: &Reply) {
-        if let Err(cause) = self.links.request_move(&request) {
-            reject(request, cause, reply);
-        }
+        let Err(cause) = self.links.request_move(&request) else {
+            return;
+        };
+        let open = request
+            .pipelined
+            .filter(|open| open.instance == self.instance);
+        let is_undelivered =
+            Ticket::parse(&request.ticket)
+                .zip(open)
+                .is_some_and(|(secret, open)| {
+                    self.links
+                        .pipelined
+                        .lock()
+                        .cancel((secret.issuer, open.number))
+                });
+        reject(request, cause, is_undelivered, reply);
     }
 
     /// Whether the session of this request lives, as far as this sidecar may say. It forgets ended sessions after a
@@ -92,7 +106,7 @@ impl Life {
     fn report_rejection(&self, opened: Result<(), &str>, open: OpenTunnel, reply: &Reply) {
         if let Err(cause) = opened {
             self.counters.dials_failed.add();
-            reject(open, cause, reply);
+            reject(open, cause, false, reply);
         }
     }
 
@@ -164,13 +178,13 @@ impl Life {
     }
 }
 
-fn reject(order: OpenTunnel, cause: &str, reply: &Reply) {
+fn reject(order: OpenTunnel, cause: &str, busy: bool, reply: &Reply) {
     let failed = DialFailed {
         request_id: order.request_id,
         binding_index: order.binding_index,
         cause: cause.to_owned(),
         ticket: order.ticket,
-        busy: false,
+        busy,
     };
     let _or_gone = reply.try_send(message(Message::DialFailed(failed)));
 }

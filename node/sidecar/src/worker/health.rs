@@ -10,7 +10,7 @@
 //!
 //! No connection stays open that says nothing: a server that takes one at a time would wait for it.
 
-use super::http;
+use super::http::{self, HEALTH_PATH, HealthPath};
 use super::processes::{self, Exits};
 use super::protocol;
 use super::target::{Connection, Target};
@@ -20,8 +20,8 @@ use pontoon_net::{clock, tasks};
 use pontoon_proto::connect::Speaks;
 use std::collections::BTreeSet;
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
@@ -42,13 +42,11 @@ const FORK_LOOK: Duration = Duration::from_millis(50);
 /// Maximum length of a service's name in a gRPC health check, so that its length takes one byte.
 const SERVICE_MAX: usize = 127;
 
-/// The path at which llama-server, vLLM and others return 503 while they load their model.
-const LOADING_PATH: &str = "/health";
-
 /// The kind of health check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Check {
-    /// As `Alive`, but an HTTP worker is loading while `GET /health` returns 503, until it has passed once.
+    /// As `Alive`, but an HTTP worker is loading while `GET /health` returns 503, until it has passed once. After a 200,
+    /// [`super::health_poll`] continues.
     Auto,
     /// gRPC's health service if the worker supports HTTP/2, else a connection. Any response other than `NOT_SERVING` passes.
     Alive,
@@ -158,6 +156,8 @@ pub(crate) struct Found {
     pub(crate) sockets: Option<BTreeSet<u64>>,
     /// The processes that accept connections on them, as far as they may be seen.
     pub(crate) processes: Vec<u32>,
+    /// The first result of `GET /health` other than 503, with [`Check::Auto`].
+    pub(crate) health_path: Arc<OnceLock<HealthPath>>,
 }
 
 /// Checks one worker.
@@ -220,6 +220,7 @@ impl Probe {
                 speaks: Speaks::Http1,
                 sockets: None,
                 processes: Vec::new(),
+                health_path: Arc::default(),
             },
             looked: false,
             silent_since: None,
@@ -388,17 +389,20 @@ impl Probe {
         }
         let status = match &self.kept {
             Some(kept) => {
-                http::get_over_http2(kept.sender.clone(), &self.target, LOADING_PATH, WITHIN).await
+                http::get_over_http2(kept.sender.clone(), &self.target, HEALTH_PATH, WITHIN).await
             }
-            None => http::get(&self.found.target, LOADING_PATH, WITHIN).await,
+            None => http::get(&self.found.target, HEALTH_PATH, WITHIN).await,
         };
-        if status.ok() != Some(::http::StatusCode::SERVICE_UNAVAILABLE) {
+        if !matches!(status, Ok(::http::StatusCode::SERVICE_UNAVAILABLE)) {
+            self.found
+                .health_path
+                .get_or_init(|| HealthPath::of(&status));
             self.loading = Loading::Done;
             return false;
         }
         if std::mem::replace(&mut self.loading, Loading::Reported) == Loading::Unknown {
             tracing::warn!(
-                "GET {LOADING_PATH} returned 503, so the worker counts as loading and gets no calls yet; if that status means something else, use --health tcp"
+                "GET {HEALTH_PATH} returned 503, so the worker counts as loading and gets no calls yet; if that status means something else, use --health tcp"
             );
         }
         true

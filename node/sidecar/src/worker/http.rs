@@ -9,6 +9,30 @@ use std::io;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 
+/// The path at which llama-server, vLLM and others return 503 while they load their model, and after their engine has failed.
+pub(crate) const HEALTH_PATH: &str = "/health";
+
+/// Whether a worker has [`HEALTH_PATH`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum HealthPath {
+    /// It has returned 200.
+    Present,
+    Absent,
+    /// The request has timed out, or returned 503.
+    Unknown,
+}
+
+impl HealthPath {
+    pub(crate) fn of(result: &io::Result<StatusCode>) -> Self {
+        match result {
+            Ok(StatusCode::OK) => Self::Present,
+            Ok(StatusCode::SERVICE_UNAVAILABLE) => Self::Unknown,
+            Err(error) if error.kind() == io::ErrorKind::TimedOut => Self::Unknown,
+            _ => Self::Absent,
+        }
+    }
+}
+
 /// Sends a GET request to a worker; returns the status.
 pub(crate) async fn get(worker: &Target, path: &str, within: Duration) -> io::Result<StatusCode> {
     let request = Request::get(path)
@@ -30,6 +54,28 @@ pub(crate) async fn get_over_http2(
     let response = async { sender.ready().await?.send_request(request, true)?.0.await };
     let response = tokio::time::timeout(within, response).await?;
     Ok(response.map_err(io::Error::other)?.status())
+}
+
+/// As [`get`], on a new connection in the worker's protocol.
+pub(crate) async fn get_any(
+    worker: &Target,
+    speaks: Speaks,
+    path: &str,
+    within: Duration,
+) -> io::Result<StatusCode> {
+    if speaks != Speaks::Http2 {
+        return get(worker, path, within).await;
+    }
+    let handshake = h2::client::handshake(worker.dial(within, speaks).await?);
+    let (sender, connection) = tokio::time::timeout(within, handshake)
+        .await?
+        .map_err(io::Error::other)?;
+    let request = get_over_http2(sender.clone(), worker, path, within);
+    tokio::select! {
+        biased;
+        status = request => status,
+        _ = connection => Err(io::ErrorKind::UnexpectedEof.into()),
+    }
 }
 
 /// Sends JSON to an `http` URL; returns the status.

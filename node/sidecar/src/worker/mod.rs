@@ -2,11 +2,14 @@
 //!
 //! [`target`] connects to it, and [`protocol`] detects whether it supports HTTP/2. [`health`], [`listener`], [`processes`] and
 //! [`remote`] detect that it has died or restarted. [`child`] runs it below a [`supervisor`] if the sidecar is given its command.
-//! [`drain_hook`] notifies it of drains.
+//! [`health_poll`] and [`canary`] detect an engine that fails or hangs behind a live server. [`drain_hook`] notifies it of drains.
 
+mod backlog;
+pub(crate) mod canary;
 pub(crate) mod child;
 pub(crate) mod drain_hook;
 pub mod health;
+pub(crate) mod health_poll;
 pub(crate) mod http;
 pub(crate) mod listener;
 pub(crate) mod processes;

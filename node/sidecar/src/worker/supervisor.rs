@@ -24,6 +24,9 @@ pub(crate) const GRACE: Duration = Duration::from_secs(10);
 /// How long killed processes may take to exit. Freeing a GPU's memory takes seconds.
 pub(crate) const KILL_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Set in the environment of a canary, whose start is not logged.
+pub(crate) const CANARY_VARIABLE: &str = "PONTOON_CANARY";
+
 const KILL_POLL: Duration = Duration::from_millis(2);
 
 /// The program that runs now, also if an upgrade has replaced its file, with one of its hidden commands.
@@ -67,7 +70,9 @@ pub async fn supervise(parent: u32, command: &[OsString]) -> io::Result<u8> {
     pontoon_net::log::start(pontoon_net::log::FILTER, pontoon_net::log::LogFormat::Text)
         .map_err(io::Error::other)?;
     let worker = Pid::from_child(&own_command("leashed", command).spawn()?);
-    tracing::info!(target: "pontoon_sidecar::worker::child", pid = worker.as_raw_pid(), "the worker was started");
+    if std::env::var_os(CANARY_VARIABLE).is_none() {
+        tracing::info!(target: "pontoon_sidecar::worker::child", pid = worker.as_raw_pid(), "the worker was started");
+    }
 
     let mut deadline = None;
     let code = loop {

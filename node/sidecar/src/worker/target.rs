@@ -1,6 +1,8 @@
 //! Where a worker listens: on a TCP port, in clear text or with TLS, or on a Unix socket.
 
+use super::backlog::Backlog;
 use super::listener;
+use pontoon_net::clock;
 use pontoon_net::discovery::{self, address::Address};
 use pontoon_net::socket::{self, TcpStream, UnixStream};
 use pontoon_net::tls::Stream;
@@ -11,6 +13,7 @@ use std::fmt;
 use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::either::Either;
 
@@ -21,6 +24,7 @@ pub struct Target {
     way: Way,
     /// The host of requests that the sidecar makes itself.
     host: String,
+    backlog: Arc<Backlog>,
 }
 
 #[derive(Clone, Debug)]
@@ -67,30 +71,32 @@ impl Target {
             said: text.to_owned(),
             host: host.unwrap_or(own).to_owned(),
             way,
+            backlog: Arc::default(),
         })
     }
 
     /// Connects to the worker.
     pub(crate) async fn dial(&self, within: Duration, speaks: Speaks) -> io::Result<Connection> {
+        self.secure(self.connect(within).await?, within, speaks)
+            .await
+    }
+
+    /// The same for a tunnel, which waits while the worker's listen backlog is full.
+    pub(crate) async fn dial_in_turn(
+        &self,
+        within: Duration,
+        speaks: Speaks,
+    ) -> io::Result<Connection> {
+        let connected = clock::within(within, self.backlog.connect(|| self.connect(within))).await;
+        let timed_out = || io::Error::new(io::ErrorKind::TimedOut, "connection timed out");
+        self.secure(connected.ok_or_else(timed_out)??, within, speaks)
+            .await
+    }
+
+    async fn connect(&self, within: Duration) -> io::Result<Either<TcpStream, UnixStream>> {
         match &self.way {
-            Way::Tcp(address) => {
-                let stream = socket::dial(address, within).await?;
-                Ok(Either::Left(Stream::clear(stream)))
-            }
-            Way::Tls(address, named, trust) => {
-                let stream = socket::dial(address, within).await?;
-                let attempt = discovery::Attempt::new(address);
-                let handshake = async {
-                    match speaks {
-                        Speaks::Http2 => trust.http2(stream, named).await,
-                        Speaks::Http1 | Speaks::Http1AndGrpc => trust.http1(stream, named).await,
-                    }
-                };
-                let stream = tokio::time::timeout(within, handshake).await;
-                let stream = stream.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?;
-                let stream = stream.map_err(io::Error::other)?;
-                attempt.succeeded();
-                Ok(Either::Left(stream))
+            Way::Tcp(address) | Way::Tls(address, ..) => {
+                socket::dial(address, within).await.map(Either::Left)
             }
             Way::Unix(path) => match UnixStream::connect(path).await {
                 // A server removes its file when it stops.
@@ -100,6 +106,34 @@ impl Target {
                 connected => connected.map(Either::Right),
             },
         }
+    }
+
+    /// Adds TLS, if the worker has it.
+    async fn secure(
+        &self,
+        socket: Either<TcpStream, UnixStream>,
+        within: Duration,
+        speaks: Speaks,
+    ) -> io::Result<Connection> {
+        let stream = match socket {
+            Either::Left(stream) => stream,
+            Either::Right(stream) => return Ok(Either::Right(stream)),
+        };
+        let Way::Tls(address, named, trust) = &self.way else {
+            return Ok(Either::Left(Stream::clear(stream)));
+        };
+        let attempt = discovery::Attempt::new(address);
+        let handshake = async {
+            match speaks {
+                Speaks::Http2 => trust.http2(stream, named).await,
+                Speaks::Http1 | Speaks::Http1AndGrpc => trust.http1(stream, named).await,
+            }
+        };
+        let stream = tokio::time::timeout(within, handshake).await;
+        let stream = stream.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?;
+        let stream = stream.map_err(io::Error::other)?;
+        attempt.succeeded();
+        Ok(Either::Left(stream))
     }
 
     /// The same worker, always at the address that this connection has: a name may have several.

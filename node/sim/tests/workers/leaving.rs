@@ -308,9 +308,9 @@ fn s_6_c_rsm_5_open_succeeds_at_another_worker_when_its_machine_fails() {
         });
         assert_eq!(used, 2, "the session was bound to the failed worker");
         assert_eq!((&*next.worker(), next.sum()), ("survivor", 1));
-        // A node waits 2 s for the first tunnel.
+        // A node waits 400 ms on an idle link, and then 2 s for a dial.
         assert!(
-            (secs(2)..secs(2) + 2 * MARGIN).contains(&next.elapsed),
+            (millis(2400)..millis(2400) + 2 * MARGIN).contains(&next.elapsed),
             "{next:?}"
         );
         fixture

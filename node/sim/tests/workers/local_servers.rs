@@ -74,7 +74,8 @@ fn k_hlt_2_loading_worker_gets_no_calls_until_its_first_pass() {
             waiting.returns(200).await;
             worker.set_healthy(false);
             sim.advance(secs(10)).await;
-            fixture.await_worker(&sidecar, "ready", PROMPTLY).await;
+            // It is no longer loading (K-HLT-3).
+            fixture.await_worker(&sidecar, "ejected", PROMPTLY).await;
         });
     }
 }

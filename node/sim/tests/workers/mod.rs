@@ -15,6 +15,7 @@ mod sessions;
 mod attachment;
 mod check;
 mod deadlines;
+mod first_call;
 mod forward_proxies;
 mod health_checks;
 mod ingress;

@@ -322,7 +322,8 @@ fn k_con_8_idle_streams_and_links_send_a_frame_within_30_s() {
 
         sim.advance(secs(100)).await;
 
-        assert_eq!(links.iter().filter(|link| link.is_healthy()).count(), 3);
+        // Two tunnels, and an idle link for each slot.
+        assert_eq!(links.iter().filter(|link| link.is_healthy()).count(), 6);
         join_all(echoes.iter_mut().map(|echo| echo.run(secs(1)))).await;
     });
 }

@@ -80,6 +80,9 @@ fn policy(table: &mut Table<'_>) -> Option<VersionSpec> {
         session_header: table.string("session_header").unwrap_or_default(),
         session_key: table.string("session_key").unwrap_or_default(),
         placement: table.string("placement").unwrap_or_default(),
+        per_user: table.integer("per_user", 1, SLOTS_MAX.into()).unwrap_or(0) as u32,
+        retry: table.boolean("retry").unwrap_or(false),
+        eject: table.boolean("eject"),
     };
     let is_stateless = asked.stateless || !asked.api.is_empty();
     if let Some(key) = OF_SESSIONS
@@ -107,6 +110,7 @@ fn policy(table: &mut Table<'_>) -> Option<VersionSpec> {
         "affinity",
         "pin",
         "placement",
+        "retry",
         "session_header",
         "session_key",
         "window",
@@ -165,6 +169,11 @@ pub(super) fn show(spec: &VersionSpec, fields: &mut Fields) {
     fields.put("private", policy.private);
     fields.put("forward_credentials", policy.forward_credentials);
     fields.put("placement", unless(policy.placement, "spread"));
+    fields.put("per_user", spec.per_user);
+    fields.put("retry", spec.retries);
+    if spec.no_ejection {
+        fields.0.push(("eject", "false".to_owned()));
+    }
     for (key, ms, default) in [
         (
             "window",

@@ -12,8 +12,9 @@ use sha2::{Digest as _, Sha256};
 use std::collections::BTreeSet;
 
 /// The newest format that this build reads. Format 2 added the rules of trusts, private versions, grace periods, interfaces,
-/// aliases, names and placements of versions, and keys that mint. An export without them is written in format 1, which 0.2.0 reads.
-const FORMAT: u32 = 2;
+/// aliases, names and placements of versions, and keys that mint. Format 3 added per-user limits, retries and the switch for ejection. An
+/// export is written in the oldest format that has its settings: 0.2.0 reads 1, and 0.3.0 reads 2.
+const FORMAT: u32 = 3;
 
 /// The first field. Its value is the format, and no other file has it.
 const MARK: &str = "\"pontoon_catalog_export\":";
@@ -242,9 +243,13 @@ impl Export {
             .iter()
             .any(|function| !function.aliases.is_empty());
         let mints = self.keys.iter().any(|key| key.may_mint);
-        let format = match has_rules || has_aliases || mints || self.versions.iter().any(is_newer) {
-            true => FORMAT,
-            false => 1,
+        let needs_3 = |one: &VersionSpec| one.per_user.is_some() || one.retries || one.no_ejection;
+        let format = if self.versions.iter().any(needs_3) {
+            3
+        } else if has_rules || has_aliases || mints || self.versions.iter().any(is_newer) {
+            2
+        } else {
+            1
         };
         let mut text = format!("{{\n  {MARK} {format},\n");
         text += &format!(

@@ -467,7 +467,7 @@ fn remedy(noun: &str, field: &str) -> String {
         ("version", "grace_ms") => "grace",
         ("version", "regions") => "regions",
         ("version", "state") => "set-state",
-        ("version", "policy" | "packs") => "set",
+        ("version", "policy" | "packs" | "per_user" | "retries" | "no_ejection") => "set",
         _ => return "it can't be changed: import into a cluster that lacks this one".to_owned(),
     };
     format!("make it the same with `pontoon {noun} {verbs}`, and import again")

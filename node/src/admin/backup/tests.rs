@@ -267,8 +267,8 @@ fn a_file_that_was_cut_or_changed_anywhere_is_refused() {
     }
     let refused = |text: &str| Export::read(text.as_bytes()).unwrap_err();
     assert!(matches!(refused("{}"), Unusable::Foreign));
-    let newer = FIRST.replacen("export\": 1,", "export\": 3,", 1);
-    assert!(matches!(refused(&newer), Unusable::Newer(3)));
+    let newer = FIRST.replacen("export\": 1,", "export\": 4,", 1);
+    assert!(matches!(refused(&newer), Unusable::Newer(4)));
     let edited = FIRST.replacen("guest", "owner", 1);
     assert!(matches!(refused(&edited), Unusable::Edited));
 }

@@ -146,7 +146,11 @@ impl Look {
         // Those that somebody may have to look at come first, then the fullest.
         workers.sort_by_key(|worker| {
             let free = worker.slots.saturating_sub(worker.slots_used);
-            (worker.state == "ready", free, worker.name.clone())
+            (
+                worker.state == "ready" && worker.problem.is_empty(),
+                free,
+                worker.name.clone(),
+            )
         });
         let seen = Seen {
             nodes,

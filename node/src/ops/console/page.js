@@ -243,7 +243,7 @@ function show(look) {
   title("workers", "Workers", amount(look.workers));
   fill("workers", look.workers.rows.map((worker) => [
     worker.name || worker.id,
-    state(worker.state),
+    state(worker.problem ? `${worker.state}: ${worker.problem}` : worker.state),
     slotsLink(worker),
     link(worker.function, "functions", worker.function_id),
     worker.region,

@@ -5,9 +5,10 @@
 //! [`ordinary`] and [`crowds`] use unmodified servers and clients.
 //!
 //! [`early_responses`] and [`truncation`] test how the kernel closes connections, with the scripted workers of [`fixtures`].
-//! [`health_checks`] and [`routes`] need TLS, [`reattachment`] child processes, and [`forward_proxies`] environment variables.
+//! [`health_checks`] and [`routes`] need TLS, [`reattachment`] and [`canary`] child processes, and [`forward_proxies`] environment variables.
 
 mod balancers;
+mod canary;
 mod crowds;
 mod descendants;
 mod early_responses;

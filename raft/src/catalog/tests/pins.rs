@@ -595,6 +595,9 @@ fn values_keep_their_places_in_the_log() {
         Setting::Grace(VersionId(id(1))),
         Setting::MayMint(KeyId(id(1))),
         Setting::Pack(VersionId(id(1))),
+        Setting::PerUser(VersionId(id(1))),
+        Setting::Retry(VersionId(id(1))),
+        Setting::NoEjection(VersionId(id(1))),
     ]);
     assert_variant_order(&[
         SessionKey::Query("a".into()),

@@ -16,3 +16,4 @@ mod placement;
 mod rules;
 mod script;
 mod turns;
+mod users;

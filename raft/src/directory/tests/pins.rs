@@ -19,7 +19,7 @@ const BINDING: Binding = Binding {
     index: 0x0011_0000,
 };
 
-const ENDS: [EndReason; 9] = [
+const ENDS: [EndReason; 10] = [
     EndReason::Released,
     EndReason::Expired,
     EndReason::WorkerLost,
@@ -29,6 +29,7 @@ const ENDS: [EndReason; 9] = [
     EndReason::TimedOut,
     EndReason::NodeLost,
     EndReason::Operator,
+    EndReason::QueueFull,
 ];
 
 const DRAINS: [DrainReason; 6] = [
@@ -72,6 +73,10 @@ fn all_options() -> OpenOptions {
         opened_by: Some(Owner([5; 16])),
         credential: Some(credential()),
         envelope_key: Some(EnvelopeKey([6; 16])),
+        user: Some(crate::directory::command::User {
+            owner: ALICE,
+            limit: Some(2),
+        }),
     }
 }
 
@@ -271,11 +276,12 @@ fn state_with_options(format: u16) -> Directory {
 }
 
 #[test]
-fn open_of_format_7_has_all_options_but_the_envelope_key() {
+fn open_of_format_7_has_all_options_but_the_envelope_key_and_the_user() {
     let command = Command::open(plain_open(), all_options(), ACCESS_FORMAT);
     assert!(matches!(command, Command::Avoid(_)), "{command:?}");
     let options = OpenOptions {
         envelope_key: None,
+        user: None,
         ..all_options()
     };
     assert_eq!(released::unwrap(command), Some((plain_open(), options)));

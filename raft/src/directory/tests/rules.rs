@@ -1,6 +1,6 @@
 //! Scripts of the rules that are no hazards: queues, preemption, drains, graces, bounds per step.
 
-use super::script::{Ask, World, at, session, tenant, version, worker};
+use super::script::{Ask, World, at, session, version, worker};
 use crate::directory::command::{Command, DrainReason, Effect, EndReason, Reply};
 use crate::machine::{Clock, Machine};
 
@@ -426,6 +426,5 @@ fn one_tenants_queue_is_counted_back_when_it_is_served() {
         },
     );
     world.cancel(1);
-    assert!(world.state.has_room(version(1), tenant(5)));
     assert_eq!(world.state.queued(version(1)), 0);
 }

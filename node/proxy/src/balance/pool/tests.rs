@@ -1,36 +1,19 @@
-//! Tests of the choice of a worker and of the queue.
+//! Tests of the choice of a worker, of credits, and of the demand.
 
 use super::*;
-use CallKind::{Grpc, Plain};
+use crate::balance::queue::tests::need;
+use pontoon_net::clock;
+use pontoon_proto::id::RegionId;
 
 const MS: Duration = Duration::from_millis(1);
+const LONG: Duration = Duration::from_secs(3_600);
 
 fn worker(number: u8) -> WorkerId {
     WorkerId::from_random([number; 16])
 }
 
-fn tenant() -> TenantId {
-    TenantId::from_random([1; 16])
-}
-
-/// Workers with these distances in milliseconds, 4 slots and no credits.
-fn pool(away: &[u32]) -> Pool<&'static str> {
-    let mut pool = Pool::default();
-    let known = |(number, away): (usize, &u32)| {
-        let known = Known {
-            region: RegionId(1),
-            slots: 4,
-            open: true,
-            away: MS * *away,
-        };
-        (worker(number as u8), known)
-    };
-    let known: BTreeMap<_, _> = away.iter().enumerate().map(known).collect();
-    pool.list(&known);
-    for id in known.into_keys() {
-        pool.join(id);
-    }
-    pool
+fn plain() -> Need {
+    need(1, 1)
 }
 
 fn grant(credits: u32, wanted: u32) -> Grant {
@@ -41,101 +24,6 @@ fn grant(credits: u32, wanted: u32) -> Grant {
     }
 }
 
-#[test]
-fn a_call_takes_the_less_busy_of_two_and_the_busy_ones_are_spared() {
-    let now = pontoon_net::clock::now();
-    let mut pool = pool(&[0, 0]);
-    for number in [0, 1] {
-        pool.hear(worker(number), &grant(4, 0), now);
-    }
-    let busy = Grant {
-        active_elsewhere: 3,
-        ..Grant::default()
-    };
-    pool.hear(worker(0), &busy, now);
-    // Both are looked at.
-    let random = 1 << 32;
-    for _ in 0..3 {
-        let credit = pool.take(Plain, None, random, now).unwrap();
-        assert_eq!(credit.worker, worker(1));
-    }
-}
-
-#[test]
-fn a_call_goes_farther_once_it_has_waited_for_as_long_as_the_way() {
-    let now = pontoon_net::clock::now();
-    let mut pool = pool(&[0, 80]);
-    pool.hear(worker(1), &grant(1, 0), now);
-    assert_eq!(pool.take(Plain, None, 0, now), None);
-    pool.wait(tenant(), Plain, now, "call");
-    assert_eq!(pool.demand(worker(0), now).waiting, 1);
-    assert_eq!(pool.demand(worker(1), now + 79 * MS).waiting, 0);
-    assert!(pool.serve(0, now + 79 * MS).is_none());
-    assert_eq!(pool.demand(worker(1), now + 80 * MS).waiting, 1);
-    let (call, credit) = pool.serve(0, now + 80 * MS).unwrap();
-    assert_eq!((call, credit.worker), ("call", worker(1)));
-}
-
-#[test]
-fn a_call_from_afar_counts_as_having_waited_for_less() {
-    let now = pontoon_net::clock::now();
-    let mut pool = pool(&[0, 80]);
-    pool.wait(tenant(), Plain, now, "call");
-    let mut waited = |number| pool.demand(worker(number), now + 200 * MS).waited_ms;
-    assert_eq!([0, 1].map(&mut waited), [200, 40]);
-}
-
-#[test]
-fn c_err_7_a_call_that_would_surely_come_too_late_is_told_so_at_once() {
-    let began = pontoon_net::clock::now();
-    let mut pool = pool(&[0]);
-    for _ in 0..100 {
-        pool.wait(tenant(), Plain, began, "call");
-    }
-    let late = |pool: &Pool<_>, wait| pool.too_late(tenant(), MS * wait);
-    // One each 100 ms.
-    for number in 0..40 {
-        assert_eq!(late(&pool, 1), None);
-        pool.hear(worker(0), &grant(1, 0), began);
-        if number < SURE {
-            assert!(pool.serve(0, began + 100 * MS * number).is_some());
-        }
-    }
-    assert!(pool.serve(0, began + 100 * MS * SURE).is_some());
-    assert_eq!(late(&pool, 3_400), None);
-    assert_eq!(late(&pool, 3_300), Some(3_500 * MS));
-}
-
-#[test]
-fn credits_go_back_while_others_wait_and_stay_otherwise() {
-    let now = pontoon_net::clock::now();
-    let mut pool = pool(&[0]);
-    pool.hear(worker(0), &grant(3, 0), now);
-    let [one, two] = [(); 2].map(|()| pool.take(Plain, None, 0, now).unwrap());
-    pool.give_back(one);
-    assert_eq!(pool.demand(worker(0), now).returned, 0);
-    pool.hear(worker(0), &grant(0, 3), now);
-    let told = pool.demand(worker(0), now);
-    assert_eq!((told.returned, told.active), (2, 1));
-    pool.give_back(two);
-    assert_eq!(pool.demand(worker(0), now).returned, 1);
-    assert_eq!(pool.take(Plain, None, 0, now), None);
-}
-
-#[test]
-fn what_an_earlier_stream_granted_is_void() {
-    let now = pontoon_net::clock::now();
-    let mut pool = pool(&[0]);
-    pool.hear(worker(0), &grant(2, 0), now);
-    let credit = pool.take(Plain, None, 0, now).unwrap();
-    pool.lose(worker(0));
-    assert_eq!(pool.take(Plain, None, 0, now), None);
-    pool.give_back(credit);
-    let told = pool.demand(worker(0), now);
-    assert_eq!((told.returned, told.active), (0, 0));
-    assert_eq!(pool.take(Plain, None, 0, now), None);
-}
-
 fn leased(credits: u32, valid_until_ms: u64) -> Grant {
     Grant {
         valid_until_ms: Some(valid_until_ms),
@@ -143,89 +31,288 @@ fn leased(credits: u32, valid_until_ms: u64) -> Grant {
     }
 }
 
+/// A pool with a clock. Its methods name workers by their numbers.
+struct Test {
+    pool: Pool<&'static str>,
+    epoch: Instant,
+    now: Instant,
+}
+
+impl Test {
+    /// Workers with these distances in milliseconds, 4 slots and no credits.
+    fn new(away: &[u32]) -> Self {
+        let known = |(number, away): (usize, &u32)| {
+            let known = Known {
+                region: RegionId(1 + *away as u16),
+                slots: 4,
+                open: true,
+                away: MS * *away,
+                round_trip: Duration::ZERO,
+                standing: Standing::Good,
+            };
+            (worker(number as u8), known)
+        };
+        let (mut pool, now) = (Pool::default(), clock::now());
+        pool.list(&away.iter().enumerate().map(known).collect());
+        Self {
+            pool,
+            epoch: now,
+            now,
+        }
+    }
+
+    fn worker(&mut self, number: u8) -> &mut Worker {
+        self.pool.worker(worker(number)).unwrap()
+    }
+
+    fn apply(&mut self, number: u8, grant: Grant) {
+        self.pool
+            .apply(worker(number), &grant, self.epoch, self.now);
+    }
+
+    fn take(&mut self, need: Need) -> Option<Credit> {
+        // This number compares the first two workers.
+        self.pool.take(&need, 1 << 32, self.now)
+    }
+
+    fn wait(&mut self, need: Need, call: &'static str) {
+        self.pool.wait(need, LONG, self.now, call).unwrap();
+    }
+
+    fn serve(&mut self) -> Option<(&'static str, WorkerId)> {
+        let (call, credit) = self.pool.serve(0, self.now)?;
+        Some((call, credit.worker))
+    }
+
+    fn give_back(&mut self, credit: Credit) -> bool {
+        self.pool.give_back(credit, self.now)
+    }
+
+    fn demand(&mut self, number: u8) -> Demand {
+        self.pool.demand(worker(number), self.now).0
+    }
+
+    fn is_valid(&mut self, credit: Credit) -> bool {
+        self.pool
+            .worker_of(credit)
+            .is_some_and(|worker| worker.has_lease(self.now))
+    }
+}
+
+#[test]
+fn a_call_takes_the_less_busy_of_two() {
+    let mut t = Test::new(&[0, 0]);
+    t.apply(
+        0,
+        Grant {
+            active_elsewhere: 3,
+            ..grant(1, 0)
+        },
+    );
+    t.apply(1, grant(4, 0));
+    for _ in 0..3 {
+        assert_eq!(t.take(plain()).unwrap().worker, worker(1));
+    }
+}
+
+#[test]
+fn a_call_goes_farther_once_it_has_waited_for_as_long_as_the_way() {
+    let mut t = Test::new(&[0, 80]);
+    t.apply(1, grant(1, 0));
+    assert_eq!(t.take(plain()), None);
+    t.wait(plain(), "call");
+    assert_eq!(t.pool.outdated(false, t.now), [worker(0)]);
+    assert_eq!(t.demand(0).waiting, 1);
+    assert_eq!(
+        t.pool.next_change(&plain(), t.epoch, t.now),
+        Some(t.epoch + 80 * MS)
+    );
+    t.now += 79 * MS;
+    assert!(t.pool.outdated(true, t.now).is_empty() && t.serve().is_none());
+    t.now += MS;
+    assert_eq!(t.pool.next_change(&plain(), t.epoch, t.now), None);
+    assert_eq!(t.demand(1).waiting, 1);
+    assert_eq!(t.serve(), Some(("call", worker(1))));
+    assert_eq!(t.pool.outdated(false, t.now), [worker(0), worker(1)]);
+}
+
+#[test]
+fn c_que_1_a_tenant_has_waited_since_its_last_turn_and_less_from_afar() {
+    let mut t = Test::new(&[0, 80]);
+    t.wait(plain(), "first");
+    t.wait(plain(), "second");
+    t.now += 200 * MS;
+    assert_eq!([0, 1].map(|number| t.demand(number).waited_ms), [200, 40]);
+    t.apply(0, grant(1, 0));
+    assert!(t.serve().is_some());
+    t.now += 10 * MS;
+    assert_eq!([0, 1].map(|number| t.demand(number).waited_ms), [10, 0]);
+}
+
+#[test]
+fn c_err_7_a_call_that_would_surely_come_too_late_is_rejected_immediately() {
+    let mut t = Test::new(&[0]);
+    (0..100).for_each(|_| t.wait(plain(), "call"));
+    // One each 100 ms.
+    for _ in 0..=SURE {
+        t.apply(0, grant(1, 0));
+        assert!(t.serve().is_some());
+        t.now += 100 * MS;
+    }
+    let mut wait = |need, left| t.pool.wait(need, MS * left, t.now, "late").map(drop);
+    assert_eq!(
+        wait(plain(), 3_300),
+        Err(Fault::TooManyWait {
+            retry_after: 4,
+            waiting: 67
+        })
+    );
+    assert_eq!([wait(plain(), 3_400), wait(need(1, 2), 100)], [Ok(()); 2]);
+}
+
+#[test]
+fn credits_go_back_while_others_wait_and_stay_otherwise() {
+    let mut t = Test::new(&[0]);
+    t.apply(0, grant(3, 0));
+    let [one, two] = [(); 2].map(|()| t.take(plain()).unwrap());
+    t.give_back(one);
+    assert_eq!(t.demand(0).returned, 0);
+    t.apply(0, grant(0, 3));
+    let demand = t.demand(0);
+    assert_eq!((demand.returned, demand.active), (2, 1));
+    t.give_back(two);
+    assert_eq!(t.demand(0).returned, 1);
+    assert_eq!(t.take(plain()), None);
+}
+
+#[test]
+fn c_any_1_a_wanted_credit_serves_waiting_calls_for_15_round_trips() {
+    let mut t = Test::new(&[0]);
+    t.worker(0).known.round_trip = 80 * MS;
+    (0..9).for_each(|_| t.wait(plain(), "call"));
+    t.apply(0, grant(1, 1));
+    let calls = std::iter::from_fn(|| {
+        let (_, credit) = t.pool.serve(0, t.now)?;
+        t.now += 280 * MS;
+        t.give_back(credit);
+        Some(())
+    });
+    assert_eq!((calls.count(), t.demand(0).returned), (5, 1));
+}
+
+#[test]
+fn a_node_with_idle_credits_is_asked_once() {
+    let mut t = Test::new(&[0]);
+    t.apply(
+        0,
+        Grant {
+            idle_at: 7,
+            ..grant(0, 0)
+        },
+    );
+    assert_eq!(t.pool.demand(worker(0), t.now).1, None);
+    for asked in [Some(NodeId(7)), None] {
+        t.wait(plain(), "call");
+        assert_eq!(t.pool.demand(worker(0), t.now).1, asked);
+    }
+}
+
+#[test]
+fn the_credits_of_an_earlier_stream_are_void() {
+    let mut t = Test::new(&[0]);
+    t.apply(0, grant(2, 0));
+    let credit = t.take(plain()).unwrap();
+    t.worker(0).next_stream();
+    assert_eq!(t.take(plain()), None);
+    t.give_back(credit);
+    let demand = t.demand(0);
+    assert_eq!((demand.returned, demand.active), (0, 0));
+    assert_eq!(t.take(plain()), None);
+}
+
 #[test]
 fn k_crd_1_no_call_starts_on_an_expired_lease_until_it_is_renewed() {
-    let epoch = pontoon_net::clock::now();
-    let (mut pool, end) = (pool(&[0]), epoch + 5_000 * MS);
-    pool.hear(worker(0), &leased(3, 5_000), epoch);
-    let credit = pool.take(Plain, None, 0, end - MS).unwrap();
-    assert!(pool.is_valid(credit, end - MS));
-    assert!(!pool.is_valid(credit, end));
-    assert_eq!(pool.take(Plain, None, 0, end), None);
-    pool.wait(tenant(), Plain, end, "call");
+    let mut t = Test::new(&[0]);
+    t.apply(0, leased(3, 5_000));
+    t.now += 4_999 * MS;
+    let credit = t.take(plain()).unwrap();
+    assert!(t.is_valid(credit));
+    t.now += MS;
+    assert!(!t.is_valid(credit));
+    assert_eq!(t.take(plain()), None);
+    t.wait(plain(), "call");
     // A grant that was buffered during a pause extends nothing.
-    pool.hear(worker(0), &leased(1, 5_000), epoch);
-    assert!(pool.serve(0, end).is_none());
-    pool.hear(worker(0), &leased(0, 6_000), epoch);
-    assert!(pool.serve(0, end).is_some());
+    t.apply(0, leased(1, 5_000));
+    assert!(t.serve().is_none());
+    t.apply(0, leased(0, 6_000));
+    assert!(t.serve().is_some());
 }
 
 #[test]
 fn k_crd_1_an_unlisted_worker_stays_until_its_calls_have_ended() {
-    let now = pontoon_net::clock::now();
-    let mut pool = pool(&[0]);
-    pool.hear(worker(0), &leased(2, 5_000), now);
-    let credit = pool.take(Plain, None, 0, now).unwrap();
-    pool.list(&BTreeMap::new());
-    assert!(pool.has(worker(0)) && pool.has_local_calls());
-    assert_eq!(pool.take(Plain, None, 0, now), None);
-    pool.give_back(credit);
-    pool.list(&BTreeMap::new());
-    assert!(!pool.has(worker(0)) && !pool.has_local_calls());
+    let mut t = Test::new(&[0]);
+    t.apply(0, leased(2, 5_000));
+    let credit = t.take(plain()).unwrap();
+    t.pool.list(&BTreeMap::new());
+    assert!(t.pool.worker(worker(0)).is_some() && t.pool.has_local_calls());
+    assert_eq!(t.take(plain()), None);
+    t.give_back(credit);
+    t.pool.list(&BTreeMap::new());
+    assert!(t.pool.worker(worker(0)).is_none() && !t.pool.has_local_calls());
 }
 
 #[test]
 fn k_crd_1_credits_without_a_lease_do_not_expire() {
-    let now = pontoon_net::clock::now();
-    let mut pool = pool(&[0]);
-    pool.hear(worker(0), &grant(1, 0), now);
-    let later = now + 3_600_000 * MS;
-    let credit = pool.take(Plain, None, 0, later).unwrap();
-    assert!(pool.is_valid(credit, later));
+    let mut t = Test::new(&[0]);
+    t.apply(0, grant(1, 0));
+    t.now += LONG;
+    let credit = t.take(plain()).unwrap();
+    assert!(t.is_valid(credit));
 }
 
 #[test]
 fn k_crd_1_calls_in_flight_are_carried_across_streams_until_they_end() {
-    let now = pontoon_net::clock::now();
-    let mut pool = pool(&[0]);
+    let mut t = Test::new(&[0]);
     let credits = [(); 2].map(|()| {
-        pool.hear(worker(0), &leased(2, 5_000), now);
-        let credit = pool.take(Plain, None, 0, now).unwrap();
-        pool.lose(worker(0));
-        pool.join(worker(0));
+        t.apply(0, leased(2, 5_000));
+        let credit = t.take(plain()).unwrap();
+        t.worker(0).next_stream();
         credit
     });
-    assert_eq!((pool.carried(worker(0)), pool.counts().active), (2, 2));
+    assert_eq!((t.worker(0).carried, t.pool.counts().active), (2, 2));
     for (credit, left) in credits.into_iter().zip([1, 0]) {
-        assert!(!pool.is_valid(credit, now));
-        assert!(
-            pool.give_back(credit),
-            "the sidecar is notified immediately"
-        );
-        let demand = pool.demand(worker(0), now);
+        assert!(!t.is_valid(credit));
+        assert!(t.give_back(credit), "the sidecar is notified immediately");
+        let demand = t.demand(0);
         assert_eq!(
             (demand.carried, demand.active, demand.returned),
             (left, 0, 0)
         );
-        assert_eq!(pool.take(Plain, None, 0, now), None);
+        assert_eq!(t.take(plain()), None);
+    }
+}
+
+fn with_affinity(affinity: u64) -> Need {
+    Need {
+        affinity: Some(affinity),
+        ..plain()
     }
 }
 
 #[test]
 fn c_any_5_calls_of_one_kind_meet_one_worker_and_a_lost_one_moves_only_its_own() {
-    let now = pontoon_net::clock::now();
-    let meets = |among: &[u32], near: u64| {
-        let mut pool = pool(among);
-        (0..among.len()).for_each(|number| pool.hear(worker(number as u8), &grant(1, 0), now));
-        pool.take(Plain, Some(near), 7, now).unwrap().worker
+    let meets = |workers: u8, affinity: u64| {
+        let mut t = Test::new(&vec![0; workers.into()]);
+        (0..workers).for_each(|number| t.apply(number, grant(1, 0)));
+        t.take(with_affinity(affinity)).unwrap().worker
     };
     let mut share = [0; 4];
-    for near in 0..400 {
-        let all = meets(&[0; 4], near);
+    for affinity in 0..400 {
+        let all = meets(4, affinity);
         let number = (0..4).find(|number| worker(*number) == all).unwrap();
         share[usize::from(number)] += 1;
         if number < 3 {
-            assert_eq!(meets(&[0; 3], near), all);
+            assert_eq!(meets(3, affinity), all);
         }
     }
     assert!(
@@ -235,31 +322,100 @@ fn c_any_5_calls_of_one_kind_meet_one_worker_and_a_lost_one_moves_only_its_own()
 }
 
 #[test]
-fn c_any_7_grpc_call_waits_for_an_http2_worker_and_blocks_no_other_call() {
-    let now = pontoon_net::clock::now();
-    let (mut pool, http1, http2) = (pool(&[0, 0]), worker(0), worker(1));
-    pool.set_http1(http1);
-    pool.lose(http1);
-    pool.hear(http1, &grant(2, 0), now);
-    assert_eq!(pool.take(Grpc, None, 0, now), None);
-    pool.wait(tenant(), Grpc, now, "grpc");
-    pool.wait(tenant(), Plain, now, "plain");
-    assert_eq!(
-        [http1, http2].map(|id| pool.demand(id, now).waiting),
-        [1, 2]
-    );
-    let serve = |pool: &mut Pool<_>| {
-        pool.serve(0, now)
-            .map(|(call, credit)| (call, credit.worker))
+fn c_any_5_a_call_waits_for_the_credit_of_its_worker_only_while_a_slot_is_free_there() {
+    let affinity = (0..)
+        .find(|one| rank(*one, worker(0)) > rank(*one, worker(1)))
+        .unwrap();
+    let full = Grant {
+        active_elsewhere: 4,
+        ..grant(0, 0)
     };
-    assert_eq!(serve(&mut pool), Some(("plain", http1)));
-    assert_eq!(serve(&mut pool), None);
-    pool.hear(http2, &grant(1, 0), now);
-    assert_eq!(serve(&mut pool), Some(("grpc", http2)));
+    for (next, waited_ms, served) in [(grant(1, 0), 0, 0), (full, 0, 1), (grant(0, 0), 1_000, 1)] {
+        let mut t = Test::new(&[0, 0]);
+        t.apply(0, grant(0, 0));
+        t.apply(1, grant(2, 0));
+        t.wait(with_affinity(affinity), "affine");
+        t.wait(plain(), "other");
+        assert_eq!([t.serve(), t.serve()], [Some(("other", worker(1))), None]);
+        t.apply(0, next);
+        t.now += waited_ms * MS;
+        assert_eq!(t.serve(), Some(("affine", worker(served))));
+    }
+}
 
-    pool.set_http1(http2);
-    assert!(
-        pool.take(Grpc, None, 0, now).is_some(),
-        "it fails instead of waiting"
+#[test]
+fn c_any_7_grpc_call_waits_for_an_http2_worker_and_blocks_no_other_call() {
+    let (mut t, grpc) = (
+        Test::new(&[0, 0]),
+        Need {
+            kind: CallKind::Grpc,
+            ..plain()
+        },
     );
+    t.worker(0).is_http1 = true;
+    t.apply(0, grant(2, 0));
+    assert_eq!(t.take(grpc), None);
+    t.wait(grpc, "grpc");
+    t.wait(plain(), "plain");
+    assert_eq!([0, 1].map(|number| t.demand(number).waiting), [1, 2]);
+    assert_eq!([t.serve(), t.serve()], [Some(("plain", worker(0))), None]);
+    t.apply(1, grant(1, 0));
+    assert_eq!(t.serve(), Some(("grpc", worker(1))));
+    t.worker(1).is_http1 = true;
+    assert!(t.take(grpc).is_some(), "it fails instead of waiting");
+}
+
+#[test]
+fn c_eje_2_calls_leave_the_region_rather_than_use_an_ejected_worker() {
+    let mut t = Test::new(&[0, 80]);
+    t.worker(0).known.standing = Standing::Ejected;
+    t.apply(0, grant(4, 0));
+    t.wait(plain(), "call");
+    assert_eq!([0, 1].map(|number| t.demand(number).waiting), [0, 1]);
+    assert_eq!(t.serve(), None);
+    t.worker(1).known.open = false;
+    assert_eq!(t.serve(), Some(("call", worker(0))));
+    let retry = Need {
+        except: Some(worker(1)),
+        ..plain()
+    };
+    assert_eq!(
+        t.pool.wait(retry, LONG, t.now, "retry").err(),
+        Some(Fault::NoWorkerInTime)
+    );
+}
+
+#[test]
+fn c_eje_3_a_call_waits_for_the_credit_of_a_free_slot_in_the_region_of_a_stalled_worker() {
+    let mut t = Test::new(&[0, 0, 80]);
+    t.worker(0).known.standing = Standing::LastChoice;
+    [(0, 4), (1, 0), (2, 4)]
+        .into_iter()
+        .for_each(|(number, credits)| t.apply(number, grant(credits, 0)));
+    t.wait(plain(), "call");
+    assert_eq!(t.serve(), None);
+    t.apply(
+        1,
+        Grant {
+            active_elsewhere: 4,
+            ..grant(0, 0)
+        },
+    );
+    assert_eq!(t.serve(), Some(("call", worker(0))));
+}
+
+#[test]
+fn c_que_2_calls_beyond_a_users_limit_wait_and_ask_for_no_credit() {
+    let mut t = Test::new(&[0]);
+    t.pool.shares.limit = Some(2);
+    t.pool.shares.set_elsewhere(plain().user, 1);
+    t.apply(0, grant(4, 0));
+    let credit = t.take(plain()).unwrap();
+    assert_eq!(t.take(plain()), None);
+    t.wait(plain(), "limited");
+    assert_eq!((t.demand(0).waiting, t.pool.waiting_for_slots()), (0, 0));
+    t.wait(need(1, 2), "other");
+    assert_eq!([t.serve(), t.serve()], [Some(("other", worker(0))), None]);
+    t.give_back(credit);
+    assert_eq!(t.serve(), Some(("limited", worker(0))));
 }

@@ -13,6 +13,7 @@ use super::body::{Sink, Source};
 use super::failure::Failure;
 use crate::call::rewrite::headers::{self, SESSION};
 use crate::call::rewrite::request_head;
+use crate::health::OutputFilter;
 use crate::io::window::{Held, Share};
 use pontoon_net::host::Local;
 
@@ -69,6 +70,8 @@ pub(crate) struct Flow {
     is_request: bool,
     /// The `grpc-status` in the head or the trailers.
     grpc_status: Option<u8>,
+    /// Set for a response whose data shows that its worker makes progress.
+    output: Option<OutputFilter>,
 }
 
 /// How far the source has come.
@@ -181,6 +184,7 @@ impl Flow {
             done: ended,
             is_request: false,
             grpc_status: None,
+            output: None,
         }
     }
 
@@ -194,6 +198,28 @@ impl Flow {
     pub(crate) fn expecting(mut self, len: Option<usize>) -> Self {
         self.expected = len;
         self
+    }
+
+    /// Has the data examined for [`Self::take_output`].
+    pub(crate) fn filtered(mut self, filter: Option<OutputFilter>) -> Self {
+        self.output = filter;
+        self
+    }
+
+    /// Begins with bytes that were read from the source before, and whose credit was not released.
+    pub(crate) fn prefixed(mut self, bytes: Bytes) -> Self {
+        self.buffer.push(bytes);
+        self
+    }
+
+    /// Whether output has arrived since the last call.
+    pub(crate) fn take_output(&mut self) -> bool {
+        self.output.as_mut().is_some_and(OutputFilter::take)
+    }
+
+    /// Whether bytes wait for the sink.
+    pub(crate) fn has_backlog(&self) -> bool {
+        self.buffer.len > 0
     }
 
     /// Records the `grpc-status` of these headers or trailers, if they have one.
@@ -248,7 +274,7 @@ impl Flow {
         for frame in &replay.frames {
             buffer.push(frame.clone());
         }
-        self.paid = self.sent;
+        self.paid += self.sent;
         self.sent = 0;
         self.buffer = buffer;
         self.sink = sink;
@@ -390,6 +416,9 @@ impl Flow {
                     // An empty frame carries nothing, and h2 counts those that we would send.
                     if !frame.is_empty() {
                         self.remember(&frame);
+                        if let Some(filter) = &mut self.output {
+                            filter.observe(&frame);
+                        }
                         self.buffer.push(frame);
                     }
                     return Poll::Ready(Ok(()));

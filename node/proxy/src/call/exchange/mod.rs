@@ -9,25 +9,30 @@
 //! ```
 
 pub(crate) mod body;
+mod failover;
 pub(crate) mod failure;
 pub(crate) mod flow;
 pub(crate) mod interim;
 pub(crate) mod pending_response;
 pub(crate) mod responder;
 pub(crate) mod upgrade;
+pub(super) mod verdict;
 
 pub(super) use crate::telemetry::access_log::End;
 
 use super::rewrite::grpc_web::GrpcWeb;
 use super::rewrite::{cors, headers};
+use crate::health::{Watch, WorkerHealth};
 use crate::io::window::Held;
 use crate::io::{linger, pipe};
 use crate::relay::AttemptId;
-use crate::tunnel::{StreamPermit, WorkerStream};
+use crate::tunnel::{StreamPermit, TunnelState, WorkerStream};
 use body::{Sink, Source};
 use bytes::{Bytes, BytesMut};
+use failover::FirstResponse;
 use failure::Failure;
 use flow::{Flow, Stop};
+use futures::future::Either;
 use h2::Reason;
 use h2::client::SendRequest;
 use http::header::{CONTENT_LENGTH, HeaderValue, TRANSFER_ENCODING};
@@ -37,6 +42,7 @@ use pontoon_net::tasks::{self, Kind};
 use pontoon_proto::fault::Fault;
 use responder::Responder;
 use std::future::poll_fn;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
@@ -64,6 +70,12 @@ pub(super) struct Exchange {
     pub(super) down: Option<Flow>,
     /// The exchange's stream in its tunnel.
     permit: Option<StreamPermit>,
+    /// The tunnel of the last attempt.
+    tunnel: Option<Arc<TunnelState>>,
+    watch: Option<Watch>,
+    /// If this attempt fails, the call is retried on another worker.
+    pub(super) may_fail_over: bool,
+    first: Option<Box<FirstResponse>>,
     /// What the client's connection has sent that can't go on yet.
     pub(super) held: Held,
     /// HEAD was asked: the answer has no body, whatever its head says.
@@ -106,6 +118,10 @@ impl Exchange {
             up: None,
             down: None,
             permit: None,
+            tunnel: None,
+            watch: None,
+            may_fail_over: false,
+            first: None,
             held,
             head_only: false,
             vanished: false,
@@ -144,8 +160,14 @@ impl Exchange {
 
     /// Whether the tunnel of the last attempt was rejected before the worker saw anything.
     pub(super) fn was_rejected(&self) -> bool {
-        let permit = self.permit.as_ref();
-        permit.is_some_and(|permit| permit.delivery().is_rejected())
+        self.tunnel
+            .as_ref()
+            .is_some_and(|tunnel| tunnel.delivery.is_rejected())
+    }
+
+    /// The worker of the last attempt.
+    pub(super) fn worker(&self) -> Option<&Arc<WorkerHealth>> {
+        self.tunnel.as_ref()?.health.get()
     }
 
     /// Clients take `fault` to mean that no worker has seen the call, and retry. If one may have, it becomes C-ERR-9.
@@ -172,7 +194,11 @@ impl Exchange {
 
     /// The id of the last attempt, if it was speculative.
     pub(super) fn speculative_attempt(&self) -> Option<AttemptId> {
-        self.permit.as_ref()?.delivery().attempt
+        self.permit
+            .as_ref()
+            .and(self.tunnel.as_ref())?
+            .delivery
+            .attempt
     }
 
     /// Body bytes carried: to the worker, to the client.
@@ -227,7 +253,7 @@ impl Exchange {
     )]
     pub(super) fn attempt(
         &mut self,
-        request: Request<()>,
+        mut request: Request<()>,
         stream: WorkerStream,
         mut rewrite: impl FnMut(&mut HeaderMap) + Send,
     ) -> impl Future<Output = End> + Send {
@@ -248,7 +274,6 @@ impl Exchange {
                 }
                 WorkerStream::H1(lease) => {
                     let (mut writer, reader) = pipe::pipe();
-                    let mut request = request.map(|()| reader);
                     if bodyless {
                         writer.finish(None);
                     }
@@ -257,30 +282,44 @@ impl Exchange {
                     {
                         sent = Box::pin(self.frame_body(request.headers_mut())).await;
                     }
-                    sent.map(|()| PendingResponse::over_h1(lease, request))
+                    sent.map(|()| PendingResponse::over_h1(lease, request.map(|()| reader)))
                 }
             };
             let head = match sent {
                 Ok(mut pending) => poll_fn(|cx| self.poll_head(cx, &mut pending)).await,
                 Err(end) => return end,
             };
-            let (mut head, body) = match head {
-                Head::Response(answer) => answer.into_parts(),
-                Head::Client(reason) => return self.cancel(reason),
-                Head::Worker(failure) => return self.failed_before_head(failure),
+            // The scope keeps the head out of the future's state.
+            let response = {
+                let (mut head, body) = match head {
+                    Head::Response(answer) => answer.into_parts(),
+                    Head::Client(reason) => return self.cancel(reason),
+                    Head::Worker(failure) => return self.failed_before_head(failure),
+                };
+                rewrite(&mut head.headers);
+                self.respond(Response::from_parts(head, ()), body)
             };
-            rewrite(&mut head.headers);
-            self.answered(Response::from_parts(head, ()), body).await
+            response.await
         }
     }
 
-    /// Begins the client's answer with the worker's head, and carries the rest.
-    pub(super) fn answered(
+    /// Forwards a worker's response, unless the call is retried because of it.
+    fn respond(&mut self, head: Response<()>, body: Source) -> impl Future<Output = End> + Send {
+        if self.is_retried(&head) {
+            Either::Left(Box::pin(self.keep_response(head, body)))
+        } else {
+            Either::Right(self.answered(head, Bytes::new(), body))
+        }
+    }
+
+    /// Begins the client's response with the worker's head, and carries the body, of which `read` was read before.
+    fn answered(
         &mut self,
         head: Response<()>,
+        read: Bytes,
         body: Source,
     ) -> impl Future<Output = End> + Send {
-        let begun = self.begin_answer(head, body);
+        let begun = self.begin_answer(head, read, body);
         async move {
             match begun {
                 Ok(status) => self.carry(status).await,
@@ -289,14 +328,21 @@ impl Exchange {
         }
     }
 
-    fn begin_answer(&mut self, mut head: Response<()>, body: Source) -> Result<StatusCode, End> {
+    fn begin_answer(
+        &mut self,
+        mut head: Response<()>,
+        read: Bytes,
+        body: Source,
+    ) -> Result<StatusCode, End> {
         let status = head.status();
         let web = self.web.filter(|web| web.answers(head.headers_mut()));
         if self.web.is_some() {
             cors::allow_translated(head.headers_mut(), self.web_origin.as_deref());
         }
-        let ends = body.is_end();
+        let ends = read.is_empty() && body.is_end();
         let grpc_status = ends.then(|| headers::grpc_status(head.headers())).flatten();
+        self.watch_head(status, grpc_status);
+        let filter = self.output_filter(&head, ends);
         let len = if self.head_only {
             Some(0)
         } else {
@@ -310,12 +356,15 @@ impl Exchange {
             Some(web) => Sink::Web(Box::new(sink), web),
             None => sink,
         };
-        let mut down = Flow::new(body, sink, ends).expecting(len);
+        let mut down = Flow::new(body, sink, ends)
+            .expecting(len)
+            .prefixed(read)
+            .filtered(filter);
         down.note_status(grpc_status);
         if let Some(permit) = &self.permit {
             down = down.counted(permit.held());
         }
-        self.down = Some(down);
+        (self.down, self.first) = (Some(down), None);
         if let Some(up) = &mut self.up {
             up.drop_replay();
         }
@@ -379,6 +428,7 @@ impl Exchange {
         let mut last_word = None;
         let both = poll_fn(|cx| {
             let carried = self.poll_both(cx, &mut listens);
+            self.watch_progress();
             if carried.is_pending() && self.down.as_ref().is_some_and(Flow::is_sated) {
                 let wait = last_word.get_or_insert_with(|| Box::pin(sleep(LAST_WORD)));
                 return wait.as_mut().poll(cx).map(|()| Carried::Whole);
@@ -406,6 +456,7 @@ impl Exchange {
         {
             return Poll::Ready(Head::Client(failure.reason));
         }
+        self.watch_progress();
         // A worker that stops listening may answer all the same, and why it did says the answer.
         answer
             .poll(cx, |interim| self.responder.inform(interim))

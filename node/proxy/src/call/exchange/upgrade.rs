@@ -176,10 +176,13 @@ impl Exchange {
         ours(head.headers_mut());
         let Some(worker) = switched else {
             *head.status_mut() = upgrade.refused(head.status());
-            return self.answered(head, body).await;
+            return self.respond(head, body).await;
         };
         if !upgrade.agreed(&mut head, protocol) {
             return End::Failed { again: false };
+        }
+        if let Some(mut watch) = self.watch.take() {
+            watch.succeed();
         }
         if upgrade.is_websocket() {
             headers::select_protocol(offered, head.headers_mut());

@@ -92,10 +92,15 @@ pub(crate) fn allow_translated(headers: &mut HeaderMap, origin: Option<&HeaderVa
 
 /// Adds the session's id to what a page may read of a worker's answer (C-COR-2).
 pub(crate) fn expose(headers: &mut HeaderMap) {
+    expose_name(headers, REQUEST_ID);
+}
+
+/// Lets a page read a header, if it may read the response.
+pub(crate) fn expose_name(headers: &mut HeaderMap, name: &str) {
     if !headers.contains_key(ACCESS_CONTROL_ALLOW_ORIGIN) {
         return;
     }
-    let ours = REQUEST_ID.as_bytes();
+    let ours = name.as_bytes();
     if headers::items(headers, &ACCESS_CONTROL_EXPOSE_HEADERS)
         .any(|name| name.eq_ignore_ascii_case(ours))
     {
@@ -107,7 +112,7 @@ pub(crate) fn expose(headers: &mut HeaderMap) {
         names.extend_from_slice(value.as_bytes());
         names.extend_from_slice(b", ");
     }
-    names.extend_from_slice(REQUEST_ID.as_bytes());
+    names.extend_from_slice(ours);
     if let Ok(names) = HeaderValue::from_bytes(&names) {
         headers.insert(ACCESS_CONTROL_EXPOSE_HEADERS, names);
     }

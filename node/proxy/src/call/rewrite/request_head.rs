@@ -194,6 +194,13 @@ fn credential(headers: &HeaderMap, source: CredentialSource) -> Option<&[u8]> {
 
 /// Whether only Pontoon may set a header, in any spelling: the caller (C-FWD-3), its address (C-FWD-9) or the session.
 pub(crate) fn is_ours(name: &str) -> bool {
+    // Only punctuation has other spellings, so the first letters decide for most names.
+    if !matches!(
+        name.as_bytes(),
+        [b'n', b'v', ..] | [b'f', b'o', ..] | [b'x', _, b'f' | b'p', ..]
+    ) {
+        return false;
+    }
     let canonical = with_hyphens(name);
     matches!(
         &*canonical,

@@ -250,6 +250,10 @@ impl Balance for Fake {
     fn admit(&self, _: &CallRequest) -> Result<Assignment, Fault> {
         Err(Fault::NoWorkerInTime)
     }
+
+    fn explain(&self, _: &CallRequest) -> &'static str {
+        "no worker"
+    }
 }
 
 /// A connection's part in a fake session.

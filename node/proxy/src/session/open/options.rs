@@ -37,6 +37,7 @@ pub(super) fn of(
     OpenOptions {
         pack: catalog.packs(version),
         avoid: BTreeSet::new(),
+        user: None,
         share: request
             .shared
             .map(|_| request.versions.iter().map(|one| one.id).collect()),

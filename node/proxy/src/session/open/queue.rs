@@ -76,6 +76,10 @@ impl OpenGuard<'_> {
                     self.abandon(RetryReason::NoSlot);
                     return Err(Fault::NoWorkerInTime);
                 }
+                Some(EndReason::QueueFull) => {
+                    self.abandon(RetryReason::QueueFull);
+                    return Err(self.sessions.0.limiter.reject_full_queue());
+                }
                 // Cancelled by a loss of this node's boot: not in the queue any more.
                 Some(_) => {
                     self.abandon(RetryReason::NoSlot);

@@ -59,11 +59,8 @@ async fn a_worker_far_away_is_reached_through_a_node_near_it_first_and_then_stra
         CallKind::Grpc,
     );
     let (other, stream) = other.await.unwrap();
-    let crate::tunnel::WorkerStream::H2(_, permit) = &stream else {
-        panic!("gRPC is HTTP/2");
-    };
     other.reject();
-    assert!(permit.delivery().is_rejected());
+    assert!(stream.state().delivery.is_rejected());
 }
 
 #[tokio::test]
@@ -102,7 +99,10 @@ async fn h_36_a_call_of_a_client_that_came_back_is_finished_although_the_slot_wa
         next
     };
     for index in 1..3 {
-        let refused = node.upstream.tunnel(&after(index), wanted).await;
+        let refused = node
+            .upstream
+            .tunnel(&after(index), super::confirmed())
+            .await;
         assert_eq!(refused.err(), Some(TunnelError::Busy));
     }
     until("the session's other tunnels are cut", || {
@@ -113,9 +113,9 @@ async fn h_36_a_call_of_a_client_that_came_back_is_finished_although_the_slot_wa
         .unwrap();
     assert_eq!(echo.data().await.unwrap().unwrap(), "still here");
     drop((body, echo, sender, tunnel));
-    let next = until_made(&node, after(3), wanted).await;
+    let next = until_made(&node, after(3)).await;
     assert_eq!(call(&next, "mine").await.unwrap(), "mine");
-    let gone = node.upstream.tunnel(&older, wanted).await;
+    let gone = node.upstream.tunnel(&older, super::confirmed()).await;
     assert_eq!(gone.err(), Some(TunnelError::NoDial));
 }
 
@@ -151,9 +151,9 @@ async fn h_36_a_node_that_missed_the_end_of_a_session_lets_the_call_finish_too()
 }
 
 /// Asks again while the slot is busy.
-async fn until_made(node: &Node, target: crate::tunnel::Target, wanted: TunnelRequest) -> Tunnel {
+async fn until_made(node: &Node, target: crate::tunnel::Target) -> Tunnel {
     for _ in 0..10 {
-        match node.upstream.tunnel(&target, wanted).await {
+        match node.upstream.tunnel(&target, super::confirmed()).await {
             Err(TunnelError::Busy) => {}
             made => return made.unwrap(),
         }

@@ -17,7 +17,7 @@ async fn offered() -> (Arc<Group>, Node, Worker, Sidecar) {
     let node = Node::start(&group, 1).await;
     let worker = Worker::start("127.0.0.1:0").await;
     let mut settings = settings(&worker, &[&node]);
-    settings.spares = 2;
+    settings.spares = Some(2);
     let sidecar = start(settings);
     attached_at(&group, 1).await;
     shown(&node, "pontoon_spare_tunnels 2").await;
@@ -74,7 +74,11 @@ async fn h_4_open_on_an_idle_link_is_fenced() {
         .upstream
         .tunnel(&older, TunnelRequest::new(CallKind::Grpc, WITHIN))
         .await;
-    assert_eq!(again.err(), Some(TunnelError::NoDial));
+    // The rejection may arrive before the tunnel is returned.
+    match again {
+        Ok(tunnel) => assert!(tunnel.state.delivery.settled().await.is_err()),
+        Err(error) => assert_eq!(error, TunnelError::NoDial),
+    }
     assert!(node.shows("pontoon_spare_tunnels_total{result=\"refused\"} 1"));
 }
 

@@ -7,14 +7,15 @@ mod outage;
 mod sidecar;
 mod worker_port;
 
-use super::Upstream;
+use super::{Purpose, TunnelRequest, Upstream};
+use crate::health::{Facts, Fleet, Health, Reports};
 use crate::port::sidecars;
 use crate::port::{
     Directories, Grant, Identity, KeyRefused, Nodes, RelayState, Unanswered, WorkerPort, serve,
 };
 use crate::relay::Frames;
 use crate::telemetry::metrics::Metrics;
-use crate::tunnel::Target;
+use crate::tunnel::{CallKind, Target};
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use pontoon_net::tls::accept::{ClientAuth, Port};
@@ -322,11 +323,13 @@ impl Node {
             group: Arc::downgrade(group),
             here: at.node,
         });
+        let health = Health::start(NoFleet, Reports::default());
         let port = WorkerPort::new(
             identity,
             Arc::new(seen),
             nodes,
             metrics.clone(),
+            health,
             stop.clone(),
         );
         let upstream = Upstream::start(port.clone());
@@ -451,5 +454,26 @@ pub(crate) async fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) ->
         }
         assert!(clock::now() < deadline, "never so: {what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+}
+
+/// The request for a gRPC tunnel that waits for the sidecar's confirmation.
+fn confirmed() -> TunnelRequest {
+    TunnelRequest {
+        purpose: Purpose::Open,
+        ..TunnelRequest::new(CallKind::Grpc, sidecar::WITHIN)
+    }
+}
+
+/// These tests have no calls, so their workers need no health.
+struct NoFleet;
+
+impl Fleet for NoFleet {
+    fn worker(&self, _: WorkerId) -> Option<Facts> {
+        None
+    }
+
+    fn all_report_stalls(&self) -> bool {
+        true
     }
 }

@@ -143,7 +143,8 @@ pub(super) fn settings(worker: &Worker, nodes: &[&Node]) -> Settings {
         region: REGION.to_owned(),
         version: None,
         slots: 0,
-        spares: 0,
+        spares: Some(0),
+        canary: None,
         name: "echo".to_owned(),
         check: Check::Grpc(String::new()),
         health_port: None,
@@ -257,10 +258,7 @@ async fn k_att_1_a_session_is_carried_from_its_first_tunnel_to_its_end() {
     assert_eq!(told["reason"], "released");
 
     // The node that lags behind gets no tunnel for what has ended.
-    let again = node
-        .upstream
-        .tunnel(&target, TunnelRequest::new(CallKind::Grpc, WITHIN))
-        .await;
+    let again = node.upstream.tunnel(&target, super::confirmed()).await;
     assert_eq!(again.err(), Some(TunnelError::NoDial));
     assert!(ended.lock().unwrap().is_empty());
 }
@@ -339,10 +337,7 @@ async fn h_4_a_newer_binding_of_a_slot_closes_the_older_ones_tunnels() {
         (!tunnel.is_live()).then_some(())
     })
     .await;
-    let again = node
-        .upstream
-        .tunnel(&older, TunnelRequest::new(CallKind::Grpc, WITHIN))
-        .await;
+    let again = node.upstream.tunnel(&older, super::confirmed()).await;
     assert_eq!(again.err(), Some(TunnelError::NoDial));
 }
 

@@ -95,6 +95,8 @@ pub(super) async fn keep(
                 }
                 Reason::Detour
             }
+            // Only nodes send orders.
+            Event::Rejected(_) => continue,
             Event::Move if redial.is_some() => continue,
             Event::Move => Reason::Requested,
             Event::Down => {

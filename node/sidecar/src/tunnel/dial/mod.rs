@@ -30,6 +30,7 @@ use pontoon_proto::backoff::Backoff;
 use pontoon_proto::connect::Speaks;
 use pontoon_proto::connect::printable;
 use pontoon_proto::id::{RequestId, WorkerId};
+use pontoon_proto::link::Frame;
 use pontoon_proto::ticket::Ticket;
 use pontoon_proto::worker::OpenTunnel;
 use splice::NodeStream;
@@ -74,6 +75,10 @@ pub(crate) struct TunnelRequest {
     pub(crate) secret: Option<Ticket>,
     /// It is for one stateless call without a credit.
     pub(crate) unslotted: bool,
+    /// The instance to announce on its links, if the node supports pipelined opens.
+    pub(crate) instance: Option<u64>,
+    /// The number of its open, if that is pipelined.
+    pub(crate) pipelined: Option<u64>,
 }
 
 impl TunnelRequest {
@@ -94,6 +99,8 @@ impl TunnelRequest {
             slot: has_session.then_some(open.slot),
             is_link: open.idle_link || secret.is_some(),
             unslotted: open.unslotted,
+            instance: open.pipelining.then_some(life.instance),
+            pipelined: open.pipelined.map(|open| open.number),
             secret,
         }
     }
@@ -128,12 +135,16 @@ pub(crate) struct NodeConnection {
     address: String,
     /// The time that the response took.
     round_trip: Duration,
+    instance: Option<u64>,
 }
 
 impl NodeConnection {
     pub(crate) fn into_link(self) -> NodeLink {
+        let mut link = Link::dialed(Box::new(self.stream), &self.ahead, self.round_trip);
+        self.instance
+            .inspect(|instance| link.send(&Frame::Instance(*instance)));
         NodeLink {
-            link: Link::dialed(Box::new(self.stream), &self.ahead, self.round_trip),
+            link,
             address: self.address.into(),
         }
     }
@@ -242,7 +253,7 @@ pub(crate) async fn dial<'a>(life: &'a Life, order: &TunnelRequest) -> Result<Di
 pub(crate) async fn dial_worker(life: &Life, order: &TunnelRequest) -> Result<Connection, String> {
     if let Some(port) = life.settings.grpc_worker.as_ref().filter(|_| order.is_grpc) {
         return port
-            .dial(timeouts::DIAL, Speaks::Http2)
+            .dial_in_turn(timeouts::DIAL, Speaks::Http2)
             .await
             .map_err(of_worker);
     }
@@ -305,7 +316,7 @@ async fn dial_any(life: &Life) -> Result<Connection, String> {
         Some(_) => Speaks::Http1,
         None => worker.speaks,
     };
-    let dial = worker.target.dial(timeouts::DIAL, speaks);
+    let dial = worker.target.dial_in_turn(timeouts::DIAL, speaks);
     let stream = dial.await.map_err(of_worker)?;
     // The exit of a process that may be seen is noticed by itself.
     if worker.processes.is_empty()
@@ -530,5 +541,6 @@ async fn exchange(
         ahead: read[length..].into(),
         address: url.to_owned(),
         round_trip: sent.elapsed(),
+        instance: order.instance,
     })
 }

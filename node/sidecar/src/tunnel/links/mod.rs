@@ -2,6 +2,7 @@
 
 mod paths;
 
+use super::pipelined::PipelinedOpens;
 use parking_lot::Mutex;
 use paths::Paths;
 use pontoon_net::link::{Handle, Link};
@@ -28,7 +29,7 @@ pub(crate) struct Links {
     /// The resumable tunnels, by the nonces of their secrets.
     tunnels: Mutex<BTreeMap<[u8; 16], Entry>>,
     pub(crate) paths: Paths,
-
+    pub(crate) pipelined: Mutex<PipelinedOpens>,
     pub(crate) redials: Semaphore,
     /// Notified if a dial has reached no node.
     pub(crate) dial_failed: Notify,
@@ -58,7 +59,7 @@ impl Default for Links {
         Self {
             tunnels: Mutex::default(),
             paths: Paths::default(),
-
+            pipelined: Mutex::default(),
             redials: Semaphore::new(REDIALS_MAX),
             dial_failed: Notify::new(),
             has_small_mtu: AtomicBool::new(false),

@@ -104,6 +104,19 @@ impl Fixture {
         sidecar
     }
 
+    /// Creates a function with HTTP/1.1 workers `w0`, `w1` and so on, in the region of the first node.
+    pub async fn pool<const N: usize>(&self, policy: &[&str]) -> (Function, [Sidecar; N]) {
+        let (function, mut sidecars) = (self.create("pool", policy).await, Vec::new());
+        for number in 0..N {
+            sidecars.push(
+                self.attach_http1(&function, &format!("w{number}"), &self.nodes[0].region)
+                    .await,
+            );
+        }
+        self.sim.advance(secs(1)).await;
+        (function, sidecars.try_into().ok().expect("N sidecars"))
+    }
+
     pub async fn key(&self, options: &[&str]) -> Key {
         let created = self.admin(&[&["key", "create"], options].concat()).await;
         Key {

@@ -88,3 +88,6 @@ pub fn bearer_only(function: &Function) -> [(&str, &str); 1] {
 
 /// The header that names a session.
 pub const NAME: &str = "x-pontoon-session";
+
+/// The flags of a stateless version, and of one whose sessions end with their connection.
+pub const BOTH_KINDS: [&str; 2] = ["--stateless", "--window=0s"];

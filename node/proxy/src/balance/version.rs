@@ -1,0 +1,310 @@
+//! The shared state of one version's calls: its [`Pool`], the links to its workers, and the [`Slot`] that each call holds.
+
+use super::choice::mix;
+use super::pool::Pool;
+use super::queue::{Need, Place, User};
+use super::worker::Credit;
+use crate::peer::{Counted, CountedCall, Usage};
+use crate::tunnel::{CallKind, Tunnel, TunnelError, WorkerStream};
+use crate::upstream::{Reuse, StatelessWorker};
+use parking_lot::{Mutex, MutexGuard};
+use pontoon_net::host::Local;
+use pontoon_net::{clock, random};
+use pontoon_proto::fault::Fault;
+use pontoon_proto::id::{VersionId, WorkerId};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+use tokio::sync::{Notify, Semaphore, oneshot};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, timeout_at};
+
+/// How long a worker gets no call after no tunnel to it came up.
+const UNREACHED_FOR: Duration = Duration::from_secs(2);
+
+/// How long it gets none after a tunnel broke under a call: when a process dies, its connections close one by one.
+const BROKEN_FOR: Duration = Duration::from_millis(50);
+
+/// The maximum number of calls without a slot that wait for one version at a node.
+const UNSLOTTED_WAITING_MAX: usize = 1_000;
+
+/// The calls of one version.
+pub(super) struct Version {
+    pub(super) id: VersionId,
+    pub(super) usage: Usage,
+    pool: Mutex<Pool<oneshot::Sender<Slot>>>,
+    /// Locked before `pool`, if both are.
+    links: Mutex<BTreeMap<WorkerId, Linked>>,
+    /// The last call; `None` while the version is idle.
+    pub(super) used: Mutex<Option<Instant>>,
+    /// Its workers that are attached to this node. They stay linked while the version is idle.
+    pub(super) attached: Mutex<BTreeSet<WorkerId>>,
+    /// Notifies its task that one of these two has changed.
+    pub(super) woken: Notify,
+    /// It has `--retry`.
+    pub(super) retries: AtomicBool,
+    pub(super) unslotted_waiting: Semaphore,
+}
+
+/// A link, and the task that keeps its credit stream.
+pub(super) struct Linked {
+    pub(super) link: Arc<StatelessWorker>,
+    pub(super) task: JoinHandle<()>,
+}
+
+impl Drop for Linked {
+    fn drop(&mut self) {
+        self.task.abort();
+        self.link.close();
+    }
+}
+
+impl Version {
+    pub(super) fn new(id: VersionId, usage: Usage) -> Self {
+        Self {
+            id,
+            usage,
+            pool: Mutex::default(),
+            links: Mutex::default(),
+            used: Mutex::default(),
+            attached: Mutex::default(),
+            woken: Notify::new(),
+            retries: AtomicBool::new(false),
+            unslotted_waiting: Semaphore::new(UNSLOTTED_WAITING_MAX),
+        }
+    }
+
+    pub(super) fn lock(&self) -> MutexGuard<'_, Pool<oneshot::Sender<Slot>>> {
+        self.pool.lock()
+    }
+
+    pub(super) fn links(&self) -> MutexGuard<'_, BTreeMap<WorkerId, Linked>> {
+        self.links.lock()
+    }
+
+    /// A slot for a call, if it need not wait.
+    pub(super) fn take(self: &Arc<Self>, need: &Need) -> Option<Slot> {
+        let mut pool = self.lock();
+        if pool.shares.limit.is_some() {
+            pool.shares
+                .set_elsewhere(need.user, self.calls_elsewhere(need.user));
+        }
+        let credit = pool.take(need, number(), clock::now())?;
+        drop(pool);
+        self.slot(credit)
+    }
+
+    /// A slot for a call once it is its turn. Unless that is now, it keeps the result of `waits` until then.
+    ///
+    /// # Errors
+    ///
+    /// `NoWorkerInTime` at the deadline, `RateExceeded` if it loses its place in a full queue, and those of [`Pool::wait`].
+    pub(super) async fn wait<G>(
+        self: &Arc<Self>,
+        need: Need,
+        deadline: Instant,
+        waits: impl FnOnce() -> G,
+    ) -> Result<Slot, Fault> {
+        let (since, (sender, mut slot)) = (clock::now(), oneshot::channel());
+        let place = self.lock().wait(need, deadline - since, since, sender)?;
+        let _until_served = Waiting {
+            version: self,
+            place,
+        };
+        self.serve(false);
+        if let Ok(slot) = slot.try_recv() {
+            return Ok(slot);
+        }
+        let _guard = waits();
+        while !slot.is_terminated() {
+            let change = self.lock().next_change(&need, since, clock::now());
+            let change = change.filter(|change| *change < deadline);
+            match timeout_at(change.unwrap_or(deadline), &mut slot).await {
+                Ok(Ok(slot)) => return Ok(slot),
+                Ok(Err(_dropped)) => break,
+                Err(_elapsed) if change.is_some() => self.serve(false),
+                Err(_elapsed) => return Err(Fault::NoWorkerInTime),
+            }
+        }
+        Err(Fault::RateExceeded)
+    }
+
+    /// Gives idle credits to waiting calls, and has the changes of the demand reported. `is_exact` is for [`Pool::outdated`].
+    pub(super) fn serve(self: &Arc<Self>, is_exact: bool) {
+        if !self.lock().has_waiting() {
+            return;
+        }
+        loop {
+            let served = self.lock().serve(number(), clock::now());
+            let Some((call, credit)) = served else { break };
+            if let Some(slot) = self.slot(credit) {
+                // If the call has just left, the slot is dropped, and so free again.
+                let _or_gone = call.send(slot);
+            }
+        }
+        self.report(is_exact);
+    }
+
+    fn report(&self, is_exact: bool) {
+        let outdated = self.lock().outdated(is_exact, clock::now());
+        let links = self.links();
+        for linked in outdated.iter().filter_map(|id| links.get(id)) {
+            linked.link.notify(true);
+        }
+    }
+
+    fn slot(self: &Arc<Self>, credit: Credit) -> Option<Slot> {
+        let link = self
+            .links()
+            .get(&credit.worker)
+            .map(|linked| Arc::clone(&linked.link));
+        let Some(link) = link else {
+            self.lock().give_back(credit, clock::now());
+            return None;
+        };
+        link.health.as_ref().inspect(|health| health.choose());
+        // The sidecar reports its load to other nodes.
+        link.notify(false);
+        let counted = credit
+            .user
+            .map(|user| self.usage.count([Some(self.counted(user)), None, None]));
+        Some(Slot {
+            version: Arc::clone(self),
+            link,
+            credit,
+            tunnel: None,
+            _counted: counted.map(Box::new),
+        })
+    }
+
+    /// The number of a user's calls in flight at other nodes.
+    pub(super) fn calls_elsewhere(&self, user: User) -> u32 {
+        u32::try_from(self.usage.elsewhere(self.counted(user))).unwrap_or(u32::MAX)
+    }
+
+    /// Owners are hashes, and the ids are random, so no user can choose the key of another.
+    fn counted(&self, (tenant, owner): User) -> Counted {
+        let key = self.id.0.as_u128() ^ tenant.0.as_u128() ^ u128::from_be_bytes(owner.0);
+        Counted::User(key.to_be_bytes())
+    }
+}
+
+/// A call that waits. Dropping it leaves the queue.
+struct Waiting<'a> {
+    version: &'a Version,
+    place: Place,
+}
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        let has_left = self.version.lock().leave(self.place);
+        if has_left {
+            self.version.report(false);
+        }
+    }
+}
+
+/// A worker's slot, for one call. Dropping it frees the slot.
+pub(super) struct Slot {
+    version: Arc<Version>,
+    link: Arc<StatelessWorker>,
+    credit: Credit,
+    /// The call's tunnel and kind, and the bytes sent on the tunnel before the call.
+    tunnel: Option<(Tunnel, CallKind, u64)>,
+    /// Reports the call to other nodes, if its version has a per-user limit.
+    _counted: Option<Box<CountedCall>>,
+}
+
+impl Slot {
+    pub(super) fn worker(&self) -> WorkerId {
+        self.credit.worker
+    }
+
+    /// A stream to the worker. Fails if no tunnel came up, or the credit's lease has ended meanwhile.
+    pub(super) async fn stream(
+        &mut self,
+        kind: CallKind,
+        reuse: Reuse,
+    ) -> Result<WorkerStream, TunnelError> {
+        let (tunnel, stream) = self.link.stream(kind, reuse).await.inspect_err(|error| {
+            use TunnelError::{Closed, NoDial, NotAttached};
+            // The other errors are caused by the call or by this node.
+            if matches!(error, NoDial | NotAttached | Closed) {
+                self.shun(UNREACHED_FOR);
+            }
+        })?;
+        // The sidecar may have granted this credit again, and the tunnel may belong to a later lease.
+        let (credit, now) = (self.credit, clock::now());
+        if !credit.is_unexpired(self.link.credit_stream(), now)
+            && !self
+                .version
+                .lock()
+                .worker_of(credit)
+                .is_some_and(|worker| worker.has_lease(now))
+        {
+            return Err(TunnelError::NoDial);
+        }
+        let sent = tunnel.state.sent();
+        self.tunnel = Some((tunnel, kind, sent));
+        Ok(stream)
+    }
+
+    /// Whether the worker has certainly seen nothing of the call, after its tunnel broke.
+    pub(super) async fn is_undelivered(&self) -> bool {
+        let Some((tunnel, _, before)) = &self.tunnel else {
+            return true;
+        };
+        let delivered = self.link.delivered(tunnel).await;
+        let is_undelivered = delivered.is_some_and(|delivered| delivered <= *before);
+        // A worker that has read the request may have closed the connection because of it.
+        if is_undelivered {
+            self.shun(BROKEN_FOR);
+        }
+        is_undelivered
+    }
+
+    fn shun(&self, duration: Duration) {
+        if let Some(worker) = self.version.lock().worker_of(self.credit) {
+            worker.stream.shunned = worker.stream.shunned.max(Some(clock::now() + duration));
+        }
+    }
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        if self
+            .tunnel
+            .as_ref()
+            .is_some_and(|(tunnel, ..)| tunnel.state.delivery.is_unreachable())
+        {
+            self.shun(UNREACHED_FOR);
+        }
+        let standing = self.link.health.as_ref().map(|health| health.standing());
+        let mut pool = self.version.lock();
+        if let Some(worker) = pool.worker_of(self.credit) {
+            worker.known.standing = standing.unwrap_or_default();
+            // A sidecar of 0.2.0 frees the credits of an earlier stream only when all its tunnels have closed.
+            if let Some((tunnel, kind, _)) = self.tunnel.take() {
+                self.link.release(kind, tunnel);
+            }
+        }
+        let (is_urgent, has_waiting) = (
+            pool.give_back(self.credit, clock::now()),
+            pool.has_waiting(),
+        );
+        drop(pool);
+        // First, because the report returns the credits that are still idle.
+        if has_waiting {
+            self.version.serve(false);
+        }
+        self.link.notify(is_urgent);
+    }
+}
+
+/// A number for a choice between workers. Nobody gains by guessing it, so it asks the operating system once.
+pub(super) fn number() -> u64 {
+    static LAST: Local<AtomicU64> =
+        Local::new(|| AtomicU64::new(u64::from_le_bytes(random::bytes())));
+    mix(LAST.with(|last| last.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed)))
+}

@@ -1,0 +1,221 @@
+//! One worker, as one node sees it: its credits, its calls and its standing. It reads no clock.
+
+use super::queue::User;
+use crate::health::Standing;
+use pontoon_proto::id::{NodeId, RegionId, WorkerId};
+use pontoon_proto::worker::Grant;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// While other nodes wait, this one keeps a credit for its own waiting calls for this many round trips, because each handover
+/// leaves the slot idle for one...
+const KEPT_TRIPS: u32 = 15;
+
+/// ...but not for longer than this.
+const KEPT_MAX: Duration = Duration::from_millis(1500);
+
+/// How long a worker counts as having a free slot while its first credit stream is dialed.
+const FIRST_GRANT_WITHIN: Duration = Duration::from_secs(2);
+
+/// A worker, as the directories and the node's [`crate::health`] know it.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Known {
+    pub(super) region: RegionId,
+    pub(super) slots: u32,
+    /// It takes new calls.
+    pub(super) open: bool,
+    /// The round trip from this node to the worker's nodes...
+    pub(super) away: Duration,
+    /// ...and from there to its sidecar.
+    pub(super) round_trip: Duration,
+    pub(super) standing: Standing,
+}
+
+/// The right to one call at a worker.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Credit {
+    pub(super) worker: WorkerId,
+    stream: u64,
+    /// The end of the lease when the credit was taken.
+    valid_until: Option<Instant>,
+    /// Since when this node has had it.
+    since: Instant,
+    /// The user against whose limit it counts.
+    pub(super) user: Option<User>,
+}
+
+impl Credit {
+    /// Whether it is valid even without later renewals, given the number of the open credit stream.
+    pub(super) fn is_unexpired(&self, stream: u64, now: Instant) -> bool {
+        self.stream == stream && self.valid_until.is_none_or(|until| now < until)
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Worker {
+    pub(super) known: Known,
+    /// It only supports HTTP/1.1. Known from its first credit stream on.
+    pub(super) is_http1: bool,
+    /// When this node began to dial a credit stream for it.
+    pub(super) linked: Option<Instant>,
+    /// Numbers its credit streams: the credits of an earlier one are void.
+    number: u64,
+    /// Calls of this node that began under earlier credit streams. Their credits return to the sidecar when they end.
+    pub(super) carried: u32,
+    pub(super) stream: Stream,
+}
+
+/// The state of the current credit stream.
+#[derive(Debug, Default)]
+pub(super) struct Stream {
+    has_grant: bool,
+    /// Credits without a call.
+    pub(super) idle: u32,
+    /// Since when this node has had the next one of them.
+    idle_since: Option<Instant>,
+    /// Calls of this node in flight.
+    pub(super) active: u32,
+    /// Those of other nodes, by the last grant.
+    elsewhere: u32,
+    /// The end of the lease; `None` for a sidecar that grants credits without one.
+    valid_until: Option<Instant>,
+    /// Credits for which other nodes wait.
+    pub(super) wanted: u32,
+    /// Credits that were returned since the last report.
+    pub(super) returned: u32,
+    /// The number of waiting calls that the sidecar assumes.
+    pub(super) reported_waiting: u32,
+    /// Another node that has idle credits.
+    pub(super) idle_at: Option<NodeId>,
+    /// It gets no call until then.
+    pub(super) shunned: Option<Instant>,
+}
+
+impl Worker {
+    pub(super) fn new(known: Known) -> Self {
+        Self {
+            known,
+            is_http1: false,
+            linked: None,
+            number: 0,
+            carried: 0,
+            stream: Stream::default(),
+        }
+    }
+
+    /// Begins another credit stream, and returns its number.
+    pub(super) fn next_stream(&mut self) -> u64 {
+        self.carried += std::mem::take(&mut self.stream).active;
+        self.number += 1;
+        self.number
+    }
+
+    pub(super) fn is_current(&self, credit: Credit) -> bool {
+        self.number == credit.stream
+    }
+
+    pub(super) fn has_lease(&self, now: Instant) -> bool {
+        self.stream.valid_until.is_none_or(|until| now < until)
+    }
+
+    pub(super) fn is_shunned(&self, now: Instant) -> bool {
+        self.stream.shunned.is_some_and(|until| now < until)
+    }
+
+    /// Whether a call with a credit could be sent.
+    pub(super) fn is_connected(&self, now: Instant) -> bool {
+        self.stream.has_grant && self.has_lease(now) && !self.is_shunned(now)
+    }
+
+    pub(super) fn has_credit(&self, now: Instant) -> bool {
+        self.stream.idle > 0 && self.is_connected(now)
+    }
+
+    /// Whether a slot is free, wherever its credit is.
+    pub(super) fn has_free_slot(&self, now: Instant) -> bool {
+        if self.is_connected(now) {
+            self.stream.idle > 0 || self.calls() < self.known.slots
+        } else {
+            self.linked.is_some_and(|at| now < at + FIRST_GRANT_WITHIN)
+        }
+    }
+
+    pub(super) fn has_local_calls(&self) -> bool {
+        self.stream.active + self.carried > 0
+    }
+
+    /// The calls in flight, of all nodes.
+    pub(super) fn calls(&self) -> u32 {
+        (self.stream.active + self.carried).saturating_add(self.stream.elsewhere)
+    }
+
+    /// Whether it has fewer calls than another one, for its size.
+    pub(super) fn is_less_busy(&self, other: &Self) -> bool {
+        let load = |one: &Self, other: &Self| u64::from(one.calls()) * u64::from(other.known.slots);
+        load(self, other) < load(other, self)
+    }
+
+    /// The round trip to its sidecar.
+    pub(super) fn round_trip(&self) -> Duration {
+        self.known.away + self.known.round_trip
+    }
+
+    pub(super) fn apply(&mut self, grant: &Grant, valid_until: Option<Instant>, now: Instant) {
+        let stream = &mut self.stream;
+        if grant.credits > 0 {
+            (stream.idle, stream.idle_since) =
+                (stream.idle.saturating_add(grant.credits), Some(now));
+            stream.reported_waiting = stream.reported_waiting.saturating_sub(grant.credits);
+        }
+        (stream.has_grant, stream.valid_until, self.linked) = (true, valid_until, None);
+        (stream.wanted, stream.elsewhere) = (grant.wanted, grant.active_elsewhere);
+        stream.idle_at = u32::try_from(grant.idle_at)
+            .ok()
+            .filter(|id| *id != 0)
+            .map(NodeId);
+    }
+
+    /// Takes an idle credit.
+    pub(super) fn take(&mut self, worker: WorkerId, now: Instant) -> Credit {
+        self.stream.idle -= 1;
+        self.stream.active += 1;
+        // A trial has one call.
+        if self.known.standing == Standing::Trial {
+            self.known.standing = Standing::LastChoice;
+        }
+        Credit {
+            worker,
+            stream: self.number,
+            valid_until: self.stream.valid_until,
+            since: self.stream.idle_since.unwrap_or(now),
+            user: None,
+        }
+    }
+
+    /// The call of a credit has ended. Returns whether the sidecar needs a report immediately.
+    pub(super) fn give_back(&mut self, credit: Credit, has_waiting: bool, now: Instant) -> bool {
+        if !self.is_current(credit) {
+            self.carried = self.carried.saturating_sub(1);
+            return true;
+        }
+        let is_kept =
+            has_waiting && now < credit.since + (self.round_trip() * KEPT_TRIPS).min(KEPT_MAX);
+        self.stream.active = self.stream.active.saturating_sub(1);
+        (self.stream.idle, self.stream.idle_since) =
+            (self.stream.idle.saturating_add(1), Some(credit.since));
+        let is_wanted = self.stream.wanted > 0;
+        if is_wanted && !is_kept {
+            self.return_idle(1);
+        }
+        is_wanted
+    }
+
+    /// Returns at most this many idle credits with the next report.
+    pub(super) fn return_idle(&mut self, most: u32) {
+        let stream = &mut self.stream;
+        let count = stream.idle.min(most);
+        stream.idle -= count;
+        stream.wanted = stream.wanted.saturating_sub(count);
+        stream.returned = stream.returned.saturating_add(count);
+    }
+}

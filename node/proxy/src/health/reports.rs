@@ -1,0 +1,205 @@
+//! The problems of workers at all nodes, which pings carry: for operators, and for the worker's sidecar.
+//!
+//! Each node ejects by its own calls. From the others it takes only what sidecars have reported: a failing `/health`, and canaries.
+
+use super::ejections::{FAILURES, Record};
+use parking_lot::Mutex;
+use pontoon_net::clock;
+use pontoon_proto::connect::printable;
+use pontoon_proto::id::{NodeId, WorkerId};
+use pontoon_proto::peer::WorkerReport;
+use pontoon_proto::worker::Stall;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The maximum number of workers in one ping: about 60 KB.
+const REPORTED_MAX: usize = 1_000;
+
+/// How long failures are shown after the last one. A worker without calls can't show that it has recovered.
+const FAILURES_SHOWN_FOR: Duration = Duration::from_secs(600);
+
+/// The observations of one worker, by one node or merged.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Problem {
+    /// A node has ejected it.
+    pub is_ejected: bool,
+    pub(super) is_unhealthy: bool,
+    /// The number of consecutive failures and the last one, if they are enough for an ejection.
+    failures: Option<(u32, String)>,
+    /// The number of calls that have stalled since its last output.
+    pub stalled_calls: u32,
+    /// The last of them, and the start of the silence.
+    stall: Option<(Instant, Instant)>,
+    pub(super) output: Option<Instant>,
+    pub(super) canary_passed: Option<Instant>,
+}
+
+impl Problem {
+    pub(super) fn of(record: &Record) -> Self {
+        let failures = record.failures.filter(|all| all.count >= FAILURES);
+        let is_old = failures.is_some_and(|all| all.at.elapsed() >= FAILURES_SHOWN_FOR);
+        Self {
+            is_ejected: record.is_unhealthy || (record.is_ejected() && !is_old),
+            is_unhealthy: record.is_unhealthy,
+            failures: failures
+                .filter(|_| !is_old)
+                .map(|all| (all.count, all.last.to_string())),
+            stalled_calls: record.stall.map_or(0, |stall| stall.calls),
+            stall: record.stall.map(|stall| (stall.last, stall.silent_since)),
+            ..Self::default()
+        }
+    }
+
+    /// For how long it has produced no output, if calls have stalled.
+    pub fn silence(&self) -> Option<Duration> {
+        self.stall.map(|(_, since)| since.elapsed())
+    }
+
+    /// Whether there is anything to show to an operator.
+    pub fn is_shown(&self) -> bool {
+        self.is_ejected || self.is_unhealthy || self.failures.is_some() || self.stall.is_some()
+    }
+
+    fn merge(mut self, other: &Self) -> Self {
+        self.is_ejected |= other.is_ejected;
+        self.is_unhealthy |= other.is_unhealthy;
+        self.failures = self.failures.max(other.failures.clone());
+        self.stalled_calls = self.stalled_calls.saturating_add(other.stalled_calls);
+        self.stall = match (self.stall, other.stall) {
+            (Some(one), Some(other)) => Some((one.0.max(other.0), one.1.min(other.1))),
+            (one, other) => one.or(other),
+        };
+        self.output = self.output.max(other.output);
+        self.canary_passed = self.canary_passed.max(other.canary_passed);
+        self
+    }
+
+    fn to_message(&self, worker: WorkerId) -> WorkerReport {
+        let (failures, last_failure) = self.failures.clone().unwrap_or_default();
+        WorkerReport {
+            worker: worker.to_bytes().to_vec().into(),
+            ejected: self.is_ejected,
+            unhealthy: self.is_unhealthy,
+            failures,
+            last_failure,
+            stalled_calls: self.stalled_calls,
+            stalled_ms: self.stall.map_or(0, |(last, _)| age(last)),
+            silent_ms: self.stall.map_or(0, |(_, since)| age(since)),
+            output_ms: self.output.map(age),
+            canary_passed_ms: self.canary_passed.map(age),
+        }
+    }
+
+    fn from_message(report: &WorkerReport) -> Self {
+        let ago = |ms| clock::now().checked_sub(Duration::from_millis(ms));
+        Self {
+            is_ejected: report.ejected,
+            is_unhealthy: report.unhealthy,
+            failures: (report.failures > 0)
+                .then(|| (report.failures, printable(&report.last_failure))),
+            stalled_calls: report.stalled_calls,
+            stall: ago(report.stalled_ms)
+                .zip(ago(report.silent_ms))
+                .filter(|_| report.stalled_calls > 0),
+            output: report.output_ms.and_then(ago),
+            canary_passed: report.canary_passed_ms.and_then(ago),
+        }
+    }
+}
+
+fn age(at: Instant) -> u64 {
+    at.elapsed().as_millis() as u64
+}
+
+impl fmt::Display for Problem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let failures = self.failures.as_ref();
+        let reasons = [
+            self.is_unhealthy
+                .then(|| "GET /health returns 503".to_owned()),
+            self.silence()
+                .map(|time| format!("no output for {} s", time.as_secs())),
+            failures
+                .map(|(count, last)| format!("{count} consecutive failures, the last with {last}")),
+        ];
+        f.write_str(&reasons.into_iter().flatten().collect::<Vec<_>>().join("; "))
+    }
+}
+
+type ByWorker = BTreeMap<WorkerId, Problem>;
+
+/// The latest report of each node. Clones share them.
+#[derive(Clone, Debug, Default)]
+pub struct Reports(Arc<Mutex<State>>);
+
+#[derive(Debug, Default)]
+struct State {
+    own: ByWorker,
+    others: BTreeMap<NodeId, ByWorker>,
+}
+
+impl Reports {
+    /// The problem of a worker at any node.
+    pub fn problem(&self, worker: WorkerId) -> Option<Problem> {
+        Some(self.merged(worker)).filter(Problem::is_shown)
+    }
+
+    pub(super) fn stall(&self, worker: WorkerId) -> Option<Stall> {
+        let problem = self.merged(worker);
+        Some(Stall {
+            stalled_ms: age(problem.stall?.0),
+            output_ms: problem.output.map(age),
+        })
+    }
+
+    fn merged(&self, worker: WorkerId) -> Problem {
+        let state = self.0.lock();
+        let reports = state.others.values().chain([&state.own]);
+        reports
+            .filter_map(|all| all.get(&worker))
+            .fold(Problem::default(), Problem::merge)
+    }
+
+    /// The reports of the other nodes, merged.
+    pub(super) fn elsewhere(&self) -> ByWorker {
+        let mut merged = ByWorker::new();
+        for (worker, problem) in self.0.lock().others.values().flatten() {
+            let before = merged.remove(worker).unwrap_or_default();
+            merged.insert(*worker, before.merge(problem));
+        }
+        merged
+    }
+
+    /// Replaces this node's report, and returns the previous one.
+    pub(super) fn publish(&self, own: ByWorker) -> ByWorker {
+        std::mem::replace(&mut self.0.lock().own, own)
+    }
+
+    /// This node's report, for a ping.
+    pub(crate) fn own(&self) -> Vec<WorkerReport> {
+        let state = self.0.lock();
+        let own = state.own.iter().take(REPORTED_MAX);
+        own.map(|(worker, problem)| problem.to_message(*worker))
+            .collect()
+    }
+
+    /// Replaces the report of another node. One that does not respond has none.
+    pub(crate) fn receive(&self, node: NodeId, reports: &[WorkerReport]) {
+        let read = |one: &WorkerReport| {
+            Some((
+                WorkerId::from_slice(&one.worker)?,
+                Problem::from_message(one),
+            ))
+        };
+        let reports = reports.iter().take(REPORTED_MAX).filter_map(read).collect();
+        self.0.lock().others.insert(node, reports);
+    }
+
+    /// Forgets the nodes that were removed from the cluster.
+    pub(crate) fn retain(&self, nodes: &[NodeId]) {
+        self.0.lock().others.retain(|node, _| nodes.contains(node));
+    }
+}

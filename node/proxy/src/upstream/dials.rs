@@ -1,0 +1,196 @@
+//! Limits the concurrent dials of each sidecar to what its line and its CPU complete in time (K-CON-11).
+//!
+//! Without a limit, the dials of a burst share the line, all are late, and all are repeated. The limit grows while dials are fast,
+//! and is halved if one times out although others succeed.
+
+use crate::tunnel::TunnelError;
+use parking_lot::Mutex;
+use pontoon_net::clock;
+use pontoon_proto::id::WorkerId;
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, timeout_at};
+
+/// The limit at the start of a burst. That many handshakes take half a second at 2 Mbit/s.
+const INITIAL: usize = 64;
+
+const LEAST: usize = 4;
+
+/// The dials in flight, by worker.
+#[derive(Default)]
+pub(super) struct Dials(Mutex<BTreeMap<WorkerId, Weak<Window>>>);
+
+struct Window {
+    permits: Semaphore,
+    state: Mutex<State>,
+}
+
+struct State {
+    limit: usize,
+    /// The number of permits in use beyond a limit that was lowered.
+    excess: usize,
+    succeeded: Option<Instant>,
+    halved: Option<Instant>,
+}
+
+impl State {
+    /// Until when the last success shows that the sidecar is only slow; `None` once that has passed. All dials that began at the
+    /// highest limit may time out, and only the next ones can succeed.
+    fn alive_until(&self, timeout: Duration) -> Option<Instant> {
+        Some(self.succeeded? + 2 * timeout).filter(|until| clock::now() < *until)
+    }
+}
+
+/// The permission for one dial.
+pub(super) struct Turn {
+    window: Arc<Window>,
+    began: Instant,
+    timeout: Duration,
+}
+
+impl Dials {
+    /// Waits for the turn of a dial with this timeout. Fails after that time, unless dials of this sidecar succeed.
+    pub(super) async fn turn(
+        &self,
+        worker: WorkerId,
+        timeout: Duration,
+    ) -> Result<Turn, TunnelError> {
+        let window = self.window(worker);
+        {
+            let (mut permit, mut deadline) =
+                (pin!(window.permits.acquire()), clock::now() + timeout);
+            loop {
+                if let Ok(permit) = timeout_at(deadline, &mut permit).await {
+                    permit.map_err(|_| TunnelError::NoDial)?.forget();
+                    break;
+                }
+                deadline = window
+                    .state
+                    .lock()
+                    .alive_until(timeout)
+                    .ok_or(TunnelError::NoDial)?;
+            }
+        }
+        let began = clock::now();
+        Ok(Turn {
+            window,
+            began,
+            timeout,
+        })
+    }
+
+    fn window(&self, worker: WorkerId) -> Arc<Window> {
+        let mut windows = self.0.lock();
+        let entry = windows.entry(worker).or_default();
+        entry.upgrade().unwrap_or_else(|| {
+            let window = Arc::new(Window {
+                permits: Semaphore::new(INITIAL),
+                state: Mutex::new(State {
+                    limit: INITIAL,
+                    excess: 0,
+                    succeeded: None,
+                    halved: None,
+                }),
+            });
+            *entry = Arc::downgrade(&window);
+            window
+        })
+    }
+
+    /// Forgets the workers without dials.
+    pub(super) fn sweep(&self) {
+        self.0.lock().retain(|_, window| window.strong_count() > 0);
+    }
+}
+
+impl Turn {
+    /// Adjusts the limit to the result of the dial. A timeout among successes becomes `Busy`, for which the worker is not avoided.
+    pub(super) fn finish<T>(self, result: Result<T, TunnelError>) -> Result<T, TunnelError> {
+        let (now, mut state) = (clock::now(), self.window.state.lock());
+        let is_slow = now >= self.began + self.timeout / 4;
+        match result {
+            Ok(_) => {
+                state.succeeded = Some(now);
+                if !is_slow && self.window.permits.available_permits() == 0 {
+                    state.limit += 1;
+                    self.window.permits.add_permits(1);
+                }
+            }
+            Err(TunnelError::NoDial) if is_slow && state.alive_until(self.timeout).is_some() => {
+                // The dials that began together time out together.
+                if state.halved < Some(self.began) {
+                    let lowered = (state.limit / 2).max(LEAST);
+                    let surplus = state.limit - lowered;
+                    state.excess += surplus - self.window.permits.forget_permits(surplus);
+                    (state.limit, state.halved) = (lowered, Some(now));
+                }
+                return Err(TunnelError::Busy);
+            }
+            Err(_) => {}
+        }
+        result
+    }
+}
+
+impl Drop for Turn {
+    fn drop(&mut self) {
+        let mut state = self.window.state.lock();
+        match state.excess.checked_sub(1) {
+            Some(excess) => state.excess = excess,
+            None => self.window.permits.add_permits(1),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures::future::join_all;
+    use std::cell::Cell;
+    use tokio::time::sleep;
+
+    const TIMEOUT: Duration = Duration::from_secs(2);
+
+    /// The number of dials that 900 calls need, and of the calls that fail, if a dial takes `each` for each one in flight.
+    async fn burst(each: Duration) -> (u32, usize) {
+        let (dials, in_flight, count) = (Dials::default(), Cell::new(0), Cell::new(0));
+        let call = async || loop {
+            let turn = dials.turn(WorkerId::from_random([1; 16]), TIMEOUT).await?;
+            count.set(count.get() + 1);
+            in_flight.set(in_flight.get() + 1);
+            let took = Duration::from_millis(300).saturating_add(each * in_flight.get());
+            sleep(took.min(TIMEOUT)).await;
+            in_flight.set(in_flight.get() - 1);
+            match turn.finish((took < TIMEOUT).then_some(()).ok_or(TunnelError::NoDial)) {
+                Err(TunnelError::Busy) => {}
+                result => return result,
+            }
+        };
+        let results = join_all((0..900).map(|_| call())).await;
+        (
+            count.get(),
+            results.iter().filter(|result| result.is_err()).count(),
+        )
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn k_con_11_burst_takes_about_one_dial_for_each_call_on_any_line() {
+        for micros in [0, 1_000, 10_000, 40_000] {
+            let (dials, failed) = burst(Duration::from_micros(micros)).await;
+            assert!(
+                dials <= 990 && failed == 0,
+                "{micros}: {dials} dials, {failed} failed"
+            );
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn calls_behind_the_dials_of_a_dead_sidecar_fail_with_them() {
+        let began = clock::now();
+        assert_eq!(burst(TIMEOUT).await.1, 900);
+        assert!(began.elapsed() <= 2 * TIMEOUT);
+    }
+}

@@ -1,0 +1,98 @@
+//! `--canary`: a command that makes one small inference, to tell a hung worker from a slow one (K-HLT-4).
+//!
+//! It runs only while nodes report a stall, so an idle model is never woken. A pass is reported with the next pongs, and clears the
+//! stall at all nodes.
+
+use super::supervisor;
+use crate::credentials::{KEY_VARIABLE, TOKEN_VARIABLE};
+use crate::life::Life;
+use pontoon_net::clock;
+use rustix::process::{Pid, Signal, kill_process};
+use std::process::Stdio;
+use std::time::Duration;
+use tokio::process::{Child, Command};
+use tokio::time::{sleep, timeout};
+
+/// The pause after a canary that has failed.
+const REPEAT_AFTER: Duration = Duration::from_secs(5);
+
+/// How often the reports of the nodes are checked. They arrive once a second.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Runs canaries during stalls. Returns the cause once the worker is dead; never without `--canary`.
+pub(crate) async fn run(life: &Life) -> String {
+    let Some(command) = &life.settings.canary else {
+        return std::future::pending().await;
+    };
+    let (dead_after, mut has_warned) = (life.settings.silence, false);
+    loop {
+        while !life.stalls().is_stalled(life.age()) {
+            sleep(CHECK_INTERVAL).await;
+        }
+        tracing::warn!("calls have stalled: running the canary");
+        let began = life.age();
+        let is_dead = async {
+            while life.stalls().is_stalled(life.age()) {
+                let is_overdue = life.stalls().silence(began, life.age()) >= dead_after;
+                if is_overdue && life.stalls().is_complete() {
+                    return true;
+                }
+                if is_overdue && !std::mem::replace(&mut has_warned, true) {
+                    tracing::warn!(
+                        "no canary has passed, but the worker is not restarted: a node is too old to report its output"
+                    );
+                }
+                sleep(CHECK_INTERVAL).await;
+            }
+            false
+        };
+        tokio::select! {
+            biased;
+            () = repeat(command, Duration::MAX) => {
+                tracing::info!("the canary has passed");
+                life.stalls().pass(life.age());
+            }
+            is_dead = is_dead => if is_dead {
+                return format!("calls have stalled, and no canary has passed within {dead_after:?}");
+            },
+        }
+    }
+}
+
+/// Runs one canary after the other until one passes. Each is killed after `within`.
+pub(crate) async fn repeat(command: &str, within: Duration) {
+    loop {
+        let began = clock::now();
+        let cause = match timeout(within, once(command)).await {
+            Ok(Ok(())) => return,
+            Ok(Err(cause)) => cause,
+            Err(_) => "timed out".to_owned(),
+        };
+        tracing::warn!(cause, took = ?began.elapsed(), "the canary has failed");
+        sleep(REPEAT_AFTER).await;
+    }
+}
+
+/// The supervisor of a canary. Dropping it kills the canary's processes.
+struct Running(Child);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        let pid = self.0.id().and_then(|id| Pid::from_raw(id as i32));
+        let _or_gone = pid.map(|pid| kill_process(pid, Signal::HUP));
+    }
+}
+
+async fn once(command: &str) -> Result<(), String> {
+    let words = ["/bin/sh", "-c", command].map(Into::into);
+    let mut process = Command::from(supervisor::own_command("supervise", &words));
+    process.env_remove(KEY_VARIABLE).env_remove(TOKEN_VARIABLE);
+    process.env(supervisor::CANARY_VARIABLE, "1");
+    let child = process.stdin(Stdio::null()).stdout(Stdio::null()).spawn();
+    let mut running = Running(child.map_err(|error| format!("cannot start it: {error}"))?);
+    let status = running.0.wait().await.map_err(|error| error.to_string())?;
+    status
+        .success()
+        .then_some(())
+        .ok_or_else(|| status.to_string())
+}

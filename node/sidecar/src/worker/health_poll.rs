@@ -1,0 +1,56 @@
+//! Polls `GET /health` of a worker with the default health check, to notice an engine that fails behind a live server (K-HLT-3).
+//!
+//! The poll may be expensive: SGLang generates a token for it, and returns 503 only after 20 s. So it runs apart from the liveness
+//! check, with a long timeout and a pause after each.
+
+use super::http::{self, HealthPath};
+use crate::life::Life;
+use ::http::StatusCode;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::sleep;
+
+/// The pause between the end of one poll and the start of the next.
+const PAUSE: Duration = Duration::from_secs(10);
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Runs until the worker is dead.
+pub(crate) async fn run(life: Arc<Life>) {
+    life.over.run_until_cancelled(poll(&life)).await;
+}
+
+async fn poll(life: &Life) {
+    let (worker, mut known) = (&life.worker, None);
+    loop {
+        sleep(PAUSE).await;
+        let path = match known.or_else(|| worker.health_path.get().copied()) {
+            // The worker is still loading, or has another health check.
+            None => continue,
+            Some(HealthPath::Absent) => return,
+            Some(path) => path,
+        };
+        let status = http::get_any(&worker.target, worker.speaks, http::HEALTH_PATH, TIMEOUT).await;
+        // The first request had the short timeout of the liveness check.
+        if path == HealthPath::Unknown {
+            known = Some(HealthPath::of(&status));
+            continue;
+        }
+        // A long prefill can block the request on a healthy server, so a timeout changes nothing.
+        let is_failing = match status {
+            Ok(StatusCode::OK) => false,
+            Ok(StatusCode::SERVICE_UNAVAILABLE) => true,
+            _ => continue,
+        };
+        let changed = life.status.send_if_modified(|status| {
+            std::mem::replace(&mut status.is_failing, is_failing) != is_failing
+        });
+        if changed && is_failing {
+            tracing::warn!(
+                "GET /health returned 503: nodes eject the worker until it passes, and its sessions continue"
+            );
+        } else if changed {
+            tracing::info!("GET /health passes again");
+        }
+    }
+}

@@ -1,0 +1,138 @@
+//! A worker without output is the last choice, and nothing is aborted because of that.
+
+use crate::calls::support::{BOTH_KINDS, Fixture, HOLD, ONE_NODE};
+use futures::future::join_all;
+use pontoon_sim::{Cluster, Condition, Function, Sidecar, run, secs};
+use tokio::time::timeout;
+
+/// Makes concurrent calls of 100 ms, whose clients leave after `patience` seconds. Returns the number that have succeeded.
+async fn successes(fixture: &Fixture, function: &Function, calls: usize, patience: u64) -> usize {
+    let (node, headers) = (
+        fixture.nodes.len() - 1,
+        function.headers(&[("x-delay-ms", "100")]),
+    );
+    let call = async |_| timeout(secs(patience), fixture.post(node, &headers)).await;
+    let replies = join_all((0..calls).map(call)).await;
+    fixture.sim.advance(secs(1)).await;
+    replies
+        .iter()
+        .flatten()
+        .filter(|reply| reply.status == 200)
+        .count()
+}
+
+async fn field(sidecar: &Sidecar, name: &str) -> String {
+    let row = sidecar.listed().await.expect("the worker is listed");
+    row[name].as_str().expect("text").to_owned()
+}
+
+#[test]
+fn c_eje_3_a_stalled_worker_gets_only_the_calls_for_which_no_other_slot_is_free() {
+    for kind in BOTH_KINDS {
+        run(async |sim| {
+            let fixture = Fixture::start(&sim, &Cluster::ONE_REGION).await;
+            let (function, [hung, _]) = fixture.pool::<2>(&["--slots", "2", kind]).await;
+            hung.worker.set_condition(Condition::Hung);
+            successes(&fixture, &function, 4, 19).await;
+            sim.advance(secs(3)).await;
+            assert_eq!(
+                field(&hung, "problem").await,
+                "",
+                "an impatient client harms no worker"
+            );
+            successes(&fixture, &function, 4, 22).await;
+            assert!(field(&hung, "problem").await.starts_with("no output for 2"));
+            assert!(fixture.nodes[0].metric(&stalled_calls(&hung).await).await >= 1.0);
+
+            for _ in 0..5 {
+                assert_eq!(successes(&fixture, &function, 2, 5).await, 2, "{kind}");
+            }
+            hung.worker.set_condition(Condition::Good);
+            let before = hung.worker.received().len();
+            assert_eq!(successes(&fixture, &function, 4, 5).await, 4);
+            assert!(hung.worker.received().len() > before);
+            sim.advance(secs(2)).await;
+            assert_eq!(field(&hung, "problem").await, "");
+        });
+    }
+}
+
+async fn stalled_calls(sidecar: &Sidecar) -> String {
+    let id = field(sidecar, "id").await;
+    format!(
+        "pontoon_worker_stalled_calls{{worker_id=\"{id}\",worker=\"{}\"}}",
+        sidecar.worker.name
+    )
+}
+
+#[test]
+fn c_eje_3_a_stalled_worker_is_tried_with_one_call_after_five_minutes() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let (function, [hung, _]) = fixture.pool::<2>(&["--slots", "2", "--stateless"]).await;
+        hung.worker.set_condition(Condition::Hung);
+        successes(&fixture, &function, 4, 22).await;
+        sim.advance(secs(290)).await;
+        assert_eq!(successes(&fixture, &function, 2, 1).await, 2);
+        sim.advance(secs(10)).await;
+        assert_eq!(successes(&fixture, &function, 2, 22).await, 1);
+        assert_eq!(successes(&fixture, &function, 2, 22).await, 2);
+    });
+}
+
+#[test]
+fn c_eje_3_stalls_eject_from_an_openai_version_unless_all_workers_stall() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let (function, [one, other]) = fixture
+            .pool::<2>(&["--slots", "5", "--api", "openai"])
+            .await;
+        for sidecar in [&one, &other] {
+            sidecar.worker.set_condition(Condition::Slow(secs(25)));
+        }
+        assert_eq!(successes(&fixture, &function, 10, 30).await, 10);
+        assert_eq!(
+            [field(&one, "problem").await, field(&other, "problem").await],
+            ["", ""]
+        );
+
+        other.worker.set_condition(Condition::Good);
+        let (headers, held) = (function.headers(&[HOLD]), async {
+            sim.advance(secs(1)).await;
+            other.worker.release();
+            sim.advance(secs(22)).await;
+            assert_eq!(field(&one, "state").await, "ejected");
+            one.worker.release();
+        });
+        let (replies, ()) = tokio::join!(
+            join_all((0..10).map(|_| fixture.post(0, &headers))),
+            async {
+                one.worker.set_condition(Condition::Good);
+                held.await;
+            }
+        );
+        assert!(replies.iter().all(|reply| reply.status == 200));
+        sim.advance(secs(1)).await;
+        assert_eq!(
+            field(&one, "state").await,
+            "ready",
+            "output ends the ejection"
+        );
+    });
+}
+
+#[test]
+fn c_eje_3_a_get_does_not_stall() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let (function, [polled]) = fixture.pool::<1>(&["--slots", "2", "--stateless"]).await;
+        let poll = timeout(
+            secs(30),
+            fixture.get(0, pontoon_sim::SUM, &function.headers(&[HOLD])),
+        )
+        .await;
+        assert!(poll.is_err());
+        sim.advance(secs(1)).await;
+        assert_eq!(field(&polled, "problem").await, "");
+    });
+}

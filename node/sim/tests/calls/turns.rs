@@ -1,0 +1,191 @@
+//! Users take turns in the queues, `--per-user` limits their slots, and a timeout says why.
+
+use crate::calls::support::{BOTH_KINDS, Fixture, NO_WORKER, ONE_NODE, Reply};
+use futures::future::join_all;
+use pontoon_sim::{Cluster, Condition, Function, Sidecar, Worker, millis, run, secs};
+
+/// Runs `other` one second into a flood of calls of 500 ms at one node.
+async fn during_flood<T>(
+    fixture: &Fixture,
+    function: &Function,
+    other: impl Future<Output = T>,
+) -> T {
+    let headers = function.headers(&[("x-delay-ms", "500")]);
+    tokio::select! {
+        biased;
+        _ = join_all((0..100).map(|_| fixture.post(0, &headers))) => panic!("the flood has ended first"),
+        result = async { fixture.sim.advance(secs(1)).await; other.await } => result,
+    }
+}
+
+#[test]
+fn c_que_1_another_user_passes_a_flood_at_any_node() {
+    for (kind, has_ejected) in BOTH_KINDS
+        .into_iter()
+        .flat_map(|kind| [(kind, false), (kind, true)])
+    {
+        run(async |sim| {
+            let fixture = Fixture::start(&sim, &Cluster::ONE_REGION).await;
+            let (function, [first, _]) = fixture.pool::<2>(&["--slots", "2", kind]).await;
+            let colleague = fixture.with_key(&function, &["--subject", "bob"]).await;
+            if has_ejected {
+                // Its slots are free, so new sessions wait at their nodes.
+                first.worker.set_healthy(false);
+                first.worker.set_condition(Condition::Hung);
+                sim.advance(secs(13)).await;
+            }
+            let calls = async {
+                for node in 0..3 {
+                    let reply = fixture.post(node, &colleague.headers(&[])).await;
+                    assert!(
+                        reply.status == 200 && reply.elapsed < secs(2),
+                        "{kind} {node} {reply:?}"
+                    );
+                }
+            };
+            during_flood(&fixture, &function, calls).await;
+        });
+    }
+}
+
+#[test]
+fn c_que_2_a_user_holds_at_most_its_limit_at_all_nodes() {
+    for kind in BOTH_KINDS {
+        run(async |sim| {
+            let fixture = Fixture::start(&sim, &Cluster::ONE_REGION).await;
+            let policy = ["--slots", "8", "--per-user", "2", "--wait", "3s", kind];
+            let (function, [sidecar]) = fixture.pool::<1>(&policy).await;
+            let colleague = fixture.with_key(&function, &["--subject", "bob"]).await;
+            let held = [
+                fixture.hold(0, &function, &sidecar.worker).await,
+                fixture.hold(0, &function, &sidecar.worker).await,
+            ];
+            sim.advance(secs(2)).await;
+            for node in 0..2 {
+                assert_reason(
+                    &fixture.post(node, &function.headers(&[])).await,
+                    "per-user limit",
+                );
+            }
+            assert_eq!(fixture.post(0, &colleague.headers(&[])).await.status, 200);
+            assert_eq!(sidecar.worker.received().len(), 3);
+            sidecar.worker.release();
+            join_all(held).await;
+
+            let headers = function.headers(&[("x-delay-ms", "200")]);
+            let replies = join_all((0..10).map(|_| fixture.post(0, &headers))).await;
+            assert!(replies.iter().all(|reply| reply.status == 200));
+            assert!(replies.iter().any(|reply| reply.elapsed >= secs(1)));
+            assert_eq!(sidecar.worker.peak(), 3);
+        });
+    }
+}
+
+#[track_caller]
+fn assert_reason(reply: &Reply, reason: &str) {
+    reply.assert_error(504, NO_WORKER);
+    assert_eq!(reply.header("x-pontoon-reason"), Some(reason));
+}
+
+#[test]
+fn c_que_3_a_timeout_in_the_queue_has_its_reason_in_a_header_and_in_the_log() {
+    for kind in BOTH_KINDS {
+        run(async |sim| {
+            let fixture = Fixture::start(&sim, &[("n1", "eu"), ("n2", "eu"), ("n3", "us")]).await;
+            let function = fixture
+                .create("work", &["--slots", "1", "--wait", "1s", kind])
+                .await;
+            let call = async || fixture.post(0, &function.headers(&[])).await;
+            assert_reason(&call().await, "no worker");
+            let sidecar = fixture.attach(&function, "worker").await;
+            let _held = fixture.hold(0, &function, &sidecar.worker).await;
+            assert_reason(&call().await, "all slots busy");
+            let log = fixture.nodes[0].log();
+            let line = log
+                .lines()
+                .find(|line| line.contains("reason=\"all slots busy\""));
+            assert!(
+                line.is_some_and(|line| line.contains("queue_us=100")),
+                "{log}"
+            );
+            fixture
+                .admin(&["version", "regions", &function.version, "us"])
+                .await;
+            assert_reason(&call().await, "no worker in the allowed regions");
+        });
+    }
+}
+
+#[test]
+fn c_any_5_affinity_holds_for_the_first_call_at_each_node() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &Cluster::ONE_REGION).await;
+        let (function, _sidecars) = fixture.pool::<4>(&["--slots", "1", "--stateless"]).await;
+        for user in ["ada", "bob", "eve"] {
+            let mut workers = Vec::new();
+            for node in [2, 1, 0, 2] {
+                let reply = fixture
+                    .post(node, &function.headers(&[("x-pontoon-affinity", user)]))
+                    .await;
+                workers.push(reply.json()["worker"].clone());
+                sim.advance(millis(100)).await;
+            }
+            workers.dedup();
+            assert_eq!(workers.len(), 1, "{workers:?}");
+        }
+    });
+}
+
+#[test]
+fn c_any_1_three_nodes_keep_a_distant_worker_as_busy_as_one() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &Cluster::ONE_REGION).await;
+        let function = fixture
+            .create("work", &["--slots", "1", "--stateless"])
+            .await;
+        let worker = Worker::start_http1(&sim, "worker", "eu");
+        sim.network().set_delay(worker.machine().ip(), millis(40));
+        Sidecar::start(&fixture.cluster, &function, &worker, &[])
+            .attached(2)
+            .await;
+        let headers = function.headers(&[("x-delay-ms", "200")]);
+        let duration = async |nodes: usize| {
+            let caller = async |number| {
+                for _ in 0..5 {
+                    assert_eq!(fixture.post(number % nodes, &headers).await.status, 200);
+                }
+            };
+            let began = sim.elapsed();
+            join_all((0..12).map(caller)).await;
+            (sim.elapsed() - began).as_secs_f64()
+        };
+        let (one, three) = (duration(1).await, duration(3).await);
+        assert!(one / three > 0.9 && worker.peak() == 1, "{one} {three}");
+    });
+}
+
+#[test]
+fn c_any_6_a_flood_that_fills_the_queue_loses_its_last_call_to_another_user() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let function = fixture
+            .create("work", &["--stateless", "--wait", "2s"])
+            .await;
+        let colleague = fixture.with_key(&function, &["--subject", "bob"]).await;
+        let mut flood = Vec::new();
+        for _ in 0..10 {
+            let connection = fixture.http(0).await;
+            flood.extend(
+                (0..100).map(|_| connection.send("POST", pontoon_sim::SUM, &function.headers(&[]))),
+            );
+        }
+        sim.advance(millis(100)).await;
+        assert_eq!(fixture.post(0, &function.headers(&[])).await.status, 429);
+        assert_eq!(fixture.post(0, &colleague.headers(&[])).await.status, 504);
+        let replies = join_all(flood).await;
+        assert_eq!(
+            replies.iter().filter(|reply| reply.status == 429).count(),
+            1
+        );
+    });
+}

@@ -1,0 +1,233 @@
+//! The users within a tenant: their turns in a version's queue, and their per-user limit (C-QUE-1, C-QUE-2).
+//!
+//! A user is an [`Owner`] of one tenant on one version. Only opens from format 8 on name theirs. The records here exist while an open
+//! waits, or for the life of a session that was opened under a limit.
+
+use super::command::{EndReason, Owner};
+use super::queue::{QUEUE_MAX, QUEUE_TENANT_MAX};
+use super::session::Session;
+use super::{Directory, Step};
+use imbl::{OrdMap, OrdSet};
+use pontoon_proto::id::{RequestId, TenantId, VersionId};
+use serde::{Deserialize, Serialize};
+use std::ops::RangeInclusive;
+use uuid::Uuid;
+
+pub(super) type UserId = (VersionId, TenantId, Owner);
+
+const OWNERS: RangeInclusive<Owner> = Owner([0; 16])..=Owner([u8::MAX; 16]);
+
+/// The users of one directory.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "Records", into = "Records")]
+pub(super) struct Users {
+    records: Records,
+    /// The waiting opens of each user, by arrival.
+    waiting: OrdMap<(UserId, u64), RequestId>,
+    /// The users with waiting opens, in the order of their turns.
+    turns: OrdMap<(VersionId, TenantId, u64), Owner>,
+    sessions: OrdSet<(UserId, RequestId)>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Records {
+    /// The user and the arrival of each waiting open.
+    #[serde(with = "super::records")]
+    places: OrdMap<RequestId, (UserId, u64)>,
+    #[serde(with = "super::records")]
+    lines: OrdMap<UserId, Line>,
+    /// The sessions that count against a limit, including waiting ones.
+    #[serde(with = "super::records")]
+    limited: OrdMap<RequestId, UserId>,
+}
+
+/// The waiting opens of one user.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Line {
+    /// The arrival of the first one, or a number from the same count that was drawn when the user was last served.
+    turn: u64,
+    length: u32,
+}
+
+impl From<Records> for Users {
+    fn from(records: Records) -> Self {
+        let turn = |(&(version, tenant, owner), line): (&UserId, &Line)| {
+            ((version, tenant, line.turn), owner)
+        };
+        Self {
+            waiting: records.places.iter().map(|(id, at)| (*at, *id)).collect(),
+            turns: records.lines.iter().map(turn).collect(),
+            sessions: records.limited.iter().map(|(id, of)| (*of, *id)).collect(),
+            records,
+        }
+    }
+}
+
+impl From<Users> for Records {
+    fn from(users: Users) -> Self {
+        users.records
+    }
+}
+
+impl Users {
+    pub(super) fn enqueue(&mut self, id: RequestId, user: UserId, arrival: u64) {
+        self.records.places.insert(id, (user, arrival));
+        self.waiting.insert((user, arrival), id);
+        let line = self.records.lines.get(&user);
+        let (turn, length) = line.map_or((arrival, 0), |line| (line.turn, line.length));
+        self.put_line(user, turn, length + 1);
+    }
+
+    /// Removes an open from its user's line. With `next_turn` it was served, and the user goes behind the others.
+    pub(super) fn dequeue(&mut self, id: RequestId, next_turn: Option<u64>) {
+        let Some(place @ (user, _)) = self.records.places.remove(&id) else {
+            return;
+        };
+        self.waiting.remove(&place);
+        if let Some(&Line { turn, length }) = self.records.lines.get(&user) {
+            self.put_line(user, next_turn.unwrap_or(turn), length - 1);
+        }
+    }
+
+    fn put_line(&mut self, user @ (version, tenant, owner): UserId, turn: u64, length: u32) {
+        if let Some(before) = self.records.lines.remove(&user) {
+            self.turns.remove(&(version, tenant, before.turn));
+        }
+        if length > 0 {
+            self.records.lines.insert(user, Line { turn, length });
+            self.turns.insert((version, tenant, turn), owner);
+        }
+    }
+
+    /// Counts a session against its user's limit.
+    pub(super) fn count(&mut self, id: RequestId, user: UserId) {
+        self.records.limited.insert(id, user);
+        self.sessions.insert((user, id));
+    }
+
+    /// Removes all records of a session that has ended.
+    pub(super) fn remove(&mut self, id: RequestId) {
+        self.dequeue(id, None);
+        if let Some(user) = self.records.limited.remove(&id) {
+            self.sessions.remove(&(user, id));
+        }
+    }
+
+    /// The open to serve in the turn of a tenant, given its oldest one. An open without a user is served by its arrival.
+    pub(super) fn next(&self, oldest: RequestId) -> RequestId {
+        let next = || {
+            let ((version, tenant, _), _) = *self.records.places.get(&oldest)?;
+            let owner = self.owners(version, tenant).next()?;
+            self.line((version, tenant, owner)).next()
+        };
+        next().unwrap_or(oldest)
+    }
+
+    /// The user of a waiting open, and the number of that user's opens before it, at most `most`.
+    pub(super) fn position(&self, id: RequestId, most: usize) -> Option<(Owner, usize)> {
+        let (user, _) = *self.records.places.get(&id)?;
+        let before = self.line(user).take(most).take_while(|other| *other != id);
+        Some((user.2, before.count()))
+    }
+
+    /// The users of a tenant that have waiting opens, in turn.
+    pub(super) fn owners(
+        &self,
+        version: VersionId,
+        tenant: TenantId,
+    ) -> impl Iterator<Item = Owner> + '_ {
+        let all = (version, tenant, 0)..=(version, tenant, u64::MAX);
+        self.turns.range(all).map(|(_, owner)| *owner)
+    }
+
+    fn line(&self, user: UserId) -> impl DoubleEndedIterator<Item = RequestId> + '_ {
+        let all = (user, 0)..=(user, u64::MAX);
+        self.waiting.range(all).map(|(_, id)| *id)
+    }
+
+    /// The last open of the user who has the most, of these tenants, if that user has at least two more than `user`.
+    fn displaced_by(&self, user: UserId, tenants: RangeInclusive<TenantId>) -> Option<RequestId> {
+        let (lines, version) = (&self.records.lines, user.0);
+        let own = lines.get(&user).map_or(0, |line| line.length);
+        let all =
+            (version, *tenants.start(), *OWNERS.start())..=(version, *tenants.end(), *OWNERS.end());
+        let (longest, line) = lines.range(all).max_by_key(|(_, line)| line.length)?;
+        self.line(*longest)
+            .next_back()
+            .filter(|_| line.length > own + 1)
+    }
+
+    /// Whether the indexes match the records, and each record has its session.
+    pub(super) fn is_consistent(&self, state: &Directory) -> bool {
+        let Records {
+            places,
+            lines,
+            limited,
+        } = &self.records;
+        let waits = |(id, (_, arrival)): (&RequestId, &(UserId, u64))| {
+            let waiting = state.sessions.get(id).and_then(|session| session.waiting());
+            waiting.is_some_and(|waiting| waiting.arrival == *arrival)
+        };
+        let lengths: u32 = lines.values().map(|line| line.length).sum();
+        *self == Self::from(self.records.clone())
+            && (self.turns.len(), lengths as usize) == (lines.len(), places.len())
+            && places.iter().all(waits)
+            && limited.keys().all(|id| state.sessions.contains_key(id))
+    }
+}
+
+impl Directory {
+    /// The number of slots that a user holds or waits for under a limit. Preemptible sessions don't count.
+    pub fn slots_of_user(&self, version: VersionId, tenant: TenantId, owner: Owner) -> u32 {
+        let sessions = self.limited((version, tenant, owner));
+        sessions.filter(|session| !session.is_takeable()).count() as u32
+    }
+
+    fn limited(&self, user: UserId) -> impl Iterator<Item = &Session> {
+        let all = (user, RequestId(Uuid::nil()))..=(user, RequestId(Uuid::max()));
+        let ids = self.access.users.sessions.range(all);
+        ids.filter_map(|(_, id)| self.session(*id))
+    }
+}
+
+impl Step<'_> {
+    /// Whether a user may have one more session. Its preemptible sessions count, because a resume never waits, so they yield.
+    pub(super) fn fits_limit(&mut self, user: UserId, limit: u32) -> bool {
+        let (mut held, mut preemptible) = (0, Vec::new());
+        for session in self.state.limited(user) {
+            match session.precedence().filter(|_| session.is_takeable()) {
+                Some(place) => preemptible.push((place, session.id)),
+                None => held += 1,
+            }
+        }
+        let Some(kept) = (limit as usize).checked_sub(held + 1) else {
+            return false;
+        };
+        preemptible.sort_unstable();
+        preemptible.truncate(preemptible.len().saturating_sub(kept));
+        for (_, id) in preemptible {
+            // After the limit was lowered, the rest is left to the next open.
+            if self.spend() {
+                self.finish(id, EndReason::Preempted);
+            }
+        }
+        true
+    }
+
+    /// Whether one more open may wait. In a full queue it displaces the last open of the user who has the most.
+    pub(super) fn fits_queue(&mut self, session: &Session, user: Option<UserId>) -> bool {
+        let (version, tenant) = (session.version, session.tenant);
+        let tenants = if self.state.indexes.queued_by(version, tenant) >= QUEUE_TENANT_MAX {
+            tenant..=tenant
+        } else if self.state.queued(version) >= QUEUE_MAX {
+            TenantId(Uuid::nil())..=TenantId(Uuid::max())
+        } else {
+            return true;
+        };
+        let users = &self.state.access.users;
+        let displaced = user.and_then(|user| users.displaced_by(user, tenants));
+        displaced
+            .inspect(|id| self.finish(*id, EndReason::QueueFull))
+            .is_some()
+    }
+}
