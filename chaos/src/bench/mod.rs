@@ -2,7 +2,8 @@
 //!
 //! [`cost`] checks the CPU and memory goals against nginx, rathole and HAProxy.
 //! [`calls`] measures the cost of a proxied call, [`balance`] how calls spread over workers, [`sessions`] the latency of
-//! opening and resuming sessions, [`distance`] both with regions far apart, [`floods`] the latency of calls during a flood,
+//! opening and resuming sessions, [`distance`] both with regions far apart, [`pause`] the first call after a pause,
+//! [`floods`] the latency of calls during a flood,
 //! [`opens`] durable writes per second, [`failover`] the time without a leader, and [`idle`] an idle cluster.
 //!
 //! They measure in rounds, in which all systems take turns, so that a busy moment of the machine affects all of them
@@ -19,6 +20,7 @@ pub mod idle;
 pub mod load;
 mod numbers;
 pub mod opens;
+pub mod pause;
 pub mod report;
 pub mod sessions;
 mod steady;

@@ -28,6 +28,7 @@ pub mod pontoon;
 pub mod process;
 pub mod proxies;
 pub mod pypi;
+pub(crate) mod rathole;
 pub mod world;
 
 use crate::error::Error;

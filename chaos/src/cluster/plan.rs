@@ -36,6 +36,8 @@ pub struct Plan {
     pub skip_fsync: bool,
     /// Gives each node, and each sidecar with its worker, a network namespace.
     pub namespaces: bool,
+    /// The command that runs each node, such as a profiler; empty for none.
+    pub launcher: Vec<String>,
     /// What its workers are.
     pub workers: Workers,
     /// Without the link emulator, and with these settings. For benchmarks.
@@ -82,6 +84,8 @@ pub enum Workers {
     Echo,
     /// They keep nothing between calls, and their function has no sessions.
     Stateless,
+    /// They use HTTP/1.1, echo or stream tokens, and their version has `--api openai`.
+    Openai,
 }
 
 /// A region to start.
@@ -113,8 +117,23 @@ impl Plan {
             power: false,
             skip_fsync: false,
             namespaces: false,
+            launcher: Vec::new(),
             workers: Workers::Demo,
             direct: None,
+        }
+    }
+
+    /// One node with one worker, as most users have.
+    pub fn single(workers: Workers, slots: u32) -> Self {
+        let region = Region {
+            name: "home".to_owned(),
+            nodes: 1,
+            workers: 1,
+        };
+        Self {
+            workers,
+            slots,
+            ..Self::new(vec![region])
         }
     }
 

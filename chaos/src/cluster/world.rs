@@ -141,7 +141,11 @@ impl World {
             certificates: certificates.as_ref(),
         };
         let start = |node: usize, name: &str| {
-            let launcher = launcher(namespaces.as_ref(), Site::Node(node));
+            let launcher = [
+                launcher(namespaces.as_ref(), Site::Node(node)),
+                plan.launcher.clone(),
+            ]
+            .concat();
             let variables = environment.variables(name)?;
             start_node(&folder, program, name, &launcher, &variables)
         };
@@ -262,9 +266,15 @@ impl World {
                 window_max_ms: Some(window.max(300_000)),
                 ..Default::default()
             },
-            Workers::Stateless => pb::VersionPolicy {
+            Workers::Stateless | Workers::Openai => pb::VersionPolicy {
                 slots: plan.slots,
                 stateless: true,
+                api: if plan.workers == Workers::Openai {
+                    "openai"
+                } else {
+                    ""
+                }
+                .to_owned(),
                 ..Default::default()
             },
         };
@@ -371,6 +381,7 @@ impl World {
             ),
             Workers::Echo => (&own, vec!["part", "echo", &listen, "--far"]),
             Workers::Stateless => (&own, vec!["part", "stateless", &listen, &name]),
+            Workers::Openai => (&own, vec!["bench", "event-worker", &listen]),
         };
         Process::start_with(&log, folder, (&launcher, program), arguments, &[])
     }
@@ -393,7 +404,7 @@ impl World {
         let worker = local(port);
         // Its version allows fewer than it claims.
         let claimed = match self.kind {
-            Workers::Demo | Workers::Echo => slots,
+            Workers::Demo | Workers::Echo | Workers::Openai => slots,
             Workers::Stateless => 2 * slots,
         };
         let mut flags = vec![
@@ -406,7 +417,7 @@ impl World {
         ];
         flags.push(match self.kind {
             Workers::Demo => ("--on-end", format!("http://{worker}/session-ended")),
-            Workers::Echo => ("--health", "tcp".to_owned()),
+            Workers::Echo | Workers::Openai => ("--health", "tcp".to_owned()),
             Workers::Stateless => ("--health", "grpc".to_owned()),
         });
         self.start_sidecar_with(site, name, flags)
@@ -512,7 +523,7 @@ impl World {
     }
 
     /// Waits until every node runs and is connected to all groups, all agree on the leaders, and this many workers are
-    /// ready, each attached at two nodes.
+    /// ready, each attached at two nodes or the only one.
     pub async fn wait_until_healthy(&mut self, workers: usize) -> Result<(), Error> {
         self.wait_until_healthy_within(WITHIN, workers).await
     }
@@ -547,7 +558,8 @@ impl World {
             }
             let mut ready = 0;
             for worker in self.list_workers(0).await? {
-                let well = worker.state == "ready" && worker.attached_at.len() >= 2;
+                let well =
+                    worker.state == "ready" && worker.attached_at.len() >= self.nodes.len().min(2);
                 ready += usize::from(well);
             }
             match ready == workers {

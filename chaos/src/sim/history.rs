@@ -200,6 +200,7 @@ fn check_end(world: &World, id: RequestId, session: &Session, end: End, excuses:
         | EndReason::NoLink
         | EndReason::TimedOut
         | EndReason::NodeLost
+        | EndReason::QueueFull
         | EndReason::Operator => false,
     };
     if !is_valid {

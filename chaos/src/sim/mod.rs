@@ -2,7 +2,8 @@
 //!
 //! A seed chooses the `deployment`, the load of the `clients`, the `faults`, the `cuts` of links and the actions of the
 //! `operator`. `consensus` and `replicas` check the nodes from inside during the run, `liveness` checks the recovery, and
-//! `history` checks what clients and workers have seen. `command` runs many seeds, and `coverage` checks that they did enough.
+//! `history` checks what clients and workers have seen. Some runs end with a troubled `pool`.
+//! `command` runs many seeds, and `coverage` checks that they did enough.
 //! `docs/internals/simulation.md` lists the checks.
 
 mod clients;
@@ -16,6 +17,7 @@ mod hazards;
 mod history;
 mod liveness;
 mod operator;
+mod pool;
 mod random;
 mod replicas;
 mod responses;
@@ -53,6 +55,9 @@ const FAULTS_FOR: [(usize, Duration); 2] = [(2, secs(7)), (1, secs(15))];
 
 /// The faults of a run, with their weights.
 const FAULTS: [(usize, Faults); 3] = [(1, Faults::None), (2, Faults::Links), (7, Faults::All)];
+
+/// The share of runs that end with [`pool::check`], which doubles their duration.
+const POOL_PERCENT: usize = 12;
 
 /// The time that a client waits for a call, in addition to the call's own duration.
 const CALL_TIMEOUT: Duration = secs(5);
@@ -217,6 +222,9 @@ impl Run {
         liveness::check_capacity(world, deployment, clients, excused_until).await;
         self.nemesis.borrow_mut().stop_stateless_sidecars();
         liveness::check_idle(world, &self.nodes, excused_until).await;
+        if world.random.percent(POOL_PERCENT) {
+            Box::pin(pool::check(world, &self.cluster)).await;
+        }
     }
 
     /// Injects the faults that all streams must survive, and heals them.

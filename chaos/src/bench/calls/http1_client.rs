@@ -4,7 +4,7 @@ use super::load::{self, Calls, Endpoint, failed};
 use crate::error::Error;
 use crate::net::{self, local};
 use bytes::Bytes;
-use http::{HeaderMap, HeaderValue, Request};
+use http::{HeaderMap, HeaderValue, Request, Uri};
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{self, SendRequest};
@@ -13,6 +13,7 @@ use hyper_util::rt::TokioIo;
 /// A client's connection.
 pub(in crate::bench) struct Caller {
     sender: SendRequest<Full<Bytes>>,
+    path: Uri,
     headers: HeaderMap,
 }
 
@@ -25,12 +26,16 @@ impl Caller {
         let mut headers = endpoint.headers.clone();
         let host = local(endpoint.port).to_string();
         headers.insert("host", HeaderValue::from_str(&host).map_err(failed)?);
-        Ok(Self { sender, headers })
+        Ok(Self {
+            sender,
+            path: endpoint.path.clone(),
+            headers,
+        })
     }
 
     /// Makes a call, and returns the body of its answer as soon as that begins.
     pub(in crate::bench) async fn ask(&mut self, message: &Bytes) -> Result<Incoming, Error> {
-        let mut request = Request::post("/echo").body(Full::new(message.clone()));
+        let mut request = Request::post(self.path.clone()).body(Full::new(message.clone()));
         if let Ok(request) = &mut request {
             *request.headers_mut() = self.headers.clone();
         }

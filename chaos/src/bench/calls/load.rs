@@ -33,6 +33,8 @@ pub(super) const WARM: Duration = Duration::from_millis(300);
 #[derive(Clone, Debug, Default)]
 pub(in crate::bench) struct Endpoint {
     pub(in crate::bench) port: u16,
+    /// The path of HTTP/1.1 requests.
+    pub(in crate::bench) path: http::Uri,
     pub(in crate::bench) headers: HeaderMap,
     pub(in crate::bench) tls: Option<Arc<ClientConfig>>,
     /// Whether clients take as much ahead as a long way holds.
@@ -61,7 +63,42 @@ impl Endpoint {
             ..Self::default()
         })
     }
+
+    /// Calls as OpenAI's Python library does: the body's `model` names the function.
+    pub(in crate::bench) fn of_openai(port: u16, key: &str) -> Result<Self, Error> {
+        let mut headers = HeaderMap::new();
+        for (name, value) in [
+            ("accept-encoding", "gzip, deflate"),
+            ("connection", "keep-alive"),
+            ("accept", "application/json"),
+            ("content-type", "application/json"),
+            ("user-agent", "OpenAI/Python 2.8.1"),
+            ("x-stainless-lang", "python"),
+            ("x-stainless-package-version", "2.8.1"),
+            ("x-stainless-os", "Linux"),
+            ("x-stainless-arch", "x64"),
+            ("x-stainless-runtime", "CPython"),
+            ("x-stainless-runtime-version", "3.11.2"),
+            ("authorization", &*format!("Bearer {key}")),
+            ("x-stainless-async", "false"),
+            ("x-stainless-retry-count", "0"),
+            ("x-stainless-read-timeout", "600"),
+        ] {
+            headers.insert(name, HeaderValue::from_str(value).map_err(failed)?);
+        }
+        let path = http::Uri::from_static("/v1/chat/completions");
+        Ok(Self {
+            port,
+            path,
+            headers,
+            ..Self::default()
+        })
+    }
 }
+
+/// A small request for [`Endpoint::of_openai`].
+pub(in crate::bench) const CHAT: Bytes =
+    Bytes::from_static(br#"{"messages":[{"role":"user","content":"Hello"}],"model":"demo"}"#);
 
 /// A client's connection.
 #[derive(Clone, Debug)]

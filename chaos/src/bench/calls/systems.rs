@@ -4,15 +4,16 @@ use super::http1_client;
 use super::load::{Caller, Calls, Endpoint};
 use crate::bench::CommonOptions;
 use crate::cluster::certificates::{Certificates, VALID_FOR};
-use crate::cluster::folder::{Folder, write};
+use crate::cluster::folder::Folder;
 use crate::cluster::pontoon::{self, Options, Pontoon};
 use crate::cluster::process::Process;
 use crate::cluster::proxies::Proxy;
+use crate::cluster::rathole::Rathole;
 use crate::cluster::wait_for;
 use crate::error::Error;
 use crate::net::{Ports, local};
 use pontoon_net::descriptors;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -170,47 +171,6 @@ impl Launcher {
         })
     }
 
-    /// Starts a rathole server and client that forward the port `listen` to the worker over plain TCP.
-    fn start_rathole(
-        &self,
-        folder: &Folder,
-        listen: u16,
-        control: u16,
-        worker: u16,
-    ) -> Result<[Process; 2], Error> {
-        let [listen, control, worker] = [listen, control, worker].map(local);
-        let config = format!(
-            r#"[server]
-bind_addr = "{control}"
-transport = {{ type = "tcp", tcp = {{ nodelay = true }} }}
-services.worker = {{ token = "bench", bind_addr = "{listen}", nodelay = true }}
-
-[client]
-remote_addr = "{control}"
-transport = {{ type = "tcp", tcp = {{ nodelay = true }} }}
-services.worker = {{ token = "bench", local_addr = "{worker}", nodelay = true }}
-"#
-        );
-        let file = folder.path().join("rathole.toml");
-        write(&file, &config)?;
-        let program = self.rathole.as_deref().unwrap_or(Path::new("rathole"));
-        let start = |side: &str| {
-            let arguments = [format!("--{side}"), file.display().to_string()];
-            let started = Process::start(
-                &format!("rathole-{side}"),
-                folder.path(),
-                program,
-                arguments,
-            );
-            started.map_err(|error| {
-                Error(format!(
-                    "{error}; run `cargo install rathole`, or use --rathole PATH or --skip rathole"
-                ))
-            })
-        };
-        Ok([start("server")?, start("client")?])
-    }
-
     /// Starts a Pontoon route with the baseline binary, if there is one.
     pub(in crate::bench) async fn start_baseline(
         &self,
@@ -259,7 +219,13 @@ services.worker = {{ token = "bench", local_addr = "{worker}", nodelay = true }}
                         .start(&self.home, &folder, port, &[tunnel])
                         .await?,
                 );
-                hops.extend(self.start_rathole(&folder, tunnel, control, worker)?);
+                let rathole = Rathole {
+                    listen: tunnel,
+                    control,
+                    dialed: control,
+                    worker,
+                };
+                hops.extend(rathole.start(self.rathole.as_deref(), &folder)?);
                 endpoint = plain(port);
             }
             Route::Other(proxy) => {

@@ -1,9 +1,10 @@
 //! Resident memory while clients open and leave sessions at a constant rate.
 
-use super::{Figures, Row};
+use super::Figures;
 use crate::bench::calls::load::{self, Caller, Endpoint, failed};
 use crate::bench::calls::systems::{Launcher, Route, System};
 use crate::bench::numbers::median;
+use crate::bench::report::Goal;
 use crate::cluster::pontoon::Pontoon;
 use crate::error::Error;
 use std::time::Duration;
@@ -14,7 +15,7 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 const RATE: u32 = 30;
 
 /// The largest growth that counts as flat, in MB per hour: 19 bytes per session at [`RATE`].
-pub(super) const GROWTH_MAX: f64 = 2.0;
+const GROWTH_MAX: f64 = 2.0;
 
 /// Minutes until a node stops growing: it keeps the history of its sessions for an hour. The directory forgets a session after
 /// 12 minutes.
@@ -26,7 +27,7 @@ const SESSION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of samples in a printed series.
 const PRINTED_MAX: usize = 12;
 
-/// Measures [`Row::Churn`]: the fastest-growing process among the nodes and the sidecar.
+/// Measures [`super::Row::Churn`]: the fastest-growing process among the nodes and the sidecar.
 pub(super) async fn measure(
     minutes: u32,
     launcher: &Launcher,
@@ -74,7 +75,12 @@ pub(super) async fn measure(
         ));
         worst = worst.max(growth);
     }
-    let mut goal = Row::Churn.goal(worst);
+    let mut goal = Goal::at_most(
+        "churn",
+        "RSS growth in the second half, MB/h",
+        worst,
+        GROWTH_MAX,
+    );
     if minutes < 2 * RETENTION_MINUTES {
         goal.what += " (run too short)";
         goal.met = false;

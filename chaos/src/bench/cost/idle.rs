@@ -1,7 +1,8 @@
 //! The cost of idle nodes: memory, and CPU time with a large catalog or many sidecars.
 
-use super::{Figures, Options, Row};
+use super::{Figures, Options};
 use crate::bench::numbers::median;
+use crate::bench::report::Goal;
 use crate::cluster::admin::{Admin, timed};
 use crate::cluster::plan::{Direct, Plan, Region};
 use crate::cluster::world::World;
@@ -32,7 +33,7 @@ const SIDECARS: u64 = 2_000;
 /// Number of sidecars that attach concurrently.
 const SIDECAR_BATCH: u64 = 200;
 
-/// Measures [`Row::IdleMemory`]: the largest node of a new cluster.
+/// Measures [`super::Row::IdleMemory`]: the largest node of a new cluster.
 pub(super) async fn memory(options: &Options, figures: &mut Figures) -> Result<(), Error> {
     eprintln!("measuring idle memory");
     let world = start(options).await?;
@@ -44,11 +45,16 @@ pub(super) async fn memory(options: &Options, figures: &mut Figures) -> Result<(
         let sizes: Vec<u64> = sizes.collect::<Option<_>>().ok_or_else(node_exited)?;
         samples.push(sizes.into_iter().max().unwrap_or_default() as f64 / 1e6);
     }
-    figures.record(Row::IdleMemory.goal(median(samples)));
+    figures.record(Goal::at_most(
+        "idle-memory",
+        "RSS of a node, MB",
+        median(samples),
+        35.0,
+    ));
     Ok(())
 }
 
-/// Measures [`Row::IdleCatalog`]. Both clusters are sampled over the same intervals.
+/// Measures [`super::Row::IdleCatalog`]. Both clusters are sampled over the same intervals.
 pub(super) async fn catalog(options: &Options, figures: &mut Figures) -> Result<(), Error> {
     eprintln!("creating {FUNCTIONS} functions and {KEYS} keys");
     let (empty, full) = (start(options).await?, start(options).await?);
@@ -67,11 +73,16 @@ pub(super) async fn catalog(options: &Options, figures: &mut Figures) -> Result<
         median(rounds.iter().map(|round| round.1)),
     ));
     let ratio = median(rounds.iter().map(|(empty, full)| full / empty));
-    figures.record(Row::IdleCatalog.goal(ratio));
+    figures.record(Goal::at_most(
+        "idle-catalog",
+        "CPU, full / empty catalog",
+        ratio,
+        1.2,
+    ));
     Ok(())
 }
 
-/// Measures [`Row::IdleSidecars`]: the busiest node, once each has [`SIDECARS`] sidecars.
+/// Measures [`super::Row::IdleSidecars`]: the busiest node, once each has [`SIDECARS`] sidecars.
 pub(super) async fn sidecars(options: &Options, figures: &mut Figures) -> Result<(), Error> {
     eprintln!("attaching {SIDECARS} sidecars");
     let world = start(options).await?;
@@ -116,7 +127,7 @@ pub(super) async fn sidecars(options: &Options, figures: &mut Figures) -> Result
         samples.push(nodes.into_iter().fold(0.0, f64::max));
     }
     all_have(SIDECARS).await?;
-    figures.record(Row::IdleSidecars.goal(median(samples)));
+    figures.note("idle-sidecars: CPU of a node, % of a core", median(samples));
     Ok(())
 }
 

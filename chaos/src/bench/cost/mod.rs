@@ -1,10 +1,11 @@
 //! The cost of Pontoon, compared with the proxies and the tunnel that it replaces.
 //!
-//! Each [`Row`] has a goal. `traffic` measures CPU time under load, `idle` the cost of stored state, and `churn` memory
-//! over hours. [`worker`] is the HTTP/1.1 worker.
+//! `instructions` counts a node's instructions, `traffic` measures CPU time under load, `idle` the cost of stored state, and
+//! `churn` memory over hours. [`worker`] is the HTTP/1.1 worker.
 
 mod churn;
 mod idle;
+mod instructions;
 mod traffic;
 pub mod worker;
 
@@ -17,9 +18,11 @@ use serde::Serialize;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// A measurement with a goal.
+/// A measurement.
 #[derive(clap::ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Row {
+    /// Instructions of a node per OpenAI request, token and gRPC call, relative to --baseline; needs valgrind
+    Instructions,
     /// CPU per small HTTP/1.1 request: node plus sidecar, relative to nginx plus rathole
     Http1Chain,
     /// CPU per small HTTP/1.1 request: node, relative to nginx
@@ -36,47 +39,6 @@ pub enum Row {
     IdleSidecars,
     /// Memory growth under session churn
     Churn,
-}
-
-impl Row {
-    /// Compares a measured value with the row's required limit.
-    fn goal(self, value: f64) -> Goal {
-        let (id, what, must, aim) = match self {
-            Row::Http1Chain => (
-                "http1-chain",
-                "CPU, node + sidecar / nginx + rathole",
-                0.7,
-                Some(0.55),
-            ),
-            Row::Http1Node => ("http1-node", "CPU, node / nginx", 1.4, Some(1.0)),
-            Row::Tokens => (
-                "tokens",
-                "CPU, node + sidecar / nginx + rathole",
-                0.8,
-                Some(0.67),
-            ),
-            Row::Grpc => ("grpc", "CPU, node / haproxy", 1.5, Some(1.0)),
-            Row::IdleMemory => ("idle-memory", "RSS of a node, MB", 35.0, Some(20.0)),
-            Row::IdleCatalog => ("idle-catalog", "CPU, full / empty catalog", 1.2, Some(1.0)),
-            Row::IdleSidecars => (
-                "idle-sidecars",
-                "CPU of a node, % of a core",
-                10.0,
-                Some(3.0),
-            ),
-            Row::Churn => (
-                "churn",
-                "RSS growth in the second half, MB/h",
-                churn::GROWTH_MAX,
-                None,
-            ),
-        };
-        let mut goal = Goal::at_most(id, what, value, must);
-        if let Some(aim) = aim {
-            goal.reach += &format!(" (aim {aim:.2})");
-        }
-        goal
-    }
 }
 
 /// The arguments of this benchmark.
@@ -98,7 +60,7 @@ pub struct Options {
     /// rathole binary, from `cargo install rathole` [default: rathole on PATH]
     #[arg(long, value_name = "PATH")]
     pub rathole: Option<PathBuf>,
-    /// Second `pontoon` binary to measure in the same rounds, for the HTTP/1.1, token and gRPC rows
+    /// Second `pontoon` binary to measure in the same rounds, for the instruction, HTTP/1.1, token and gRPC rows
     #[arg(long, value_name = "PATH")]
     pub baseline: Option<PathBuf>,
     /// Options of all benchmarks.
@@ -123,8 +85,9 @@ struct Figures {
     machine: String,
     rounds: u32,
     seconds: u64,
+    instructions: Vec<instructions::Count>,
     cpu: Vec<traffic::Cpu>,
-    /// The measurements behind the idle and churn goals, one line each.
+    /// The results without a goal, and the measurements behind the idle and churn goals, one line each.
     details: Vec<String>,
     goals: Vec<Goal>,
 }
@@ -143,6 +106,9 @@ pub async fn run(options: &Options) -> Result<String, Error> {
         seconds: options.seconds,
         ..Figures::default()
     };
+    if options.wants(Row::Instructions) {
+        Box::pin(instructions::measure(options, &mut figures)).await?;
+    }
     Box::pin(traffic::http1(options, &launcher, &mut figures)).await?;
     if options.wants(Row::Grpc) {
         Box::pin(traffic::grpc(options, &launcher, &mut figures)).await?;
@@ -174,6 +140,12 @@ impl Figures {
         self.goals.push(goal);
     }
 
+    /// Adds a result that has no goal.
+    fn note(&mut self, what: &str, value: f64) {
+        eprintln!("{what}: {value:.2}");
+        self.details.push(format!("{what}: {value:.2}"));
+    }
+
     fn text(&self) -> String {
         let header = format!(
             "{}, {}; median of {} x {} s\n",
@@ -182,6 +154,7 @@ impl Figures {
         let details = self.details.iter().flat_map(|line| [line.as_str(), "\n"]);
         let mut sections = vec![
             header,
+            instructions::table(&self.instructions),
             traffic::table(&self.cpu),
             details.collect::<String>(),
             report::goals(&self.goals),

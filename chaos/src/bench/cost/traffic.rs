@@ -3,7 +3,7 @@
 use super::worker::{EVENT, STREAMS};
 use super::{Figures, Options, Row};
 use crate::bench::Other;
-use crate::bench::calls::load::{self, Counted, failed};
+use crate::bench::calls::load::{self, Counted, Endpoint, failed};
 use crate::bench::calls::systems::{Launcher, Route, System};
 use crate::bench::calls::{http1_client, in_turns};
 use crate::bench::numbers::median;
@@ -113,10 +113,13 @@ pub(super) async fn http1(
         let rounds = compare("HTTP/1.1 request", options, &systems, figures, once).await?;
         let chain = rounds.ratio(Route::NginxRathole, |sample| sample.total_us);
         if let Some(ratio) = chain.filter(|_| options.wants(Row::Http1Chain)) {
-            figures.record(Row::Http1Chain.goal(ratio));
+            figures.note(
+                "http1-chain: CPU of node and sidecar / nginx and rathole",
+                ratio,
+            );
         }
         if let Some(ratio) = rounds.ratio(NGINX, |sample| sample.front_us) {
-            figures.record(Row::Http1Node.goal(ratio));
+            figures.note("http1-node: CPU of the node / nginx", ratio);
         }
     }
     if options.wants(Row::Tokens) {
@@ -124,7 +127,7 @@ pub(super) async fn http1(
         let once = async |system: &System| tokens(system, options.span()).await;
         let rounds = compare("token", options, &systems, figures, once).await?;
         if let Some(ratio) = rounds.ratio(Route::NginxRathole, |sample| sample.total_us) {
-            figures.record(Row::Tokens.goal(ratio));
+            figures.note("tokens: CPU of node and sidecar / nginx and rathole", ratio);
         }
     }
     Ok(())
@@ -141,7 +144,7 @@ pub(super) async fn grpc(
     let once = async |system: &System| calls(system, options.span()).await;
     let rounds = compare("gRPC call", options, &systems, figures, once).await?;
     if let Some(ratio) = rounds.ratio(HAPROXY, |sample| sample.front_us) {
-        figures.record(Row::Grpc.goal(ratio));
+        figures.note("grpc: CPU of the node / HAProxy", ratio);
     }
     Ok(())
 }
@@ -202,28 +205,48 @@ async fn calls(system: &System, span: Duration) -> Result<Sample, Error> {
 }
 
 async fn tokens(system: &System, span: Duration) -> Result<Sample, Error> {
-    let mut endpoint = system.endpoint.clone();
-    endpoint
-        .headers
-        .insert(TOKENS, HeaderValue::from_static("yes"));
-    let prompt = Bytes::from_static(b"hello");
-    let (bytes, mut readers) = (Arc::new(AtomicUsize::new(0)), JoinSet::new());
-    for _ in 0..STREAMS {
-        let mut caller = http1_client::Caller::connect(&endpoint).await?;
-        readers.spawn(read(caller.ask(&prompt).await?, Arc::clone(&bytes)));
-    }
-    tokio::time::sleep(STREAM_WARM_UP).await;
-    bytes.store(0, Ordering::Relaxed);
+    let mut streams = EventStreams::open(&system.endpoint, STREAMS).await?;
     let before = system.cpu();
-    if let Ok(Some(ended)) = tokio::time::timeout(span, readers.join_next()).await {
-        ended.map_err(failed)??;
+    let calls = streams.count(span).await?;
+    Sample::new(
+        &Counted {
+            calls,
+            before,
+            after: system.cpu(),
+        },
+        span,
+    )
+}
+
+/// Endless event streams, which are being read.
+pub(super) struct EventStreams {
+    bytes: Arc<AtomicUsize>,
+    readers: JoinSet<Result<Infallible, Error>>,
+}
+
+impl EventStreams {
+    pub(super) async fn open(endpoint: &Endpoint, count: u32) -> Result<Self, Error> {
+        let mut endpoint = endpoint.clone();
+        endpoint
+            .headers
+            .insert(TOKENS, HeaderValue::from_static("yes"));
+        let (bytes, mut readers) = (Arc::new(AtomicUsize::new(0)), JoinSet::new());
+        for _ in 0..count {
+            let mut caller = http1_client::Caller::connect(&endpoint).await?;
+            readers.spawn(read(caller.ask(&load::CHAT).await?, Arc::clone(&bytes)));
+        }
+        tokio::time::sleep(STREAM_WARM_UP).await;
+        Ok(Self { bytes, readers })
     }
-    let counted = Counted {
-        calls: (bytes.load(Ordering::Relaxed) / EVENT.len()) as u64,
-        before,
-        after: system.cpu(),
-    };
-    Sample::new(&counted, span)
+
+    /// The number of tokens that arrive in the next `span`.
+    pub(super) async fn count(&mut self, span: Duration) -> Result<u64, Error> {
+        self.bytes.store(0, Ordering::Relaxed);
+        if let Ok(Some(ended)) = tokio::time::timeout(span, self.readers.join_next()).await {
+            ended.map_err(failed)??;
+        }
+        Ok((self.bytes.load(Ordering::Relaxed) / EVENT.len()) as u64)
+    }
 }
 
 /// Counts the bytes of an endless stream. A proxy may merge or split events, so frames are not tokens.

@@ -35,7 +35,10 @@ pub(super) const EVENT: &str = concat!(
     "\n\n"
 );
 
-/// Number of streams started so far.
+/// The distance between the phases of consecutive streams. It is coprime to [`STREAMS`], so fewer streams are spread too.
+const PHASE_STEP: u32 = 77;
+
+/// The phase of the next stream.
 static STARTED: AtomicU32 = AtomicU32::new(0);
 
 /// Serves until standard input closes.
@@ -75,7 +78,7 @@ async fn respond(request: Request<Incoming>, origin: Instant) -> hyper::Result<R
         return Ok(Response::new(Full::new(body).boxed()));
     }
     // Streams are spread evenly over the period, so that batching does not depend on how fast a system opened them.
-    let phase = PERIOD * (STARTED.fetch_add(1, Ordering::Relaxed) % STREAMS) / STREAMS;
+    let phase = PERIOD * (STARTED.fetch_add(PHASE_STEP, Ordering::Relaxed) % STREAMS) / STREAMS;
     let mut ticks = interval_at(origin + phase, PERIOD);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let event = |_| {
