@@ -49,8 +49,12 @@ impl Line {
 
 impl Visit for Line {
     fn record_str(&mut self, field: &Field, value: &str) {
-        let plain = |byte: u8| matches!(byte, b' '..=b'~') && byte != b'"' && byte != b'\\';
-        match (field.name(), value.bytes().all(plain)) {
+        let plain = |byte: u8| matches!(byte, b' '..=b'~') & (byte != b'"') & (byte != b'\\');
+        // Without an early exit, the check is vectorized.
+        match (
+            field.name(),
+            value.bytes().fold(true, |all, byte| all & plain(byte)),
+        ) {
             ("message", _) => self.write(field, |to| to.push_str(value)),
             (_, true) => self.write(field, |to| to.extend(["\"", value, "\""])),
             (_, false) => self.record_debug(field, &value),

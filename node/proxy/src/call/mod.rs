@@ -157,25 +157,30 @@ pub(crate) fn serve<J: SessionService>(
 
 impl<J: SessionService> Call<'_, J> {
     async fn run(&mut self, exchange: &mut Exchange, draining: &mut Draining) -> Ending {
-        let mut prepared = loop {
-            let next = {
-                let next = pin!(self.prepare(exchange.switches(), exchange.has_body()));
-                tokio::select! {
-                biased;
-                next = AssertUnwindSafe(next).catch_unwind() => next.unwrap_or(Err(Fault::Internal.into())),
-                () = exchange.client_leaves() => return Ending::LeftEarly,
-                () = draining.reached(Stage::Stopped) => Err(Fault::Draining.into()),
-                }
-            };
-            match next {
-                Ok(Next::Forward(prepared)) => break prepared,
-                Ok(Next::Absorbed(session)) => return self.respond_absorbed(exchange, session),
-                Ok(Next::Local(step)) => {
-                    if let Some(ending) = Box::pin(self.run_local(exchange, *step)).await {
-                        return ending;
+        // A call that is routed by its model is prepared twice.
+        let mut prepared = {
+            let mut head = self.read_head();
+            loop {
+                let next = {
+                    let next =
+                        pin!(self.prepare(&mut head, exchange.switches(), exchange.has_body()));
+                    tokio::select! {
+                    biased;
+                    next = AssertUnwindSafe(next).catch_unwind() => next.unwrap_or(Err(Fault::Internal.into())),
+                    () = exchange.client_leaves() => return Ending::LeftEarly,
+                    () = draining.reached(Stage::Stopped) => Err(Fault::Draining.into()),
                     }
+                };
+                match next {
+                    Ok(Next::Forward(prepared)) => break prepared,
+                    Ok(Next::Absorbed(session)) => return self.respond_absorbed(exchange, session),
+                    Ok(Next::Local(step)) => {
+                        if let Some(ending) = Box::pin(self.run_local(exchange, *step)).await {
+                            return ending;
+                        }
+                    }
+                    Err(error) => return self.reject(exchange, error),
                 }
-                Err(error) => return self.reject(exchange, error),
             }
         };
         // When the node stops, the codec aborts all calls except those that have upgraded their connection.

@@ -58,25 +58,25 @@ impl<'a, J: SessionService> Call<'a, J> {
     /// `can_upgrade` is whether the client's connection can switch protocols.
     pub(super) async fn prepare(
         &mut self,
+        head: &mut Head<'a>,
         can_upgrade: bool,
         has_body: bool,
     ) -> Result<Next<J::Handle>, CallError> {
         let parts = self.parts;
         let upgrade = Upgrade::wanted(parts, can_upgrade, random::bytes)?;
-        let mut head = self.read_head();
-        let (caller, mut terms) = match self.authorize(&head).await? {
+        let (caller, mut terms) = match self.authorize(head).await? {
             Authorized::Call(caller, terms) => (caller, terms),
             Authorized::Local(step) => return Ok(Next::Local(step)),
         };
         self.use_json_errors_if(terms.interfaces.all(interface::is_openai));
         self.registration
             .set_caller(&caller, Some(terms.function.id));
-        self.check_target(&head, &caller, &terms).await?;
+        self.check_target(head, &caller, &terms).await?;
         let mut lookup = {
             let catalog = self.cx.catalog.state();
-            let name = self.choose_session(&mut head, &caller, &terms, &catalog)?;
+            let name = self.choose_session(head, &caller, &terms, &catalog)?;
             let intent = Intent {
-                head: &head,
+                head,
                 caller: &caller,
                 terms: &terms,
                 is_upgrade: upgrade.is_some(),
@@ -106,8 +106,8 @@ impl<'a, J: SessionService> Call<'a, J> {
         {
             // The session's version was newer than this replica of the catalog, which knows it by now (H-7).
             let admit_again = async {
-                let terms = self.admit(&caller, terms.function.id, &head).await?;
-                self.check_target(&head, &caller, &terms).await?;
+                let terms = self.admit(&caller, terms.function.id, head).await?;
+                self.check_target(head, &caller, &terms).await?;
                 Ok::<_, CallError>(terms)
             };
             terms = Box::pin(admit_again).await?;
@@ -116,7 +116,7 @@ impl<'a, J: SessionService> Call<'a, J> {
         self.use_json_errors_if(interface.is_some_and(interface::is_openai));
         let request = lookup.request;
         let ends = match terms.interfaces.session_header(located.version) {
-            Some(_) => wanted::ends(&head, parts, &terms, request.name.is_some()),
+            Some(_) => wanted::ends(head, parts, &terms, request.name.is_some()),
             None => Ends::Never,
         };
         Ok(Next::Forward(Box::new(Prepared {
@@ -148,7 +148,7 @@ impl<'a, J: SessionService> Call<'a, J> {
     }
 
     /// Reads Pontoon's own headers.
-    fn read_head(&mut self) -> Head<'a> {
+    pub(super) fn read_head(&mut self) -> Head<'a> {
         let mut head = Head::read(&self.parts.headers);
         if let (Err(_), Some(api_key)) = (head.credential, head.api_key) {
             (head.credential, self.credential) = (Ok(api_key), CredentialSource::ApiKey);
@@ -157,10 +157,7 @@ impl<'a, J: SessionService> Call<'a, J> {
         self.use_json_errors_if(
             !head.names_a_function() && self.parts.uri.path().starts_with(function::API),
         );
-        // A call that is routed by its model is prepared twice.
-        if self.model.is_none() {
-            self.cx.counters.ignored(head.ignored);
-        }
+        self.cx.counters.ignored(head.ignored);
         head
     }
 

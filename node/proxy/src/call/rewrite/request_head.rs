@@ -82,8 +82,9 @@ pub(crate) fn authority(request: &request::Parts) -> Result<Authority, NoAuthori
 
 /// The first of several: gRPC's core library names all nodes that it was given.
 fn first(authority: Authority) -> Authority {
-    match authority.as_str().split_once(',') {
-        Some((first, _)) => Authority::try_from(first).unwrap_or(authority),
+    let text = authority.as_str();
+    match text.bytes().position(|byte| byte == b',') {
+        Some(end) => Authority::try_from(&text[..end]).unwrap_or(authority),
         None => authority,
     }
 }
@@ -123,6 +124,28 @@ pub(crate) fn for_worker(
     Ok(out)
 }
 
+/// A copy of the headers that are not excluded, with room for `added` more.
+fn without(
+    all: &HeaderMap,
+    is_excluded: impl Fn(&HeaderName, &HeaderValue) -> bool,
+    added: usize,
+) -> HeaderMap {
+    // A clone hashes no names, but allocates twice more.
+    const CLONE_FROM: usize = 12;
+    let excluded = all.iter().filter(|(name, value)| is_excluded(name, value));
+    if all.len() >= CLONE_FROM && all.len() == all.keys_len() {
+        let mut headers = all.clone();
+        excluded.for_each(|(name, _)| drop(headers.remove(name)));
+        headers.reserve(added);
+        return headers;
+    }
+    let mut headers = HeaderMap::with_capacity(all.len() + added);
+    for (name, value) in all.iter().filter(|(name, value)| !is_excluded(name, value)) {
+        headers.append(name, value.clone());
+    }
+    headers
+}
+
 /// The worker's headers: ours, and the client's without those that stay behind.
 fn headers(said: &HeaderMap, call_info: &CallInfo) -> HeaderMap {
     let is_hop_by_hop = hop_by_hop(said);
@@ -143,15 +166,11 @@ fn headers(said: &HeaderMap, call_info: &CallInfo) -> HeaderMap {
         text => is_ours(text) || is_hop_by_hop(name),
     };
     let added = OURS + call_info.client.map_or(0, |_| FORWARDED);
-    let mut headers = HeaderMap::with_capacity(said.len() + added);
-    headers.extend(call_info.introduction.headers());
-    name_session(&mut headers, call_info.session);
-    for (name, value) in said
-        .iter()
-        .filter(|(name, value)| !stays_behind(name, value))
-    {
-        headers.append(name, value.clone());
+    let mut headers = without(said, stays_behind, added);
+    for (name, value) in call_info.introduction.headers() {
+        headers.insert(name, value);
     }
+    name_session(&mut headers, call_info.session);
     // The only part of `te` that isn't for one connection: gRPC asks for it end to end.
     if items(said, &TE).any(|item| item.eq_ignore_ascii_case(b"trailers")) {
         headers.insert(TE, HeaderValue::from_static("trailers"));
@@ -657,5 +676,24 @@ mod tests {
         assert_eq!(out.headers()["connection"], "te");
         let cookies: Vec<_> = out.headers().get_all("cookie").iter().collect();
         assert_eq!(cookies, ["a=1; b=2"]);
+    }
+
+    #[test]
+    fn few_and_many_headers_are_filtered_alike() {
+        for (count, repeats) in [(3, false), (20, false), (20, true)] {
+            let header = |at: usize| {
+                (
+                    HeaderName::try_from(format!("x-{at}")).unwrap(),
+                    HeaderValue::from(at % 3),
+                )
+            };
+            let mut all: HeaderMap = (0..count).map(header).collect();
+            let mut kept: HeaderMap = (0..count).filter(|at| at % 3 != 0).map(header).collect();
+            if repeats {
+                all.append("x-0", HeaderValue::from(1));
+                kept.append("x-0", HeaderValue::from(1));
+            }
+            assert_eq!(without(&all, |_, value| value == "0", 4), kept);
+        }
     }
 }

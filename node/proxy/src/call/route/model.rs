@@ -43,26 +43,26 @@ fn in_json(body: &[u8]) -> Option<String> {
     json.end().ok().and(model)
 }
 
-/// Reads a string as [`shortened`].
-struct Shortened;
+/// Maps a string without copying it.
+struct Text<T>(fn(&str) -> T);
 
-impl<'de> DeserializeSeed<'de> for Shortened {
-    type Value = String;
+impl<'de, T> DeserializeSeed<'de> for Text<T> {
+    type Value = T;
 
-    fn deserialize<D: Deserializer<'de>>(self, from: D) -> Result<String, D::Error> {
+    fn deserialize<D: Deserializer<'de>>(self, from: D) -> Result<T, D::Error> {
         from.deserialize_str(self)
     }
 }
 
-impl Visitor<'_> for Shortened {
-    type Value = String;
+impl<T> Visitor<'_> for Text<T> {
+    type Value = T;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a string")
     }
 
-    fn visit_str<E>(self, text: &str) -> Result<String, E> {
-        Ok(shortened(text))
+    fn visit_str<E>(self, text: &str) -> Result<T, E> {
+        Ok(self.0(text))
     }
 }
 
@@ -77,11 +77,16 @@ impl<'de> Visitor<'de> for ModelField {
 
     fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Self::Value, A::Error> {
         let mut model = None;
-        while let Some(name) = fields.next_key_seed(Shortened)? {
-            // Go's decoder, which Ollama uses, ignores the case of field names.
-            if !name.eq_ignore_ascii_case(FIELD) {
+        // Go's decoder, which Ollama uses, ignores the case of field names.
+        let compare = |name: &str| (name.eq_ignore_ascii_case(FIELD), name == FIELD);
+        while let Some((is_model, is_exact)) = fields.next_key_seed(Text(compare))? {
+            if !is_model {
                 fields.next_value::<IgnoredAny>()?;
-            } else if name != FIELD || model.replace(fields.next_value_seed(Shortened)?).is_some() {
+            } else if !is_exact
+                || model
+                    .replace(fields.next_value_seed(Text(shortened))?)
+                    .is_some()
+            {
                 return Err(A::Error::duplicate_field(FIELD));
             }
         }
