@@ -28,7 +28,8 @@ use std::time::Duration;
 ///   cluster has an incarnation, versions have a grace period and an interface, a restarted sidecar takes over its worker,
 ///   functions have aliases, sessions have names, and there are session tokens;
 /// * 8 an open has options instead of wrapping commands, private sessions sign their application's ids, functions have
-///   epochs, users take turns in a directory's queues, and versions have a per-user limit, retries and a switch for ejection.
+///   epochs, users take turns in a directory's queues, versions have a per-user limit, retries and a switch for ejection,
+///   and workers have a host.
 pub const FORMAT: u16 = 8;
 
 /// The first entry format with the records that are listed for 8 above.

@@ -41,6 +41,8 @@ settings: {}
 
 # How long a node that stops still takes new clients, until load balancers have noticed.
 drainNoticeSeconds: 10
+# How long its calls may take to finish after that. Images up to 0.3.0 need 30.
+drainDeadlineSeconds: 300
 
 services:
   clients: {type: LoadBalancer, port: 443, annotations: {}}

@@ -33,7 +33,12 @@ pub(super) async fn apply(options: Apply) -> CommandResult {
             ..Default::default()
         });
         let parts: Vec<_> = [first.clone()].into_iter().chain(rest).collect();
-        into_reply(api, client.apply_catalog(stream::iter(parts)).await)
+        into_reply(api, client.apply_catalog(stream::iter(parts)).await).map_err(|mut failure| {
+            if failure.code == Code::Unreachable && !first.dry_run {
+                failure.text += "\nPart of the file may be committed. Run the same command again to apply the rest.";
+            }
+            failure
+        })
     };
     // The first response has the whole diff.
     let mut reply = send().await?;
@@ -97,7 +102,7 @@ pub(super) async fn apply(options: Apply) -> CommandResult {
             ));
         }
     }
-    for pb::Warning { what, cure } in &reply.warnings {
+    for pb::Warning { what, cure, .. } in &reply.warnings {
         note(&printable(&format!("warning: {what}: {cure}")));
     }
     if reply.unlisted > 0 {

@@ -3,13 +3,13 @@
 //! [`make`] issues them; this file writes them and prints the next steps. `docs/reference/configuration.md`
 //! lists what certificates of another CA need, under `[tls]`.
 //!
-//! There is no renewal command: make a new certificate with `--force`, and running nodes load it.
+//! A node that has the CA's key renews its certificate itself. For any other, make a new one with `--force`, which it then loads.
 
 use super::aside;
 use pontoon_net::clock;
 use pontoon_net::text;
-use pontoon_net::tls::explain;
 use pontoon_net::tls::make::{self, Authority, Pair, Validity};
+use pontoon_net::tls::{explain, node_name};
 use std::fs;
 use std::io;
 use std::os::unix::fs::{MetadataExt as _, chown};
@@ -47,7 +47,8 @@ pub enum Verb {
         /// Name of the node, as `name` in its configuration
         #[arg(long, value_name = "NAME")]
         name: String,
-        /// Additional host name or IP address of the node, besides localhost; can be repeated
+        /// Additional host name or IP address of the node, besides localhost; can be repeated [default: those of the certificate
+        /// that --force replaces]
         #[arg(long, value_name = "HOST_OR_IP")]
         san: Vec<String>,
         /// Directory for the two files; created if missing. Each node needs its own
@@ -144,7 +145,14 @@ fn node(
     force: bool,
 ) -> Result<String, Error> {
     let authority = read_authority(ca)?;
-    let (made, names, span) = issue(&authority, name, san, days).map_err(Error::Usage)?;
+    let (own, mut old) = (
+        node_name(name, &authority.cluster),
+        make::names_in(&text::read(&out.join(NODE_CERT)).unwrap_or_default()),
+    );
+    let is_renewal = san.is_empty() && old.contains(&own);
+    old.retain(|one| *one != own);
+    let (made, names, span) =
+        issue(&authority, name, if is_renewal { &old } else { san }, days).map_err(Error::Usage)?;
     let out = store(out, [NODE_CERT, NODE_KEY], &made, force)?;
     let ca_cert = absolute(&ca.join(CA_CERT));
     let quoted = |path: &Path| toml::Value::from(path.to_string_lossy().into_owned()).to_string();
@@ -156,7 +164,7 @@ fn node(
          ca_file = {}\n\
          cert_file = {}\n\
          key_file = {}\n",
-        pontoon_net::tls::node_name(name, &authority.cluster),
+        own,
         names.join(", "),
         explain::date(span.until),
         out.join(NODE_KEY).display(),
@@ -185,7 +193,7 @@ pub(super) fn issue(
     Ok((make::node(authority, name, &names, span)?, names, span))
 }
 
-pub(super) fn read_authority(folder: &Path) -> Result<Authority, Error> {
+fn read_authority(folder: &Path) -> Result<Authority, Error> {
     let read = |name: &str| {
         let path = folder.join(name);
         text::read(&path).map_err(|error| {
@@ -197,7 +205,8 @@ pub(super) fn read_authority(folder: &Path) -> Result<Authority, Error> {
         })
     };
     let (cert, key) = (read(CA_CERT)?, read(CA_KEY)?);
-    Authority::parse(&cert, &key)
+    Authority::find(&cert, &key)
+        .map(|(authority, _)| authority)
         .map_err(|why| Error::Usage(format!("--ca: {}: {why}", folder.display())))
 }
 

@@ -1,7 +1,7 @@
 //! `pontoon cluster export`: saves the catalog to a file, once or again and again.
 
 use super::exit::{Code, Failure};
-use super::nouns::Export;
+use super::nouns::{ApiArgs, Export};
 use super::reply::{CommandResult, into_reply, note};
 use super::table::show;
 use super::{aside, client};
@@ -124,12 +124,7 @@ fn check_target(what: &Export) -> Result<(), Failure> {
 
 /// Exports once, and deletes what is too old.
 async fn save(what: &Export) -> Result<Saved, Failure> {
-    let (content, summary) = fetch(what).await?;
-    if summary.stale {
-        note(
-            "the catalog has no quorum: exporting the queried node's replica, and the latest changes may be missing",
-        );
-    }
+    let (content, summary) = fetch(&what.api, what.stale).await?;
     let folder = what.to.as_deref();
     let in_folder = || folder.unwrap_or(Path::new(".")).join(name(&summary.time));
     let file = what.file.clone().unwrap_or_else(in_folder);
@@ -149,10 +144,14 @@ async fn save(what: &Export) -> Result<Saved, Failure> {
     Ok(Saved { file, summary })
 }
 
-async fn fetch(what: &Export) -> Result<(Vec<u8>, pb::CatalogSummary), Failure> {
-    let mut client = client::connect(&what.api).await?;
-    let request = pb::ExportCatalogRequest { stale: what.stale };
-    let mut parts = into_reply(&what.api, client.export_catalog(request).await)?;
+/// Downloads an export. `stale` accepts one node's replica if the catalog has no quorum.
+pub(super) async fn fetch(
+    api: &ApiArgs,
+    stale: bool,
+) -> Result<(Vec<u8>, pb::CatalogSummary), Failure> {
+    let mut client = client::connect(api).await?;
+    let request = pb::ExportCatalogRequest { stale };
+    let mut parts = into_reply(api, client.export_catalog(request).await)?;
     let mut content = Vec::new();
     loop {
         let cut = || {
@@ -163,10 +162,15 @@ async fn fetch(what: &Export) -> Result<(Vec<u8>, pb::CatalogSummary), Failure> 
         };
         let part = clock::within(client::ANSWER_MAX, parts.message()).await;
         let part = part.ok_or_else(cut)?;
-        let part = part.map_err(|status| client::failure(&what.api, &status))?;
+        let part = part.map_err(|status| client::failure(api, &status))?;
         let part = part.ok_or_else(cut)?;
         content.extend(part.file);
         if let Some(summary) = part.summary {
+            if summary.stale {
+                note(
+                    "the catalog has no quorum: exporting the queried node's replica, and the latest changes may be missing",
+                );
+            }
             return Ok((content, summary));
         }
     }

@@ -19,6 +19,9 @@ pub struct Problem {
     /// The reason, where it is known for this thing alone; else empty.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub why: String,
+    /// Whether calls wait or fail because of it.
+    #[serde(skip)]
+    pub affects_calls: bool,
 }
 
 impl Problem {
@@ -27,13 +30,21 @@ impl Problem {
             what,
             cure: cure.into(),
             why: String::new(),
+            affects_calls: false,
+        }
+    }
+
+    fn affecting_calls(self, affects_calls: bool) -> Self {
+        Self {
+            affects_calls,
+            ..self
         }
     }
 }
 
 impl From<&pb::Warning> for Problem {
     fn from(warning: &pb::Warning) -> Self {
-        Self::new(warning.what.clone(), &warning.cure)
+        Self::new(warning.what.clone(), &warning.cure).affecting_calls(warning.affects_calls)
     }
 }
 
@@ -132,13 +143,16 @@ fn of_group(group: &pb::Group, is_broken: bool) -> Option<Problem> {
             "catalog" => "pontoon node recover-catalog".to_owned(),
             region => format!("pontoon region recover {region}"),
         };
-        return Some(Problem::new(
-            format!("group {name} has no quorum"),
-            format!(
-                "start its nodes ({}); if most are permanently lost, see `{recover} --help`",
-                group.voters.join(", ")
-            ),
-        ));
+        return Some(
+            Problem::new(
+                format!("group {name} has no quorum"),
+                format!(
+                    "start its nodes ({}); if most are permanently lost, see `{recover} --help`",
+                    group.voters.join(", ")
+                ),
+            )
+            .affecting_calls(true),
+        );
     }
     if group.leader.is_empty() {
         return Some(Problem::new(

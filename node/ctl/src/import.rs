@@ -1,7 +1,7 @@
 //! `pontoon cluster import`: adds what an export has to a cluster.
 
 use super::exit::{Code, Failure};
-use super::nouns::{Import, Output};
+use super::nouns::{ApiArgs, Import, Output};
 use super::reply::{CommandResult, into_reply, note, note_dry_run};
 use super::table::{json, printable, show};
 use super::{aside, client};
@@ -28,21 +28,44 @@ pub(super) async fn run(what: Import) -> CommandResult {
             let text = format!("cannot read {}: {error}", what.file.display());
             Failure::new(Code::Usage, text)
         })?;
-    let mut client = client::connect(&what.api).await?;
+    let regions = what.region.iter().map(|(old, new)| pb::RegionName {
+        in_file: old.clone(),
+        here: new.clone(),
+    });
+    let options = pb::ImportCatalogPart {
+        dry_run: what.dry_run,
+        regions: regions.collect(),
+        ..Default::default()
+    };
+    let reply = send(&what.api, &file, &options).await?;
+    note_dry_run(what.dry_run, "import these records");
+    Ok(show(what.api.output, &reply, IMPORTED))
+}
+
+/// Imports a file. `options` is the first message.
+pub(super) async fn send(
+    api: &ApiArgs,
+    file: &[u8],
+    options: &pb::ImportCatalogPart,
+) -> Result<pb::ImportCatalogReply, Failure> {
+    let mut client = client::connect(api).await?;
     let mut first = None;
     loop {
-        let sent = client
-            .import_catalog(stream::iter(parts(&file, &what)))
-            .await;
-        let mut reply = into_reply(&what.api, sent).map_err(|failure| {
+        let rest = file.chunks(PART).map(|file| pb::ImportCatalogPart {
+            file: file.to_vec(),
+            ..Default::default()
+        });
+        let parts: Vec<_> = [options.clone()].into_iter().chain(rest).collect();
+        let sent = client.import_catalog(stream::iter(parts)).await;
+        let mut reply = into_reply(api, sent).map_err(|failure| {
             // It may quote the file.
             Failure::new(failure.code, printable(&failure.text))
         })?;
         if !reply.conflicts.is_empty() {
-            return Err(conflicts(what.api.output, &reply));
+            return Err(conflicts(api.output, &reply));
         }
         let unfinished = std::mem::take(&mut reply.unfinished);
-        // The first answer counts all; those after it count what was left.
+        // The first response counts everything; later ones count what was left.
         let reply = first.get_or_insert(reply);
         if unfinished {
             note("part of the file was imported; continuing with the rest");
@@ -53,27 +76,9 @@ pub(super) async fn run(what: Import) -> CommandResult {
                 "the file was exported without a quorum: the latest changes before it, such as revoked keys, may be missing",
             );
         }
-        note_dry_run(what.dry_run, "import these records");
-        return Ok(show(what.api.output, reply, IMPORTED));
+        reply.notes.iter().for_each(|text| note(&printable(text)));
+        return Ok(std::mem::take(reply));
     }
-}
-
-/// The messages that carry a file.
-fn parts(file: &[u8], what: &Import) -> Vec<pb::ImportCatalogPart> {
-    let regions = what.region.iter().map(|(old, new)| pb::RegionName {
-        in_file: old.clone(),
-        here: new.clone(),
-    });
-    let mut parts = vec![pb::ImportCatalogPart {
-        file: Vec::new(),
-        dry_run: what.dry_run,
-        regions: regions.collect(),
-    }];
-    parts.extend(file.chunks(PART).map(|file| pb::ImportCatalogPart {
-        file: file.to_vec(),
-        ..pb::ImportCatalogPart::default()
-    }));
-    parts
 }
 
 /// Prints what conflicts, a line for each.

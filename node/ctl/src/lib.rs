@@ -7,7 +7,7 @@
 //! nodes that would ignore them, and `unchanged` reports withdrawals that change nothing. `target` says which cluster is meant, `client` connects and
 //! explains errors, `watch` repeats lists, `explain` tells what became of a session, [`findings`] judges what is wrong with a
 //! cluster, also for the nodes' console, `table` formats records, `aside` writes files, and [`exit`] has the exit codes.
-//! [`cert`] is `pontoon cert`, which needs no cluster. [`init`] sets up a cluster, `publish` a function, and `ensure` creates
+//! [`cert`] is `pontoon cert`, which needs no cluster. [`init`] sets up a cluster and backs it up, `publish` a function, and `ensure` creates
 //! what does not exist yet. `policy` has the settings of a version, [`apply`] handles catalog files, and `pages` reads long lists.
 
 pub mod apply;

@@ -195,6 +195,18 @@ pub async fn node(verb: NodeVerb) -> CommandResult {
                     outlook.group, outlook.before, outlook.after
                 ));
             }
+            if !dry_run {
+                match super::target::forget_endpoint(&api, &node.admin) {
+                    Ok(Some(context)) => note(&format!(
+                        "removed {} from the context {context}",
+                        node.admin
+                    )),
+                    Ok(None) => {}
+                    Err(failure) => note(&format!(
+                        "the node was removed, but the context still names it: {failure}"
+                    )),
+                }
+            }
             Ok(show(api.output, &node, NODE))
         }
     }

@@ -59,6 +59,10 @@ pub enum Noun {
     ///
     /// A second run creates only what is missing. Example: pontoon publish llm --api openai --slots 8
     Publish(Publish),
+    /// Saves the catalog and the cluster's identity to one file, from which `pontoon init --restore` brings the service back.
+    ///
+    /// The file holds secrets, and only its owner can read it. Example: pontoon backup pontoon.backup
+    Backup(Backup),
     /// Makes tenants, functions, versions, keys and trusts match a catalog file, and prints the diff.
     ///
     /// A file with errors changes nothing. Example: pontoon apply -f catalog.toml --dry-run
@@ -143,6 +147,25 @@ pub struct Export {
     #[arg(long, conflicts_with = "to")]
     pub force: bool,
     /// Without a quorum, export the queried node's replica; the latest changes may be missing.
+    #[arg(long)]
+    pub stale: bool,
+    /// The cluster to connect to.
+    #[command(flatten)]
+    pub api: ApiArgs,
+}
+
+/// The arguments of `pontoon backup`.
+#[derive(Args, Clone, Debug)]
+pub struct Backup {
+    /// File to write, or - for standard output. An earlier backup of this cluster is replaced.
+    pub file: PathBuf,
+    /// Directory that `pontoon init` has written, or a node's configuration directory [default: that of the context's CA file].
+    #[arg(long, value_name = "DIR")]
+    pub dir: Option<PathBuf>,
+    /// Overwrite any existing file.
+    #[arg(long)]
+    pub force: bool,
+    /// Without a quorum, save the queried node's replica; the latest changes may be missing.
     #[arg(long)]
     pub stale: bool,
     /// The cluster to connect to.

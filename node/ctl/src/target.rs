@@ -2,7 +2,7 @@
 //!
 //! The file has the paths of tokens and never a token, so that it may be copied and shown.
 
-use super::args::ApiArgs;
+use super::args::{ApiArgs, Output};
 use super::aside;
 use super::exit::{Code, Failure, not_found};
 use serde::{Deserialize, Serialize};
@@ -62,6 +62,42 @@ impl Target {
             ca_file: api.ca_file.clone().or(of_context.ca_file),
             token_file: api.token_file.clone().or(of_context.token_file),
         })
+    }
+
+    /// The arguments of a command that goes to this cluster.
+    pub(super) fn api(&self) -> ApiArgs {
+        ApiArgs {
+            endpoint: Some(self.endpoint.clone()),
+            context: None,
+            dns: self.dns.clone(),
+            ca_file: self.ca_file.clone(),
+            token_file: self.token_file.clone(),
+            output: Output::Table,
+        }
+    }
+
+    /// Adds an endpoint, unless it has it.
+    pub(super) fn add(&mut self, url: &str) {
+        if !self.nodes().any(|node| node.endpoint == url) {
+            self.endpoint = format!("{},{url}", self.endpoint);
+        }
+    }
+
+    /// Removes the endpoints with this host and port, unless no other would be left. Returns whether it has removed any.
+    pub(super) fn remove(&mut self, address: &str) -> bool {
+        let is_kept = |url: &String| {
+            url.rsplit("://")
+                .next()
+                .map(|rest| rest.trim_end_matches('/'))
+                != Some(address)
+        };
+        let (kept, removed): (Vec<_>, Vec<_>) =
+            self.nodes().map(|node| node.endpoint).partition(is_kept);
+        let changes = !kept.is_empty() && !removed.is_empty();
+        if changes {
+            self.endpoint = kept.join(",");
+        }
+        changes
     }
 
     /// The same cluster by each of its endpoints.
@@ -136,6 +172,23 @@ impl Contexts {
     }
 }
 
+/// Removes a node's admin address from the context that a command uses, if it uses one. Returns the context's name if it has changed.
+pub(super) fn forget_endpoint(api: &ApiArgs, address: &str) -> Result<Option<String>, Failure> {
+    if api.context.is_none() && api.endpoint.is_some() {
+        return Ok(None);
+    }
+    let mut all = Contexts::read(&path())?;
+    let name = api.context.clone().or(all.current.clone());
+    let changed = name.filter(|name| {
+        all.contexts
+            .get_mut(name)
+            .is_some_and(|target| target.remove(address))
+    });
+    changed
+        .map(|name| all.write(&path()).map(|()| name))
+        .transpose()
+}
+
 /// Where the file is (XDG Base Directory Specification).
 pub(super) fn path() -> PathBuf {
     let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty());
@@ -194,6 +247,18 @@ mod tests {
         assert!(read.target(Some("test")).unwrap_err().text.contains("prod"));
         fs::write(&path, "token = 'x'").unwrap();
         assert_eq!(Contexts::read(&path).unwrap_err().code, Code::Usage);
+    }
+
+    #[test]
+    fn endpoints_are_added_once_and_the_last_one_stays() {
+        let mut cluster = target("https://a:1/, b:1");
+        cluster.add("https://c:1");
+        cluster.add("https://c:1");
+        assert_eq!(
+            ["a:1", "a:1", "b:1", "c:1"].map(|address| cluster.remove(address)),
+            [true, false, true, false]
+        );
+        assert_eq!(cluster.endpoint, "https://c:1");
     }
 
     #[test]

@@ -87,6 +87,7 @@ async fn once(noun: Noun) -> CommandResult {
         Noun::Function(verb) => function(verb).await,
         Noun::Version(verb) => version(verb).await,
         Noun::Publish(publish) => super::publish::run(publish).await,
+        Noun::Backup(options) => super::init::backup(options).await,
         Noun::Apply(options) => super::apply::apply(options).await,
         Noun::Catalog(verb) => super::apply::catalog(verb).await,
         Noun::Link(link) => super::links::link(link).await,

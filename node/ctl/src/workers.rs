@@ -29,6 +29,9 @@ const WORKER: &[&str] = &[
     "round_trip_ms",
     "resumed_tunnels",
     "problem",
+    "host",
+    "source_address",
+    "sidecar_version",
 ];
 const CLOSE: &[&str] = &[
     "ago_ms",

@@ -406,6 +406,16 @@ impl Check<'_> {
                     (None, Speaks::Http1) => "HTTP/1.1",
                 };
                 self.report("ok", "health", format!("healthy, and supports {protocol}"));
+                if probe.identity().is_some() {
+                    self.report(
+                        "ok",
+                        "process",
+                        "identified, so sessions survive a restart of the sidecar",
+                    );
+                } else {
+                    self.report("warning", "process", "cannot identify the worker's process, so sessions end with the sidecar, and a second one does not stand by");
+                    self.report("", "", "that needs one worker process on this machine, and a sidecar that runs as its user or as root");
+                }
                 Ok(())
             }
             Verdict::Alive { serving: false } => Err(Failure::new(

@@ -8,6 +8,7 @@
 //! | [`control`] | keeps it attached to nodes |
 //! | [`tunnel`] | dials and resumes the tunnels that nodes request, and fences slots |
 //! | [`stateless`] | grants the credits of versions without sessions |
+//! | [`leave`] | drains it after SIGTERM |
 //! | [`transport`] | makes all connections to nodes; [`check`] tests them for the operator |
 //!
 //! Open tunnels outlive the control streams: a sidecar that has lost all nodes keeps forwarding.
@@ -15,6 +16,7 @@
 pub mod check;
 mod control;
 mod credentials;
+mod leave;
 mod life;
 mod ops;
 pub mod options;
@@ -28,6 +30,7 @@ pub use options::Options;
 pub use worker::supervisor::{exec_with_parent, supervise};
 
 use control::attach::{Attachment, DetachReason};
+use control::known_nodes;
 use control::selector::NodeSelector;
 use control::status::WorkerStatus;
 use futures::FutureExt as _;
@@ -65,13 +68,6 @@ const NOT_SERVING: &str = "the worker is running, but its health check reports t
 
 /// How often waiting for the worker is logged while the cause stays the same.
 const LOG_EVERY: Duration = Duration::from_secs(10);
-
-/// How long a draining sidecar must have had no session before it exits: one that was bound just before the nodes knew
-/// of the drain still gets its tunnel.
-const IDLE_BEFORE_EXIT: Duration = Duration::from_secs(2);
-
-/// How often a draining sidecar checks whether it still has sessions.
-const DRAIN_CHECK_EVERY: Duration = Duration::from_millis(100);
 
 /// Why the sidecar stopped without a signal.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -224,6 +220,7 @@ async fn lives(
 ) -> Result<(), Stop> {
     let mut probe = settings.health_probe(counters.heard.clone());
     let mut selector = NodeSelector::new(&settings.region, &settings.nodes);
+    selector.learn(known_nodes::load(settings));
     // The health of a worker that outlived its last id.
     let mut survivor = None;
     let mut origin = Origin::Start;
@@ -372,7 +369,7 @@ async fn live(
             Err(stop) => (LifeEnd::Refused(stop), String::new()),
         },
         () = life.spent.cancelled() => (LifeEnd::Died, "its session has ended".to_owned()),
-        () = leave(life, &mut leaving) => (LifeEnd::Left, "the sidecar is stopping".to_owned()),
+        () = leave::run(life, &mut leaving) => (LifeEnd::Left, "the sidecar is stopping".to_owned()),
     };
     let stopped = matches!(ended, LifeEnd::Left) && life.status.borrow().keeps_sessions;
     life.status.send_modify(|status| status.stopped = stopped);
@@ -511,44 +508,6 @@ async fn watch_worker(life: &Arc<Life>, probe: &mut Probe) -> String {
                 }
             }
             Verdict::Dead(cause) => return cause,
-        }
-    }
-}
-
-/// Waits for the drain to begin and then to end: no sessions are left, or the timeout has passed. If a successor could take
-/// over, only sessions with a client connection count (K-ATT-3).
-async fn leave(life: &Life, drain: &mut Draining) {
-    drain.reached(Stage::Draining).await;
-    let started = clock::now();
-    tracing::info!(
-        sessions = life.sessions(),
-        "draining: no new sessions; a second signal ends the remaining ones"
-    );
-    // With `--on-end` the worker must be notified of each session's end, which no sidecar could do after a final stop.
-    let keeps_sessions = life.contact().restartable && life.settings.on_end.is_none();
-    life.status
-        .send_modify(|status| (status.draining, status.keeps_sessions) = (true, keeps_sessions));
-    life.drains.send_modify(|drains| drains.sidecar = true);
-    let mut quiet = clock::now();
-    loop {
-        let connected = life.contact().connected_sessions;
-        if connected.map_or_else(|| life.sessions() > 0, |count| count > 0) {
-            quiet = clock::now();
-        }
-        if quiet.elapsed() >= IDLE_BEFORE_EXIT {
-            return;
-        }
-        if started.elapsed() >= life.settings.drain_timeout {
-            let sessions = life.sessions();
-            tracing::warn!(
-                sessions,
-                "the drain timeout has expired: aborting the remaining sessions"
-            );
-            return;
-        }
-        tokio::select! {
-            () = drain.reached(Stage::Stopped) => return,
-            () = sleep(DRAIN_CHECK_EVERY) => {}
         }
     }
 }

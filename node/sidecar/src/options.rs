@@ -62,7 +62,7 @@ pub struct Options {
     /// [default: one for each slot, at most 8]
     #[arg(long, value_name = "N")]
     pub spare_tunnels: Option<u32>,
-    /// Name of the worker in lists [default: its address]
+    /// Name of the worker in lists. A second sidecar with the same name and worker process stands by [default: its address]
     #[arg(long, value_name = "NAME")]
     pub name: Option<String>,
     /// Health check for the worker: auto (any response, once GET /health has stopped returning 503), grpc,
@@ -160,6 +160,8 @@ pub struct Settings {
     pub transport: Arc<Transport>,
     /// The configured addresses of nodes or their load balancers.
     pub nodes: Vec<String>,
+    /// Where the nodes that were learned are remembered.
+    pub state_directory: Option<PathBuf>,
     /// The worker's home region.
     pub region: String,
     /// The version that the key must be for; `None` for any.
@@ -307,6 +309,7 @@ impl Options {
             host: self.host,
             transport: Arc::new(transport),
             nodes,
+            state_directory: state_directory(),
             region,
             version,
             slots: match self.recycle {
@@ -329,6 +332,18 @@ impl Options {
             key_file,
         })
     }
+}
+
+/// systemd's state directory, or else the user's.
+fn state_directory() -> Option<PathBuf> {
+    let variable = |name| {
+        std::env::split_paths(&std::env::var_os(name)?)
+            .next()
+            .filter(|path| path.is_absolute())
+    };
+    let of_user =
+        || variable("XDG_STATE_HOME").or_else(|| Some(variable("HOME")?.join(".local/state")));
+    variable("STATE_DIRECTORY").or_else(|| Some(of_user()?.join("pontoon")))
 }
 
 fn usage(text: &str) -> Stop {

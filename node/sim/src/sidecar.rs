@@ -81,15 +81,14 @@ impl Sidecar {
             .map(|node| node.address("worker").to_string())
             .collect();
         let mut defaults = vec![
+            ("--nodes", nodes.join(",")),
             ("--name", worker.name.clone()),
             ("--region", worker.region.clone()),
             ("--worker", Worker::ADDRESS.to_owned()),
             ("--ops", format!("0.0.0.0:{OPS_PORT}")),
             ("--worker-key-file", key_file.to_string_lossy().into_owned()),
         ];
-        if !flags.contains(&"--nodes") {
-            defaults.push(("--nodes", nodes.join(",")));
-        }
+        defaults.retain(|(flag, _)| !flags.contains(flag));
         let defaults = defaults.iter().flat_map(|(flag, value)| [*flag, value]);
         let words = ["sidecar"]
             .into_iter()

@@ -46,13 +46,14 @@ impl Context {
                 .map_or_else(Vec::new, |id| id.to_bytes().to_vec())
                 .into(),
             limit,
+            without_tunnels: false,
         };
         let answers = self.ask_nodes(&question).await;
         Ok(self.merge_closes(answers, limit))
     }
 
     /// What each node remembers of this; `None` from one that does not answer.
-    pub(super) async fn ask_nodes(
+    pub(crate) async fn ask_nodes(
         &self,
         question: &ClosesRequest,
     ) -> Vec<(NodeId, Option<ClosesReply>)> {

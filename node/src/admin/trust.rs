@@ -180,6 +180,7 @@ pub(super) fn warning(
         && admits_strangers(&catalog.trust_rules(voucher).restrictions);
     let tenant = &catalog.tenant(tenant).filter(|_| is_open)?.name;
     Some(pb::Warning {
+        affects_calls: false,
         what: format!(
             "tenant {tenant} trusts {voucher} without restrictions, and any customer of that issuer can get such a token"
         ),

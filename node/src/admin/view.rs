@@ -193,6 +193,10 @@ pub(super) fn worker(
         .map(|one| drain_reason(*one))
         .collect();
     let contact = directory.contact(worker.id);
+    let host = directory
+        .sidecar_host(worker.id)
+        .cloned()
+        .unwrap_or_default();
     pb::Worker {
         round_trip_ms: contact.map(|contact| (contact.round_trip_us as f64 / 100.0).round() / 10.0),
         resumed_tunnels: contact.map_or(0, |contact| contact.resumed_tunnels),
@@ -212,6 +216,9 @@ pub(super) fn worker(
         },
         attached_at: attached,
         problem: String::new(),
+        host: host.name,
+        source_address: host.address,
+        sidecar_version: host.build,
         function: catalog
             .function(worker.function)
             .map(|function| function.name.clone())

@@ -1,35 +1,45 @@
 //! The warnings of `pontoon cluster health` and the console: conditions that need attention although the nodes work.
 
 use super::{Context, FunctionStatus, function_statuses, trust};
+use pontoon_ctl::init::AGREED_SETTINGS;
 use pontoon_proto::admin as pb;
+use pontoon_proto::peer::NodeState;
 use pontoon_proxy::health::Problem;
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::directory::command::DrainReason;
 use pontoon_raft::directory::worker::Worker;
+use std::collections::BTreeMap;
 
 impl Context {
     /// The warnings of all nodes that respond, of trusts, of functions, and of workers.
     pub(super) fn warnings(&self, catalog: &Catalog) -> Vec<pb::Warning> {
         let states = catalog
             .members()
-            .filter_map(|node| self.state_of(node.at.node));
+            .filter_map(|node| Some((&*node.name, self.state_of(node.at.node)?)));
+        let states: Vec<_> = states.collect();
+        let disagreements = disagreements(&states);
         let of_nodes = states
-            .flat_map(|state| state.warnings)
+            .into_iter()
+            .flat_map(|(_, state)| state.warnings)
             .map(|warning| pb::Warning {
                 what: warning.what,
                 cure: warning.cure,
+                affects_calls: false,
             });
         let of_trusts = catalog
             .vouchers()
             .filter_map(|(voucher, tenant)| trust::warning(catalog, voucher, tenant));
         let mut warnings: Vec<pb::Warning> = self.function_warnings(catalog);
-        warnings.extend(of_nodes.chain(of_trusts));
+        warnings.extend(of_nodes.chain(disagreements).chain(of_trusts));
         for (_, group) in self.cluster.regions() {
             let directory = group.state();
             warnings.extend(directory.workers().filter_map(|worker| {
                 let problem = self.peers.workers().problem(worker.id)?;
                 Some(of_worker(
                     worker,
+                    directory
+                        .sidecar_host(worker.id)
+                        .map_or("", |host| &host.name),
                     &catalog.function(worker.function)?.name,
                     &problem,
                 ))
@@ -45,9 +55,11 @@ impl Context {
                     ),
                     cure: "give its sidecar a valid key, or remove it with `pontoon worker evict`"
                         .to_owned(),
+                    affects_calls: false,
                 }
             }));
         }
+        warnings.sort_by_key(|warning| !warning.affects_calls);
         warnings
     }
 
@@ -61,7 +73,35 @@ impl Context {
     }
 }
 
-fn of_worker(worker: &Worker, function: &str, problem: &Problem) -> pb::Warning {
+/// One warning for each setting in which nodes differ. It names no values, because URLs may hold secrets.
+fn disagreements(states: &[(&str, NodeState)]) -> Vec<pb::Warning> {
+    let of_key = |key: &str| {
+        let mut by_value: BTreeMap<Option<&String>, Vec<&str>> = BTreeMap::new();
+        // Releases up to 0.3.0 report no settings.
+        for (name, state) in states
+            .iter()
+            .filter(|(_, state)| !state.settings.is_empty())
+        {
+            by_value
+                .entry(state.settings.get(key))
+                .or_default()
+                .push(name);
+        }
+        let groups: Vec<String> = by_value
+            .into_values()
+            .map(|names| names.join(", "))
+            .collect();
+        (groups.len() > 1).then(|| pb::Warning {
+            what: format!("nodes disagree on {key}: {}", groups.join(" against ")),
+            cure: "give all nodes the same value, and restart those that you have changed"
+                .to_owned(),
+            affects_calls: false,
+        })
+    };
+    AGREED_SETTINGS.into_iter().filter_map(of_key).collect()
+}
+
+fn of_worker(worker: &Worker, host: &str, function: &str, problem: &Problem) -> pb::Warning {
     let (state, cure) = match (problem.is_ejected, problem.silence()) {
         (true, _) => (
             "is ejected",
@@ -73,13 +113,19 @@ fn of_worker(worker: &Worker, function: &str, problem: &Problem) -> pb::Warning 
         ),
         (false, None) => ("fails", "see the worker's log and its GPU"),
     };
+    let place = if host.is_empty() {
+        String::new()
+    } else {
+        format!(" on {host}")
+    };
     let name = Some(worker.name.to_string()).filter(|name| !name.is_empty());
     pb::Warning {
         what: format!(
-            "worker {} of function {function} {state}: {problem}",
+            "worker {} of function {function}{place} {state}: {problem}",
             name.unwrap_or_else(|| worker.id.to_string())
         ),
         cure: cure.to_owned(),
+        affects_calls: true,
     }
 }
 
@@ -119,6 +165,7 @@ fn of_function(name: &str, status: &FunctionStatus) -> Option<pb::Warning> {
             status.waiting, status.failed
         ),
         cure: cure.to_owned(),
+        affects_calls: true,
     })
 }
 

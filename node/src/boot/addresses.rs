@@ -25,7 +25,19 @@ pub(super) fn configured(config: &Config) -> BTreeMap<NodeId, PeerAddress> {
     peers.collect()
 }
 
-/// Which address each of them is dialed at.
+/// The peer addresses of `cluster.seeds`. Their numbers are unknown and admission needs none, so they get unused ones.
+pub(super) fn seeds(config: &Config) -> impl Iterator<Item = (NodeId, PeerAddress)> {
+    let others = config.seeds.iter().filter(|seed| seed.name != config.name);
+    others.zip((0..u32::MAX).rev()).map(|(seed, number)| {
+        let peer = PeerAddress {
+            name: seed.name.clone(),
+            address: seed.peer.clone(),
+        };
+        (NodeId(number), peer)
+    })
+}
+
+/// Which address each initial member is dialed at.
 #[derive(Default)]
 pub(super) struct Addresses(BTreeMap<NodeId, Choice>);
 

@@ -52,7 +52,7 @@ pub async fn run(options: Options) -> Result<(), Error> {
     let layers = layers(&options)?;
     let config = read_config(&layers)?;
     let tls = open_tls(&config).map_err(|error| layers.locate(error))?;
-    let front = open_front(&config).map_err(|error| layers.locate(error))?;
+    let front = open_front(&config, tls.clone()).map_err(|error| layers.locate(error))?;
     for slip in config.slips() {
         eprintln!("pontoon: {}: {slip}", options.config.display());
     }
@@ -126,14 +126,23 @@ pub(super) fn open_tls(config: &Config) -> Result<Option<Tls>, ConfigError> {
     let Some(tls) = &config.tls else {
         return Ok(None);
     };
-    Tls::open(tls.files.clone(), &config.name, &tls.cluster)
-        .map(Some)
-        .map_err(|problem| ConfigError(problem.0))
+    Tls::open_renewing(
+        tls.files.clone(),
+        tls.renewal.clone(),
+        &config.name,
+        &tls.cluster,
+    )
+    .map(Some)
+    .map_err(|problem| ConfigError(problem.0))
 }
 
 /// The same for the certificate for clients.
-fn open_front(config: &Config) -> Result<Option<FrontendTls>, ConfigError> {
-    let front = config.front.clone().map(FrontendTls::open).transpose();
+fn open_front(config: &Config, node: Option<Tls>) -> Result<Option<FrontendTls>, ConfigError> {
+    let front = config
+        .front
+        .clone()
+        .map(|files| FrontendTls::open_beside(files, node))
+        .transpose();
     front.map_err(|problem| ConfigError(problem.0))
 }
 

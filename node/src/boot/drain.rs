@@ -11,6 +11,8 @@
 //! lead. It accepts no client and asks those that it has to go (GOAWAY) as soon as the load balancers in front of it
 //! had the time to notice: until then they would send it clients that meet a closed port, those that had just been told
 //! to go among them. At the deadline what is left is cut, and the node counts as drained too, but says so.
+//!
+//! The only ready node has nowhere to send its clients, so after SIGTERM it serves until no call is in flight.
 
 use pontoon_net::clock;
 use pontoon_net::drain::{Drain, DrainControl, Stage};
@@ -18,14 +20,21 @@ use pontoon_proto::peer::node_state;
 use pontoon_proto::peer::{NodeState, Warning};
 use pontoon_proxy::port::WorkerPort;
 use pontoon_raft::cluster::Cluster;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 /// How often a drain checks what is left.
 const CHECK_EVERY: Duration = Duration::from_millis(100);
+
+/// The same for the only ready node, which waits for a gap between calls.
+const IDLE_CHECK_EVERY: Duration = Duration::from_millis(10);
+
+/// How long that node waits for its clients to close their connections. It refuses new ones meanwhile.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How often sidecars and groups are told again: some come while the node drains.
 const TELL_EVERY: Duration = Duration::from_secs(2);
@@ -78,7 +87,11 @@ impl Work {
     /// Whether the process can end without cutting a call, its own or another node's, and no client is
     /// connected that could begin one.
     pub(super) fn is_idle(self) -> bool {
-        self.calls == 0 && self.relays == 0 && self.connections == 0
+        self.has_no_calls() && self.connections == 0
+    }
+
+    fn has_no_calls(self) -> bool {
+        self.calls == 0 && self.relays == 0
     }
 }
 
@@ -212,24 +225,60 @@ impl DrainHandle {
 
     /// Begins to drain, unless a drain is under way already: that one keeps its deadline.
     pub(super) fn begin_unless_begun(&self, within: Duration) {
-        let serves = matches!(*self.0.progress.borrow(), Progress::Serving);
-        if serves {
+        if self.is_serving() {
             self.begin(within);
         }
     }
 
-    /// Begins the drain before the process ends, which can't be cancelled, and returns once clients are sent away: they
-    /// have this `grace` from then on. A deadline that is nearer stays.
-    pub(super) async fn begin_final(&self, grace: Duration) {
+    /// Begins the drain before the process ends, which can't be cancelled, and returns its deadline once clients are sent away.
+    /// They have this `grace` from then on. A drain that has begun keeps its deadline, unless `may_shorten` and this one is earlier.
+    pub(super) async fn begin_final(&self, grace: Duration, may_shorten: bool) -> Instant {
         self.0.ending.store(true, Ordering::Release);
-        let within = self.0.notice + grace;
-        let left = match *self.0.progress.borrow() {
-            Progress::Draining { by, .. } => by.saturating_duration_since(clock::now()),
-            Progress::Serving | Progress::Drained { .. } => within,
+        let (now, usual) = (clock::now(), self.0.notice + grace);
+        let within = match *self.0.progress.borrow() {
+            Progress::Draining { by, .. } if may_shorten => {
+                by.saturating_duration_since(now).min(usual)
+            }
+            Progress::Draining { by, .. } => by.saturating_duration_since(now),
+            Progress::Serving | Progress::Drained { .. } => usual,
         };
-        let within = left.min(within);
         self.begin_after(self.0.notice.min(within), within);
         self.0.drain.listener().reached(Stage::Draining).await;
+        now + within
+    }
+
+    /// The drain before the process ends, if no other node could take its clients: it stays ready until no call is in flight.
+    /// Returns false if that has not happened within `grace`.
+    pub(super) async fn serve_until_idle(&self, grace: Duration) -> bool {
+        self.0.ending.store(true, Ordering::Release);
+        tracing::info!(
+            "stopping: no other node is ready, so this one serves until no call is in flight, at most {grace:?}"
+        );
+        let until = async |is_done: fn(Work) -> bool| {
+            while !is_done(self.work()) {
+                tokio::time::sleep(IDLE_CHECK_EVERY).await;
+            }
+        };
+        let idle = async {
+            loop {
+                until(Work::has_no_calls).await;
+                self.0.drain.enter(Stage::Draining);
+                let _or_dead = timeout(CLOSE_TIMEOUT, until(Work::is_idle)).await;
+                if self.work().has_no_calls() {
+                    return;
+                }
+                // A long call has crossed the GOAWAY. An operator's drain stays in force.
+                if self.is_serving() {
+                    self.0.drain.resume();
+                }
+            }
+        };
+        timeout(grace, idle).await.is_ok()
+    }
+
+    /// Whether no drain has begun.
+    pub(super) fn is_serving(&self) -> bool {
+        *self.0.progress.borrow() == Progress::Serving
     }
 
     /// Serves again.
@@ -335,6 +384,7 @@ impl DrainHandle {
         ready: impl Fn() -> bool + Send + Sync + 'static,
         trouble: impl Fn() -> Option<String> + Send + Sync + 'static,
         warnings: impl Fn() -> Vec<Warning> + Send + Sync + 'static,
+        settings: BTreeMap<String, String>,
     ) -> DrainControl {
         let (asked, told) = (self.clone(), self.clone());
         DrainControl {
@@ -342,6 +392,7 @@ impl DrainHandle {
                 ready: ready(),
                 trouble: trouble().unwrap_or_default(),
                 warnings: warnings(),
+                settings: settings.clone(),
                 ..asked.state()
             }),
             drain: Arc::new(move |within| match within {

@@ -12,8 +12,11 @@ use pontoon_raft::identity::SECOND_CLUSTER_EXPORT;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long calls may take to finish once the node is told to stop.
-const GRACE: Duration = Duration::from_secs(30);
+/// How long a node with free space again waits for the restart of those before it.
+const TURN_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The longest drain of a node that can't write to its disk: its groups miss its votes until the restart.
+const LOST_DISK_DEADLINE: Duration = Duration::from_secs(30);
 
 /// How often a node whose disk was full checks for free space.
 const SPACE_CHECK_EVERY: Duration = Duration::from_secs(1);
@@ -62,18 +65,37 @@ pub(super) async fn drain_on_signal(parts: &Parts) {
     // Tunnels that it relays may have come since.
     if !(parts.drain.is_drained() && parts.drain.work().is_idle()) {
         tokio::select! {
-            () = drain_before_exit(parts) => {}
+            () = drain_for_restart(parts) => {}
             () = signals.recv() => tracing::info!("second shutdown signal received: stopping immediately"),
         }
     }
     parts.drain.stages().enter(Stage::Stopped);
 }
 
-/// Drains before the process ends, and gives calls and clients the grace for it, once load balancers have noticed.
+/// Sends clients elsewhere only if another node is ready for them.
+async fn drain_for_restart(parts: &Parts) {
+    let (drain, peers) = (&parts.drain, &parts.peers);
+    // 0.1.0 reports no state.
+    let is_ready = |node| peers.answers(node) && peers.state(node).is_none_or(|state| state.ready);
+    if !drain.is_serving() || peers.known().into_iter().any(is_ready) {
+        drain_before_exit(parts).await;
+    } else if !drain.serve_until_idle(parts.config.drain_deadline()).await {
+        tracing::warn!(work = %drain.work(), "drain timed out: aborting calls in flight");
+    }
+}
+
+/// Drains before the process ends. Calls get `limits.drain_deadline_ms`, once load balancers have noticed.
 pub(super) async fn drain_before_exit(parts: &Parts) {
-    let drain = &parts.drain;
-    drain.begin_final(GRACE).await;
-    if tokio::time::timeout(GRACE, parts.idle()).await.is_err() {
+    let (drain, mut grace) = (&parts.drain, parts.config.drain_deadline());
+    let has_lost_disk = parts.cluster.storage_failure().is_some();
+    if has_lost_disk {
+        grace = grace.min(LOST_DISK_DEADLINE);
+    }
+    let deadline = drain.begin_final(grace, has_lost_disk).await;
+    if tokio::time::timeout_at(deadline, parts.idle())
+        .await
+        .is_err()
+    {
         tracing::warn!(work = %drain.work(), "drain timed out: aborting calls in flight");
     }
 }
@@ -118,7 +140,7 @@ async fn wait_for_space(parts: &Parts, cluster: &Cluster, peers: &Peers) {
                 return;
             }
         } else {
-            turn = Some(now + GRACE);
+            turn = Some(now + TURN_TIMEOUT);
         }
         tokio::time::sleep(SPACE_CHECK_EVERY).await;
     }

@@ -1,6 +1,7 @@
 //! What the ops port reports about this node.
 
 use super::parts::Parts;
+use super::warnings;
 use crate::admin::function_statuses;
 use crate::dns;
 use crate::ops::Sources;
@@ -13,12 +14,10 @@ use crate::ops::ready::{DirectoryFacts, Facts, GroupFacts};
 use pontoon_net::clock;
 use pontoon_net::drain::{DrainControl, Draining, Stage};
 use pontoon_net::metrics::Histogram;
+use pontoon_net::tls::Certificate;
 use pontoon_net::tls::explain;
-use pontoon_net::tls::frontend::FrontendTls;
-use pontoon_net::tls::{Certificate, Tls};
 use pontoon_proto::id::{NodeId, VersionId};
-use pontoon_proto::peer::Warning;
-use pontoon_proxy::auth::nvcf::{Authority, Expiry};
+use pontoon_proxy::auth::nvcf::Expiry;
 use pontoon_proxy::peer::{Counted, Peers};
 use pontoon_proxy::telemetry::traffic::function_labels;
 use pontoon_raft::catalog::Catalog;
@@ -33,9 +32,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-
-/// How long before a certificate expires `cluster health` warns.
-const CERTIFICATE_WARNING_SECONDS: u64 = 30 * 24 * 60 * 60;
 
 /// The sources of one node's ops port.
 pub(super) fn sources(
@@ -91,9 +87,13 @@ pub(super) fn sources(
 
 /// The switch by which this node is told to drain, and says how it is.
 pub(super) fn switch(parts: &Parts, draining: Draining) -> DrainControl {
-    parts
-        .drain
-        .switch(ready(parts, draining), trouble(parts), warnings(parts))
+    let settings = parts.config.agreed.clone();
+    parts.drain.switch(
+        ready(parts, draining),
+        trouble(parts),
+        warnings::of_node(parts),
+        settings,
+    )
 }
 
 /// What keeps this node from working, for `pontoon cluster health`.
@@ -117,59 +117,6 @@ fn trouble(parts: &Parts) -> impl Fn() -> Option<String> + Send + Sync + 'static
             )),
         };
         disk.or_else(expired).or_else(stale).or_else(token)
-    }
-}
-
-/// This node's warnings for `pontoon cluster health`.
-fn warnings(parts: &Parts) -> impl Fn() -> Vec<Warning> + Send + Sync + 'static {
-    let (config, cluster, authority) = (
-        parts.config.clone(),
-        parts.cluster.clone(),
-        parts.authority.clone(),
-    );
-    let (tls, front) = (parts.peers.tls().cloned(), parts.clients.front.clone());
-    let founds_alone = config.bootstrap && config.members.len() == 1 && config.number().is_some();
-    move || {
-        let (name, mut warnings) = (&config.name, Vec::new());
-        if founds_alone && cluster.catalog().state().members().count() > 1 {
-            warnings.push(Warning {
-                what: format!("node {name} would bootstrap a second cluster if it lost its data directory"),
-                cure: "add `bootstrap = false` under [cluster] in its configuration (cluster.bootstrap = false), and restart it".to_owned(),
-            });
-        }
-        let expiry = tls.as_ref().map(Tls::expiry);
-        let certificates = [
-            ("tls.cert_file", expiry.map(|expiry| expiry.node)),
-            ("tls.ca_file", expiry.map(|expiry| expiry.ca)),
-            (
-                "tls.client_cert_file",
-                front.as_ref().map(FrontendTls::expires),
-            ),
-        ];
-        for (key, until) in certificates {
-            let now = clock::unix_seconds();
-            if let Some(until) = until.filter(|until| *until < now + CERTIFICATE_WARNING_SECONDS) {
-                let verb = if until <= now { "expired" } else { "expires" };
-                warnings.push(Warning {
-                    what: format!(
-                        "the certificate in {key} of node {name} {verb} on {}",
-                        explain::date(until)
-                    ),
-                    cure: "write a new one into that file; no restart is needed".to_owned(),
-                });
-            }
-        }
-        if let Some(Expiry::Soon(at)) = authority.as_ref().and_then(Authority::expiry) {
-            warnings.push(Warning {
-                what: format!(
-                    "the token of node {name} for the authority expires at {}",
-                    clock::utc(at)
-                ),
-                cure: "write a new token into authority.credential_file; no restart is needed"
-                    .to_owned(),
-            });
-        }
-        warnings
     }
 }
 
@@ -201,6 +148,9 @@ fn facts(parts: &Parts, draining: Draining, counted: bool) -> Arc<dyn Fn() -> Fa
             age: began.elapsed(),
             founding: cluster.catalog().state().members().next().is_none(),
             stale: freshness.stale(),
+            is_expired: peers
+                .tls()
+                .is_some_and(|tls| tls.expiry().node <= clock::unix_seconds()),
             draining,
             groups: groups(&cluster, &peers, &catalog, counted),
             groups_expected: 1 + catalog.regions().count().max(configured.len()),

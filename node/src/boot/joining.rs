@@ -162,7 +162,7 @@ async fn found(
     }
 }
 
-/// Asks the first members in turn until one gives an answer of the catalog's.
+/// Asks the initial members and the seeds in turn until one gives an answer of the catalog's.
 async fn admit(config: &Config, identity: &Arc<Identity>, peers: &Peers) -> Result<(), Error> {
     let request = pb::AdmitRequest {
         envelope: None,
@@ -170,7 +170,7 @@ async fn admit(config: &Config, identity: &Arc<Identity>, peers: &Peers) -> Resu
         region: config.region.clone(),
         folder: identity.folder().to_vec().into(),
         founder: config.number().map_or(0, |number| u64::from(number.0)),
-        format: u32::from(FORMAT),
+        format: u32::from(config.max_format),
         client: config.advertise.client.clone(),
         worker: config.advertise.worker.clone(),
         peer: config.advertise.peer.clone(),
@@ -180,16 +180,24 @@ async fn admit(config: &Config, identity: &Arc<Identity>, peers: &Peers) -> Resu
     };
     let log = RepeatFilter::every(LOG_EVERY);
     loop {
-        // A sole initial member knows no other node, so it asks those that contact it.
+        // A sole initial member may know no other node, so it also asks those that contact it.
         let mut addresses = peers.callers();
         addresses.extend(addresses::configured(config));
+        addresses.extend(addresses::seeds(config));
         peers.set_addresses(addresses);
         let mut causes = Vec::new();
         for node in peers.known() {
             match peers.admit_me(node, request.clone(), WITHIN).await {
                 Ok(reply) if !reply.refused.is_empty() => {
+                    let is_held =
+                        config.max_format < FORMAT && reply.refused.contains("formats up to");
+                    let advice = if is_held {
+                        ", or remove cluster.max_format"
+                    } else {
+                        ""
+                    };
                     return Err(Error::Start(format!(
-                        "the cluster does not admit this node: {}",
+                        "the cluster does not admit this node: {}{advice}",
                         reply.refused
                     )));
                 }
@@ -203,12 +211,15 @@ async fn admit(config: &Config, identity: &Arc<Identity>, peers: &Peers) -> Resu
         }
         if log.is_due("admission") {
             if causes.is_empty() {
-                causes.push("cluster.bootstrap is false, and no node has contacted this one yet; remove that setting to bootstrap a new cluster".to_owned());
+                causes.push(
+                    "cluster.bootstrap is false, and no node has contacted this one yet".to_owned(),
+                );
             }
 
             tracing::warn!(
-                "waiting to be admitted to the cluster by one of its initial members: {}. One of them must be running \
-                 with a quorum, and with this node's join token and cluster.members",
+                "waiting to be admitted to the cluster: {}. A node in cluster.members or cluster.seeds must be running with a \
+                 quorum, and with this node's join token and cluster.members. Add any running node to cluster.seeds; if all \
+                 nodes are lost, use `pontoon init --restore`",
                 causes.join("; ")
             );
         }

@@ -24,6 +24,7 @@ mod parts;
 pub mod recovery;
 mod registration;
 mod replicas;
+mod warnings;
 mod wiring;
 
 pub use command::{Options, run};

@@ -254,8 +254,7 @@ fn describe(config: &Config, survivor: &Survivor, others: &Others) -> String {
     let first = |node: &NodeId| (1..=config.members.len()).contains(&(node.0 as usize));
     if !first(&survivor.node()) && !others.answers.keys().any(first) {
         text.push_str(
-            "No initial member is left, and only they can admit new nodes: export the catalog once this node is \
-             running, and import it into a new cluster\n",
+            "No initial member is left: name this node in cluster.seeds of the new nodes, as `pontoon init --join` does\n",
         );
     }
     text

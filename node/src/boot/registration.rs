@@ -11,7 +11,7 @@ use pontoon_proxy::peer::{PeerAddress, Peers};
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::{Command, Incarnation, Node, Reply, Standing};
 use pontoon_raft::cluster::Cluster;
-use pontoon_raft::machine::{ACCESS_FORMAT, FORMAT};
+use pontoon_raft::machine::ACCESS_FORMAT;
 use pontoon_raft::member::FolderId;
 use pontoon_raft::wakes;
 use std::collections::BTreeMap;
@@ -256,7 +256,7 @@ async fn announce(
         ops: advertise.ops,
         folder: identity.folder(),
         life,
-        format: FORMAT,
+        format: config.max_format,
         standing: Standing::Member,
     };
     let put = cluster.catalog().propose(Command::PutNode(node), WITHIN);
@@ -304,7 +304,7 @@ fn places(
         };
         places.insert(number, place);
     }
-    // Until its catalog has caught up, a sole initial member that was admitted again knows only the nodes that contact it.
+    // Until its catalog has caught up, a node that was just admitted may know no living node but those that contact it.
     let life = cluster.identity().settled().map_or(0, |(_, life)| life);
     let is_listed = state
         .node(cluster.at().node)
@@ -331,6 +331,7 @@ fn places(
 mod tests {
     use super::*;
     use pontoon_proto::id::RegionId;
+    use pontoon_raft::machine::FORMAT;
 
     const FOLDER: FolderId = [2; 16];
 

@@ -131,6 +131,10 @@ impl Directories for Replicas {
         )
     }
 
+    fn format(&self) -> u16 {
+        self.cluster.catalog().state().format()
+    }
+
     fn incarnation(&self) -> Option<[u8; 16]> {
         Some(self.cluster.catalog().state().incarnation()?.id)
     }

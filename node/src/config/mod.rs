@@ -4,6 +4,7 @@
 //! where each value came from, and this file for the checks across values. Unknown keys
 //! and broken relations are errors that name the keys (contract O-CFG-1).
 
+mod agreed;
 mod authority;
 pub mod dns_service;
 pub mod layers;
@@ -26,11 +27,14 @@ use pontoon_net::discovery::is_label;
 use pontoon_net::text;
 use pontoon_net::tls::Files;
 use pontoon_net::tls::frontend::FrontendFiles;
+use pontoon_net::tls::renewal::Renewal;
 use pontoon_proto::cluster::{self, JoinTokens};
 use pontoon_proto::id::NodeId;
 use pontoon_proxy::proxies::Proxies;
+use pontoon_raft::machine::FORMAT;
 use pontoon_raft::member::Survive;
-use raw::{LogFormat, Member, Raw, SurviveName, TimingName};
+use raw::{LogFormat, Member, Raw, Seed, SurviveName, TimingName};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -70,6 +74,12 @@ pub struct Config {
     pub bootstrap: bool,
     /// The first members, in order.
     pub members: Vec<Member>,
+    /// Further members to ask for admission.
+    pub seeds: Vec<Seed>,
+    /// The newest stored format that this node allows.
+    pub max_format: u16,
+    /// The settings that all nodes should have in common, by key.
+    pub agreed: BTreeMap<String, String>,
     /// Where to listen.
     pub listen: raw::Listen,
     /// How others reach this node: host:port.
@@ -119,6 +129,8 @@ pub struct Config {
 pub struct Tls {
     /// The files.
     pub files: Files,
+    /// How the certificate is renewed.
+    pub renewal: Renewal,
     /// The cluster's name.
     pub cluster: String,
 }
@@ -162,7 +174,7 @@ impl Config {
         join_token: &str,
         old_join_token: Option<&str>,
     ) -> Result<Config, ConfigError> {
-        let shown = shown::shown(&raw);
+        let (shown, agreed) = (shown::shown(&raw), agreed::settings(&raw));
         let join_tokens = join_tokens(&raw, join_token, old_join_token)?;
         check_members(&raw)?;
         let tls = tls(&raw)?;
@@ -208,7 +220,13 @@ impl Config {
                 .cluster
                 .credentials_without_quorum_ms
                 .map(Duration::from_millis),
-            bootstrap: raw.cluster.bootstrap.unwrap_or(true),
+            bootstrap: raw
+                .cluster
+                .bootstrap
+                .unwrap_or(raw.cluster.seeds.is_empty()),
+            seeds: raw.cluster.seeds,
+            max_format: raw.cluster.max_format.unwrap_or(FORMAT).min(FORMAT),
+            agreed,
             without_quorum: Duration::from_millis(
                 raw.cluster.resume_without_quorum_ms.unwrap_or(600_000),
             ),
@@ -253,6 +271,11 @@ impl Config {
     pub fn number(&self) -> Option<NodeId> {
         let place = self.members.iter().position(|one| one.name == self.name);
         place.map(|index| NodeId(index as u32 + 1))
+    }
+
+    /// How long calls may take to finish after SIGTERM.
+    pub fn drain_deadline(&self) -> Duration {
+        Duration::from_millis(self.limits.drain_deadline_ms.unwrap_or(30_000))
     }
 
     /// How long a draining node still takes new clients. Where it answers DNS, an answer that names no other node may be in
@@ -357,6 +380,16 @@ fn check_members(raw: &Raw) -> Result<(), ConfigError> {
             return bad(format!("cluster.members[{index}]: peer {why}"));
         }
     }
+    for (index, Seed { name, peer }) in raw.cluster.seeds.iter().enumerate() {
+        if !is_label(name) {
+            return bad(format!(
+                "cluster.seeds[{index}]: name {name:?} is no node's name: take one from `pontoon node list`"
+            ));
+        }
+        if let Err(why) = peer.parse::<Address>() {
+            return bad(format!("cluster.seeds[{index}]: peer {why}"));
+        }
+    }
     Ok(())
 }
 
@@ -383,6 +416,10 @@ fn tls(raw: &Raw) -> Result<Option<Tls>, ConfigError> {
                 cert: cert.clone(),
                 key: key.clone(),
             },
+            renewal: Renewal {
+                ca_key: raw.tls.ca_key_file.clone(),
+                store: raw.data_dir.join("renewed.pem"),
+            },
             cluster: raw.cluster.name.clone(),
         }));
     }
@@ -396,6 +433,9 @@ fn tls(raw: &Raw) -> Result<Option<Tls>, ConfigError> {
         keys.map(|(key, _)| *key).collect::<Vec<_>>().join(" and ")
     };
     match of(true) {
+        set if set.is_empty() && raw.tls.ca_key_file.is_some() => bad(
+            "tls.ca_key_file without tls.ca_file, tls.cert_file and tls.key_file: set them, or remove it",
+        ),
         set if set.is_empty() => Ok(None),
         set => bad(format!(
             "{set} without {}: TLS needs all three; set the missing keys, or none for plaintext",

@@ -35,6 +35,11 @@ fn full() -> Raw {
                 region: "r".into(),
                 peer: "x:1".into(),
             }],
+            seeds: vec![super::raw::Seed {
+                name: "b".into(),
+                peer: "y:1".into(),
+            }],
+            max_format: Some(7),
         },
         listen: Listen::default(),
         advertise: Advertise {
@@ -48,6 +53,7 @@ fn full() -> Raw {
             ca_file: Some("/ca".into()),
             cert_file: Some("/c".into()),
             key_file: Some("/k".into()),
+            ca_key_file: Some("/ca-key".into()),
             client_cert_file: Some("/cc".into()),
             client_key_file: Some("/ck".into()),
         },
@@ -73,6 +79,7 @@ fn full() -> Raw {
             window_bytes: Some(1),
             buffer_bytes: 1,
             drain_notice_ms: Some(1),
+            drain_deadline_ms: Some(1),
         },
         clients: Clients {
             function_domain: Some(String::new()),

@@ -46,7 +46,7 @@ pub(super) fn check(raw: &Raw) -> Result<(), ConfigError> {
     Ok(())
 }
 
-fn numbers(raw: &Raw) -> [Number; 17] {
+fn numbers(raw: &Raw) -> [Number; 19] {
     let limits = &raw.limits;
     [
         Number {
@@ -184,6 +184,22 @@ fn numbers(raw: &Raw) -> [Number; 17] {
             max: 600_000,
             below: "a duration can't be negative",
             above: "each node shutdown would take more than ten minutes",
+        },
+        Number {
+            key: "limits.drain_deadline_ms",
+            value: limits.drain_deadline_ms.unwrap_or(1_000),
+            min: 1_000,
+            max: 86_400_000,
+            below: "each restart would abort even short calls",
+            above: "one stream could delay a shutdown for more than a day",
+        },
+        Number {
+            key: "cluster.max_format",
+            value: u64::from(raw.cluster.max_format.unwrap_or(u16::MAX)),
+            min: 7,
+            max: u64::from(u16::MAX),
+            below: "only a rollback to 0.3.0, which has format 7, or later is supported",
+            above: "formats have 16 bits",
         },
     ]
 }

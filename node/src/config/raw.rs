@@ -112,8 +112,8 @@ pub struct Cluster {
     pub resume_without_quorum_ms: Option<u64>,
     /// How long after its last contact with a quorum of the catalog a node accepts credentials. Default: without limit.
     pub credentials_without_quorum_ms: Option<u64>,
-    /// Whether this node may found the cluster if its data directory is empty. Default true. Optional, so that written
-    /// configurations stay readable by 0.2.0.
+    /// Whether this node may found the cluster if its data directory is empty. Default true, unless there are `seeds`.
+    /// Optional, so that written configurations stay readable by 0.2.0.
     pub bootstrap: Option<bool>,
     /// This node is not among the first members and asks them to be admitted. Default false, so that
     /// a misspelled name does not become a new node.
@@ -124,6 +124,11 @@ pub struct Cluster {
     pub new_region: bool,
     /// The first members, in the same order on every node; their positions are their numbers.
     pub members: Vec<Member>,
+    /// Further members that a node with an empty data directory asks for admission. They are no part of the cluster's id.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub seeds: Vec<Seed>,
+    /// The cluster's stored format does not rise above this, so that an older release can still read it. Default: no limit.
+    pub max_format: Option<u16>,
 }
 
 impl Cluster {
@@ -144,6 +149,8 @@ impl Cluster {
             join: false,
             new_region: false,
             members,
+            seeds: Vec::new(),
+            max_format: None,
         }
     }
 }
@@ -164,6 +171,16 @@ pub struct Member {
     pub name: String,
     /// Its region's name.
     pub region: String,
+    /// Its peer listener: host:port, or an SRV name.
+    pub peer: String,
+}
+
+/// A member that can admit new nodes.
+#[derive(Clone, Debug, Deserialize, Serialize, PartialEq, Eq)]
+#[serde(deny_unknown_fields)]
+pub struct Seed {
+    /// Its name.
+    pub name: String,
     /// Its peer listener: host:port, or an SRV name.
     pub peer: String,
 }
@@ -276,6 +293,8 @@ pub struct Tls {
     pub cert_file: Option<PathBuf>,
     /// The certificate's private key, PEM.
     pub key_file: Option<PathBuf>,
+    /// The key of the CA, with which the node renews its certificate. Default: `ca.key` or `ca/ca.key` beside `ca_file`.
+    pub ca_key_file: Option<PathBuf>,
     /// The certificate for clients and those between it and its authority, PEM.
     pub client_cert_file: Option<PathBuf>,
     /// Its private key, PEM.
@@ -349,6 +368,8 @@ pub struct Limits {
     /// How long a draining node still takes new clients, until those who send them have noticed, milliseconds. Default 0,
     /// and where the node answers DNS as long as answers count, see [`super::Config::drain_notice`].
     pub drain_notice_ms: Option<u64>,
+    /// How long calls may take to finish after SIGTERM, milliseconds. Default 30,000.
+    pub drain_deadline_ms: Option<u64>,
 }
 
 impl Default for Limits {
@@ -363,6 +384,7 @@ impl Default for Limits {
             window_bytes: None,
             buffer_bytes: pontoon_proxy::call::BUFFER_BYTES as u64,
             drain_notice_ms: None,
+            drain_deadline_ms: None,
         }
     }
 }

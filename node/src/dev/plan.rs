@@ -212,6 +212,7 @@ pub(super) fn config(
         true => {
             let files = cert::files(&layout.certificates(), &node.name);
             Tls {
+                ca_key_file: None,
                 ca_file: Some(files.ca),
                 cert_file: Some(files.cert.clone()),
                 key_file: Some(files.key.clone()),

@@ -34,6 +34,8 @@ pub struct Facts {
     pub founding: bool,
     /// Why its replicas are too old to accept credentials, if they are.
     pub stale: Option<&'static str>,
+    /// Its certificate has expired, so no sidecar or node can connect to it.
+    pub is_expired: bool,
     /// The catalog and every region's directory, the catalog first.
     pub groups: Vec<GroupFacts>,
     /// How many groups there should be: the regions that the catalog names, and the catalog. While
@@ -191,7 +193,10 @@ impl Readiness {
             why_not.push("draining".to_owned());
         }
         why_not.extend(facts.stale.map(str::to_owned));
-        let takes_calls = !facts.draining && facts.stale.is_none();
+        if facts.is_expired {
+            why_not.push("this node's certificate has expired".to_owned());
+        }
+        let takes_calls = !facts.draining && facts.stale.is_none() && !facts.is_expired;
         Verdict {
             ready: self.joined.load(Ordering::Relaxed) && facts.listening && takes_calls,
             opens_available: opens_available && takes_calls,
@@ -222,6 +227,7 @@ mod tests {
             draining: false,
             founding: false,
             stale: None,
+            is_expired: false,
             groups: vec![group("catalog"), group("us-east"), group("us-west")],
             groups_expected: 3,
         }
@@ -246,6 +252,7 @@ mod tests {
                 "1 groups have not started",
             ),
             (|facts| facts.listening = false, "client ports"),
+            (|facts| facts.is_expired = true, "certificate has expired"),
         ] {
             let mut facts = healthy();
             break_it(&mut facts);

@@ -24,6 +24,7 @@ fn sources(alive: Result<(), String>, connected: bool) -> Sources {
             draining: false,
             founding: false,
             stale: None,
+            is_expired: false,
             groups: vec![
                 group("catalog", None),
                 group(

@@ -51,6 +51,8 @@ fn healthy_again(cluster: &Cluster) {
 fn expire(tls: &Path, node: &str) {
     let read = |name: &str| fs::read_to_string(tls.join(name)).expect("a file of the CA");
     let authority = Authority::parse(&read("ca.pem"), &read("ca.key")).expect("a CA");
+    // With it, the node would renew the certificate.
+    fs::remove_file(tls.join("ca.key")).expect("removed");
     let now = clock::unix_seconds();
     let span = Validity {
         from: now - 60,

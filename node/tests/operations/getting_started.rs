@@ -67,7 +67,7 @@ impl Machines {
     fn run(script: &str) -> Option<String> {
         let _turn = turn();
         let folder = folder();
-        let needed = "type curl awk ss setpriv setsid useradd";
+        let needed = "type curl awk ss setpriv setsid useradd openssl";
         let tried = Machines::new(folder.join("tried"));
         let tried = cli::finish(&mut tried.with(&["sh", "-ec", needed]));
         if !tried.status.success() {
@@ -158,7 +158,9 @@ fn three_commands_serve_openais_client_with_a_verified_certificate() {
     };
     for expected in [
         "journalctl -u pontoon",
-        "public: 0.0.0.0:10086 0.0.0.0:10443\n",
+        "public: *:10086 *:10443\n",
+        "DNS:gw.example.com",
+        "`pontoon cert node --ca CA-DIR --name node-1 --out /etc/pontoon --force`",
         r#"\"told\": \"Hello\""#,
         r#"streamed: {"told": "Hi""#,
         "unverified: APIConnectionError",
@@ -182,6 +184,29 @@ fn a_failed_init_leaves_nothing_and_a_single_node_can_grow() {
         "left: nothing",
         "The node is ready, as process",
         "healthy: 2 nodes",
+    ] {
+        assert!(said.contains(expected), "{expected} is not in:\n{said}");
+    }
+}
+
+#[test]
+fn o_bak_1_k_att_2_the_first_server_is_replaced_and_then_restored_from_a_backup() {
+    let Some(said) = Machines::run("pontoon/node/tests/machines/replacement") else {
+        return;
+    };
+    for expected in [
+        "function_domain = \"apps.test\"",
+        "through node-2 after the restart: sum 1 ",
+        "healthy: 2 nodes",
+        "backup: 600",
+        "is truncated",
+        "was modified or is damaged",
+        "is not a file of `pontoon backup`",
+        "left: nothing",
+        "is inactive, because none of its regions exists",
+        "restored: sum 2 ",
+        "another id",
+        "the old admin key lists: sums",
     ] {
         assert!(said.contains(expected), "{expected} is not in:\n{said}");
     }

@@ -32,7 +32,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         let mut config = Config::new();
         config.service_generator(Box::new(Services));
         // A hash map would be encoded in a different order in each run of a simulation.
-        config.btree_map(["regions_applied"]);
+        config.btree_map(["regions_applied", ".pontoon.peer.v1.NodeState.settings"]);
         // The command line prints what the admin API answers as JSON, field by field; `Bytes` can't be printed.
         match name {
             "admin" => config.type_attribute(".", "#[derive(serde::Serialize)]"),

@@ -44,6 +44,9 @@ pub struct Warning {
     /// The suggested fix. Commands are enclosed in backticks.
     #[prost(string, tag = "2")]
     pub cure: ::prost::alloc::string::String,
+    /// Calls wait or fail because of it.
+    #[prost(bool, tag = "3")]
+    pub affects_calls: bool,
 }
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Region {
@@ -406,6 +409,15 @@ pub struct Worker {
     /// Why its calls fail or stall, as any node reports it; empty if none does.
     #[prost(string, tag = "14")]
     pub problem: ::prost::alloc::string::String,
+    /// The host name of its sidecar's machine. Empty before format 8, and for sidecars up to 0.3.0.
+    #[prost(string, tag = "15")]
+    pub host: ::prost::alloc::string::String,
+    /// The IP address from which its sidecar has last connected to a node; behind a proxy, that of the proxy. Empty before format 8.
+    #[prost(string, tag = "16")]
+    pub source_address: ::prost::alloc::string::String,
+    /// The version of its sidecar. Empty before format 8.
+    #[prost(string, tag = "17")]
+    pub sidecar_version: ::prost::alloc::string::String,
 }
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DrainWorkerRequest {
@@ -1327,6 +1339,9 @@ pub struct ImportCatalogPart {
     pub dry_run: bool,
     #[prost(message, repeated, tag = "3")]
     pub regions: ::prost::alloc::vec::Vec<RegionName>,
+    /// Remove the regions that this cluster lacks from the versions that name them. A version with none left is imported inactive.
+    #[prost(bool, tag = "4")]
+    pub drop_unknown_regions: bool,
 }
 /// Maps a region of the export to a region of this cluster.
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1353,6 +1368,9 @@ pub struct ImportCatalogReply {
     /// The request timed out between two steps: send the same file again to continue.
     #[prost(bool, tag = "5")]
     pub unfinished: bool,
+    /// The versions that `drop_unknown_regions` has changed, each with the command that undoes it.
+    #[prost(string, repeated, tag = "20")]
+    pub notes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ApplyCatalogPart {

@@ -544,6 +544,12 @@ pub struct NodeState {
     /// Conditions that need attention, although the node works.
     #[prost(message, repeated, tag = "15")]
     pub warnings: ::prost::alloc::vec::Vec<Warning>,
+    /// The settings in which all nodes should agree, as TOML values by dotted key. Empty from releases up to 0.3.0.
+    #[prost(btree_map = "string, string", tag = "16")]
+    pub settings: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
 }
 /// Nested message and enum types in `NodeState`.
 pub mod node_state {
@@ -621,6 +627,9 @@ pub struct ClosesRequest {
     /// Also return the ended sessions that had this name.
     #[prost(string, tag = "5")]
     pub session_name: ::prost::alloc::string::String,
+    /// Return only control streams. Releases up to 0.3.0 ignore it.
+    #[prost(bool, tag = "6")]
+    pub without_tunnels: bool,
 }
 /// Each list begins with the newest.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -655,6 +664,13 @@ pub struct Closed {
     pub lasted_ms: u64,
     #[prost(uint64, tag = "7")]
     pub ago_ms: u64,
+    /// Of a control stream: the worker's name, its host name and its function's id. Empty from releases up to 0.3.0.
+    #[prost(string, tag = "8")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, tag = "9")]
+    pub host: ::prost::alloc::string::String,
+    #[prost(bytes = "bytes", tag = "10")]
+    pub function: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TrafficRequest {

@@ -3,7 +3,8 @@
 //! Both are kept beside the records of sessions and workers, whose stored form is fixed.
 
 use super::command::{
-    AttachRefusal, Credential, DrainReason, Effect, EnvelopeKey, Owner, Reply, SidecarInfo,
+    AttachRefusal, Command, Credential, DrainReason, Effect, EnvelopeKey, Owner, Reply,
+    SidecarHost, SidecarInfo,
 };
 use super::contact::Contact;
 use super::names::Names;
@@ -40,6 +41,9 @@ pub(super) struct Access {
     /// They came with format 8 too.
     #[serde(skip)]
     pub(super) users: Users,
+    /// The machine of each worker's sidecar, also from format 8 on.
+    #[serde(skip)]
+    pub(super) hosts: OrdMap<WorkerId, SidecarHost>,
 }
 
 impl Directory {
@@ -69,6 +73,11 @@ impl Directory {
     /// A worker's key; `None` if it attached before the format had keys, and no node has recorded it yet.
     pub fn worker_key(&self, id: WorkerId) -> Option<KeyId> {
         self.access.keys.get(&id).copied()
+    }
+
+    /// The machine of a worker's sidecar; `None` if it attached before format 8, and no node has recorded it yet.
+    pub fn sidecar_host(&self, id: WorkerId) -> Option<&SidecarHost> {
+        self.access.hosts.get(&id)
     }
 
     /// Whether a sidecar may attach this worker with a key that is no longer valid.
@@ -118,6 +127,40 @@ impl Step<'_> {
         if reply == Reply::Attached {
             self.state.access.keys.insert(id, key);
             self.record_arrival(id, arrival, &sidecar);
+        }
+        reply
+    }
+
+    pub(super) fn admit_from(
+        &mut self,
+        admit: Command,
+        host: SidecarHost,
+        exclusive: bool,
+    ) -> Reply {
+        let Command::Admit {
+            attach, sidecar, ..
+        } = &admit
+        else {
+            return Reply::Stale;
+        };
+        let Command::AttachWorker {
+            worker,
+            ref name,
+            version,
+            ..
+        } = **attach
+        else {
+            return Reply::Stale;
+        };
+        let process = sidecar
+            .process
+            .filter(|_| exclusive && self.state.worker(worker).is_none());
+        if process.is_some_and(|process| self.state.twin(process, version, name).is_some()) {
+            return Reply::AttachRefused(AttachRefusal::Twin);
+        }
+        let reply = self.run(admit);
+        if reply == Reply::Attached {
+            self.state.access.hosts.insert(worker, host);
         }
         reply
     }

@@ -207,6 +207,15 @@ pub enum Command {
     WithCredential(released::Wrapper<(RequestId, Credential)>),
     /// An open with options; from format [`ISOLATION_FORMAT`] on. Build it with [`Command::open`].
     OpenWith(Box<(Open, OpenOptions)>),
+    /// An `Admit` with the sidecar's machine; from [`ISOLATION_FORMAT`] on.
+    AdmitFrom {
+        /// The `Admit`.
+        admit: Box<Command>,
+        /// Where the sidecar runs.
+        host: SidecarHost,
+        /// Reject a new worker that has a [twin](super::Directory::twin).
+        exclusive: bool,
+    },
 }
 
 impl Command {
@@ -267,6 +276,17 @@ pub struct OpenOptions {
     pub envelope_key: Option<EnvelopeKey>,
     /// The caller, for its turn in the queue and its limit. Formats before [`ISOLATION_FORMAT`] drop it.
     pub user: Option<User>,
+}
+
+/// A sidecar's machine, for display. The proposer limits the texts.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SidecarHost {
+    /// Its host name.
+    pub name: String,
+    /// The IP address from which the sidecar has connected.
+    pub address: String,
+    /// The sidecar's version.
+    pub build: String,
 }
 
 /// The caller of an open.
@@ -458,6 +478,8 @@ pub enum AttachRefusal {
     Key,
     /// Another sidecar has taken over this worker id.
     Replaced,
+    /// Another sidecar serves the same process under the same name.
+    Twin,
 }
 
 /// A hint that something changed; nodes act on those that concern them.

@@ -119,6 +119,13 @@ impl Directory {
         })
     }
 
+    /// The reachable worker that has this process, version and name. A second sidecar for it must stand by (K-ATT-8).
+    pub fn twin(&self, process: ProcessId, version: VersionId, name: &str) -> Option<WorkerId> {
+        let has_name = |id: WorkerId| self.worker(id).is_some_and(|worker| *worker.name == *name);
+        self.workers_of_process(process, version)
+            .find(|id| has_name(*id) && !self.is_unreachable(*id))
+    }
+
     /// The current outage of an unreachable worker, up to now.
     fn current_outage(&self, id: WorkerId) -> Option<Outage> {
         let lost_at = self.lost_at(self.worker(id)?)?;

@@ -5,7 +5,7 @@
 //! ever made, and refuses keys that don't rise: there is one way to write a state.
 
 use super::access::Access;
-use super::command::{Credential, EnvelopeKey, Owner};
+use super::command::{Credential, EnvelopeKey, Owner, SidecarHost};
 use super::contact::Contact;
 use super::index::Indexes;
 use super::names::Scoped;
@@ -54,6 +54,7 @@ const HAS_FORMAT_8: u16 = 1 << 14;
 struct Format8(
     #[serde(with = "records")] OrdMap<RequestId, EnvelopeKey>,
     Users,
+    #[serde(with = "records")] OrdMap<WorkerId, SidecarHost>,
 );
 
 /// The stored form of a directory. It has only the parts that are in use, so older builds read it until the format rises.
@@ -72,12 +73,13 @@ impl Serialize for Stored {
         let Access {
             envelope_keys,
             users,
+            hosts,
             ..
         } = &image.access;
-        if envelope_keys.is_empty() && *users == Users::default() {
+        if envelope_keys.is_empty() && hosts.is_empty() && *users == Users::default() {
             return (marked(HAS_ACCESS), &image.access).serialize(to);
         }
-        let newer = Format8(envelope_keys.clone(), users.clone());
+        let newer = Format8(envelope_keys.clone(), users.clone(), hosts.clone());
         (marked(HAS_ACCESS | HAS_FORMAT_8), &image.access, newer).serialize(to)
     }
 }
@@ -106,8 +108,11 @@ impl<'de> Visitor<'de> for Parts {
         }
         if image.region.0 & HAS_FORMAT_8 != 0 {
             image.region.0 &= !HAS_FORMAT_8;
-            Format8(image.access.envelope_keys, image.access.users) =
-                parts.next_element()?.ok_or_else(missing)?;
+            Format8(
+                image.access.envelope_keys,
+                image.access.users,
+                image.access.hosts,
+            ) = parts.next_element()?.ok_or_else(missing)?;
         }
         Ok(Stored(image))
     }
@@ -236,4 +241,4 @@ macro_rules! pairs {
 
 pairs!(RequestId => Tomb, RequestId => Owner, WorkerId => Clock, WorkerId => KeyId, WorkerId => Contact);
 pairs!(RequestId => Scoped, RequestId => Credential, RequestId => EnvelopeKey, FunctionId => u64);
-pairs!(RequestId => (UserId, u64), RequestId => UserId, UserId => Line);
+pairs!(RequestId => (UserId, u64), RequestId => UserId, UserId => Line, WorkerId => SidecarHost);

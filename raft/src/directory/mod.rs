@@ -155,6 +155,11 @@ impl Step<'_> {
                 Some(attaching) => self.admit(attaching, (key, key_valid), serving, sidecar),
                 None => Reply::Stale,
             },
+            Command::AdmitFrom {
+                admit,
+                host,
+                exclusive,
+            } => self.admit_from(*admit, host, exclusive),
             Command::SetWorkerKey { worker, key, valid } => self.set_worker_key(worker, key, valid),
             Command::EvictWorker { worker } => self.evict(worker),
             Command::ResizeWorker { worker, slots } => self.resize(worker, slots),
@@ -322,6 +327,7 @@ impl Directory {
         let before = self.workers.remove(&id);
         self.access.keys.remove(&id);
         self.access.contacts.remove(&id);
+        self.access.hosts.remove(&id);
         self.indexes.worker_changed(before.as_deref(), None);
     }
 

@@ -40,6 +40,8 @@ locals {
       paths     = { for key, path in var.paths : key => path == null ? null : replace(path, "{node}", name) }
       admin     = var.admin_token_sha256
       limits = merge(
+        # The unit's TimeoutStopSec in modules/machine allows for this.
+        { drain_deadline_ms = 300000 },
         # modules/region takes a node out after three probes 5 s apart, the last of which may take 4 s.
         length(var.client_balancers) > 0 ? { drain_notice_ms = 20000 } : {},
         { for key, value in var.limits : key => value if value != null },

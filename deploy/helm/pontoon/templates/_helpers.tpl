@@ -79,6 +79,10 @@ ops = "{{ $address }}:10083"
 
 [limits]
 drain_notice_ms = {{ mul .drainNoticeSeconds 1000 }}
+{{- /* 30 s is the default, and images up to 0.3.0 reject the key. */}}
+{{- if ne (int .drainDeadlineSeconds) 30 }}
+drain_deadline_ms = {{ mul .drainDeadlineSeconds 1000 }}
+{{- end }}
 
 [tls]
 ca_file = "/etc/pontoon/tls/ca.crt"

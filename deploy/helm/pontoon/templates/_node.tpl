@@ -40,8 +40,8 @@ volumeMounts:
 automountServiceAccountToken: false
 # Variables that begin with PONTOON_ are configuration.
 enableServiceLinks: false
-# A node that stops waits for load balancers, for its calls (30 s), and for its groups. The rest is margin.
-terminationGracePeriodSeconds: {{ add .Values.drainNoticeSeconds 80 }}
+# A node that stops waits for load balancers, for its calls, and for its groups. The rest is margin.
+terminationGracePeriodSeconds: {{ add .Values.drainNoticeSeconds .Values.drainDeadlineSeconds 50 }}
 {{- with .Values.imagePullSecrets }}
 imagePullSecrets: {{- toYaml . | nindent 2 }}
 {{- end }}

@@ -44,6 +44,19 @@ impl NewFiles {
             .map_err(failed(path))
     }
 
+    /// As [`NewFiles::write`], but accepts an existing file with this content.
+    pub(super) fn write_unless_equal(
+        &mut self,
+        path: &Path,
+        content: &str,
+        mode: u32,
+    ) -> Result<(), Failure> {
+        if pontoon_net::text::read(path).is_ok_and(|old| old.trim() == content.trim()) {
+            return Ok(());
+        }
+        self.write(path, content, mode)
+    }
+
     /// Creates the data directory, or accepts an empty one.
     pub(super) fn claim_data_directory(
         &mut self,
@@ -115,7 +128,7 @@ pub(super) fn require_absent(path: &Path) -> Result<(), Failure> {
         return Ok(());
     }
     let text = format!(
-        "{} already exists and is not overwritten: choose another directory with --dir, or add a node with --join",
+        "{} already exists and is not overwritten: move it, choose another directory with --dir, or add a node with --join",
         path.display()
     );
     Err(Failure::new(Code::Usage, text))

@@ -1,11 +1,12 @@
 //! The flags of `pontoon init`, and their validation.
 
-use super::config::Node;
+use super::config::{Node, Ports};
 use crate::exit::{Code, Failure};
 use pontoon_net::discovery::address::Address;
 use pontoon_net::discovery::is_label;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
+use std::num::NonZeroU16;
 use std::path::{Path, PathBuf};
 
 /// The directories that the systemd unit uses.
@@ -16,15 +17,16 @@ pub(super) const SYSTEM_DATA: &str = "/var/lib/pontoon";
 #[derive(Clone, Debug, clap::Args)]
 pub struct Options {
     /// Host name or IP address by which clients and sidecars reach the node. Repeat it for several nodes, which get a directory each
-    #[arg(long, value_name = "HOST", required = true)]
+    /// [default with --restore: that of the backup]
+    #[arg(long, value_name = "HOST", required_unless_present = "restore")]
     host: Vec<String>,
     /// Address on which the node listens for other nodes and operators, one for each --host [default: loopback for a single node,
     /// else the host if it is a private IP address]
     #[arg(long, value_name = "IP")]
     private_ip: Vec<IpAddr>,
-    /// Region of all nodes, or one for each --host [default: "default"; with --join, that of the first node]
+    /// Region of all nodes, or one for each --host [default: "default"; with --join or --restore, that of the existing node]
     #[arg(long, value_name = "NAME")]
-    pub(super) region: Vec<String>,
+    region: Vec<String>,
     /// Name of the cluster, and of its context
     #[arg(long, value_name = "NAME", default_value = "main")]
     pub(super) cluster: String,
@@ -37,6 +39,45 @@ pub struct Options {
     /// Prepare additional nodes for the cluster that was set up in --dir
     #[arg(long)]
     pub(super) join: bool,
+    /// With --join: name of the node, to replace a dead one under its own name [default: node-N, with the next number]
+    #[arg(long, value_name = "NAME", requires = "join")]
+    pub(super) name: Option<String>,
+    /// Found a one-node cluster from a file of `pontoon backup`, or from standard input with -
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["join", "cluster"])]
+    pub(super) restore: Option<PathBuf>,
+    /// Give the nodes no copy of the CA's key; you must then renew their certificates each year
+    #[arg(long)]
+    pub(super) offline_ca: bool,
+    /// TLS port for clients. With --join or --restore, all ports default to those of the existing node [default: 10443]
+    #[arg(long, value_name = "PORT")]
+    client_port: Option<NonZeroU16>,
+    /// Port for sidecars [default: 10086]
+    #[arg(long, value_name = "PORT")]
+    worker_port: Option<NonZeroU16>,
+    /// Port for other nodes [default: 10085]
+    #[arg(long, value_name = "PORT")]
+    peer_port: Option<NonZeroU16>,
+    /// Port of the admin API [default: 10080]
+    #[arg(long, value_name = "PORT")]
+    admin_port: Option<NonZeroU16>,
+    /// Port of probes, metrics and the console [default: 10083]
+    #[arg(long, value_name = "PORT")]
+    ops_port: Option<NonZeroU16>,
+    /// Port for clients on the node's own machine, without TLS [default: 10081]
+    #[arg(long, value_name = "PORT")]
+    plaintext_port: Option<NonZeroU16>,
+}
+
+/// The values of the flags that are not given.
+#[derive(Default)]
+pub(super) struct Defaults {
+    /// The number in the first node's name; 0 stands for 1.
+    pub(super) first: usize,
+    pub(super) name: Option<String>,
+    pub(super) host: Option<String>,
+    pub(super) private_ip: Option<IpAddr>,
+    pub(super) region: Option<String>,
+    pub(super) ports: Ports,
 }
 
 impl Options {
@@ -47,9 +88,10 @@ impl Options {
             Path::new(SYSTEM_DIRECTORY),
             PathBuf::from(format!("pontoon-{}", self.cluster)),
         );
-        let is_system = match self.join {
-            true => !local.exists() && system.join("ca").exists(),
-            false => self.host.len() == 1 && rustix::process::geteuid().is_root(),
+        let is_system = if self.join {
+            !local.exists() && system.join("node.toml").exists()
+        } else {
+            self.host.len() <= 1 && rustix::process::geteuid().is_root()
         };
         let default = if is_system { system } else { &local };
         let directory = std::path::absolute(self.dir.as_deref().unwrap_or(default));
@@ -62,10 +104,43 @@ impl Options {
         }
     }
 
-    /// The nodes, named from `node-{first}` on.
-    pub(super) fn nodes(&self, first: usize) -> Result<Vec<Node>, Failure> {
-        let count = self.host.len();
+    fn ports(&self, usual: Ports) -> Result<Ports, Failure> {
+        let mut taken = BTreeSet::new();
+        let mut port = |name: &str, given: Option<NonZeroU16>, usual| {
+            let port = given.map_or(usual, NonZeroU16::get);
+            let twice = || {
+                usage(format!(
+                    "--{name}-port {port} is also another listener's port: give each its own"
+                ))
+            };
+            taken.insert(port).then_some(port).ok_or_else(twice)
+        };
+        Ok(Ports {
+            client_tls: port("client", self.client_port, usual.client_tls)?,
+            worker: port("worker", self.worker_port, usual.worker)?,
+            peer: port("peer", self.peer_port, usual.peer)?,
+            admin: port("admin", self.admin_port, usual.admin)?,
+            ops: port("ops", self.ops_port, usual.ops)?,
+            plaintext: port("plaintext", self.plaintext_port, usual.plaintext)?,
+        })
+    }
+
+    /// The nodes to set up: at least one.
+    pub(super) fn nodes(&self, defaults: &Defaults) -> Result<Vec<Node>, Failure> {
+        let hosts: Vec<&String> = self
+            .host
+            .iter()
+            .chain(defaults.host.iter().filter(|_| self.host.is_empty()))
+            .collect();
+        let (count, name) = (hosts.len(), self.name.as_ref().or(defaults.name.as_ref()));
         let is_single = count == 1 && !self.join;
+        if count != 1 && (name.is_some() || self.restore.is_some()) {
+            return Err(usage(
+                "--host must be given once with --name or --restore".to_owned(),
+            ));
+        }
+        name.iter()
+            .try_for_each(|name| check_label("--name", name))?;
         if self.start && !is_single {
             return Err(usage(
                 "--start starts a node on this machine: omit it, or give one --host".to_owned(),
@@ -79,14 +154,18 @@ impl Options {
             )));
         }
         let (mut nodes, mut taken) = (Vec::new(), BTreeSet::new());
-        for (index, host) in self.host.iter().enumerate() {
+        for (index, host) in hosts.into_iter().enumerate() {
             let host = parse_host(host)?;
-            let region = self.region.get(index).or(self.region.first());
+            let region = self
+                .region
+                .get(index)
+                .or(self.region.first())
+                .or(defaults.region.as_ref());
             let region = region.map_or("default", String::as_str);
             check_label("--region", region)?;
             let private_ip = match self.private_ip.get(index) {
                 Some(ip) => *ip,
-                None if is_single => Ipv4Addr::LOCALHOST.into(),
+                None if is_single => defaults.private_ip.unwrap_or(Ipv4Addr::LOCALHOST.into()),
                 None => host.parse().ok().filter(is_private).ok_or_else(|| {
                     usage(format!(
                         "--private-ip is missing: {host} is not a private IP address, so give the address at which the other nodes reach it"
@@ -99,7 +178,10 @@ impl Options {
                 )));
             }
             nodes.push(Node {
-                name: format!("node-{}", first + index),
+                name: name
+                    .cloned()
+                    .unwrap_or_else(|| format!("node-{}", defaults.first.max(1) + index)),
+                ports: self.ports(defaults.ports)?,
                 region: region.to_owned(),
                 host,
                 private_ip,
@@ -146,7 +228,7 @@ fn check_label(flag: &str, text: &str) -> Result<(), Failure> {
     }
 }
 
-fn usage(text: String) -> Failure {
+pub(super) fn usage(text: String) -> Failure {
     Failure::new(Code::Usage, text)
 }
 
@@ -163,7 +245,9 @@ mod tests {
 
     fn nodes(flags: &str) -> Result<Vec<Node>, Failure> {
         let words = ["init"].into_iter().chain(flags.split(' '));
-        Command::parse_from(words).options.nodes(1)
+        Command::parse_from(words)
+            .options
+            .nodes(&Defaults::default())
     }
 
     #[test]
@@ -190,6 +274,12 @@ mod tests {
             ("--private-ip", "--host 10.0.0.1 --host 10.0.0.1"),
             ("--private-ip", "--host a --host b --private-ip 10.0.0.1"),
             ("--private-ip", "--host a --join"),
+            ("--admin-port", "--host a --client-port 10080"),
+            (
+                "--host",
+                "--host 10.0.0.1 --host 10.0.0.2 --join --name one",
+            ),
+            ("--name", "--host 10.0.0.1 --join --name ../one"),
         ] {
             let failure = nodes(flags).unwrap_err();
             assert!(failure.text.starts_with(flag), "{flags}: {failure}");

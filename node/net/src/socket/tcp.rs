@@ -5,7 +5,7 @@ use rustix::net::sockopt;
 use socket2::SockRef;
 use std::future::poll_fn;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::AsFd as _;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -33,6 +33,14 @@ fn os_socket(address: SocketAddr) -> io::Result<TcpSocket> {
     }
 }
 
+/// A listener on `[::]` reports IPv4 peers in IPv6 form.
+fn canonical(address: SocketAddr) -> SocketAddr {
+    match address.ip().to_canonical() {
+        ip @ IpAddr::V4(_) => SocketAddr::new(ip, address.port()),
+        IpAddr::V6(_) => address,
+    }
+}
+
 /// A listening socket.
 #[derive(Debug)]
 pub enum TcpListener {
@@ -48,7 +56,22 @@ impl TcpListener {
         if let Some(network) = simulated::network() {
             return network.listen(address).map(Self::Simulated);
         }
-        let socket = os_socket(address)?;
+        let is_dual_stack = address.ip() == Ipv6Addr::UNSPECIFIED;
+        let socket = match os_socket(address) {
+            // The kernel has no IPv6.
+            Err(error)
+                if is_dual_stack
+                    && error.raw_os_error()
+                        == Some(rustix::io::Errno::AFNOSUPPORT.raw_os_error()) =>
+            {
+                return Self::bind((Ipv4Addr::UNSPECIFIED, address.port()).into());
+            }
+            socket => socket?,
+        };
+        if is_dual_stack {
+            // The default depends on net.ipv6.bindv6only.
+            socket2::SockRef::from(&socket).set_only_v6(false)?;
+        }
         socket.set_reuseaddr(true)?;
         socket.bind(address)?;
         socket.listen(BACKLOG).map(Self::Os)
@@ -59,7 +82,7 @@ impl TcpListener {
         match self {
             Self::Os(listener) => {
                 let (stream, peer) = listener.accept().await?;
-                Ok((stream.into(), peer))
+                Ok((stream.into(), canonical(peer)))
             }
             Self::Simulated(listener) => {
                 let stream = listener.accept().await;
@@ -195,7 +218,7 @@ impl TcpStream {
     /// The address of the other end.
     pub fn peer_addr(&self) -> io::Result<SocketAddr> {
         match self {
-            Self::Os(stream) => stream.peer_addr(),
+            Self::Os(stream) => stream.peer_addr().map(canonical),
             Self::Simulated(stream) => Ok(stream.addresses().1),
         }
     }

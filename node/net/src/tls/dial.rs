@@ -34,6 +34,8 @@ struct Clients {
     h2: Arc<ClientConfig>,
     http1: Arc<ClientConfig>,
     ingress: Arc<ClientConfig>,
+    /// The public keys of the CAs.
+    keys: Vec<Vec<u8>>,
 }
 
 impl std::fmt::Debug for Trust {
@@ -97,6 +99,11 @@ impl Trust {
             .now
             .store(Arc::new(load(self.path(), &self.0.fixed)?));
         Ok(())
+    }
+
+    /// The public keys of the CAs, which identify them.
+    pub fn keys(&self) -> Vec<Vec<u8>> {
+        self.0.now.load().keys.clone()
     }
 
     pub(super) fn path(&self) -> Option<&Path> {
@@ -170,6 +177,11 @@ fn load(path: Option<&Path>, fixed: &RootCertStore) -> Result<Clients, Problem> 
         h2: client(material::H2, &latest)?,
         http1: client(material::HTTP1, &latest)?,
         ingress: client(material::HTTP1, ALL_VERSIONS)?,
+        keys: roots
+            .roots
+            .iter()
+            .map(|root| root.subject_public_key_info.to_vec())
+            .collect(),
     })
 }
 

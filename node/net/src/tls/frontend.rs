@@ -4,11 +4,13 @@
 //! name gets this one certificate. TLS 1.2 is allowed beside 1.3, because clients may be old. Client certificates are
 //! not supported: clients authenticate with tokens.
 
+use super::Tls;
 use super::files::{ConfiguredFile, Problem};
 use super::material::{H2, HTTP1, certified, check_validity, provider};
 use crate::clock;
 use arc_swap::ArcSwap;
 use rustls::ServerConfig;
+use rustls::pki_types::CertificateDer;
 use rustls::sign::SingleCertAndKey;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -29,12 +31,16 @@ pub struct FrontendTls(Arc<Inner>);
 
 struct Inner {
     files: FrontendFiles,
+    /// The node's own certificate, whose renewals apply here too if the files have the same one.
+    node: Option<Tls>,
     now: ArcSwap<Loaded>,
 }
 
 struct Loaded {
     config: Arc<ServerConfig>,
     expires: u64,
+    /// The certificate in the file, and the one in use.
+    leaves: [CertificateDer<'static>; 2],
 }
 
 impl FrontendTls {
@@ -44,17 +50,43 @@ impl FrontendTls {
     ///
     /// The first problem found: the file, what is wrong with it, and what to do.
     pub fn open(files: FrontendFiles) -> Result<Self, Problem> {
-        let now = load(&files)?;
+        Self::open_beside(files, None)
+    }
+
+    /// Like [`FrontendTls::open`]. If the files have the certificate of `node`, its renewals are used.
+    pub fn open_beside(files: FrontendFiles, node: Option<Tls>) -> Result<Self, Problem> {
+        let now = load(&files, node.as_ref())?;
         Ok(Self(Arc::new(Inner {
             files,
+            node,
             now: ArcSwap::from_pointee(now),
         })))
     }
 
     /// Reads the files again; on an error everything stays as it was.
     pub fn reload(&self) -> Result<(), Problem> {
-        self.0.now.store(Arc::new(load(&self.0.files)?));
+        self.0
+            .now
+            .store(Arc::new(load(&self.0.files, self.0.node.as_ref())?));
         Ok(())
+    }
+
+    /// Whether the node has renewed this certificate since it was loaded.
+    pub(super) fn is_outdated(&self) -> bool {
+        let [configured, used] = &self.0.now.load().leaves;
+        self.0
+            .node
+            .as_ref()
+            .is_some_and(|node| node.current(configured) != *used)
+    }
+
+    /// Whether this is the node's own certificate.
+    pub fn is_that_of_node(&self) -> bool {
+        let [configured, _] = &self.0.now.load().leaves;
+        self.0
+            .node
+            .as_ref()
+            .is_some_and(|node| node.0.now.load().leaves[0] == *configured)
     }
 
     /// The paths of the files.
@@ -73,10 +105,15 @@ impl FrontendTls {
     }
 }
 
-fn load(files: &FrontendFiles) -> Result<Loaded, Problem> {
+fn load(files: &FrontendFiles, node: Option<&Tls>) -> Result<Loaded, Problem> {
     let cert = ConfiguredFile::new("tls.client_cert_file", &files.cert);
     let key = ConfiguredFile::new("tls.client_key_file", &files.key);
-    let chain = cert.certificates()?;
+    let mut chain = cert.certificates()?;
+    let leaves = [
+        chain[0].clone(),
+        node.map_or_else(|| chain[0].clone(), |node| node.current(&chain[0])),
+    ];
+    chain[0] = leaves[1].clone();
     let expires = check_validity(&cert, &cert.parse(&chain[0])?, clock::unix_seconds())?;
     let certified = certified(&cert, chain, &key)?;
     let mut config = ServerConfig::builder_with_provider(provider())
@@ -88,5 +125,6 @@ fn load(files: &FrontendFiles) -> Result<Loaded, Problem> {
     Ok(Loaded {
         config: Arc::new(config),
         expires,
+        leaves,
     })
 }

@@ -4,6 +4,7 @@
 
 use crate::discovery::is_label;
 use crate::random;
+use crate::tls::files::{names, seconds};
 use crate::tls::node_name;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
@@ -20,6 +21,9 @@ const DAY: u64 = 24 * 60 * 60;
 /// How far certificates are backdated, in seconds, for machines whose clocks are behind.
 const BEFORE: u64 = 60 * 60;
 
+/// The beginning of a CA's common name.
+const CA_NAME: &str = "Pontoon CA of";
+
 /// The validity period of a certificate, in seconds since 1970.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Validity {
@@ -35,6 +39,32 @@ impl Validity {
         Self {
             from: now.saturating_sub(BEFORE),
             until: now + days * DAY,
+        }
+    }
+
+    pub(super) fn of(certificate: &X509Certificate<'_>) -> Self {
+        let span = certificate.validity();
+        Self {
+            from: seconds(span.not_before),
+            until: seconds(span.not_after),
+        }
+    }
+
+    fn lifetime(self) -> u64 {
+        self.until.saturating_sub(self.from)
+    }
+
+    /// The time after two thirds of it.
+    pub(super) fn renewal(self) -> u64 {
+        self.from + self.lifetime() * 2 / 3
+    }
+
+    /// A period of the same length, from shortly before `now`.
+    pub(super) fn repeated(self, now: u64) -> Self {
+        let from = now.saturating_sub(BEFORE.min(self.lifetime() / 10));
+        Self {
+            from,
+            until: from + self.lifetime(),
         }
     }
 }
@@ -61,7 +91,21 @@ impl Authority {
     pub fn parse(cert: &str, key: &str) -> Result<Self, String> {
         let der = CertificateDer::from_pem_slice(cert.as_bytes())
             .map_err(|_| "ca.pem contains no PEM certificate".to_owned())?;
-        let (_, parsed) = X509Certificate::from_der(&der)
+        Self::from_der(&der, key)
+    }
+
+    /// The same for a file with several CAs: returns the one that has this key, and its certificate as PEM.
+    pub fn find(certs: &str, key: &str) -> Result<(Self, String), String> {
+        const END: &str = "-----END CERTIFICATE-----";
+        let mut each = certs
+            .split_inclusive(END)
+            .map(|cert| cert.trim().to_owned() + "\n");
+        let found = each.find_map(|cert| Some((Self::parse(&cert, key).ok()?, cert)));
+        found.map_or_else(|| Ok((Self::parse(certs, key)?, certs.to_owned())), Ok)
+    }
+
+    pub(super) fn from_der(der: &CertificateDer<'_>, key: &str) -> Result<Self, String> {
+        let (_, parsed) = X509Certificate::from_der(der)
             .map_err(|error| format!("ca.pem is malformed: {error}"))?;
         let cluster = parsed
             .subject()
@@ -74,7 +118,7 @@ impl Authority {
             return Err("ca.key does not match ca.pem".into());
         }
         let until = u64::try_from(parsed.validity().not_after.timestamp()).unwrap_or(0);
-        let issuer = Issuer::from_ca_cert_der(&der, key)
+        let issuer = Issuer::from_ca_cert_der(der, key)
             .map_err(|error| format!("cannot sign with ca.pem: {error}"))?;
         Ok(Self {
             issuer,
@@ -93,10 +137,7 @@ pub fn authority(cluster: &str, span: Validity) -> Result<Pair, String> {
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     let names = &mut params.distinguished_name;
     names.push(DnType::OrganizationName, cluster);
-    names.push(
-        DnType::CommonName,
-        format!("Pontoon CA of {cluster} {mark}"),
-    );
+    names.push(DnType::CommonName, format!("{CA_NAME} {cluster} {mark}"));
     let key = KeyPair::generate().map_err(|error| error.to_string())?;
     let cert = params
         .self_signed(&key)
@@ -118,9 +159,37 @@ pub fn node(
     let full = node_name(name, &authority.cluster);
     let mut names = vec![full.clone()];
     names.extend_from_slice(further);
+    let key = KeyPair::generate().map_err(|error| error.to_string())?;
+    Ok(Pair {
+        cert: sign(authority, &full, names, &key, span)?.pem(),
+        key: key.serialize_pem(),
+    })
+}
+
+/// Makes another certificate for a node's existing key, which is PEM. `names` are all of its names.
+pub(super) fn renew(
+    authority: &Authority,
+    subject: &str,
+    names: &[String],
+    key: &str,
+    span: Validity,
+) -> Result<rcgen::Certificate, String> {
+    let key = KeyPair::from_pem(key).map_err(|_| "tls.key_file is not in PKCS #8 form")?;
+    sign(authority, subject, names.to_vec(), &key, span)
+}
+
+fn sign(
+    authority: &Authority,
+    subject: &str,
+    names: Vec<String>,
+    key: &KeyPair,
+    span: Validity,
+) -> Result<rcgen::Certificate, String> {
     let of = CertificateParams::new(names)
         .map_err(|error| format!("--san: not a host name or an IP address: {error}"))?;
     let mut params = params(span);
+    // The default is derived from the key, which a renewal keeps. Browsers reject two certificates with one serial number.
+    params.serial_number = Some(random::bytes::<16>().to_vec().into());
     params.subject_alt_names = of.subject_alt_names;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![
@@ -128,15 +197,23 @@ pub fn node(
         ExtendedKeyUsagePurpose::ClientAuth,
     ];
     params.use_authority_key_identifier_extension = true;
-    params.distinguished_name.push(DnType::CommonName, full);
-    let key = KeyPair::generate().map_err(|error| error.to_string())?;
-    let cert = params
-        .signed_by(&key, &authority.issuer)
-        .map_err(|error| error.to_string())?;
-    Ok(Pair {
-        cert: cert.pem(),
-        key: key.serialize_pem(),
-    })
+    params.distinguished_name.push(DnType::CommonName, subject);
+    params
+        .signed_by(key, &authority.issuer)
+        .map_err(|error| error.to_string())
+}
+
+/// Whether a CA of [`authority`] has issued a certificate.
+pub(super) fn is_own(certificate: &X509Certificate<'_>) -> bool {
+    let mut names = certificate.issuer().iter_common_name();
+    names.any(|name| name.as_str().is_ok_and(|name| name.starts_with(CA_NAME)))
+}
+
+/// The DNS names and IP addresses of the first certificate in a PEM text; none if there is none.
+pub fn names_in(pem: &str) -> Vec<String> {
+    let der = CertificateDer::from_pem_slice(pem.as_bytes()).ok();
+    der.and_then(|der| Some(names(&X509Certificate::from_der(&der).ok()?.1)))
+        .unwrap_or_default()
 }
 
 fn params(span: Validity) -> CertificateParams {

@@ -1,6 +1,7 @@
 //! Checks a node's certificates and key, and builds the rustls configurations from them.
 
 use super::files::{ConfiguredFile, Files, Problem, names, seconds};
+use super::renewal::{Configured, Renewal, Renews};
 use super::verify::{CallerVerifier, Rule, ServerVerifier, list};
 use super::{Expiry, explain, node_name};
 use rustls::client::{Resumption, WebPkiServerVerifier};
@@ -28,6 +29,9 @@ pub(super) struct Material {
     pub(super) to_node: Arc<ClientConfig>,
     pub(super) to_any: Arc<ClientConfig>,
     pub(super) expiry: Expiry,
+    pub(super) renews: Renews,
+    /// The certificate in the configured file, and the one in use, which may be its renewal.
+    pub(super) leaves: [CertificateDer<'static>; 2],
 }
 
 /// The only cryptography provider.
@@ -48,11 +52,31 @@ impl Material {
     /// Reads the files, and checks that they match each other and this node and are valid now.
     pub(super) fn load(
         files: &Files,
+        renewal: Option<&Renewal>,
         node: &str,
         cluster: &str,
         now: u64,
     ) -> Result<Self, Problem> {
-        let checked = check(files, &node_name(node, cluster), now)?;
+        let name = &node_name(node, cluster);
+        let ca = ConfiguredFile::new("tls.ca_file", &files.ca);
+        let cert = ConfiguredFile::new("tls.cert_file", &files.cert);
+        let key = ConfiguredFile::new("tls.key_file", &files.key);
+        let authorities = ca.authorities()?;
+        let mut chain = cert.certificates()?;
+        let (leaf, mut renews) = (chain[0].clone(), Renews::Never);
+        if let Some(renewal) = renewal {
+            (chain[0], renews) = renewal.current(
+                &Configured {
+                    leaf: &leaf,
+                    key,
+                    ca,
+                    name,
+                },
+                now,
+            );
+        }
+        let leaves = [leaf, chain[0].clone()];
+        let checked = check([ca, cert, key], authorities, chain, name, now)?;
         let expiry = checked.expiry;
         checked
             .configure(cluster)
@@ -62,17 +86,20 @@ impl Material {
                 to_node: Arc::new(to_node),
                 to_any: Arc::new(to_any),
                 expiry,
+                renews,
+                leaves,
             })
             .map_err(|error| Problem(format!("tls: cannot load the certificate files: {error}")))
     }
 }
 
-fn check(files: &Files, name: &str, now: u64) -> Result<Checked, Problem> {
-    let ca = ConfiguredFile::new("tls.ca_file", &files.ca);
-    let cert = ConfiguredFile::new("tls.cert_file", &files.cert);
-    let key = ConfiguredFile::new("tls.key_file", &files.key);
-    let (roots, ca_ends) = ca.authorities()?;
-    let chain = cert.certificates()?;
+fn check(
+    [ca, cert, key]: [ConfiguredFile<'_>; 3],
+    (roots, ca_ends): (RootCertStore, u64),
+    chain: Vec<CertificateDer<'static>>,
+    name: &str,
+    now: u64,
+) -> Result<Checked, Problem> {
     let ends = check_own(&cert, &chain[0], name, now)?;
     let certified = certified(&cert, chain, &key)?;
     let roots = Arc::new(roots);
@@ -98,7 +125,7 @@ fn check(files: &Files, name: &str, now: u64) -> Result<Checked, Problem> {
                 CertificateError::UnknownIssuer | CertificateError::BadSignature,
             ) => cert.problem(format!(
                 "is not signed by a CA in tls.ca_file, {}: use the CA that issued it",
-                files.ca.display()
+                ca.path.display()
             )),
             error => cert.problem(format!(
                 "would be rejected by the other nodes: {}",
@@ -164,7 +191,7 @@ pub(super) fn check_validity(
     );
     if ends < now {
         return Err(cert.problem(format!(
-            "expired on {}: issue a new certificate (`pontoon cert node` creates one for development)",
+            "expired on {}: issue a new certificate (`pontoon cert node --force` does that for the cluster's own CA)",
             explain::date(ends)
         )));
     }

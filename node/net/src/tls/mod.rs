@@ -8,7 +8,7 @@
 //! [`files`] reads and checks the configured files, [`material`] builds rustls configurations from them, [`verify`]
 //! checks that a certificate belongs to a node of the cluster, [`accept`] accepts connections, [`dial`] makes them for
 //! sidecars and operators, [`reload`] watches the files, [`explain`] turns errors into texts for operators, [`make`]
-//! issues certificates. [`frontend`] is TLS towards clients, and [`Certificate`] either's for the ops port.
+//! issues certificates, and [`renewal`] renews them. [`frontend`] is TLS towards clients, and [`Certificate`] either's for the ops port.
 //! [`outside`] is TLS to servers that are no part of Pontoon.
 //!
 //! TLS 1.3 only, except for clients and ingresses: every other program that connects is part of Pontoon or recent. Between nodes,
@@ -27,6 +27,7 @@ pub mod make;
 mod material;
 pub(crate) mod outside;
 pub mod reload;
+pub mod renewal;
 
 mod stream;
 mod verify;
@@ -39,8 +40,9 @@ use crate::clock;
 use crate::socket::TcpStream;
 use arc_swap::ArcSwap;
 use material::Material;
+use renewal::{Renewal, Renews};
 use rustls::ServerConfig;
-use rustls::pki_types::ServerName;
+use rustls::pki_types::{CertificateDer, ServerName};
 use std::sync::Arc;
 use tokio::io::AsyncBufReadExt as _;
 use tokio_rustls::TlsConnector;
@@ -70,6 +72,7 @@ pub struct Tls(Arc<Inner>);
 
 struct Inner {
     files: Files,
+    renewal: Option<Renewal>,
     node: String,
     cluster: String,
     now: ArcSwap<Material>,
@@ -87,9 +90,30 @@ impl Tls {
 
     /// Like [`Tls::open`], with validity checked at this time, in seconds since 1970.
     pub fn open_at(files: Files, node: &str, cluster: &str, then: u64) -> Result<Self, Problem> {
-        let now = Material::load(&files, node, cluster, then)?;
+        Self::load(files, None, node, cluster, then)
+    }
+
+    /// Like [`Tls::open`], and renews the certificate, now and later, if the CA's key is available.
+    pub fn open_renewing(
+        files: Files,
+        renewal: Renewal,
+        node: &str,
+        cluster: &str,
+    ) -> Result<Self, Problem> {
+        Self::load(files, Some(renewal), node, cluster, clock::unix_seconds())
+    }
+
+    fn load(
+        files: Files,
+        renewal: Option<Renewal>,
+        node: &str,
+        cluster: &str,
+        then: u64,
+    ) -> Result<Self, Problem> {
+        let now = Material::load(&files, renewal.as_ref(), node, cluster, then)?;
         Ok(Self(Arc::new(Inner {
             files,
+            renewal,
             node: node.to_owned(),
             cluster: cluster.to_owned(),
             now: ArcSwap::from_pointee(now),
@@ -100,12 +124,14 @@ impl Tls {
     pub fn reload(&self) -> Result<(), Problem> {
         let Inner {
             files,
+            renewal,
             node,
             cluster,
             now,
         } = &*self.0;
         now.store(Arc::new(Material::load(
             files,
+            renewal.as_ref(),
             node,
             cluster,
             clock::unix_seconds(),
@@ -126,6 +152,22 @@ impl Tls {
     /// When the certificates in use expire.
     pub fn expiry(&self) -> Expiry {
         self.0.now.load().expiry
+    }
+
+    /// Whether this node renews its certificate.
+    pub fn renews(&self) -> Renews {
+        self.0.now.load().renews.clone()
+    }
+
+    /// The certificate in use for a configured one: its renewal if it is this node's, otherwise itself.
+    fn current(&self, configured: &CertificateDer<'static>) -> CertificateDer<'static> {
+        let [own, current] = &self.0.now.load().leaves;
+        if own == configured {
+            current
+        } else {
+            configured
+        }
+        .clone()
     }
 
     /// The configuration of the peer port: callers need the certificate of a node of this cluster.

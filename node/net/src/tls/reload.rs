@@ -6,6 +6,7 @@
 
 use super::dial::Trust;
 use super::frontend::FrontendTls;
+use super::renewal::Renews;
 use super::{Problem, Tls, explain};
 use crate::clock;
 use crate::fingerprint::Fingerprint;
@@ -31,6 +32,10 @@ pub trait Reload: Clone + Send + Sync + 'static {
     fn paths(&self) -> Vec<PathBuf>;
     /// Reads them again; on an error everything stays as it was.
     fn reload(&self) -> Result<(), Problem>;
+    /// Whether a reload would renew a certificate, although the files are unchanged.
+    fn is_due(&self) -> bool {
+        false
+    }
     /// The log text after a reload.
     const RELOADED: &str;
     /// The certificates to warn about: a description of each, and when it expires, in seconds since 1970.
@@ -40,7 +45,20 @@ pub trait Reload: Clone + Send + Sync + 'static {
 impl Reload for Tls {
     fn paths(&self) -> Vec<PathBuf> {
         let files = self.files();
-        vec![files.ca.clone(), files.cert.clone(), files.key.clone()]
+        let ca_keys = self
+            .0
+            .renewal
+            .iter()
+            .flat_map(|renewal| renewal.key_paths(&files.ca));
+        [&files.ca, &files.cert, &files.key]
+            .into_iter()
+            .cloned()
+            .chain(ca_keys)
+            .collect()
+    }
+
+    fn is_due(&self) -> bool {
+        matches!(self.renews(), Renews::Outside(period) if !period.contains(&clock::unix_seconds()))
     }
 
     fn reload(&self) -> Result<(), Problem> {
@@ -66,6 +84,10 @@ impl Reload for FrontendTls {
 
     fn reload(&self) -> Result<(), Problem> {
         FrontendTls::reload(self)
+    }
+
+    fn is_due(&self) -> bool {
+        self.is_outdated()
     }
 
     const RELOADED: &str = "reloaded the certificate for clients";
@@ -116,7 +138,7 @@ pub async fn follow(source: impl Reload) {
             () = received(&mut hangup) => true,
         };
         let now = fingerprints(&paths).await;
-        if asked || (now == seen && (now != tried || unusable.is_some())) {
+        if asked || (now == seen && (now != tried || unusable.is_some() || source.is_due())) {
             let logged = unusable.take().filter(|_| !asked && now == tried);
             tried.clone_from(&now);
             unusable = read(&source, logged).await;

@@ -138,7 +138,8 @@ async fn serve_connection(
         tokio::time::timeout(HEADERS_TIMEOUT, read_request(stream)).await??;
     match parsed {
         None => {
-            let stream = Unauthenticated::new(Prefixed::new(read.freeze(), stream), permit);
+            let source = stream.socket().peer_addr().ok().map(|peer| peer.ip());
+            let stream = Unauthenticated::new(Prefixed::new(read.freeze(), stream), permit, source);
             let _or_stopping = control.send(Ok(stream)).await;
             Ok(())
         }

@@ -6,8 +6,8 @@
 use super::control::Control;
 use super::directories::{Directories, KeyRefused, is_bound};
 use super::hello::{
-    AcceptedHello, Rejection, accept_hello, changed, invalid_key, lost, malformed, read_directory,
-    replaced, unavailable,
+    AcceptedHello, Rejection, STANDBY, accept_hello, changed, invalid_key, lost, malformed,
+    read_directory, replaced, unavailable,
 };
 use super::sidecars::{NewStream, QUEUE, Registration, Report, Sender, try_send};
 use super::unauthenticated::ConnectionPermit;
@@ -69,15 +69,21 @@ async fn run(
                 reason: Reason::TakeOver.into(),
                 text: "an earlier sidecar of this worker process is unreachable".to_owned(),
                 predecessor: predecessor.to_bytes().to_vec().into(),
+                standby: false,
             };
             return try_send(&sender, node_message::Message::Refused(refused));
         }
         Err(rejection) => Some(rejection),
     };
     if let Some((reason, text)) = rejection {
-        tracing::info!(reason = %reason.as_str_name(), text, "rejected a sidecar");
+        // A standby retries for as long as it runs.
+        let standby = text == STANDBY;
+        if !standby {
+            tracing::info!(reason = %reason.as_str_name(), text, "rejected a sidecar");
+        }
         let refused = Refused {
             reason: reason.into(),
+            standby,
             text,
             ..Refused::default()
         };
@@ -103,6 +109,7 @@ async fn attach<'a>(
     if let Some(predecessor) = takeover::predecessor(directories, &hello).await? {
         return Ok(Attached::Redirected(predecessor));
     }
+    takeover::check_no_twin(directories, &hello)?;
     let stream = NewStream {
         id: hello.stream,
         live: &hello.live_streams,
@@ -168,8 +175,9 @@ async fn authenticate(
         ),
         KeyRefused::Unavailable => unavailable("the catalog did not respond"),
     })?;
-    let hello = accept_hello(directories, hello, grant).await?;
+    let mut hello = accept_hello(directories, hello, grant).await?;
     if let Some(permit) = request.extensions().get::<ConnectionPermit>() {
+        hello.host.address = permit.source.map(|ip| ip.to_string()).unwrap_or_default();
         permit.release();
     }
     // Before the registration: a sidecar must not receive the tickets for a worker of another version.
@@ -239,6 +247,7 @@ fn welcome(port: &WorkerPort, hello: &AcceptedHello, stale: &BTreeSet<RequestId>
         // A stopping sidecar must wait for its stateless calls, which no successor can keep.
         restartable: hello.process.is_some() && !hello.grant.stateless,
         inherited: None,
+        stateless: hello.grant.stateless,
     }
 }
 

@@ -12,6 +12,7 @@ use pontoon_raft::wakes;
 
 use super::{WorkerPort, propose};
 use crate::health::WorkerHealth;
+use crate::telemetry::history::WorkerLabel;
 use crate::timeouts;
 use futures::future::{BoxFuture, OptionFuture};
 use pontoon_net::on_wake::OnWake;
@@ -22,12 +23,13 @@ use pontoon_proto::peer::pass_reply::Outcome;
 use pontoon_proto::worker::refused::Reason;
 use pontoon_proto::worker::sidecar_message::Message;
 use pontoon_proto::worker::{
-    HeldSession, NodeAddress, NodeList, OpenTunnel, Ping, SessionEnded, SidecarMessage, Succession,
-    node_message,
+    HeldSession, NodeAddress, NodeList, OnlyWorker, OpenTunnel, Ping, SessionEnded, SidecarMessage,
+    Succession, node_message,
 };
 use pontoon_raft::directory::Directory;
 use pontoon_raft::directory::command::{Command, DrainReason, EndReason, SidecarInfo};
 use pontoon_raft::directory::worker::Attachment;
+use pontoon_raft::machine::ISOLATION_FORMAT;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -120,6 +122,8 @@ pub(super) struct Control<'a> {
     /// When the measurements were last proposed.
     updated: Option<Instant>,
     end: Option<StreamEnd>,
+    /// The cause of the worker's death, if the sidecar has reported it.
+    death: String,
     /// The drain reasons as the sidecar wants them.
     drains: BTreeMap<DrainReason, bool>,
     /// When a drain reason was last proposed.
@@ -190,6 +194,7 @@ impl<'a> Control<'a> {
             resumed_tunnels: 0,
             updated: None,
             end: None,
+            death: String::new(),
             proposed: None,
             nodes: port.directories.nodes(),
             failing_since: None,
@@ -226,6 +231,15 @@ impl<'a> Control<'a> {
                 },
             },
         };
+        let command = if self.records_hosts() {
+            Command::AdmitFrom {
+                admit: Box::new(command),
+                host: self.hello.host.clone(),
+                exclusive: !grant.stateless,
+            }
+        } else {
+            command
+        };
         let reply = directories.propose(self.hello.region, command, timeouts::SIDECAR_GROUP);
         Box::pin(async move { attach_result(reply.await, grant.version) })
     }
@@ -241,10 +255,15 @@ impl<'a> Control<'a> {
         self.end = Some(end);
         let reason = end.label();
         tracing::info!(%worker, stream, reason, "a sidecar's control stream has ended");
-        let text = rejection.as_ref().map_or("", |(_, text)| text);
+        let text = rejection.as_ref().map_or(&self.death, |(_, text)| text);
+        let label = WorkerLabel {
+            name: self.hello.name.clone(),
+            host: self.hello.host.name.clone(),
+            function: self.hello.grant.function,
+        };
         self.port
             .history
-            .sidecar(worker, reason, text, self.began.elapsed());
+            .sidecar(worker, label, reason, text, self.began.elapsed());
         rejection
     }
 
@@ -364,8 +383,39 @@ impl<'a> Control<'a> {
             round_trip_us: self.heartbeat.round_trip().as_micros() as u64,
             connected_sessions: self.connected_sessions().filter(|_| has_quorum),
             drained: self.is_drained().filter(|_| has_quorum),
+            only_worker: self.only_worker(),
         };
         try_send(&self.sender, node_message::Message::Ping(ping));
+    }
+
+    /// Set if the worker's version has no other ready worker, so that its sidecar serves on after SIGTERM (K-ATT-3).
+    fn only_worker(&self) -> Option<OnlyWorker> {
+        let (directories, hello) = (&self.port.directories, &self.hello);
+        let (home, version) = (self.replica()?, hello.grant.version);
+        let elsewhere = || {
+            let others = directories
+                .regions()
+                .into_iter()
+                .filter(|region| *region != hello.region);
+            others
+                .filter_map(|region| directories.replica(region))
+                .any(|replica| replica.has_worker(version))
+        };
+        if home.has_worker_except(version, &[hello.worker].into()) || elsewhere() {
+            return None;
+        }
+        let has_clients = home
+            .sessions_of(hello.worker)
+            .any(|session| home.hold(session).is_none());
+        Some(OnlyWorker {
+            has_clients,
+            may_undrain: directories.format() >= ISOLATION_FORMAT,
+        })
+    }
+
+    /// Whether the entry format has the hosts of sidecars.
+    fn records_hosts(&self) -> bool {
+        self.grace().is_some() && self.port.directories.format() >= ISOLATION_FORMAT
     }
 
     /// Whether an operator has drained the worker.
@@ -427,10 +477,15 @@ impl<'a> Control<'a> {
                 self.set_drain(DrainReason::Restart, true);
             }
             Message::Draining(_) => self.set_drain(DrainReason::Sidecar, true),
+            Message::Undraining(_) => {
+                self.drains.insert(DrainReason::Restart, false);
+                self.set_drain(DrainReason::Sidecar, false);
+            }
             Message::WorkerDead(dead) => {
                 let cause = printable(&dead.cause);
                 tracing::info!(%worker, cause, "a sidecar reports that its worker is dead");
                 self.propose(Command::WorkerDead { worker }, Duration::ZERO);
+                self.death = cause;
                 return Some(StreamEnd::WorkerDead);
             }
             Message::Holding(holding) => self.verify(holding.held),
@@ -574,8 +629,11 @@ impl<'a> Control<'a> {
         let known = replica.as_ref().and_then(|r| r.worker(self.hello.worker));
         let is_this =
             |a: &Attachment| Some(a.at) == self.attached && a.stream == self.registration.number;
-        // A worker that attached before format 7 gets its contact by another attach.
-        let lacks_contact = |r: &Arc<Directory>| r.contact(self.hello.worker).is_none();
+        // A worker that attached in an older format gets its contact and its host by another attach.
+        let lacks_contact = |r: &Arc<Directory>| {
+            r.contact(self.hello.worker).is_none()
+                || (self.records_hosts() && r.sidecar_host(self.hello.worker).is_none())
+        };
         known.is_some_and(|worker| worker.attachments.iter().any(|a| a.open && is_this(a)))
             && !(self.grace().is_some() && replica.as_ref().is_some_and(lacks_contact))
     }

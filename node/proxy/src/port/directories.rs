@@ -69,6 +69,9 @@ pub trait Directories: Send + Sync + 'static {
     /// The cluster's incarnation. If there is one, the entry format has workers' keys, health and grace periods.
     fn incarnation(&self) -> Option<[u8; 16]>;
 
+    /// The entry format that leaders write.
+    fn format(&self) -> u16;
+
     /// The number of a region; `None` only when a linearizable read does not know it either.
     async fn region(&self, name: &str) -> Result<Option<RegionId>, Unanswered>;
 

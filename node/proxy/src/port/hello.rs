@@ -10,7 +10,7 @@ use pontoon_proto::id::{NodeBoot, RegionId, RequestId, VersionId, WorkerId};
 use pontoon_proto::worker::refused::Reason;
 use pontoon_proto::worker::{Hello, Succession};
 use pontoon_raft::directory::Directory;
-use pontoon_raft::directory::command::{AttachRefusal, Command, ProcessId, Reply};
+use pontoon_raft::directory::command::{AttachRefusal, Command, ProcessId, Reply, SidecarHost};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,6 +21,10 @@ const SLOTS_MAX: u32 = 16_384;
 /// The longest worker name that the directory keeps, in bytes.
 const NAME_MAX: usize = 128;
 
+/// The rejection of a sidecar that must stand by. It is temporary, so released sidecars retry too.
+pub(super) const STANDBY: &str =
+    "another sidecar serves this worker process; this one takes over when that one exits";
+
 /// The reason why a sidecar is rejected, with a message for its operator.
 pub(super) type Rejection = (Reason, String);
 
@@ -29,6 +33,7 @@ pub(super) struct AcceptedHello {
     pub(super) worker: WorkerId,
     pub(super) region: RegionId,
     pub(super) name: String,
+    pub(super) host: SidecarHost,
     /// The smaller of the version's slots and `slots_max`.
     pub(super) slots: u32,
     /// The sidecar's own limit.
@@ -82,6 +87,7 @@ pub(super) fn attach_result(
         Ok(Reply::AttachRefused(AttachRefusal::Replaced)) => Err(replaced()),
         Ok(Reply::AttachRefused(AttachRefusal::Changed)) => Err(changed()),
         Ok(Reply::AttachRefused(AttachRefusal::Key)) => Err(invalid_key()),
+        Ok(Reply::AttachRefused(AttachRefusal::Twin)) => Err(unavailable(STANDBY)),
         Ok(other) => {
             tracing::debug!(?other, "the directory did not accept a worker's attach");
             Err(unavailable("the node is still starting"))
@@ -195,8 +201,11 @@ pub(super) async fn accept_hello(
         0 => SLOTS_MAX,
         slots => slots.min(SLOTS_MAX),
     };
-    let mut name = printable(&hello.name);
-    name.truncate(NAME_MAX);
+    let shown = |text: &str| {
+        let mut text = printable(text);
+        text.truncate(NAME_MAX);
+        text
+    };
     // Formats before 7 record no processes.
     let process = hello.process[..]
         .try_into()
@@ -205,7 +214,12 @@ pub(super) async fn accept_hello(
     Ok(AcceptedHello {
         worker,
         region,
-        name,
+        name: shown(&hello.name),
+        host: SidecarHost {
+            name: shown(&hello.host),
+            address: String::new(),
+            build: shown(&hello.build),
+        },
         slots: grant.slots.clamp(1, slots_max),
         slots_max,
         idle_links: if hello.idle_links_by_slots {

@@ -3,9 +3,12 @@
 //! A new sidecar says hello with a random worker id and the identity of its worker's process. If the directory has that process
 //! under an unreachable worker id, the sidecar is redirected to that id. Its second hello takes over, and the welcome has the
 //! bindings that its predecessor had in memory.
+//!
+//! While that predecessor is reachable, a sidecar with its name stands by: it is rejected, and retries. Otherwise two users could
+//! get one slot of the process.
 
 use super::directories::Directories;
-use super::hello::{AcceptedHello, Rejection, read_directory};
+use super::hello::{AcceptedHello, Rejection, STANDBY, read_directory, unavailable};
 use pontoon_net::clock;
 use pontoon_proto::id::WorkerId;
 use pontoon_proto::worker::{HeldSession, Inherited, Succession};
@@ -13,7 +16,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 /// How long a hello waits for another sidecar of the same process to become unreachable: the timeout of a control stream or
-/// of a node, and a commit. After that both sidecars serve the process, as separate workers.
+/// of a node, and a commit. After that the sidecar stands by, or serves the process as a separate worker.
 const PREDECESSOR_WAIT: Duration = Duration::from_secs(6);
 
 /// How often the replica is checked meanwhile.
@@ -49,6 +52,23 @@ pub(super) async fn predecessor(
         sleep(POLL_INTERVAL).await;
         directory = directories.replica(hello.region).unwrap_or(directory);
     }
+}
+
+/// Rejects a sidecar that must stand by. From format 8 on, the directory also decides between two that start together.
+pub(super) fn check_no_twin(
+    directories: &dyn Directories,
+    hello: &AcceptedHello,
+) -> Result<(), Rejection> {
+    let twin = || {
+        let process = hello.process.filter(|_| !hello.grant.stateless)?;
+        let replica = directories
+            .replica(hello.region)
+            .filter(|replica| replica.worker(hello.worker).is_none())?;
+        replica
+            .twin(process, hello.grant.version, &hello.name)
+            .filter(|_| hello.held.is_empty())
+    };
+    twin().map_or(Ok(()), |_| Err(unavailable(STANDBY)))
 }
 
 /// The bindings for the welcome of a sidecar whose takeover has been committed; `None` for other sidecars.

@@ -5,6 +5,7 @@
 use crate::timeouts;
 use parking_lot::Mutex;
 use std::io;
+use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -15,7 +16,11 @@ use tonic::transport::server::Connected;
 
 /// The permit that a connection holds until its sidecar is authenticated.
 #[derive(Clone, Debug)]
-pub(super) struct ConnectionPermit(Arc<Mutex<Option<OwnedSemaphorePermit>>>);
+pub(super) struct ConnectionPermit {
+    slot: Arc<Mutex<Option<OwnedSemaphorePermit>>>,
+    /// The address of the connection's other end.
+    pub(super) source: Option<IpAddr>,
+}
 
 impl ConnectionPermit {
     /// Gives the permit back: the sidecar is authenticated.
@@ -24,7 +29,7 @@ impl ConnectionPermit {
     }
 
     fn slot(&self) -> parking_lot::MutexGuard<'_, Option<OwnedSemaphorePermit>> {
-        self.0.lock()
+        self.slot.lock()
     }
 }
 
@@ -37,10 +42,13 @@ pub(super) struct Unauthenticated<T> {
 }
 
 impl<T> Unauthenticated<T> {
-    pub(super) fn new(inner: T, slot: OwnedSemaphorePermit) -> Self {
+    pub(super) fn new(inner: T, slot: OwnedSemaphorePermit, source: Option<IpAddr>) -> Self {
         Self {
             inner,
-            permit: ConnectionPermit(Arc::new(Mutex::new(Some(slot)))),
+            permit: ConnectionPermit {
+                slot: Arc::new(Mutex::new(Some(slot))),
+                source,
+            },
             deadline: Some(Box::pin(sleep(timeouts::AUTHENTICATE))),
         }
     }
@@ -109,7 +117,7 @@ mod tests {
         for welcome in [false, true] {
             let (mut sidecar, node) = tokio::io::duplex(64);
             let slot = places.clone().try_acquire_owned().unwrap();
-            let mut node = Unauthenticated::new(node, slot);
+            let mut node = Unauthenticated::new(node, slot, None);
             let permit = node.connect_info();
             if welcome {
                 permit.release();

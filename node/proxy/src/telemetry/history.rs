@@ -8,7 +8,7 @@ use crate::tunnel::{Destination, Target};
 use parking_lot::{Mutex, MutexGuard};
 use pontoon_net::clock;
 use pontoon_proto::fault::Fault;
-use pontoon_proto::id::{RequestId, TenantId, VersionId, WorkerId};
+use pontoon_proto::id::{FunctionId, RequestId, TenantId, VersionId, WorkerId};
 use pontoon_proto::peer as pb;
 use pontoon_raft::directory::command::{Account, Binding, EndReason, Name};
 use std::collections::VecDeque;
@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 /// The maximum number of entries of each kind.
 ///
-/// A closed tunnel takes 112 bytes and its text up to 256, a visit 160, and an end 128 and its name. A node where 28 sessions a second
+/// A closed tunnel takes 120 bytes and its text up to 256, a visit 160, and an end 128 and its name. A node where 28 sessions a second
 /// begin and end has 100,000 of each: 50 MB, and up to 25 MB of texts. A query scans all of them in a few milliseconds.
 pub(crate) const KEPT_MAX: usize = 100_000;
 
@@ -58,6 +58,16 @@ struct Closed {
     code: Option<u32>,
     text: Box<str>,
     lasted: Duration,
+    /// Set for a control stream.
+    label: Option<Box<WorkerLabel>>,
+}
+
+/// What identifies a worker to operators after the directory has forgotten it.
+#[derive(Debug)]
+pub(crate) struct WorkerLabel {
+    pub(crate) name: String,
+    pub(crate) host: String,
+    pub(crate) function: FunctionId,
 }
 
 /// A client connection that is in a session.
@@ -122,6 +132,7 @@ impl History {
             reason: close.reason.label(),
             code: close.code,
             text: close.text.as_str().into(),
+            label: None,
             lasted,
         });
         if ECHOES.contains(&close.reason) && self.recently_ended.contains_recent(&id) {
@@ -152,6 +163,7 @@ impl History {
     pub(crate) fn sidecar(
         &self,
         worker: WorkerId,
+        label: WorkerLabel,
         reason: &'static str,
         text: &str,
         lasted: Duration,
@@ -162,6 +174,7 @@ impl History {
             reason,
             code: None,
             text: text.into(),
+            label: Some(Box::new(label)),
             lasted,
         });
     }
@@ -189,7 +202,8 @@ impl History {
             (request.worker.is_empty() || request.worker == closed.worker.to_bytes()[..])
                 && (request.request_id.is_empty() || request.request_id == session[..])
         };
-        let mut closed = self.tunnels.newest(limit, matches, Closed::to_proto);
+        let tunnels_max = if request.without_tunnels { 0 } else { limit };
+        let mut closed = self.tunnels.newest(tunnels_max, matches, Closed::to_proto);
         closed.extend(self.sidecars.newest(limit, matches, Closed::to_proto));
         closed.sort_by_key(|closed| closed.ago_ms);
         closed.truncate(limit);
@@ -288,7 +302,14 @@ fn ago_ms(at: Instant) -> u64 {
 impl Closed {
     fn to_proto(&self, ago_ms: u64) -> pb::Closed {
         let session = self.session.map(|id| id.to_bytes().to_vec());
+        let label = self.label.as_deref();
         pb::Closed {
+            name: label.map(|label| label.name.clone()).unwrap_or_default(),
+            host: label.map(|label| label.host.clone()).unwrap_or_default(),
+            function: label
+                .map(|label| label.function.to_bytes().to_vec())
+                .unwrap_or_default()
+                .into(),
             worker: self.worker.to_bytes().to_vec().into(),
             request_id: session.unwrap_or_default().into(),
             reason: self.reason.to_owned(),
@@ -426,7 +447,12 @@ mod tests {
         let history = History::default();
         for number in 0..OTHERS_MAX as u64 + 2 {
             let lasted = Duration::from_millis(number);
-            history.sidecar(worker(u128::from(number % 2)), "silent", "", lasted);
+            let label = WorkerLabel {
+                name: String::new(),
+                host: String::new(),
+                function: FunctionId(uuid::Uuid::nil()),
+            };
+            history.sidecar(worker(u128::from(number % 2)), label, "silent", "", lasted);
         }
         let last = OTHERS_MAX as u64 + 1;
         assert_eq!(query(&history, None, 2), [last, last - 1]);

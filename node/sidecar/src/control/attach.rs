@@ -1,6 +1,7 @@
 //! Keeps a worker attached: opens control streams to the nodes that the [`NodeSelector`] chooses, and reacts to their
 //! end.
 
+use super::known_nodes;
 use super::outage::OutageLog;
 use super::selector::{KnownNode, NodeSelector, Outcome, StreamId};
 use super::stream::{self, StreamEnd, StreamEvents};
@@ -13,6 +14,7 @@ use parking_lot::{Mutex, MutexGuard};
 use pontoon_net::log::RepeatFilter;
 use pontoon_net::{clock, random};
 use pontoon_proto::id::WorkerId;
+use pontoon_proto::worker::Succession;
 use pontoon_proto::worker::refused::Reason;
 use std::sync::Arc;
 use std::time::Duration;
@@ -103,6 +105,7 @@ impl Attachment {
     /// A selector for the next life. It keeps the nodes that were learned, because the configured ones may be gone.
     pub(crate) fn successor(&self, settings: &Settings) -> NodeSelector {
         let mut selector = NodeSelector::new(&settings.region, &settings.nodes);
+        selector.learn(known_nodes::load(settings));
         selector.learn(self.learned.lock().clone());
         selector
     }
@@ -113,9 +116,11 @@ impl Attachment {
         let mut attached = self.attached.subscribe();
         let mut status = life.status.subscribe();
         let mut welcomed_ever = self.was_attached;
-        let mut outage = OutageLog::default();
+        let (mut outage, mut is_standby) = (OutageLog::default(), false);
         loop {
-            welcomed_ever |= *attached.borrow_and_update() > 0;
+            let is_attached = *attached.borrow_and_update() > 0;
+            welcomed_ever |= is_attached;
+            is_standby &= !is_attached;
             let over = status.borrow_and_update().dead.is_some();
             if over && streams.is_empty() {
                 return DetachReason::DeathReported;
@@ -143,7 +148,11 @@ impl Attachment {
                     match ended {
                         StreamEnd::Refused(Reason::WorkerId, text) => return DetachReason::Spent(text),
                         StreamEnd::Refused(Reason::Replaced, text) => return DetachReason::Refused(Reason::Replaced, text),
-                        StreamEnd::Redirected(id) if !welcomed_ever => return DetachReason::Redirected(id),
+                        StreamEnd::Standby if !std::mem::replace(&mut is_standby, true) => {
+                            tracing::info!("standing by: another sidecar serves this worker process, and this one takes over when that one exits");
+                            life.lock().succession = Succession::Seeking;
+                        }
+                        StreamEnd::Redirected(id) if !welcomed_ever || is_standby => return DetachReason::Redirected(id),
                         // Once attached, a refusal is not the end: live sessions go on.
                         StreamEnd::Refused(reason, text)
                             if !is_temporary(reason) && !welcomed_ever =>
@@ -193,6 +202,7 @@ impl Attachment {
             }
             StreamEnd::Refused(..)
             | StreamEnd::Redirected(_)
+            | StreamEnd::Standby
             | StreamEnd::DeathReported
             | StreamEnd::Unneeded => {}
         }

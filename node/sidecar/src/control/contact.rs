@@ -6,6 +6,7 @@
 
 use crate::timeouts;
 use pontoon_proto::connect::{GRACE_DEFAULT, ROUND_TRIP_MAX};
+use pontoon_proto::worker::OnlyWorker;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -24,6 +25,10 @@ pub(crate) struct Contact {
     pub(crate) restartable: bool,
     /// The number of sessions with a client connection, if the last ping had it.
     pub(crate) connected_sessions: Option<u32>,
+    /// Set if the version had no other ready worker at the last ping.
+    pub(crate) only_worker: Option<OnlyWorker>,
+    /// The version has no sessions.
+    pub(crate) is_stateless: bool,
 }
 
 #[derive(Debug, Default)]
@@ -43,6 +48,8 @@ impl Default for Contact {
             last_message: Duration::ZERO,
             restartable: false,
             connected_sessions: None,
+            only_worker: None,
+            is_stateless: false,
         }
     }
 }

@@ -2,10 +2,11 @@
 //!
 //! [`attach`] keeps them open to the nodes that [`selector`] chooses, and [`stream`] runs one of them, on which it reports the
 //! worker's [`status`]. [`contact`] has their shared state, and [`outage`] logs the loss of all of them. [`quorum`] decides when
-//! this sidecar confirms sessions itself.
+//! this sidecar confirms sessions itself. [`known_nodes`] remembers the nodes across restarts.
 
 pub(crate) mod attach;
 pub(crate) mod contact;
+pub(crate) mod known_nodes;
 pub(crate) mod outage;
 pub(crate) mod quorum;
 pub(crate) mod selector;

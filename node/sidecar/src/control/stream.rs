@@ -1,5 +1,6 @@
 //! The sidecar's side of one control stream.
 
+use super::known_nodes;
 use super::selector::{KnownNode, StreamId};
 use super::status::WorkerStatus;
 use crate::life::{Life, message};
@@ -14,7 +15,7 @@ use pontoon_proto::worker::sidecar_message::Message;
 use pontoon_proto::worker::worker_client::WorkerClient;
 use pontoon_proto::worker::{
     Draining, Health, Hello, Holding, NodeList, NodeMessage, Pong, SessionEnded, SidecarMessage,
-    Stopping, WorkerDead, node_message,
+    Stopping, Undraining, WorkerDead, node_message,
 };
 use std::sync::Arc;
 use std::time::Duration;
@@ -62,6 +63,8 @@ pub(crate) enum StreamEnd {
     Refused(Reason, String),
     /// The node knows the worker's process under this id.
     Redirected(WorkerId),
+    /// Another sidecar serves the worker's process.
+    Standby,
     /// The node knows that the worker has died.
     DeathReported,
     /// The sidecar needs no stream to this node.
@@ -184,6 +187,10 @@ async fn attach<'a>(
         handshake_us: began.elapsed().as_micros() as u64,
         process: life.process.map(Vec::from).unwrap_or_default().into(),
         succession: succession.into(),
+        host: rustix::system::uname()
+            .nodename()
+            .to_string_lossy()
+            .into_owned(),
     };
     let _room = sender.try_send(message(Message::Hello(hello)));
     let mut request = Request::new(ReceiverStream::new(receiver));
@@ -235,6 +242,7 @@ impl<K: StreamEvents> Stream<'_, K> {
                 let reason = refused.reason();
                 return Err(match WorkerId::from_slice(&refused.predecessor) {
                     Some(id) if reason == Reason::TakeOver => StreamEnd::Redirected(id),
+                    _ if refused.standby => StreamEnd::Standby,
                     _ => StreamEnd::Refused(reason, printable(&refused.text)),
                 });
             }
@@ -267,6 +275,7 @@ impl<K: StreamEvents> Stream<'_, K> {
         self.life.raise(welcome.generation);
         self.life.contact().set_grace_ms(welcome.grace_ms);
         self.life.contact().restartable |= welcome.restartable;
+        self.life.contact().is_stateless = welcome.stateless;
         self.life.join_incarnation(&welcome.incarnation);
         for id in welcome
             .let_go
@@ -362,12 +371,14 @@ impl<K: StreamEvents> Stream<'_, K> {
         {
             (self.reported.serving, self.reported.is_failing) = (serving, failing);
         }
-        if now.draining != self.reported.draining
-            && (!now.draining
-                || self.send(Message::Draining(Draining {
-                    keeps_sessions: now.keeps_sessions,
-                })))
-        {
+        let drain = if now.draining {
+            Message::Draining(Draining {
+                keeps_sessions: now.keeps_sessions,
+            })
+        } else {
+            Message::Undraining(Undraining {})
+        };
+        if now.draining != self.reported.draining && self.send(drain) {
             self.reported.draining = now.draining;
         }
         while let Some((id, index)) = now.lost.get(self.reported.lost.len()) {
@@ -403,6 +414,7 @@ impl<K: StreamEvents> Stream<'_, K> {
                 self.life.join_incarnation(&ping.incarnation);
                 self.life.contact().set_grace_ms(ping.grace_ms);
                 self.life.contact().connected_sessions = ping.connected_sessions;
+                self.life.contact().only_worker = ping.only_worker;
                 self.note_drain(ping.drained);
                 self.life.stalls().on_ping(&ping, self.life.age());
                 if ping.round_trip_us != 0 {
@@ -461,7 +473,9 @@ impl<K: StreamEvents> Stream<'_, K> {
             name: Some(node.name),
             region: Some(node.region),
         });
-        self.events.learn(known.collect());
+        let known: Vec<KnownNode> = known.collect();
+        known_nodes::store(&self.life.settings, &known);
+        self.events.learn(known);
     }
 
     /// Queues a message; false when the queue is full.

@@ -120,6 +120,14 @@ impl Credits {
             .sum()
     }
 
+    /// The calls in flight, as the nodes have last reported them.
+    pub(crate) fn active(&self) -> u32 {
+        self.nodes
+            .values()
+            .map(|node| node.active + node.carried)
+            .sum()
+    }
+
     /// Grants what is free; gives what there is to tell, by node.
     pub(crate) fn settle(&mut self, now: Duration) -> Vec<(u64, Grant)> {
         let mut granted: BTreeMap<u64, u32> = BTreeMap::new();

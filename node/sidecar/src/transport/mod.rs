@@ -266,6 +266,11 @@ impl Transport {
         }
     }
 
+    /// The CAs of the nodes, if connections to them use TLS.
+    pub(crate) fn trust(&self) -> Option<&Trust> {
+        self.trust.as_ref()
+    }
+
     /// The CAs to reload when `--ca-file` changes.
     pub(crate) fn reloadable(&self) -> impl Iterator<Item = &Trust> {
         let ingress = self.trust.as_ref().and(self.ingress_trust.as_ref());

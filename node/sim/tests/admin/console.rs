@@ -153,3 +153,52 @@ fn o_con_1_token_is_required_beyond_loopback() {
         }
     });
 }
+
+#[test]
+fn o_con_1_workers_have_their_machine_also_after_they_have_left() {
+    run(async |sim| {
+        let cluster = Cluster::start(&sim, &Cluster::ONE_REGION).await;
+        let (function, _) = deploy(&cluster).await;
+        let sidecar = Sidecar::attach(&cluster, &function, "gone", "eu", &[]).await;
+        let listed = sidecar.listed().await.expect("a row");
+        assert_eq!(
+            listed["source_address"],
+            sidecar.worker.machine().address(0).ip().to_string()
+        );
+        assert_eq!(listed["sidecar_version"], env!("CARGO_PKG_VERSION"));
+        assert_ne!(listed["host"], "");
+        sidecar.process.kill();
+        sim.advance(secs(60)).await;
+
+        let console = Console::as_viewer(&sim, cluster.node("n1")).await;
+        let get = async |path| {
+            serde_json::from_str::<Value>(body(&console.request("GET", path).await)).expect("JSON")
+        };
+        let lately = get("/console/lately").await;
+        let [departed] = rows(&lately["departed"]) else {
+            panic!("{lately}");
+        };
+        assert_eq!(
+            [&departed["id"], &departed["host"], &departed["function"]],
+            [&listed["id"], &listed["host"], &listed["function"]]
+        );
+        assert!(
+            departed["reason"]
+                .as_str()
+                .is_some_and(|reason| reason.contains("sidecar")),
+            "{departed}"
+        );
+        let changes: Vec<&Value> = rows(&lately["audit"])
+            .iter()
+            .map(|entry| &entry["what"])
+            .collect();
+        assert!(
+            !format!("{changes:?}").contains(listed["function_id"].as_str().expect("an id")),
+            "{changes:?}"
+        );
+        assert_eq!(
+            get("/console/look").await["regions"][0]["tolerates"],
+            "a node"
+        );
+    });
+}

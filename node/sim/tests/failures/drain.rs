@@ -380,3 +380,73 @@ fn o_drn_1_call_that_crosses_the_goaway_is_served() {
         assert_at_most(sim.elapsed() - acknowledged, secs(1));
     });
 }
+
+#[test]
+fn o_drn_1_c_hlt_only_node_serves_after_sigterm_until_no_call_is_in_flight() {
+    for ends_after in [100, 130] {
+        run(async |sim| {
+            let cluster = Cluster::new(&sim, &[("n1", "eu")]);
+            cluster
+                .set("limits.drain_deadline_ms", 120_000)
+                .start_all()
+                .await;
+            let (setup, node) = (
+                Setup::attach(&cluster, "eu", &["--stateless", "--slots", "8"]).await,
+                cluster.node("n1"),
+            );
+            let (mut stream, _) = setup.stream(&setup.client.connect(&node).await).await;
+            let _silent = setup.client.dial(node.address("client")).await.unwrap();
+            node.process().terminate();
+            let began = sim.elapsed();
+            while sim.elapsed() - began < secs(100) {
+                assert!(node.is_ready().await);
+                assert_eq!(
+                    setup
+                        .client
+                        .get(node.address("client"), "/health")
+                        .await
+                        .unwrap()
+                        .0,
+                    200
+                );
+                assert!(
+                    setup
+                        .client
+                        .connect(&node)
+                        .await
+                        .sum(&setup.headers(), 1)
+                        .await
+                        .is_ok()
+                );
+                sim.advance(secs(5)).await;
+            }
+            assert_echoes(&mut stream, "still open").await;
+            if ends_after < 120 {
+                stream.close();
+                assert!(stream.finish().await.is_ok());
+            }
+            let expected = (sim.elapsed() - began).max(secs(ends_after.min(120)));
+            assert_eq!(node.process().exited().await, Exit::default());
+            assert_between(sim.elapsed() - began, expected, expected + secs(3));
+        });
+    }
+}
+
+#[test]
+fn o_drn_1_sigterm_does_not_shorten_a_drain() {
+    run(async |sim| {
+        let setup = Setup::one_region(&sim, "8").await;
+        let [node, other, _] = setup.leader_first("eu").await;
+        let (mut stream, _) = setup.stream(&setup.client.connect(&node).await).await;
+        await_all_ready(&sim, &other).await;
+        other
+            .admin(&["node", "drain", &node.name, "--deadline", "10m"])
+            .await;
+        node.process().terminate();
+        sim.advance(secs(100)).await;
+        assert_echoes(&mut stream, "still open").await;
+        stream.close();
+        assert!(stream.finish().await.is_ok());
+        assert_eq!(node.process().exited().await, Exit::default());
+    });
+}

@@ -179,3 +179,89 @@ fn h_41_second_cluster_stops_if_peers_reach_it_from_its_start() {
         grown.assert_rejoined(&["acme"]).await;
     });
 }
+
+/// The value of `cluster.seeds` that names one node.
+fn seeds(node: &Node) -> toml::Value {
+    let entry = [
+        ("name", node.name.clone()),
+        ("peer", node.address("peer").to_string()),
+    ];
+    vec![toml::Value::Table(
+        entry
+            .into_iter()
+            .map(|(key, value)| (key.to_owned(), value.into()))
+            .collect(),
+    )]
+    .into()
+}
+
+#[test]
+fn o_joi_1_founder_is_replaced_at_a_new_address_through_a_seed() {
+    run(async |sim| {
+        let grown = Grown::start(&sim).await;
+        grown.founder.kill();
+        grown.founder.wipe();
+        grown.founder.move_to_new_machine();
+        grown
+            .founder
+            .set("cluster.seeds", seeds(&grown.joined))
+            .start();
+        grown.assert_rejoined(&["acme"]).await;
+    });
+}
+
+#[test]
+fn o_joi_1_node_joins_through_a_seed_after_the_founder_was_removed() {
+    run(async |sim| {
+        let grown = Grown::start(&sim).await;
+        grown.lose_disk();
+        let remove = async || {
+            grown
+                .joined
+                .try_admin(&["node", "remove", "n1", "--force"])
+                .await
+        };
+        sim.retry(secs(30), "the founder is removed", remove).await;
+        let new = grown.cluster.add("n4", "eu");
+        new.set("cluster.seeds", seeds(&grown.joined)).start();
+        let is_tolerant = |all: &groups::Groups| {
+            all.values()
+                .all(|one| one.failure_tolerance == 1 && one.voters.contains(&new.name))
+        };
+        groups::until(
+            &grown.cluster,
+            &grown.joined,
+            "the new node votes",
+            is_tolerant,
+        )
+        .await;
+        await_readiness(&sim, &new, 200).await;
+        assert_eq!(tenants(&new).await, ["acme"]);
+    });
+}
+
+#[test]
+fn o_wrn_1_health_names_a_held_format_and_settings_that_differ() {
+    run(async |sim| {
+        let cluster = Cluster::new(&sim, &Cluster::ONE_REGION);
+        let [held, other, _] = ["n1", "n2", "n3"].map(|name| cluster.node(name));
+        held.set("cluster.max_format", 7)
+            .set("clients.function_domain", "apps.test");
+        cluster.nodes().iter().for_each(|node| drop(node.start()));
+        sim.advance(secs(30)).await;
+        assert_eq!(other.admin(&["cluster", "show"]).await["format"], 7);
+        let health = other.command(&["cluster", "health"]).await.unwrap();
+        assert!(
+            health.contains("the stored format is held at 7 by node n1"),
+            "{health}"
+        );
+        assert!(
+            health.contains("nodes disagree on clients.function_domain: n2, n3 against n1"),
+            "{health}"
+        );
+        held.stop().await;
+        held.set("cluster.max_format", 8);
+        // This waits for the newest format.
+        cluster.start_all().await;
+    });
+}

@@ -5,6 +5,7 @@
 //! of anything here raises [`FORMAT`].
 
 use pontoon_proto::id::{FunctionId, KeyId, TenantId, VersionId};
+use pontoon_raft::catalog::command::VersionState;
 use pontoon_raft::catalog::command::{self, KeyKind, Limit, Limited, TrustRules, Voucher};
 use pontoon_raft::catalog::{Catalog, Regions, VersionSpec};
 use serde::{Deserialize, Serialize};
@@ -278,6 +279,34 @@ impl Export {
                 names.retain(|name| seen.insert(name.clone()));
             }
         }
+    }
+
+    /// Removes the regions that don't exist from the versions that name them, and returns a note for each version. One that has no
+    /// region left becomes inactive, so that its calls reach no region that it has excluded.
+    pub(super) fn drop_regions(&mut self, exists: impl Fn(&str) -> bool) -> Vec<String> {
+        let mut notes = Vec::new();
+        for version in &mut self.versions {
+            let Regions::Only(names) = &mut version.regions else {
+                continue;
+            };
+            let (id, before) = (version.id, names.clone());
+            names.retain(|name| exists(name));
+            let undo = format!(
+                "once {} have nodes, run `pontoon version regions {id} {}`",
+                before.join(" and "),
+                before.join(" ")
+            );
+            if names.is_empty() {
+                (version.regions, version.state) = (Regions::Any, VersionState::Inactive);
+                notes.push(format!("version {id} is inactive, because none of its regions exists: {undo} and `pontoon version set-state {id} active`"));
+            } else if *names != before {
+                notes.push(format!(
+                    "version {id} is limited to {}: {undo}",
+                    names.join(", ")
+                ));
+            }
+        }
+        notes
     }
 
     /// Rejects a file of another kind by its first bytes, before the rest is received.

@@ -102,8 +102,16 @@ impl Context {
             )));
         }
         let actor = caller.actor.clone();
-        let (plan, mut reply) =
-            in_background(move || planned(&catalog, &file, &regions, &actor)).await?;
+        let (plan, mut reply) = in_background(move || {
+            planned(
+                &catalog,
+                &file,
+                &regions,
+                first.drop_unknown_regions,
+                &actor,
+            )
+        })
+        .await?;
         if first.dry_run || !reply.conflicts.is_empty() {
             return Ok(Response::new(reply));
         }
@@ -129,6 +137,7 @@ fn planned(
     catalog: &Catalog,
     file: &[u8],
     regions: &[pb::RegionName],
+    drops_unknown_regions: bool,
     actor: &str,
 ) -> Result<(Plan, pb::ImportCatalogReply), Status> {
     let mut export =
@@ -137,8 +146,13 @@ fn planned(
         let renamed = regions.iter().find(|region| region.in_file == name);
         renamed.map(|region| region.here.clone())
     });
+    let notes = export
+        .drop_regions(|name| !drops_unknown_regions || catalog.region_by_name(name).is_some());
     let plan = Plan::new(catalog, &export, actor);
-    let reply = reply(&plan, &export);
+    let reply = pb::ImportCatalogReply {
+        notes,
+        ..reply(&plan, &export)
+    };
     Ok((plan, reply))
 }
 
@@ -173,6 +187,7 @@ fn reply(plan: &Plan, export: &Export) -> pb::ImportCatalogReply {
             ..summary(export)
         }),
         revoked: plan.revoked,
+        notes: Vec::new(),
         unfinished: false,
     }
 }

@@ -1,5 +1,6 @@
 //! The cluster as the page shows it: all of it in sums, and a bounded part of it in lists.
 
+use super::findings::{self, Finding};
 use super::verdict::{Facts, Verdict};
 use crate::admin::{self, FunctionStatus};
 use pontoon_ctl::findings::{Problem, Seen};
@@ -16,9 +17,6 @@ use uuid::Uuid;
 
 /// Number of rows of each list: 100 workers and 100 sessions are 60 KB, which a viewer gets every two seconds.
 const ROWS: usize = 100;
-
-/// Number of things that one cure is for, by name. One lost node may leave each worker with a finding.
-const NAMED: usize = 5;
 
 /// One look at the whole cluster, from one node's replicas. With 1,000 workers it takes some milliseconds.
 pub(super) struct Look {
@@ -52,20 +50,13 @@ pub(super) struct Searches<'a> {
     pub(super) sessions: &'a str,
 }
 
-/// What one cure is for.
-#[derive(Serialize)]
-struct Finding {
-    cure: String,
-    /// The first of them.
-    what: Vec<String>,
-    total: usize,
-}
-
 /// A region in sums.
 #[derive(Serialize)]
 struct Region {
     name: String,
     survive: String,
+    /// The loss that its directory tolerates now: `a region`, `a node` or `nothing`.
+    tolerates: &'static str,
     /// Round trip from the answering node to the nearest one there, microseconds; 0 where it is there itself, none where
     /// nobody answers.
     rtt_us: Option<u64>,
@@ -158,14 +149,17 @@ impl Look {
             workers,
         };
         let cluster = admin.show_cluster();
-        let (functions, problems) = (functions(admin, &catalog), findings(seen.problems(None)));
+        let (functions, problems) = (
+            functions(admin, &catalog),
+            findings::merge(seen.problems(None)),
+        );
         Ok(Look {
             verdict: verdict(&seen, &functions, problems.len()),
             functions,
             regions: regions(admin, &catalog, &cluster, &seen),
             missing: missing(&catalog, &seen),
             problems,
-            warnings: findings(cluster.warnings.iter().map(Problem::from).collect()),
+            warnings: findings::merge(cluster.warnings.iter().map(Problem::from).collect()),
             unix_ms: clock::unix_ms(),
             cluster,
             seen,
@@ -226,7 +220,14 @@ impl Look {
         let search = search.trim().to_lowercase();
         let function = |worker: &pb::Worker| function_name(catalog, &worker.version_id);
         let fits = |worker: &&pb::Worker| {
-            let known = [&worker.name, &worker.id, &worker.region, &worker.state];
+            let known = [
+                &worker.name,
+                &worker.host,
+                &worker.source_address,
+                &worker.id,
+                &worker.region,
+                &worker.state,
+            ];
             search.is_empty()
                 || known
                     .iter()
@@ -365,31 +366,6 @@ fn verdict(seen: &Seen, functions: &[FunctionRow], problems: usize) -> Verdict {
     facts.verdict()
 }
 
-/// Problems with the same cure are one finding.
-fn findings(problems: Vec<Problem>) -> Vec<Finding> {
-    let mut findings: Vec<Finding> = Vec::new();
-    for Problem { what, cure, why } in problems {
-        let what = match why.as_str() {
-            "" => what,
-            why => format!("{what} ({why})"),
-        };
-        match findings.iter_mut().find(|known| known.cure == cure) {
-            Some(known) => {
-                known.total += 1;
-                if known.what.len() < NAMED {
-                    known.what.push(what);
-                }
-            }
-            None => findings.push(Finding {
-                cure,
-                what: vec![what],
-                total: 1,
-            }),
-        }
-    }
-    findings
-}
-
 /// The sessions whose ids begin with these digits, hyphens or not; all of them for none.
 fn by_id<'a>(directory: &'a Directory, search: &str) -> impl Iterator<Item = &'a Session> {
     let digits: String = search.chars().filter(|c| *c != '-').collect();
@@ -449,6 +425,7 @@ fn regions(
         Region {
             name: region.name.clone(),
             survive: region.survive.clone(),
+            tolerates: tolerated_loss(seen, &region.name),
             rtt_us: reachable.map(|node| node.rtt_us).min(),
             workers: workers.len(),
             workers_ready: workers.iter().filter(|one| one.state == "ready").count(),
@@ -459,4 +436,28 @@ fn regions(
         }
     });
     regions.collect()
+}
+
+/// The largest loss after which the reachable voters of a region's directory are still a majority.
+fn tolerated_loss(seen: &Seen, region: &str) -> &'static str {
+    let Some(group) = seen
+        .groups
+        .iter()
+        .find(|group| group.name == region && group.number != 0)
+    else {
+        return "nothing";
+    };
+    let voters = || {
+        seen.nodes
+            .iter()
+            .filter(|node| node.reachable && group.voters.contains(&node.name))
+    };
+    let survives = |lost: &pb::Node| {
+        2 * voters().filter(|node| node.region != lost.region).count() > group.voters.len()
+    };
+    match group.failure_tolerance {
+        ..=0 => "nothing",
+        _ if voters().all(survives) => "a region",
+        _ => "a node",
+    }
 }

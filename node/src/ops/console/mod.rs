@@ -1,11 +1,13 @@
 //! The console: one page that shows the cluster, live and read only (contract O-CON-1).
 //!
 //! The page, its style and its script are in the binary, beside this file. They ask for JSON: [`look`] has the cluster's
-//! state with its [`verdict`], [`graphs`] the calls of the last hour, `lately` what has happened, `explain` what became of one session. Each answer is bounded, whatever the cluster's
+//! state with its [`verdict`], [`graphs`] the calls of the last hour, [`lately`] what has happened, `explain` what became of one session. Each answer is bounded, whatever the cluster's
 //! size. [`door`] says who may see it.
 
 mod door;
+mod findings;
 mod graphs;
+mod lately;
 mod look;
 mod verdict;
 
@@ -17,8 +19,8 @@ use door::{Door, Verdict};
 use graphs::Graphs;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, Uri, header, request};
 use http_body_util::Full;
+use lately::Lately;
 use look::{Look, Searches};
-use pontoon_proto::admin as pb;
 use serde::Serialize;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -62,9 +64,6 @@ const FRESH: Duration = Duration::from_secs(1);
 /// The same for what has happened, for which all nodes are asked.
 const LATELY_FRESH: Duration = Duration::from_secs(5);
 
-/// Number of entries of each kind in what has happened.
-const LATELY: u32 = 50;
-
 /// The console of one node.
 pub struct Console {
     admin: admin::Context,
@@ -77,14 +76,6 @@ pub struct Console {
 
 /// An answer that all viewers share while it is fresh. Who comes while it is made waits for it.
 type Shared<T> = Mutex<Option<(Instant, Arc<T>)>>;
-
-/// What has happened: the newest entries of the audit trail and the newest closed tunnels and control streams.
-#[derive(Serialize)]
-struct Lately {
-    audit: Vec<pb::Audit>,
-    closes: Vec<pb::Close>,
-    unheard: Vec<String>,
-}
 
 impl Console {
     /// A console that shows what the admin API does. Without a token only where everything is `on_loopback`, in clear text.
@@ -175,7 +166,7 @@ impl Console {
                 .await
                 .map_or_else(|status| failure(&status), |graphs| json(&graphs.1)),
             "/console/lately" => {
-                let lately = shared(&self.lately, LATELY_FRESH, self.ask_lately()).await;
+                let lately = shared(&self.lately, LATELY_FRESH, Lately::gather(&self.admin)).await;
                 lately.map_or_else(|status| failure(&status), |lately| json(&*lately))
             }
             "/console/explain" => {
@@ -201,23 +192,6 @@ impl Console {
             ))
         };
         shared(&self.graphs, LATELY_FRESH, gather).await
-    }
-
-    async fn ask_lately(&self) -> Result<Lately, Status> {
-        let asked = pb::ListClosesRequest {
-            limit: LATELY,
-            ..pb::ListClosesRequest::default()
-        };
-        let closes = self.admin.list_closes(&asked).await?;
-        let asked = pb::ListAuditRequest {
-            limit: LATELY,
-            ..pb::ListAuditRequest::default()
-        };
-        Ok(Lately {
-            audit: self.admin.list_audit(&asked).entries,
-            closes: closes.closes,
-            unheard: closes.unheard,
-        })
     }
 
     /// Takes a viewer's token: as the password of HTTP Basic, which browsers ask for and keep for this port alone, or as a

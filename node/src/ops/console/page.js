@@ -138,8 +138,9 @@ function health({ verdict: { level, text, stale }, problems, warnings, functions
   $("summary").textContent = sums.join(", ");
   document.title = level === "good" ? "Pontoon" : `${text} – Pontoon`;
   markStale(stale);
-  findings($("problems"), problems);
-  findings($("warnings"), warnings);
+  findings($("impact"), [...problems.rows, ...warnings.rows].filter((row) => row.affects_calls));
+  findings($("problems"), problems.rows.filter((row) => !row.affects_calls));
+  findings($("warnings"), warnings.rows.filter((row) => !row.affects_calls));
 }
 
 /** Dims the data and shows the reason; an empty reason means that the data is current. */
@@ -149,7 +150,7 @@ function markStale(reason) {
 }
 
 /** Fills a list of problems or warnings, if they have changed. */
-function findings(list, { rows }) {
+function findings(list, rows) {
   const now = JSON.stringify(rows);
   if (list.now === now) return;
   list.now = now;
@@ -175,6 +176,10 @@ function firstSteps(missing) {
 
 const state = (text) => [text, , ["ready", "bound", "held"].includes(text) ? "" : "warn"];
 const id = (text) => [text, , "id soft"];
+
+/** A worker's name is usually its local address, so its host comes first. */
+const workerName = (worker) => [[worker.host, worker.name || worker.id], ([host, name]) =>
+  host && host !== name ? make("span", "", host, " ", make("span", "soft", name)) : name];
 
 const FUNCTION_STATES = { down: "bad", failing: "warn", busy: "warn", serving: "good", "no worker": "soft" };
 
@@ -214,7 +219,7 @@ function show(look) {
     count(region.sessions),
     [count(region.waiting), , region.waiting ? "warn" : "soft"],
     `${count(region.workers_ready)} of ${count(region.workers)}`,
-    region.survive === "region" ? "a region" : "a zone",
+    region.tolerates,
   ]), "No regions yet: the initial members are discovering each other.");
   title("groups", "Groups", count(look.groups.total));
   fill("groups", look.groups.rows.map((group) => [
@@ -242,11 +247,13 @@ function show(look) {
   ]), "No nodes yet.");
   title("workers", "Workers", amount(look.workers));
   fill("workers", look.workers.rows.map((worker) => [
-    worker.name || worker.id,
+    workerName(worker),
     state(worker.problem ? `${worker.state}: ${worker.problem}` : worker.state),
     slotsLink(worker),
     link(worker.function, "functions", worker.function_id),
     worker.region,
+    worker.source_address,
+    worker.sidecar_version,
     worker.attached_at.join(", "),
     worker.round_trip_ms === null ? "" : trip(Math.max(100, 1000 * worker.round_trip_ms)),
     count(worker.resumed_tunnels),
@@ -273,7 +280,12 @@ function explainer(request) {
   return button;
 }
 
-function showLately({ audit, closes, unheard }, now) {
+function showLately({ audit, closes, departed, unheard }, now) {
+  // Whole seconds, so that an entry stays as it is from one look to the next.
+  const time = (ago) => [Math.round((now - ago) / 1000) * 1000, clock];
+  $("departed").hidden = departed.length === 0;
+  title("departed", "Workers that left", "in the last hour");
+  fill("departed", departed.map((worker) => [time(worker.ago_ms), workerName(worker), worker.function, worker.reason, id(worker.id)]), "");
   title("lately", "Audit log", "changes by operators and the autopilot");
   fill("lately", audit.reverse().map((entry) => [
     entry.time_unix_ms ? [entry.time_unix_ms, clock] : "",
@@ -282,8 +294,7 @@ function showLately({ audit, closes, unheard }, now) {
   ]), "No changes yet.");
   title("closes", "Closed connections", unheard.length ? `without ${unheard.join(", ")}` : "of workers and sidecars");
   fill("closes", closes.map((close) => [
-    // Whole seconds, so that an entry stays as it is from one look to the next.
-    [Math.round((now - close.ago_ms) / 1000) * 1000, clock],
+    time(close.ago_ms),
     close.request_id ? [close.request_id, explainer, "id"] : "a sidecar's control stream",
     [close.reason.replaceAll("_", " ") + (close.text ? `: ${close.text}` : "")],
     close.node,

@@ -166,6 +166,15 @@ fn commands() -> Vec<Command> {
         Command::Pack(Wrapper(tick(), ())),
         Command::WithCredential(Wrapper(tick(), (id, credential()))),
         Command::OpenWith(Box::new((plain_open(), all_options()))),
+        Command::AdmitFrom {
+            admit: Box::new(admit(7, 2, OLD, true)),
+            host: crate::directory::command::SidecarHost {
+                name: "gpu-7".into(),
+                address: "192.0.2.7".into(),
+                build: "0.4.0".into(),
+            },
+            exclusive: true,
+        },
     ]
 }
 

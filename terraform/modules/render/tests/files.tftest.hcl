@@ -58,6 +58,7 @@ run "a_founder_has_the_members_and_does_not_join" {
       key_file = "/run/pontoon/us-east-1-1.key"
 
       [limits]
+      drain_deadline_ms = 300000
       drain_notice_ms = 20000
 
       [log]
@@ -113,7 +114,7 @@ run "quotes_and_backslashes_stay_text" {
     limits = { streams_max = 7 }
   }
   assert {
-    condition     = strcontains(output.files["us-east-1-1"], "data_dir = \"C:\\\\a \\\"b\\\"\\n\"\n") && strcontains(output.files["us-east-1-1"], "[limits]\ndrain_notice_ms = 20000\nstreams_max = 7\n")
+    condition     = strcontains(output.files["us-east-1-1"], "data_dir = \"C:\\\\a \\\"b\\\"\\n\"\n") && strcontains(output.files["us-east-1-1"], "[limits]\ndrain_deadline_ms = 300000\ndrain_notice_ms = 20000\nstreams_max = 7\n")
     error_message = output.files["us-east-1-1"]
   }
 }

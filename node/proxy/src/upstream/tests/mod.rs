@@ -212,6 +212,10 @@ impl Directories for Seen {
         None
     }
 
+    fn format(&self) -> u16 {
+        pontoon_raft::machine::FORMAT
+    }
+
     fn incarnation(&self) -> Option<[u8; 16]> {
         Some([5; 16])
     }

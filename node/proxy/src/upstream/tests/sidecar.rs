@@ -145,6 +145,7 @@ pub(super) fn settings(worker: &Worker, nodes: &[&Node]) -> Settings {
         slots: 0,
         spares: Some(0),
         canary: None,
+        state_directory: None,
         name: "echo".to_owned(),
         check: Check::Grpc(String::new()),
         health_port: None,

@@ -1,0 +1,177 @@
+//! `pontoon backup`, and the file that it writes (O-BAK-1).
+//!
+//! The file is JSON: a warning, the format, one node's configuration and files, an export of the catalog, and a checksum. Admin keys
+//! are in the export, as hashes, so they work again after a restore.
+
+use super::options::usage;
+use super::source::Source;
+use crate::exit::{Code, Failure};
+use crate::nouns::Backup;
+use crate::reply::{CommandResult, note};
+use crate::table::show;
+use crate::target::Target;
+use crate::{EXPORT_MAX, aside, export};
+use pontoon_net::text;
+use pontoon_proto::{admin as pb, key};
+use serde::{Deserialize, Serialize};
+use std::path::{Path, PathBuf};
+
+const FORMAT: u32 = 1;
+
+const WARNING: &str = "This file holds secrets: whoever reads it can impersonate the cluster. Restore it with `pontoon init --restore FILE`.";
+
+/// The maximum size of the file. Escaping at most doubles an export.
+const FILE_MAX: usize = 2 * EXPORT_MAX;
+
+#[derive(Deserialize, Serialize)]
+struct File {
+    warning: String,
+    pontoon_backup: u32,
+    #[serde(flatten)]
+    contents: Contents,
+    /// The SHA-256 of the contents as compact JSON.
+    sha256: String,
+}
+
+/// What a restore needs.
+#[derive(Deserialize, Serialize)]
+pub(super) struct Contents {
+    pub(super) node: Source,
+    pub(super) export: String,
+}
+
+#[derive(Serialize)]
+struct Saved {
+    file: PathBuf,
+    #[serde(flatten)]
+    summary: pb::CatalogSummary,
+}
+
+impl Contents {
+    fn checksum(&self) -> String {
+        hex::encode(key::hash(&serde_json::to_string(self).unwrap_or_default()))
+    }
+
+    /// Reads and checks a backup.
+    pub(super) fn read(path: &Path) -> Result<Self, Failure> {
+        #[derive(Deserialize)]
+        struct Header {
+            pontoon_backup: u32,
+        }
+        let name = path.display();
+        let bytes = aside::read(path, FILE_MAX, "check that it is a backup")
+            .map_err(|error| usage(format!("cannot read {name}: {error}")))?;
+        let bytes = text::unmarked(bytes);
+        // serde's messages may quote the file.
+        let invalid = |error: serde_json::Error| {
+            usage(if error.is_eof() {
+                format!("{name} is truncated: copy it again, or use an earlier backup")
+            } else {
+                format!(
+                    "{name} is not a file of `pontoon backup`, or is damaged; for an export, use `pontoon cluster import`"
+                )
+            })
+        };
+        let Header {
+            pontoon_backup: format,
+        } = serde_json::from_slice(&bytes).map_err(invalid)?;
+        if format > FORMAT {
+            return Err(usage(format!(
+                "{name} has format {format}, and this release reads formats up to {FORMAT}: upgrade it"
+            )));
+        }
+        let file: File = serde_json::from_slice(&bytes).map_err(invalid)?;
+        if file.sha256 != file.contents.checksum() {
+            return Err(usage(format!(
+                "{name} was modified or is damaged: copy it again, or use an earlier backup"
+            )));
+        }
+        Ok(file.contents)
+    }
+}
+
+/// Runs `pontoon backup`.
+pub(crate) async fn run(options: Backup) -> CommandResult {
+    let (path, target) = (&options.file, Target::of(&options.api)?);
+    let of_context = || {
+        let parent = target.ca_file.as_deref()?.parent()?;
+        Some(
+            if parent.ends_with("ca") && !parent.join("node.toml").exists() {
+                parent.parent()?
+            } else {
+                parent
+            }
+            .to_owned(),
+        )
+    };
+    let directory = options.dir.clone().or_else(of_context).ok_or_else(|| {
+        usage("--dir is missing: give the directory that `pontoon init` has written. Without TLS, use `pontoon cluster export`".to_owned())
+    })?;
+    let node = Source::read(&directory)?;
+    let is_this_cluster = |ca: &str| {
+        ca.contains(node.file("tls.ca_file").trim()) || node.file("tls.ca_file").contains(ca.trim())
+    };
+    if target
+        .ca_file
+        .as_deref()
+        .and_then(|file| text::read(file).ok())
+        .is_some_and(|ca| !is_this_cluster(&ca))
+    {
+        return Err(usage(format!(
+            "{} belongs to another cluster than the endpoint: correct --dir or --context",
+            directory.display()
+        )));
+    }
+    let is_earlier_backup = || {
+        Contents::read(path).is_ok_and(|earlier| is_this_cluster(earlier.node.file("tls.ca_file")))
+    };
+    if !options.force && !aside::is_stream(path) && path.exists() && !is_earlier_backup() {
+        return Err(usage(format!(
+            "{} exists, and is no backup of this cluster: choose another name, or overwrite it with --force",
+            path.display()
+        )));
+    }
+    let (export, summary) = export::fetch(&options.api, options.stale).await?;
+    let export = String::from_utf8(export)
+        .map_err(|_| Failure::new(Code::Bug, "the node's export is not UTF-8"))?;
+    let has_ca_key = node.has_ca_key();
+    let contents = Contents { node, export };
+    let file = File {
+        warning: WARNING.to_owned(),
+        pontoon_backup: FORMAT,
+        sha256: contents.checksum(),
+        contents,
+    };
+    aside::put(path, crate::table::json(&file).as_bytes(), 0o600).map_err(|error| {
+        Failure::new(
+            Code::Other,
+            format!("cannot write {}: {error}", path.display()),
+        )
+    })?;
+    note("the backup holds secrets: keep it private, and on another machine");
+    if !has_ca_key {
+        note(
+            "it lacks the CA's key, which a restore needs for a new address or an expired certificate",
+        );
+    }
+    if aside::is_stream(path) {
+        return Ok(String::new());
+    }
+    let saved = Saved {
+        file: path.clone(),
+        summary,
+    };
+    Ok(show(
+        options.api.output,
+        &saved,
+        &[
+            "file",
+            "time",
+            "stale",
+            "tenants",
+            "functions",
+            "versions",
+            "keys",
+        ],
+    ))
+}

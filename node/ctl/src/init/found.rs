@@ -1,0 +1,313 @@
+//! Founds a cluster: a new one, or one from a backup.
+//!
+//! A single node is founded here, by a short first run with `bootstrap = true` and a temporary admin token on its command
+//! line. So its configuration file can't found a second cluster, and its admin key can be revoked. Several nodes found their
+//! cluster together when they first meet, and vouch for each other's data directories afterwards.
+
+use super::backup::Contents;
+use super::config::{self, Cluster, Node, Paths};
+use super::files::{self, NewFiles};
+use super::node_files::{self, REMOTE_STEPS, Secrets};
+use super::options::usage;
+use super::options::{Defaults, Options, SYSTEM_DATA, SYSTEM_DIRECTORY};
+use super::process::Service;
+use crate::catalog::DEFAULT_TENANT;
+use crate::exit::Failure;
+use crate::reply::{CommandResult, into_reply};
+use crate::target::{self, Contexts, Target};
+use crate::{client, ensure, import};
+use pontoon_net::tls::make::{self, Authority, Validity};
+use pontoon_net::{clock, random, text};
+use pontoon_proto::admin as pb;
+use pontoon_proto::key::{self, KeyClass};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::path::Path;
+
+const CA_DAYS: u64 = 3650;
+
+/// A cluster to found.
+struct Plan {
+    nodes: Vec<Node>,
+    cluster: Cluster,
+    secrets: Secrets,
+    /// The catalog of a restored cluster.
+    export: Option<String>,
+}
+
+pub(super) async fn new(options: &Options, directory: &Path) -> CommandResult {
+    let (nodes, name) = (options.nodes(&Defaults::default())?, &options.cluster);
+    let ca =
+        make::authority(name, Validity::of_days(clock::unix_seconds(), CA_DAYS)).map_err(usage)?;
+    let secrets = Secrets {
+        ca: ca.cert.clone(),
+        issuer: Some((Authority::parse(&ca.cert, &ca.key).map_err(usage)?, ca)),
+        existing: None,
+        join_token: new_join_token(),
+        names: Vec::new(),
+        files: Vec::new(),
+    };
+    let cluster = Cluster {
+        name: name.clone(),
+        ..Cluster::default()
+    };
+    run(
+        options,
+        directory,
+        Plan {
+            nodes,
+            cluster,
+            secrets,
+            export: None,
+        },
+    )
+    .await
+}
+
+pub(super) async fn restored(options: &Options, directory: &Path, backup: &Path) -> CommandResult {
+    let Contents {
+        node: mut source,
+        export,
+    } = Contents::read(backup)?;
+    if let Ok(key) = text::read(&directory.join("ca/ca.key")) {
+        source.add_ca_key(key);
+    }
+    let defaults = Defaults {
+        // Without the CA's key, the node keeps its certificate.
+        name: source.get("name").filter(|_| !source.has_ca_key()),
+        host: source.host(),
+        private_ip: source.private_ip().filter(|ip| is_local(*ip)),
+        region: source.get("region"),
+        ports: source.ports(),
+        ..Defaults::default()
+    };
+    let nodes = options.nodes(&defaults)?;
+    let mut settings = source.settings();
+    settings
+        .get_mut("cluster")
+        .and_then(toml::Value::as_table_mut)
+        .map(|cluster| cluster.remove("max_format"));
+    if let (Some(mut dns), Some(listen)) = (
+        source.get::<toml::Table>("dns_service"),
+        source.get::<SocketAddr>("dns_service.listen"),
+    ) {
+        let ip = if is_local(listen.ip()) {
+            listen.ip()
+        } else {
+            nodes[0].private_ip
+        };
+        dns.insert(
+            "listen".to_owned(),
+            SocketAddr::new(ip, listen.port()).to_string().into(),
+        );
+        settings.insert("dns_service".to_owned(), dns.into());
+    }
+    let cluster = Cluster {
+        name: source.require("cluster.name")?,
+        admin_token_sha256: source.get("cluster.admin_token_sha256"),
+        settings,
+        ..Cluster::default()
+    };
+    // The token is part of the cluster's id. A new one keeps out the old cluster's nodes, should one return.
+    let secrets = Secrets {
+        join_token: new_join_token(),
+        ..source.secrets()?
+    };
+    run(
+        options,
+        directory,
+        Plan {
+            nodes,
+            cluster,
+            secrets,
+            export: Some(export),
+        },
+    )
+    .await
+}
+
+fn new_join_token() -> String {
+    hex::encode(random::bytes::<32>())
+}
+
+/// Whether this machine has the address.
+fn is_local(ip: IpAddr) -> bool {
+    UdpSocket::bind((ip, 0)).is_ok()
+}
+
+async fn run(options: &Options, directory: &Path, mut plan: Plan) -> CommandResult {
+    let (name, is_single) = (plan.cluster.name.clone(), plan.nodes.len() == 1);
+    files::require_absent(&directory.join("node.toml"))?;
+    let mut contexts = Contexts::read(&target::path())?;
+    // A restore replaces the context of the cluster that was lost.
+    let is_lost = |old: &Target| {
+        let ca = old.ca_file.as_deref().map(text::read);
+        plan.export.is_some()
+            && ca.is_some_and(|ca| ca.ok().is_none_or(|ca| plan.secrets.ca.contains(ca.trim())))
+    };
+    if contexts
+        .contexts
+        .get(&name)
+        .is_some_and(|old| !is_lost(old))
+    {
+        let rename = if plan.export.is_some() {
+            ""
+        } else {
+            "choose another name with --cluster, or "
+        };
+        return Err(usage(format!(
+            "the context {name} exists: {rename}remove it with `pontoon context delete {name}`"
+        )));
+    }
+
+    let mut files = NewFiles::default();
+    let (first_token, admin_key) = (
+        key::mint(KeyClass::Admin, random::bytes()),
+        directory.join("admin-key"),
+    );
+    files.write(&admin_key, first_token.expose(), files::SECRET)?;
+    if let Some((_, ca)) = &plan.secrets.issuer {
+        files.write_unless_equal(&directory.join("ca/ca.key"), &ca.key, files::SECRET)?;
+        files.write_unless_equal(&directory.join("ca/ca.pem"), &ca.cert, files::PUBLIC)?;
+    }
+    let token_hash = hex::encode(key::hash(first_token.expose()));
+    plan.cluster.members = plan.nodes.iter().map(Node::member).collect();
+    let target = Target {
+        endpoint: plan
+            .nodes
+            .iter()
+            .map(Node::admin_url)
+            .collect::<Vec<_>>()
+            .join(","),
+        dns: Vec::new(),
+        ca_file: Some(directory.join(if is_single { "ca.pem" } else { "ca/ca.pem" })),
+        token_file: Some(admin_key),
+    };
+    contexts.contexts.insert(name.clone(), target.clone());
+    contexts.current = Some(name.clone());
+    let verb = if plan.export.is_some() {
+        "restored"
+    } else {
+        "set up"
+    };
+    let mut report = format!(
+        "Cluster {name} is {verb} in {}, and commands now go to it. Keep admin-key and ca/ca.key secret.\n",
+        directory.display()
+    );
+    if options.offline_ca {
+        report +=
+            "Move ca/ca.key to a safe place, and renew the certificates by hand within a year.\n";
+    }
+    if !is_single {
+        plan.cluster.admin_token_sha256 = Some(token_hash);
+        for node in &plan.nodes {
+            report += &node_files::prepare_remote(
+                &mut files,
+                directory,
+                node,
+                &plan.cluster,
+                &plan.secrets,
+                !options.offline_ca,
+            )?;
+        }
+        contexts.write(&target::path())?;
+        files.keep();
+        return Ok(report + REMOTE_STEPS);
+    }
+
+    let service = write_local(&mut files, directory, &plan, !options.offline_ca)?;
+    first_run(&service, &target, &token_hash, plan.export.as_deref()).await?;
+    contexts.write(&target::path())?;
+    files.keep();
+    report += &if options.start {
+        service
+            .start(&target.api())
+            .await
+            .map_err(|failure| Failure {
+                answer: report.clone(),
+                ..failure
+            })?
+    } else {
+        format!("Start the node with: {}\n", service.start_command())
+    };
+    let Node { host, ports, .. } = &plan.nodes[0];
+    let next = if plan.export.is_some() {
+        "point the cluster's DNS name at this machine; running sidecars then return by themselves"
+    } else {
+        "pontoon publish llm --api openai --slots 8"
+    };
+    Ok(format!(
+        "{report}Open TCP ports {} (clients) and {} (sidecars) of {host} in your firewall.\n\nNext: {next}\n",
+        ports.client_tls, ports.worker
+    ))
+}
+
+/// Writes the files of a single node, which runs on this machine.
+fn write_local(
+    files: &mut NewFiles,
+    directory: &Path,
+    plan: &Plan,
+    gets_ca_key: bool,
+) -> Result<Service, Failure> {
+    let is_system = directory == Path::new(SYSTEM_DIRECTORY);
+    let data = if is_system {
+        SYSTEM_DATA.into()
+    } else {
+        directory.join("data")
+    };
+    let service = Service::new(directory, &data, is_system)?;
+    files.claim_data_directory(&data, service.owner())?;
+    let ca_key = Some("ca/ca.key").filter(|_| gets_ca_key && plan.secrets.issuer.is_some());
+    ca_key
+        .iter()
+        .try_for_each(|name| files::give(&directory.join(name), service.owner()))?;
+    let config = config::render(
+        &plan.nodes[0],
+        &plan.cluster,
+        &Paths {
+            config: directory,
+            data: &data,
+            ca_key,
+        },
+    );
+    node_files::write(
+        files,
+        directory,
+        &plan.nodes[0],
+        &config,
+        &plan.secrets,
+        service.owner(),
+    )?;
+    files.write(&service.log, "", files::SECRET)?;
+    Ok(service)
+}
+
+/// Founds a cluster of one node, fills its catalog, and replaces the temporary token with an admin key.
+async fn first_run(
+    service: &Service,
+    target: &Target,
+    token_hash: &str,
+    export: Option<&str>,
+) -> Result<(), Failure> {
+    let api = &target.api();
+    let _running = service.first_run(api, token_hash).await?;
+    let client = &mut client::connect(api).await?;
+    if let Some(export) = export {
+        let options = pb::ImportCatalogPart {
+            drop_unknown_regions: true,
+            ..Default::default()
+        };
+        import::send(api, export.as_bytes(), &options).await?;
+    } else {
+        ensure::tenant(api, client, DEFAULT_TENANT).await?;
+    }
+    let request = pb::CreateKeyRequest {
+        kind: "admin".into(),
+        subject: "init".into(),
+        ..Default::default()
+    };
+    let secret = into_reply(api, client.create_key(request).await)?.secret;
+    target
+        .token_file
+        .iter()
+        .try_for_each(|file| files::replace(file, &(secret.clone() + "\n"), files::SECRET))
+}

@@ -1,0 +1,184 @@
+//! `pontoon init --join`: prepares further nodes for an existing cluster.
+//!
+//! It asks the cluster for its nodes. If that is unreachable, those that the directory knows must do.
+
+use super::config::{Cluster, Member, Node, Seed};
+use super::files::NewFiles;
+use super::node_files::{REMOTE_STEPS, prepare_remote};
+use super::options::usage;
+use super::options::{Defaults, Options};
+use super::source::{self, Source};
+use crate::client;
+use crate::exit::Failure;
+use crate::reply::{CommandResult, into_reply, note};
+use crate::target::{self, Contexts, Target};
+use pontoon_net::{clock, text};
+use pontoon_proto::admin as pb;
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::Duration;
+
+/// How long the cluster may take to list its nodes.
+const LIST_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(super) async fn run(options: &Options, directory: &Path) -> CommandResult {
+    let source = Source::read(directory)?;
+    let members: Vec<Member> = source.require("cluster.members")?;
+    let mut contexts = Contexts::read(&target::path())?;
+    let is_this_cluster = |target: &&mut Target| {
+        let ca = target
+            .ca_file
+            .as_deref()
+            .and_then(|file| text::read(file).ok());
+        ca.is_some_and(|ca| source.file("tls.ca_file").contains(ca.trim()))
+    };
+    let mut targets: Vec<&mut Target> = contexts
+        .contexts
+        .values_mut()
+        .filter(is_this_cluster)
+        .collect();
+    let listed = list_nodes(targets.first().map(|target| &**target)).await;
+    let mut known = known_nodes(&source, directory, &listed);
+    require_reachable(&known)?;
+    let numbers = known
+        .iter()
+        .map(|node| &node.name)
+        .chain(listed.iter().map(|node| &node.name));
+    let last = numbers
+        .filter_map(|name| name.strip_prefix("node-")?.parse::<usize>().ok())
+        .max();
+    let mut first = last.unwrap_or(0).max(members.len()).saturating_add(1);
+    while directory.join(format!("node-{first}")).exists() {
+        first += 1;
+    }
+    let replaced = listed
+        .iter()
+        .find(|node| Some(&node.name) == options.name.as_ref());
+    let as_member = members
+        .iter()
+        .find(|member| Some(&member.name) == options.name.as_ref());
+    let region = replaced
+        .map(|node| node.region.clone())
+        .or(as_member.map(|member| member.region.clone()));
+    let nodes = options.nodes(&Defaults {
+        first,
+        region: region.or_else(|| source.get("region")),
+        ports: source.ports(),
+        ..Defaults::default()
+    })?;
+
+    // Initial members that have not moved are asked anyway.
+    let is_listed_member = |seed: &Seed| {
+        members
+            .iter()
+            .any(|member| (&member.name, &member.peer) == (&seed.name, &seed.peer))
+    };
+    let is_removed = |seed: &Seed| {
+        listed
+            .iter()
+            .any(|node| node.name == seed.name && node.standing == "removed")
+    };
+    known.retain(|seed| {
+        !is_listed_member(seed)
+            && !is_removed(seed)
+            && !nodes.iter().any(|node| node.name == seed.name)
+    });
+    let mut cluster = Cluster {
+        name: source.require("cluster.name")?,
+        members,
+        settings: source.settings(),
+        ..Cluster::default()
+    };
+    let secrets = source.secrets()?;
+    let gets_ca_key = !options.offline_ca;
+    let (mut files, mut report) = (NewFiles::default(), String::new());
+    for node in &nodes {
+        let siblings = nodes
+            .iter()
+            .filter(|other| other.name != node.name)
+            .map(Node::member);
+        cluster.seeds = known
+            .iter()
+            .cloned()
+            .chain(siblings.map(|Member { name, peer, .. }| Seed { name, peer }))
+            .collect();
+        report += &prepare_remote(&mut files, directory, node, &cluster, &secrets, gets_ca_key)?;
+    }
+    for target in &mut targets {
+        nodes.iter().for_each(|node| target.add(&node.admin_url()));
+        if let Some(old) = replaced.filter(|old| {
+            !nodes
+                .iter()
+                .any(|node| node.admin_url().ends_with(&old.admin))
+        }) {
+            target.remove(&old.admin);
+        }
+    }
+    if !targets.is_empty() {
+        contexts.write(&target::path())?;
+    }
+    files.keep();
+    if secrets
+        .files
+        .iter()
+        .any(|(name, _)| *name == "fullchain.pem")
+    {
+        report += "They include a copy of the certificate for clients: install its renewals on those machines too.\n";
+    }
+    Ok(report + REMOTE_STEPS)
+}
+
+/// The cluster's nodes; none if it does not respond.
+async fn list_nodes(target: Option<&Target>) -> Vec<pb::Node> {
+    let list = async {
+        let api = &target?.api();
+        let mut client = client::connect(api).await.ok()?;
+        into_reply(api, client.list_nodes(pb::ListNodesRequest {}).await).ok()
+    };
+    let reply = clock::within(LIST_TIMEOUT, list).await.flatten();
+    if reply.is_none() {
+        note("cannot ask the cluster for its nodes: using those that this directory knows");
+    }
+    reply.unwrap_or_default().nodes
+}
+
+/// One address for each name: the cluster's, else that of the directories that were prepared here, else that of the configuration.
+fn known_nodes(source: &Source, directory: &Path, listed: &[pb::Node]) -> Vec<Seed> {
+    let listed = listed.iter().map(|node| Seed {
+        name: node.name.clone(),
+        peer: node.peer.clone(),
+    });
+    let prepared = source::prepared(directory).into_iter();
+    let prepared = prepared.filter_map(|own| {
+        Source::config_in(&own)
+            .ok()?
+            .known_nodes()
+            .into_iter()
+            .next()
+    });
+    let mut names = BTreeSet::new();
+    listed
+        .chain(prepared)
+        .chain(source.known_nodes())
+        .filter(|node| names.insert(node.name.clone()))
+        .collect()
+}
+
+fn require_reachable(known: &[Seed]) -> Result<(), Failure> {
+    match known {
+        [only]
+            if only
+                .peer
+                .parse()
+                .is_ok_and(|peer: SocketAddr| peer.ip().is_loopback()) =>
+        {
+            Err(usage(format!(
+                "other machines can't reach the peer port: replace {} with this machine's private address in listen.peer and in \
+             cluster.members of node.toml, restart the node, and repeat this command",
+                only.peer
+            )))
+        }
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,108 @@
+//! The drain of a sidecar after SIGTERM (K-ATT-3).
+//!
+//! It takes no new work, and exits when the rest has finished. But a version's only ready worker would then reject all calls for as
+//! long as one stream lasts. So that one serves on while calls are in flight, and drains in the next gap.
+
+use crate::life::Life;
+use pontoon_net::drain::{Draining, Stage};
+use pontoon_net::{clock, random};
+use std::time::Duration;
+use tokio::time::sleep;
+
+/// How long a draining sidecar must have had no session before it exits: one that was bound just before the nodes knew of the
+/// drain still gets its tunnel.
+const IDLE_BEFORE_EXIT: Duration = Duration::from_secs(2);
+
+const CHECK_EVERY: Duration = Duration::from_millis(100);
+
+/// In this last part of `--drain-timeout` even the only worker takes nothing new. Calls can wait that long for its successor.
+const LAST_PHASE: Duration = Duration::from_secs(20);
+
+/// The range of the random time for which a draining worker must be the only one before it serves again. Of two that drain
+/// together, one is then likely to see the other return first.
+const UNDRAIN_DELAY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(4));
+
+/// Waits for the drain to begin and then to end: no sessions are left, or the timeout has passed. If a successor could take over,
+/// only sessions with a client connection count.
+pub(crate) async fn run(life: &Life, drain: &mut Draining) {
+    drain.reached(Stage::Draining).await;
+    let deadline = clock::now() + life.settings.drain_timeout;
+    // With `--on-end` the worker must be notified of each session's end, which no sidecar could do after a final stop.
+    let keeps_sessions = life.contact().restartable && life.settings.on_end.is_none();
+    life.drains.send_modify(|drains| drains.sidecar = true);
+    let (mut quiet, mut undrain_at, mut was_draining) = (clock::now(), None, None);
+    loop {
+        let now = clock::now();
+        let mut is_needed = now + LAST_PHASE < deadline && is_needed(life, keeps_sessions);
+        if was_draining == Some(true) {
+            let may_undrain = life
+                .contact()
+                .only_worker
+                .is_some_and(|only| only.may_undrain);
+            let delay = || {
+                UNDRAIN_DELAY.0
+                    + UNDRAIN_DELAY
+                        .1
+                        .saturating_sub(UNDRAIN_DELAY.0)
+                        .mul_f64(random::fraction())
+            };
+            undrain_at =
+                (is_needed && may_undrain).then(|| undrain_at.unwrap_or_else(|| now + delay()));
+            is_needed = undrain_at.take_if(|at| *at <= now).is_some();
+        }
+        if was_draining.replace(!is_needed) != Some(!is_needed) {
+            set_draining(life, !is_needed, keeps_sessions);
+        }
+        let connected = life.contact().connected_sessions;
+        if is_needed || connected.map_or_else(|| life.sessions() > 0, |count| count > 0) {
+            quiet = now;
+        }
+        if now - quiet >= IDLE_BEFORE_EXIT {
+            return;
+        }
+        if now >= deadline {
+            let sessions = life.sessions();
+            tracing::warn!(
+                sessions,
+                "the drain timeout has expired: aborting the remaining sessions"
+            );
+            return;
+        }
+        tokio::select! {
+            () = drain.reached(Stage::Stopped) => break set_draining(life, true, keeps_sessions),
+            () = sleep(CHECK_EVERY) => {}
+        }
+    }
+}
+
+/// Whether the worker is its version's only one, has work in flight, and can take more without losing it at the exit.
+fn is_needed(life: &Life, keeps_sessions: bool) -> bool {
+    if life.settings.on_drain.is_some() || life.drains.borrow().operator {
+        return false;
+    }
+    let (only, is_stateless) = {
+        let contact = life.contact();
+        (contact.only_worker, contact.is_stateless)
+    };
+    match only {
+        Some(_) if is_stateless => life.callers.lock().credits.active() > 0,
+        Some(only) => keeps_sessions && only.has_clients,
+        None => false,
+    }
+}
+
+fn set_draining(life: &Life, is_draining: bool, keeps_sessions: bool) {
+    if is_draining {
+        tracing::info!(
+            sessions = life.sessions(),
+            "draining: no new sessions; a second signal ends the remaining ones"
+        );
+    } else {
+        tracing::info!(
+            "stopping: no other worker is ready, so this one serves until no call is in flight; a second signal ends it now"
+        );
+    }
+    life.status.send_modify(|status| {
+        (status.draining, status.keeps_sessions) = (is_draining, keeps_sessions)
+    });
+}

@@ -1,0 +1,156 @@
+//! A node's own warnings for `pontoon cluster health`: conditions that need attention although it works.
+
+use super::parts::Parts;
+use crate::config::Config;
+use pontoon_net::clock;
+use pontoon_net::text::shell_word;
+use pontoon_net::tls::Tls;
+use pontoon_net::tls::explain::date;
+use pontoon_net::tls::frontend::FrontendTls;
+use pontoon_net::tls::renewal::Renews;
+use pontoon_proto::peer::Warning;
+use pontoon_proxy::auth::nvcf::{Authority, Expiry};
+use pontoon_raft::catalog::Catalog;
+use pontoon_raft::machine::FORMAT;
+use std::path::Path;
+
+const DAY: u64 = 24 * 60 * 60;
+
+/// How long before its expiry a certificate that the node does not renew is reported, in seconds.
+const CERTIFICATE_NOTICE: u64 = 30 * DAY;
+
+/// The same for a CA, whose replacement needs a new token at every sidecar.
+const CA_NOTICE: u64 = 365 * DAY;
+
+pub(super) fn of_node(parts: &Parts) -> impl Fn() -> Vec<Warning> + Send + Sync + 'static {
+    let (config, cluster, authority) = (
+        parts.config.clone(),
+        parts.cluster.clone(),
+        parts.authority.clone(),
+    );
+    let (tls, front) = (parts.peers.tls().cloned(), parts.clients.front.clone());
+    move || {
+        let catalog = cluster.catalog().state();
+        let warnings = [
+            second_cluster(&config, &catalog),
+            held_format(&config, &catalog),
+            tls.as_ref().and_then(|tls| own_certificate(&config, tls)),
+            tls.as_ref().and_then(|tls| ca(&config, tls)),
+            front
+                .as_ref()
+                .and_then(|front| client_certificate(&config, front)),
+            authority
+                .as_ref()
+                .and_then(|authority| authority_token(&config, authority)),
+        ];
+        warnings.into_iter().flatten().collect()
+    }
+}
+
+fn warning(what: String, cure: impl Into<String>) -> Warning {
+    Warning {
+        what,
+        cure: cure.into(),
+    }
+}
+
+fn second_cluster(config: &Config, catalog: &Catalog) -> Option<Warning> {
+    let founds_alone = config.bootstrap && config.members.len() == 1 && config.number().is_some();
+    (founds_alone && catalog.members().count() > 1).then(|| {
+        warning(
+            format!("node {} would bootstrap a second cluster if it lost its data directory", config.name),
+            "add `bootstrap = false` under [cluster] in its configuration (cluster.bootstrap = false), and restart it",
+        )
+    })
+}
+
+fn held_format(config: &Config, catalog: &Catalog) -> Option<Warning> {
+    let (name, held, stored) = (&config.name, config.max_format, catalog.format());
+    (held < FORMAT).then(|| {
+        if stored > held {
+            warning(
+                format!("node {name} has cluster.max_format = {held}, but the stored format is {stored} already"),
+                "remove that setting; a rollback is no longer possible",
+            )
+        } else {
+            warning(
+                format!("the stored format is held at {held} by node {name}, so features of format {FORMAT} are rejected"),
+                "once you need no rollback, remove cluster.max_format from its configuration, and restart it",
+            )
+        }
+    })
+}
+
+/// Describes a certificate that expires within `notice`.
+fn expiring(config: &Config, key: &str, until: u64, notice: u64) -> Option<String> {
+    let now = clock::unix_seconds();
+    let verb = if until <= now { "expired" } else { "expires" };
+    (until < now + notice).then(|| {
+        format!(
+            "the certificate in {key} of node {} {verb} on {}",
+            config.name,
+            date(until)
+        )
+    })
+}
+
+const REPLACE: &str = "write a new one into that file; no restart is needed";
+
+fn own_certificate(config: &Config, tls: &Tls) -> Option<Warning> {
+    let (name, until) = (&config.name, tls.expiry().node);
+    let soon = expiring(config, "tls.cert_file", until, CERTIFICATE_NOTICE);
+    match tls.renews() {
+        Renews::Outside(_) => None,
+        Renews::Never => Some(warning(soon?, REPLACE)),
+        Renews::Cannot { why, due } => {
+            // Without `tls.ca_key_file` the key may be offline on purpose, and nothing needs to be done yet.
+            let expects_key = config
+                .tls
+                .as_ref()
+                .is_some_and(|tls| tls.renewal.ca_key.is_some());
+            if !expects_key && soon.is_none() && clock::unix_seconds() < due {
+                return None;
+            }
+            let expires = expiring(config, "tls.cert_file", until, u64::from(u32::MAX))?;
+            let directory = tls.files().cert.parent().unwrap_or(Path::new("."));
+            Some(warning(
+                format!("{expires}, and the node can't renew it: {why}"),
+                format!(
+                    "give it the CA's key, or run `pontoon cert node --ca CA-DIR --name {name} --out {} --force` there; no restart is needed",
+                    shell_word(&directory.to_string_lossy())
+                ),
+            ))
+        }
+    }
+}
+
+fn ca(config: &Config, tls: &Tls) -> Option<Warning> {
+    Some(warning(
+        expiring(config, "tls.ca_file", tls.expiry().ca, CA_NOTICE)?,
+        "replace the CA, as described under [tls] in configuration.md; sidecars then need new tokens",
+    ))
+}
+
+fn client_certificate(config: &Config, front: &FrontendTls) -> Option<Warning> {
+    let what = expiring(
+        config,
+        "tls.client_cert_file",
+        front.expires(),
+        CERTIFICATE_NOTICE,
+    )?;
+    (!front.is_that_of_node()).then(|| warning(what, REPLACE))
+}
+
+fn authority_token(config: &Config, authority: &Authority) -> Option<Warning> {
+    let Expiry::Soon(at) = authority.expiry()? else {
+        return None;
+    };
+    Some(warning(
+        format!(
+            "the token of node {} for the authority expires at {}",
+            config.name,
+            clock::utc(at)
+        ),
+        "write a new token into authority.credential_file; no restart is needed",
+    ))
+}

@@ -1,0 +1,79 @@
+//! Merges problems and warnings into the findings that the page lists.
+
+use pontoon_ctl::findings::Problem;
+use serde::Serialize;
+
+/// The number of texts in one finding. One lost node may leave each worker with a problem.
+const NAMED: usize = 5;
+
+/// The problems that have one cure.
+#[derive(Serialize)]
+pub(super) struct Finding {
+    cure: String,
+    /// The first different texts.
+    what: Vec<String>,
+    /// Those, and the problems that did not fit.
+    total: usize,
+    /// The page lists such findings first.
+    affects_calls: bool,
+}
+
+pub(super) fn merge(problems: Vec<Problem>) -> Vec<Finding> {
+    let mut findings: Vec<Finding> = Vec::new();
+    for Problem {
+        what,
+        cure,
+        why,
+        affects_calls,
+    } in problems
+    {
+        let what = if why.is_empty() {
+            what
+        } else {
+            format!("{what} ({why})")
+        };
+        match findings.iter_mut().find(|known| known.cure == cure) {
+            Some(known) if known.what.contains(&what) => {}
+            Some(known) => {
+                known.total += 1;
+                if known.what.len() < NAMED {
+                    known.what.push(what);
+                }
+            }
+            None => findings.push(Finding {
+                cure,
+                what: vec![what],
+                total: 1,
+                affects_calls,
+            }),
+        }
+    }
+    findings.sort_by_key(|finding| !finding.affects_calls);
+    findings
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn o_con_1_identical_findings_appear_once_and_those_of_callers_first() {
+        let problem = |what: &str, cure: &str| Problem {
+            what: what.into(),
+            cure: cure.into(),
+            why: String::new(),
+            affects_calls: cure == "urgent",
+        };
+        let merged = merge(vec![
+            problem("a", "later"),
+            problem("b", "urgent"),
+            problem("a", "later"),
+            problem("c", "later"),
+        ]);
+        let shown: Vec<_> = merged
+            .iter()
+            .map(|finding| (finding.what.join(" "), finding.total))
+            .collect();
+        assert_eq!(shown, [("b".to_owned(), 1), ("a c".to_owned(), 2)]);
+    }
+}
