@@ -9,6 +9,9 @@ PAGE = Path(__file__).resolve().parents[2] / "docs/guides/recipes.md"
 # The first lines of shell blocks. That of any other block is a file name.
 ROLES = ("Operator", "Each worker", "Client", "Link")
 
+# The beginnings of sections that no check runs.
+UNCHECKED = ("*Untested.*", "*Tested by hand")
+
 
 @dataclass
 class Section:
@@ -32,5 +35,5 @@ def read() -> dict[str, Section]:
             if not is_valid or label in blocks:
                 raise ValueError(f"{PAGE}, {title}: {label!r} must be unique, and a file name or one of {ROLES}")
             blocks[label] = code
-        sections[title] = Section(text.lstrip().startswith("*Untested.*"), blocks)
+        sections[title] = Section(text.lstrip().startswith(UNCHECKED), blocks)
     return sections

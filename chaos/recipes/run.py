@@ -87,7 +87,7 @@ def main() -> int:
     sections = page.read()
     untested = [title for title, section in sections.items() if section.is_untested]
     if mismatch := sections.keys() ^ {"Setup", *untested, *checks.CHECKS}:
-        parser.error(f"each section of {page.PAGE} needs a check, or must begin with *Untested.*: {', '.join(mismatch)}")
+        parser.error(f"each section of {page.PAGE} needs a check, or one of {page.UNCHECKED}: {', '.join(mismatch)}")
     names = options.recipes or known
     failed = [name for name in names if not run_isolated(binary, programs, name)]
     print(f"{len(names) - len(failed)} of {len(names)} passed; untested: {', '.join(untested)}")
