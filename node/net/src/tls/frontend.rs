@@ -83,10 +83,10 @@ impl FrontendTls {
     /// Whether this is the node's own certificate.
     pub fn is_that_of_node(&self) -> bool {
         let [configured, _] = &self.0.now.load().leaves;
-        self.0
-            .node
-            .as_ref()
-            .is_some_and(|node| node.0.now.load().leaves[0] == *configured)
+        // The two are reloaded independently, so they differ for a moment after a shared file has changed.
+        self.0.node.as_ref().is_some_and(|node| {
+            node.files().cert == self.0.files.cert || node.0.now.load().leaves[0] == *configured
+        })
     }
 
     /// The paths of the files.

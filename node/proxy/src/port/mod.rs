@@ -108,6 +108,7 @@ impl WorkerPort {
     /// Notifies sidecars that this node drains, so that they attach elsewhere, or that it no longer does. Their control
     /// streams and tunnels here stay open.
     pub fn set_draining(&self, is_draining: bool) {
+        self.relays.is_draining.send_replace(is_draining);
         self.sidecars.broadcast(&match is_draining {
             true => Message::NodeDraining(NodeDraining {}),
             false => Message::NodeStaying(NodeStaying {}),

@@ -25,15 +25,21 @@ use prost::Message as _;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::io::AsyncWriteExt as _;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::{Instant, timeout};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::time::{Instant, sleep, timeout};
+
+/// How long a drain waits for a relay that no call depends on. A live link has moved to another node by then, and a live sidecar has
+/// closed a tunnel that its entry node has left.
+const DRAIN_WAIT: Duration = Duration::from_secs(10);
 
 /// The limits on the relays of this node.
 pub(super) struct Relays {
     started: Instant,
     sources: Mutex<Sources>,
     permits: Arc<Semaphore>,
+    pub(super) is_draining: watch::Sender<bool>,
 }
 
 impl Default for Relays {
@@ -42,6 +48,7 @@ impl Default for Relays {
             started: clock::now(),
             sources: Mutex::default(),
             permits: Arc::new(Semaphore::new(CARRIED_MAX)),
+            is_draining: watch::Sender::new(false),
         }
     }
 }
@@ -51,11 +58,13 @@ struct RelayPermit {
     _permit: OwnedSemaphorePermit,
     _active: GaugeGuard,
     entry: NodeId,
+    /// It carries a link, whose tunnel can resume through another node.
+    is_link: bool,
 }
 
 impl RelayPermit {
     /// `None` at the limit, and once this node has stopped relaying.
-    fn acquire(port: &WorkerPort, entry: NodeId) -> Option<Self> {
+    fn acquire(port: &WorkerPort, entry: NodeId, is_link: bool) -> Option<Self> {
         let Ok(permit) = port.relays.permits.clone().try_acquire_owned() else {
             port.metrics.relays.add("limited");
             return None;
@@ -64,6 +73,7 @@ impl RelayPermit {
             _permit: permit,
             _active: port.metrics.relays_active.enter(),
             entry,
+            is_link,
         })
     }
 
@@ -78,7 +88,21 @@ impl RelayPermit {
         let (started, metrics) = (clock::now(), &port.metrics);
         let mut span = traces::root("relay");
         metrics.relays.add("ok");
-        let carried = relay::carry(stream, relayed, &port.stop).await;
+        let (stop, left) = (port.stop.child_token(), relayed.over());
+        let abort_for_drain = async {
+            if !self.is_link {
+                left.cancelled().await;
+            }
+            let mut is_draining = port.relays.is_draining.subscribe();
+            let _never_closed = is_draining.wait_for(|drains| *drains).await.is_ok();
+            sleep(DRAIN_WAIT).await;
+            stop.cancel();
+            std::future::pending().await
+        };
+        let carried = tokio::select! {
+            carried = relay::carry(stream, relayed, &stop) => carried,
+            never = abort_for_drain => never,
+        };
         metrics.relays_closed.add(carried.end.label());
         let bytes = &metrics.relay_bytes;
         bytes.add_many("to_worker", carried.to_worker);
@@ -141,7 +165,7 @@ pub(super) async fn open(
         return reject("limited", Refusal::RelaysLimited);
     }
     // Before the request, so that a node that stops waits for this relay.
-    let permit = RelayPermit::acquire(port, entry).ok_or(Refusal::RelaysLimited)?;
+    let permit = RelayPermit::acquire(port, entry, open.is_link).ok_or(Refusal::RelaysLimited)?;
     let window = RelayWindow::over(port.nodes.distance(entry));
     let call = |open, frames| port.nodes.relay(entry, open, frames);
     let error = match relay::open(call, open, window).await {
@@ -222,7 +246,7 @@ impl WorkerPort {
         let port = Arc::clone(self);
         tasks::spawn(tasks::Kind::Worker, "reach", async move {
             let entry = request.envelope.as_ref().and_then(Envelope::sender);
-            let permit = entry.and_then(|node| RelayPermit::acquire(&port, node));
+            let permit = entry.and_then(|node| RelayPermit::acquire(&port, node, false));
             let dialed = match &permit {
                 None => Err((false, "this node no longer relays tunnels".to_owned())),
                 Some(_) => port.dial_for(&request).await,

@@ -192,7 +192,7 @@ impl Relayed {
     }
 
     /// Cancelled when nothing more can come from the other node.
-    pub(super) fn over(&self) -> CancellationToken {
+    pub(crate) fn over(&self) -> CancellationToken {
         self.over.clone()
     }
 

@@ -220,37 +220,31 @@ fn k_att_8_second_sidecar_stands_by_and_takes_over_when_the_first_exits() {
 #[test]
 fn k_att_8_one_of_two_sidecars_stands_by_when_they_start_together_and_after_their_worker_restarts()
 {
-    run(async |sim| {
-        let fixture = Fixture::start(&sim, &Cluster::THREE_REGIONS).await;
-        let function = fixture.function(&["--slots", "1", "--grace", "60s"]).await;
-        let worker = Worker::start(&sim, "worker", "us-east");
-        let sidecars = [
-            fixture.plain_sidecar(&function, &worker),
-            fixture.second_sidecar(&function, &worker),
-        ];
-        for _ in 0..3 {
-            for _ in 0..30 {
-                sim.advance(millis(500)).await;
-                assert!(fixture.worker_count().await <= 1);
+    // One of the two is the active one.
+    for killed in 0..2 {
+        run(async |sim| {
+            let fixture = Fixture::start(&sim, &Cluster::THREE_REGIONS).await;
+            let function = fixture.function(&["--slots", "1", "--grace", "60s"]).await;
+            let worker = Worker::start(&sim, "worker", "us-east");
+            let sidecars = [
+                fixture.plain_sidecar(&function, &worker),
+                fixture.second_sidecar(&function, &worker),
+            ];
+            for _ in 0..3 {
+                for _ in 0..30 {
+                    sim.advance(millis(500)).await;
+                    assert!(fixture.worker_count().await <= 1);
+                }
+                assert_eq!(fixture.worker_count().await, 1);
+                worker.process().kill();
+                worker.restart();
             }
-            assert_eq!(fixture.worker_count().await, 1);
-            worker.process().kill();
-            worker.restart();
-        }
-        sim.advance(secs(15)).await;
-        let id = fixture.left_session(&function).await;
-        let is_attached = |sidecar: &&Sidecar| {
-            let log = sidecar.process.log();
-            log.rfind("attached to a node") > log.rfind("the worker is healthy")
-        };
-        sidecars
-            .iter()
-            .find(is_attached)
-            .expect("an attached sidecar")
-            .process
-            .kill();
-        assert_eq!(fixture.resume(&fixture.nodes[0], &function, &id).await, 2);
-    });
+            sim.advance(secs(15)).await;
+            let id = fixture.left_session(&function).await;
+            sidecars[killed].process.kill();
+            assert_eq!(fixture.resume(&fixture.nodes[0], &function, &id).await, 2);
+        });
+    }
 }
 
 /// Makes a call each second for this long, and asserts that none fails or waits for more than `limit`.
