@@ -56,6 +56,7 @@ data:
     
     [limits]
     drain_notice_ms = 10000
+    drain_deadline_ms = 300000
     
     [tls]
     ca_file = "/etc/pontoon/tls/ca.crt"
@@ -93,6 +94,7 @@ data:
     
     [limits]
     drain_notice_ms = 10000
+    drain_deadline_ms = 300000
     
     [tls]
     ca_file = "/etc/pontoon/tls/ca.crt"
@@ -130,6 +132,7 @@ data:
     
     [limits]
     drain_notice_ms = 10000
+    drain_deadline_ms = 300000
     
     [tls]
     ca_file = "/etc/pontoon/tls/ca.crt"
@@ -167,6 +170,7 @@ data:
     
     [limits]
     drain_notice_ms = 10000
+    drain_deadline_ms = 300000
     
     [tls]
     ca_file = "/etc/pontoon/tls/ca.crt"
@@ -374,7 +378,7 @@ spec:
         app.kubernetes.io/name: pontoon
       annotations:
         # Another configuration needs another start; another number of nodes does not.
-        pontoon/config: "7ae15cf02131646890606a4162c1ce0ff88cc85b457fde1551e6ce26aecfaa34"
+        pontoon/config: "33613dedc8582c381b46e66302108f998ec86da0ddbcc43fdb871c1361bc44cb"
     spec:
       automountServiceAccountToken: false
       containers:
@@ -444,7 +448,7 @@ spec:
         runAsUser: 65532
         seccompProfile:
           type: RuntimeDefault
-      terminationGracePeriodSeconds: 90
+      terminationGracePeriodSeconds: 360
       topologySpreadConstraints:
       - labelSelector:
           matchLabels:

@@ -93,7 +93,7 @@ const CONFINED: &[(&str, &[&str], &str)] = &[
     (
         "openraft::",
         &["raft/src/group/"],
-        "an alpha library: what changes in it may cost one folder",
+        "its API changes often, which should affect only one directory",
     ),
     (
         "bincode::",

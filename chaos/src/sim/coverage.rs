@@ -15,6 +15,7 @@ const FLOORS: &[(&str, u64)] = &[
     ("deletes acknowledged", 1_800),
     ("dials blocked", 200),
     ("duplicates delivered", 300),
+    ("elections on slow disks", 60),
     ("ends: Preempted", 1_400),
     ("ends: WorkerLost", 180),
     ("failing disks", 40),

@@ -96,7 +96,7 @@ struct Crash {
 /// A kind of fault: its weight, and the function that injects it. The argument is a random node.
 type Kind = (usize, fn(&mut Nemesis, usize));
 
-const KINDS: [Kind; 13] = [
+const KINDS: [Kind; 14] = [
     (2, Nemesis::kill_node),
     (4, Nemesis::power_off_node),
     (3, Nemesis::pause_node),
@@ -106,6 +106,7 @@ const KINDS: [Kind; 13] = [
     (2, Nemesis::lose_messages),
     (2, Nemesis::delay_node),
     (2, Nemesis::degrade_disk),
+    (1, Nemesis::elect_on_slow_disks),
     (1, Nemesis::jump_clock),
     (4, Nemesis::break_connections),
     (3, Nemesis::cut_links),
@@ -519,6 +520,27 @@ impl Nemesis {
         self.may_exit
             .extend((event != "slow disks").then_some(index));
         self.begin(event, &node.name, Fault::Disk(index));
+    }
+
+    /// Slows down the disks of most nodes, and pauses a leader for long enough to cause an election.
+    fn elect_on_slow_disks(&mut self, index: usize) {
+        let (sync, duration) = (
+            self.random.millis(100..1000),
+            self.random.millis(4000..13_000),
+        );
+        self.report(
+            "elections on slow disks",
+            &format!("syncs of {sync:?} for {duration:?}"),
+        );
+        let is_one_fast = self.random.percent(30);
+        for slow in (0..self.nodes.len()).filter(|slow| !is_one_fast || *slow != index) {
+            self.nodes[slow].disk().slow(sync);
+            self.add(Fault::Disk(slow), duration);
+        }
+        let leads = |node: &Node| {
+            node.is_running() && node.groups().is_some_and(|groups| groups.groups_led() > 0)
+        };
+        self.pause_node(self.nodes.iter().position(leads).unwrap_or(index));
     }
 
     /// Makes the clock that stamps entries jump ahead, or back to where it was.

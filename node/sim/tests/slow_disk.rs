@@ -76,6 +76,46 @@ fn a_burst_of_writes_succeeds_if_every_sync_takes_1200_ms() {
     overlapping_writes_succeed(millis(1200), millis(40));
 }
 
+/// Slows down all disks but `fast` ones, pauses each node in turn, and expects working leaders `within` this time.
+fn elections_finish(members: &[(&str, &str)], fast: usize, sync: Duration, within: Duration) {
+    run(async |sim| {
+        let cluster = Cluster::new(&sim, members);
+        cluster.set("cluster.timing", "lan").start_all().await;
+        let function = Function::create(&cluster, "sums", &["--slots", "64"]).await;
+        Sidecar::attach(&cluster, &function, "worker", "eu", &["--slots", "64"]).await;
+        let (nodes, before) = (cluster.nodes(), terms(&cluster));
+        nodes[fast..].iter().for_each(|node| node.disk().slow(sync));
+        for node in &nodes {
+            node.process().pause();
+            sim.advance(millis(800)).await;
+            node.process().resume();
+        }
+        sim.advance(within).await;
+        let elected = terms(&cluster);
+        assert_ne!(elected, before);
+        for (number, node) in nodes.iter().enumerate() {
+            write_twice(&sim, node, &function, number).await;
+        }
+        assert_eq!(terms(&cluster), elected);
+    });
+}
+
+#[test]
+fn sessions_open_within_10_s_of_an_election_with_syncs_of_300_ms() {
+    elections_finish(&Cluster::ONE_REGION, 0, millis(300), secs(10));
+}
+
+#[test]
+fn a_leader_exists_within_30_s_of_an_election_with_syncs_of_1_s() {
+    elections_finish(&Cluster::ONE_REGION, 0, secs(1), secs(30));
+}
+
+#[test]
+fn fast_voters_do_not_preempt_each_other_while_they_wait_for_a_slow_one() {
+    let members = ["a", "b", "c", "d", "e"].map(|name| (name, "eu"));
+    elections_finish(&members, 2, secs(1), secs(30));
+}
+
 #[test]
 fn followers_whose_disks_hang_stop_confirming_their_leader() {
     run(async |sim| {

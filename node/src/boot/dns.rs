@@ -22,7 +22,7 @@ pub(super) fn serve(
 
 fn observer(parts: &Parts, draining: Draining) -> dns::Observe {
     let (cluster, peers) = (parts.cluster.clone(), parts.peers.clone());
-    let region = parts.config.region.clone();
+    let (region, replicas) = (parts.config.region.clone(), parts.replicas.clone());
     let ready = facts::ready(parts, draining);
     Arc::new(move || {
         let catalog = cluster.catalog().state();
@@ -38,6 +38,7 @@ fn observer(parts: &Parts, draining: Draining) -> dns::Observe {
         Snapshot {
             own: catalog.region_by_name(&region).map(|own| own.number),
             ready,
+            isolation: replicas.isolation(),
             beat_age: cluster.catalog().beat_age(),
             regions: regions
                 .map(|region| Region {

@@ -15,6 +15,7 @@ mod error;
 mod exit;
 mod facts;
 mod freshness;
+mod isolation;
 mod joining;
 mod key_uses;
 mod listeners;

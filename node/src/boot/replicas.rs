@@ -1,6 +1,8 @@
 //! This node's replicas, as tunnels and calls see them.
 
 use super::freshness::Freshness;
+use super::isolation;
+use crate::dns::Isolation;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use pontoon_net::clock;
@@ -31,9 +33,15 @@ pub(super) struct Replicas {
     /// The keys that were used here lately.
     pub(super) key_uses: Arc<KeyUses>,
     pub(super) freshness: Freshness,
+    /// `cluster.withdraw_without_quorum`.
+    pub(super) may_withdraw: bool,
 }
 
 impl Replicas {
+    pub(super) fn isolation(&self) -> Isolation {
+        isolation::of(&self.cluster, self.may_withdraw)
+    }
+
     fn directory(&self, region: RegionId) -> Result<Group<Directory>, Unanswered> {
         self.cluster.region(region).ok_or(Unanswered)
     }
@@ -234,6 +242,10 @@ impl CatalogReplica for Replicas {
 
     fn stale(&self) -> Option<&'static str> {
         self.freshness.stale()
+    }
+
+    fn is_withdrawn(&self) -> bool {
+        self.isolation() == Isolation::Withdrawn
     }
 
     fn read(&self) -> BoxFuture<'_, Option<Arc<Catalog>>> {

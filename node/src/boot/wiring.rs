@@ -65,6 +65,7 @@ impl Parts {
             cluster: cluster.clone(),
             key_uses: counters.key_uses.clone(),
             freshness,
+            may_withdraw: config.withdraw_without_quorum,
         };
         let authority = config.authority.clone().map(Authority::new);
         if let Some(authority) = authority.clone() {

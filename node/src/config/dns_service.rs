@@ -31,6 +31,8 @@ pub struct Zone {
     pub contact: Name,
     /// The regions of clients.
     pub prefixes: Prefixes,
+    /// `clients.function_domain`. Its hosts resolve like the zone itself, if it lies in the zone.
+    pub function_domain: Option<Name>,
 }
 
 /// The longest name that a zone may have: with the longest labels of a node or region, and those of a
@@ -70,6 +72,8 @@ pub(super) fn check(raw: &Raw) -> Result<Option<DnsService>, ConfigError> {
             contact: contact(service.contact.as_deref(), &name)?,
             servers: servers.collect::<Result<_, _>>()?,
             prefixes: prefixes(service)?,
+            function_domain: (raw.clients.function_domain.as_deref())
+                .and_then(|domain| self::name("function_domain", domain).ok()),
             ttl: service.ttl_seconds,
             name,
         },

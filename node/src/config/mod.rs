@@ -78,6 +78,8 @@ pub struct Config {
     pub seeds: Vec<Seed>,
     /// The newest stored format that this node allows.
     pub max_format: u16,
+    /// Whether a node without a quorum sends clients to other regions.
+    pub withdraw_without_quorum: bool,
     /// The settings that all nodes should have in common, by key.
     pub agreed: BTreeMap<String, String>,
     /// Where to listen.
@@ -225,6 +227,7 @@ impl Config {
                 .bootstrap
                 .unwrap_or(raw.cluster.seeds.is_empty()),
             seeds: raw.cluster.seeds,
+            withdraw_without_quorum: raw.cluster.withdraw_without_quorum.unwrap_or(true),
             max_format: raw.cluster.max_format.unwrap_or(FORMAT).min(FORMAT),
             agreed,
             without_quorum: Duration::from_millis(

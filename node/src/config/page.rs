@@ -40,6 +40,7 @@ fn full() -> Raw {
                 peer: "y:1".into(),
             }],
             max_format: Some(7),
+            withdraw_without_quorum: Some(true),
         },
         listen: Listen::default(),
         advertise: Advertise {

@@ -129,6 +129,8 @@ pub struct Cluster {
     pub seeds: Vec<Seed>,
     /// The cluster's stored format does not rise above this, so that an older release can still read it. Default: no limit.
     pub max_format: Option<u16>,
+    /// With three or more regions, a node without a quorum withdraws from DNS. Default true.
+    pub withdraw_without_quorum: Option<bool>,
 }
 
 impl Cluster {
@@ -151,6 +153,7 @@ impl Cluster {
             members,
             seeds: Vec::new(),
             max_format: None,
+            withdraw_without_quorum: None,
         }
     }
 }

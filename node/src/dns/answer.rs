@@ -8,6 +8,7 @@
 //! | has EDNS of another version | BADVERS | RFC 6891 6.1.3 |
 //! | asks for another class, another zone, or a transfer | REFUSED | |
 //! | asks before this node knows the cluster, or where all that is ready has names that can't be looked up | SERVFAIL | |
+//! | asks a withdrawn node for the nearest region's addresses | SERVFAIL | O-DNS-1 |
 //! | asks for a name that there isn't | NXDOMAIN with SOA | RFC 2308 |
 //! | asks a name for what it doesn't have | no records, with SOA | RFC 2308 |
 //! | asks for ANY | HINFO | RFC 8482 4.2 |
@@ -15,7 +16,7 @@
 //! Pure: the view, the rotation and the bytes come in.
 
 use super::query::{self, Head, ReadError, Request, SUBNET};
-use super::view::{Node, Service, View};
+use super::view::{Isolation, Node, Service, View};
 use super::zone::{Entry, lookup};
 use crate::config::dns_service::Zone;
 use crate::config::prefixes::{Found, Prefix};
@@ -250,9 +251,15 @@ impl Answer<'_> {
             }
             return self.put(&View::default(), Entry::Apex, request, Vec::new());
         };
-        let entry = lookup(view, &labels);
+        let entry = lookup(self.zone, view, &labels);
         let (service, region, fits) = match entry {
-            Entry::Apex if address => (Service::Client, None, true),
+            Entry::Apex | Entry::FunctionHost if address => {
+                if view.isolation == Isolation::Withdrawn {
+                    self.message.metadata.authoritative = false;
+                    return Ok(Outcome::ServFail);
+                }
+                (Service::Client, None, true)
+            }
             Entry::Region(region) if address => (Service::Client, Some(region), true),
             Entry::Service(service, region) => (service, region, kind == RecordType::SRV),
             _ => return self.put(view, entry, request, Vec::new()),
@@ -324,7 +331,10 @@ impl Answer<'_> {
                     self.glue(view, server);
                 }
             }
-            (Entry::Apex | Entry::Region(_), RecordType::A | RecordType::AAAA) => {
+            (
+                Entry::Apex | Entry::FunctionHost | Entry::Region(_),
+                RecordType::A | RecordType::AAAA,
+            ) => {
                 let nodes = nodes.into_iter().next().unwrap_or_default();
                 // Nodes behind one balancer share its addresses, and each is answered once (RFC 2181 5).
                 let all = nodes
@@ -386,7 +396,7 @@ impl Answer<'_> {
     /// The addresses of a server that is a node of this zone.
     fn glue(&mut self, view: &View, server: &Name) {
         let labels = self.zone.labels(server).unwrap_or_default();
-        if let Entry::Node(node, service) = lookup(view, &labels) {
+        if let Entry::Node(node, service) = lookup(self.zone, view, &labels) {
             for kind in [RecordType::A, RecordType::AAAA] {
                 let records = of_kind(server, NODE_TTL, kind, &node.endpoint(service).addresses);
                 self.message.add_additionals(records);

@@ -11,7 +11,7 @@
 //!
 //! Pure: time comes in as a span since any fixed moment.
 
-use super::view::{Endpoint, Node, Region, Service, View};
+use super::view::{Endpoint, Isolation, Node, Region, Service, View};
 use pontoon_net::discovery::address::Address;
 use pontoon_proto::id::{NodeId, RegionId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,6 +32,8 @@ pub struct Snapshot {
     pub ready: bool,
     /// Since this node's last beat in the catalog's group that a quorum confirmed was sent.
     pub beat_age: Option<Duration>,
+    /// The effect of a lost quorum.
+    pub isolation: Isolation,
     /// The regions that there are.
     pub regions: Vec<Region>,
     /// The nodes that there are, this one included.
@@ -118,11 +120,13 @@ impl Liveness {
             name: node.name.clone(),
             region: node.region,
             ready: ready(node) == Some(true) && !node.dead,
+            is_silent: node.says_ready.is_none(),
             endpoints: Service::ALL
                 .map(|service| self.endpoint(&node.advertised[service as usize], hosts)),
         });
         Some(View {
             own: snapshot.own,
+            isolation: snapshot.isolation,
             regions: snapshot.regions.clone(),
             nodes: nodes.collect(),
         })
@@ -247,6 +251,7 @@ mod tests {
             own: Some(RegionId(1)),
             ready: true,
             beat_age,
+            isolation: Isolation::None,
             regions: Vec::new(),
             nodes: vec![member(1, Some(true)), member(2, says_ready)],
         }

@@ -27,7 +27,7 @@ mod zone;
 
 pub use counters::Counters;
 pub use liveness::{Member, Snapshot};
-pub use view::{Region, Service};
+pub use view::{Isolation, Region, Service};
 
 use crate::config::DnsService;
 use crate::config::dns_service::Zone;

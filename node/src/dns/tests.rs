@@ -2,8 +2,8 @@
 //! message of a stranger does harm.
 
 use super::answer::{Dropped, Outcome, Reply, Transport, UDP_MAX, answer};
-use super::view::View;
 use super::view::tests::view;
+use super::view::{Isolation, View};
 use super::zone::tests::zone;
 use proptest::prelude::*;
 use std::collections::BTreeSet;
@@ -675,5 +675,38 @@ proptest! {
         let outcome = reply.unwrap().outcome;
         prop_assert_ne!(outcome, Outcome::FormErr);
         prop_assert_eq!(outcome == Outcome::Refused, !inside || [251, 252].contains(&kind));
+    }
+}
+
+#[test]
+fn o_dns_1_isolated_node_withdraws_or_prefers_the_regions_that_respond() {
+    let mut view = view();
+    for node in &mut view.nodes {
+        node.is_silent = !node.name.starts_with("eu");
+    }
+    let (eu, us) = (["10.1.0.1", "10.1.0.2"], ["10.2.0.1", "10.2.0.2"]);
+    for (isolation, outcome, addresses) in [
+        (Isolation::None, Outcome::Answered, &us[..]),
+        (Isolation::Serving, Outcome::Answered, &eu),
+        (Isolation::Withdrawn, Outcome::ServFail, &[]),
+    ] {
+        view.isolation = isolation;
+        let ask = |name: &str, kind| {
+            let from_us = [10, 2, 0, 9];
+            ask_in(Some(&view), &question(name, kind), from_us, Transport::Tcp)
+        };
+        for name in [ZONE, "chat.fn.apps.g.example.com."] {
+            let (found, response) = ask(name, RecordType::A);
+            assert_eq!(found, outcome, "{isolation:?} {name}");
+            assert_eq!(data(&response), addresses);
+        }
+        for (name, kind) in [
+            ("us.g.example.com.", RecordType::A),
+            ("us-1.client.g.example.com.", RecordType::A),
+            ("_pontoon-worker._tcp.g.example.com.", RecordType::SRV),
+            (ZONE, RecordType::NS),
+        ] {
+            assert_eq!(ask(name, kind).0, Outcome::Answered, "{isolation:?} {name}");
+        }
     }
 }

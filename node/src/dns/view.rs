@@ -70,6 +70,8 @@ pub(super) struct Node {
     pub(super) region: RegionId,
     /// Whether to send clients and sidecars there.
     pub(super) ready: bool,
+    /// It doesn't respond to pings, so `ready` is its last known state.
+    pub(super) is_silent: bool,
     /// Its listeners, by [`Service`].
     pub(super) endpoints: [Endpoint; 4],
 }
@@ -86,11 +88,24 @@ impl Node {
     }
 }
 
+/// How the lack of a quorum changes the addresses that this node gives to clients.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Isolation {
+    /// Not at all.
+    #[default]
+    None,
+    /// It prefers the regions from which it still receives, because the others may be dead.
+    Serving,
+    /// It gives none, so that resolvers query another server.
+    Withdrawn,
+}
+
 /// The whole cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct View {
     /// The region of the node that answers.
     pub(super) own: Option<RegionId>,
+    pub(super) isolation: Isolation,
     pub(super) regions: Vec<Region>,
     pub(super) nodes: Vec<Node>,
 }
@@ -143,7 +158,11 @@ impl View {
         let offers = order
             .into_iter()
             .map(|region| self.offering(region, service));
-        offers.filter(|nodes| !nodes.is_empty()).collect()
+        let mut offers: Vec<_> = offers.filter(|nodes| !nodes.is_empty()).collect();
+        if self.isolation == Isolation::Serving {
+            offers.sort_by_key(|nodes| nodes.iter().all(|node| node.is_silent));
+        }
+        offers
     }
 }
 
@@ -171,6 +190,7 @@ pub(super) mod tests {
                     name: format!("{name}-{node}"),
                     region: RegionId(number),
                     ready: true,
+                    is_silent: false,
                     endpoints: Service::ALL.map(|service| Endpoint {
                         addresses: vec![address],
                         port: 10_080 + service as u16,

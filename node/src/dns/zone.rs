@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! ZONE                                   SOA, NS; A, AAAA: the nearest region
+//! LABEL.FUNCTION_DOMAIN                  A, AAAA: the same, if no other name of the zone matches
 //! REGION.ZONE                            A, AAAA: that region and no other
 //! _pontoon-SERVICE._tcp.ZONE             SRV: all regions, the nearest first
 //! _pontoon-SERVICE._tcp.REGION.ZONE      SRV: that region
@@ -23,6 +24,8 @@ use trust_dns_resolver::proto::rr::Name;
 pub(super) enum Entry<'a> {
     /// The zone itself.
     Apex,
+    /// The host of a function, whether that exists or not.
+    FunctionHost,
     /// One region.
     Region(&'a Region),
     /// A service, everywhere or in one region.
@@ -66,7 +69,17 @@ impl Zone {
 }
 
 /// What these labels stand for.
-pub(super) fn lookup<'a>(view: &'a View, labels: &[String]) -> Entry<'a> {
+pub(super) fn lookup<'a>(zone: &Zone, view: &'a View, labels: &[String]) -> Entry<'a> {
+    let entry = cluster_entry(view, labels);
+    let domain = zone.function_domain.as_ref();
+    match (entry, domain.and_then(|domain| zone.labels(domain))) {
+        (Entry::Missing, Some(domain)) if labels.get(1..) == Some(&domain) => Entry::FunctionHost,
+        (Entry::Missing, Some(domain)) if domain.ends_with(labels) => Entry::EmptyNonTerminal,
+        _ => entry,
+    }
+}
+
+fn cluster_entry<'a>(view: &'a View, labels: &[String]) -> Entry<'a> {
     let labels: Vec<&str> = labels.iter().map(String::as_str).collect();
     match labels[..] {
         [] => Entry::Apex,
@@ -106,6 +119,7 @@ pub(super) mod tests {
         Zone {
             name: name("g.example.com."),
             ttl: 5,
+            function_domain: Some(name("Fn.apps.g.example.com.")),
             servers: vec![name("eu-1.client.g.example.com."), name("ns.example.net.")],
             contact: name("hostmaster.example.com."),
             prefixes: Prefixes::new(vec![
@@ -121,8 +135,9 @@ pub(super) mod tests {
         let (zone, view) = (zone(), view());
         let mean = |text: &str| {
             let labels = zone.labels(&Name::from_ascii(text).unwrap());
-            labels.map(|labels| match lookup(&view, &labels) {
+            labels.map(|labels| match lookup(&zone, &view, &labels) {
                 Entry::Apex => "apex".to_owned(),
+                Entry::FunctionHost => "function".to_owned(),
                 Entry::Region(region) => format!("region {}", region.name),
                 Entry::Service(service, None) => format!("all {service:?}"),
                 Entry::Service(service, Some(region)) => format!("{service:?} of {}", region.name),
@@ -137,6 +152,11 @@ pub(super) mod tests {
             ("eu.g.example.com.", "region eu"),
             ("EU.g.example.com.", "region eu"),
             ("sa.g.example.com.", "nothing"),
+            ("chat.FN.apps.g.example.com.", "function"),
+            ("fn.apps.g.example.com.", "between"),
+            ("apps.g.example.com.", "between"),
+            ("chat.apps.g.example.com.", "nothing"),
+            ("a.chat.fn.apps.g.example.com.", "nothing"),
             ("_tcp.g.example.com.", "between"),
             ("_pontoon-client._tcp.g.example.com.", "all Client"),
             ("_pontoon-peer._tcp.eu.g.example.com.", "Peer of eu"),
@@ -154,7 +174,7 @@ pub(super) mod tests {
         }
         let odd = Name::from_labels([&[0xFF, 0][..], b"g", b"example", b"com"]).unwrap();
         let labels = zone.labels(&odd).unwrap();
-        assert_eq!(lookup(&view, &labels), Entry::Missing);
+        assert_eq!(lookup(&zone, &view, &labels), Entry::Missing);
         for outside in ["example.com.", ".", "xg.example.com.", "g.example.org."] {
             assert_eq!(mean(outside), None, "{outside}");
         }

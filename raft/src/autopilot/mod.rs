@@ -6,7 +6,10 @@
 //! [`watch`] notices who is dead and how far apart the regions are.
 
 mod plan;
+mod quiet;
 pub(crate) mod watch;
+
+pub(crate) use quiet::Quiet;
 
 use crate::catalog::Catalog;
 use crate::catalog::command::{self as catalog, Standing};
@@ -37,8 +40,7 @@ const LAN_MAX: Duration = Duration::from_millis(25);
 /// Beyond this the short timing is unsafe to keep; between the two it stays as it is.
 const LAN_LIMIT: Duration = Duration::from_millis(30);
 
-/// Time after which a new leader may shorten a timing. A change of timing ends with a change of
-/// leaders, so on a busy machine, whose round trips jump, the two can't follow each other faster.
+/// How long a node must have led a group before it shortens the timing. After a switch to `wan`, [`Quiet`] applies too.
 const SHORTEN_AFTER: Duration = Duration::from_secs(10);
 
 /// Maximum time that a member takes to start again in its turn before it counts as lost: reading a
@@ -67,23 +69,24 @@ pub(crate) struct Target {
 }
 
 /// Looks once, and takes at most one step, when this node leads the group.
-pub(crate) async fn step<M: Machine>(group: &Group<M>, context: &Context<'_>) {
+pub(crate) async fn step<M: Machine>(group: &Group<M>, context: &Context<'_>, quiet: &mut Quiet) {
     let core = group.core();
+    let state = context.catalog.state();
     let led = core.leading().map(|since| clock::now() - since);
-    let Some(members) = core
+    let seen = core
         .members()
         .filter(|_| led.is_some_and(|led| led > SETTLED))
-    else {
+        .filter(|members| members.committed && group.connected() && !core.waits_for_turn(TURN_MAX))
+        .and_then(|members| Some((see(group, &members, &state, context)?, members)));
+    let fits_lan = seen
+        .as_ref()
+        .is_some_and(|(view, _)| view.fitting == Some(Pace::Lan));
+    let is_quiet =
+        pace(group.id(), &state).is_some_and(|pace| quiet.observe(clock::now(), pace, fits_lan));
+    let Some((mut view, members)) = seen else {
         return;
     };
-    if !members.committed || !group.connected() || core.waits_for_turn(TURN_MAX) {
-        return;
-    }
-    let state = context.catalog.state();
-    let Some(mut view) = see(group, &members, &state, context) else {
-        return;
-    };
-    if led.is_some_and(|led| led < SHORTEN_AFTER) && view.fitting == Some(Pace::Lan) {
+    if fits_lan && (!is_quiet || led.is_some_and(|led| led < SHORTEN_AFTER)) {
         view.fitting = None;
     }
     // A node that is told to leave does so while memberships may not change, too: this changes none.
@@ -229,6 +232,14 @@ fn see<M: Machine>(
         fitting,
         overdue: core.overdue(TURN_MAX, pace),
     })
+}
+
+/// The timing that the catalog has for a group.
+fn pace(group: GroupId, state: &Catalog) -> Option<Pace> {
+    match group {
+        GroupId::Catalog => Some(state.settings().pace),
+        GroupId::Region(region) => Some(state.region(region)?.pace),
+    }
 }
 
 /// What the catalog wants of a group; none once its region is gone.

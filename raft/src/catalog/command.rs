@@ -296,6 +296,17 @@ pub enum Command {
         /// For the audit trail.
         actor: String,
     },
+    /// Locks a function's named sessions to a region, unless they have a lock other than `retired`. Needs format 8.
+    MoveNames {
+        /// The function.
+        function: FunctionId,
+        /// The epoch of the current lock, which its directory has retired.
+        retired: Option<u64>,
+        /// The new region.
+        region: RegionId,
+        /// The proposer's wall clock, in milliseconds since 1970.
+        unix_ms: u64,
+    },
 }
 
 /// Identifies one founding of a cluster. The cluster id can't: it is a hash of the configuration.

@@ -325,6 +325,12 @@ impl Machine for Catalog {
             } => self.set_alias(index, function, alias, present, &actor),
             Command::LockNames { function, unix_ms } => self.lock_names(function, unix_ms),
             Command::UnlockNames { function, epoch } => self.unlock_names(function, epoch),
+            Command::MoveNames {
+                function,
+                retired,
+                region,
+                unix_ms,
+            } => self.move_names(function, retired, region, unix_ms),
             Command::SetTokenSecret { secret, rotated_by } => {
                 self.set_token_secret(index, secret, rotated_by.as_deref())
             }

@@ -6,7 +6,7 @@
 
 use super::command::{Reply, Spill, VersionState};
 use super::{Catalog, Outcome};
-use crate::machine::ACCESS_FORMAT;
+use crate::machine::{ACCESS_FORMAT, ISOLATION_FORMAT};
 use pontoon_proto::id::{FunctionId, RegionId, VersionId};
 use serde::{Deserialize, Serialize};
 
@@ -31,6 +31,32 @@ impl Catalog {
                 "sessions of function {function} may live in several regions"
             )));
         };
+        self.lock(function, region, unix_ms);
+        Ok(())
+    }
+
+    pub(super) fn move_names(
+        &mut self,
+        function: FunctionId,
+        retired: Option<u64>,
+        region: RegionId,
+        unix_ms: u64,
+    ) -> Outcome {
+        self.in_format(ISOLATION_FORMAT, "named sessions in several regions need")?;
+        let current = self.name_region(function);
+        if current.is_some_and(|lock| Some(lock.epoch) != retired) {
+            return Ok(());
+        }
+        if !self.name_regions(function).contains(&region) {
+            return Err(Reply::Refused(format!(
+                "not all versions of function {function} may run in that region"
+            )));
+        }
+        self.lock(function, region, unix_ms);
+        Ok(())
+    }
+
+    fn lock(&mut self, function: FunctionId, region: RegionId, unix_ms: u64) {
         let locks = &mut self.records.routing.name_regions;
         let epoch = locks
             .get(&function)
@@ -44,7 +70,6 @@ impl Catalog {
                 released: false,
             },
         );
-        Ok(())
     }
 
     pub(super) fn unlock_names(&mut self, function: FunctionId, epoch: u64) -> Outcome {
@@ -81,14 +106,39 @@ impl Catalog {
         (exists && !lock.released).then_some(*lock)
     }
 
+    /// The active versions of a function that have sessions.
+    pub fn session_versions(&self, function: FunctionId) -> impl Iterator<Item = VersionId> {
+        self.versions_of(function)
+            .filter(|one| one.state == VersionState::Active && !self.stateless(one.id))
+            .map(|one| one.id)
+    }
+
+    /// The regions that can hold a function's names: those in which all its active versions with sessions may run.
+    pub fn name_regions(&self, function: FunctionId) -> Vec<RegionId> {
+        if let Some(only) = self.only_region(function) {
+            return vec![only];
+        }
+        if self.format() < ISOLATION_FORMAT || self.session_versions(function).next().is_none() {
+            return Vec::new();
+        }
+        let is_common = |region: &RegionId| {
+            self.session_versions(function)
+                .all(|version| match self.spill(version) {
+                    Spill::Any => true,
+                    Spill::Only(regions) => regions.contains(region),
+                    Spill::Home => false,
+                })
+        };
+        let regions = self.regions().map(|region| region.number);
+        regions.filter(is_common).collect()
+    }
+
     /// The region of a function, if all its active versions with sessions are limited to the same one or the cluster has no other.
     pub fn only_region(&self, function: FunctionId) -> Option<RegionId> {
         let mut all = self.regions().map(|region| region.number);
         let of_cluster = all.next().filter(|_| all.next().is_none());
-        let versions = self
-            .versions_of(function)
-            .filter(|one| one.state == VersionState::Active && !self.stateless(one.id));
-        let mut regions = versions.map(|version| match self.spill(version.id) {
+        let versions = self.session_versions(function);
+        let mut regions = versions.map(|version| match self.spill(version) {
             Spill::Only(regions) if regions.len() == 1 => Some(regions[0]),
             _ => of_cluster,
         });

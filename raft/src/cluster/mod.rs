@@ -455,16 +455,19 @@ impl Inner {
 /// The autopilot of all groups that this node leads.
 async fn pilot(inner: Weak<Inner>) {
     let mut orders: SortedMap<RegionId, autopilot::watch::Order> = SortedMap::default();
+    let mut quiet: SortedMap<GroupId, autopilot::Quiet> = SortedMap::default();
     let mut ordered = clock::now();
     loop {
         wakes::pause(autopilot::EVERY).await;
         let Some(inner) = inner.upgrade() else { return };
         let context = inner.context();
         autopilot::watch::mark(&inner.catalog, inner.options.node_dead_after).await;
-        autopilot::step(&inner.catalog, &context).await;
+        let of_catalog = quiet.get_or_insert_with(GroupId::Catalog, Default::default);
+        autopilot::step(&inner.catalog, &context, of_catalog).await;
         let regions = inner.regions.load_full();
         for group in regions.values() {
-            autopilot::step(group, &context).await;
+            let quiet = quiet.get_or_insert_with(group.id(), Default::default);
+            autopilot::step(group, &context, quiet).await;
         }
         if ordered.elapsed() >= Duration::from_secs(1) {
             ordered = clock::now();

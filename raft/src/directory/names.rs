@@ -89,6 +89,12 @@ impl Directory {
         find(Some(caller)).or_else(|| find(None))
     }
 
+    /// Whether this directory rejects the names of a function that are claimed under this epoch.
+    pub fn has_retired(&self, function: FunctionId, epoch: u64) -> bool {
+        let retired = self.access.names.records.retired.get(&function);
+        retired.is_some_and(|retired| epoch <= *retired)
+    }
+
     /// Whether a function has live named sessions.
     pub fn has_names(&self, function: FunctionId) -> bool {
         let first = Name {
@@ -121,8 +127,7 @@ impl Step<'_> {
             Some(_) => return Ok(None),
             None => {}
         }
-        let retired = self.state.access.names.records.retired.get(&name.function);
-        if retired.is_some_and(|retired| epoch <= *retired) {
+        if self.state.has_retired(name.function, epoch) {
             return Err(Reply::Stale);
         }
         Ok(Some((name, private.then_some(caller))))

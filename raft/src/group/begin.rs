@@ -3,7 +3,6 @@
 //! Nothing here is generic, and the whole is boxed, so that it is compiled once, in this package: under it
 //! lies the whole consensus library.
 
-use super::asked::Asked;
 use super::core::Core;
 use super::error::GroupError;
 use super::lanes::Forwards;
@@ -13,10 +12,9 @@ use super::machine::{Applier, Published, Pulse, Replica, Typed};
 use super::peer::{Origin, Peers};
 use super::propose::{self, Proposer};
 use super::setup::{Birth, Setup};
-use super::slow_sync::SlowSync;
 use super::succession::Successor;
 use super::types::{self, TypeConfig};
-use super::{beat, confirm, forward};
+use super::{beat, confirm, election_hold, forward};
 use crate::codec;
 use crate::machine::Machine;
 use crate::store::snapshot::Snapshots;
@@ -102,12 +100,22 @@ async fn recover(
         origin: origin.clone(),
         transport: setup.transport.clone(),
     };
-    let raft = Raft::new(setup.member, Arc::new(config), peers, log, replica)
+    let vote_syncs = log.vote_syncs();
+    let raft = Raft::new(setup.member, Arc::new(config), peers, log.clone(), replica)
         .await
         .map_err(|error| consensus(error.to_string()))?;
-    let birth = setup.birth.clone();
+    let (birth, member) = (setup.birth.clone(), setup.member);
     let proposing = (machine.pulse, kind, machine.tick);
-    let core = assemble(setup, raft, snapshots, origin, proposing, beats);
+    let core = assemble(
+        setup,
+        raft.clone(),
+        log,
+        snapshots,
+        origin,
+        proposing,
+        beats,
+    );
+    core.loops.spawn(election_hold::run(raft, vote_syncs));
     if let Birth::First {
         voters,
         stands_first,
@@ -121,6 +129,14 @@ async fn recover(
         if stands_first {
             core.raft.trigger().elect(true).await.ok();
         }
+    } else {
+        // A single server has no leader to wait for, so its restart takes no election timeout.
+        let is_only_voter = core.raft.with_raft_state(move |state| {
+            state.membership_state.effective().voter_ids().eq([member])
+        });
+        if is_only_voter.await == Ok(true) {
+            core.raft.trigger().elect(true).await.ok();
+        }
     }
     Ok(core)
 }
@@ -129,6 +145,7 @@ async fn recover(
 fn assemble(
     setup: Setup,
     raft: Raft<TypeConfig, Replica>,
+    log: GroupLog,
     snapshots: Snapshots,
     origin: Origin,
     (pulse, kind, tick): (Arc<Pulse>, u8, Bytes),
@@ -166,10 +183,9 @@ fn assemble(
             known_nodes: setup.known_nodes,
             hint: Mutex::default(),
             beats,
-            slow_sync: SlowSync::default(),
+            log,
             misses: watch::channel(0).0,
             confirm,
-            asked: Asked::default(),
             reads,
             loops: Loops::default(),
             began: clock::now(),

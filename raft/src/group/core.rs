@@ -3,15 +3,14 @@
 //! [`Core`] is what the typed handle and the serving side share. Everything here deals in encoded
 //! commands and answers.
 
-use super::asked::Asked;
 use super::lanes::Forwards;
 use super::liveness::Beats;
+use super::log::GroupLog;
 use super::machine::Replica;
 use super::network::Transport;
 use super::peer::Origin;
 use super::propose::Proposal;
 use super::read::Shared;
-use super::slow_sync::SlowSync;
 use super::types::{Timing, TypeConfig};
 use crate::member::{Pace, node_of};
 use crate::store::snapshot::Snapshots;
@@ -70,13 +69,11 @@ pub(crate) struct Core {
     pub(crate) known_nodes: Arc<ArcSwap<Vec<NodeId>>>,
     pub(crate) hint: Mutex<Option<Hint>>,
     pub(crate) beats: Arc<Beats>,
-    pub(crate) slow_sync: SlowSync,
+    pub(crate) log: GroupLog,
     /// Number of proposals' attempts that no leader answered.
     pub(crate) misses: watch::Sender<u64>,
     /// "Do I lead, as a quorum sees it, and how far?" Only asked while this node leads.
     pub(crate) confirm: Shared<Result<u64, Refused>>,
-    /// Who has answered that question.
-    pub(crate) asked: Asked,
     /// "How far must a replica be to answer a linearizable read?"
     pub(crate) reads: Shared<Result<u64, Refused>>,
     pub(crate) loops: Loops,

@@ -292,7 +292,7 @@ impl<M: Machine> Group<M> {
         Status {
             leader: core.leader(),
             voters: members.voter_ids().map(node_of).collect(),
-            learners: members.learner_ids().map(node_of).collect(),
+            learners: members.non_write_voter_ids().map(node_of).collect(),
             votes: members.voter_ids().any(|member| member == core.member),
             membership: index(metrics.membership_config.log_id()),
             term: metrics.current_term,

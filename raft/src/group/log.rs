@@ -11,12 +11,14 @@ use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use openraft::vote::RaftLeaderId as _;
 use openraft::{OptionalSend, RaftTypeConfig};
 use parking_lot::{Mutex, MutexGuard};
+use pontoon_host::clock::{self, Instant};
 use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
-use tokio::sync::oneshot;
+use std::time::Duration;
+use tokio::sync::{oneshot, watch};
 
 /// Size of the cache of the log's end: at 300 bytes per command, the last 50,000 commands.
 const CACHE_BYTES: usize = 16 * 1024 * 1024;
@@ -29,6 +31,14 @@ const READ_BYTES: usize = 4 * 1024 * 1024;
 pub(crate) struct GroupLog {
     log: Log,
     shared: Arc<Mutex<Shared>>,
+    vote_sync: watch::Sender<VoteSync>,
+}
+
+/// The state of the latest write of a vote.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum VoteSync {
+    InProgress,
+    Done { took: Duration, is_committed: bool },
 }
 
 struct Shared {
@@ -39,6 +49,10 @@ struct Shared {
     /// The end of the log, without holes.
     cache: VecDeque<Entry>,
     cache_bytes: usize,
+    /// The number of appends that are not durable yet.
+    unsynced: usize,
+    /// When the last append became durable, or the oldest pending one began if that is later.
+    progressed_at: Instant,
 }
 
 impl Shared {
@@ -133,6 +147,8 @@ impl GroupLog {
             last: mark(&found.purged)?,
             cache: VecDeque::new(),
             cache_bytes: 0,
+            unsynced: 0,
+            progressed_at: clock::now(),
         };
         for record in &found.tail {
             shared.push(types::read_entry(record).map_err(invalid)?);
@@ -140,7 +156,19 @@ impl GroupLog {
         Ok(Self {
             log,
             shared: Arc::new(Mutex::new(shared)),
+            vote_sync: watch::channel(VoteSync::InProgress).0,
         })
+    }
+
+    /// Changes when the write of a vote begins or ends.
+    pub(super) fn vote_syncs(&self) -> watch::Receiver<VoteSync> {
+        self.vote_sync.subscribe()
+    }
+
+    /// Whether appends are pending, and none has become durable for `limit`.
+    pub(super) fn is_stalled(&self, limit: Duration) -> bool {
+        let shared = self.lock();
+        shared.unsynced > 0 && shared.progressed_at.elapsed() >= limit
     }
 
     /// The last entry's index; none when there was never one.
@@ -257,9 +285,9 @@ impl RaftLogReader<TypeConfig> for GroupLog {
         end: u64,
     ) -> Result<Vec<Entry>, io::Error> {
         let mut entries = self.entries(start, end, READ_BYTES).await?;
-        // A replication task may still read what has been purged, and would send later entries as if they began at `start`.
-        if entries.first().is_some_and(|first| first.index() != start) {
-            return Ok(Vec::new());
+        // openraft purges nothing that a replication task may still read. It would send later entries as if they began at `start`.
+        if start < end && entries.first().is_none_or(|first| first.index() != start) {
+            return Err(io::Error::other(format!("entry {start} is not in the log")));
         }
         let mut bytes = 0;
         let fits = entries.iter().take_while(|entry| {
@@ -293,8 +321,14 @@ impl RaftLogStorage<TypeConfig> for GroupLog {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let record = types::vote_record(vote).map_err(invalid)?;
+        let began = clock::now();
+        self.vote_sync.send_replace(VoteSync::InProgress);
         self.log.mark(VOTE, record).await?;
         self.lock().vote = Some(*vote);
+        self.vote_sync.send_replace(VoteSync::Done {
+            took: began.elapsed(),
+            is_committed: vote.committed,
+        });
         Ok(())
     }
 
@@ -328,8 +362,20 @@ impl RaftLogStorage<TypeConfig> for GroupLog {
                 records.push((entry.log_id().index, record));
                 shared.push(entry);
             }
+            if shared.unsynced == 0 {
+                shared.progressed_at = clock::now();
+            }
+            shared.unsynced += 1;
         }
-        let done = Box::new(move |result| callback.io_completed(result));
+        let shared = Arc::clone(&self.shared);
+        let done = Box::new(move |result| {
+            {
+                let mut shared = shared.lock();
+                shared.unsynced -= 1;
+                shared.progressed_at = clock::now();
+            }
+            callback.io_completed(result);
+        });
         self.log.append(records, done).await
     }
 

@@ -69,7 +69,7 @@ impl Core {
         matched.insert(self.member, last);
         Some(Members {
             voters: membership.get_joint_config().clone(),
-            learners: membership.learner_ids().collect(),
+            learners: membership.non_write_voter_ids().collect(),
             matched,
             last,
             committed: server.committed_membership_config.log_id() == stored.log_id(),

@@ -1,27 +1,30 @@
-//! One replicated group: the typed face over the consensus library.
+//! One Raft group: a typed interface over openraft, whose types do not leave this directory.
 //!
-//! Read [`handle`] for what a group offers, and `setup` and [`network`] for what it needs. Behind them: `core` (one replica,
-//! untyped), `current` (the replica that a group has at present), `begin` (how it starts), `propose` (the leader's
-//! batches), `forward` (commands on their way to it), `read` (shared questions), `confirm` (whether a quorum still
-//! follows), `beat` (who lives), `succession` (who leads next), `members` (who votes), `machine` and `log` (what the
-//! library drives and stores), `peer` and [`serve`] (what it sends and receives), `notices` (what need not be sent),
-//! `heartbeat` (responses during a slow sync), `abort` (what it sends ends in time), [`types`] (how it is set up),
-//! `stored` (what a folder has of it). `core` holds the state of `beat`, `confirm`, `forward` and `heartbeat`:
-//! `liveness`, `asked`, `lanes` and `slow_sync`. The library's types do not leave this folder.
+//! Start with [`handle`] for what a group offers, and with `setup` and [`network`] for what it needs.
+//!
+//! | module | job |
+//! | --- | --- |
+//! | `core`, `current`, `begin` | one untyped replica, the group's current one, and its start |
+//! | `propose`, `forward`, `lanes` | the leader's batches, and commands on their way to it |
+//! | `read`, `confirm` | linearizable reads |
+//! | `beat`, `liveness` | which nodes are connected to a quorum |
+//! | `succession`, `election_hold` | elections after a crash, and on slow disks |
+//! | `members` | membership changes |
+//! | `machine`, `log`, `stored` | the state machine and the log, as openraft and offline tools see them |
+//! | `peer`, [`serve`], `notices` | outgoing and incoming messages |
+//! | [`types`] | openraft's configuration, and the stored and wire form of its types |
 
-mod abort;
-mod asked;
 pub(crate) mod beat;
 mod begin;
 mod confirm;
 mod core;
 mod current;
+mod election_hold;
 mod error;
 mod forward;
 #[cfg(test)]
 mod golden;
 mod handle;
-mod heartbeat;
 mod lag;
 mod lanes;
 pub(crate) mod liveness;
@@ -36,7 +39,6 @@ mod read;
 mod runtime;
 pub mod serve;
 mod setup;
-mod slow_sync;
 pub(crate) mod stored;
 mod succession;
 #[cfg(test)]

@@ -1,6 +1,5 @@
 //! The consensus library's messages to one other member, over the [`Transport`].
 
-use super::abort::{AbortOnDrop, abortable};
 use super::log::invalid;
 use super::machine::Replica;
 use super::network::{Transport, Unreachable};
@@ -15,9 +14,8 @@ use futures::{FutureExt, Stream, StreamExt};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError};
 use openraft::network::RPCOption;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError,
-    StreamAppendResult, TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, SnapshotResponse, TransferLeaderError,
+    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{EmptyNode, LogIdOptionExt as _, OptionalSend, RaftNetworkFactory, RaftNetworkV2};
 use parking_lot::Mutex;
@@ -39,6 +37,10 @@ pub(super) const STALLED: Duration = Duration::from_secs(3);
 /// Timeout for opening a replication stream, its connection included.
 const OPENING: Duration = Duration::from_secs(2);
 
+/// Timeout of a vote request. It is far above the election timeout, because a voter responds only after a sync, and a late response
+/// still counts.
+const VOTE: Duration = Duration::from_secs(5);
+
 /// What a [`Peer`] sends.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Sends {
@@ -50,7 +52,8 @@ enum Sends {
 
 type Snapshot = openraft::alias::SmSnapshotOf<TypeConfig, Replica>;
 type Error = RPCError<TypeConfig>;
-type AppendResult = Result<StreamAppendResult<TypeConfig>, Error>;
+type Appended = openraft::raft::AppendResult<TypeConfig>;
+type AppendResult = Result<Appended, Error>;
 
 /// What every message of a group says about its sender.
 #[derive(Clone)]
@@ -95,11 +98,6 @@ impl Peers {
             heartbeats: Mutex::default(),
         }
     }
-
-    /// A member that can be asked whether it follows.
-    pub(crate) fn asked(&self, member: u64) -> Peer {
-        self.peer(member, Sends::Heartbeats)
-    }
 }
 
 impl RaftNetworkFactory<TypeConfig> for Peers {
@@ -132,26 +130,6 @@ struct Heartbeats {
 }
 
 impl Peer {
-    /// Which member it is.
-    pub(crate) fn member(&self) -> u64 {
-        self.member
-    }
-
-    /// Whether it has given its vote to nobody after this leader, when it is asked now.
-    pub(crate) async fn follows(&mut self, leader: Vote, within: Duration) -> bool {
-        let nothing = AppendEntriesRequest {
-            vote: leader,
-            prev_log_id: None,
-            entries: Vec::new(),
-            leader_commit: None,
-        };
-        let asked = self.append_entries(nothing, RPCOption::new(within));
-        matches!(
-            tokio::time::timeout(within, asked).await,
-            Ok(Ok(AppendEntriesResponse::PartialSuccess(_)))
-        )
-    }
-
     fn envelope(&self) -> Option<pb::Envelope> {
         Some(self.peers.origin.envelope(self.member))
     }
@@ -172,14 +150,12 @@ impl Peer {
         });
         let requests = requests.take_while(|request| futures::future::ready(request.is_some()));
         let requests = requests.filter_map(futures::future::ready).boxed();
-        let (owner, requests) = abortable(requests);
         let transport = &self.peers.transport;
-        let opened = transport.append(self.node, requests.boxed(), within);
+        let opened = transport.append(self.node, requests, within);
         let progress = Progress {
             replies: opened.await.map_err(unreachable)?,
             sent,
             received: 0,
-            _requests: owner,
         };
         let results = futures::stream::unfold(Some(progress), |state| async move {
             let mut progress = state?;
@@ -232,19 +208,18 @@ impl Peer {
         &self,
         rpc: VoteRequest<TypeConfig>,
         pre_vote: bool,
-        option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, Error> {
         let request = pb::VoteRequest {
             envelope: self.envelope(),
             vote: Some(types::pb_vote(&rpc.vote)),
             last_log_id: rpc.last_log_id.as_ref().map(types::pb_log_id),
             pre_vote,
-            leader_transfer: rpc.leadership_transfer,
+            leader_transfer: rpc.leadership_transfer_from.is_some(),
         };
         let reply = self
             .peers
             .transport
-            .vote(self.node, request, option.soft_ttl())
+            .vote(self.node, request, VOTE)
             .await
             .map_err(unreachable)?;
         let vote = types::from_pb_vote(reply.vote).map_err(malformed)?;
@@ -263,16 +238,11 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, Error> {
+    ) -> AppendResult {
         let mut replies = self
             .stream_append(Box::pin(futures::stream::iter([rpc])), option)
             .await?;
-        match replies.next().await {
-            Some(Ok(Ok(matching))) => Ok(AppendEntriesResponse::PartialSuccess(matching)),
-            Some(Ok(refused)) => Ok(refused.into()),
-            Some(Err(error)) => Err(error),
-            None => Err(no_reply()),
-        }
+        replies.next().await.unwrap_or_else(|| Err(no_reply()))
     }
 
     fn stream_append<'s, S>(
@@ -294,10 +264,12 @@ impl RaftNetworkV2<TypeConfig> for Peer {
                     Ok(self.open(notices::gather(input.boxed()), OPENING).await?)
                 }
                 Sends::Heartbeats => {
-                    // The answer may take the whole interval: a shorter limit would make voters that are 200 ms apart elect
-                    // without end.
-                    let answer = self.heartbeat(first, option.hard_ttl()).await;
-                    Ok(futures::stream::iter(answer).boxed())
+                    // The response may take the whole interval: with less, voters that are 200 ms apart would elect without end.
+                    // openraft sends no further heartbeat before this one has ended.
+                    let within = option.hard_ttl();
+                    let response = tokio::time::timeout(within, self.heartbeat(first, within));
+                    let response = response.await.unwrap_or_else(|_| Some(Err(no_reply())));
+                    Ok(futures::stream::iter(response).boxed())
                 }
             }
         }
@@ -307,17 +279,17 @@ impl RaftNetworkV2<TypeConfig> for Peer {
     async fn vote(
         &mut self,
         rpc: VoteRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, Error> {
-        self.ask_vote(rpc, false, option).await
+        self.ask_vote(rpc, false).await
     }
 
     async fn pre_vote(
         &mut self,
         rpc: VoteRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, Error> {
-        self.ask_vote(rpc, true, option).await
+        self.ask_vote(rpc, true).await
     }
 
     async fn full_snapshot(
@@ -412,8 +384,6 @@ struct Progress {
     replies: BoxStream<'static, Result<pb::AppendReply, Unreachable>>,
     sent: Arc<AtomicU64>,
     received: u64,
-    /// They end with the replies.
-    _requests: AbortOnDrop<pb::AppendRequest>,
 }
 
 impl Progress {
@@ -422,10 +392,6 @@ impl Progress {
         let mut owed = self.sent.load(Ordering::Relaxed);
         loop {
             match tokio::time::timeout(STALLED, self.replies.next()).await {
-                // After a clean end without a response, openraft repeats its last command, even if the entries have been purged since.
-                Ok(None) if self.sent.load(Ordering::Relaxed) > self.received => {
-                    return Some(Err(no_reply()));
-                }
                 Ok(None) => return None,
                 Ok(Some(Err(error))) => return Some(Err(unreachable(error))),
                 Ok(Some(Ok(reply))) => {
@@ -487,13 +453,13 @@ pub(crate) fn from_pb_request(
 }
 
 /// The reply to an append message.
-pub(crate) fn pb_append_reply(result: StreamAppendResult<TypeConfig>) -> pb::AppendReply {
+pub(crate) fn pb_append_reply(result: Appended) -> pb::AppendReply {
     use pb::append_reply::Result as R;
     let result = match result {
         Ok(None) => R::Success(true),
         Ok(Some(id)) => R::Partial(types::pb_log_id(&id)),
-        Err(StreamAppendError::Conflict(id)) => R::Conflict(types::pb_log_id(&id)),
-        Err(StreamAppendError::HigherVote(vote)) => R::HigherVote(types::pb_vote(&vote)),
+        Err(AppendError::Conflict { log_id, hint: _ }) => R::Conflict(types::pb_log_id(&log_id)),
+        Err(AppendError::HigherVote(vote)) => R::HigherVote(types::pb_vote(&vote)),
     };
     pb::AppendReply {
         result: Some(result),
@@ -506,8 +472,11 @@ fn from_pb_append(reply: pb::AppendReply) -> AppendResult {
     Ok(match reply.result {
         Some(R::Success(_)) => Ok(None),
         Some(R::Partial(last)) => Ok(Some(id(last))),
-        Some(R::Conflict(at)) => Err(StreamAppendError::Conflict(id(at))),
-        Some(R::HigherVote(vote)) => Err(StreamAppendError::HigherVote(
+        Some(R::Conflict(at)) => Err(AppendError::Conflict {
+            log_id: id(at),
+            hint: None,
+        }),
+        Some(R::HigherVote(vote)) => Err(AppendError::HigherVote(
             types::from_pb_vote(Some(vote)).map_err(malformed)?,
         )),
         None => return Err(malformed(types::Malformed("an append reply is empty"))),
@@ -519,7 +488,7 @@ fn unreachable(error: Unreachable) -> Error {
 }
 
 fn no_reply() -> Error {
-    let error = NetworkError::from_string("the stream ended without a reply");
+    let error = NetworkError::from_string("the peer did not respond");
     Error::Network(error)
 }
 
@@ -530,84 +499,6 @@ fn malformed(error: types::Malformed) -> Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use openraft::vote::RaftLeaderId as _;
-
-    type Requests = BoxStream<'static, pb::AppendRequest>;
-
-    /// Refuses the first message of each stream, and lets go of none, as a connection that is busy does.
-    #[derive(Default)]
-    struct Holder(Mutex<Vec<Requests>>);
-
-    impl Transport for Holder {
-        fn append(
-            &self,
-            _to: NodeId,
-            requests: Requests,
-            _within: Duration,
-        ) -> BoxFuture<
-            'static,
-            Result<BoxStream<'static, Result<pb::AppendReply, Unreachable>>, Unreachable>,
-        > {
-            self.0.lock().push(requests);
-            let refused = pb_append_reply(Err(StreamAppendError::Conflict(types::log_id(1, 1, 7))));
-            let replies = futures::stream::iter([Ok(refused)]).chain(futures::stream::pending());
-            futures::future::ready(Ok(replies.boxed())).boxed()
-        }
-
-        fn vote(
-            &self,
-            _to: NodeId,
-            _request: pb::VoteRequest,
-            _within: Duration,
-        ) -> BoxFuture<'static, Result<pb::VoteReply, Unreachable>> {
-            futures::future::pending().boxed()
-        }
-
-        fn install_snapshot(
-            &self,
-            _to: NodeId,
-            _chunks: BoxStream<'static, pb::SnapshotChunk>,
-            _within: Duration,
-        ) -> BoxFuture<'static, Result<pb::SnapshotReply, Unreachable>> {
-            futures::future::pending().boxed()
-        }
-
-        fn transfer_leader(
-            &self,
-            _to: NodeId,
-            _request: pb::TransferLeaderRequest,
-            _within: Duration,
-        ) -> BoxFuture<'static, Result<pb::TransferLeaderReply, Unreachable>> {
-            futures::future::pending().boxed()
-        }
-
-        fn propose(
-            &self,
-            _to: NodeId,
-            _request: pb::ProposeRequest,
-            _within: Duration,
-        ) -> BoxFuture<'static, Result<pb::ProposeReply, Unreachable>> {
-            futures::future::pending().boxed()
-        }
-
-        fn read_index(
-            &self,
-            _to: NodeId,
-            _request: pb::ReadIndexRequest,
-            _within: Duration,
-        ) -> BoxFuture<'static, Result<pb::ReadIndexReply, Unreachable>> {
-            futures::future::pending().boxed()
-        }
-
-        fn beat(
-            &self,
-            _to: NodeId,
-            _request: pb::BeatRequest,
-            _within: Duration,
-        ) -> BoxFuture<'static, Result<pb::BeatReply, Unreachable>> {
-            futures::future::pending().boxed()
-        }
-    }
 
     #[tokio::test(start_paused = true)]
     async fn a_peer_is_late_only_after_a_whole_wait() {
@@ -624,56 +515,9 @@ mod tests {
                 replies: futures::stream::once(reply).boxed(),
                 sent,
                 received: 0,
-                _requests: abortable(futures::stream::empty().boxed()).0,
             };
             let next = progress.next().await.unwrap();
             assert_eq!(next.is_err(), late, "after {takes:?}");
         }
-    }
-
-    #[tokio::test]
-    async fn the_requests_of_a_stream_are_gone_when_its_replies_end() {
-        let holder = Arc::new(Holder::default());
-        let at = NodeBoot {
-            node: NodeId(1),
-            boot: 1,
-        };
-        let peers = Peers {
-            origin: Origin {
-                cluster: [7; 16],
-                join_tokens: [7; 16].into(),
-                group: GroupId::Catalog,
-                generation: 1,
-                at: watch::channel(at).1,
-            },
-            transport: holder.clone(),
-        };
-        let mut peer = peers.peer(2 << 20, Sends::Entries);
-        let request = AppendEntriesRequest {
-            vote: Vote {
-                leader_id: types::LeaderId::new(1, 1),
-                committed: true,
-            },
-            prev_log_id: Some(types::log_id(1, 1, 7)),
-            leader_commit: None,
-            entries: Vec::new(),
-        };
-        // What the library locks while it waits for something to send.
-        let state = Arc::new(());
-        let locked = state.clone();
-        let waiting = futures::stream::poll_fn(move |_| {
-            let _locked = &locked;
-            std::task::Poll::Pending
-        });
-        let input = Box::pin(futures::stream::iter([request]).chain(waiting));
-        let option = RPCOption::new(Duration::from_secs(1));
-        let mut replies = peer.stream_append(input, option).await.unwrap();
-        let mut held = holder.0.lock().pop().unwrap();
-        assert!(held.next().await.is_some());
-        assert!(futures::poll!(held.next()).is_pending());
-        let refused = replies.next().await.unwrap();
-        assert!(matches!(refused, Ok(Err(StreamAppendError::Conflict(_)))));
-        assert_eq!(Arc::strong_count(&state), 1, "the next stream can lock it");
-        assert!(held.next().await.is_none());
     }
 }

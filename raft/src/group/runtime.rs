@@ -10,8 +10,20 @@ use std::future::Future;
 use std::io;
 use std::time::Duration;
 
-/// The library collects finished writes for a microsecond.
-const COLLECTS: Duration = Duration::from_micros(2);
+/// Shorter waits batch finished writes, and must not be extended.
+const ALIGNED_MIN: Duration = Duration::from_millis(1);
+
+type Instant = <TokioRuntime as AsyncRuntime>::Instant;
+
+/// Moves a deadline to the process's next common wakeup, so that the heartbeat and election timers of all groups fire together.
+fn aligned(deadline: Instant) -> Instant {
+    let wait = deadline.saturating_duration_since(Instant::now());
+    if wait < ALIGNED_MIN {
+        return deadline;
+    }
+    let aligned = wakes::next(wait).saturating_duration_since(clock::now());
+    deadline + aligned.saturating_sub(wait)
+}
 
 /// Randomness for election timers.
 pub enum Random {
@@ -51,7 +63,7 @@ impl AsyncRuntime for Runtime {
     type JoinError = <TokioRuntime as AsyncRuntime>::JoinError;
     type JoinHandle<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::JoinHandle<T>;
     type Sleep = <TokioRuntime as AsyncRuntime>::Sleep;
-    type Instant = <TokioRuntime as AsyncRuntime>::Instant;
+    type Instant = Instant;
     type TimeoutError = <TokioRuntime as AsyncRuntime>::TimeoutError;
     type Timeout<R, T: Future<Output = R> + OptionalSend> =
         <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
@@ -73,13 +85,8 @@ impl AsyncRuntime for Runtime {
         TokioRuntime::sleep(span)
     }
 
-    /// The ticks of all groups come together. Whoever waits for less collects what its disk has written.
     fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
-        let wait = deadline.saturating_duration_since(Self::Instant::now());
-        if wait < COLLECTS {
-            return TokioRuntime::sleep_until(deadline);
-        }
-        TokioRuntime::sleep(wakes::next(wait) - clock::now())
+        TokioRuntime::sleep_until(aligned(deadline))
     }
 
     fn timeout<R, F: Future<Output = R> + OptionalSend>(
@@ -93,7 +100,7 @@ impl AsyncRuntime for Runtime {
         deadline: Self::Instant,
         future: F,
     ) -> Self::Timeout<R, F> {
-        TokioRuntime::timeout_at(deadline, future)
+        TokioRuntime::timeout_at(aligned(deadline), future)
     }
 
     fn is_panic(error: &Self::JoinError) -> bool {

@@ -4,18 +4,16 @@ use super::core::{Core, Refused as Unanswered};
 use super::machine::Replica;
 use super::peer;
 use super::propose::{self, Outcome};
-use super::types::{self, Malformed, TypeConfig};
+use super::types::{self, Malformed, TypeConfig, Vote};
 use crate::codec::{self, Role};
 use crate::maps::SortedMap;
 use crate::member::{Pace, node_of};
 use crate::store::snapshot::SnapshotFile;
 use bytes::Bytes;
 use futures::StreamExt;
-use futures::stream::{self, BoxStream, Stream};
-use openraft::raft::{
-    AppendEntriesRequest, StreamAppendResult, TransferLeaderError, TransferLeaderRequest,
-    VoteRequest,
-};
+use futures::stream::{self, BoxStream};
+use openraft::async_runtime::watch::WatchReceiver as _;
+use openraft::raft::{TransferLeaderError, TransferLeaderRequest, VoteRequest};
 use parking_lot::RwLock;
 use pontoon_host::clock;
 use pontoon_host::tasks::blocking_io;
@@ -112,10 +110,13 @@ impl Registry {
     /// A vote or a pre-vote.
     pub async fn serve_vote(&self, request: pb::VoteRequest) -> Result<pb::VoteReply, Refused> {
         let core = self.core(request.envelope.as_ref())?;
+        let vote = types::from_pb_vote(request.vote)?;
+        let followed = core.raft.server_metrics().borrow_watched().vote;
         let rpc = VoteRequest {
-            vote: types::from_pb_vote(request.vote)?,
+            vote,
             last_log_id: request.last_log_id.map(types::from_pb_log_id),
-            leadership_transfer: request.leader_transfer,
+            leadership_transfer_from: authorizing_leader(followed, vote)
+                .filter(|_| request.leader_transfer),
         };
         let reply = if request.pre_vote {
             core.raft.pre_vote(rpc).await
@@ -145,7 +146,13 @@ impl Registry {
         let rpcs = requests.map(|request| peer::from_pb_request(request).ok());
         let rpcs = rpcs.take_while(|rpc| futures::future::ready(rpc.is_some()));
         let rpcs = rpcs.filter_map(futures::future::ready).boxed();
-        Ok(append(core, rpcs).map(peer::pb_append_reply).boxed())
+        // openraft ends the stream after a fatal error.
+        let results = core.raft.stream_append(rpcs);
+        let results = results.filter_map(|result| futures::future::ready(result.ok()));
+        // Heartbeats wait for no sync, but a follower whose disk hangs must not count for a quorum.
+        let is_alive = move |_: &_| futures::future::ready(!core.log.is_stalled(peer::STALLED));
+        let results = results.take_while(is_alive);
+        Ok(results.map(peer::pb_append_reply).boxed())
     }
 
     /// A snapshot, in pieces. What was begun goes on when the sender gives up: it may have come whole, and its
@@ -303,28 +310,13 @@ impl Registry {
     }
 }
 
-/// The results of a stream of append requests, up to the first rejection. Heartbeats have streams of their own, and are served one
-/// at a time. From the first entry on, the library pipelines the requests.
-fn append(
-    core: Arc<Core>,
-    requests: BoxStream<'static, AppendEntriesRequest<TypeConfig>>,
-) -> impl Stream<Item = StreamAppendResult<TypeConfig>> {
-    let steps = stream::unfold(Some((core, requests)), |state| async move {
-        let (core, mut requests) = state?;
-        let request = requests.next().await?;
-        if request.entries.is_empty() {
-            let result = core.serve_heartbeat(request).await?;
-            let next = result.is_ok().then_some((core, requests));
-            return Some((stream::iter([result]).boxed(), next));
-        }
-        let results = core
-            .raft
-            .stream_append(stream::iter([request]).chain(requests));
-        // The library ends the stream after a fatal error.
-        let results = results.filter_map(|result| futures::future::ready(result.ok()));
-        Some((results.boxed(), None))
-    });
-    steps.flatten()
+/// The leader whose lease the candidate of a leadership transfer may override.
+///
+/// The request has only a flag, which all releases send and understand. A transfer's target campaigns in the term after its leader's,
+/// so the flag counts only if this node follows a leader of that term. A delayed request thus can't depose a later term's leader.
+fn authorizing_leader(followed: Vote, candidate: Vote) -> Option<Vote> {
+    let term = followed.leader_id.term.checked_add(1);
+    (term == Some(candidate.leader_id.term)).then_some(followed)
 }
 
 /// Receives a snapshot into a file, and gives it to the replica.
@@ -392,4 +384,23 @@ async fn receive(
 
 fn stopped(error: impl ToString) -> Refused {
     Refused::Stopped(error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::types::LeaderId;
+    use super::*;
+    use openraft::vote::RaftLeaderId as _;
+
+    #[test]
+    fn transfer_overrides_only_the_lease_of_the_previous_term() {
+        let vote = |term, member, committed| Vote {
+            leader_id: LeaderId::new(term, member),
+            committed,
+        };
+        let followed = vote(7, 1, true);
+        for (term, expected) in [(7, None), (8, Some(followed)), (9, None)] {
+            assert_eq!(authorizing_leader(followed, vote(term, 2, false)), expected);
+        }
+    }
 }

@@ -311,7 +311,7 @@ async fn a_log_of_an_older_term_gives_way_to_the_snapshot_that_superseded_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn replication_gets_no_entries_if_the_first_one_is_purged() {
+async fn replication_gets_an_error_if_the_first_one_is_purged() {
     let dir = tempfile::tempdir().unwrap();
     let store = memory().open(dir.path()).await;
     let mut log = group_log(&store).await;
@@ -320,8 +320,8 @@ async fn replication_gets_no_entries_if_the_first_one_is_purged() {
         .await
         .unwrap();
     log.purge(log_id(2, 1, 19)).await.unwrap();
-    for (start, count) in [(12, 0), (19, 0), (20, 6)] {
-        let entries = log.limited_get_log_entries(start, 26).await.unwrap();
-        assert_eq!(entries.len(), count, "from {start}");
+    for (start, count) in [(12, None), (19, None), (20, Some(6))] {
+        let entries = log.limited_get_log_entries(start, 26).await.ok();
+        assert_eq!(entries.map(|entries| entries.len()), count, "from {start}");
     }
 }

@@ -129,7 +129,7 @@ impl Timing {
             quorum_loss_probe_interval: Some(3 * self.election_max.as_millis() as u64),
             enable_pre_vote: Some(true),
             enable_leader_restore: Some(false),
-            backoff: "50ms 100ms 200ms ...500ms".into(),
+            backoff: Some("50ms 100ms 200ms ...500ms".into()),
             ..Default::default()
         }
     }

@@ -210,13 +210,16 @@ async fn h_28_survival_changes_while_opens_run_and_nothing_is_lost() {
             }
             marks = written;
         }
+        for mark in marks {
+            nodes.finds(mark).await;
+        }
+        tokio::time::sleep(Duration::from_secs(570)).await;
+        assert_eq!(nodes.group(1, 1).pace(), Pace::Wan);
+        tokio::time::sleep(Duration::from_secs(30)).await;
         eventually("the short timing again", || async {
             (nodes.group(1, 1).pace() == Pace::Lan).then_some(())
         })
         .await;
-        for mark in marks {
-            nodes.finds(mark).await;
-        }
         nodes.equal(1).await;
         let state = nodes.running[&1].catalog().state();
         let audit: Vec<String> = state.audit().map(|one| one.what.clone()).collect();

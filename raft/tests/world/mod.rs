@@ -534,7 +534,11 @@ impl World {
     pub async fn leader(&self) -> u32 {
         eventually("a leader", || async {
             for (node, group) in self.groups() {
-                if group.leads() && group.read(Duration::from_secs(1)).await.is_ok() {
+                // A node may be deposed while it reads.
+                if group.leads()
+                    && group.read(Duration::from_secs(1)).await.is_ok()
+                    && group.leads()
+                {
                     return Some(node);
                 }
             }

@@ -64,6 +64,7 @@ module "render" {
   # Clients come by the region's load balancer. Nodes look its name up, so its addresses, which are chosen later, need
   # not be known here.
   client_addresses = { for name, node in module.topology.nodes : name => "${node.region}.${var.service}:443" }
+  function_domain  = var.function_domain
   dns_service      = var.dns_zone == null ? null : { zone = var.dns_zone, name_servers = keys(local.name_servers), prefixes = var.dns_prefixes }
   client_balancers = flatten([for region in values(module.topology.regions) : [for subnet in values(region.subnets) : subnet.edge]])
   log              = { format = "json" }
@@ -109,6 +110,8 @@ module "records" {
   source  = "../../modules/records"
   service = var.service
   nodes   = module.topology.nodes
+
+  function_domain = var.function_domain
   regions = {
     for name, region in module.topology.regions : name => {
       location = region.location

@@ -109,6 +109,12 @@ variable "dns_zone" {
   default     = null
 }
 
+variable "function_domain" {
+  description = "A name in zone_id or dns_zone below which each function has a host, as fn.<service>. Links need it. The certificate for clients must cover *.<function_domain>."
+  type        = string
+  default     = null
+}
+
 variable "dns_prefixes" {
   description = "Where clients are, for dns_zone: regions by ranges of addresses. Clients beyond them get the region of the server that their resolver asks."
   type        = map(string)

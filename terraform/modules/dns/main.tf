@@ -79,14 +79,14 @@ data "aws_route53_zone" "private" {
   }
 }
 
-# Through the load balancer, TLS included, to a node's own answer. Three failures 10 s apart, seen by most of
-# the checkers, take a region out.
+# Through the load balancer, TLS included, to a node, which also fails the check if its region is partitioned. Three
+# failures 10 s apart, seen by most of the checkers, take a region out.
 resource "aws_route53_health_check" "region" {
   for_each          = var.regions
   type              = "HTTPS"
   fqdn              = "${each.key}.${var.service}"
   port              = 443
-  resource_path     = "/health"
+  resource_path     = "/.pontoon/region"
   enable_sni        = true
   request_interval  = 10
   failure_threshold = 3

@@ -2,6 +2,7 @@
 #
 #   <service>                        the nearest healthy region; clients call this one
 #   <region>.<service>               one region's clients' addresses
+#   *.<function_domain>              as <service>, unless the nodes serve that domain themselves
 #   workers.<service>, workers.<region>.<service>   the same for sidecars
 #
 # In a private zone of its own, internal.<service>:
@@ -27,12 +28,20 @@ terraform {
 locals {
   private_zone = "internal.${var.service}"
 
+  is_function_domain_delegated = try(endswith(".${var.function_domain}", ".${var.delegation.zone}"), false)
+
+  # The names that lead to the nearest healthy region, each with its load balancer.
+  nearest_names = merge(
+    { (var.service) = "client", "workers.${var.service}" = "worker" },
+    var.function_domain == null || local.is_function_domain_delegated ? {} : { "*.${var.function_domain}" = "client" },
+  )
+
   nearest = flatten([
-    for kind, port in { client = var.ports.client, worker = var.ports.worker } : [
+    for host, kind in local.nearest_names : [
       for name, region in var.regions : [
         for type, addresses in { A = region[kind].ipv4, AAAA = region[kind].ipv6 } : {
-          key                      = "${kind == "client" ? "" : "workers."}${var.service} ${type} ${name}"
-          name                     = "${kind == "client" ? "" : "workers."}${var.service}"
+          key                      = "${host} ${type} ${name}"
+          name                     = host
           type                     = type
           ttl                      = var.ttl
           values                   = sort(addresses)

@@ -75,6 +75,22 @@ variable "delegation" {
   }
 }
 
+variable "function_domain" {
+  description = "The domain below which each function has a host, as fn.<service>; null for none."
+  type        = string
+  default     = null
+
+  validation {
+    condition     = var.function_domain == null ? true : can(regex("^([a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?\\.)+[a-z]{2,63}$", var.function_domain))
+    error_message = "function_domain is a DNS name such as fn.example.com, without a wildcard or a final dot."
+  }
+  validation {
+    # A node would take <region>.<service> for a function's host.
+    condition     = var.function_domain != var.service
+    error_message = "function_domain must differ from service, whose subdomains name the regions: use fn.${var.service}."
+  }
+}
+
 variable "ports" {
   description = "The ports of the nodes, and 443 or so for clients."
   type = object({

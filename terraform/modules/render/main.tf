@@ -39,6 +39,10 @@ locals {
       tls       = { for key, path in local.tls[name] : key => path if path != null }
       paths     = { for key, path in var.paths : key => path == null ? null : replace(path, "{node}", name) }
       admin     = var.admin_token_sha256
+      clients = var.function_domain == null ? {} : {
+        function_domain = jsonencode(var.function_domain)
+        link_port       = try(regex("[0-9]+$", var.client_addresses[name]), tostring(var.ports.client_tls))
+      }
       limits = merge(
         # The unit's TimeoutStopSec in modules/machine allows for this.
         { drain_deadline_ms = 300000 },

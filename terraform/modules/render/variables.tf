@@ -114,6 +114,17 @@ variable "client_addresses" {
   }
 }
 
+variable "function_domain" {
+  description = "clients.function_domain of docs/reference/configuration.md; null for none. Links get the port of client_addresses."
+  type        = string
+  default     = null
+
+  validation {
+    condition     = var.function_domain == null ? true : can(regex("^([a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?\\.)+[a-z]{2,63}$", var.function_domain))
+    error_message = "function_domain is a DNS name such as fn.example.com, without a wildcard or a final dot."
+  }
+}
+
 variable "dns_service" {
   description = "What all nodes answer as DNS servers, as in [dns_service] of docs/reference/configuration.md; null: nothing. name_servers are those that the zone's parent has. A change is carried out like any other configuration's, by a start of each node."
   type = object({

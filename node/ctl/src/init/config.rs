@@ -6,7 +6,7 @@ use std::path::Path;
 use toml::{Table, Value};
 
 /// The settings in which all nodes of a cluster should agree. `cluster health` compares them, and `init --join` copies them.
-pub const AGREED_SETTINGS: [&str; 13] = [
+pub const AGREED_SETTINGS: [&str; 14] = [
     "authority.endpoint",
     "clients.cookie_cross_site",
     "clients.cookie_http_only",
@@ -19,6 +19,7 @@ pub const AGREED_SETTINGS: [&str; 13] = [
     "cluster.resume_without_quorum_ms",
     "cluster.survive",
     "cluster.timing",
+    "cluster.withdraw_without_quorum",
     "webhook.url",
 ];
 

@@ -80,6 +80,9 @@ pub trait CatalogReplica: Send + Sync + 'static {
     /// Why the replica must not be used to accept credentials at present, if so: it may lack a revocation.
     fn stale(&self) -> Option<&'static str>;
 
+    /// Whether clients should prefer other regions, because this node has no quorum and they probably have one (O-DNS-1).
+    fn is_withdrawn(&self) -> bool;
+
     /// What it knows after it has caught up with everything that was committed before now; `None`
     /// when no quorum can be reached in time. Concurrent callers share one read.
     fn read(&self) -> BoxFuture<'_, Option<Arc<Catalog>>>;

@@ -102,9 +102,12 @@ pub(crate) fn serve<J: SessionService>(
         let ending = if local::watches_health(&parts) {
             Box::pin(local::watch_health(&mut exchange, &mut draining, is_stale)).await;
             Ending::Here
-        } else if let Some((response, trailers)) = local::answer(&parts, cx.commit, || {
-            draining.stage() == Stage::Serving && !is_stale()
-        }) {
+        } else if let Some((response, trailers)) = local::answer(
+            &parts,
+            cx.commit,
+            || draining.stage() == Stage::Serving && !is_stale(),
+            || cx.catalog.is_withdrawn(),
+        ) {
             exchange.answer(response, trailers);
             Ending::Here
         } else {

@@ -8,6 +8,7 @@
 
 mod http1;
 mod lines;
+mod names;
 mod options;
 mod placement;
 mod queue;
@@ -163,6 +164,9 @@ impl Sessions {
                     tokio::time::sleep(SHARED_PAUSE).await;
                     continue;
                 }
+            }
+            if request.name.is_some() && !Box::pin(self.place_names(request)).await? {
+                continue;
             }
             let allowed = open.admission.allowed(request)?;
             let (placement, member) = match self.await_turn(&allowed).await {

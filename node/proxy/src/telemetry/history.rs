@@ -501,7 +501,7 @@ mod tests {
             size_of::<(Instant, Visit)>(),
             size_of::<(Instant, End)>(),
         ];
-        assert_eq!(sizes, [112, 160, 128]);
+        assert_eq!(sizes, [120, 160, 128]);
     }
 
     #[test]

@@ -304,6 +304,8 @@ fn o_drn_1_stopping_node_accepts_clients_during_the_drain_notice() {
             .start_all()
             .await;
         let (client, node) = (Client::new(&sim), cluster.node("n3"));
+        // By then it has pinged the others, and knows that they are ready.
+        sim.advance(secs(2)).await;
         let start = sim.elapsed();
         let advance_to = async |time: Duration| sim.advance(start + time - sim.elapsed()).await;
         node.process().terminate();

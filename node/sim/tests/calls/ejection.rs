@@ -1,6 +1,6 @@
 //! Workers whose calls fail are ejected, and `--retry` hides their failures.
 
-use crate::calls::support::{BOTH_KINDS, Fixture, ONE_NODE};
+use crate::calls::support::{BOTH_KINDS, Fixture, ONE_NODE, text};
 use futures::future::join_all;
 use pontoon_sim::{Cluster, Condition, Function, Sidecar, millis, run, secs};
 
@@ -39,12 +39,9 @@ fn c_eje_1_a_failing_worker_is_ejected_and_tried_with_one_call() {
             let reason = format!("{failed} consecutive failures, the last with status 500");
             assert_eq!(state(&fixture, &broken).await, ["ejected", &reason]);
             let (_, health) = fixture.health(&[]).await;
-            assert!(
-                health
-                    .to_string()
-                    .contains(&format!("worker w0 of function pool is ejected: {reason}")),
-                "{health}"
-            );
+            let host = text(&fixture.admin(&["worker", "list"]).await[0]["host"]);
+            let warning = format!("worker w0 of function pool on {host} is ejected: {reason}");
+            assert!(health.to_string().contains(&warning), "{health}");
             let log = fixture.nodes[2].log();
             assert!(
                 log.contains("worker_name=\"w0\" worker_problem=\"5 consecutive failures"),

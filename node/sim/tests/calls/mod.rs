@@ -28,4 +28,5 @@ mod stateless;
 mod trusts;
 mod turns;
 mod usage;
+mod withdrawal;
 mod worker_keys;

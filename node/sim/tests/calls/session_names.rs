@@ -199,11 +199,12 @@ fn c_nam_3_c_err_24_h_43_region_is_required_and_fixed_while_names_exist() {
         for region in ["us-east", "us-west"] {
             App::attach_in(&fixture, &function, region, region).await;
         }
+        let regions = |region| ["version", "regions", &function.version, region];
+        fixture.admin(&regions("--home")).await;
         let several = "named sessions need a function in one region: see `pontoon version regions`";
         enter(&fixture, 0, &function, "room")
             .await
             .assert_error(400, several);
-        let regions = |region| ["version", "regions", &function.version, region];
         for (region, other) in [
             ("us-west", "us-east"),
             ("us-east", "us-west"),
@@ -228,6 +229,66 @@ fn c_nam_3_c_err_24_h_43_region_is_required_and_fixed_while_names_exist() {
             }
             fixture.end_session(&reply.id()).await;
         }
+    });
+}
+
+#[test]
+fn c_nam_3_names_move_once_their_region_has_neither_workers_nor_names() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &Cluster::THREE_REGIONS).await;
+        let function = fixture.create("rooms", &ROOMS).await;
+        let home = &fixture.nodes[0];
+        let first = fixture.attach_in(&function, "first", &home.region).await;
+        App::attach_in(&fixture, &function, "second", &fixture.nodes[1].region).await;
+        let open = async |node: usize, name: &str| {
+            let headers = function.headers(&[(NAME, name), ABSORB]);
+            let connection = fixture.http(node).await;
+            connection.send("POST", "/", &headers).await.id()
+        };
+        let region = async |id: &str| text(&fixture.session(id).await["region"]);
+        let lobby = open(0, "lobby").await;
+        assert_eq!(region(&open(1, "hall").await).await, home.region);
+
+        home.power_off();
+        sim.network()
+            .set_isolated(first.worker.machine().ip(), true);
+        // New names keep arriving while the old ones wait for their worker, and must not hold the region.
+        let arrive = async |number: usize| {
+            sim.advance(secs(5 + number as u64)).await;
+            open(1 + number % 2, &format!("room {}", number / 2)).await
+        };
+        let ids = join_all((0..40).map(arrive)).await;
+        assert!(ids.chunks(2).all(|pair| pair[0] == pair[1]), "{ids:?}");
+        let moved = open(2, "lobby").await;
+        assert_ne!(moved, lobby);
+        let reply = enter(&fixture, 1, &function, "lobby").await;
+        assert!(reply.id() == moved && reply.json()["worker"] == "second");
+    });
+}
+
+#[test]
+fn c_nam_3_first_name_waits_for_a_worker_in_any_region() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &Cluster::THREE_REGIONS).await;
+        let function = fixture.create("rooms", &ROOMS).await;
+        let attach = async {
+            sim.advance(secs(2)).await;
+            App::attach_in(&fixture, &function, "far", &fixture.nodes[2].region).await
+        };
+        let (reply, _) = futures::join!(enter(&fixture, 0, &function, "room"), attach);
+        assert_eq!(reply.json()["worker"], "far");
+    });
+}
+
+#[test]
+fn c_pin_4_one_session_key_needs_no_region_in_a_cluster_with_one() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &Cluster::ONE_REGION).await;
+        let function = fixture.create("app", &["--slots", "8"]).await;
+        App::attach(&fixture, &function, "app").await;
+        let user = fixture.with_key(&function, &["--one-session"]).await;
+        let first = fixture.get(0, "/", &user.headers(&[])).await.id();
+        assert_eq!(fixture.get(1, "/", &user.headers(&[])).await.id(), first);
     });
 }
 

@@ -298,6 +298,12 @@ fn commands() -> Vec<Command> {
             },
             actor: actor(),
         },
+        Command::MoveNames {
+            function: FunctionId(id(3)),
+            retired: Some(7),
+            region: RegionId(2),
+            unix_ms: 1_800_000_000_000,
+        },
     ]
 }
 
@@ -361,6 +367,7 @@ fn state() -> Catalog {
                 | Command::Rename { .. }
                 | Command::Delete { .. }
                 | Command::SetTrust { .. }
+                | Command::MoveNames { .. }
         );
         !removes && !needs_access_format(command)
     });

@@ -41,12 +41,13 @@ const DRAINS: [DrainReason; 6] = [
     DrainReason::Restart,
 ];
 
-const REFUSALS: [AttachRefusal; 5] = [
+const REFUSALS: [AttachRefusal; 6] = [
     AttachRefusal::Lost,
     AttachRefusal::Changed,
     AttachRefusal::StaleNode,
     AttachRefusal::Key,
     AttachRefusal::Replaced,
+    AttachRefusal::Twin,
 ];
 
 fn credential() -> Credential {

@@ -179,3 +179,40 @@ run "a_delegated_zone_that_the_private_one_hides" {
   }
   expect_failures = [var.delegation]
 }
+
+run "function_hosts_resolve_like_the_service" {
+  command = plan
+  variables {
+    function_domain = "fn.pontoon.example.com"
+  }
+  assert {
+    condition = alltrue([
+      for field in ["values", "health", "location"] :
+      output.records["*.fn.pontoon.example.com A us-east-1"][field] == output.records["pontoon.example.com A us-east-1"][field]
+    ])
+    error_message = jsonencode(keys(output.records))
+  }
+}
+
+run "function_domain_in_the_delegated_zone_gets_no_record" {
+  command = plan
+  variables {
+    function_domain = "fn.near.pontoon.example.com"
+    delegation = {
+      zone    = "near.pontoon.example.com"
+      servers = { "a.example.com" = { ipv4 = ["192.0.2.5"] }, "b.example.com" = { ipv4 = ["192.0.2.6"] } }
+    }
+  }
+  assert {
+    condition     = !anytrue([for key in keys(output.records) : startswith(key, "*")])
+    error_message = jsonencode(keys(output.records))
+  }
+}
+
+run "function_domain_is_not_the_service" {
+  command = plan
+  variables {
+    function_domain = "pontoon.example.com"
+  }
+  expect_failures = [var.function_domain]
+}

@@ -269,3 +269,15 @@ run "bootstrap_false_is_written_for_initial_members_only" {
     error_message = "Only an initial member gets cluster.bootstrap."
   }
 }
+
+run "function_domain_is_configured_with_the_port_of_the_load_balancer" {
+  command = plan
+  variables {
+    function_domain  = "fn.example.com"
+    client_addresses = { for name in keys(var.nodes) : name => "gw.example.com:443" }
+  }
+  assert {
+    condition     = alltrue([for file in values(output.files) : strcontains(file, "[clients]\nfunction_domain = \"fn.example.com\"\nlink_port = 443\n")])
+    error_message = jsonencode(output.files)
+  }
+}

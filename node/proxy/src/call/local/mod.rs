@@ -26,6 +26,9 @@ use std::time::Duration;
 /// What AWS's Application Load Balancer calls where no other path is set; it takes 12 for health.
 const ALB_HEALTH: &str = "/AWS.ALB/healthcheck";
 
+/// As `/health`, but for services that choose among regions: it also fails while the node is withdrawn (O-DNS-1).
+const REGION_HEALTH: &str = "/.pontoon/region";
+
 /// The path of every method of `grpc.health.v1.Health` begins so.
 const HEALTH_SERVICE: &str = "/grpc.health.v1.Health/";
 
@@ -41,6 +44,7 @@ pub(super) fn answer(
     request: &request::Parts,
     commit: Option<&str>,
     is_serving: impl FnOnce() -> bool,
+    is_withdrawn: impl FnOnce() -> bool,
 ) -> Option<LocalResponse> {
     if lacks_host(request) {
         let mut response = text(
@@ -58,7 +62,8 @@ pub(super) fn answer(
         return Some(unknown_method());
     }
     let method = path.strip_prefix(HEALTH_SERVICE);
-    if method.is_none() && path != "/info" && path != "/health" || names_a_function(request) {
+    let is_own = method.is_some() || matches!(path, "/info" | "/health" | REGION_HEALTH);
+    if !is_own || names_a_function(request) {
         return None;
     }
     let mut answer = match method {
@@ -73,6 +78,9 @@ pub(super) fn answer(
             (response, None)
         }
         None if path == "/info" => (info(commit), None),
+        None if path == REGION_HEALTH && is_withdrawn() => {
+            (text(StatusCode::SERVICE_UNAVAILABLE, "no quorum"), None)
+        }
         None => (health(is_serving()), None),
     };
     if request.method == Method::HEAD {
@@ -220,6 +228,14 @@ fn with_body(status: StatusCode, content_type: &'static str, body: Bytes) -> Res
 mod tests {
     use super::*;
     use http::Request;
+
+    fn answer(
+        request: &request::Parts,
+        commit: Option<&str>,
+        is_serving: impl FnOnce() -> bool,
+    ) -> Option<LocalResponse> {
+        super::answer(request, commit, is_serving, || false)
+    }
 
     fn request(method: &str, path: &str, headers: &[(&str, &str)]) -> request::Parts {
         let mut builder = Request::builder()

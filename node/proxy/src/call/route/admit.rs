@@ -96,6 +96,9 @@ fn is_openai(catalog: &Catalog, version: &Version) -> bool {
 
 /// Whether sessions of all these versions live in one and the same region.
 pub(crate) fn live_in_one_region(catalog: &Catalog, versions: &[Arc<Version>]) -> bool {
+    if catalog.regions().nth(1).is_none() {
+        return true;
+    }
     let mut regions = versions
         .iter()
         .map(|version| match catalog.spill(version.id) {

@@ -2,11 +2,8 @@
 
 use super::locate::{ATTEMPTS, CallError, Located, Lookup};
 use crate::session::SessionService;
-use pontoon_net::clock;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::RequestId;
-use pontoon_raft::catalog::command::Command;
-use pontoon_raft::machine::ACCESS_FORMAT;
 
 impl<J: SessionService> Lookup<'_, J> {
     /// Joins or opens the session. If the caller may not use the one that has the name, it is not found.
@@ -18,7 +15,6 @@ impl<J: SessionService> Lookup<'_, J> {
                 }
                 self.check_access(id)?;
             }
-            self.lock_region().await?;
             match self.find_pinned_or_open().await {
                 Ok(Some(located)) => return Ok(located),
                 // Another call has opened it first, or it has ended already.
@@ -35,7 +31,6 @@ impl<J: SessionService> Lookup<'_, J> {
 
     /// The same without a call.
     pub(crate) async fn absorb_by_name(&self) -> Result<RequestId, Fault> {
-        self.lock_region().await?;
         let id = self.cx.sessions.absorb(&self.request).await?;
         self.check_access(id).map(|()| id)
     }
@@ -53,32 +48,5 @@ impl<J: SessionService> Lookup<'_, J> {
             true => Err(Fault::SessionNotFound),
             false => Ok(()),
         }
-    }
-
-    /// Makes sure that the function's names have a region. Only its first named call writes to the catalog.
-    async fn lock_region(&self) -> Result<(), Fault> {
-        let (replica, function) = (&self.cx.catalog, self.request.function);
-        if replica.state().name_region(function).is_some() {
-            return Ok(());
-        }
-        let latest = replica
-            .read()
-            .await
-            .filter(|catalog| catalog.format() >= ACCESS_FORMAT);
-        let mut catalog = latest.ok_or(Fault::DirectoryUnavailable)?;
-        if catalog.name_region(function).is_none() && catalog.only_region(function).is_some() {
-            let lock = Command::LockNames {
-                function,
-                unix_ms: clock::unix_ms(),
-            };
-            catalog = replica
-                .write(lock)
-                .await
-                .ok_or(Fault::DirectoryUnavailable)?;
-        }
-        catalog
-            .name_region(function)
-            .map(drop)
-            .ok_or(Fault::NamesInSeveralRegions)
     }
 }

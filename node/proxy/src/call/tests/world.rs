@@ -73,6 +73,10 @@ impl CatalogReplica for FakeCatalog {
         async move { reachable.then(|| self.committed.clone()) }.boxed()
     }
 
+    fn is_withdrawn(&self) -> bool {
+        false
+    }
+
     fn write(&self, _: Command) -> BoxFuture<'_, Option<Arc<Catalog>>> {
         async { None }.boxed()
     }

@@ -117,7 +117,9 @@ impl OpenGuard<'_> {
             let is_other = lasts(free > 0, &mut free_since) >= PASSED_OVER
                 && passed_over
                 && pontoon_net::random::fraction() < chance;
-            if is_next || is_other || !self.sessions.may_live(request, region, version) {
+            let must_leave = !self.sessions.may_live(request, region, version)
+                || self.sessions.are_names_stranded(request);
+            if is_next || is_other || must_leave {
                 self.cancel(request, RetryReason::NoSlot).await?;
                 return Ok(None);
             }

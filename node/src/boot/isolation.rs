@@ -1,0 +1,33 @@
+//! What a node without a quorum tells DNS resolvers and regional health checks (O-DNS-1).
+//!
+//! It can't tell a partition from the death of the others, so it decides by the cluster's layout. With three regions, the others
+//! have a quorum without this one, and serve its clients better. With fewer, this node may be all that is left.
+
+use crate::dns::Isolation;
+use pontoon_raft::cluster::Cluster;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// How long a group must have been without a quorum. That is several elections, also on slow disks.
+const ISOLATED_AFTER: Duration = Duration::from_secs(10);
+
+/// The number of regions from which on none has a majority of the catalog's voters.
+const REGIONS_MIN: usize = 3;
+
+/// This node's isolation. `may_withdraw` is `cluster.withdraw_without_quorum`.
+pub(super) fn of(cluster: &Cluster, may_withdraw: bool) -> Isolation {
+    if cluster.catalog().silence() < ISOLATED_AFTER {
+        return Isolation::None;
+    }
+    let catalog = cluster.catalog().state();
+    let regions: BTreeSet<_> = catalog.members().map(|node| node.region).collect();
+    let mut directories = cluster.regions().into_iter();
+    let opens_sessions = directories.any(|(_, group)| group.silence() < ISOLATED_AFTER);
+    if regions.len() < REGIONS_MIN || opens_sessions {
+        Isolation::Serving
+    } else if may_withdraw {
+        Isolation::Withdrawn
+    } else {
+        Isolation::None
+    }
+}
