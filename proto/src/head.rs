@@ -276,7 +276,7 @@ fn credential<'a>(lines: &Lines<'a>, protocols: &Protocols<'a>) -> Result<&'a st
             }
             token.trim_start_matches(' ')
         }
-        None => protocols.get(AUTHORIZATION).unwrap_or_default(),
+        None => protocols.credential().unwrap_or_default(),
     };
     if token.is_empty() || !token.bytes().all(|b| b.is_ascii_graphic()) {
         return Err(Fault::NoCredential);

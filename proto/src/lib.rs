@@ -44,3 +44,12 @@ pub const INFERENCE_DESCRIPTORS: &[u8] = include_bytes!("generated/inference.bin
 
 /// The maximum number of concurrent calls at one worker that take no slot (C-API-4).
 pub const UNSLOTTED_MAX: usize = 4;
+
+/// The maximum number of models that one worker lists (K-MOD-1).
+pub const MODELS_MAX: usize = 1_000;
+
+/// The maximum size of their entries together, in bytes.
+pub const MODEL_LIST_BYTES_MAX: usize = 256 << 10;
+
+/// The maximum length of a model's name, in bytes.
+pub const MODEL_NAME_MAX: usize = 256;

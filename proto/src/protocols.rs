@@ -6,6 +6,9 @@ use http::header::{HeaderMap, SEC_WEBSOCKET_PROTOCOL};
 /// The key of the item that carries a credential.
 const CREDENTIAL: &str = "authorization";
 
+/// The key under which OpenAI's Realtime client sends its credential. Only Pontoon's own are taken from there.
+const OPENAI_CREDENTIAL: &str = "openai-insecure-api-key";
+
 /// The items of `Sec-WebSocket-Protocol` that carry keys: browsers can't set headers on a WebSocket,
 /// so `function-id.<uuid>` and the like travel as subprotocols (C-WSP-1).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -34,6 +37,14 @@ impl<'a> Protocols<'a> {
         self.items.iter().find_map(|item| {
             let (name, value) = item.split_once('.')?;
             name.eq_ignore_ascii_case(key).then_some(value)
+        })
+    }
+
+    /// The credential in Pontoon's own item, or else a key or session token in OpenAI's (C-WSP-3).
+    pub fn credential(&self) -> Option<&'a str> {
+        self.get(CREDENTIAL).or_else(|| {
+            self.get(OPENAI_CREDENTIAL)
+                .filter(|value| value.starts_with(crate::key::PREFIX))
         })
     }
 
@@ -91,7 +102,11 @@ fn key(item: &str) -> Option<&str> {
 }
 
 fn is_credential(item: &str) -> bool {
-    key(item).is_some_and(|key| key.eq_ignore_ascii_case(CREDENTIAL))
+    item.split_once('.').is_some_and(|(key, value)| {
+        key.trim().eq_ignore_ascii_case(CREDENTIAL)
+            || key.trim().eq_ignore_ascii_case(OPENAI_CREDENTIAL)
+                && value.trim().starts_with(crate::key::PREFIX)
+    })
 }
 
 /// Whether the item is for us, a credential included.

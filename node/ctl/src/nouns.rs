@@ -57,7 +57,7 @@ pub enum Noun {
     Version(VersionVerb),
     /// Creates a function with a version and keys, and prints the commands that start a worker and call it.
     ///
-    /// A second run creates only what is missing. Example: pontoon publish llm --api openai --slots 8
+    /// A second run creates only what is missing. Example: pontoon publish llm --api openai --models auto --slots 8
     Publish(Publish),
     /// Saves the catalog and the cluster's identity to one file, from which `pontoon init --restore` brings the service back.
     ///

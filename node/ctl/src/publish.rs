@@ -261,15 +261,22 @@ fn instructions(published: &Published, ca_file: Option<&Path>) -> String {
     {
         return text + &shell_word(&format!("{url}/")) + "\n";
     }
-    let model = function.aliases.first().unwrap_or(&function.name);
-    let body =
-        serde_json::json!({ "model": model, "messages": [{ "role": "user", "content": "Hello" }] });
+    let models = version.policy.iter().flat_map(|policy| &policy.models);
+    let model = models.chain(&function.aliases).next();
+    // Only the workers know their models yet.
+    if model.is_some_and(|model| model == "auto") {
+        text += &shell_word(&format!("{url}/v1/models"));
+    } else {
+        let model = model.unwrap_or(&function.name);
+        let body = serde_json::json!({ "model": model, "messages": [{ "role": "user", "content": "Hello" }] });
+        text += &format!(
+            "-H 'content-type: application/json' -d {} {}",
+            shell_word(&body.to_string()),
+            shell_word(&format!("{url}/v1/chat/completions")),
+        );
+    }
     text += &format!(
-        "-H 'content-type: application/json' -d {} {}\n\n\
-         # OpenAI's clients for Python and Node.js:\n\
-         export OPENAI_BASE_URL={} OPENAI_API_KEY={key}",
-        shell_word(&body.to_string()),
-        shell_word(&format!("{url}/v1/chat/completions")),
+        "\n\n# OpenAI's clients for Python and Node.js:\nexport OPENAI_BASE_URL={} OPENAI_API_KEY={key}",
         shell_word(&format!("{url}/v1")),
     );
     if let Some(ca) = &ca {

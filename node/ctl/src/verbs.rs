@@ -59,6 +59,7 @@ const KEY: &[&str] = &[
     "expires_unix",
     "revoked",
     "may_mint",
+    "allow",
 ];
 
 /// Runs a command; returns the text for stdout. A list that is watched is printed here.
@@ -195,6 +196,7 @@ async fn key(verb: KeyVerb) -> CommandResult {
             expires_in,
             one_session,
             may_mint,
+            allow,
             api,
         } => {
             let kind = match kind {
@@ -222,7 +224,11 @@ async fn key(verb: KeyVerb) -> CommandResult {
                 }),
                 one_session,
                 may_mint,
+                allow,
             };
+            if !request.allow.is_empty() {
+                format::require(8, &api, &mut client, "--allow").await?;
+            }
             if may_mint {
                 format::require_access(&api, &mut client, "--may-mint").await?;
             }

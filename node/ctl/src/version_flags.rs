@@ -4,6 +4,7 @@ use super::values::duration;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, ValueEnum};
 use pontoon_proto::admin as pb;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// Session settings of a version.
@@ -52,12 +53,16 @@ pub struct Policy {
     /// The workers' API. Requests under /v1/ are then routed by their `model`. Implies --stateless.
     #[arg(id = "worker_api", long = "api", value_name = "API", value_enum, conflicts_with_all = ["pin", "window", "window_max", "idle", "protect", "private"])]
     pub api: Option<Api>,
+    /// Route each call to a worker that lists its model in GET /v1/models. `auto` allows all their models, and a list only those.
+    #[arg(long, value_name = "auto|NAME,...", value_delimiter = ',', requires = "worker_api", value_parser = NonEmptyStringValueParser::new())]
+    pub models: Vec<String>,
     /// Header in which the workers issue their own session ids, such as mcp-session-id. Requests with such an id reach the same
     /// worker. Sets the defaults of --protect and --window to 30m.
     #[arg(long, value_name = "NAME", conflicts_with_all = ["no_sessions", "pin"], value_parser = NonEmptyStringValueParser::new())]
     pub session_header: Option<String>,
-    /// Query parameter or header whose value is the name of the session to get or create, such as query:room.
-    #[arg(long, value_name = "query:NAME|header:NAME", conflicts_with = "no_sessions", value_parser = NonEmptyStringValueParser::new())]
+    /// The part of a request that names the session to get or create: query:NAME, header:NAME, or path:N for the Nth segment.
+    /// With `subject`, each user has one session; that implies --private.
+    #[arg(long, value_name = "KEY", conflicts_with = "no_sessions", value_parser = NonEmptyStringValueParser::new())]
     pub session_key: Option<String>,
     /// How a worker is selected for a new session or call [default: spread].
     #[arg(long, value_enum)]
@@ -106,6 +111,7 @@ pub(super) const VERSION: &[&str] = &[
     "policy.per_user",
     "policy.retry",
     "policy.eject",
+    "policy.models",
 ];
 
 /// The value of a setting that is on or off.
@@ -166,7 +172,14 @@ impl Policy {
 
     /// The same for format 8.
     pub(super) fn first_of_format_8(&self) -> Option<&'static str> {
-        first_of_format_8(self.per_user.is_some(), self.retry, self.eject.is_some())
+        let key = self.session_key.as_deref().unwrap_or_default();
+        if !self.models.is_empty() {
+            Some("--models")
+        } else if key == "subject" || key.starts_with("path:") {
+            Some("--session-key with a path or subject")
+        } else {
+            first_of_format_8(self.per_user.is_some(), self.retry, self.eject.is_some())
+        }
     }
 
     /// The first flag that differs from the settings of an existing version. Flags with their default values never differ.
@@ -177,6 +190,9 @@ impl Policy {
         };
         let text = |wanted: &str, existing: &str| {
             !wanted.is_empty() && !wanted.eq_ignore_ascii_case(existing)
+        };
+        let names = |all: &[String]| -> BTreeSet<String> {
+            all.iter().map(|name| name.trim().to_owned()).collect()
         };
         let flags = [
             (
@@ -204,6 +220,10 @@ impl Policy {
             ),
             ("--affinity", text(&wanted.affinity, &existing.affinity)),
             ("--api", text(&wanted.api, &existing.api)),
+            (
+                "--models",
+                !wanted.models.is_empty() && names(&wanted.models) != names(&existing.models),
+            ),
             ("--placement", text(&wanted.placement, &existing.placement)),
             (
                 "--per-user",
@@ -254,6 +274,7 @@ impl Policy {
             per_user: self.per_user.unwrap_or(0),
             retry: self.retry,
             eject: self.eject.map(Switch::is_on),
+            models: self.models.clone(),
         }
     }
 }

@@ -32,6 +32,7 @@ const WORKER: &[&str] = &[
     "host",
     "source_address",
     "sidecar_version",
+    "models",
 ];
 const CLOSE: &[&str] = &[
     "ago_ms",

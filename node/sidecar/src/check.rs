@@ -6,6 +6,7 @@ use super::Stop;
 use super::options::Settings;
 use super::transport::{ConnectError, ConnectOptions, Framing, Probed, Step, TIMED_OUT};
 use super::worker::health::{LastHeard, Verdict};
+use super::worker::{host, http};
 use futures::stream::{self, StreamExt as _};
 use pontoon_net::discovery::address::Address;
 use pontoon_net::socket::{self, TcpStream};
@@ -406,6 +407,12 @@ impl Check<'_> {
                     (None, Speaks::Http1) => "HTTP/1.1",
                 };
                 self.report("ok", "health", format!("healthy, and supports {protocol}"));
+                if self.settings.host.is_none()
+                    && let Ok(true) = host::needs_localhost(probe.found(), http::HEALTH_PATH).await
+                {
+                    self.report("warning", "host", host::PROBLEM);
+                    self.report("", "", host::ADVICE);
+                }
                 if probe.identity().is_some() {
                     self.report(
                         "ok",

@@ -20,7 +20,7 @@ use super::tunnel::links::Links;
 use super::tunnel::routes::Routes;
 use super::tunnel::slots::{Decision, Fence, Slots};
 use super::worker::health::Found;
-use super::worker::http;
+use super::worker::{host, http, models};
 use crate::timeouts;
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
@@ -36,7 +36,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::OnceLock;
 use std::time::Duration;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{OnceCell, mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::task_tracker::TaskTrackerToken;
@@ -75,6 +75,10 @@ pub(super) struct Life {
     /// Calls without sessions.
     pub(super) callers: Callers,
     pub(super) links: Links,
+    /// Whether its version has `--models`; set by the first welcome.
+    lists_models: OnceLock<bool>,
+    /// The result of [`host::detect`].
+    pub(super) needs_localhost: OnceCell<bool>,
     started: Instant,
     /// The cluster incarnation that its fences belong to.
     incarnation: OnceLock<Bytes>,
@@ -140,6 +144,27 @@ pub(super) struct Held {
 }
 
 impl Life {
+    /// The host that replaces the one in clients' requests.
+    pub(super) fn host(&self) -> Option<&str> {
+        let detected = (self.needs_localhost.get() == Some(&true)).then_some(host::LOCALHOST);
+        self.settings.host.as_deref().or(detected)
+    }
+
+    /// Starts the checks that depend on the worker's version. It returns once the host of the first call is known.
+    pub(super) async fn start_checks(self: &Arc<Self>, lists_models: bool) {
+        if self.lists_models.set(lists_models).is_ok() {
+            let (kind, life) = (tasks::Kind::Worker, Arc::clone(self));
+            if lists_models {
+                tasks::spawn(kind, "sidecar-models", models::run(life));
+            } else {
+                tasks::spawn(kind, "sidecar-host", host::warn(life));
+            }
+        }
+        if lists_models {
+            host::detect(self).await;
+        }
+    }
+
     /// A life without sessions.
     pub(super) fn new(
         settings: Arc<Settings>,
@@ -165,6 +190,8 @@ impl Life {
             id,
             instance: (clock::unix_ms() << 16) | u64::from(u16::from_le_bytes(random::bytes())),
             process,
+            lists_models: OnceLock::new(),
+            needs_localhost: OnceCell::new(),
             contact: Mutex::default(),
             stalls: Mutex::default(),
             settings,

@@ -4,14 +4,18 @@ use http::header::{CONNECTION, HOST, HeaderName, TE, TRANSFER_ENCODING, UPGRADE}
 use pontoon_proto::admin as pb;
 use pontoon_proto::head::AFFINITY;
 use pontoon_proto::id::{FunctionId, VersionId};
-use pontoon_raft::catalog::VersionSpec;
+use pontoon_proto::{MODEL_NAME_MAX, MODELS_MAX};
 use pontoon_raft::catalog::command::{Api, Interface, Pin, SessionKey, VersionPolicy};
+use pontoon_raft::catalog::{VersionSpec, is_model_name};
 use std::str::FromStr as _;
 use tonic::Status;
 use uuid::Uuid;
 
 /// How long an idle session of a version with a session header keeps its slot. MCP's TypeScript client does not recover from 404.
 const IDLE_SESSION_MS: u64 = 30 * 60_000;
+
+/// The value of `models` that allows every model of the workers.
+pub(super) const AUTO: &str = "auto";
 
 /// Headers that can't hold a session, because Pontoon removes them or HTTP needs their values.
 const RESERVED: [&str; 7] = [
@@ -27,6 +31,7 @@ const RESERVED: [&str; 7] = [
 /// Validates a policy, and fills in the defaults. The ids of the result are nil.
 pub(super) fn from_message(mut asked: pb::VersionPolicy) -> Result<VersionSpec, Status> {
     let interface = interface(&mut asked)?;
+    let models = models(&asked)?;
     let affinity = affinity(&asked)?;
     if affinity.is_some() {
         without_sessions(&asked)?;
@@ -45,6 +50,7 @@ pub(super) fn from_message(mut asked: pb::VersionPolicy) -> Result<VersionSpec, 
         grace_ms: asked.grace_ms,
         affinity,
         interface,
+        models,
         packs: packs(&asked.placement)?,
         policy: policy(asked)?,
         ..VersionSpec::new(VersionId(Uuid::nil()), FunctionId(Uuid::nil()))
@@ -74,6 +80,10 @@ pub(super) fn to_message(spec: &VersionSpec) -> pb::VersionPolicy {
         per_user: spec.per_user.unwrap_or(0),
         retry: spec.retries,
         eject: Some(!spec.no_ejection),
+        models: match spec.models.as_deref() {
+            Some([]) => vec![AUTO.to_owned()],
+            only => only.unwrap_or_default().to_vec(),
+        },
         placement: if spec.packs { "pack" } else { "spread" }.into(),
         api: interface.api.map_or("", |Api::Openai| "openai").into(),
         session_header: interface.session_header.unwrap_or_default(),
@@ -103,6 +113,15 @@ fn interface(policy: &mut pb::VersionPolicy) -> Result<Option<Interface>, Status
     };
     let session_key = match policy.session_key.split_once(':') {
         None if policy.session_key.is_empty() => None,
+        None if policy.session_key == "subject" => Some(SessionKey::Subject),
+        Some(("path", segment)) => {
+            let segment = segment.parse().ok().filter(|segment| *segment > 0);
+            Some(SessionKey::Path(segment.ok_or_else(|| {
+                Status::invalid_argument(
+                    "session_key `path:N` needs the number of a segment, from 1 to 255, such as `path:1`",
+                )
+            })?))
+        }
         Some(("query", name)) if !name.is_empty() => Some(SessionKey::Query(name.to_owned())),
         Some(("header", name)) => Some(SessionKey::Header(self::session_header(
             "session_key",
@@ -110,7 +129,7 @@ fn interface(policy: &mut pb::VersionPolicy) -> Result<Option<Interface>, Status
         )?)),
         _ => {
             return Err(Status::invalid_argument(
-                "session_key must be `query:NAME` or `header:NAME`, such as `query:room`",
+                "session_key must be `query:NAME` or `header:NAME`, `path:N` or `subject`, such as `query:room`",
             ));
         }
     };
@@ -120,6 +139,7 @@ fn interface(policy: &mut pb::VersionPolicy) -> Result<Option<Interface>, Status
         ));
     }
     policy.stateless |= api.is_some();
+    policy.private |= session_key == Some(SessionKey::Subject) && !policy.stateless;
     if session_header.is_some() && !policy.stateless {
         let protect_ms = *policy
             .protect_ms
@@ -137,6 +157,33 @@ fn interface(policy: &mut pb::VersionPolicy) -> Result<Option<Interface>, Status
         session_key,
     };
     Ok(Some(interface).filter(|interface| *interface != Interface::default()))
+}
+
+/// The allowed models, sorted; empty for `auto`.
+fn models(policy: &pb::VersionPolicy) -> Result<Option<Vec<String>>, Status> {
+    let invalid = |text: &str| Err(Status::invalid_argument(format!("models {text}")));
+    let mut names: Vec<String> = policy
+        .models
+        .iter()
+        .map(|name| name.trim().into())
+        .collect();
+    names.sort();
+    names.dedup();
+    if names.is_empty() {
+        Ok(None)
+    } else if policy.api.is_empty() {
+        invalid("applies only to versions with the api `openai`: add that, or omit it")
+    } else if names == [AUTO] {
+        Ok(Some(Vec::new()))
+    } else if names.iter().any(|name| name == AUTO) {
+        invalid("is either `auto` or a list of names: omit one")
+    } else if names.len() > MODELS_MAX || !names.iter().all(|name| is_model_name(name)) {
+        invalid(&format!(
+            "can have at most {MODELS_MAX} names, each of 1 to {MODEL_NAME_MAX} printable bytes"
+        ))
+    } else {
+        Ok(Some(names))
+    }
 }
 
 fn session_header(field: &str, name: &str) -> Result<String, Status> {

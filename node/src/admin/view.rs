@@ -100,6 +100,7 @@ pub(super) fn key(catalog: &Catalog, key: &Key) -> pb::Key {
         revoked: key.revoked,
         one_session: catalog.one_session(key.id),
         may_mint: catalog.may_mint(key.id),
+        allow: catalog.allowed(key.id).to_vec(),
         ..pb::Key::default()
     };
     match &key.kind {
@@ -197,7 +198,12 @@ pub(super) fn worker(
         .sidecar_host(worker.id)
         .cloned()
         .unwrap_or_default();
+    let models = catalog
+        .models(worker.version)
+        .and_then(|models| models.list(worker.id)?.as_deref())
+        .unwrap_or_default();
     pb::Worker {
+        models: models.iter().map(|model| model.id.clone()).collect(),
         round_trip_ms: contact.map(|contact| (contact.round_trip_us as f64 / 100.0).round() / 10.0),
         resumed_tunnels: contact.map_or(0, |contact| contact.resumed_tunnels),
         id: worker.id.to_string(),

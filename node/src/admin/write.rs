@@ -105,18 +105,28 @@ impl Context {
             (request.one_session, Setting::OneSession(id)),
             (request.may_mint, Setting::MayMint(id)),
         ];
-        let written = if request.one_session || request.may_mint {
-            (view.one_session, view.may_mint) = (request.one_session, request.may_mint);
-            let settings = settings.into_iter().filter(|(is_set, _)| *is_set);
-            let settings = settings.map(|(_, setting)| Command::Set {
+        let settings = settings.into_iter().filter(|(is_set, _)| *is_set);
+        let mut commands: Vec<Command> = settings
+            .map(|(_, setting)| Command::Set {
                 setting,
                 value: 1,
                 actor: actor.clone(),
+            })
+            .collect();
+        (view.one_session, view.may_mint) = (request.one_session, request.may_mint);
+        if !request.allow.is_empty() {
+            view.allow.clone_from(&request.allow);
+            commands.push(Command::SetAllow {
+                key: id,
+                rules: request.allow,
+                actor,
             });
-            let all = Command::All([create].into_iter().chain(settings).collect());
-            self.write_newer(&caller, all, &view.id, false).await?
-        } else {
+        }
+        let written = if commands.is_empty() {
             self.write(&caller, create, &view.id).await?
+        } else {
+            let all = Command::All([create].into_iter().chain(commands).collect());
+            self.write_newer(&caller, all, &view.id, false).await?
         };
         let catalog = self.catalog();
         if let Some(key) = catalog.key(id) {
@@ -319,7 +329,12 @@ fn key_kind(request: &pb::CreateKeyRequest) -> Result<(KeyClass, KeyKind), Statu
             request.may_mint,
             "only client keys mint session tokens: omit may_mint",
         )?;
+        needless(
+            !request.allow.is_empty(),
+            "only client keys can be limited to methods and paths: omit allow",
+        )?;
     }
+    pontoon_raft::catalog::validate_rules(&request.allow).map_err(Status::invalid_argument)?;
     if request.kind != "worker" {
         needless(
             !request.version_id.is_empty(),

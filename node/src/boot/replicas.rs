@@ -139,6 +139,14 @@ impl Directories for Replicas {
         )
     }
 
+    fn models(&self, version: VersionId) -> Option<Arc<pontoon_raft::catalog::Models>> {
+        self.cluster.catalog().state().models(version).cloned()
+    }
+
+    async fn propose_to_catalog(&self, command: CatalogCommand) {
+        let _or_repeated = self.cluster.catalog().propose(command, READ_WAIT).await;
+    }
+
     fn format(&self) -> u16 {
         self.cluster.catalog().state().format()
     }

@@ -243,6 +243,7 @@ impl Parts {
             sessions: self.sessions.clone(),
             balancer: Arc::new(self.balancer.clone()),
             in_flight,
+            objects: call::Objects::default(),
             counters: self.counters.clone(),
             log_limiter: Arc::new(LogLimiter::new(self.config.log.calls)),
             limits: self.limits(),

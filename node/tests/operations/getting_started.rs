@@ -161,7 +161,7 @@ fn three_commands_serve_openais_client_with_a_verified_certificate() {
         "public: *:10086 *:10443\n",
         "DNS:gw.example.com",
         "`pontoon cert node --ca CA-DIR --name node-1 --out /etc/pontoon --force`",
-        r#"\"told\": \"Hello\""#,
+        r#""id":"org/parrot""#,
         r#"streamed: {"told": "Hi""#,
         "unverified: APIConnectionError",
         "second init: 64",

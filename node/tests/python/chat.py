@@ -45,6 +45,11 @@ async def events(chat):
     yield "data: [DONE]\n\n"
 
 
+@app.get("/v1/models")
+async def models():
+    return {"object": "list", "data": [{"id": "org/parrot", "object": "model", "created": 0, "owned_by": "org"}]}
+
+
 @app.post("/v1/chat/completions")
 async def complete(chat: Chat):
     if chat.stream:

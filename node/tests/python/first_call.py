@@ -9,8 +9,9 @@ from openai import APIConnectionError, OpenAI  # type: ignore[import-not-found]
 
 
 def ask() -> str:
-    completions = OpenAI(max_retries=0).chat.completions
-    parts = completions.create(model="llm", messages=[{"role": "user", "content": "Hi"}], stream=True)
+    client = OpenAI(max_retries=0)
+    (model,) = client.models.list()
+    parts = client.chat.completions.create(model=model.id, messages=[{"role": "user", "content": "Hi"}], stream=True)
     return "".join(part.choices[0].delta.content or "" for part in parts)
 
 

@@ -418,6 +418,9 @@ pub struct Worker {
     /// The version of its sidecar. Empty before format 8.
     #[prost(string, tag = "17")]
     pub sidecar_version: ::prost::alloc::string::String,
+    /// The models that it lists, if its version has `models`.
+    #[prost(string, repeated, tag = "18")]
+    pub models: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DrainWorkerRequest {
@@ -905,6 +908,9 @@ pub struct CreateKeyRequest {
     /// This client key may mint session tokens. Needs format 7.
     #[prost(bool, tag = "8")]
     pub may_mint: bool,
+    /// Limits this client key, and the tokens that it mints, to these methods and paths, such as `POST /v1/chat/*`. Needs format 8.
+    #[prost(string, repeated, tag = "9")]
+    pub allow: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Key {
@@ -940,6 +946,9 @@ pub struct Key {
     pub tenant: ::prost::alloc::string::String,
     #[prost(bool, tag = "14")]
     pub may_mint: bool,
+    /// The methods and paths that it is limited to; empty for all.
+    #[prost(string, repeated, tag = "15")]
+    pub allow: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CreateKeyReply {
@@ -1166,6 +1175,10 @@ pub struct VersionPolicy {
     /// Whether failing workers are ejected; unset: true.
     #[prost(bool, optional, tag = "19")]
     pub eject: ::core::option::Option<bool>,
+    /// With api `openai`: calls go to a worker that lists their model. `auto` alone allows all models, and other names only those.
+    /// Needs format 8.
+    #[prost(string, repeated, tag = "20")]
+    pub models: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(serde::Serialize, Clone, PartialEq, ::prost::Message)]
 pub struct Version {

@@ -14,7 +14,7 @@
 pub struct SidecarMessage {
     #[prost(
         oneof = "sidecar_message::Message",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11"
     )]
     pub message: ::core::option::Option<sidecar_message::Message>,
 }
@@ -50,7 +50,17 @@ pub mod sidecar_message {
         /// Withdraws `draining`, because the version has no other ready worker. Only after a ping with `may_undrain`.
         #[prost(message, tag = "10")]
         Undraining(super::Undraining),
+        /// The worker's models, whenever they have changed. Only after a welcome with `lists_models`.
+        #[prost(message, tag = "11")]
+        Models(super::Models),
     }
+}
+/// The result of the worker's `GET /v1/models`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Models {
+    /// The entries of `data`, each a JSON object with an `id`: at most 1,000, and 256 KiB together.
+    #[prost(string, repeated, tag = "1")]
+    pub entries: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Hello {
@@ -279,6 +289,9 @@ pub struct Welcome {
     /// The worker's version has no sessions.
     #[prost(bool, tag = "15")]
     pub stateless: bool,
+    /// The worker's version has `--models`, so the sidecar reports the worker's list.
+    #[prost(bool, tag = "16")]
+    pub lists_models: bool,
 }
 /// The bindings of a worker, by a linearizable read after its takeover.
 #[derive(Clone, PartialEq, ::prost::Message)]

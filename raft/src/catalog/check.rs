@@ -126,6 +126,13 @@ pub(super) fn check(catalog: &Catalog) -> Result<(), String> {
         dated.all(|id| records.keys.contains_key(id)),
         "the times of a key are nobody's",
     )?;
+    ensure(
+        records
+            .allowed
+            .keys()
+            .all(|id| records.keys.contains_key(id)),
+        "allowed methods and paths belong to no key",
+    )?;
     let mut vouched = records.vouchers.values();
     ensure(
         vouched.all(|tenant| records.tenants.contains_key(tenant)),
@@ -148,6 +155,7 @@ pub(super) fn check(catalog: &Catalog) -> Result<(), String> {
                 .interfaces
                 .keys()
                 .chain(routing.version_names.keys())
+                .chain(records.models.keys())
                 .all(|id| records.versions.contains_key(id)),
         "a routing record has no function or version",
     )?;

@@ -13,7 +13,9 @@ pub use super::setting::Setting;
 pub use super::token_secret::TokenSecret;
 pub use super::trust_rules::{Restrictions, SigningKeys, TrustRules};
 use crate::member::{FolderId, Pace, Survive};
-use pontoon_proto::id::{FunctionId, GroupId, KeyId, NodeId, RegionId, TenantId, VersionId};
+use pontoon_proto::id::{
+    FunctionId, GroupId, KeyId, NodeId, RegionId, TenantId, VersionId, WorkerId,
+};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -306,6 +308,35 @@ pub enum Command {
         region: RegionId,
         /// The proposer's wall clock, in milliseconds since 1970.
         unix_ms: u64,
+    },
+    /// Routes a version's calls by the models of its workers. Needs format 8.
+    SetModels {
+        /// The version, which has the API `openai`.
+        version: VersionId,
+        /// The allowed models; empty for all.
+        only: Vec<String>,
+        /// The actor in the audit trail.
+        actor: String,
+    },
+    /// Records the models of a worker. Needs format 8.
+    ListModels {
+        /// The worker's version.
+        version: VersionId,
+        /// The worker.
+        worker: WorkerId,
+        /// Its models.
+        list: super::ModelList,
+        /// Dead workers of the version, whose lists are removed.
+        gone: Vec<WorkerId>,
+    },
+    /// Limits a client key to methods and paths. Needs format 8.
+    SetAllow {
+        /// The key.
+        key: KeyId,
+        /// Rules such as `POST /v1/chat/*`.
+        rules: Vec<String>,
+        /// The actor in the audit trail.
+        actor: String,
     },
 }
 

@@ -40,7 +40,7 @@ fn has_access(records: &Records) -> bool {
     records.settings.format >= ACCESS_FORMAT
 }
 
-/// Whether the epochs of functions follow the token secret.
+/// Whether the epochs of functions, the models and the rules of keys follow the token secret.
 fn has_epochs(records: &Records) -> bool {
     records.settings.format >= ISOLATION_FORMAT
 }
@@ -75,7 +75,7 @@ impl Serialize for Image {
             + usize::from(shares)
             + 5 * usize::from(settings)
             + 4 * usize::from(access)
-            + usize::from(has_epochs(records));
+            + 3 * usize::from(has_epochs(records));
         let mut parts = to.serialize_tuple(count)?;
         parts.serialize_element(records)?;
         parts.serialize_element(&records.limits)?;
@@ -101,6 +101,8 @@ impl Serialize for Image {
         }
         if has_epochs(records) {
             parts.serialize_element(&records.function_epochs)?;
+            parts.serialize_element(&records.models)?;
+            parts.serialize_element(&records.allowed)?;
         }
         parts.end()
     }
@@ -108,7 +110,7 @@ impl Serialize for Image {
 
 impl<'de> Deserialize<'de> for Image {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Image, D::Error> {
-        from.deserialize_tuple(15, Parts)
+        from.deserialize_tuple(17, Parts)
     }
 }
 
@@ -149,6 +151,8 @@ impl<'de> Visitor<'de> for Parts {
         }
         if has_epochs(&records) {
             records.function_epochs = parts.next_element()?.ok_or_else(missing)?;
+            records.models = parts.next_element()?.ok_or_else(missing)?;
+            records.allowed = parts.next_element()?.ok_or_else(missing)?;
         }
         Ok(Image(records))
     }

@@ -3,7 +3,7 @@
 use super::command::Reply;
 use super::valid::{self, ensure};
 use super::{Catalog, Outcome};
-use crate::machine::ACCESS_FORMAT;
+use crate::machine::{ACCESS_FORMAT, ISOLATION_FORMAT};
 use pontoon_proto::id::VersionId;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -37,6 +37,10 @@ pub enum SessionKey {
     Query(String),
     /// A header, in lower case.
     Header(String),
+    /// A segment of the path, counted from 1. Needs format 8.
+    Path(u8),
+    /// No part: each owner has one session. Needs format 8.
+    Subject,
 }
 
 impl fmt::Display for SessionKey {
@@ -44,6 +48,8 @@ impl fmt::Display for SessionKey {
         match self {
             SessionKey::Query(name) => write!(f, "query:{name}"),
             SessionKey::Header(name) => write!(f, "header:{name}"),
+            SessionKey::Path(segment) => write!(f, "path:{segment}"),
+            SessionKey::Subject => f.write_str("subject"),
         }
     }
 }
@@ -80,10 +86,15 @@ impl Catalog {
             valid::name("the name of a session header", header)?;
             parts.push(format!("session header {header}"));
         }
-        if let Some(key @ (SessionKey::Query(name) | SessionKey::Header(name))) =
-            &interface.session_key
-        {
-            valid::name("the name of a session key", name)?;
+        if let Some(key) = &interface.session_key {
+            match key {
+                SessionKey::Query(name) | SessionKey::Header(name) => {
+                    valid::name("the name of a session key", name)?;
+                }
+                SessionKey::Path(_) | SessionKey::Subject => {
+                    self.in_format(ISOLATION_FORMAT, "this session key needs")?;
+                }
+            }
             parts.push(format!("session key {key}"));
         }
         ensure(!parts.is_empty(), || {

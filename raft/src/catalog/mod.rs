@@ -8,6 +8,7 @@
 //! nodes announce themselves in any order.
 
 mod alias;
+mod allow;
 mod audit;
 mod check;
 pub mod command;
@@ -18,6 +19,7 @@ mod image;
 mod interface;
 mod key;
 mod limit;
+mod models;
 mod name_region;
 mod node;
 mod policy;
@@ -41,8 +43,10 @@ mod tests;
 
 use audit::Dated;
 
+pub use allow::{rule_covers, validate_rules};
 pub use audit::Audit;
 pub use limit::LIMITS_MAX;
+pub use models::{Model, ModelList, Models, base_name, is_model_name};
 pub use name_region::NameRegion;
 pub use settings::Settings;
 pub use share::GUESTS_MAX;
@@ -131,6 +135,12 @@ struct Records {
     /// The log index at which a function was created. From `ISOLATION_FORMAT` on.
     #[serde(skip)]
     function_epochs: OrdMap<FunctionId, u64>,
+    /// Only of versions with `--models`. From `ISOLATION_FORMAT` on.
+    #[serde(skip)]
+    models: OrdMap<VersionId, Arc<Models>>,
+    /// Only of keys with `--allow`. From `ISOLATION_FORMAT` on.
+    #[serde(skip)]
+    allowed: OrdMap<KeyId, Arc<[String]>>,
 }
 
 /// The records by which requests without Pontoon's own headers are routed.
@@ -331,6 +341,18 @@ impl Machine for Catalog {
                 region,
                 unix_ms,
             } => self.move_names(function, retired, region, unix_ms),
+            Command::SetModels {
+                version,
+                only,
+                actor,
+            } => self.set_models(index, version, only, &actor),
+            Command::ListModels {
+                version,
+                worker,
+                list,
+                gone,
+            } => self.list_models(version, worker, list, &gone),
+            Command::SetAllow { key, rules, actor } => self.set_allow(index, key, rules, &actor),
             Command::SetTokenSecret { secret, rotated_by } => {
                 self.set_token_secret(index, secret, rotated_by.as_deref())
             }

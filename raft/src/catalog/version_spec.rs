@@ -60,6 +60,9 @@ pub struct VersionSpec {
     /// Failing workers are not ejected.
     #[serde(default, skip_serializing_if = "is_default")]
     pub no_ejection: bool,
+    /// Set if calls are routed by the models of its workers: the allowed ones, or empty for all.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub models: Option<Vec<String>>,
 }
 
 /// [`Spill`] with the names of regions, whose numbers differ between clusters.
@@ -115,6 +118,7 @@ impl Catalog {
             per_user: self.per_user(id),
             retries: self.retries(id),
             no_ejection: !self.ejects(id),
+            models: self.models(id).map(|models| models.only().to_vec()),
         }
     }
 
@@ -123,6 +127,7 @@ impl Catalog {
         self.records.limits.remove(&Limited::Version(id));
         self.records.spills.remove(&id);
         self.records.stateless.remove(&id);
+        self.records.models.remove(&id);
         self.records.routing.interfaces.remove(&id);
         self.records.routing.version_names.remove(&id);
         for setting in [
@@ -159,6 +164,7 @@ impl VersionSpec {
             per_user: None,
             retries: false,
             no_ejection: false,
+            models: None,
         }
     }
 
@@ -233,6 +239,14 @@ impl VersionSpec {
                     actor: actor(),
                 },
             ));
+        }
+        if let Some(only) = self.models.clone().filter(|_| is_new) {
+            let command = Command::SetModels {
+                version: id,
+                only,
+                actor: actor(),
+            };
+            commands.push(("models", command));
         }
         if self.packs != before.packs {
             commands.push(("placement", set(Setting::Pack(id), self.packs.into())));
@@ -320,6 +334,7 @@ impl VersionSpec {
         let [ours, theirs] = [self, other].map(|spec| spec.interface.clone().unwrap_or_default());
         let differences = [
             ("api", ours.api != theirs.api),
+            ("models", self.models != other.models),
             (
                 "stateless",
                 self.affinity.is_some() != other.affinity.is_some(),

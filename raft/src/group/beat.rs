@@ -210,6 +210,8 @@ pub(crate) async fn run(core: Weak<Core>) {
             continue;
         }
         let sent = clock::now();
+        let mut server = core.raft.server_metrics();
+        let leader_before = server.borrow_watched().current_leader;
         let known = core.leader().filter(|_| !failed);
         let to = known.or_else(|| next_guess(&core, &mut guess));
         let answered = match to {
@@ -218,6 +220,7 @@ pub(crate) async fn run(core: Weak<Core>) {
         };
         // Also before an answer counts: it may end a silence that nobody has heard of, as after a pause.
         core.beats.publish();
+        let is_answered = answered.is_ok();
         let again = match answered {
             Ok(answer) => {
                 failed = false;
@@ -257,7 +260,21 @@ pub(crate) async fn run(core: Weak<Core>) {
             }
         };
         drop(core);
-        tokio::time::sleep_until(again).await;
+        // A new leader is asked immediately.
+        let elected = async {
+            while server.changed().await.is_ok() {
+                let leader = server.borrow_watched().current_leader;
+                if leader.is_some() && leader != leader_before {
+                    return;
+                }
+            }
+            std::future::pending().await
+        };
+        tokio::select! {
+            biased;
+            () = tokio::time::sleep_until(again) => {}
+            () = elected, if !is_answered => failed = false,
+        }
     }
 }
 

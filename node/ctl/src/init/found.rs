@@ -233,7 +233,7 @@ async fn run(options: &Options, directory: &Path, mut plan: Plan) -> CommandResu
     let next = if plan.export.is_some() {
         "point the cluster's DNS name at this machine; running sidecars then return by themselves"
     } else {
-        "pontoon publish llm --api openai --slots 8"
+        "pontoon publish llm --api openai --models auto --slots 8"
     };
     Ok(format!(
         "{report}Open TCP ports {} (clients) and {} (sidecars) of {host} in your firewall.\n\nNext: {next}\n",

@@ -11,7 +11,7 @@ mod ledger;
 mod request;
 pub(crate) mod route;
 
-pub use request::CallRequest;
+pub use request::{CallRequest, Eligible};
 
 use crate::peer::{Counted, Usage};
 use crate::telemetry::metrics::Metrics;

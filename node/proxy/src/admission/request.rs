@@ -3,7 +3,7 @@
 use crate::auth::identity::Reach;
 use crate::tunnel::CallKind;
 use pontoon_net::clock;
-use pontoon_proto::id::{FunctionId, TenantId, VersionId};
+use pontoon_proto::id::{FunctionId, TenantId, VersionId, WorkerId};
 use pontoon_raft::catalog::command::Version;
 use pontoon_raft::directory::command::{Credential, Name, Owner};
 use std::net::IpAddr;
@@ -46,6 +46,20 @@ pub struct CallRequest {
     pub name: Option<Arc<Name>>,
     /// A stateless call that takes no slot (C-API-4).
     pub unslotted: bool,
+    /// The workers that can serve a stateless call.
+    pub eligible: Eligible,
+}
+
+/// The workers that can serve a stateless call.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Eligible {
+    /// All workers of its version.
+    #[default]
+    All,
+    /// Those that have this model (C-MOD-1).
+    WithModel(Arc<str>),
+    /// The one that has its stored object (C-OBJ-1).
+    Only(WorkerId),
 }
 
 impl CallRequest {

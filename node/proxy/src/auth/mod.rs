@@ -8,6 +8,6 @@ pub(crate) mod identity;
 pub mod key_uses;
 pub mod nvcf;
 pub mod oidc;
-mod recent;
+pub(crate) mod recent;
 pub mod session_token;
 pub(crate) mod sign_in;

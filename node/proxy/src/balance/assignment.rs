@@ -28,6 +28,9 @@ pub trait Balance: Send + Sync + 'static {
 
     /// The reason why a call or a new session has timed out in its queue (C-QUE-3).
     fn explain(&self, request: &CallRequest) -> &'static str;
+
+    /// The workers of a version that take calls, the nearest first.
+    fn workers(&self, version: VersionId) -> Vec<WorkerId>;
 }
 
 /// An admitted stateless call. It counts against its limits, once however many workers it tries, until this is dropped.
@@ -72,6 +75,10 @@ impl Balance for Balancer {
 
     fn explain(&self, request: &CallRequest) -> &'static str {
         self.timeout_reason(request)
+    }
+
+    fn workers(&self, version: VersionId) -> Vec<WorkerId> {
+        self.use_version(version).lock().open_workers()
     }
 }
 
@@ -179,6 +186,7 @@ impl Assignment {
             kind,
             affinity,
             except: self.failed_at,
+            eligible: request.eligible.clone(),
         }
     }
 

@@ -3,14 +3,18 @@
 //! A call takes the less busy of two of the nearest workers for which this node has credits. It may go farther once it has waited
 //! for as long as the way there takes. Some workers are avoided while there are others: those that only support HTTP/1.1 by gRPC
 //! calls, and ejected ones by all calls. A stalled worker is avoided while another one in its region has a free slot.
+//! All this applies among the workers that are [`Eligible`] for the call.
 
 use super::queue::Need;
 use super::worker::Worker;
+use crate::admission::Eligible;
 use crate::health::Standing;
 use crate::tunnel::CallKind;
 use pontoon_proto::id::WorkerId;
+use pontoon_raft::catalog::Models;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::rc::Rc;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -21,8 +25,11 @@ const PATIENCE_TRIPS: u32 = 8;
 pub(super) type Workers = BTreeMap<WorkerId, Worker>;
 
 /// The workers that a call may use at one moment.
+#[derive(Clone)]
 pub(super) struct Choice<'a> {
     workers: &'a Workers,
+    /// The eligible workers, sorted; `None` if all are.
+    among: Option<Rc<[WorkerId]>>,
     now: Instant,
     except: Option<WorkerId>,
     skips_http1: bool,
@@ -34,6 +41,7 @@ pub(super) struct Choice<'a> {
 impl<'a> Choice<'a> {
     pub(super) fn new(
         workers: &'a Workers,
+        among: Option<Rc<[WorkerId]>>,
         kind: CallKind,
         except: Option<WorkerId>,
         now: Instant,
@@ -45,6 +53,7 @@ impl<'a> Choice<'a> {
         };
         let mut choice = Self {
             workers,
+            among,
             now,
             except,
             skips_http1: kind == CallKind::Grpc && has_http2(),
@@ -68,6 +77,7 @@ impl<'a> Choice<'a> {
 
     fn is_usable(&self, id: WorkerId, worker: &Worker) -> bool {
         let is_skipped = self.except == Some(id)
+            || (self.among.as_ref()).is_some_and(|among| among.binary_search(&id).is_err())
             || (self.skips_http1 && worker.is_http1)
             || (self.skips_ejected && worker.known.standing == Standing::Ejected);
         worker.known.open && !is_skipped
@@ -165,6 +175,33 @@ impl<'a> Choice<'a> {
             ]
         });
         times.flatten().filter(|time| *time > self.now).min()
+    }
+}
+
+/// The eligible workers, for [`Choice::new`]. One that has not reported its models yet counts only if no other one has the model.
+pub(super) fn eligible(
+    workers: &Workers,
+    models: Option<&Models>,
+    eligible: &Eligible,
+) -> Option<Rc<[WorkerId]>> {
+    match eligible {
+        Eligible::All => None,
+        Eligible::Only(id) => Some([*id].into()),
+        Eligible::WithModel(name) => {
+            let models = models?;
+            let with = |has: Option<bool>| -> Rc<[WorkerId]> {
+                let open = workers.iter().filter(|(_, worker)| worker.known.open);
+                let ids = open.map(|(id, _)| *id);
+                ids.filter(|id| models.worker_has(*id, name) == has)
+                    .collect()
+            };
+            let listed = with(Some(true));
+            Some(if listed.is_empty() {
+                with(None)
+            } else {
+                listed
+            })
+        }
     }
 }
 

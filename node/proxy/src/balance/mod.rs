@@ -205,6 +205,7 @@ impl Balancer {
         let mut pool = version.lock();
         pool.list(&known);
         (pool.packs, pool.shares.limit) = (catalog.packs(version.id), catalog.per_user(version.id));
+        pool.models = catalog.models(version.id).cloned();
         pool.refresh_shares(|user| version.calls_elsewhere(user));
         links.retain(|id, _| match pool.worker(*id) {
             Some(worker) if !is_needed(id) => {

@@ -3,16 +3,20 @@
 //! Each worker's sidecar grants credits, each the right to one call; see `credits.rs` of the sidecar. The pool gives them to calls
 //! in the order of the [`Queue`], by the rules of [`Choice`] and [`Shares`], and tells the sidecars its demand.
 
-use super::choice::{Choice, Workers, rank};
+use super::choice::{self, Choice, Workers, rank};
 use super::queue::{Need, Place, Queue, User};
 use super::shares::Shares;
 use super::worker::{Credit, Known, Worker};
+use crate::admission::Eligible;
 use crate::health::Standing;
 use crate::tunnel::CallKind;
 use pontoon_proto::fault::{Fault, retry_after};
 use pontoon_proto::id::{NodeId, WorkerId};
 use pontoon_proto::worker::{Demand, Grant};
+use pontoon_raft::catalog::Models;
+use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -29,6 +33,9 @@ pub(super) struct Pool<T> {
     pub(super) shares: Shares,
     /// Calls go to the busiest worker with a credit, so that other workers become idle.
     pub(super) packs: bool,
+    pub(super) models: Option<Arc<Models>>,
+    /// A call for which not all workers are eligible has been queued since the queue was last empty.
+    is_selective: bool,
 }
 
 /// How fast waiting calls are served.
@@ -74,8 +81,13 @@ pub(super) struct Counts {
     pub(super) slots: u32,
 }
 
-/// The choices of first attempts: of gRPC calls, and of others.
-struct Choices<'a>([Choice<'a>; 2]);
+/// The choices of first attempts.
+struct Choices<'a> {
+    /// Among all workers: of other calls, and of gRPC calls.
+    usual: [Choice<'a>; 2],
+    /// Among fewer workers, computed on demand. Such calls are never gRPC.
+    selective: RefCell<BTreeMap<&'a Eligible, Choice<'a>>>,
+}
 
 impl<T> Default for Pool<T> {
     fn default() -> Self {
@@ -85,6 +97,8 @@ impl<T> Default for Pool<T> {
             pace: Pace::default(),
             shares: Shares::default(),
             packs: false,
+            models: None,
+            is_selective: false,
         }
     }
 }
@@ -123,11 +137,12 @@ impl<T> Pool<T> {
             .usable()
             .map(|(_, worker)| worker.known.slots.saturating_sub(worker.calls()) as usize);
         let (free, ahead) = (free.sum(), self.queue.ahead_of(need.user));
-        // Under a per-user limit, the pace may be that of another user. Durations vary, so half of the estimate may be enough.
+        drop(choice);
+        // Under a per-user limit, the pace may be that of another user, and with models that of other workers. Durations vary, so half of the estimate may be enough.
         let expected = self
             .pace
             .of(ahead.saturating_sub(free))
-            .filter(|_| self.shares.limit.is_none());
+            .filter(|_| self.shares.limit.is_none() && need.eligible == Eligible::All);
         if let Some(expected) = expected.filter(|expected| *expected / 2 > left) {
             let (retry_after, waiting) = (retry_after(expected - left), self.queue.len() as u32);
             return Err(Fault::TooManyWait {
@@ -138,6 +153,8 @@ impl<T> Pool<T> {
         if !self.queue.make_room(need.user, free) {
             return Err(Fault::RateExceeded);
         }
+        self.is_selective =
+            need.eligible != Eligible::All || (self.is_selective && self.has_waiting());
         Ok(self.queue.push(need, now, waiter))
     }
 
@@ -162,10 +179,18 @@ impl<T> Pool<T> {
         }
         let choices = self.choices(now);
         let delays = choices
-            .0
+            .usual
             .each_ref()
             .map(|choice| choice.with_credit().map(|(.., delay)| delay).min());
-        let least = delays.into_iter().flatten().min()?;
+        // Such a call may use a worker without delay that others may not use at all.
+        let least = if self.is_selective {
+            let mut workers = self.workers.values();
+            workers
+                .any(|worker| worker.has_credit(now))
+                .then_some(Duration::ZERO)?
+        } else {
+            delays.into_iter().flatten().min()?
+        };
         let lines = self
             .queue
             .in_turn()
@@ -174,12 +199,17 @@ impl<T> Pool<T> {
             .flat_map(|(_, line, _)| line.values().take_while(|call| call.since + least <= now));
         calls.find_map(|call| {
             let (need, kind) = (&call.need, Choices::index(call.need.kind));
-            delays[kind]?;
             let pick =
                 |choice: &Choice| choice.pick(need.affinity, now - call.since, self.packs, random);
-            let id = need
-                .except
-                .map_or_else(|| pick(&choices.0[kind]), |_| pick(&self.choice(need, now)))?;
+            let id = if need.eligible == Eligible::All {
+                delays[kind]?;
+                need.except.map_or_else(
+                    || pick(&choices.usual[kind]),
+                    |_| pick(&self.choice(need, now)),
+                )?
+            } else {
+                pick(&self.selective_choice(&choices, need, now))?
+            };
             Some((call.place, need.user, id))
         })
     }
@@ -274,14 +304,39 @@ impl<T> Pool<T> {
     }
 
     fn choice(&self, need: &Need, now: Instant) -> Choice<'_> {
-        Choice::new(&self.workers, need.kind, need.except, now)
+        let among = choice::eligible(&self.workers, self.models.as_deref(), &need.eligible);
+        Choice::new(&self.workers, among, need.kind, need.except, now)
     }
 
     fn choices(&self, now: Instant) -> Choices<'_> {
-        Choices(
-            [CallKind::Plain, CallKind::Grpc]
-                .map(|kind| Choice::new(&self.workers, kind, None, now)),
-        )
+        Choices {
+            usual: [CallKind::Plain, CallKind::Grpc]
+                .map(|kind| Choice::new(&self.workers, None, kind, None, now)),
+            selective: RefCell::default(),
+        }
+    }
+
+    /// The choice of a waiting call for which not all workers are eligible.
+    fn selective_choice<'a>(
+        &'a self,
+        choices: &Choices<'a>,
+        need: &'a Need,
+        now: Instant,
+    ) -> Choice<'a> {
+        if need.except.is_some() {
+            return self.choice(need, now);
+        }
+        let mut known = choices.selective.borrow_mut();
+        let choice = known.entry(&need.eligible);
+        choice.or_insert_with(|| self.choice(need, now)).clone()
+    }
+
+    /// The workers that take calls, the nearest first.
+    pub(super) fn open_workers(&self) -> Vec<WorkerId> {
+        let open = self.workers.iter().filter(|(_, worker)| worker.known.open);
+        let mut open: Vec<_> = open.map(|(id, worker)| (worker.known.away, *id)).collect();
+        open.sort_unstable();
+        open.into_iter().map(|(_, id)| id).collect()
     }
 }
 
@@ -352,18 +407,31 @@ impl<T> Pool<T> {
 
     /// The number of waiting calls that may use a worker, at most its slots; and how long the first one's tenant has waited for
     /// its turn.
-    fn waiting_for(&self, choices: &Choices, id: WorkerId, now: Instant) -> (u32, Duration) {
+    fn waiting_for<'a>(
+        &'a self,
+        choices: &Choices<'a>,
+        id: WorkerId,
+        now: Instant,
+    ) -> (u32, Duration) {
         let Some(worker) = self.workers.get(&id) else {
             return Default::default();
         };
-        let delays = choices.0.each_ref().map(|choice| choice.delay(id, worker));
-        let Some(least) = delays.into_iter().flatten().min() else {
+        let delays = choices.usual.each_ref();
+        let delays = delays.map(|choice| choice.delay(id, worker));
+        let least = delays.into_iter().flatten().min();
+        let Some(earliest) = self.is_selective.then_some(Duration::ZERO).or(least) else {
             return Default::default();
         };
         let calls = self.queue.in_turn().flat_map(|(user, line, turn)| {
-            let calls = line.values().take_while(|call| call.since + least <= now);
+            let calls = line.values();
+            let calls = calls.take_while(|call| call.since + earliest <= now);
             let calls = calls.filter(|call| {
-                let delay = delays[Choices::index(call.need.kind)];
+                let delay = if call.need.eligible == Eligible::All {
+                    delays[Choices::index(call.need.kind)]
+                } else {
+                    self.selective_choice(choices, &call.need, now)
+                        .delay(id, worker)
+                };
                 call.need.except != Some(id) && delay.is_some_and(|delay| call.since + delay <= now)
             });
             calls
@@ -374,7 +442,7 @@ impl<T> Pool<T> {
         turns.next().map_or_else(Default::default, |first| {
             (
                 1 + turns.count() as u32,
-                (now - first).saturating_sub(least * IDLE_TRIPS),
+                (now - first).saturating_sub(least.unwrap_or_default() * IDLE_TRIPS),
             )
         })
     }

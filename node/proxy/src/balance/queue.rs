@@ -2,6 +2,7 @@
 //!
 //! It reads no clock.
 
+use crate::admission::Eligible;
 use crate::tunnel::CallKind;
 use pontoon_proto::id::{TenantId, WorkerId};
 use pontoon_raft::directory::command::Owner;
@@ -12,7 +13,7 @@ use tokio::time::Instant;
 pub(super) type User = (TenantId, Owner);
 
 /// The properties of a call on which its turn and its worker depend.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Need {
     pub(super) user: User,
     pub(super) kind: CallKind,
@@ -20,6 +21,7 @@ pub(super) struct Need {
     pub(super) affinity: Option<u64>,
     /// It is the retry of a call that has failed at this worker.
     pub(super) except: Option<WorkerId>,
+    pub(super) eligible: Eligible,
 }
 
 /// Identifies a waiting call.
@@ -212,6 +214,7 @@ pub(super) mod tests {
             kind: CallKind::Plain,
             affinity: None,
             except: None,
+            eligible: Eligible::All,
         }
     }
 
@@ -256,7 +259,7 @@ pub(super) mod tests {
             std::iter::from_fn(|| {
                 queue
                     .make_room(need.user, 0)
-                    .then(|| queue.push(need, now, ()))
+                    .then(|| queue.push(need.clone(), now, ()))
             })
             .count()
         };

@@ -107,7 +107,9 @@ impl Version {
         waits: impl FnOnce() -> G,
     ) -> Result<Slot, Fault> {
         let (since, (sender, mut slot)) = (clock::now(), oneshot::channel());
-        let place = self.lock().wait(need, deadline - since, since, sender)?;
+        let place = self
+            .lock()
+            .wait(need.clone(), deadline - since, since, sender)?;
         let _until_served = Waiting {
             version: self,
             place,

@@ -5,9 +5,10 @@ use super::cached_auth::{CachedAuth, Target};
 use super::local::openai;
 use super::rewrite::request_head::CredentialSource;
 use super::route::admit::{self, Terms};
+use super::route::buffer::Limits;
 use super::route::buffer_budget::User;
 use super::route::function::{self, Route};
-use super::route::{browser, host, interface, management};
+use super::route::{allow, browser, host, management};
 use super::{Call, is_unambiguous_subject};
 use crate::auth::identity::Caller;
 use crate::auth::oidc::Rejected;
@@ -31,8 +32,8 @@ pub(super) enum Authorized {
 
 /// A step that needs no worker.
 pub(super) enum LocalStep {
-    /// Read the request's model, and authorize again.
-    ReadModel(User),
+    /// Read the request's content, and authorize again.
+    ReadContent(User, Limits),
     Mint(Caller),
     Respond(Response<Bytes>),
 }
@@ -66,7 +67,7 @@ impl<J: SessionService> Call<'_, J> {
             && !cached.is_some_and(|cached| cached.is_by(&catalog))
         {
             let route = function::route(self.parts, head, caller, &catalog).ok();
-            let target = route.and_then(|route| Target::of(route, self.model.as_deref()));
+            let target = route.and_then(|route| Target::of(route, self.model().map(AsRef::as_ref)));
             self.connection.cache_auth(
                 target.and_then(|target| CachedAuth::of(head, target, terms, &catalog, now)),
             );
@@ -82,14 +83,14 @@ impl<J: SessionService> Call<'_, J> {
         catalog: &Catalog,
     ) -> Option<Authorized> {
         let route = function::route(self.parts, head, caller, catalog).ok()?;
-        let authorized = if route == Route::Model && self.model.is_none() {
+        check_rules(self.parts, caller, catalog).ok()?;
+        self.is_by_content = route == Route::Model;
+        let authorized = if self.is_by_content && self.content.is_none() {
             self.registration.set_caller(caller, None);
-            Authorized::Local(Box::new(LocalStep::ReadModel((
-                caller.tenant,
-                caller.owner,
-            ))))
+            let user = (caller.tenant, caller.owner);
+            Authorized::Local(Box::new(LocalStep::ReadContent(user, Limits::Reject)))
         } else {
-            let terms = cached.terms(head, Target::of(route, self.model.as_deref())?)?;
+            let terms = cached.terms(head, Target::of(route, self.model().map(AsRef::as_ref))?)?;
             self.log.function = Some(terms.function.id);
             caller
                 .key()
@@ -118,33 +119,41 @@ impl<J: SessionService> Call<'_, J> {
             return Err(Fault::TenantSuspended);
         }
         let local = |step| Ok(Authorized::Local(Box::new(step)));
-        let function = match (
-            function::route(self.parts, head, &caller, &catalog)?,
-            &self.model,
-        ) {
-            (Route::Id(id), _) => id,
-            (Route::Name(name), _) => {
+        let route = function::route(self.parts, head, &caller, &catalog);
+        // A token has the limits of its key.
+        if route != Ok(Route::Mint)
+            && let Err(reason) = check_rules(self.parts, &caller, &catalog)
+        {
+            self.log.reason = Some(reason);
+            self.format.detail = Some(Box::new(reason.to_owned()));
+            return Err(Fault::NotAuthorized);
+        }
+        self.is_by_content = route == Ok(Route::Model);
+        let function = match route? {
+            Route::Id(id) => id,
+            Route::Name(name) => {
                 self.in_catalog(|catalog| function::by_name(catalog, &caller, name))
                     .await?
             }
-            (Route::Host(label), _) => {
+            Route::Host(label) => {
                 self.in_catalog(|catalog| function::by_host(catalog, &caller, label))
                     .await?
             }
-            (Route::Model, Some(model)) => {
-                self.in_catalog(|catalog| function::by_model(catalog, &caller, model))
-                    .await?
+            Route::Model if self.content.is_none() => {
+                let user = (caller.tenant, caller.owner);
+                return local(LocalStep::ReadContent(user, Limits::Reject));
             }
-            (Route::Model, None) => {
-                return local(LocalStep::ReadModel((caller.tenant, caller.owner)));
+            Route::Model => {
+                self.use_json_errors_if(self.model().is_some());
+                self.function_by_content(&caller, head).await?
             }
-            (Route::Models(id), _) => {
-                return local(LocalStep::Respond(
-                    self.in_catalog(|catalog| openai::models(catalog, &caller, id))
-                        .await?,
-                ));
+            Route::Models(id) => {
+                let (of, parts) = (caller.only_function(), self.parts);
+                let list =
+                    self.in_catalog(|catalog| openai::models(catalog, &caller, of, id, parts));
+                return local(LocalStep::Respond(list.await?));
             }
-            (Route::Mint, _) => return local(LocalStep::Mint(caller)),
+            Route::Mint => return local(LocalStep::Mint(caller)),
         };
         self.log.function = Some(function);
         let terms = self.admit(&caller, function, head).await?;
@@ -190,7 +199,7 @@ impl<J: SessionService> Call<'_, J> {
             return Err(Fault::NotAuthorized);
         }
         if caller.session_token().is_some()
-            && terms.interfaces.iter().any(interface::is_openai)
+            && terms.interfaces.any_openai()
             && management::is_management(&self.parts.method, &self.parts.uri)
         {
             self.log.reason = Some("session tokens can't use the worker's management routes");
@@ -232,7 +241,7 @@ impl<J: SessionService> Call<'_, J> {
         function: FunctionId,
         head: &Head<'_>,
     ) -> Result<Terms, Fault> {
-        let (version, by_model) = (head.version?, self.model.is_some());
+        let (version, by_model) = (head.version?, self.is_by_content);
         self.in_catalog(|catalog| admit::admit(catalog, caller, function, version, by_model, head))
             .await
     }
@@ -248,5 +257,17 @@ impl<J: SessionService> Call<'_, J> {
             found => return found,
         }
         lookup(&*replica.read().await.ok_or(Fault::DirectoryUnavailable)?)
+    }
+}
+
+/// Applies `--allow` of the caller's key, or of the key that has minted its token.
+fn check_rules(
+    request: &http::request::Parts,
+    caller: &Caller,
+    catalog: &Catalog,
+) -> Result<(), &'static str> {
+    match caller.billed_key().map(|key| catalog.allowed(key)) {
+        None | Some([]) => Ok(()),
+        Some(rules) => allow::check(rules, request),
     }
 }

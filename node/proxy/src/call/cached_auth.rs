@@ -21,9 +21,9 @@ impl<'a> Target<&'a str> {
     /// `None` if the route needs no function, or a model that was not read yet.
     pub(super) fn of(route: Route<'a>, model: Option<&'a str>) -> Option<Self> {
         match (route, model) {
-            (Route::Id(id), None) => Some(Self::Id(id)),
-            (Route::Name(name), None) => Some(Self::Name(name)),
-            (Route::Host(label), None) => Some(Self::Host(label)),
+            (Route::Id(id), _) => Some(Self::Id(id)),
+            (Route::Name(name), _) => Some(Self::Name(name)),
+            (Route::Host(label), _) => Some(Self::Host(label)),
             (Route::Model, Some(model)) => Some(Self::Model(model)),
             _ => None,
         }

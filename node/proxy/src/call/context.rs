@@ -7,6 +7,7 @@ use super::limits::Limits;
 use super::rewrite::forwarded;
 use super::rewrite::headers::CookiePolicy;
 use super::route::buffer_budget::BufferBudget;
+use super::route::holder::Objects;
 use crate::auth::nvcf::Authority;
 use crate::auth::oidc::Tokens;
 use crate::auth::session_token::LinkBase;
@@ -35,6 +36,8 @@ pub struct Context<J: SessionService> {
     pub balancer: Arc<dyn Balance>,
     /// The calls that an operator can end.
     pub in_flight: Arc<InFlight>,
+    /// Finds the workers of stored objects.
+    pub objects: Objects,
     /// What is counted.
     pub counters: Arc<Counters>,
     /// How much is logged of calls that came to no session.

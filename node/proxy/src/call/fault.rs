@@ -24,6 +24,9 @@ pub(crate) struct ReplyFormat {
     /// The page's origin, for CORS.
     origin: Option<HeaderValue>,
     pub(super) body: ErrorBody,
+    /// Follows the text of the error. A thin pointer, because every call keeps it.
+    #[expect(clippy::box_collection, reason = "see above")]
+    pub(super) detail: Option<Box<String>>,
 }
 
 /// The body of an error for a client that does not use gRPC.
@@ -59,6 +62,7 @@ impl ReplyFormat {
             tls,
             origin: request.headers.get(ORIGIN).cloned(),
             body: ErrorBody::Text,
+            detail: None,
         }
     }
 
@@ -72,6 +76,9 @@ impl ReplyFormat {
 pub(crate) fn render(fault: Fault, format: &ReplyFormat, extras: Extras) -> Response<Bytes> {
     let row = fault.row();
     let mut text = row.text.to_owned();
+    if let Some(detail) = &format.detail {
+        let _infallible = write!(text, ": {detail}");
+    }
     if let Some(id) = extras.log_id {
         let _infallible = write!(text, " {id:016x}");
     }

@@ -311,7 +311,9 @@ impl<J: SessionService> Call<'_, J> {
                         Some("the session header's value was not issued in this session")
                 })?;
         }
+        // The name of a subject's session ends with a space, and is not the client's.
         if let Some(name) = &call.request.name
+            && !name.text.ends_with(' ')
             && let Ok(name) = HeaderValue::from_bytes(name.text.as_bytes())
         {
             request.headers_mut().insert(SESSION_NAME, name);
@@ -327,7 +329,7 @@ impl<J: SessionService> Call<'_, J> {
         let web_origin = exchange.web.and_then(|_| parts.headers.get(ORIGIN));
         exchange.web_origin = web_origin.cloned().map(Box::new);
         // A buffered body has been requested already.
-        if self.log.attempts == 0 && self.model.is_none() && parts.headers.contains_key(EXPECT) {
+        if self.log.attempts == 0 && self.content.is_none() && parts.headers.contains_key(EXPECT) {
             exchange.responder.send_continue();
         }
         let counts = if call.request.unslotted {
@@ -393,6 +395,13 @@ impl<J: SessionService> Call<'_, J> {
             } else if !request_head::is_authorization(&self.parts.headers, self.credential) {
                 caching::keep_private_unless_shared(headers);
             }
+        }
+        if let Some(origin) = self.format.origin()
+            && call.caller.session_token().is_some()
+            && self.credential != CredentialSource::Cookie
+            && self.format.dialect == Dialect::Plain
+        {
+            cors::allow_by_default(headers, origin);
         }
         cors::expose(headers);
     }

@@ -32,6 +32,7 @@ pub use in_flight::InFlight;
 pub use limits::Limits;
 pub use rewrite::headers::{CookiePolicy, SUBJECT_RULE, is_unambiguous_subject};
 pub use route::buffer_budget::{BUFFER_BYTES, BufferBudget};
+pub use route::holder::Objects;
 
 use crate::session::SessionHandle as _;
 use crate::session::SessionService;
@@ -54,6 +55,7 @@ use pontoon_proto::id::RequestId;
 use prepare::Next;
 use rewrite::request_head::CredentialSource;
 use rewrite::{cors, headers};
+use route::content::Content;
 use route::host;
 use route::locate::{Backend, CallError};
 use std::panic::AssertUnwindSafe;
@@ -70,8 +72,10 @@ struct Call<'a, J: SessionService> {
     log: &'a mut AccessLog,
     registration: &'a Registration<'a>,
     credential: CredentialSource,
-    /// The request's `model`, once it has been read to find the function.
-    model: Option<Box<str>>,
+    /// The fields of the request's body, once they have been read to route it.
+    content: Option<Box<Content>>,
+    /// Its function was found by its content, so it runs only on versions with `--api openai`.
+    is_by_content: bool,
     /// The worker's response has its version's session header.
     is_session_issued: bool,
     /// The client gets the log's `reason` too.
@@ -122,7 +126,8 @@ pub(crate) fn serve<J: SessionService>(
                 log: &mut log,
                 registration: &registration,
                 credential: CredentialSource::Usual,
-                model: None,
+                content: None,
+                is_by_content: false,
                 is_session_issued: false,
                 has_public_reason: false,
             };
@@ -160,7 +165,7 @@ pub(crate) fn serve<J: SessionService>(
 
 impl<J: SessionService> Call<'_, J> {
     async fn run(&mut self, exchange: &mut Exchange, draining: &mut Draining) -> Ending {
-        // A call that is routed by its model is prepared twice.
+        // A call that is routed by its content is prepared twice.
         let mut prepared = {
             let mut head = self.read_head();
             loop {
@@ -226,13 +231,15 @@ impl<J: SessionService> Call<'_, J> {
         let response = match step {
             LocalStep::Respond(response) => Ok(Some(response)),
             LocalStep::Mint(caller) => self.mint(exchange, &caller).await,
-            LocalStep::ReadModel(user) => match self.read_model(exchange, user).await {
-                Ok(Some(model)) => {
-                    self.model = Some(model.into());
-                    return None;
+            LocalStep::ReadContent(user, limits) => {
+                match self.read_content(exchange, user, limits).await {
+                    Ok(Some(content)) => {
+                        self.content = Some(Box::new(content));
+                        return None;
+                    }
+                    other => other.map(|_| None),
                 }
-                other => other.map(|_| None),
-            },
+            }
         };
         Some(match response {
             Ok(Some(response)) => self.respond(exchange, response),

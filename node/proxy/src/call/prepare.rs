@@ -4,14 +4,14 @@ use super::Call;
 use super::authorize::{Authorized, LocalStep};
 use super::exchange::upgrade::Upgrade;
 use super::fault::ErrorBody;
-use super::local::openai;
 use super::rewrite::request_head;
 use super::rewrite::request_head::CredentialSource;
 use super::route::admit::{self, Terms};
+use super::route::content::Narrowed;
 use super::route::locate::{CallError, Located, Lookup};
 use super::route::wanted::{self, Ends};
-use super::route::{browser, function, interface};
-use crate::admission::CallRequest;
+use super::route::{browser, function, interface, openai_path};
+use crate::admission::{CallRequest, Eligible};
 use crate::auth::identity::Caller;
 use crate::auth::identity::Reach;
 use crate::session::pin::Key;
@@ -26,6 +26,7 @@ use pontoon_proto::id::RequestId;
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::directory::command::Name;
 use std::sync::Arc;
+use tokio::time::Instant;
 
 /// The next step of a call.
 pub(super) enum Next<M: SessionHandle> {
@@ -73,6 +74,14 @@ impl<'a, J: SessionService> Call<'a, J> {
             .set_caller(&caller, Some(terms.function.id));
         self.check_target(head, &caller, &terms).await?;
         let mut lookup = {
+            let mut eligible = Eligible::All;
+            if self.may_narrow(&terms) {
+                let narrow = self.narrow(&caller, &mut terms, head, has_body, upgrade.is_some());
+                eligible = match Box::pin(narrow).await? {
+                    Narrowed::To(eligible) => eligible,
+                    Narrowed::After(step) => return Ok(Next::Local(Box::new(step))),
+                };
+            }
             let catalog = self.cx.catalog.state();
             let name = self.choose_session(head, &caller, &terms, &catalog)?;
             let intent = Intent {
@@ -82,7 +91,7 @@ impl<'a, J: SessionService> Call<'a, J> {
                 is_upgrade: upgrade.is_some(),
                 has_body,
             };
-            let request = self.request(&intent, name, &catalog)?;
+            let request = self.request(&intent, name, eligible, &catalog)?;
             self.lookup(&intent, request)?
         };
         let absorbs = head.absorb && matches!(parts.method, Method::POST | Method::DELETE);
@@ -167,7 +176,7 @@ impl<'a, J: SessionService> Call<'a, J> {
         }
     }
 
-    fn use_json_errors_if(&mut self, is_openai: bool) {
+    pub(super) fn use_json_errors_if(&mut self, is_openai: bool) {
         if is_openai {
             self.format.body = ErrorBody::Json;
         }
@@ -194,6 +203,7 @@ impl<'a, J: SessionService> Call<'a, J> {
         &mut self,
         intent: &Intent<'_, '_>,
         name: Option<Arc<Name>>,
+        eligible: Eligible,
         catalog: &Catalog,
     ) -> Result<CallRequest, Fault> {
         let Intent {
@@ -221,38 +231,56 @@ impl<'a, J: SessionService> Call<'a, J> {
             return Err(Fault::SeveralRegions);
         }
         // The wait for a worker begins once a buffered body has arrived.
-        let began = if self.model.is_some() {
+        let began = if self.content.is_some() {
             clock::now()
         } else {
             self.log.started_at()
         };
         self.log.admitted_at = Some(began);
-        Ok(CallRequest {
+        let kind = match head.dialect {
+            _ if is_upgrade => CallKind::Upgrade,
+            Dialect::Grpc => CallKind::Grpc,
+            Dialect::GrpcWeb | Dialect::Plain => CallKind::Plain,
+        };
+        let mut request = self.plain_request(caller, terms, kind, began);
+        request.private = admit::any_private(catalog, &terms.versions);
+        // A stored object is on its version, whatever the weights are.
+        request.named = version.is_some() || matches!(eligible, Eligible::Only(_));
+        request.unslotted = !is_upgrade
+            && head.dialect == Dialect::Plain
+            && terms.interfaces.all(interface::is_openai)
+            && openai_path::is_unslotted(self.parts, has_body);
+        (request.shared, request.name, request.eligible) = (shared, name, eligible);
+        Ok(request)
+    }
+
+    /// The request for a slot at any worker, without a session.
+    pub(super) fn plain_request(
+        &self,
+        caller: &Caller,
+        terms: &Terms,
+        kind: CallKind,
+        began: Instant,
+    ) -> CallRequest {
+        CallRequest {
             tenant: caller.tenant,
             owner: caller.owner,
             credential: caller.recorded(),
             reach: caller.reach(),
-            private: admit::any_private(catalog, &terms.versions),
+            private: false,
             client: self.origin.peer.ip(),
-            function,
+            function: terms.function.id,
             versions: terms.versions.clone(),
-            named: version.is_some(),
+            named: false,
             window: terms.window,
             deadline: began + terms.wait,
             began,
-            kind: match head.dialect {
-                _ if is_upgrade => CallKind::Upgrade,
-                Dialect::Grpc => CallKind::Grpc,
-                Dialect::GrpcWeb | Dialect::Plain => CallKind::Plain,
-            },
-            shared,
-            name,
-            unslotted: !has_body
-                && !is_upgrade
-                && head.dialect == Dialect::Plain
-                && terms.interfaces.all(interface::is_openai)
-                && openai::is_unslotted(self.parts),
-        })
+            kind,
+            shared: None,
+            name: None,
+            unslotted: false,
+            eligible: Eligible::All,
+        }
     }
 
     /// The search for the call's session, with the connection's pin if the call may use that.

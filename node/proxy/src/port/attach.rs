@@ -248,6 +248,7 @@ fn welcome(port: &WorkerPort, hello: &AcceptedHello, stale: &BTreeSet<RequestId>
         restartable: hello.process.is_some() && !hello.grant.stateless,
         inherited: None,
         stateless: hello.grant.stateless,
+        lists_models: port.directories.models(hello.grant.version).is_some(),
     }
 }
 
@@ -273,7 +274,12 @@ async fn await_releases(
             Some(Message::DialFailed(failed)) => {
                 registration.report(&Report::DialFailed(failed.ticket), Outcome::DialFailed);
             }
-            Some(status @ (Message::Health(_) | Message::Draining(_) | Message::WorkerDead(_))) => {
+            Some(
+                status @ (Message::Health(_)
+                | Message::Models(_)
+                | Message::Draining(_)
+                | Message::WorkerDead(_)),
+            ) => {
                 statuses.retain(|older| discriminant(older) != discriminant(&status));
                 statuses.push(status);
             }

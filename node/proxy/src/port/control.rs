@@ -7,6 +7,7 @@ use super::directories::is_bound;
 use super::heartbeat::{self, Heartbeat};
 use super::hello::{AcceptedHello, Rejection, attach_result};
 use super::key_watch::KeyWatch;
+use super::models::ModelWatch;
 use super::sidecars::{Registration, Report, Sender, end_session, try_send};
 use pontoon_raft::wakes;
 
@@ -111,6 +112,7 @@ pub(super) struct Control<'a> {
     pub(super) registration: Registration<'a>,
 
     key: KeyWatch,
+    models: ModelWatch,
     /// The boot epoch under which the attach was last proposed.
     attached: Option<NodeBoot>,
     began: Instant,
@@ -183,6 +185,7 @@ impl<'a> Control<'a> {
         Self {
             port,
             key: KeyWatch::new(hello.grant.key, hello.grant.key_valid),
+            models: ModelWatch::default(),
             drains,
             heartbeat: Heartbeat::new(hello.handshake),
             hello,
@@ -323,6 +326,7 @@ impl<'a> Control<'a> {
                     }
                     self.sync_status();
                     self.sync_slots();
+                    self.sync_models();
                     self.sync_contact();
                     self.keep_ready();
                 }
@@ -489,8 +493,18 @@ impl<'a> Control<'a> {
                 return Some(StreamEnd::WorkerDead);
             }
             Message::Holding(holding) => self.verify(holding.held),
+            Message::Models(models) => {
+                self.models.report(models.entries);
+                self.sync_models();
+            }
         }
         None
+    }
+
+    fn sync_models(&mut self) {
+        let port = self.port;
+        self.models
+            .sync(&port.directories, port.at().node, &self.hello, self.began);
     }
 
     /// The sidecar has ended a session. It ends in the directory too if its worker process has exited, or if all its nodes are

@@ -66,6 +66,12 @@ pub trait Directories: Send + Sync + 'static {
     /// A version's current slots per worker, by the local replica.
     fn slots(&self, version: VersionId) -> Option<u32>;
 
+    /// The models of a version with `--models`, by the local replica.
+    fn models(&self, version: VersionId) -> Option<Arc<pontoon_raft::catalog::Models>>;
+
+    /// Proposes to the catalog. The caller compares the replica later, and repeats a lost proposal.
+    async fn propose_to_catalog(&self, command: pontoon_raft::catalog::command::Command);
+
     /// The cluster's incarnation. If there is one, the entry format has workers' keys, health and grace periods.
     fn incarnation(&self) -> Option<[u8; 16]>;
 

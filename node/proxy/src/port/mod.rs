@@ -14,6 +14,7 @@ mod heartbeat;
 mod hello;
 mod key_watch;
 mod links;
+mod models;
 mod nodes;
 mod propose;
 mod reconcile;

@@ -22,6 +22,8 @@ pub(crate) struct WorkerStatus {
     pub(crate) dead: Option<String>,
     /// The sessions whose processes have exited while others live, with their bindings.
     pub(crate) lost: Vec<(RequestId, u64)>,
+    /// The entries of its last `GET /v1/models`.
+    pub(crate) models: Option<std::sync::Arc<[String]>>,
 }
 
 impl WorkerStatus {

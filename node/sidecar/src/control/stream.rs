@@ -14,8 +14,8 @@ use pontoon_proto::worker::refused::Reason;
 use pontoon_proto::worker::sidecar_message::Message;
 use pontoon_proto::worker::worker_client::WorkerClient;
 use pontoon_proto::worker::{
-    Draining, Health, Hello, Holding, NodeList, NodeMessage, Pong, SessionEnded, SidecarMessage,
-    Stopping, Undraining, WorkerDead, node_message,
+    Draining, Health, Hello, Holding, Models, NodeList, NodeMessage, Pong, SessionEnded,
+    SidecarMessage, Stopping, Undraining, WorkerDead, node_message,
 };
 use std::sync::Arc;
 use std::time::Duration;
@@ -286,6 +286,7 @@ impl<K: StreamEvents> Stream<'_, K> {
                 .end_and_confirm(id, 0, "gone", self.sender.clone());
         }
         self.learn(welcome.nodes.unwrap_or_default());
+        Box::pin(self.life.start_checks(welcome.lists_models)).await;
         let bounded = |ms| Duration::from_millis(ms).clamp(TIMER_BOUNDS.0, TIMER_BOUNDS.1);
         let interval = bounded(welcome.ping_interval_ms);
         Ok(Timers {
@@ -370,6 +371,16 @@ impl<K: StreamEvents> Stream<'_, K> {
             && self.send(Message::Health(Health { serving, failing }))
         {
             (self.reported.serving, self.reported.is_failing) = (serving, failing);
+        }
+        if let Some(entries) = now
+            .models
+            .as_ref()
+            .filter(|_| now.models != self.reported.models)
+            && self.send(Message::Models(Models {
+                entries: entries.to_vec(),
+            }))
+        {
+            self.reported.models.clone_from(&now.models);
         }
         let drain = if now.draining {
             Message::Draining(Draining {

@@ -1,8 +1,9 @@
-//! The sidecar's own HTTP requests, for health checks, `--on-end` and `--on-drain`. Over HTTP/1.1 each has its own connection.
+//! The sidecar's own HTTP requests, for health checks, models, `--on-end` and `--on-drain`. Over HTTP/1.1 each has its own connection.
 
 use super::target::Target;
 use bytes::Bytes;
-use http::{Method, Request, StatusCode, header};
+use http::{Method, Request, Response, StatusCode, header};
+pub(crate) use pontoon_net::http1::Read;
 use pontoon_net::{http1, socket};
 use pontoon_proto::connect::Speaks;
 use std::io;
@@ -63,17 +64,69 @@ pub(crate) async fn get_any(
     path: &str,
     within: Duration,
 ) -> io::Result<StatusCode> {
-    if speaks != Speaks::Http2 {
-        return get(worker, path, within).await;
-    }
-    let handshake = h2::client::handshake(worker.dial(within, speaks).await?);
-    let (sender, connection) = tokio::time::timeout(within, handshake)
-        .await?
-        .map_err(io::Error::other)?;
-    let request = get_over_http2(sender.clone(), worker, path, within);
+    let response = fetch(worker, speaks, worker.host(), path, Read::Headers, within);
+    Ok(response.await?.status())
+}
+
+/// Sends a GET request for `host` on a new connection in the worker's protocol.
+pub(crate) async fn fetch(
+    worker: &Target,
+    speaks: Speaks,
+    host: &str,
+    path: &str,
+    read: Read,
+    within: Duration,
+) -> io::Result<Response<Bytes>> {
+    let run = async {
+        if speaks == Speaks::Http2 {
+            let request = Request::get(format!("http://{host}{path}")).body(());
+            let request = request.map_err(io::Error::other)?;
+            return fetch_over_http2(worker.dial(within, speaks).await?, request, read).await;
+        }
+        let request = Request::get(path).header(header::HOST, host);
+        let request = request.body(Bytes::new()).map_err(io::Error::other)?;
+        http1::send(worker.dial(within, Speaks::Http1).await?, request, read).await
+    };
+    tokio::time::timeout(within, run)
+        .await
+        .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "request timed out"))?
+}
+
+async fn fetch_over_http2(
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+    request: Request<()>,
+    read: Read,
+) -> io::Result<Response<Bytes>> {
+    let handshake = h2::client::handshake(stream).await;
+    let (sender, connection) = handshake.map_err(io::Error::other)?;
+    let exchange = async {
+        let response = async {
+            sender
+                .clone()
+                .ready()
+                .await?
+                .send_request(request, true)?
+                .0
+                .await
+        };
+        let (parts, mut stream) = response.await.map_err(io::Error::other)?.into_parts();
+        let mut body = Vec::new();
+        while let Read::Body(max) = read
+            && let Some(data) = stream.data().await
+        {
+            let data = data.map_err(io::Error::other)?;
+            body.extend_from_slice(&data);
+            if body.len() > max {
+                return Err(io::Error::other("the response is too long"));
+            }
+            let released = stream.flow_control().release_capacity(data.len());
+            released.map_err(io::Error::other)?;
+        }
+        Ok(Response::from_parts(parts, body.into()))
+    };
     tokio::select! {
         biased;
-        status = request => status,
+        response = exchange => response,
         _ = connection => Err(io::ErrorKind::UnexpectedEof.into()),
     }
 }

@@ -2,6 +2,7 @@
 
 mod support;
 
+mod allow;
 mod authority;
 mod browser_links;
 mod catalog_file;
@@ -12,6 +13,8 @@ mod errors;
 mod forwarding;
 mod function_names;
 mod isolation;
+mod models;
+mod objects;
 mod openai;
 mod placement;
 mod private;

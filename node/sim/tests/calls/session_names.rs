@@ -387,3 +387,40 @@ fn c_rid_6_navigation_with_cookie_of_ended_session_gets_a_new_one() {
         }
     });
 }
+
+#[test]
+fn c_nam_5_path_segment_or_subject_names_the_session() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let session = async |caller: &Function, path: &str, name: &str| {
+            let headers = caller.headers(&[]);
+            let more = [(NAME, name)];
+            let headers = [&headers[..], &more[..usize::from(!name.is_empty())]].concat();
+            let received = fixture.get(0, path, &headers).await.json()["headers"].clone();
+            (text(&received["nvcf-reqid"]), received[NAME].clone())
+        };
+        let flags = ["--slots", "8", "--session-key"];
+        let rooms = fixture
+            .create("rooms", &[&flags[..], &["path:2"]].concat())
+            .await;
+        App::attach(&fixture, &rooms, "rooms").await;
+        let first = session(&rooms, "/ws/a%20b/x", "").await;
+        assert_eq!(first.1, "a b");
+        assert_eq!(session(&rooms, "/other/a%20b?c", "").await, first);
+        assert_ne!(session(&rooms, "/ws/a+b", "").await.0, first.0);
+
+        let lab = fixture
+            .create("lab", &[&flags[..], &["subject"]].concat())
+            .await;
+        App::attach(&fixture, &lab, "lab").await;
+        let key = async |subject| fixture.with_key(&lab, &["--subject", subject]).await;
+        let (ada, again, bob) = (key("ada").await, key("ada").await, key("bob").await);
+        let hers = session(&ada, "/", "").await;
+        assert!(hers.1.is_null());
+        assert_eq!(session(&again, "/", "another").await, hers);
+        assert_ne!(session(&bob, "/", "ada").await.0, hers.0);
+        let stolen = bob.headers(&[]);
+        let stolen = [&stolen[..], &[("nvcf-reqid", &*hers.0)]].concat();
+        assert_eq!(fixture.get(0, "/", &stolen).await.status, 404);
+    });
+}

@@ -193,6 +193,7 @@ impl Record {
                 );
                 fields.put("one_session", catalog.one_session(*id));
                 fields.put("may_mint", catalog.may_mint(*id));
+                fields.put("allow", catalog.allowed(*id).to_vec());
             }
             Record::Trust(tenant, voucher) => {
                 catalog

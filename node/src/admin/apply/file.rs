@@ -63,6 +63,7 @@ pub(super) struct Key {
     pub(super) functions: Vec<String>,
     pub(super) one_session: bool,
     pub(super) may_mint: bool,
+    pub(super) allow: Vec<String>,
 }
 
 pub(super) struct Trust {
@@ -198,6 +199,7 @@ fn key(table: &mut Table<'_>) -> Option<Key> {
         functions: Vec::new(),
         one_session: false,
         may_mint: false,
+        allow: Vec::new(),
     })
 }
 
@@ -205,7 +207,14 @@ fn client_key(table: &mut Table<'_>) -> Option<Key> {
     let functions = restriction(table, "functions", "function");
     let [one_session, may_mint] =
         ["one_session", "may_mint"].map(|key| table.boolean(key).unwrap_or(false));
+    let expected = "a list of at least one rule, such as \"POST /v1/chat/*\"; remove the key to allow all requests";
+    let read = |value: &DeValue<'_>| table::strings(value).filter(|rules| !rules.is_empty());
+    let allow = table.get("allow", expected, read).unwrap_or_default();
+    if let Err(problem) = pontoon_raft::catalog::validate_rules(&allow) {
+        table.fail("allow", problem);
+    }
     Some(Key {
+        allow,
         functions,
         one_session,
         may_mint,

@@ -2,7 +2,7 @@
 
 use super::table::{self, Table};
 use super::values::{self, Fields};
-use crate::admin::version_settings::{from_message, to_message};
+use crate::admin::version_settings::{AUTO, from_message, to_message};
 use pontoon_proto::admin as pb;
 use pontoon_proto::head::AFFINITY;
 use pontoon_raft::catalog::command::{Limit, LimitChange, VersionPolicy, VersionState};
@@ -63,6 +63,14 @@ pub(super) fn read(
 /// Reads the keys that are the policy in the admin API.
 fn policy(table: &mut Table<'_>) -> Option<VersionSpec> {
     let (zero, week) = (Duration::ZERO, Duration::from_millis(SPAN_MS_MAX));
+    let models = table.get(
+        "models",
+        "\"auto\" or a list of at least one model",
+        |value| match value.as_str() {
+            Some(AUTO) => Some(vec![AUTO.to_owned()]),
+            _ => table::strings(value).filter(|names| !names.is_empty()),
+        },
+    );
     let asked = pb::VersionPolicy {
         slots: table.integer("slots", 1, SLOTS_MAX.into()).unwrap_or(1) as u32,
         window_ms: duration(table, "window", zero, week),
@@ -83,6 +91,7 @@ fn policy(table: &mut Table<'_>) -> Option<VersionSpec> {
         per_user: table.integer("per_user", 1, SLOTS_MAX.into()).unwrap_or(0) as u32,
         retry: table.boolean("retry").unwrap_or(false),
         eject: table.boolean("eject"),
+        models: models.unwrap_or_default(),
     };
     let is_stateless = asked.stateless || !asked.api.is_empty();
     if let Some(key) = OF_SESSIONS
@@ -108,6 +117,7 @@ fn policy(table: &mut Table<'_>) -> Option<VersionSpec> {
     let fields = [
         "api",
         "affinity",
+        "models",
         "pin",
         "placement",
         "retry",
@@ -156,6 +166,10 @@ pub(super) fn show(spec: &VersionSpec, fields: &mut Fields) {
     fields.put("slots", policy.slots);
     fields.put("stateless", policy.stateless && policy.api.is_empty());
     fields.put("api", policy.api);
+    match spec.models.as_deref() {
+        Some([]) => fields.put("models", AUTO),
+        _ => fields.put("models", policy.models),
+    }
     fields.put(
         "affinity",
         unless(policy.affinity, &format!("header:{AFFINITY}")),

@@ -123,6 +123,8 @@ pub(super) struct Key {
     #[serde(default, skip_serializing_if = "is_default")]
     pub(super) may_mint: bool,
     #[serde(default, skip_serializing_if = "is_default")]
+    pub(super) allow: Vec<String>,
+    #[serde(default, skip_serializing_if = "is_default")]
     pub(super) revoked: bool,
 }
 
@@ -195,6 +197,7 @@ impl Key {
             expires_unix: key.expires_unix,
             one_session: catalog.one_session(key.id),
             may_mint: catalog.may_mint(key.id),
+            allow: catalog.allowed(key.id).to_vec(),
             revoked: key.revoked,
         }
     }
@@ -244,8 +247,22 @@ impl Export {
             .iter()
             .any(|function| !function.aliases.is_empty());
         let mints = self.keys.iter().any(|key| key.may_mint);
-        let needs_3 = |one: &VersionSpec| one.per_user.is_some() || one.retries || one.no_ejection;
-        let format = if self.versions.iter().any(needs_3) {
+        let needs_3 = |one: &VersionSpec| {
+            let key = one
+                .interface
+                .as_ref()
+                .and_then(|one| one.session_key.as_ref());
+            one.per_user.is_some()
+                || one.retries
+                || one.no_ejection
+                || one.models.is_some()
+                || matches!(
+                    key,
+                    Some(command::SessionKey::Path(_) | command::SessionKey::Subject)
+                )
+        };
+        let has_allow = self.keys.iter().any(|key| !key.allow.is_empty());
+        let format = if has_allow || self.versions.iter().any(needs_3) {
             3
         } else if has_rules || has_aliases || mints || self.versions.iter().any(is_newer) {
             2

@@ -349,6 +349,13 @@ impl Planner {
         if key.may_mint {
             group.push(self.set(Setting::MayMint(key.id), 1));
         }
+        if !key.allow.is_empty() {
+            group.push(Command::SetAllow {
+                key: key.id,
+                rules: key.allow.clone(),
+                actor: self.actor.clone(),
+            });
+        }
         if key.revoked {
             group.push(self.revoke(key));
         }

@@ -135,6 +135,8 @@ fn a_bit_in_any_record_changes_the_state_hash() {
         routing,
         token_secret,
         function_epochs,
+        models,
+        allowed,
     } = state.records.clone();
     planted_all!(&state, tenants, keys, functions, versions, regions, nodes);
     for (place, record) in audit.iter().enumerate() {
@@ -223,6 +225,16 @@ fn a_bit_in_any_record_changes_the_state_hash() {
             other.function_epochs.insert(id, one);
         },
     );
+    let version = *state.records.versions.keys().next().unwrap();
+    let key = *state.records.keys.keys().next().unwrap();
+    assert!(models.is_empty() && allowed.is_empty());
+    planted(&state, "models", vec![Arc::default(); 9], |other, one| {
+        other.models.insert(version, one);
+    });
+    let rules: Arc<[String]> = Arc::new(["GET /".to_owned()]);
+    planted(&state, "allowed", vec![rules; 9], |other, one| {
+        other.allowed.insert(key, one);
+    });
     planted(&state, "settings", flipped(&settings), |other, one| {
         other.settings = one
     });

@@ -304,6 +304,28 @@ fn commands() -> Vec<Command> {
             region: RegionId(2),
             unix_ms: 1_800_000_000_000,
         },
+        Command::SetModels {
+            version: VersionId(id(4)),
+            only: vec!["a".to_owned()],
+            actor: actor(),
+        },
+        Command::ListModels {
+            version: VersionId(id(4)),
+            worker: pontoon_proto::id::WorkerId(id(8)),
+            list: Some(
+                [crate::catalog::Model {
+                    id: "a".to_owned(),
+                    entry: r#"{"id":"a"}"#.to_owned(),
+                }]
+                .into(),
+            ),
+            gone: vec![pontoon_proto::id::WorkerId(id(9))],
+        },
+        Command::SetAllow {
+            key: KeyId(id(5)),
+            rules: vec!["POST /v1/*".to_owned()],
+            actor: actor(),
+        },
     ]
 }
 
@@ -368,6 +390,9 @@ fn state() -> Catalog {
                 | Command::Delete { .. }
                 | Command::SetTrust { .. }
                 | Command::MoveNames { .. }
+                | Command::SetModels { .. }
+                | Command::ListModels { .. }
+                | Command::SetAllow { .. }
         );
         !removes && !needs_access_format(command)
     });

@@ -354,8 +354,8 @@ fn c_any_7_grpc_call_waits_for_an_http2_worker_and_blocks_no_other_call() {
     );
     t.worker(0).is_http1 = true;
     t.apply(0, grant(2, 0));
-    assert_eq!(t.take(grpc), None);
-    t.wait(grpc, "grpc");
+    assert_eq!(t.take(grpc.clone()), None);
+    t.wait(grpc.clone(), "grpc");
     t.wait(plain(), "plain");
     assert_eq!([0, 1].map(|number| t.demand(number).waiting), [1, 2]);
     assert_eq!([t.serve(), t.serve()], [Some(("plain", worker(0))), None]);

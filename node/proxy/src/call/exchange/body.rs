@@ -46,6 +46,15 @@ pub(crate) enum Source {
     Text(Box<Source>, BytesMut),
     /// The rest of a body that is in memory, and its trailers.
     Buffered(Bytes, Option<Box<HeaderMap>>),
+    /// A body whose beginning is in memory.
+    Resumed(Box<Resumed>),
+}
+
+pub(crate) struct Resumed {
+    read: Bytes,
+    /// The number of bytes whose credit the peer has already.
+    released: usize,
+    rest: Source,
 }
 
 /// The body of an HTTP/1.1 message, and the trailers that came behind it.
@@ -120,6 +129,15 @@ impl Source {
         })
     }
 
+    /// This source after bytes that were taken from it and released.
+    pub(crate) fn after(self, read: Bytes) -> Self {
+        Source::Resumed(Box::new(Resumed {
+            released: read.len(),
+            read,
+            rest: self,
+        }))
+    }
+
     /// Whether it is certain that nothing more will come.
     pub(crate) fn is_end(&self) -> bool {
         match self {
@@ -128,6 +146,7 @@ impl Source {
             Source::Raw(_) => false,
             Source::Text(text, rest) => rest.is_empty() && text.is_end(),
             Source::Buffered(rest, trailers) => rest.is_empty() && trailers.is_none(),
+            Source::Resumed(body) => body.read.is_empty() && body.rest.is_end(),
         }
     }
 
@@ -138,6 +157,7 @@ impl Source {
             Source::H2(_) => true,
             Source::H1(_) | Source::Raw(_) | Source::Buffered(..) => false,
             Source::Text(text, _) => text.has_window(),
+            Source::Resumed(body) => body.read.is_empty() && body.rest.has_window(),
         }
     }
 
@@ -150,6 +170,16 @@ impl Source {
             Source::H2(stream) => stream.poll_data(cx).map_err(Failure::from),
             Source::Buffered(rest, _) => {
                 Poll::Ready((!rest.is_empty()).then(|| Ok(rest.split_to(rest.len().min(SLICE)))))
+            }
+            Source::Resumed(body) if body.read.is_empty() => body.rest.poll_data(cx),
+            Source::Resumed(body) => {
+                // The last slice takes the buffer along, which returns it to the budget.
+                let slice = if body.read.len() > SLICE {
+                    body.read.split_to(SLICE)
+                } else {
+                    std::mem::take(&mut body.read)
+                };
+                Poll::Ready(Some(Ok(slice)))
             }
             Source::H1(message) => loop {
                 let Some(frame) = ready!(Pin::new(&mut message.body).poll_frame(cx)) else {
@@ -210,6 +240,7 @@ impl Source {
                 Poll::Ready(Ok(trailers.take().map(|trailers| *trailers)))
             }
             Source::Text(text, _) => text.poll_trailers(cx),
+            Source::Resumed(body) => body.rest.poll_trailers(cx),
         }
     }
 
@@ -218,6 +249,7 @@ impl Source {
         match self {
             Source::H2(stream) => Some(stream.flow_control().clone()),
             Source::Text(text, _) => text.flow_control(),
+            Source::Resumed(body) => body.rest.flow_control(),
             Source::H1(_) | Source::Raw(_) | Source::Buffered(..) => None,
         }
     }
@@ -228,6 +260,11 @@ impl Source {
             // It fails only for more than was received, which the caller's arithmetic excludes.
             Source::H2(stream) => drop(stream.flow_control().release_capacity(len)),
             Source::Text(text, _) => text.release(len),
+            Source::Resumed(body) => {
+                let again = len.min(body.released);
+                body.released -= again;
+                body.rest.release(len - again);
+            }
             Source::H1(_) | Source::Raw(_) | Source::Buffered(..) => {}
         }
     }

@@ -2,13 +2,14 @@
 
 use super::body::Source;
 use super::failure::Failure;
-use crate::io::pipe::Reader;
-use crate::tunnel::Lease;
+use crate::call::rewrite::request_head;
+use crate::io::pipe::{self, Reader};
+use crate::tunnel::{Lease, WorkerStream};
 use futures::StreamExt as _;
 use futures::channel::mpsc;
 use futures::future::BoxFuture;
 use h2::client::ResponseFuture;
-use http::{Request, Response};
+use http::{Request, Response, StatusCode};
 use hyper::ext::on_informational;
 use parking_lot::Mutex;
 use std::pin::Pin;
@@ -116,4 +117,26 @@ impl PendingResponse {
             }
         }
     }
+}
+
+/// Sends a request of the node's own, without a body, and returns the status of its response.
+pub(crate) async fn status(mut request: Request<()>, stream: WorkerStream) -> Option<StatusCode> {
+    let (mut pending, _permit) = match stream {
+        WorkerStream::H2(worker, permit) => {
+            let mut worker = worker.ready().await.ok()?;
+            let (response, _) = worker.send_request(request, true).ok()?;
+            (PendingResponse::over_h2(response), Some(permit))
+        }
+        WorkerStream::H1(lease) => {
+            request_head::over_http1(&mut request);
+            let (mut writer, reader) = pipe::pipe();
+            writer.finish(None);
+            (
+                PendingResponse::over_h1(lease, request.map(|()| reader)),
+                None,
+            )
+        }
+    };
+    let response = std::future::poll_fn(|cx| pending.poll(cx, drop)).await;
+    Some(response.ok()?.status())
 }

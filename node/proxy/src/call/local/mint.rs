@@ -5,6 +5,7 @@ use crate::auth::session_token::{
     LIFETIME_DEFAULT, LIFETIME_MAX, SUBJECT_MAX, SessionToken, TokenSession,
 };
 use crate::call::exchange::Exchange;
+use crate::call::route::buffer::Limits;
 use crate::call::route::function;
 use crate::call::route::wanted;
 use crate::call::{Call, SUBJECT_RULE, is_unambiguous_subject, local};
@@ -106,7 +107,12 @@ impl<J: SessionService> Call<'_, J> {
             return Err(Fault::NotAuthorized);
         };
         let Some(body) = self
-            .buffer_body(exchange, (caller.tenant, caller.owner), BODY_MAX)
+            .buffer_body(
+                exchange,
+                (caller.tenant, caller.owner),
+                BODY_MAX,
+                Limits::Reject,
+            )
             .await?
         else {
             return Ok(None);

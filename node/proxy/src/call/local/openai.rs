@@ -1,122 +1,78 @@
-//! The parts of OpenAI's API that a node handles itself: routing by `model`, and the list of models (C-API).
+//! Responds to `GET /v1/models` from the catalog (C-API-4, C-MOD-2).
 
 use crate::auth::identity::Caller;
-use crate::call::exchange::Exchange;
-use crate::call::route::buffer_budget::User;
+use crate::call::local;
 use crate::call::route::function;
-use crate::call::route::{admit, model};
-use crate::call::{Call, local};
-use crate::session::SessionService;
+use crate::call::route::listed::{self, Entry};
 use bytes::Bytes;
-use http::header::CONTENT_TYPE;
-use http::{Method, Response, StatusCode, request};
-use pontoon_net::tasks;
+use http::{Response, StatusCode, request};
 use pontoon_proto::fault::Fault;
-use pontoon_proto::head::FUNCTION_NAME_MAX;
-use pontoon_proto::id::{FunctionId, TenantId};
-use pontoon_raft::catalog::Catalog;
+use pontoon_proto::id::FunctionId;
+use pontoon_raft::catalog::{Catalog, base_name};
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
 
-/// The maximum size of a body that is routed by its model.
-const BODY_MAX: usize = 32 << 20;
-
-/// Larger bodies are parsed on another thread, because that would delay other calls for more than a millisecond.
-const PARSED_INLINE_MAX: usize = 256 << 10;
-
-/// Whether a request may bypass the slots of a version with `--api openai`.
-pub(crate) fn is_unslotted(request: &request::Parts) -> bool {
-    request.method == Method::GET && matches!(request.uri.path(), function::MODELS | "/health")
-}
-
-impl<J: SessionService> Call<'_, J> {
-    /// Reads the request's model. `None` if the client has left.
-    pub(crate) async fn read_model(
-        &self,
-        exchange: &mut Exchange,
-        user: User,
-    ) -> Result<Option<String>, Fault> {
-        let parts = self.parts;
-        let model = if parts.method == Method::CONNECT || !exchange.has_body() {
-            parts.uri.query().and_then(model::in_query)
-        } else {
-            let Some(body) = self.buffer_body(exchange, user, BODY_MAX).await? else {
-                return Ok(None);
-            };
-            // The worker might use the other one.
-            if parts
-                .headers
-                .get_all(CONTENT_TYPE)
-                .iter()
-                .nth(1)
-                .is_some_and(|second| Some(second) != parts.headers.get(CONTENT_TYPE))
-            {
-                return Err(Fault::NoModel);
-            }
-            let (content_type, length) = (parts.headers.get(CONTENT_TYPE).cloned(), body.len());
-            let parse = move || {
-                let content_type = content_type.as_ref().and_then(|value| value.to_str().ok());
-                model::in_body(content_type.unwrap_or_default(), &body)
-            };
-            match length <= PARSED_INLINE_MAX {
-                true => parse(),
-                false => tasks::blocking(parse).await.map_err(|_| Fault::Internal)?,
-            }
-        };
-        match model.as_ref().map_or(0, String::len) {
-            0 => Err(Fault::NoModel),
-            1..=FUNCTION_NAME_MAX => Ok(model),
-            _ => Err(Fault::FunctionNotFound),
-        }
-    }
-}
-
-/// Responds to `GET /v1/models`, or to `GET /v1/models/ID` if `id` is set.
+/// Lists the models of one function or of all, or describes one if `id` is set.
 pub(crate) fn models(
     catalog: &Catalog,
     caller: &Caller,
+    of: Option<FunctionId>,
     id: Option<&str>,
+    request: &request::Parts,
 ) -> Result<Response<Bytes>, Fault> {
-    let describe = |name: &str, function: FunctionId| {
-        let owner = catalog
-            .function(function)
-            .and_then(|function| catalog.tenant(function.tenant));
-        // Clients require `created`, and the catalog has no such time.
-        json!({"id": name, "object": "model", "created": 0, "owned_by": owner.map(|tenant| &tenant.name)})
-    };
+    let is_anthropic = request.headers.contains_key("anthropic-version");
+    let entries = listed::entries(catalog, caller, of);
     if let Some(id) = id {
-        let name = percent_encoding::percent_decode_str(id).collect::<Vec<u8>>();
-        let name = str::from_utf8(&name).map_err(|_| Fault::FunctionNotFound)?;
-        let function = function::by_model(catalog, caller, name)
-            .ok()
-            .filter(|function| caller.may_invoke(*function));
-        return Ok(local::json(
-            StatusCode::OK,
-            &describe(name, function.ok_or(Fault::FunctionNotFound)?),
-        ));
+        let name = percent_encoding::percent_decode_str(id).decode_utf8();
+        let name = name.map_err(|_| Fault::FunctionNotFound)?;
+        let is_meant =
+            |one: &&Entry<'_>| one.listed.is_some() && base_name(one.name) == base_name(&name);
+        let exact = entries.iter().find(|one| one.name == name);
+        // A function's id works as a model too, but is not listed.
+        let by_id = || {
+            let id = function::by_model(catalog, caller, &name)?.ok()?;
+            let function = catalog.function(id)?;
+            let is_listed = |one: &Entry<'_>| one.function.id == id && one.listed.is_none();
+            entries.iter().any(is_listed).then_some(Entry {
+                name: &name,
+                function,
+                listed: None,
+            })
+        };
+        let entry = exact.or_else(|| entries.iter().find(is_meant)).copied();
+        let entry = entry.or_else(by_id).ok_or(Fault::FunctionNotFound)?;
+        let model = describe(catalog, entry, is_anthropic);
+        return Ok(local::json(StatusCode::OK, &model));
     }
-    // As in `function::by_model`, own functions win over shared ones, and a name that is still ambiguous means none.
-    let mut by_name: BTreeMap<&str, (TenantId, Option<FunctionId>)> = BTreeMap::new();
-    let functions = catalog
-        .functions_of(caller.tenant)
-        .chain(catalog.functions_shared_with(caller.tenant));
-    for function in
-        functions.filter(|one| caller.may_invoke(one.id) && admit::serves_openai(catalog, one.id))
-    {
-        for name in catalog.aliases(function.id).iter().chain([&function.name]) {
-            let (tenant, meant) = by_name
-                .entry(name)
-                .or_insert((function.tenant, Some(function.id)));
-            let is_shadowed = *tenant == caller.tenant && function.tenant != caller.tenant;
-            *meant = meant.filter(|id| *id == function.id || is_shadowed);
+    let data = entries
+        .iter()
+        .map(|one| describe(catalog, *one, is_anthropic));
+    let mut list = json!({"object": "list", "data": data.collect::<Vec<_>>()});
+    if is_anthropic {
+        list["has_more"] = false.into();
+        list["first_id"] = entries.first().map(|one| one.name).into();
+        list["last_id"] = entries.last().map(|one| one.name).into();
+    }
+    Ok(local::json(StatusCode::OK, &list))
+}
+
+fn describe(catalog: &Catalog, entry: Entry<'_>, is_anthropic: bool) -> Value {
+    let listed = entry
+        .listed
+        .and_then(|json| serde_json::from_str(json).ok());
+    let mut model: Value = listed.unwrap_or_else(|| {
+        let owner = catalog.tenant(entry.function.tenant);
+        // Clients require `created`, and the catalog has no such time.
+        json!({"id": entry.name, "object": "model", "created": 0, "owned_by": owner.map(|tenant| &tenant.name)})
+    });
+    if let Some(fields) = model.as_object_mut().filter(|_| is_anthropic) {
+        // The epoch is the API's value for an unknown release date.
+        for (name, value) in [
+            ("type", "model"),
+            ("display_name", entry.name),
+            ("created_at", "1970-01-01T00:00:00Z"),
+        ] {
+            fields.entry(name).or_insert(value.into());
         }
     }
-    let data: Vec<Value> = by_name
-        .into_iter()
-        .filter_map(|(name, (_, function))| Some(describe(name, function?)))
-        .collect();
-    Ok(local::json(
-        StatusCode::OK,
-        &json!({"object": "list", "data": data}),
-    ))
+    model
 }

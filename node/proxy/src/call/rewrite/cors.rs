@@ -70,6 +70,16 @@ pub(crate) fn allow(headers: &mut HeaderMap, origin: Option<&HeaderValue>) {
     headers.append(VARY, HeaderValue::from_static("Origin"));
 }
 
+/// Lets a page that sent a session token read the response of a worker that knows nothing of CORS (C-COR-4). Requests with
+/// cookies stay unreadable.
+pub(crate) fn allow_by_default(headers: &mut HeaderMap, origin: &HeaderValue) {
+    let is_cors = |name: &HeaderName| name.as_str().starts_with("access-control-");
+    if !headers.keys().any(is_cors) {
+        headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone());
+        headers.append(VARY, HeaderValue::from_static("Origin"));
+    }
+}
+
 /// Lets the page of this origin read a gRPC response that was translated to gRPC-Web, with all its metadata (C-COR-3). A gRPC
 /// worker knows nothing of CORS; one that names an origin itself keeps that choice.
 pub(crate) fn allow_translated(headers: &mut HeaderMap, origin: Option<&HeaderValue>) {

@@ -3,7 +3,7 @@
 //! Pure. Only URLs that name exactly one of the two are rewritten, so the worker still recognizes foreign origins.
 
 use super::request_head;
-use http::header::{HeaderName, LOCATION, ORIGIN, REFERER};
+use http::header::{FORWARDED, HeaderName, LOCATION, ORIGIN, REFERER};
 use http::uri::Authority;
 use http::{HeaderMap, HeaderValue, Request, Uri, request};
 
@@ -34,13 +34,14 @@ impl WorkerHost {
         })
     }
 
-    /// Rewrites the authority, `origin` and `referer`.
+    /// Rewrites the authority, `origin` and `referer`, and the forwarded scheme and host to agree with a rewritten `origin`.
     pub(crate) fn rewrite_request(&self, request: &mut Request<()>) {
         let mut uri = request.uri().clone().into_parts();
         uri.authority = Some(self.worker.clone());
         if let Ok(uri) = Uri::from_parts(uri) {
             *request.uri_mut() = uri;
         }
+        let origin = request.headers().get(ORIGIN).cloned();
         for name in [ORIGIN, REFERER] {
             rewrite(request.headers_mut(), name, |url| {
                 // A clear-text page is foreign to a TLS address. The reverse is a load balancer that ends TLS.
@@ -48,6 +49,29 @@ impl WorkerHost {
                 // Servers that expect localhost allow only `http://` origins, as MCP's Python SDK does.
                 is_own.then_some(("http", &self.worker))
             });
+        }
+        if request.headers().get(ORIGIN) != origin.as_ref() {
+            self.rewrite_forwarded(request.headers_mut());
+        }
+    }
+
+    /// Servers such as marimo compare `origin` with the address that these headers describe (C-FWD-9). Only Pontoon sets them.
+    fn rewrite_forwarded(&self, headers: &mut HeaderMap) {
+        let worker = self.worker.as_str();
+        let client = headers.get(FORWARDED).and_then(|value| value.to_str().ok());
+        let client = client.and_then(|value| value.split(';').next());
+        let all = format!(
+            "{};proto=http;host=\"{worker}\"",
+            client.unwrap_or_default()
+        );
+        for (name, text) in [
+            ("x-forwarded-proto", "http"),
+            ("x-forwarded-host", worker),
+            ("forwarded", &all),
+        ] {
+            if let (Some(value), Ok(text)) = (headers.get_mut(name), HeaderValue::from_str(text)) {
+                *value = text;
+            }
         }
     }
 

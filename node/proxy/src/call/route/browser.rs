@@ -35,9 +35,10 @@ pub(crate) fn is_embedded(request: &request::Parts) -> bool {
 /// Whether a link's cookie may authenticate the request (C-LNK-3). `SameSite` is not enough: all functions are one site.
 pub(crate) fn may_use_cookie(request: &request::Parts, tls: bool) -> bool {
     if let Some(origin) = request.headers.get(ORIGIN) {
-        return origin
-            .to_str()
-            .is_ok_and(|origin| is_own_origin(request, origin, tls));
+        // Chromium hides the origin of a form under `Referrer-Policy: no-referrer`. A sandboxed page is `cross-site`.
+        let is_hidden = origin == "null" && header(request, SITE) == Some(b"same-origin");
+        let is_own = |origin| is_own_origin(request, origin, tls);
+        return is_hidden || origin.to_str().is_ok_and(is_own);
     }
     matches!(header(request, SITE), Some(b"same-origin" | b"none"))
         || request.method == Method::GET
@@ -74,7 +75,7 @@ mod tests {
             ]
         };
         type Headers<'a> = &'a [(&'a str, &'a str)];
-        let cases: [(&str, Headers<'_>, bool); 16] = [
+        let cases: [(&str, Headers<'_>, bool); 18] = [
             ("POST", &[("origin", "https://a.fn.test")], true),
             ("GET", &[(SITE, "same-origin")], true),
             ("GET", &[(SITE, "none")], true),
@@ -102,6 +103,8 @@ mod tests {
             ("GET", &[("origin", "https://a.fn.test.example")], false),
             ("GET", &[("origin", "http://a.fn.test")], false),
             ("POST", &[("origin", "null")], false),
+            ("POST", &[("origin", "null"), (SITE, "same-origin")], true),
+            ("POST", &[("origin", "null"), (SITE, "same-site")], false),
             ("POST", &[("origin", "")], false),
         ];
         for (method, headers, expected) in cases {

@@ -6,6 +6,7 @@ use crate::call::exchange::Exchange;
 use crate::call::exchange::body::Source;
 use crate::session::SessionService;
 use bytes::Bytes;
+use http::HeaderMap;
 use http::header::{CONTENT_LENGTH, EXPECT};
 use pontoon_net::clock;
 use pontoon_proto::fault::Fault;
@@ -25,6 +26,17 @@ const TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Bytes per second. The largest body may take nine minutes.
 const RATE_MIN: usize = 64 << 10;
+
+/// The same wait for a request that can be forwarded without a reservation.
+const OPTIONAL_RESERVATION_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// What happens to a request that exceeds a limit of the buffer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Limits {
+    Reject,
+    /// It is forwarded as a stream, and its body counts as empty.
+    Stream,
+}
 
 /// A body with its part of the budget, which returns when the last of its bytes is dropped.
 #[derive(Default)]
@@ -50,7 +62,38 @@ impl<J: SessionService> Call<'_, J> {
         exchange: &mut Exchange,
         user: User,
         max: usize,
+        limits: Limits,
     ) -> Result<Option<Bytes>, Fault> {
+        let mut buffer = Buffer::default();
+        let filled = self.fill(&mut buffer, exchange, user, max, limits).await;
+        if let Some(reservation) = &mut buffer.reservation {
+            buffer.bytes.shrink_to_fit();
+            reservation.shrink_to(buffer.bytes.len());
+        }
+        let read = Bytes::from_owner(buffer);
+        match filled {
+            Ok(Filled::Whole(trailers)) => {
+                exchange.body = Some(Source::Buffered(read.clone(), trailers));
+                Ok(Some(read))
+            }
+            Ok(Filled::Left) => Ok(None),
+            Err(_) if limits == Limits::Stream => {
+                exchange.body = exchange.body.take().map(|rest| rest.after(read));
+                Ok(Some(Bytes::new()))
+            }
+            Err(fault) => Err(fault),
+        }
+    }
+
+    /// Reads the body into `buffer`, which has all bytes that were taken even after an error.
+    async fn fill(
+        &self,
+        buffer: &mut Buffer,
+        exchange: &mut Exchange,
+        user: User,
+        max: usize,
+        limits: Limits,
+    ) -> Result<Filled, Fault> {
         let headers = &self.parts.headers;
         let declared = headers
             .get(CONTENT_LENGTH)
@@ -62,8 +105,11 @@ impl<J: SessionService> Call<'_, J> {
         if headers.contains_key(EXPECT) {
             exchange.responder.send_continue();
         }
-        let (mut start, mut window, mut buffer) =
-            (clock::now(), exchange.held.share(), Buffer::default());
+        let (mut start, mut window) = (clock::now(), exchange.held.share());
+        let reservation_timeout = match limits {
+            Limits::Reject => RESERVATION_TIMEOUT,
+            Limits::Stream => OPTIONAL_RESERVATION_TIMEOUT,
+        };
         let source = exchange.body.as_mut().ok_or(Fault::Internal)?;
         let trailers = loop {
             let deadline =
@@ -74,7 +120,7 @@ impl<J: SessionService> Call<'_, J> {
                 .map_err(timed_out)?
             {
                 Some(Ok(frame)) => frame,
-                Some(Err(_)) => return Ok(None),
+                Some(Err(_)) => return Ok(Filled::Left),
                 None => {
                     break timeout_at(deadline, poll_fn(|cx| source.poll_trailers(cx)))
                         .await
@@ -82,10 +128,12 @@ impl<J: SessionService> Call<'_, J> {
                 }
             };
             let length = buffer.bytes.len() + frame.len();
-            if length > most {
-                return Err(Fault::BodyTooLarge);
-            }
-            if length > UNRESERVED_MAX && buffer.reservation.is_none() {
+            let mut within_limits = if length > most {
+                Err(Fault::BodyTooLarge)
+            } else {
+                Ok(())
+            };
+            if within_limits.is_ok() && length > UNRESERVED_MAX && buffer.reservation.is_none() {
                 let (began, _paused) = (
                     clock::now(),
                     source
@@ -94,25 +142,37 @@ impl<J: SessionService> Call<'_, J> {
                 );
                 buffer.reservation = tokio::select! {
                     biased;
-                    reserved = timeout(RESERVATION_TIMEOUT, self.cx.buffers.reserve(user, most)) => Some(reserved.map_err(|_| Fault::RateExceeded)?),
-                    _ = poll_fn(|cx| exchange.responder.poll_reset(cx)) => return Ok(None),
+                    reserved = timeout(reservation_timeout, self.cx.buffers.reserve(user, most)) => reserved.ok(),
+                    _ = poll_fn(|cx| exchange.responder.poll_reset(cx)) => return Ok(Filled::Left),
                 };
                 start += began.elapsed();
-                buffer.bytes.reserve_exact(most - buffer.bytes.len());
+                if buffer.reservation.is_some() {
+                    buffer.bytes.reserve_exact(most - buffer.bytes.len());
+                } else {
+                    within_limits = Err(Fault::RateExceeded);
+                }
+            }
+            if limits == Limits::Reject {
+                within_limits?;
             }
             source.release(frame.len());
+            // Beyond its capacity, the vector must not double.
+            if within_limits.is_err() {
+                buffer.bytes.reserve_exact(frame.len());
+            }
             buffer.bytes.extend_from_slice(&frame);
+            within_limits?;
             window.sent(length, || source.flow_control());
         };
-        let Ok(trailers) = trailers else {
-            return Ok(None);
-        };
-        if let Some(reservation) = &mut buffer.reservation {
-            buffer.bytes.shrink_to_fit();
-            reservation.shrink_to(buffer.bytes.len());
-        }
-        let body = Bytes::from_owner(buffer);
-        *source = Source::Buffered(body.clone(), trailers.map(Box::new));
-        Ok(Some(body))
+        Ok(trailers.map_or(Filled::Left, |trailers| {
+            Filled::Whole(trailers.map(Box::new))
+        }))
     }
+}
+
+enum Filled {
+    /// With the body's trailers.
+    Whole(Option<Box<HeaderMap>>),
+    /// The client has left.
+    Left,
 }

@@ -1,7 +1,8 @@
 //! Decides which function a call means (C-FUN). Pure.
 
-use super::{admit, host};
+use super::{admit, host, listed};
 use crate::auth::identity::Caller;
+use http::header::CONTENT_TYPE;
 use http::{Method, request};
 use pontoon_proto::fault::Fault;
 use pontoon_proto::head::{Dialect, Head};
@@ -25,7 +26,7 @@ pub(crate) enum Route<'a> {
     Name(&'a str),
     /// The function with the name in the host, which has no case.
     Host(&'a str),
-    /// The function with the name in the request's `model`.
+    /// The function of the request's `model`, or of its stored object.
     Model,
     /// The node lists the models, or describes one.
     Models(Option<&'a str>),
@@ -55,31 +56,51 @@ pub(crate) fn route<'a>(
         return Ok(Route::Mint);
     }
     let only = caller.only_function();
-    if request.method == Method::GET
-        && let Some(rest) = path.strip_prefix(MODELS)
-        && (rest.is_empty() || rest.starts_with('/'))
+    if !path.is_empty()
+        && let Some(id) = models_path(request)
         && only.is_none_or(|function| admit::serves_openai(catalog, function))
     {
-        return Ok(Route::Models(rest.get(1..).filter(|id| !id.is_empty())));
+        return Ok(Route::Models(id));
     }
     match only {
         Some(function) => Ok(Route::Id(function)),
         None if path.starts_with(API) => Ok(Route::Model),
+        None if !path.is_empty() && may_be_json(request) && listed::any_openai(catalog, caller) => {
+            Ok(Route::Model)
+        }
         None => Err(Fault::NoFunctionId),
     }
 }
 
-/// The function with this id, name or alias.
-pub(crate) fn by_name(catalog: &Catalog, caller: &Caller, name: &str) -> Result<FunctionId, Fault> {
-    find(catalog, caller, name, |_| true)
+/// Set for `GET /v1/models`, and has the id of `GET /v1/models/ID`.
+pub(crate) fn models_path(request: &request::Parts) -> Option<Option<&str>> {
+    let rest = request.uri.path().strip_prefix(MODELS)?;
+    (request.method == Method::GET && (rest.is_empty() || rest.starts_with('/')))
+        .then(|| rest.get(1..).filter(|id| !id.is_empty()))
 }
 
-/// The same among the functions that have a version with `--api openai`.
+/// Whether a request is a `POST` of JSON, or has a content type that curl and `fetch` send by default.
+fn may_be_json(request: &request::Parts) -> bool {
+    let is_json = |value: &http::HeaderValue| {
+        let value = value.to_str().unwrap_or_default().to_ascii_lowercase();
+        let essence = value.split(';').next().unwrap_or_default().trim();
+        essence.ends_with("json")
+            || matches!(essence, "application/x-www-form-urlencoded" | "text/plain")
+    };
+    request.method == Method::POST && request.headers.get(CONTENT_TYPE).is_none_or(is_json)
+}
+
+/// The function with this id, name or alias.
+pub(crate) fn by_name(catalog: &Catalog, caller: &Caller, name: &str) -> Result<FunctionId, Fault> {
+    find(catalog, caller, name, |_| true).unwrap_or(Err(Fault::FunctionNotFound))
+}
+
+/// The same among the functions that have a version with `--api openai`. `None` if none has the name.
 pub(crate) fn by_model(
     catalog: &Catalog,
     caller: &Caller,
     model: &str,
-) -> Result<FunctionId, Fault> {
+) -> Option<Result<FunctionId, Fault>> {
     let serves = |id| catalog.may_call(caller.tenant, id) && admit::serves_openai(catalog, id);
     find(catalog, caller, model, serves)
 }
@@ -102,9 +123,9 @@ fn find(
     caller: &Caller,
     name: &str,
     accepts: impl Fn(FunctionId) -> bool,
-) -> Result<FunctionId, Fault> {
+) -> Option<Result<FunctionId, Fault>> {
     if let Ok(id) = name.parse() {
-        return accepts(id).then_some(id).ok_or(Fault::FunctionNotFound);
+        return accepts(id).then_some(Ok(id));
     }
     let own = || {
         catalog
@@ -121,7 +142,7 @@ fn find(
     let covered = |id: &FunctionId| caller.may_invoke(*id);
     only(own().filter(covered))
         .or_else(|| only(shared().filter(covered)))
-        .unwrap_or_else(|| own().chain(shared()).next().ok_or(Fault::FunctionNotFound))
+        .or_else(|| own().chain(shared()).next().map(Ok))
 }
 
 /// `None` if there is no function. Of several with one name, none is meant.

@@ -1,19 +1,25 @@
 //! Finds the destination of a call.
 //!
 //! [`function`] selects the function by a header, the [`host`] or the [`model`] in a [`buffer`]ed body, and [`admit`] its versions.
-//! [`wanted`] decides which session is meant, and [`locate`] finds or opens it, unless the call is [`stateless`].
+//! For OpenAI's API, the request's [`content`] narrows them to the workers that have [`listed`] its model, or to the [`holder`] of
+//! its stored object. [`wanted`] decides which session is meant, and [`locate`] finds or opens it, unless the call is [`stateless`].
 
 pub(super) mod admit;
+pub(super) mod allow;
 pub(super) mod browser;
 pub(super) mod buffer;
 pub(super) mod buffer_budget;
+pub(super) mod content;
 pub(super) mod function;
+pub(super) mod holder;
 pub(super) mod host;
 pub(super) mod interface;
+pub(super) mod listed;
 pub(super) mod locate;
 pub(super) mod management;
 pub(super) mod model;
 pub(super) mod multipart;
 pub(super) mod named;
+pub(super) mod openai_path;
 pub(super) mod stateless;
 pub(super) mod wanted;

@@ -1,46 +1,72 @@
-//! Finds the `model` of a request to OpenAI's API, in JSON or in a multipart form (C-API-2).
+//! Finds the `model` and `previous_response_id` of a request to OpenAI's API, in JSON or in a multipart form (C-API-2).
 //!
 //! Pure, and copies only strings with escapes, one at a time. A body that names it twice has none: the worker might read the other one.
 
 use super::multipart;
-use pontoon_proto::head::FUNCTION_NAME_MAX;
+use pontoon_proto::MODEL_NAME_MAX;
 use serde::de::{DeserializeSeed, Deserializer, Error as _, IgnoredAny, MapAccess, Visitor};
+use serde_json::value::RawValue;
 use std::fmt;
+use std::sync::Arc;
 
 const FIELD: &str = "model";
+const PREVIOUS: &str = "previous_response_id";
 
-/// The model in a body. Any content type but a multipart form is read as JSON, because `curl -d` sends a wrong one.
-pub(crate) fn in_body(content_type: &str, body: &[u8]) -> Option<String> {
+/// The fields by which a request is routed.
+#[derive(Debug, Default)]
+pub(crate) struct Fields {
+    pub(crate) model: Option<Arc<str>>,
+    pub(crate) previous: Option<String>,
+    /// A server might find a model in the body, although `model` is `None`.
+    pub(crate) is_unreadable: bool,
+}
+
+/// The fields of a body. Any content type but a multipart form is read as JSON, because `curl -d` sends a wrong one.
+pub(crate) fn in_body(content_type: &str, body: &[u8]) -> Fields {
     let essence = content_type.split(';').next().unwrap_or_default().trim();
-    match essence.eq_ignore_ascii_case("multipart/form-data") {
-        true => multipart::only_field(content_type, body, FIELD)
-            .and_then(|model| str::from_utf8(model).ok())
-            .map(shortened),
-        false => in_json(body),
-    }
+    let fields = if essence.eq_ignore_ascii_case("multipart/form-data") {
+        let model = multipart::only_field(content_type, body, FIELD);
+        let model = model.and_then(|model| str::from_utf8(model).ok());
+        model.map(|model| Fields {
+            model: Some(shortened(model)),
+            ..Fields::default()
+        })
+    } else {
+        in_json(body)
+    };
+    fields.unwrap_or(Fields {
+        is_unreadable: true,
+        ..Fields::default()
+    })
 }
 
 /// The model in a query, where a WebSocket has it.
-pub(crate) fn in_query(query: &str) -> Option<String> {
+pub(crate) fn in_query(query: &str) -> Option<Arc<str>> {
     let mut models = form_urlencoded::parse(query.as_bytes()).filter(|(name, _)| name == FIELD);
     let (_, model) = models.next()?;
-    models.next().is_none().then(|| model.into_owned())
+    models.next().is_none().then(|| shortened(&model))
 }
 
-/// A copy that is still too long for a function's name if the model is.
-fn shortened(model: &str) -> String {
-    model[..model.ceil_char_boundary(FUNCTION_NAME_MAX + 1)].to_owned()
+/// Whether a query names another model than this one.
+pub(crate) fn other_in_query(query: &str, model: Option<&str>) -> bool {
+    form_urlencoded::parse(query.as_bytes())
+        .any(|(name, value)| name.eq_ignore_ascii_case(FIELD) && Some(&*value) != model)
 }
 
-fn in_json(body: &[u8]) -> Option<String> {
+/// A copy that is still too long for a model's name if the model is.
+fn shortened(model: &str) -> Arc<str> {
+    model[..model.ceil_char_boundary(MODEL_NAME_MAX + 1)].into()
+}
+
+fn in_json(body: &[u8]) -> Option<Fields> {
     let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
     // serde copies a string of the wrong type into its error, in up to six times its size.
     if !body.trim_ascii_start().starts_with(b"{") {
         return None;
     }
     let mut json = serde_json::Deserializer::from_slice(body);
-    let model = json.deserialize_map(ModelField).ok()?;
-    json.end().ok().and(model)
+    let fields = json.deserialize_map(ModelField).ok()?;
+    json.end().ok().and(Some(fields))
 }
 
 /// Maps a string without copying it.
@@ -69,18 +95,26 @@ impl<T> Visitor<'_> for Text<T> {
 struct ModelField;
 
 impl<'de> Visitor<'de> for ModelField {
-    type Value = Option<String>;
+    type Value = Fields;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("an object")
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Self::Value, A::Error> {
-        let mut model = None;
+        let (mut model, mut previous) = (None, None);
         // Go's decoder, which Ollama uses, ignores the case of field names.
-        let compare = |name: &str| (name.eq_ignore_ascii_case(FIELD), name == FIELD);
-        while let Some((is_model, is_exact)) = fields.next_key_seed(Text(compare))? {
-            if !is_model {
+        let compare = |name: &str| {
+            let is_model = name.eq_ignore_ascii_case(FIELD);
+            (is_model, name == FIELD, name == PREVIOUS)
+        };
+        while let Some((is_model, is_exact, is_previous)) = fields.next_key_seed(Text(compare))? {
+            if is_previous {
+                // Any other value than a short string is the worker's to reject.
+                let value = fields.next_value::<&RawValue>()?.get();
+                let value = Some(value).filter(|value| value.len() <= 4 * MODEL_NAME_MAX);
+                previous = value.and_then(|value| serde_json::from_str(value).ok());
+            } else if !is_model {
                 fields.next_value::<IgnoredAny>()?;
             } else if !is_exact
                 || model
@@ -90,7 +124,11 @@ impl<'de> Visitor<'de> for ModelField {
                 return Err(A::Error::duplicate_field(FIELD));
             }
         }
-        Ok(model)
+        Ok(Fields {
+            model,
+            previous,
+            is_unreadable: false,
+        })
     }
 }
 
@@ -124,10 +162,26 @@ mod tests {
             ("", None),
         ] {
             assert_eq!(
-                in_body("application/json", body.as_bytes()).as_deref(),
+                in_body("application/json", body.as_bytes())
+                    .model
+                    .as_deref(),
                 model,
                 "{body:.60}"
             );
+        }
+    }
+
+    #[test]
+    fn previous_response_of_any_type_leaves_the_model_readable() {
+        for (value, previous) in [
+            (r#""resp_1""#, Some("resp_1")),
+            ("null", None),
+            ("[7]", None),
+        ] {
+            let body = format!(r#"{{"previous_response_id":{value},"model":"m"}}"#);
+            let fields = in_body("", body.as_bytes());
+            assert_eq!(fields.model.as_deref(), Some("m"));
+            assert_eq!(fields.previous.as_deref(), previous);
         }
     }
 

@@ -10,7 +10,7 @@ use pontoon_proto::fault::Fault;
 use pontoon_proto::head::{self, Head, SESSION_NAME_MAX, Wanted};
 use pontoon_proto::id::RequestId;
 use pontoon_raft::catalog::Catalog;
-use pontoon_raft::catalog::command::SessionKey;
+use pontoon_raft::catalog::command::{Interface, SessionKey};
 use pontoon_raft::directory::command::Name;
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -52,7 +52,16 @@ pub(crate) fn choose(
             head.session = Wanted::Any;
         }
     }
+    let by_subject = |one: &Interface| one.session_key == Some(SessionKey::Subject);
+    let is_personal = terms.interfaces.all(by_subject);
+    // Private sessions have a name for each owner. No client can send this one, because of its final space.
+    let personal = |head: &mut Head<'_>| {
+        let subject = caller.subject();
+        let subject = &subject[..subject.floor_char_boundary(SESSION_NAME_MAX - 1)];
+        Some(by_name(head, &format!("{subject} "), caller, terms))
+    };
     let id = match (granted, head.session, enveloped(request, terms)) {
+        (Some(TokenSession::Name(_)), ..) if is_personal => return Ok(personal(head)),
         (Some(TokenSession::Name(name)), ..) => {
             // Releases up to 0.3.0 minted tokens for ambiguous names.
             let name = session_name(name.as_bytes()).ok_or(Fault::MalformedSessionName)?;
@@ -60,6 +69,7 @@ pub(crate) fn choose(
         }
         (Some(&TokenSession::Id(id)), ..) | (_, Wanted::Named(id), _) | (.., Some(Some(id))) => id,
         (.., Some(None)) if has_header => return Err(Fault::SessionNotFound),
+        _ if is_personal => return Ok(personal(head)),
         _ => {
             let Some(name) = head
                 .session_name
@@ -118,7 +128,7 @@ fn enveloped(request: &request::Parts, terms: &Terms) -> Option<Option<RequestId
     Some(envelope::open(value).map(|(id, _)| id))
 }
 
-/// The name in the header or query parameter that a version has as its session key.
+/// The name in the header, query parameter or path segment that a version has as its session key.
 fn session_key<'a>(request: &'a request::Parts, terms: &Terms) -> Option<Cow<'a, [u8]>> {
     let mut names =
         terms
@@ -127,6 +137,11 @@ fn session_key<'a>(request: &'a request::Parts, terms: &Terms) -> Option<Cow<'a,
             .filter_map(|interface| match interface.session_key.as_ref()? {
                 SessionKey::Header(header) => {
                     Some(request.headers.get(header)?.as_bytes().trim_ascii().into())
+                }
+                SessionKey::Subject => None,
+                SessionKey::Path(number) => {
+                    let segment = request.uri.path().split('/').nth(usize::from(*number))?;
+                    Some(percent_encoding::percent_decode_str(segment).into())
                 }
                 SessionKey::Query(parameter) => {
                     let mut pairs = request

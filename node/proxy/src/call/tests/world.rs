@@ -258,6 +258,10 @@ impl Balance for Fake {
     fn explain(&self, _: &CallRequest) -> &'static str {
         "no worker"
     }
+
+    fn workers(&self, _: VersionId) -> Vec<pontoon_proto::id::WorkerId> {
+        Vec::new()
+    }
 }
 
 /// A connection's part in a fake session.
@@ -502,6 +506,7 @@ impl World {
             region: "us-east".to_owned(),
             commit: None,
             in_flight: Arc::default(),
+            objects: crate::call::Objects::default(),
             cookies: CookiePolicy::default(),
             balancers: Proxies::default(),
             function_domain: None,

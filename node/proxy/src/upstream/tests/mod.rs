@@ -212,6 +212,12 @@ impl Directories for Seen {
         None
     }
 
+    fn models(&self, _version: VersionId) -> Option<Arc<pontoon_raft::catalog::Models>> {
+        None
+    }
+
+    async fn propose_to_catalog(&self, _command: pontoon_raft::catalog::command::Command) {}
+
     fn format(&self) -> u16 {
         pontoon_raft::machine::FORMAT
     }

@@ -499,7 +499,7 @@ async fn exchange(
     order: &TunnelRequest,
 ) -> io::Result<NodeConnection> {
     let authority = life.settings.transport.authority(url);
-    let host = life.settings.host.as_ref();
+    let host = life.host();
     let host = host.map_or(String::new(), |host| format!("X-Worker-Host: {host}\r\n"));
     let link = if order.is_link { "X-Link: 1\r\n" } else { "" };
     let head = format!(

@@ -5,6 +5,7 @@ mod app;
 mod authority;
 mod fixture;
 mod http2;
+mod llm;
 mod provider;
 mod server;
 
@@ -12,6 +13,7 @@ pub use app::App;
 pub use authority::Authority;
 pub use fixture::{Fixture, Key};
 pub use http2::{Http, Reply};
+pub use llm::Llm;
 pub use provider::{Provider, trust};
 pub use server::serve;
 

@@ -113,6 +113,14 @@ impl Planner<'_> {
                 self.set(place, name, setting, 1)?;
             }
         }
+        if !key.allow.is_empty() {
+            let command = Command::SetAllow {
+                key: id,
+                rules: key.allow.clone(),
+                actor: self.actor(),
+            };
+            self.run_command(place, "allow", command)?;
+        }
         Ok(())
     }
 
@@ -202,6 +210,7 @@ fn difference(
             catalog.one_session(known.id) != wanted.one_session,
         ),
         ("may_mint", catalog.may_mint(known.id) != wanted.may_mint),
+        ("allow", catalog.allowed(known.id) != wanted.allow),
     ];
     differences
         .into_iter()

@@ -1,0 +1,94 @@
+//! Enforces the methods and paths that a key is limited to (C-KEY-8). Pure.
+
+use http::{Method, request};
+use pontoon_raft::catalog::rule_covers;
+
+/// Headers with which some servers and frameworks replace the method or the path.
+const OVERRIDES: [&str; 5] = [
+    "x-http-method-override",
+    "x-http-method",
+    "x-method-override",
+    "x-original-url",
+    "x-rewrite-url",
+];
+
+/// Returns the reason for a rejection.
+pub(crate) fn check(rules: &[String], request: &request::Parts) -> Result<(), &'static str> {
+    let path = request.uri.path();
+    let is_override = |name: &str| OVERRIDES.contains(&&*name.replace(['_', '.'], "-"));
+    let query = request.uri.query().unwrap_or_default();
+    if !is_normal(path)
+        || request
+            .headers
+            .keys()
+            .any(|name| is_override(name.as_str()))
+        || form_urlencoded::parse(query.as_bytes()).any(|(name, _)| name == "_method")
+    {
+        return Err(
+            "the key is limited to methods and paths, and a server might read another one in this request",
+        );
+    }
+    // A WebSocket over HTTP/2 reaches its worker as a `GET`.
+    let is_websocket = request.method == Method::CONNECT;
+    let method = if is_websocket {
+        "GET"
+    } else {
+        request.method.as_str()
+    };
+    let is_covered = rules.iter().any(|rule| rule_covers(rule, method, path));
+    is_covered
+        .then_some(())
+        .ok_or("the key does not allow this method and path")
+}
+
+/// Whether every server splits a path into the same segments, and removes none of them.
+fn is_normal(path: &str) -> bool {
+    let is_plain = |segment: &str| {
+        let decoded = percent_encoding::percent_decode_str(segment).decode_utf8();
+        decoded.is_ok_and(|decoded| {
+            !decoded.contains(|c: char| c.is_control() || "/\\;%?#".contains(c))
+                && (decoded.is_empty() || !decoded.chars().all(|c| c == '.' || c.is_whitespace()))
+        })
+    };
+    path.starts_with('/') && !path.contains("//") && path.split('/').all(is_plain)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn is_allowed(path: &str, header: &str) -> bool {
+        let request = http::Request::post(path).header(header, "DELETE");
+        let (parts, ()) = request.body(()).unwrap().into_parts();
+        check(&["POST /v1/chat/*".to_owned()], &parts).is_ok()
+    }
+
+    #[test]
+    fn c_key_8_paths_that_servers_normalize_are_rejected() {
+        for rest in ["completions", "a%20b/", "v1.2", "%C3%A9", "a?b=/../c"] {
+            assert!(is_allowed(&format!("/v1/chat/{rest}"), "x"), "{rest}");
+        }
+        for rest in [
+            "../../api/pull",
+            "%2e%2E/x",
+            ".%2e/x",
+            "%252e%252e/x",
+            "..%2fx",
+            "..%5cx",
+            "..;/x",
+            "..%20/x",
+            "./x",
+            "/x",
+            "%c0%ae%c0%ae/x",
+            "x%00",
+            "x%0a",
+            "x%",
+            "x?%5Fmethod=DELETE",
+        ] {
+            assert!(!is_allowed(&format!("/v1/chat/{rest}"), "x"), "{rest}");
+        }
+        for header in ["x-http-method-override", "x_original_url"] {
+            assert!(!is_allowed("/v1/chat/completions", header), "{header}");
+        }
+    }
+}

@@ -1,0 +1,295 @@
+//! Routes a request to OpenAI's API by its content: its `model` (C-API, C-MOD), and the stored object that it continues (C-OBJ).
+
+use super::admit::{self, Terms};
+use super::buffer::Limits;
+use super::buffer_budget::User;
+use super::holder::Holder;
+use super::model::{self, Fields};
+use super::openai_path::{self, Object};
+use super::{function, listed, management};
+use crate::admission::Eligible;
+use crate::auth::identity::Caller;
+use crate::call::Call;
+use crate::call::authorize::LocalStep;
+use crate::call::exchange::Exchange;
+use crate::call::local::openai;
+use crate::session::SessionService;
+use http::header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE};
+use http::{Method, request};
+use pontoon_net::tasks;
+use pontoon_proto::fault::Fault;
+use pontoon_proto::head::{Dialect, Head};
+use pontoon_proto::id::FunctionId;
+use pontoon_raft::catalog::command::Version;
+use pontoon_raft::catalog::{Catalog, Models};
+use std::slice;
+use std::sync::Arc;
+
+/// The maximum size of a body that is routed by its content.
+const BODY_MAX: usize = 32 << 20;
+
+/// Larger bodies are parsed on another thread, because that would delay other calls for more than a millisecond.
+const PARSED_INLINE_MAX: usize = 256 << 10;
+
+const COMPRESSED: &str = "the body is compressed, so its model can't be read; send it uncompressed, or name the function in the \
+                          function-id header or the host, or use a key for one function";
+
+const COMPRESSED_FOR_LIST: &str =
+    "the body is compressed, and this function allows only some models; send it uncompressed";
+
+const NEEDS_MODEL: &str = "this function allows only some models, so the request must name one";
+
+/// What was read of a request.
+pub(crate) struct Content {
+    pub(crate) fields: Fields,
+    /// Set if its object has decided its function.
+    holder: Option<Holder>,
+}
+
+/// The result of [`Call::narrow`].
+pub(crate) enum Narrowed {
+    To(Eligible),
+    After(LocalStep),
+}
+
+/// The model that a request may make a worker run.
+#[derive(Clone, Copy)]
+enum Uses<'a> {
+    Nothing,
+    Model(&'a str),
+    Unknown,
+}
+
+impl Uses<'_> {
+    fn fits(self, models: &Models) -> bool {
+        match self {
+            Uses::Nothing => true,
+            Uses::Model(name) => models.may_serve(name),
+            Uses::Unknown => models.only().is_empty(),
+        }
+    }
+}
+
+fn is_compressed(request: &request::Parts) -> bool {
+    let mut codings = request.headers.get_all(CONTENT_ENCODING).iter();
+    codings.any(|coding| !coding.as_bytes().eq_ignore_ascii_case(b"identity"))
+}
+
+impl<J: SessionService> Call<'_, J> {
+    /// Reads the request's fields. `None` if the client has left.
+    pub(crate) async fn read_content(
+        &self,
+        exchange: &mut Exchange,
+        user: User,
+        limits: Limits,
+    ) -> Result<Option<Content>, Fault> {
+        let parts = self.parts;
+        let mut fields = Fields::default();
+        if parts.method == Method::CONNECT || !exchange.has_body() {
+            fields.model = parts.uri.query().and_then(model::in_query);
+        } else {
+            let Some(body) = self.buffer_body(exchange, user, BODY_MAX, limits).await? else {
+                return Ok(None);
+            };
+            // The worker might use another one than the first.
+            let content_type = parts.headers.get(CONTENT_TYPE).cloned();
+            let mut types = parts.headers.get_all(CONTENT_TYPE).iter();
+            if types.all(|one| Some(one) == content_type.as_ref()) {
+                let length = body.len();
+                let parse = move || {
+                    let content_type = content_type.as_ref().and_then(|value| value.to_str().ok());
+                    model::in_body(content_type.unwrap_or_default(), &body)
+                };
+                fields = if length <= PARSED_INLINE_MAX {
+                    parse()
+                } else {
+                    tasks::blocking(parse).await.map_err(|_| Fault::Internal)?
+                };
+            }
+        }
+        fields.model.take_if(|model| model.is_empty());
+        Ok(Some(Content {
+            fields,
+            holder: None,
+        }))
+    }
+
+    pub(crate) fn model(&self) -> Option<&Arc<str>> {
+        self.content.as_ref()?.fields.model.as_ref()
+    }
+
+    /// The stored object that the request continues.
+    fn object(&self) -> Option<Object<'_>> {
+        let in_path = Object::in_path(self.parts.uri.path()).map(|(object, _)| object);
+        in_path.or_else(|| Object::response(self.content.as_ref()?.fields.previous.as_deref()?))
+    }
+
+    fn explain(&mut self, fault: Fault, detail: Option<String>) -> Fault {
+        self.format.detail = detail.map(Box::new);
+        fault
+    }
+
+    /// The function of a request that names none, once its content has been read.
+    pub(crate) async fn function_by_content(
+        &mut self,
+        caller: &Caller,
+        head: &Head<'_>,
+    ) -> Result<FunctionId, Fault> {
+        if let Some(model) = self.model().cloned() {
+            let found = self.in_catalog(|catalog| listed::function_of(catalog, caller, &model));
+            return match found.await {
+                Err(fault @ Fault::FunctionNotFound) => {
+                    let detail = listed::explain(&self.cx.catalog.state(), caller, None, &model);
+                    Err(self.explain(fault, detail))
+                }
+                found => found,
+            };
+        }
+        if let Some(object) = self.object() {
+            // Only the tenant's own workers may learn its ids.
+            let (catalog, version) = (self.cx.catalog.state(), head.version?);
+            let admit = |id| admit::admit(&catalog, caller, id, version, true, head).ok();
+            let own = catalog.functions_of(caller.tenant);
+            let all: Vec<Terms> = own.filter_map(|function| admit(function.id)).collect();
+            let candidates = self.candidates(&all);
+            let holder = self.find_holder(caller, object, &candidates).await?;
+            if let Some((holder, content)) = holder.zip(self.content.as_mut()) {
+                content.holder = Some(holder);
+                return Ok(holder.function);
+            }
+        }
+        Err(if is_compressed(self.parts) {
+            self.explain(Fault::NoModel, Some(COMPRESSED.to_owned()))
+        } else if self.parts.uri.path().starts_with(function::API) {
+            Fault::NoModel
+        } else {
+            Fault::NoFunctionId
+        })
+    }
+
+    /// Whether [`Call::narrow`] has anything to do. Most calls end here.
+    pub(crate) fn may_narrow(&self, terms: &Terms) -> bool {
+        terms.interfaces.has_models()
+            || terms.interfaces.any_openai()
+                && (openai_path::creates_response(self.parts) || self.object().is_some())
+    }
+
+    /// Narrows a call to the versions and workers that have its model or its object.
+    pub(crate) async fn narrow(
+        &mut self,
+        caller: &Caller,
+        terms: &mut Terms,
+        head: &Head<'_>,
+        has_body: bool,
+        is_upgrade: bool,
+    ) -> Result<Narrowed, Fault> {
+        let (parts, user) = (self.parts, (caller.tenant, caller.owner));
+        let is_plain = head.dialect == Dialect::Plain;
+        let mut eligible = Eligible::All;
+        if terms.interfaces.has_models() {
+            let catalog = self.cx.catalog.state();
+            let models = |one: &Arc<Version>| catalog.models(one.id);
+            if let Some(id) = function::models_path(parts).filter(|_| is_plain)
+                && terms.versions.iter().all(|one| models(one).is_some())
+            {
+                let of = Some(terms.function.id);
+                let list =
+                    self.in_catalog(|catalog| openai::models(catalog, caller, of, id, parts));
+                return Ok(Narrowed::After(LocalStep::Respond(list.await?)));
+            }
+            let mut all = terms.versions.iter().filter_map(models);
+            let is_limited = all.any(|models| !models.only().is_empty());
+            let is_exempt = openai_path::is_upload(parts)
+                || !is_limited && management::is_management(&parts.method, &parts.uri);
+            if is_plain && !is_exempt && self.content.is_none() {
+                return Ok(Narrowed::After(LocalStep::ReadContent(
+                    user,
+                    Limits::Reject,
+                )));
+            }
+            if !(is_plain && is_exempt) {
+                eligible = self
+                    .narrow_by_model(caller, terms, is_plain, has_body, is_upgrade)
+                    .await?;
+            }
+        }
+        let is_unread = self.content.is_none() && has_body && openai_path::creates_response(parts);
+        if !is_plain || !(is_unread || self.object().is_some()) {
+            return Ok(Narrowed::To(eligible));
+        }
+        let mut holder = self.content.as_ref().and_then(|content| content.holder);
+        let candidates = self.candidates(slice::from_ref(terms));
+        if holder.is_none() && candidates.len() > 1 {
+            let length = parts.headers.get(CONTENT_LENGTH);
+            let length = length.and_then(|value| value.to_str().ok()?.parse().ok());
+            if is_unread && !is_compressed(parts) && length.unwrap_or(0) <= BODY_MAX {
+                return Ok(Narrowed::After(LocalStep::ReadContent(
+                    user,
+                    Limits::Stream,
+                )));
+            }
+            if let Some(object) = self.object() {
+                holder = self.find_holder(caller, object, &candidates).await?;
+            }
+        }
+        let version = |holder: Holder| terms.versions.iter().find(|one| one.id == holder.version);
+        if let Some((holder, version)) = holder.zip(holder.and_then(version).cloned()) {
+            (terms.versions, eligible) = (Arc::new([version]), Eligible::Only(holder.worker));
+        }
+        Ok(Narrowed::To(eligible))
+    }
+
+    async fn narrow_by_model(
+        &mut self,
+        caller: &Caller,
+        terms: &mut Terms,
+        is_plain: bool,
+        has_body: bool,
+        is_upgrade: bool,
+    ) -> Result<Eligible, Fault> {
+        let (parts, model) = (self.parts, self.model().cloned());
+        let query = parts.uri.query().unwrap_or_default();
+        let is_read = matches!(parts.method, Method::GET | Method::HEAD | Method::DELETE);
+        let uses = match model.as_deref() {
+            // A server may read a model where we don't.
+            _ if !is_plain || has_body && is_compressed(parts) => Uses::Unknown,
+            _ if model::other_in_query(query, model.as_deref()) => Uses::Unknown,
+            Some(model) => Uses::Model(model),
+            None if is_read && !has_body && !is_upgrade => Uses::Nothing,
+            None if openai_path::is_about_object(parts) && !self.is_unreadable() => Uses::Nothing,
+            None => Uses::Unknown,
+        };
+        let serving = |catalog: &Catalog| {
+            let fits = |one: &&Arc<Version>| catalog.models(one.id).is_none_or(|m| uses.fits(m));
+            let versions: Arc<[_]> = terms.versions.iter().filter(fits).cloned().collect();
+            match uses {
+                _ if !versions.is_empty() => Ok(versions),
+                Uses::Model(_) => Err(Fault::FunctionNotFound),
+                _ => Err(Fault::NoModel),
+            }
+        };
+        match (self.in_catalog(serving).await, uses) {
+            (Ok(versions), _) => terms.versions = versions,
+            (Err(fault @ Fault::FunctionNotFound), Uses::Model(model)) => {
+                let (catalog, of) = (self.cx.catalog.state(), Some(terms.function.id));
+                return Err(self.explain(fault, listed::explain(&catalog, caller, of, model)));
+            }
+            (Err(fault @ Fault::NoModel), _) => {
+                let detail = if is_compressed(parts) {
+                    COMPRESSED_FOR_LIST
+                } else {
+                    NEEDS_MODEL
+                };
+                return Err(self.explain(fault, Some(detail.to_owned())));
+            }
+            (Err(fault), _) => return Err(fault),
+        }
+        let model = model.clone().filter(|_| matches!(uses, Uses::Model(_)));
+        Ok(model.map_or(Eligible::All, Eligible::WithModel))
+    }
+
+    /// Whether the body may have a model that could not be read.
+    fn is_unreadable(&self) -> bool {
+        (self.content.as_ref()).is_some_and(|content| content.fields.is_unreadable)
+    }
+}

@@ -1,0 +1,237 @@
+//! Finds the worker that has a stored object, by asking the workers with a `GET` that takes no slot (C-OBJ).
+//!
+//! Nothing is replicated. Each node caches its results, and verifies that a cached worker still takes calls.
+
+use super::admit::Terms;
+use super::buffer_budget::User;
+use super::openai_path::Object;
+use crate::admission::{CallRequest, Eligible};
+use crate::auth::identity::Caller;
+use crate::auth::recent::{Hash, Recent};
+use crate::call::Call;
+use crate::call::exchange::pending_response;
+use crate::call::rewrite::introduction::Introduced;
+use crate::call::rewrite::request_head::{self, CallInfo};
+use crate::call::rewrite::worker_host::WorkerHost;
+use crate::session::SessionService;
+use crate::tunnel::CallKind;
+use futures::stream::{FuturesUnordered, StreamExt as _};
+use http::header::{ACCEPT, HeaderName, HeaderValue};
+use http::{Method, Request, Uri};
+use parking_lot::Mutex;
+use pontoon_net::{clock, random};
+use pontoon_proto::fault::Fault;
+use pontoon_proto::id::{FunctionId, RequestId, VersionId, WorkerId};
+use pontoon_raft::catalog::command::Version;
+use ring::digest::{Context, SHA256};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+use tokio::sync::Semaphore;
+use tokio::time::{timeout, timeout_at};
+
+/// The maximum number of workers that are asked for one object. They are the nearest of each version.
+const ASKED_MAX: usize = 64;
+
+/// How many of them are asked concurrently.
+const FAN_OUT: usize = 8;
+
+/// The maximum number of concurrent lookups of one user at a node, so that invented ids delay nobody else.
+const PER_USER: usize = 4;
+
+/// The timeout of the request to one worker.
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+const CACHED_MAX: usize = 20_000;
+
+/// The lookups of a node, and their results.
+pub struct Objects {
+    found: Mutex<Recent<WorkerId>>,
+    /// The users with a lookup in flight, and possibly earlier ones.
+    users: Mutex<BTreeMap<User, Weak<Semaphore>>>,
+}
+
+impl Default for Objects {
+    fn default() -> Self {
+        Self {
+            found: Mutex::new(Recent::new(CACHED_MAX)),
+            users: Mutex::default(),
+        }
+    }
+}
+
+impl Objects {
+    fn limit_of(&self, user: User) -> Arc<Semaphore> {
+        let mut users = self.users.lock();
+        users.get(&user).and_then(Weak::upgrade).unwrap_or_else(|| {
+            users.retain(|_, limit| limit.strong_count() > 0);
+            let limit = Arc::new(Semaphore::new(PER_USER));
+            users.insert(user, Arc::downgrade(&limit));
+            limit
+        })
+    }
+}
+
+/// The worker that has an object.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Holder {
+    pub(crate) function: FunctionId,
+    pub(crate) version: VersionId,
+    pub(crate) worker: WorkerId,
+}
+
+/// A worker that may have an object.
+#[derive(Clone, Copy)]
+pub(crate) struct Candidate<'a> {
+    terms: &'a Terms,
+    version: &'a Arc<Version>,
+    worker: WorkerId,
+}
+
+impl Candidate<'_> {
+    fn holder(self) -> Holder {
+        Holder {
+            function: self.terms.function.id,
+            version: self.version.id,
+            worker: self.worker,
+        }
+    }
+}
+
+impl<J: SessionService> Call<'_, J> {
+    /// The workers of the versions with `--api openai` in these terms.
+    pub(crate) fn candidates<'t>(&self, all: &'t [Terms]) -> Vec<Candidate<'t>> {
+        let mut candidates = Vec::new();
+        for terms in all {
+            let versions = terms.versions.iter();
+            for version in versions.filter(|one| terms.interfaces.is_openai(one.id)) {
+                let workers = self.cx.balancer.workers(version.id).into_iter();
+                candidates.extend(workers.map(|worker| Candidate {
+                    terms,
+                    version,
+                    worker,
+                }));
+            }
+        }
+        candidates
+    }
+
+    /// The first of these workers that claims an object; `None` if none does.
+    ///
+    /// # Errors
+    ///
+    /// `RateExceeded` if the user's other lookups take longer than the call may wait.
+    pub(crate) async fn find_holder(
+        &self,
+        caller: &Caller,
+        object: Object<'_>,
+        candidates: &[Candidate<'_>],
+    ) -> Result<Option<Holder>, Fault> {
+        let (objects, path) = (&self.cx.objects, object.path());
+        let key = cache_key(caller, &path);
+        let cached = || {
+            let worker = *objects.found.lock().get(&key)?;
+            let found = candidates.iter().find(|one| one.worker == worker);
+            found.map(|one| one.holder())
+        };
+        let Some(wait) = candidates.iter().map(|one| one.terms.wait).max() else {
+            return Ok(None);
+        };
+        if let Some(holder) = cached() {
+            return Ok(Some(holder));
+        }
+        let limit = objects.limit_of((caller.tenant, caller.owner));
+        let permit = timeout(wait.max(TIMEOUT), limit.acquire()).await;
+        let _permit = permit.map_err(|_| Fault::RateExceeded)?;
+        let mut waiting = candidates.iter().take(ASKED_MAX);
+        let mut asked = FuturesUnordered::new();
+        loop {
+            for candidate in waiting.by_ref().take(FAN_OUT - asked.len()) {
+                asked.push(self.ask(caller, *candidate, &path));
+            }
+            match asked.next().await {
+                Some(Some(holder)) => {
+                    objects.found.lock().put(key, holder.worker);
+                    return Ok(Some(holder));
+                }
+                Some(None) => {}
+                None => return Ok(None),
+            }
+        }
+    }
+
+    /// A worker claims an object with any successful status.
+    async fn ask(&self, caller: &Caller, candidate: Candidate<'_>, path: &str) -> Option<Holder> {
+        let Candidate { terms, version, .. } = candidate;
+        let began = clock::now();
+        let request = CallRequest {
+            versions: Arc::new([Arc::clone(version)]),
+            named: true,
+            deadline: began + TIMEOUT,
+            unslotted: true,
+            eligible: Eligible::Only(candidate.worker),
+            ..self.plain_request(caller, terms, CallKind::Plain, began)
+        };
+        let mut assignment = self.cx.balancer.admit(&request).ok()?;
+        let stream = assignment.stream(&request, None).await.ok()?;
+        let mut lookup = self.lookup_request(caller, candidate, path)?;
+        let host = stream.host();
+        if let Some(host) = host.and_then(|host| WorkerHost::new(self.parts, self.origin.tls, host))
+        {
+            host.rewrite_request(&mut lookup);
+        }
+        let status = timeout_at(request.deadline, pending_response::status(lookup, stream));
+        let status = status.await.ok()??;
+        status.is_success().then(|| candidate.holder())
+    }
+
+    /// It has the headers of the call, because a worker may show an object only to its creator.
+    fn lookup_request(
+        &self,
+        caller: &Caller,
+        Candidate { terms, version, .. }: Candidate<'_>,
+        path: &str,
+    ) -> Option<Request<()>> {
+        let introduced = Introduced::of(caller, terms, version.id, &self.cx.region);
+        let info = CallInfo {
+            session: RequestId::from_random(random::bytes()),
+            introduction: self.connection.introduce(&introduced),
+            forward_credentials: terms.forwards_credentials(caller.tenant, version.id),
+            client: self.cx.forwards_address.then_some(self.origin),
+            tls: self.origin.tls,
+            waited: Duration::ZERO,
+            credential: self.credential,
+        };
+        let (mut parts, ()) = request_head::for_worker(self.parts, &info)
+            .ok()?
+            .into_parts();
+        let mut uri = parts.uri.into_parts();
+        uri.path_and_query = Some(path.parse().ok()?);
+        (parts.method, parts.uri) = (Method::GET, Uri::from_parts(uri).ok()?);
+        let is_of_call = |name: &&HeaderName| {
+            let prefixes = ["content-", "if-", "sec-websocket-", "x-http-method"];
+            prefixes
+                .iter()
+                .any(|prefix| name.as_str().starts_with(prefix))
+                || matches!(
+                    name.as_str(),
+                    "expect" | "range" | "trailer" | "idempotency-key"
+                )
+        };
+        let removed: Vec<HeaderName> = parts.headers.keys().filter(is_of_call).cloned().collect();
+        for name in removed {
+            parts.headers.remove(name);
+        }
+        let json = HeaderValue::from_static("application/json");
+        parts.headers.insert(ACCEPT, json);
+        Some(Request::from_parts(parts, ()))
+    }
+}
+
+fn cache_key(caller: &Caller, path: &str) -> Hash {
+    let mut hash = Context::new(&SHA256);
+    hash.update(caller.tenant.0.as_bytes());
+    hash.update(&caller.owner.0);
+    hash.update(path.as_bytes());
+    hash.finish().as_ref().try_into().unwrap_or_default()
+}

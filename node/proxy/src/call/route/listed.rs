@@ -1,0 +1,173 @@
+//! Finds the function of a model that workers have listed, and the entries of `GET /v1/models` (C-MOD). Pure.
+
+use super::function;
+use crate::auth::identity::Caller;
+use pontoon_proto::fault::Fault;
+use pontoon_proto::id::FunctionId;
+use pontoon_raft::catalog::command::{Api, Function, VersionState};
+use pontoon_raft::catalog::{Catalog, Models, base_name};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// How many names an error has; it counts the rest.
+const NAMED_MAX: usize = 50;
+
+/// A name that a caller can use as `model`.
+#[derive(Clone, Copy)]
+pub(crate) struct Entry<'a> {
+    pub(crate) name: &'a str,
+    pub(crate) function: &'a Function,
+    /// The worker's JSON object, if a worker has listed it.
+    pub(crate) listed: Option<&'a str>,
+}
+
+/// The models of each active version with `--api openai`.
+fn versions<'a>(
+    catalog: &'a Catalog,
+    function: FunctionId,
+) -> impl Iterator<Item = Option<&'a Models>> + use<'a> {
+    let is_openai = |id| {
+        let interface = catalog.interface(id);
+        interface.is_some_and(|one| one.api == Some(Api::Openai))
+    };
+    catalog
+        .versions_of(function)
+        .filter(move |one| one.state == VersionState::Active && is_openai(one.id))
+        .map(|one| catalog.models(one.id).map(AsRef::as_ref))
+}
+
+/// The functions that a caller may call: those of its own tenant first.
+fn callable<'a>(
+    catalog: &'a Catalog,
+    caller: &'a Caller,
+) -> impl Iterator<Item = &'a Arc<Function>> {
+    let own = catalog.functions_of(caller.tenant);
+    own.chain(catalog.functions_shared_with(caller.tenant))
+        .filter(|one| caller.may_invoke(one.id))
+}
+
+/// Whether any function of a caller has `--api openai`.
+pub(crate) fn any_openai(catalog: &Catalog, caller: &Caller) -> bool {
+    callable(catalog, caller).any(|one| versions(catalog, one.id).next().is_some())
+}
+
+/// The functions with the best claim to a model: the caller's own that list it, then shared ones that do, then own ones whose
+/// lists are unknown. So a worker's list never takes calls from its guests' functions.
+fn claimants<'a>(catalog: &'a Catalog, caller: &'a Caller, model: &str) -> Vec<&'a Function> {
+    let rank = |function: &Function| {
+        let is_own = function.tenant == caller.tenant;
+        let serving = versions(catalog, function.id).flatten();
+        let ranks = serving
+            .filter(|models| models.may_serve(model))
+            .map(|models| {
+                let is_named = !models.only().is_empty() || models.find(model).is_some();
+                match (is_named, is_own) {
+                    (true, true) => Some(0),
+                    (true, false) => Some(1),
+                    (false, _) => is_own.then_some(2),
+                }
+            });
+        ranks.flatten().min()
+    };
+    let ranked: Vec<(u8, &Function)> = callable(catalog, caller)
+        .filter_map(|function| Some((rank(function)?, &**function)))
+        .collect();
+    let best = ranked.iter().map(|(rank, _)| *rank).min();
+    let best = ranked.into_iter().filter(|(rank, _)| Some(*rank) == best);
+    best.map(|(_, function)| function).collect()
+}
+
+/// The function of a model. Names and aliases win over the lists of workers.
+pub(crate) fn function_of(
+    catalog: &Catalog,
+    caller: &Caller,
+    model: &str,
+) -> Result<FunctionId, Fault> {
+    function::by_model(catalog, caller, model).unwrap_or_else(|| {
+        match claimants(catalog, caller, model)[..] {
+            [only] => Ok(only.id),
+            _ => Err(Fault::FunctionNotFound),
+        }
+    })
+}
+
+/// The models that a caller can call, by name: those of one function, or of all.
+pub(crate) fn entries<'a>(
+    catalog: &'a Catalog,
+    caller: &'a Caller,
+    of: Option<FunctionId>,
+) -> Vec<Entry<'a>> {
+    // By base name: the entry, and whether another function has the same claim to it.
+    let mut listed: BTreeMap<&str, (Entry<'_>, bool)> = BTreeMap::new();
+    let mut entries = BTreeMap::new();
+    let resolves =
+        |name, id| function::by_model(catalog, caller, name).map(|found| found == Ok(id));
+    for function in callable(catalog, caller).filter(|one| of.is_none_or(|id| one.id == id)) {
+        let entry = |name, listed| Entry {
+            name,
+            function,
+            listed,
+        };
+        // Without a list, the function's names are the only ones known to work.
+        let has_no_list = |models: &Models| {
+            models.only().is_empty() && models.is_incomplete() && models.entries().next().is_none()
+        };
+        if versions(catalog, function.id).any(|models| models.is_none_or(has_no_list)) {
+            let names = catalog.aliases(function.id).iter().chain([&function.name]);
+            let names = names.filter(|name| resolves(name, function.id) == Some(true));
+            entries.extend(names.map(|name| (name.as_str(), entry(name, None))));
+        }
+        for models in versions(catalog, function.id).flatten() {
+            let reported = models.entries().map(|one| entry(&one.id, Some(&one.entry)));
+            let expected = models.only().iter().filter(|_| models.is_incomplete());
+            for new in reported.chain(expected.map(|name| entry(name, None))) {
+                let (first, is_ambiguous) =
+                    listed.entry(base_name(new.name)).or_insert((new, false));
+                let is_shadowed =
+                    first.function.tenant == caller.tenant && function.tenant != caller.tenant;
+                *is_ambiguous |= first.function.id != function.id && !is_shadowed;
+            }
+        }
+    }
+    for (entry, is_ambiguous) in listed.into_values() {
+        if of.is_some() || resolves(entry.name, entry.function.id).unwrap_or(!is_ambiguous) {
+            entries.insert(entry.name, entry);
+        }
+    }
+    entries.into_values().collect()
+}
+
+/// The reason why a model was not found, if `--models` is in use. `of` is the function, if the request has one.
+pub(crate) fn explain(
+    catalog: &Catalog,
+    caller: &Caller,
+    of: Option<FunctionId>,
+    model: &str,
+) -> Option<String> {
+    callable(catalog, caller)
+        .filter(|one| of.is_none_or(|id| one.id == id))
+        .find(|one| versions(catalog, one.id).flatten().next().is_some())?;
+    let claimants = claimants(catalog, caller, model);
+    if of.is_none() && claimants.len() > 1 {
+        let names = enumerate(claimants.iter().map(|function| function.name.as_str()));
+        return Some(format!(
+            "the model {model:?} may belong to the functions {names}; name one in the function-id header"
+        ));
+    }
+    let entries = entries(catalog, caller, of);
+    Some(if entries.is_empty() {
+        format!("there is no model {model:?}, and no worker lists any")
+    } else {
+        let names = enumerate(entries.iter().map(|entry| entry.name));
+        format!("there is no model {model:?}; the models are {names}")
+    })
+}
+
+fn enumerate<'a>(names: impl ExactSizeIterator<Item = &'a str>) -> String {
+    let rest = names.len().saturating_sub(NAMED_MAX);
+    let names = names.take(NAMED_MAX).collect::<Vec<_>>().join(", ");
+    match rest {
+        0 => names,
+        rest => format!("{names} and {rest} more"),
+    }
+}

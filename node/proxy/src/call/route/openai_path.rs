@@ -1,0 +1,163 @@
+//! Classifies requests to LLM servers by their method and path. Pure.
+
+use super::function::MODELS;
+use http::header::CONTENT_LENGTH;
+use http::{Method, request};
+
+/// The path at which responses are created.
+const RESPONSES: &str = "/v1/responses";
+
+/// The collections below `/v1/` whose objects a worker stores.
+const KINDS: [&str; 4] = ["responses", "videos", "files", "batches"];
+
+/// Segments below those collections that are operations, not ids.
+const OPERATIONS: [&str; 7] = [
+    "compact",
+    "input_tokens",
+    "sync",
+    "edits",
+    "extensions",
+    "generations",
+    "characters",
+];
+
+const ID_MAX: usize = 256;
+
+/// The largest body of a request that takes no slot.
+const UNSLOTTED_BODY_MAX: u64 = 1 << 10;
+
+/// A stored object. Its id has only characters that keep their meaning in a path.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Object<'a> {
+    kind: &'a str,
+    id: &'a str,
+}
+
+impl<'a> Object<'a> {
+    fn new(kind: &'a str, id: &'a str) -> Option<Self> {
+        let is_valid = id.len() <= ID_MAX
+            && id.starts_with(|c: char| c.is_ascii_alphanumeric())
+            && (id.bytes()).all(|byte| byte.is_ascii_alphanumeric() || b"-_.:=".contains(&byte));
+        (is_valid && KINDS.contains(&kind) && !OPERATIONS.contains(&id))
+            .then_some(Self { kind, id })
+    }
+
+    /// The response with this id.
+    pub(crate) fn response(id: &'a str) -> Option<Self> {
+        Self::new("responses", id)
+    }
+
+    /// The object that a path names, and the rest of the path.
+    pub(crate) fn in_path(path: &'a str) -> Option<(Self, &'a str)> {
+        let (kind, rest) = path.strip_prefix("/v1/")?.split_once('/')?;
+        let (id, rest) = rest.split_once('/').unwrap_or((rest, ""));
+        Some((Self::new(kind, id)?, rest))
+    }
+
+    /// The path that describes it.
+    pub(crate) fn path(self) -> String {
+        format!("/v1/{}/{}", self.kind, self.id)
+    }
+}
+
+/// Whether a request may have `previous_response_id`.
+pub(crate) fn creates_response(request: &request::Parts) -> bool {
+    request.method == Method::POST && request.uri.path() == RESPONSES
+}
+
+/// Whether a request uploads a file, which names no model.
+pub(crate) fn is_upload(request: &request::Parts) -> bool {
+    let path = request.uri.path();
+    let is_part = |rest: &str| {
+        let (id, rest) = rest.split_once('/').unwrap_or_default();
+        Object::new("files", id).is_some() && matches!(rest, "parts" | "complete" | "cancel")
+    };
+    request.method == Method::POST
+        && (matches!(path, "/v1/files" | "/v1/uploads")
+            || path.strip_prefix("/v1/uploads/").is_some_and(is_part))
+}
+
+/// Whether a request only reads or changes a stored object, so that it needs no model.
+pub(crate) fn is_about_object(request: &request::Parts) -> bool {
+    Object::in_path(request.uri.path()).is_some_and(|(_, rest)| matches!(rest, "cancel" | "remix"))
+}
+
+/// Whether a request is so cheap that it may bypass the slots of a version with `--api openai` (C-API-4).
+pub(crate) fn is_unslotted(request: &request::Parts, has_body: bool) -> bool {
+    let path = request.uri.path();
+    let rest = || Object::in_path(path).map(|(_, rest)| rest);
+    match request.method {
+        Method::GET | Method::HEAD if !has_body => {
+            let is_list = |path: &str| {
+                path.strip_prefix("/v1/")
+                    .is_some_and(|kind| KINDS.contains(&kind))
+            };
+            // With `stream=true`, a poll lasts until the response is complete.
+            let is_stream = || {
+                request
+                    .uri
+                    .query()
+                    .is_some_and(|query| query.contains("stream=true"))
+            };
+            matches!(
+                path,
+                MODELS | "/" | "/health" | "/version" | "/api/version" | "/api/tags" | "/api/ps"
+            ) || is_list(path)
+                || path.starts_with("/v1/models/")
+                || matches!(rest(), Some("" | "input_items")) && !is_stream()
+        }
+        Method::DELETE => !has_body && rest() == Some(""),
+        Method::POST if path == "/api/show" || rest() == Some("cancel") => {
+            let length = request.headers.get(CONTENT_LENGTH);
+            let length = length.and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
+            !has_body || length.is_some_and(|length| length <= UNSLOTTED_BODY_MAX)
+        }
+        _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn c_api_4_lists_versions_polls_and_cancels_take_no_slot() {
+        for (line, length, expected) in [
+            ("GET /api/tags", 0, true),
+            ("HEAD /", 0, true),
+            ("GET /v1/videos?limit=2", 0, true),
+            ("GET /v1/videos/video_1", 0, true),
+            ("DELETE /v1/files/file-1", 0, true),
+            ("POST /v1/responses/resp_1/cancel", 2, true),
+            ("POST /api/show", 30, true),
+            ("POST /api/show", 2_000, false),
+            ("GET /api/tags", 1, false),
+            ("GET /v1/videos/video_1/content", 0, false),
+            ("GET /v1/responses/resp_1?stream=true", 0, false),
+            ("GET /v1/responses/../../generate", 0, false),
+            ("POST /v1/responses/compact", 0, false),
+            ("POST /v1/chat/completions", 0, false),
+        ] {
+            let (method, uri) = line.split_once(' ').unwrap();
+            let request = http::Request::builder().method(method).uri(uri);
+            let (parts, ()) = request
+                .header(CONTENT_LENGTH, length)
+                .body(())
+                .unwrap()
+                .into_parts();
+            assert_eq!(is_unslotted(&parts, length > 0), expected, "{line}");
+        }
+    }
+
+    #[test]
+    fn c_obj_2_an_id_cannot_change_the_path_of_its_lookup() {
+        let path = |id| Object::response(id).map(Object::path);
+        assert_eq!(path("resp_1").as_deref(), Some("/v1/responses/resp_1"));
+        let long = "a".repeat(ID_MAX + 1);
+        for id in [
+            "", "..", "a/../b", "a?b", "a%2fb", "a b", "a\r\n", "é", &long,
+        ] {
+            assert_eq!(path(id), None, "{id}");
+        }
+    }
+}

@@ -1,0 +1,144 @@
+//! Copies the model list that a sidecar reports into the catalog (C-MOD-4).
+//!
+//! Like the rest of a sidecar's status it is level-triggered. Only the worker's first attached node proposes it.
+
+use super::directories::Directories;
+use super::hello::AcceptedHello;
+use pontoon_net::{clock, tasks};
+use pontoon_proto::id::{NodeId, WorkerId};
+use pontoon_proto::{MODEL_LIST_BYTES_MAX, MODELS_MAX};
+use pontoon_raft::catalog::command::Command;
+use pontoon_raft::catalog::{Model, ModelList, Models, base_name, is_model_name};
+use serde_json::Value;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The minimum time between two proposals of one worker's list.
+const PROPOSE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// How long after the attach a sidecar without a report counts as unable to send one.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// The models of one control stream's worker.
+#[derive(Default)]
+pub(super) struct ModelWatch {
+    /// The last report, until it is parsed. So a flood of reports is parsed no more often than it is proposed.
+    unparsed: Option<Vec<String>>,
+    list: ModelList,
+    proposed: Option<Instant>,
+}
+
+impl ModelWatch {
+    pub(super) fn report(&mut self, entries: Vec<String>) {
+        let size: usize = entries.iter().map(String::len).sum();
+        if entries.len() <= MODELS_MAX && size <= MODEL_LIST_BYTES_MAX {
+            self.unparsed = Some(entries);
+        }
+    }
+
+    /// Proposes the list if the replica has another one, or has lists of dead workers. The stream began at `began`.
+    pub(super) fn sync(
+        &mut self,
+        directories: &Arc<dyn Directories>,
+        node: NodeId,
+        hello: &AcceptedHello,
+        began: Instant,
+    ) {
+        let (version, worker) = (hello.grant.version, hello.worker);
+        let Some(models) = directories.models(version) else {
+            return;
+        };
+        let first = directories.replica(hello.region).and_then(|replica| {
+            let first = replica.attached(replica.worker(worker)?).next()?;
+            Some(first.node)
+        });
+        let is_due = |last: Instant| last.elapsed() >= PROPOSE_INTERVAL;
+        if first != Some(node) || !self.proposed.is_none_or(is_due) {
+            return;
+        }
+        let is_report = self.unparsed.is_some();
+        if let Some(entries) = self.unparsed.take() {
+            self.list = Some(parse(entries, &models));
+            self.proposed = Some(clock::now());
+        }
+        // A new stream of a known worker may not have its report yet.
+        let known = models.list(worker);
+        let list = self.list.clone().or_else(|| known.cloned().flatten());
+        if list.is_none() && began.elapsed() < REPORT_TIMEOUT {
+            return;
+        }
+        // The lists of dead workers stay until another worker has one.
+        let is_replaced = |id| list.is_some() || models.list(id) == Some(&None);
+        let gone: Vec<WorkerId> = models
+            .workers()
+            .filter(|id| *id != worker && is_replaced(*id) && is_dead(&**directories, *id))
+            .collect();
+        let fits = models.fits(worker, &list, &gone);
+        if !fits && is_report {
+            tracing::warn!(%worker, "the model lists of a version are too large together: this worker counts as having every model");
+        }
+        let list = list.filter(|_| fits);
+        if known == Some(&list) && gone.is_empty() {
+            return;
+        }
+        // The first report must not wait behind the note that there is none.
+        self.proposed = self.proposed.map(|_| clock::now());
+        let command = Command::ListModels {
+            version,
+            worker,
+            list,
+            gone,
+        };
+        let directories = Arc::clone(directories);
+        tasks::spawn(tasks::Kind::Worker, "worker models", async move {
+            directories.propose_to_catalog(command).await;
+        });
+    }
+}
+
+/// A replica without a quorum may just not know a new worker.
+fn is_dead(directories: &dyn Directories, worker: WorkerId) -> bool {
+    let regions = directories.regions();
+    let mut replicas = regions.iter().filter_map(|id| directories.replica(*id));
+    replicas.clone().any(|replica| replica.worker_lost(worker))
+        || (replicas.all(|replica| replica.worker(worker).is_none())
+            && regions.iter().all(|id| directories.has_quorum(*id)))
+}
+
+/// The valid and allowed entries, sorted. Of two with the same name the first counts.
+fn parse(entries: Vec<String>, models: &Models) -> Arc<[Model]> {
+    let read = |entry: String| {
+        let value: Value = serde_json::from_str(&entry).ok()?;
+        let id = value.get("id")?.as_str()?.to_owned();
+        (is_model_name(&id) && models.allows(&id)).then_some(Model { id, entry })
+    };
+    let mut list: Vec<Model> = entries.into_iter().filter_map(read).collect();
+    list.sort_by(|one, other| base_name(&one.id).cmp(base_name(&other.id)));
+    list.dedup_by(|one, other| base_name(&one.id) == base_name(&other.id));
+    list.into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn c_mod_4_invalid_and_repeated_entries_are_dropped() {
+        let long = format!(r#"{{"id":"{}"}}"#, "a".repeat(257));
+        let entries = [
+            r#"{"id":"b:latest"}"#,
+            r#"{"id":"b"}"#,
+            r#"{"id":"a","x":[1]}"#,
+            r#"{"id":"\u001b[2J"}"#,
+            r#"{"id":7}"#,
+            r#"{"id":""}"#,
+            r#"{"id":"c"},{"id":"d"}"#,
+            &long,
+        ];
+        let list = parse(entries.map(str::to_owned).into(), &Models::default());
+        let ids: Vec<&str> = list.iter().map(|model| &*model.id).collect();
+        assert_eq!(ids, ["a", "b:latest"]);
+        assert_eq!(list[0].entry, entries[2]);
+    }
+}

@@ -1,0 +1,56 @@
+//! Notices a worker that rejects a public `Host` and accepts `localhost`, as Ollama and Jupyter do on loopback (K-MOD-2).
+
+use super::health::Found;
+use super::{http, models};
+use crate::life::Life;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+pub(crate) const LOCALHOST: &str = "localhost";
+
+/// Stands for the name that clients call. RFC 2606 reserves it.
+const PUBLIC: &str = "pontoon.example.com";
+
+pub(crate) const PROBLEM: &str =
+    "the worker rejects requests with a public Host header, and accepts localhost";
+
+pub(crate) const ADVICE: &str = "add `--host localhost`, unless the worker allows your endpoint's name or its version has --models";
+
+/// The timeout of each request.
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Whether the worker rejects `path` for a public host only.
+pub(crate) async fn needs_localhost(worker: &Found, path: &str) -> io::Result<bool> {
+    let rejects = async |host| {
+        let read = http::Read::Headers;
+        let response = http::fetch(&worker.target, worker.speaks, host, path, read, TIMEOUT);
+        io::Result::Ok(matches!(response.await?.status().as_u16(), 400 | 403 | 421))
+    };
+    Ok(rejects(PUBLIC).await? && !rejects(LOCALHOST).await?)
+}
+
+/// Decides [`Life::host`] for a version with `--models`, unless that is done. After an error the next call tries again.
+pub(crate) async fn detect(life: &Life) {
+    if life.settings.host.is_some() {
+        return;
+    }
+    let detect = async || {
+        let is_needed = needs_localhost(&life.worker, models::PATH).await?;
+        if is_needed {
+            tracing::info!("{PROBLEM}: applying --host localhost");
+        }
+        io::Result::Ok(is_needed)
+    };
+    let _or_later = life.needs_localhost.get_or_try_init(detect).await;
+}
+
+/// Logs the problem for other versions. Only workers that the default health check has sent a request are tested.
+pub(crate) async fn warn(life: Arc<Life>) {
+    if life.settings.host.is_none()
+        && life.worker.health_path.get().is_some()
+        && let Ok(true) = needs_localhost(&life.worker, http::HEALTH_PATH).await
+    {
+        tracing::warn!("{PROBLEM}: {ADVICE}");
+    }
+}

@@ -1,0 +1,109 @@
+//! Polls the worker's `GET /v1/models`, if its version has `--models` (K-MOD-1).
+
+use super::{host, http};
+use crate::life::Life;
+use ::http::StatusCode;
+use pontoon_proto::connect::printable;
+use pontoon_proto::{MODEL_LIST_BYTES_MAX, MODELS_MAX};
+use serde_json::Value;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::sleep;
+
+pub(crate) const PATH: &str = "/v1/models";
+
+/// The pause between the end of one poll and the start of the next.
+const PAUSE: Duration = Duration::from_secs(5);
+
+/// The same while the worker has returned no list yet, at first.
+const FIRST_PAUSE: Duration = Duration::from_millis(500);
+
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The maximum size of a response, which may have whitespace and other fields than `data`.
+const BODY_MAX: usize = 4 * MODEL_LIST_BYTES_MAX;
+
+/// Fields that are no reason to report a list: llama-server and vLLM put the current time or a new id into them.
+const VOLATILE: [&str; 2] = ["created", "permission"];
+
+/// Runs until the worker is dead. After a failed poll the last list stays in use.
+pub(crate) async fn run(life: Arc<Life>) {
+    life.over.run_until_cancelled(poll(&life)).await;
+}
+
+async fn poll(life: &Life) {
+    let (mut last, mut has_warned, mut pause) = (None, false, FIRST_PAUSE);
+    loop {
+        match fetch(life).await {
+            Ok(mut entries) => {
+                let texts: Arc<[String]> = entries.iter().map(Value::to_string).collect();
+                for entry in entries.iter_mut().filter_map(Value::as_object_mut) {
+                    entry.retain(|name, _| !VOLATILE.contains(&name.as_str()));
+                }
+                if last.as_ref() != Some(&entries) {
+                    tracing::info!(count = texts.len(), "the worker has listed its models");
+                    life.status
+                        .send_modify(|status| status.models = Some(texts));
+                }
+                (last, has_warned, pause) = (Some(entries), false, PAUSE);
+            }
+            // A worker that is loading its model returns 503.
+            Err(cause) if !has_warned && life.status.borrow().serving => {
+                has_warned = true;
+                tracing::warn!(
+                    cause = printable(&cause),
+                    "GET /v1/models failed: the last list stays in use, and without one the worker counts as having every model"
+                );
+            }
+            Err(_) => {}
+        }
+        sleep(pause).await;
+        pause = PAUSE.min(pause * 2);
+    }
+}
+
+async fn fetch(life: &Life) -> Result<Vec<Value>, String> {
+    host::detect(life).await;
+    let (worker, read) = (&life.worker, http::Read::Body(BODY_MAX));
+    let host = life.host().unwrap_or(worker.target.host());
+    let response = http::fetch(&worker.target, worker.speaks, host, PATH, read, TIMEOUT).await;
+    let response = response.map_err(|error| error.to_string())?;
+    if response.status() != StatusCode::OK {
+        return Err(format!("status {}", response.status()));
+    }
+    entries(response.body())
+}
+
+fn entries(body: &[u8]) -> Result<Vec<Value>, String> {
+    let list: Value = serde_json::from_slice(body).map_err(|error| error.to_string())?;
+    let entries = match list.get("data") {
+        Some(Value::Array(entries)) => entries.clone(),
+        // Ollama without models.
+        Some(Value::Null) => Vec::new(),
+        _ => return Err("the response has no array `data`".to_owned()),
+    };
+    let size: usize = entries.iter().map(|entry| entry.to_string().len()).sum();
+    if entries.len() > MODELS_MAX || size > MODEL_LIST_BYTES_MAX {
+        return Err(format!(
+            "the list exceeds {MODELS_MAX} models or {MODEL_LIST_BYTES_MAX} bytes"
+        ));
+    }
+    Ok(entries)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn k_mod_1_list_needs_data_within_the_limits() {
+        let count = |body: &str| entries(body.as_bytes()).ok().map(|all| all.len());
+        assert_eq!(count(r#"{"data":[{"id":"a"},{"id":"b"}]}"#), Some(2));
+        assert_eq!(count(r#"{"object":"list","data":null}"#), Some(0));
+        let many = format!(r#"{{"data":[{}1]}}"#, "1,".repeat(MODELS_MAX));
+        let large = format!(r#"{{"data":["{}"]}}"#, "a".repeat(MODEL_LIST_BYTES_MAX));
+        for body in ["", "<html>", "{}", "[]", r#"{"data":1}"#, &many, &large] {
+            assert_eq!(count(body), None, "{body:.20}");
+        }
+    }
+}

@@ -1,0 +1,234 @@
+//! Versions with `--models`: calls go to the workers that list their model.
+
+use crate::calls::support::{Fixture, HOLD, Llm, ONE_NODE, Reply, bearer_only, text};
+use pontoon_sim::{Function, millis, run, secs};
+use serde_json::{Value, json};
+
+const AUTO: [&str; 8] = [
+    "--api", "openai", "--models", "auto", "--slots", "1", "--wait", "20s",
+];
+const CHAT: &str = "/v1/chat/completions";
+const TWO_REGIONS: [(&str, &str); 3] = [("n1", "eu"), ("n2", "eu"), ("n3", "us")];
+
+async fn post(fixture: &Fixture, node: usize, key: &Function, path: &str, body: Value) -> Reply {
+    let connection = fixture.http(node).await;
+    connection
+        .post(path, &bearer_only(key), body.to_string())
+        .await
+}
+
+async fn chat(fixture: &Fixture, key: &Function, model: &str) -> Reply {
+    post(fixture, 0, key, CHAT, json!({"model": model})).await
+}
+
+async fn listed(fixture: &Fixture, key: &Function) -> Vec<String> {
+    let list = fixture.get(0, "/v1/models", &bearer_only(key)).await.json();
+    let data = list["data"].as_array().expect("a list");
+    data.iter().map(|model| text(&model["id"])).collect()
+}
+
+async fn await_list(fixture: &Fixture, key: &Function, expected: &[&str]) {
+    let began = fixture.sim.elapsed();
+    let check = async || (listed(fixture, key).await == expected).then_some(());
+    fixture.sim.until(&format!("{expected:?}"), check).await;
+    assert!(fixture.sim.elapsed() - began < secs(15));
+}
+
+#[track_caller]
+fn error(reply: &Reply) -> (u16, String) {
+    let body: Value = serde_json::from_str(&reply.body).expect("JSON");
+    (reply.status, text(&body["error"]["message"]))
+}
+
+#[test]
+fn c_mod_1_c_mod_2_k_mod_1_calls_reach_a_worker_with_their_model_from_any_node() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &TWO_REGIONS).await;
+        let llm = fixture.create("llm", &AUTO).await;
+        let a = Llm::attach(&fixture, &llm, "a", &["small", "large:latest"]).await;
+        let b = Llm::attach(&fixture, &llm, "b", &["small"]).await;
+        await_list(&fixture, &llm, &["large:latest", "small"]).await;
+        let limited = fixture.with_key(&llm, &["--function", "llm"]).await;
+        for (node, key) in [(0, &llm), (2, &llm), (2, &limited)] {
+            for path in [CHAT, "/api/chat", CHAT, "/tokenize"] {
+                let reply = post(&fixture, node, key, path, json!({"model": "large"})).await;
+                assert_eq!(reply.json()["worker"], "a");
+            }
+            let (status, message) = error(&chat(&fixture, key, "llm").await);
+            assert_eq!(status, 404);
+            assert!(message.ends_with("are large:latest, small"), "{message}");
+        }
+        let headers = [bearer_only(&llm)[0], ("anthropic-version", "2023-06-01")];
+        let list = fixture.get(2, "/v1/models", &headers).await.json();
+        let first = &list["data"][0];
+        assert_eq!(
+            [&first["max_model_len"], &first["type"], &list["has_more"]],
+            [&json!(8192), &json!("model"), &json!(false)]
+        );
+
+        // A call that waits for the only worker with its model delays no other call.
+        let (connection, held) = (fixture.http(0).await, [bearer_only(&llm)[0], HOLD]);
+        let large = || connection.post(CHAT, &held, r#"{"model":"large"}"#);
+        let (first, second) = (large(), large());
+        sim.advance(secs(1)).await;
+        let small = chat(&fixture, &llm, "small").await;
+        assert!(small.json()["worker"] == "b" && small.elapsed < millis(100));
+        a.release();
+        assert_eq!([first.await.status, second.await.status], [200, 200]);
+
+        b.set_models(&["pulled"]);
+        await_list(&fixture, &llm, &["large:latest", "pulled", "small"]).await;
+        sim.advance(secs(1)).await;
+        assert_eq!(chat(&fixture, &llm, "pulled").await.json()["worker"], "b");
+        let workers = fixture.admin(&["worker", "list"]).await.to_string();
+        assert!(workers.contains(r#""models":["pulled"]"#), "{workers}");
+    });
+}
+
+#[test]
+fn c_mod_4_last_list_outlives_its_workers_and_a_restart() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let llm = fixture.create("llm", &AUTO).await;
+        let a = Llm::attach(&fixture, &llm, "a", &["first"]).await;
+        let b = Llm::attach(&fixture, &llm, "b", &["second"]).await;
+        await_list(&fixture, &llm, &["first", "second"]).await;
+        // The `created` of each poll differs, which must cause no write.
+        let applied = || {
+            fixture.nodes[0]
+                .groups()
+                .expect("running")
+                .catalog()
+                .status()
+                .applied
+        };
+        sim.advance(secs(60)).await;
+        let before = applied();
+        sim.advance(secs(60)).await;
+        assert!(applied() - before < 4, "{} entries", applied() - before);
+
+        b.sidecar.process.terminate();
+        await_list(&fixture, &llm, &["first"]).await;
+        a.sidecar.process.kill();
+        sim.advance(secs(120)).await;
+        fixture.nodes[0].kill();
+        fixture.cluster.start_all().await;
+        assert_eq!(listed(&fixture, &llm).await, ["first"]);
+
+        let (reply, _c) = tokio::join!(chat(&fixture, &llm, "first"), async {
+            sim.advance(secs(5)).await;
+            Llm::attach(&fixture, &llm, "c", &["first", "third"]).await
+        });
+        assert_eq!(reply.json()["worker"], "c");
+        await_list(&fixture, &llm, &["first", "third"]).await;
+    });
+}
+
+#[test]
+fn c_mod_1_worker_without_a_list_has_every_model() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let llm = fixture.create("llm", &AUTO).await;
+        let _silent = Llm::attach(&fixture, &llm, "silent", &[]).await;
+        assert_eq!(chat(&fixture, &llm, "any").await.json()["worker"], "silent");
+        assert_eq!(listed(&fixture, &llm).await, ["llm"]);
+        let _lists = Llm::attach(&fixture, &llm, "lists", &["small"]).await;
+        sim.advance(secs(10)).await;
+        for _ in 0..8 {
+            assert_eq!(chat(&fixture, &llm, "any").await.json()["worker"], "silent");
+        }
+    });
+}
+
+#[test]
+fn c_mod_3_explicit_list_rejects_every_other_way_to_a_model() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let flags = ["--api", "openai", "--models", "small,tiny"];
+        let llm = fixture.create("llm", &flags).await;
+        let _a = Llm::attach(&fixture, &llm, "a", &["small", "secret"]).await;
+        await_list(&fixture, &llm, &["small"]).await;
+        let (connection, small) = (fixture.http(0).await, r#"{"model":"small"}"#);
+        let json = ("content-type", "application/json");
+        for (path, header, body, status) in [
+            (CHAT, json, small, 200),
+            ("/v1/files", json, "a file", 200),
+            (CHAT, json, r#"{"model":"secret"}"#, 404),
+            (CHAT, json, r#"{"model":"tiny"}"#, 404),
+            ("/api/pull", json, r#"{"model":"secret"}"#, 404),
+            (CHAT, json, "{}", 400),
+            (CHAT, json, r#"{"model":"small","Model":"secret"}"#, 400),
+            ("/v1/chat/completions?model=secret", json, small, 400),
+            ("/v1/files/../chat/completions", json, "{}", 400),
+            (CHAT, ("content-encoding", "br"), small, 400),
+        ] {
+            let reply = connection.post(path, &llm.headers(&[header]), body).await;
+            assert_eq!(reply.status, status, "{path} {body}: {}", reply.body);
+        }
+        let as_grpc = llm.headers(&[("content-type", "application/grpc")]);
+        let reply = connection
+            .post(CHAT, &as_grpc, r#"{"model":"secret"}"#)
+            .await;
+        assert_eq!(reply.header("grpc-status"), Some("3"));
+        let list = fixture.get(0, "/v1/models", &llm.headers(&[])).await;
+        assert!(list.body.contains("small") && !list.body.contains("secret"));
+
+        let auto = fixture.create("auto", &AUTO).await;
+        let _b = Llm::attach(&fixture, &auto, "b", &["small"]).await;
+        await_list(&fixture, &auto, &["small"]).await;
+        let pull = connection.post("/api/pull", &auto.headers(&[]), r#"{"model":"new"}"#);
+        assert_eq!(pull.await.status, 200);
+        let gzip = [bearer_only(&auto)[0], ("content-encoding", "gzip")];
+        let (status, message) = error(&connection.post(CHAT, &gzip, "\x1f").await);
+        assert!(status == 400 && message.contains("compressed"), "{message}");
+    });
+}
+
+#[test]
+fn c_mod_5_listed_models_take_no_calls_from_names_or_other_tenants() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let one = fixture.create("one", &AUTO).await;
+        let two = fixture.create_sibling(&one, "two", &AUTO).await;
+        let named = fixture.create_sibling(&one, "named", &AUTO[..2]).await;
+        let host = fixture.create("host", &AUTO).await;
+        fixture
+            .admin(&["function", "share", &host.function, &one.tenant])
+            .await;
+        let _workers = [
+            Llm::attach(&fixture, &one, "one", &["own", "both", "named"]).await,
+            Llm::attach(&fixture, &two, "two", &["both"]).await,
+            Llm::attach(&fixture, &named, "named", &[]).await,
+            Llm::attach(&fixture, &host, "host", &["own", "named", "shared"]).await,
+        ];
+        await_list(&fixture, &one, &["named", "own", "shared"]).await;
+        for (model, worker) in [("own", "one"), ("named", "named"), ("shared", "host")] {
+            assert_eq!(chat(&fixture, &one, model).await.json()["worker"], worker);
+        }
+        let (status, message) = error(&chat(&fixture, &one, "both").await);
+        assert!(
+            status == 404 && (message.contains("one, two") || message.contains("two, one")),
+            "{message}"
+        );
+        let (status, message) = error(&chat(&fixture, &host, "both").await);
+        assert!(
+            status == 404 && message.ends_with("named, own, shared"),
+            "{message}"
+        );
+    });
+}
+
+#[test]
+fn k_mod_2_localhost_is_applied_with_models_and_advised_without() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let auto = fixture.create("auto", &AUTO).await;
+        let _a = Llm::start(&fixture, &auto, "a", &["small"], true).await;
+        assert_eq!(chat(&fixture, &auto, "small").await.status, 200);
+
+        let plain = fixture.create("plain", &AUTO[..2]).await;
+        let b = Llm::start(&fixture, &plain, "b", &[], true).await;
+        assert_eq!(chat(&fixture, &plain, "plain").await.status, 403);
+        assert!(b.sidecar.process.log().contains("add `--host localhost`"));
+    });
+}

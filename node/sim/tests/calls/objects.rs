@@ -1,0 +1,101 @@
+//! Requests that continue a stored object reach the worker that has it.
+
+use crate::calls::support::{App, Fixture, HOLD, Llm, ONE_NODE, bearer_only, text};
+use bytes::Bytes;
+use pontoon_sim::{Function, millis, run, secs};
+use serde_json::json;
+
+const OPENAI: [&str; 6] = ["--api", "openai", "--slots", "1", "--wait", "20s"];
+const RESPONSES: &str = "/v1/responses";
+
+async fn two_workers(fixture: &Fixture, name: &str) -> (Function, [Llm; 2]) {
+    let function = fixture.create(name, &OPENAI).await;
+    let workers = [
+        Llm::attach(fixture, &function, &format!("{name}-a"), &[]).await,
+        Llm::attach(fixture, &function, &format!("{name}-b"), &[]).await,
+    ];
+    (function, workers)
+}
+
+#[test]
+fn c_obj_1_conversation_stays_on_its_worker_through_any_node() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &[("n1", "eu"), ("n2", "eu"), ("n3", "us")]).await;
+        let (llm, workers) = two_workers(&fixture, "llm").await;
+        let (by_id, by_model) = (llm.headers(&[]), bearer_only(&llm));
+        let mut previous = json!(null);
+        for turn in 0..12 {
+            let (headers, body) = match turn % 4 {
+                0 | 1 => (
+                    &by_model[..],
+                    json!({"model": "llm", "previous_response_id": previous}),
+                ),
+                2 => (&by_id[..], json!({"previous_response_id": previous})),
+                _ => (&by_model[..], json!({"previous_response_id": previous})),
+            };
+            let connection = fixture.http(turn % 3).await;
+            let reply = connection.post(RESPONSES, headers, body.to_string()).await;
+            previous = reply.json()["id"].clone();
+        }
+
+        // While its worker is busy, a follow-up waits there, and polls and cancels don't.
+        let (connection, id) = (fixture.http(1).await, text(&previous));
+        let body = json!({"previous_response_id": id}).to_string();
+        let held = connection.post(RESPONSES, &llm.headers(&[HOLD]), body.clone());
+        sim.advance(secs(1)).await;
+        let waiting = connection.post(RESPONSES, &by_id, body);
+        let lookups = || workers.iter().map(|one| one.lookups().len()).sum::<usize>();
+        sim.advance(secs(1)).await;
+        let before = lookups();
+        for (method, rest) in [("GET", ""), ("POST", "/cancel"), ("DELETE", "")] {
+            let path = format!("{RESPONSES}/{id}{rest}");
+            let reply = connection.send(method, &path, &by_model).await;
+            assert!(
+                reply.status == 200 && reply.elapsed < millis(200),
+                "{reply:?}"
+            );
+        }
+        assert_eq!(lookups() - before, 1, "only the poll itself");
+        workers.iter().for_each(Llm::release);
+        assert_eq!([held.await.status, waiting.await.status], [200, 200]);
+    });
+}
+
+#[test]
+fn c_obj_2_unclaimed_id_behaves_as_without_lookups_and_stays_in_its_tenant() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let (llm, own) = two_workers(&fixture, "llm").await;
+        let (host, foreign) = two_workers(&fixture, "host").await;
+        fixture
+            .admin(&["function", "share", &host.function, &llm.tenant])
+            .await;
+        let path = "/v1/responses/resp_unknown";
+        assert_eq!(fixture.get(0, path, &bearer_only(&llm)).await.status, 400);
+        assert_eq!(own.each_ref().map(Llm::lookups), [[path], [path]]);
+        assert!(foreign.iter().all(|worker| worker.lookups().is_empty()));
+        let reply = fixture.get(0, path, &llm.headers(&[])).await;
+        assert!(
+            reply.status == 404 && reply.body.contains("llm-"),
+            "{reply:?}"
+        );
+    });
+}
+
+#[test]
+fn c_obj_3_body_beyond_the_limits_of_the_buffer_is_streamed_unchanged() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let (llm, _workers) = two_workers(&fixture, "llm").await;
+        let connection = fixture.http(0).await;
+        // The first is too slow, and the second too large.
+        for (length, pause) in [(100 << 10, secs(30)), (33 << 20, secs(0))] {
+            let whole: Bytes = (0..length).map(|at: u32| (at % 251) as u8).collect();
+            let (mut body, reply) = connection.start(RESPONSES, &llm.headers(&[]));
+            body.send_data(whole.slice(..70_000), false).expect("open");
+            sim.advance(pause).await;
+            body.send_data(whole.slice(70_000..), true).expect("open");
+            assert_eq!(reply.await.json()["body"], App::hash(&whole));
+        }
+    });
+}

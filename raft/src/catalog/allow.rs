@@ -1,0 +1,148 @@
+//! The methods and paths that a client key is limited to (`--allow`, C-KEY-8).
+
+use super::command::{KeyKind, Reply};
+use super::valid::{self, ensure};
+use super::{Catalog, Outcome};
+use crate::machine::ISOLATION_FORMAT;
+use pontoon_proto::id::KeyId;
+
+/// The maximum number of rules of one key.
+const RULES_MAX: usize = 64;
+
+/// Validates the rules of a key, such as `POST /v1/chat/*`.
+///
+/// # Errors
+///
+/// The first problem, and what to do.
+pub fn validate_rules(rules: &[String]) -> Result<(), String> {
+    if rules.len() > RULES_MAX {
+        return Err(format!("allow can have at most {RULES_MAX} rules"));
+    }
+    let is_valid = |rule: &str| {
+        let (method, path) = rule.split_once(' ').unwrap_or_default();
+        let is_method = method == "*"
+            || !method.is_empty() && method.bytes().all(|byte| byte.is_ascii_uppercase());
+        let inner = path.strip_suffix('*').unwrap_or(path).split('/');
+        is_method
+            && valid::filled("", rule).is_ok()
+            && path.starts_with('/')
+            && !path.contains("//")
+            && !path.contains(|c: char| !c.is_ascii_graphic() || "?#;\\".contains(c))
+            && inner
+                .filter(|segment| *segment != "*")
+                .all(|segment| !segment.contains('*') && !matches!(segment, "." | ".."))
+    };
+    rules
+        .iter()
+        .find(|rule| !is_valid(rule))
+        .map_or(Ok(()), |rule| {
+            Err(format!(
+                "allow needs a method in upper case or `*`, a space, and a path without a query, in which `*` is one segment \
+                 or the rest, such as `POST /v1/chat/*`; not {rule:?}"
+            ))
+        })
+}
+
+/// Whether a rule covers a request.
+pub fn rule_covers(rule: &str, method: &str, path: &str) -> bool {
+    let (allowed, pattern) = rule.split_once(' ').unwrap_or_default();
+    let mut segments = path.split('/');
+    let mut patterns = pattern.split('/').peekable();
+    while let (Some(pattern), segment) = (patterns.next(), segments.next()) {
+        let Some(segment) = segment else {
+            return false;
+        };
+        let is_last = patterns.peek().is_none();
+        let is_match = match pattern.strip_suffix('*') {
+            Some(prefix) if is_last => segment.starts_with(prefix),
+            Some(_) => !segment.is_empty(),
+            None => segment == pattern && (!is_last || segments.next().is_none()),
+        };
+        if !is_match {
+            return false;
+        }
+    }
+    allowed == "*" || allowed == method
+}
+
+impl Catalog {
+    pub(super) fn set_allow(
+        &mut self,
+        index: u64,
+        key: KeyId,
+        rules: Vec<String>,
+        actor: &str,
+    ) -> Outcome {
+        self.in_format(ISOLATION_FORMAT, "allowed methods and paths need")?;
+        let is_client = |kind: &KeyKind| matches!(kind, KeyKind::Client { .. });
+        if !self.key(key).is_some_and(|key| is_client(&key.kind)) {
+            return Err(Reply::NotFound(format!("there is no client key {key}")));
+        }
+        ensure(!rules.is_empty(), || "allow needs a rule".to_owned())?;
+        let validated = validate_rules(&rules);
+        ensure(validated.is_ok(), || validated.err().unwrap_or_default())?;
+        match self.allowed(key) {
+            known if known == rules => return Ok(()),
+            [] => {}
+            _ => {
+                return Err(Reply::Conflict(format!(
+                    "key {key} allows other requests: create a new key"
+                )));
+            }
+        }
+        let what = format!("limit key {key} to {} methods and paths", rules.len());
+        self.log(index, actor, what);
+        self.records.allowed.insert(key, rules.into());
+        Ok(())
+    }
+
+    /// The rules of a key; empty if it may send any request.
+    pub fn allowed(&self, key: KeyId) -> &[String] {
+        self.records.allowed.get(&key).map_or(&[], AsRef::as_ref)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn c_key_8_star_is_one_segment_or_the_rest() {
+        for (rule, request, is_covered) in [
+            ("POST /v1/chat/*", "POST /v1/chat/completions", true),
+            ("POST /v1/chat/*", "POST /v1/chat/a/b", true),
+            ("POST /v1/chat/*", "POST /v1/chat", false),
+            ("POST /v1/chat/*", "POST /v1/chatter/a", false),
+            ("POST /v1/chat/*", "GET /v1/chat/completions", false),
+            ("* /v1/models*", "GET /v1/models", true),
+            ("* /v1/models*", "HEAD /v1/models/a", true),
+            ("GET /v1/models", "GET /v1/models/", false),
+            ("GET /v1/models", "GET /V1/models", false),
+            ("POST /a/*/cancel", "POST /a/1/cancel", true),
+            ("POST /a/*/cancel", "POST /a/1/2/cancel", false),
+            ("GET /", "GET /", true),
+            ("GET /", "GET /a", false),
+            ("* /*", "OPTIONS *", false),
+        ] {
+            assert_eq!(validate_rules(&[rule.to_owned()]), Ok(()));
+            let (method, path) = request.split_once(' ').unwrap();
+            assert_eq!(
+                rule_covers(rule, method, path),
+                is_covered,
+                "{rule}: {request}"
+            );
+        }
+        for rule in [
+            "",
+            "/a",
+            "post /a",
+            "GET a",
+            "GET  /a",
+            "GET /a?b",
+            "GET /a*/b",
+            "GET /../a",
+        ] {
+            assert!(validate_rules(&[rule.to_owned()]).is_err(), "{rule}");
+        }
+    }
+}
