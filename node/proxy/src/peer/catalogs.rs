@@ -1,8 +1,8 @@
-//! Notices that the catalog has gone on elsewhere, after most of its voters were lost and one node's replica was recovered.
+//! Detects that the catalog was recovered from another node's replica, after most of its voters were lost.
 //!
-//! Each answer to a ping names the generations of the answering node's catalog. A node whose own is among the earlier ones
-//! follows. Where two nodes were recovered, neither follows the other, and nothing but pings crosses between the two sides:
-//! both would give the same numbers to different nodes.
+//! Each ping response lists the generations of the responder's catalog. A node whose generation is an earlier one in that list
+//! follows the recovery. If the catalog was recovered separately from two nodes, neither side follows the other, and they
+//! exchange only pings: both would assign the same numbers to different nodes.
 
 use super::{PeerAddress, Peers};
 use parking_lot::{Mutex, MutexGuard};
@@ -13,7 +13,7 @@ use pontoon_raft::cluster::LaterCatalog;
 use std::collections::BTreeSet;
 use tonic::Status;
 
-/// What is known of the generations of this node's catalog and of others.
+/// The generation of this node's catalog, and how the catalogs of its peers relate to it.
 #[derive(Default)]
 pub(super) struct Catalogs(Mutex<Known>);
 
@@ -21,18 +21,18 @@ pub(super) struct Catalogs(Mutex<Known>);
 struct Known {
     /// The generation of this node's catalog; 0 while it has none.
     present: u64,
-    /// Those that it has gone through.
+    /// The generations that this node's catalog has had.
     generations: Vec<u64>,
-    /// Where it has gone on.
+    /// A later generation that a peer has reported.
     later: Option<LaterCatalog>,
-    /// Who leads the catalog, by the last answer that said so.
+    /// The catalog's leader, from the last response that named one.
     leader: Option<(NodeId, PeerAddress)>,
-    /// The nodes whose catalog went on from another replica than this node's did.
+    /// The nodes that follow a different recovery than this node.
     foreign: BTreeSet<NodeId>,
 }
 
 impl Catalogs {
-    /// Takes what another node says of its catalog.
+    /// Records the catalog information in a ping response.
     pub(super) fn hear(&self, of: NodeId, said: &PingReply) {
         let mut known = self.known();
         if let Some(leader) = &said.catalog_leader
@@ -72,7 +72,7 @@ impl Catalogs {
         }
     }
 
-    /// Refuses a node whose catalog is another one.
+    /// Rejects a node that follows a different recovery.
     pub(super) fn admit(&self, node: Option<NodeId>) -> Result<(), Status> {
         match node.filter(|node| self.known().foreign.contains(node)) {
             None => Ok(()),
@@ -88,13 +88,12 @@ impl Catalogs {
 }
 
 impl Peers {
-    /// Who leads the catalog, as another node has said. This node's replica of the catalog may not know it yet.
+    /// The catalog's leader, as reported by a peer. This node's replica may not know it yet.
     pub fn catalog_leader(&self) -> Option<(NodeId, PeerAddress)> {
         self.0.catalogs.known().leader.clone()
     }
 
-    /// Says which generation this node's catalog has, and which it has gone through. Returns where it has gone on, if this
-    /// node has to follow.
+    /// Sets the current and past generations of this node's catalog. Returns a later generation if this node must follow one.
     pub fn compare_catalogs(&self, present: u64, generations: Vec<u64>) -> Option<LaterCatalog> {
         let mut known = self.0.catalogs.known();
         known.present = present;

@@ -1,8 +1,8 @@
-//! Notices that a node's data folder is an older copy of itself, before its log counts.
+//! Detects that this node's data directory is an outdated copy, before its log takes part in consensus.
 //!
-//! An older copy, from a backup for instance, has forgotten votes and acknowledged entries. Each ping says how far the
-//! sender's folder is, and its answer how far that was under the process before. A node takes part in consensus only with
-//! nodes that it has asked.
+//! An outdated copy, such as a restored backup, has lost votes and acknowledged entries. Each ping carries the *age* of the
+//! sender's data directory, which measures its progress. The response carries the last age that the sender's previous process
+//! reported. A node takes part in consensus with a peer only after this check.
 
 use super::{Peers, Unreachable};
 use parking_lot::{Mutex, MutexGuard};
@@ -17,38 +17,38 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// How long whoever can't be asked is kept waiting. Other nodes have had the time to object by then.
+/// How long after startup consensus with a peer waits for a failing check. By then other nodes have had time to object.
 const OBJECT_WITHIN: Duration = Duration::from_secs(10);
 
 /// The random number of this process. A joining node has two [`Peers`] for a moment, and others must not take them for two
 /// processes.
 static PROCESS: Local<u64> = Local::new(|| u64::from_le_bytes(random::bytes()));
 
-/// What is known of this node's folder, and of those of others.
+/// The ages of this node's data directory and those of its peers.
 pub(super) struct Copies {
-    /// Without it nothing is compared.
+    /// This node's data directory. Nothing is compared until it is set.
     folder: OnceLock<Arc<Identity>>,
     /// This process's random number.
     process: u64,
     started: Instant,
     known: Mutex<Known>,
-    /// Whether this node's folder is an older copy.
+    /// Whether this node's data directory is an outdated copy.
     outdated: watch::Sender<bool>,
 }
 
 #[derive(Default)]
 struct Known {
     folders: BTreeMap<NodeId, Folder>,
-    /// The nodes that know of no later copy of this one's folder.
+    /// The peers that have seen no newer copy of this node's data directory.
     asked: BTreeSet<NodeId>,
-    /// Those that could not be asked.
+    /// The peers that could not be checked, and are exempt.
     excused: BTreeSet<NodeId>,
 }
 
-/// What another node has said of its folder.
+/// The ages that a peer has reported for its data directory.
 struct Folder {
     now: FolderAge,
-    /// The last that an earlier process said.
+    /// The last age that its previous process reported.
     before: Option<FolderAge>,
 }
 
@@ -68,7 +68,7 @@ impl Copies {
         self.folder.get()
     }
 
-    /// How far this node's folder is.
+    /// The age of this node's data directory.
     pub(super) fn age(&self) -> Option<FolderAge> {
         Some(FolderAge {
             process: self.process,
@@ -76,7 +76,7 @@ impl Copies {
         })
     }
 
-    /// Notes how far another node's folder is. Returns how far it was under the process before.
+    /// Records the age of a peer's data directory. Returns the last age that its previous process reported.
     pub(super) fn hear(&self, of: NodeId, now: FolderAge) -> Option<FolderAge> {
         let mut known = self.known();
         let heard = known.folders.remove(&of);
@@ -88,9 +88,10 @@ impl Copies {
         before
     }
 
-    /// Notes what another node has heard from the process before this one, if it was told how far this folder is: there was
-    /// nothing to say before the log was open. Only its first word counts: later ones may be of a copy that somebody has
-    /// started beside this process, and the catalog refuses that one.
+    /// Compares this node's data directory with `before`, the age that a peer received from this node's previous process.
+    ///
+    /// The response counts only if the ping carried an age (`told`); there is none until the log is open. Only a peer's first
+    /// response counts: later ones may describe a copy that was started beside this process, which the catalog rejects.
     pub(super) fn compare(&self, with: NodeId, told: Option<FolderAge>, before: Option<FolderAge>) {
         let Some(folder) = self.folder.get() else {
             return;
@@ -123,26 +124,27 @@ impl Copies {
 }
 
 impl Peers {
-    /// From now on this folder is compared with what others have heard of it.
+    /// Sets the data directory that is compared with the ages that peers have seen.
     pub fn set_folder(&self, folder: Arc<Identity>) {
-        // There is one for the life of a process.
+        // A process has only one data directory.
         let _ = self.0.copies.folder.set(folder);
     }
 
-    /// Returns when another node has seen a later copy of this node's data folder.
+    /// Returns when a peer has seen a newer copy of this node's data directory.
     pub async fn outdated(&self) {
         let mut outdated = self.0.copies.outdated.subscribe();
         // The sender lives as long as this does.
         let _ = outdated.wait_for(|outdated| *outdated).await;
     }
 
-    /// Asks a node, once, whether it has seen a later copy of this one's folder. What counts on the log comes after that.
+    /// Checks once per peer that it has seen no newer copy of this node's data directory. Must precede anything that relies on
+    /// the log.
     pub(super) async fn agree(&self, with: NodeId, within: Duration) -> Result<(), Unreachable> {
         let copies = &self.0.copies;
         if !copies.agrees(with)
             && let Err(error) = self.hello(with, within).await
         {
-            // A new node learns the others' addresses from whoever leads, which may be one that it doesn't know.
+            // A new node learns the addresses from the leader, so it may not know the leader's own address yet.
             if self.known().contains(&with) && copies.started.elapsed() < OBJECT_WITHIN {
                 return Err(error);
             }
@@ -175,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_counts_only_if_its_question_said_how_far_the_folder_is() {
+    fn response_counts_only_if_the_ping_carried_an_age() {
         let folder = tempfile::tempdir().unwrap();
         let other = NodeId(2);
         let opened = Identity::open(

@@ -1,4 +1,4 @@
-//! One kept connection to another node.
+//! A persistent connection to another node, which reconnects in the background.
 //!
 //! ```text
 //!            first use                connected
@@ -10,15 +10,12 @@
 //!                 └─────────── it broke ──────────────────┘
 //! ```
 //!
-//! A task of its own keeps the connection up for as long as the link exists, so that callers with
-//! short deadlines never cancel a dial, and a dead connection is replaced before anybody trips over
-//! it. While `Dialing`, callers wait; while `Down`, they fail at once and know that nothing was
-//! sent. A channel is used for one connection only: when that breaks, so does the channel, and what
-//! is still in its queue fails as unsent.
+//! A dedicated task maintains the connection while the `Link` exists, so callers with short deadlines never cancel a dial, and
+//! a dead connection is replaced before it is needed. In `Dialing`, callers wait. In `Down`, they fail immediately and know
+//! that nothing was sent. Each channel serves one connection: if that breaks, the channel's queued requests fail as unsent.
 //!
-//! With TLS a link is `Up` only after the other node has taken our certificate. A problem with
-//! certificates, or with only one side having TLS, is one line in the log when it begins and one when
-//! it is over.
+//! With TLS, the state is `Up` only after the peer has accepted our certificate. A certificate error, or TLS on only one side,
+//! is logged once when it begins and once when it ends.
 
 use super::questions::Questions;
 use super::{CONNECTION_WINDOW, FRAME_MAX, HEADERS_MAX, KEEPALIVE_INTERVAL, STREAM_WINDOW};
@@ -39,11 +36,10 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::transport::Channel;
 
-/// How long a dial may take: three round trips of 150 ms and one lost SYN's worth of patience.
+/// The dial timeout: three round trips of 150 ms, plus an allowance for one lost SYN.
 const DIAL_MAX: Duration = Duration::from_secs(1);
 
-/// How long the handshake of TLS may take on top: two round trips, and four signatures on a machine
-/// that is busy.
+/// The additional timeout for the TLS handshake: two round trips, and four signatures on a busy machine.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(2);
 
 /// The delays between dials: a node that returns is found within about 200 ms, and one that stays down costs five dials a second.
@@ -56,7 +52,7 @@ const SETTLED: Duration = Duration::from_secs(1);
 /// dial connects and is reset, and only the second is refused.
 const IMMEDIATE_DIALS: u32 = 2;
 
-/// A connection that stands.
+/// An established connection.
 #[derive(Clone)]
 pub(super) struct Connection {
     pub(super) channel: Channel,
@@ -70,11 +66,11 @@ enum State {
     Down(Failure),
 }
 
-/// Why there is no connection.
+/// The reason why there is no connection.
 #[derive(Clone)]
 struct Failure {
     cause: Arc<str>,
-    /// The other machine has refused it: nobody listens there.
+    /// The connection was refused: no process listens at the address.
     refused: bool,
 }
 
@@ -87,7 +83,7 @@ impl From<String> for Failure {
     }
 }
 
-/// Where a node is, and what it is called.
+/// A node's name and address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerAddress {
     /// The node's name, which its certificate must carry.
@@ -96,16 +92,16 @@ pub struct PeerAddress {
     pub address: String,
 }
 
-/// What a link dials with.
+/// The settings for dialing peers.
 #[derive(Clone)]
 pub(super) struct Dialer {
     pub(super) tls: Option<Tls>,
     pub(super) said: Arc<RepeatFilter>,
-    /// How long the other node may leave a probe unanswered.
+    /// The keepalive timeout.
     pub(super) silence: Duration,
 }
 
-/// One kept connection; it is closed when the link is dropped and its running exchanges are done.
+/// A persistent connection. It closes once the link is dropped and its in-flight requests have finished.
 pub(super) struct Link {
     peer: Arc<PeerAddress>,
     state: watch::Receiver<State>,
@@ -128,13 +124,13 @@ impl Link {
         })
     }
 
-    /// Where it leads.
+    /// The peer that this link dials.
     pub(super) fn peer(&self) -> &Arc<PeerAddress> {
         &self.peer
     }
 
-    /// The live connection. Fails at once when the last dial failed, and at the deadline while the
-    /// first one is still under way; the text says why. Nothing was sent then.
+    /// Returns the live connection. Fails immediately if the last dial failed, and at the deadline if the first dial is still
+    /// in flight. After an error, nothing has been sent.
     pub(super) async fn connection(&self, deadline: Instant) -> Result<Connection, String> {
         let mut state = self.state.clone();
         let wait = async {
@@ -154,11 +150,11 @@ impl Link {
             .unwrap_or_else(|_| Err(format!("connection to {} timed out", self.peer.address)))
     }
 
-    /// Returns when the other machine refuses connections.
+    /// Returns when a dial to the peer is refused.
     pub(super) async fn refused(&self) {
         let is_refused = |state: &State| matches!(state, State::Down(failure) if failure.refused);
         if self.state.clone().wait_for(is_refused).await.is_err() {
-            // Its address has changed, and another link leads there.
+            // The peer's address has changed, and another link has replaced this one.
             std::future::pending().await
         }
     }
@@ -180,7 +176,7 @@ async fn keep(peer: Arc<PeerAddress>, dialer: Dialer, publish: watch::Sender<Sta
                     channel,
                     questions: Arc::default(),
                 }));
-                // Without news, the sender was dropped with the socket.
+                // `Err` means that the sender was dropped with the socket, without a specific cause.
                 publish.send_replace(match broken.await {
                     Ok(cause) => State::Down(dialer.report_failure(&peer, cause.to_owned()).into()),
                     Err(_) => State::Dialing,
@@ -207,7 +203,7 @@ async fn keep(peer: Arc<PeerAddress>, dialer: Dialer, publish: watch::Sender<Sta
 type Broken = oneshot::Receiver<&'static str>;
 
 impl Dialer {
-    /// Dials, and gives a channel over that one connection together with the news of its end.
+    /// Dials. Returns a channel over that one connection, and a receiver that completes when it closes.
     async fn connect(&self, peer: &PeerAddress) -> Result<(Channel, Broken), Failure> {
         let address = &peer.address;
         let socket = socket::dial(address, DIAL_MAX)
@@ -248,7 +244,7 @@ impl Dialer {
                 .keep_alive_timeout(self.silence)
                 .keep_alive_while_idle(true)
                 .http2_max_header_list_size(HEADERS_MAX)
-                // Calls that ran into their deadline are resets; they must never add up to a GOAWAY.
+                // Requests that time out reset their streams, which must never add up to a GOAWAY.
                 .http2_max_local_error_reset_streams(None)
         });
         let channel = channel
@@ -257,7 +253,7 @@ impl Dialer {
         Ok((channel, broken))
     }
 
-    /// A problem with TLS: in the log when it is news, and as a text for the callers.
+    /// Logs a TLS error unless it is a repeat, and returns the message for callers.
     fn report_failure(&self, peer: &PeerAddress, cause: String) -> String {
         let PeerAddress { name, address } = peer;
         if self.said.is_new(address, &cause) {
@@ -274,16 +270,15 @@ impl Dialer {
     }
 }
 
-/// What a node says that has no TLS when it is answered by one that has.
-const MEETS_TLS: &str =
+/// The error of a plaintext node whose peer responds with TLS.
+const PEER_USES_TLS: &str =
     "the peer uses TLS, but this node uses plaintext: configure [tls] on both nodes or on neither";
 
 /// The first byte of a TLS alert (RFC 8446 5.1). An HTTP/2 server's first byte is a part of the
 /// length of its SETTINGS, and 0.
 const ALERT: u8 = 21;
 
-/// A stream whose end is noticed, because `held` is dropped with it, and whose first byte is looked
-/// at.
+/// A stream that signals its end by dropping `held`, and checks whether its first byte is a TLS alert.
 struct Socket {
     stream: tls::Stream,
     unread: bool,
@@ -305,8 +300,8 @@ impl AsyncRead for Socket {
             if *first == ALERT
                 && let Some(held) = self.held.take()
             {
-                // The keeper may be gone.
-                let _ = held.send(MEETS_TLS);
+                // The link's task may have ended.
+                let _ = held.send(PEER_USES_TLS);
             }
         }
         poll

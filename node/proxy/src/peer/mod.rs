@@ -1,14 +1,15 @@
-//! What nodes say to each other: Raft, forwarded proposals, messages for sidecars attached elsewhere.
+//! Node-to-node RPC: Raft messages, forwarded proposals, relayed tunnels, and messages for sidecars at other nodes.
 //!
-//! [`Peers`] is the client side, cheap to clone and shared by everybody in the node. It finds a
-//! node's name and address in a table that the boot code keeps current, and holds up to three kept
-//! connections ([`link`]) to each node that it speaks to: one for Raft and what must not wait behind
-//! bulk, one for relayed tunnels, one for the rest. [`transport`] is the face that the raft crate sees, [`pings`] measures
-//! round trips, [`questions`] lets small messages share a stream, [`copies`] notices data folders from backups, [`catalogs`] a
-//! catalog that was recovered, [`mod@serve`] is the other end.
+//! [`Peers`] is the client side, cheap to clone and shared by the whole node. It looks up names and addresses in a table that
+//! the boot code keeps current. It keeps up to three persistent connections ([`link`]) to each peer: one for Raft and other
+//! urgent messages, one for relayed tunnels, and one for the rest.
 //!
-//! Nothing is retried here. An error says whether the message surely never left this node, because
-//! only the caller knows whether its message may arrive twice.
+//! [`mod@serve`] is the server side, and [`transport`] is the interface for the raft crate. [`pings`] measures round trips,
+//! [`questions`] multiplexes small requests on one stream, [`copies`] detects data directories restored from backups, and
+//! [`catalogs`] detects a recovered catalog.
+//!
+//! Nothing is retried here, because only the caller knows whether its message may be delivered twice. An error reports whether
+//! the message was certainly not sent.
 
 mod catalogs;
 mod copies;
@@ -70,58 +71,58 @@ use tonic::transport::Channel;
 use tonic::{Response, Status};
 pub use usage::{Counted, CountedCall, Usage};
 
-/// The largest message that crosses between nodes.
+/// The maximum size of a message between nodes.
 ///
-/// Raft bodies stay under 1 MiB by the raft crate's own bounds; the rest is room for one entry that
-/// is larger than its batch was meant to be, so that the bound never cuts a group off.
+/// The raft crate keeps its messages under 1 MiB. The rest is headroom for a single entry that exceeds the batch size, so that
+/// this limit never stalls a group.
 pub const MESSAGE_MAX: usize = 8 << 20;
 
-/// HTTP/2 window of one stream: 1 GB/s over a round trip of 100 ms. What comes is taken at once, and relays have windows of
-/// their own.
+/// The HTTP/2 stream window: 1 GB/s at a round trip of 100 ms. Received data is consumed immediately, and relays have their own
+/// flow control.
 const STREAM_WINDOW: u32 = 128 << 20;
 
 /// HTTP/2 window of one connection.
 const CONNECTION_WINDOW: u32 = 1 << 30;
 
-/// The largest frame: a whole piece of a relay, because each frame costs the same work.
+/// The maximum frame size. A whole relay chunk fits, because each frame has a fixed processing cost.
 const FRAME_MAX: u32 = 128 << 10;
 
-/// The largest header list: ours fill a few hundred bytes, and h2 alone would take 16 MiB.
+/// The maximum size of a header list. Ours take a few hundred bytes, and h2's default is 16 MiB.
 const HEADERS_MAX: u32 = 16 << 10;
 
-/// How often an otherwise silent connection is probed, ...
+/// The interval of keepalive pings on an idle connection.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// ... and how long a probe may stay unanswered: a peer that vanished is noticed within 5 s.
+/// The timeout of a keepalive ping. With the interval, a dead peer is detected within 5 s.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The same for links that carry relays: a client whose relay vanished hears of it within 12 s (C-ERR-10).
+/// The keepalive timeout of relay connections. A client whose relaying node died is notified within 12 s (C-ERR-10).
 const RELAY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The same for the accepting side of every link: a relayed stream outlives a pause of the node that its client is at, as a
-/// direct one does, for as long as its session is held.
+/// The keepalive timeout on the accepting side of every connection. A relayed stream, like a direct one, survives a pause of
+/// its entry node for as long as its session is held.
 const ACCEPTED_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How long another node may take to answer a wish for a tunnel.
+/// The timeout for another node's response to a tunnel request.
 const REACH_WITHIN: Duration = Duration::from_secs(10);
 
-/// This node, as it introduces itself to others.
+/// The identity that this node presents to its peers.
 #[derive(Clone, Debug)]
 pub struct LocalNode {
-    /// The cluster's id; a message of another one is refused, ...
+    /// The cluster's id. Messages from other clusters are rejected.
     pub cluster: [u8; 16],
-    /// ... and so is one whose sender shows none of these.
+    /// The accepted join tokens. Messages whose sender has none of them are rejected.
     pub join_tokens: JoinTokens,
     /// This node's name.
     pub name: String,
-    /// This node's number and present boot.
+    /// This node's number and boot epoch.
     pub at: NodeBoot,
 }
 
-/// Which of the connections to a node.
+/// Selects one of the connections to a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Class {
-    /// Raft, forwarded proposals and reads, beats, pings: small and urgent.
+    /// Small, urgent messages: Raft, forwarded proposals and reads, heartbeats, pings.
     Raft,
     /// Snapshots, and messages for sidecars.
     Rest,
@@ -129,7 +130,7 @@ enum Class {
     Relay,
 }
 
-/// The clients to all other nodes.
+/// The RPC client for all other nodes.
 #[derive(Clone)]
 pub struct Peers(Arc<Inner>);
 
@@ -149,9 +150,8 @@ struct Inner {
 }
 
 impl Peers {
-    /// Knows nobody yet; see [`Peers::set_addresses`]. Starts the task that measures round trips, which
-    /// ends with the last clone. With `tls`, both ends of every connection show certificates; without
-    /// it, everything crosses in clear text.
+    /// Creates a client with an empty address table; see [`Peers::set_addresses`]. Starts the ping task, which ends when the
+    /// last clone is dropped. With `tls`, connections use mutual TLS; otherwise they are plaintext.
     pub fn new(me: LocalNode, tls: Option<Tls>) -> Self {
         let peers = Self(Arc::new(Inner {
             boot: AtomicU64::new(me.at.boot),
@@ -175,8 +175,7 @@ impl Peers {
         peers
     }
 
-    /// Replaces the table of where nodes are. Connections to nodes that moved or went are closed once
-    /// their running exchanges are done.
+    /// Replaces the address table. Connections to nodes that moved or were removed close when their in-flight requests finish.
     pub fn set_addresses(&self, addresses: BTreeMap<NodeId, PeerAddress>) {
         let old = self.0.addresses.load();
         let addresses: BTreeMap<NodeId, Arc<PeerAddress>> = addresses
@@ -191,29 +190,29 @@ impl Peers {
         self.0.addresses.store(Arc::new(addresses));
     }
 
-    /// The numbers of all nodes with a known place, this one excepted.
+    /// The other nodes whose address is known.
     pub fn known(&self) -> Vec<NodeId> {
         let own = self.0.me.at.node;
         let addresses = self.0.addresses.load();
         addresses.keys().copied().filter(|n| *n != own).collect()
     }
 
-    /// Our certificates, and whom we believe; `None` in clear text.
+    /// This node's certificates and trusted CAs; `None` without TLS.
     pub fn tls(&self) -> Option<&Tls> {
         self.0.dialer.tls.as_ref()
     }
 
-    /// Who this node is; its boot as it was at the start.
+    /// This node's identity, with its boot epoch at startup.
     pub fn me(&self) -> &LocalNode {
         &self.0.me
     }
 
-    /// This node took a new boot because it read of its own loss.
+    /// Advances the boot epoch, after this node has learned that it was declared lost.
     pub fn set_boot(&self, boot: u64) {
         self.0.boot.fetch_max(boot, Ordering::Relaxed);
     }
 
-    /// This node and its present boot.
+    /// This node's number and current boot epoch.
     pub fn at(&self) -> NodeBoot {
         NodeBoot {
             node: self.0.me.at.node,
@@ -221,18 +220,18 @@ impl Peers {
         }
     }
 
-    /// The smoothed round trip to a node; `None` while it does not answer.
+    /// The smoothed round trip to a node; `None` while it is unresponsive.
     pub fn rtt(&self, node: NodeId) -> Option<Duration> {
         self.0.pings.rtt(node)
     }
 
-    /// Whether a node answers; this one does.
+    /// Whether a node responds to pings. True for this node.
     pub fn answers(&self, node: NodeId) -> bool {
         node == self.at().node || self.rtt(node).is_some()
     }
 
-    /// Number of voters that a group may lose without losing its quorum; -1 while it has none. Where the leader doesn't say
-    /// it, being of an older build, those nodes count that answer this one.
+    /// The number of voters that a group can lose and keep its quorum; -1 if it has no quorum. If the leader runs an older
+    /// build that doesn't report this, it is computed from the voters that respond to this node.
     pub fn failure_tolerance<M: Machine>(&self, group: &Group<M>) -> i32 {
         match group.failure_tolerance() {
             Some(said) => said,
@@ -244,29 +243,27 @@ impl Peers {
         }
     }
 
-    /// The distance to a node: the least of its last round trips, because busy machines only add to them. `None` until it
-    /// has answered a few times.
+    /// The minimum of a node's recent round trips, which excludes delays from load. `None` until it has responded a few times.
     pub fn distance(&self, node: NodeId) -> Option<Duration> {
         self.0.pings.distance(node)
     }
 
-    /// The calls without sessions of all nodes.
+    /// The counts of stateless calls at all nodes.
     pub fn usage(&self) -> &Usage {
         &self.0.usage
     }
 
-    /// How a node is, by its last answer to a ping; `None` while it does not answer, and for a build
-    /// that does not say.
+    /// A node's state from its last ping response; `None` if it is unresponsive, or its build doesn't report one.
     pub fn state(&self, node: NodeId) -> Option<pb::NodeState> {
         self.0.pings.state(node)
     }
 
-    /// Why a node has not answered its last ping; `None` where it has.
+    /// The error of the last ping to a node; `None` if the ping succeeded.
     pub fn why_silent(&self, node: NodeId) -> Option<String> {
         self.0.pings.why_silent(node)
     }
 
-    /// Makes a node drain within a span, or serve again.
+    /// Tells a node to drain within the time `drain`, or to resume serving if that is `None`.
     pub async fn drain(
         &self,
         to: NodeId,
@@ -288,11 +285,11 @@ impl Peers {
         Ok(state)
     }
 
-    /// Asks the leader of a group to let another voter lead.
+    /// Asks a group's leader to transfer leadership to the voter `to`.
     ///
     /// # Errors
     ///
-    /// Why it did not ask that one, for people.
+    /// A human-readable reason why the transfer was not started.
     pub async fn hand_over(
         &self,
         leader: NodeId,
@@ -315,11 +312,11 @@ impl Peers {
         }
     }
 
-    /// What another node tells of itself in a report of a problem.
+    /// Fetches another node's diagnostic files.
     ///
     /// # Errors
     ///
-    /// Why it tells nothing, for people.
+    /// A human-readable reason why the files could not be fetched.
     pub async fn diagnose(
         &self,
         to: NodeId,
@@ -348,7 +345,7 @@ impl Peers {
         }
     }
 
-    /// Asks what closed at a node lately. The envelope is filled in here.
+    /// Requests a node's history of recent closes. The envelope is filled in here.
     pub fn closes(
         &self,
         to: NodeId,
@@ -374,7 +371,7 @@ impl Peers {
         })
     }
 
-    /// The calls of each function here, and the recent failures at other nodes.
+    /// Call statistics per function at this node, and the recent failures at other nodes.
     pub fn traffic(&self) -> &Traffic {
         &self.0.traffic
     }
@@ -410,7 +407,7 @@ impl Peers {
         })
     }
 
-    /// Passes a message on to a sidecar that is attached to `to`. The envelope is filled in here.
+    /// Forwards a message to a sidecar that is attached to `to`. The envelope is filled in here.
     pub fn pass(
         &self,
         to: NodeId,
@@ -423,8 +420,8 @@ impl Peers {
         })
     }
 
-    /// Relays a tunnel to the node that issued its ticket. The envelope is filled in here; `within` is
-    /// for the answer's head.
+    /// Relays a tunnel to the node that issued its ticket. The envelope is filled in here. `within` is the timeout for the
+    /// response headers.
     pub fn relay(
         &self,
         to: NodeId,
@@ -443,8 +440,8 @@ impl Peers {
         async move { Ok(opened.await?.boxed()) }.boxed()
     }
 
-    /// Asks another node for a tunnel that is made there. The envelope is filled in here. Frames may be sent at once, and
-    /// one that surely never left says no.
+    /// Asks another node to open a tunnel on this node's behalf. The envelope is filled in here. Frames may be sent
+    /// immediately. If the request was certainly not sent, the returned stream yields a rejection.
     pub fn reach(
         &self,
         to: NodeId,
@@ -461,7 +458,7 @@ impl Peers {
         });
         let answered = opened.map(|opened| match opened {
             Ok(frames) => frames.boxed(),
-            // An older build doesn't know the wish.
+            // An older build rejects this kind of request as an invalid argument.
             Err(error)
                 if error.unsent
                     || strip_code(&error.cause, tonic::Code::InvalidArgument).is_some() =>
@@ -478,18 +475,17 @@ impl Peers {
         answered.into_stream().flatten().boxed()
     }
 
-    /// Asks a node who it is, and measures the round trip. Another node at that address counts as
-    /// unreachable.
+    /// Pings a node and returns the round trip. If a different node responds at its address, it counts as unreachable.
     pub async fn ping(&self, to: NodeId, within: Duration) -> Result<Duration, Unreachable> {
         Ok(self.hello(to, within).await?.1)
     }
 
-    /// How far a node has applied the catalog's log.
+    /// The index up to which a node has applied the catalog's log.
     pub async fn catalog_applied(&self, to: NodeId, within: Duration) -> Result<u64, Unreachable> {
         Ok(self.hello(to, within).await?.0.catalog_applied)
     }
 
-    /// The name of a node's data folder for itself.
+    /// The id of a node's data directory.
     pub async fn folder(&self, to: NodeId, within: Duration) -> Result<FolderId, Unreachable> {
         let reply = self.hello(to, within).await?.0;
         FolderId::try_from(&reply.folder[..]).map_err(|_| Unreachable {
@@ -499,7 +495,7 @@ impl Peers {
         })
     }
 
-    /// Shows this first member's fresh data folder to another. `None` when the answer makes no sense.
+    /// Presents this initial member's new data directory to another initial member. `None` if the verdict is unrecognized.
     pub async fn greet(
         &self,
         to: NodeId,
@@ -539,7 +535,7 @@ impl Peers {
         .await
     }
 
-    /// Who answers there, and how far away.
+    /// Pings a node, and returns its response and the round trip.
     pub async fn hello(
         &self,
         to: NodeId,
@@ -585,7 +581,7 @@ impl Peers {
         }
     }
 
-    /// One call over the kept connection of this class; the span covers dialing and answer.
+    /// Sends one RPC on the persistent connection of this class. `within` covers both the dial and the response.
     fn call<R, F>(
         &self,
         to: NodeId,
@@ -602,7 +598,7 @@ impl Peers {
         })
     }
 
-    /// The same, with all that belongs to the connection. `dial` limits the wait for the connection, `within` the whole.
+    /// Like `call`, but passes the whole `Connection`. `dial` limits the wait for the connection, and `within` the total time.
     fn exchange<R, F>(
         &self,
         to: NodeId,
@@ -671,9 +667,8 @@ fn peer_client(channel: Channel) -> pb::peer_client::PeerClient {
         .max_encoding_message_size(MESSAGE_MAX)
 }
 
-/// What a failed exchange means. Only an error that arose before the request was handed to a
-/// connection counts as unsent: it failed to connect, or the connection closed with the request
-/// still in its queue.
+/// Converts a failed RPC's status. The request counts as unsent only if it was never handed to a connection: the dial failed,
+/// or the connection closed while the request was still queued.
 fn unreachable(node: NodeId, status: &Status) -> Unreachable {
     let mut unsent = false;
     let mut source = status.source();
@@ -691,12 +686,12 @@ fn unreachable(node: NodeId, status: &Status) -> Unreachable {
     }
 }
 
-/// Refuses every wish for a tunnel, likewise.
+/// A handler that rejects every tunnel request from another node.
 pub fn refuse_reaches() -> ReachHandler {
     Arc::new(|_, frames| refuse_relays()(pb::RelayOpen::default(), frames))
 }
 
-/// Refuses every relay: the answer of a node that has issued no tickets yet.
+/// A handler that rejects every relay, for a node that has issued no tickets yet.
 pub fn refuse_relays() -> RelayHandler {
     Arc::new(|_, frames| {
         let windows = (0, relay::RelayWindow::over(None));

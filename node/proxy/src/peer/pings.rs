@@ -1,4 +1,4 @@
-//! Pings every other node once a second: whether it answers, its round trip, and its state.
+//! Pings every other node once a second, to track its liveness, round trip and state.
 
 use super::Peers;
 use futures::future::join_all;
@@ -15,38 +15,37 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How often every node is pinged, and how long it has to answer: at most one ping per node is ever
-/// under way.
+/// The ping interval and timeout. At most one ping per node is in flight.
 const EVERY: Duration = Duration::from_secs(1);
 
-/// How many answers that took about as long as the fastest one tell how far a node is: a machine that has just started is busy,
-/// and answers now soon, now late.
-const SURE: u32 = 5;
+/// The number of round trips near the minimum that are needed to trust it as the distance. A machine that has just started is
+/// busy, so its response times vary.
+const DISTANCE_SAMPLES: u32 = 5;
 
-/// After how many pings without an answer the log says that a node is silent.
+/// The number of missed pings after which a node is logged as unresponsive.
 const SILENT: u32 = 3;
 
-/// What is known of the other nodes.
+/// The ping results of all other nodes.
 #[derive(Default)]
 pub(super) struct Pings {
-    /// Those that answered their last ping.
+    /// The nodes that responded to their last ping.
     answering: Mutex<BTreeMap<NodeId, LastPing>>,
-    /// How many pings the others have left unanswered, and why the last one.
+    /// For the other nodes, the number of missed pings and the last error.
     missed: Mutex<BTreeMap<NodeId, (u32, String)>>,
     /// When each node's last ping arrived here.
     received: Mutex<BTreeMap<NodeId, Instant>>,
 }
 
-/// What is known of a node that answered its last ping.
+/// The measurements of a node that responded to its last ping.
 #[derive(Clone, Debug, PartialEq)]
 struct LastPing {
     /// The smoothed round trip.
     rtt: Duration,
-    /// The least of the last ones; none after the first, for which the connection was made.
+    /// The minimum of the recent round trips. `None` after the first ping, which includes the dial.
     least: Option<Duration>,
-    /// How many answers took about as long as the fastest one.
+    /// The number of round trips that were at most twice the minimum.
     alike: u32,
-    /// When it was asked, and what it said of itself.
+    /// When `state` was requested.
     asked: Instant,
     state: Option<NodeState>,
 }
@@ -60,19 +59,19 @@ impl Pings {
         self.table().get(&node)?.least
     }
 
-    /// The least round trip, once it tells how far the node is.
+    /// The minimum round trip, once enough samples confirm it.
     pub(super) fn distance(&self, node: NodeId) -> Option<Duration> {
-        let sure = self.table().get(&node)?.alike >= SURE;
+        let sure = self.table().get(&node)?.alike >= DISTANCE_SAMPLES;
         sure.then(|| self.least(node)).flatten()
     }
 
-    /// What it said of itself.
+    /// The state that the node last reported.
     pub(super) fn state(&self, node: NodeId) -> Option<NodeState> {
         self.table().get(&node)?.state.clone()
     }
 
-    /// Notes an answer, smoothed as TCP smooths its own (RFC 6298: an eighth of the new sample), or
-    /// its absence, after which smoothing starts anew. The first answer counts until there is another: a dial was in it.
+    /// Records a ping result. The round trip is smoothed as in TCP (RFC 6298: an eighth of the new sample), and a missed ping
+    /// resets it. The first sample includes a dial, so the second replaces it.
     fn note(&self, node: NodeId, answer: Option<LastPing>) {
         let mut table = self.table();
         match (answer, table.get(&node).cloned()) {
@@ -81,7 +80,7 @@ impl Pings {
             (Some(answer), Some(old)) => {
                 let (rtt, least) = match old.least {
                     None => (answer.rtt, answer.rtt),
-                    // An old one counts for less and less: a way may have become longer.
+                    // The old minimum grows with each sample, because the network path may have become longer.
                     Some(least) => (
                         (old.rtt * 7 + answer.rtt) / 8,
                         answer.rtt.min(least * 9 / 8),
@@ -105,7 +104,7 @@ impl Pings {
         };
     }
 
-    /// Notes what a node has said of itself just now; an answer to an earlier ping does not undo it.
+    /// Records a state that a node has just reported. The response to an earlier ping does not overwrite it.
     pub(super) fn told(&self, node: NodeId, state: NodeState) {
         if let Some(beat) = self.table().get_mut(&node) {
             beat.asked = clock::now();
@@ -113,7 +112,7 @@ impl Pings {
         }
     }
 
-    /// How many pings a node has left unanswered, this one included, or before this answer.
+    /// Updates the count of missed pings. Returns the count including this failure, or the count before this success.
     fn missed(&self, node: NodeId, error: Option<&Unreachable>) -> u32 {
         let mut missed = self.missed.lock();
         let Some(error) = error else {
@@ -125,7 +124,7 @@ impl Pings {
         *count
     }
 
-    /// Why a node has not answered its last ping; `None` where it has.
+    /// The error of the last ping to a node; `None` if the ping succeeded.
     pub(super) fn why_silent(&self, node: NodeId) -> Option<String> {
         let missed = self.missed.lock();
         missed.get(&node).map(|(_, why)| why.clone())
@@ -137,8 +136,8 @@ impl Pings {
 }
 
 impl Peers {
-    /// Logs that another node refuses this one: once, until it answers. A node with a fresh data folder says by itself what it
-    /// waits for.
+    /// Logs that a peer rejects this node, once until a ping succeeds. A node with a new data directory logs elsewhere what it
+    /// is waiting for.
     fn report_refusal(&self, node: NodeId, error: Option<&Unreachable>) {
         let addresses = self.0.addresses.load();
         let (Some(peer), said) = (addresses.get(&node), &self.0.dialer.said) else {
@@ -176,7 +175,7 @@ impl Peers {
         self.0.pings.received.lock().insert(node, clock::now());
     }
 
-    /// Logs that another node has fallen silent, and that it is back.
+    /// Logs when a peer becomes unresponsive, and when it recovers.
     fn report_silence(&self, node: NodeId, error: Option<&Unreachable>) {
         let (answers, missed) = (error.is_none(), self.0.pings.missed(node, error));
         let addresses = self.0.addresses.load();
@@ -192,14 +191,14 @@ impl Peers {
     }
 }
 
-/// Pings all known nodes for as long as anybody holds the peers.
+/// Pings all known nodes until the last `Peers` is dropped.
 pub(super) fn start(peers: &Peers) {
     let held = Arc::downgrade(&peers.0);
     tasks::spawn(tasks::Kind::Worker, "peer pulse", async move {
         let mut tick = wakes::ticks(EVERY);
         loop {
             tick.tick().await;
-            // Others wake at this moment, too. What they have to do is no part of a round trip.
+            // Other tasks wake on the same tick. Let them run first, so that their work doesn't inflate the round trip.
             tokio::task::yield_now().await;
             let Some(inner) = held.upgrade() else { return };
             let peers = Peers(inner);
@@ -245,7 +244,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_slow_answer_moves_the_round_trip_by_an_eighth_and_silence_forgets_it() {
+    fn round_trip_is_smoothed_and_reset_by_a_missed_ping() {
         let (pings, node) = (Pings::default(), NodeId(7));
         let asked = clock::now();
         let beat = |rtt| {
@@ -257,13 +256,13 @@ mod tests {
                 state: None,
             })
         };
-        // The first one had a dial in it.
+        // The first sample includes a dial.
         pings.note(node, beat(Duration::from_millis(800)));
         pings.note(node, beat(Duration::from_millis(80)));
         assert_eq!(pings.rtt(node), Some(Duration::from_millis(80)));
         pings.note(node, beat(Duration::from_millis(160)));
         assert_eq!(pings.rtt(node), Some(Duration::from_millis(90)));
-        // Whatever a busy machine adds, the way is no longer than the least.
+        // A slow sample from a busy machine barely raises the minimum.
         pings.note(node, beat(Duration::from_millis(800)));
         assert_eq!(pings.least(node), Some(Duration::from_micros(101_250)));
         for rtt in [80, 800, 800] {

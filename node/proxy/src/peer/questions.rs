@@ -1,4 +1,6 @@
-//! Proposals, reads and beats, which share a stream to another node: a call for each would cost more than its answer.
+//! Multiplexes small Raft requests to another node on one gRPC stream: proposals, read-index requests and heartbeats.
+//!
+//! A separate RPC would cost more than handling the request. The wire format calls requests `Question` and responses `Answer`.
 
 use super::MESSAGE_MAX;
 use futures::{Stream, StreamExt as _};
@@ -15,11 +17,11 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
-/// Number of questions that may wait to be written.
+/// The maximum number of requests that wait to be written.
 const QUEUE: usize = 64;
 
-/// Number of questions of one stream that may wait for their answers at the other end. Callers that aren't nodes may have one
-/// for each open that they wait for; nodes have a few for each group.
+/// The maximum number of requests per stream that the server handles concurrently. Nodes have a few per group; other callers
+/// may have one per pending open.
 const ANSWERING_MAX: usize = 4_096;
 
 pub(super) fn raft_client(channel: Channel) -> RaftClient {
@@ -28,17 +30,17 @@ pub(super) fn raft_client(channel: Channel) -> RaftClient {
         .max_encoding_message_size(MESSAGE_MAX)
 }
 
-/// The questions over one connection. Each is a call of its own until the stream is open, and at nodes of older builds, which
-/// don't know the stream.
+/// The requests on one connection. Each is sent as a separate RPC until the stream is open, and to older builds, which don't
+/// support the stream.
 #[derive(Debug, Default)]
 pub struct Questions(OnceLock<Arc<OnceLock<QuestionStream>>>);
 
 impl Questions {
-    /// Asks over the connection that all these questions go over.
+    /// Sends a request and waits for its response. `over` must always be the same connection.
     ///
     /// # Errors
     ///
-    /// The other node refused the question, or could not be asked. It may have got the question all the same.
+    /// The peer rejected the request, or could not be reached. It may still have received the request.
     pub async fn ask(&self, over: Channel, question: Question) -> Result<Answer, Status> {
         self.0.get_or_init(|| open_beside(over.clone()));
         match self.stream() {
@@ -54,14 +56,14 @@ impl Questions {
     }
 }
 
-/// A stream that will be there once the other node has answered.
+/// Opens the stream in the background. The returned cell is set once the peer has responded.
 fn open_beside(over: Channel) -> Arc<OnceLock<QuestionStream>> {
     let opened = Arc::new(OnceLock::new());
     let opening = Arc::downgrade(&opened);
     tasks::spawn(tasks::Kind::Worker, "question stream", async move {
         let stream = QuestionStream::open(over).await;
         if let (Ok(stream), Some(opened)) = (stream, opening.upgrade()) {
-            // It is set here only.
+            // Nothing else sets it.
             let _ = opened.set(stream);
         }
     });
@@ -86,12 +88,12 @@ pub(super) struct QuestionStream {
     askers: Arc<Mutex<Askers>>,
 }
 
-/// Who waits for an answer, by the question's number.
+/// The callers that wait for a response, by request number.
 #[derive(Debug, Default)]
 struct Askers {
     last: u64,
     waiting: BTreeMap<u64, oneshot::Sender<Answer>>,
-    /// No more answers come.
+    /// The response stream has ended.
     ended: bool,
 }
 
@@ -117,7 +119,7 @@ impl QuestionStream {
             number
         };
         let question = Some(question);
-        // One that is not taken has no answer either.
+        // If the send fails, the wait for the response fails too.
         let _ = self.questions.send(pb::Question { number, question }).await;
         match answer.await {
             Ok(Answer::Refused(cause)) => Err(Status::failed_precondition(cause)),
@@ -133,7 +135,7 @@ async fn receive(mut answers: Streaming<pb::Answer>, askers: Arc<Mutex<Askers>>)
     while let Ok(Some(answer)) = answers.message().await {
         let asker = lock(&askers).waiting.remove(&answer.number);
         if let (Some(asker), Some(answer)) = (asker, answer.answer) {
-            // It may have given up.
+            // The caller may have cancelled.
             let _ = asker.send(answer);
         }
     }
@@ -146,7 +148,7 @@ fn lock(askers: &Mutex<Askers>) -> MutexGuard<'_, Askers> {
     askers.lock()
 }
 
-/// The answers to a stream of questions, each as soon as it is there.
+/// Handles a stream of requests concurrently, and yields the responses in order of completion.
 pub(super) fn answer_all<F>(
     questions: impl Stream<Item = pb::Question>,
     answer: impl Fn(Question) -> F,

@@ -1,4 +1,4 @@
-//! The raft half of the server: hands what other nodes send to this node's groups.
+//! The Raft service of the peer port: authorizes messages from other nodes, and passes them to this node's groups.
 
 use super::{Peers, questions};
 use futures::stream::{self, BoxStream};
@@ -14,10 +14,10 @@ use pontoon_raft::group::serve::Refused;
 use std::time::Duration;
 use tonic::{Request, Response, Status, Streaming};
 
-/// How long another node may take to say what it has heard of this node's data folder.
+/// The timeout for asking a peer whether it has seen a newer copy of this node's data directory.
 const AGREE_WITHIN: Duration = Duration::from_secs(1);
 
-/// The groups of this node, as other nodes reach them.
+/// The gRPC service for this node's groups.
 #[derive(Clone)]
 pub(super) struct RaftService {
     pub(super) peers: Peers,
@@ -27,7 +27,7 @@ pub(super) struct RaftService {
 type Answer<R> = Result<Response<R>, Status>;
 
 impl RaftService {
-    /// The message, unless it is of another cluster or not of the caller.
+    /// Returns the message, unless it is from another cluster or its sender does not match the caller.
     fn admit<T>(
         &self,
         request: Request<T>,
@@ -38,8 +38,7 @@ impl RaftService {
         Ok(request.into_inner())
     }
 
-    /// The messages of a stream whose first one is of this cluster and of the caller. Later ones are
-    /// looked at by the group itself.
+    /// Authorizes the first message of a stream, and returns all its messages. The group validates the later ones.
     async fn admit_all<T: Send + 'static>(
         &self,
         request: Request<Streaming<T>>,
@@ -55,8 +54,7 @@ impl RaftService {
         Ok(stream::iter(first).chain(whole(messages)).boxed())
     }
 
-    /// Asks whoever wants to know of this node's log whether it has seen a later copy of it: consensus does not bear that a
-    /// log forgets.
+    /// Checks that the sender has seen no newer copy of this node's data directory. Raft is unsafe if a log loses entries.
     async fn agree(&self, envelope: Option<&pb::Envelope>) -> Result<(), Status> {
         let Some(from) = envelope.and_then(pb::Envelope::sender) else {
             return Ok(());
@@ -91,7 +89,7 @@ impl RaftService {
     }
 }
 
-/// The messages up to the first one that did not arrive whole.
+/// Yields the messages until the first stream error.
 fn whole<T: Send + 'static>(messages: Streaming<T>) -> BoxStream<'static, T> {
     messages
         .scan((), |(), message| std::future::ready(message.ok()))
@@ -109,8 +107,7 @@ impl Raft for RaftService {
         ))
     }
 
-    /// The answer's head leaves at once, so that the opening of a stream never waits for its first
-    /// message.
+    /// The response headers are sent immediately, so that opening a stream never waits for its first message.
     async fn append(
         &self,
         request: Request<Streaming<pb::AppendRequest>>,

@@ -41,7 +41,7 @@ enum Relation {
 
 /// Compares this node's own record with the sender's record of it. `is_alone`: this node's catalog lists no other node.
 fn relation(own: &NodeRecord, theirs: &NodeRecord, is_alone: bool) -> Relation {
-    // Later lives were admitted by a catalog, and have founded nothing.
+    // `life` counts a node's data directories. Any after the first was admitted by a catalog, so it founded no cluster.
     if own.life != 1 || own.node != theirs.node || own.folder == theirs.folder {
         return Relation::Same;
     }
@@ -51,7 +51,7 @@ fn relation(own: &NodeRecord, theirs: &NodeRecord, is_alone: bool) -> Relation {
         // A node that is left of an abandoned cluster must not stop the cluster that has replaced it.
         (false, false) if !is_alone && !theirs.has_quorum => Relation::First,
         (false, false) => Relation::Second,
-        // This may be a data directory that was replaced, which the catalog rejects by its life.
+        // This may be a replaced data directory, which the catalog rejects by its outdated `life`.
         _ if theirs.life > 1 => Relation::Same,
         (true, _) if !is_alone => Relation::First,
         _ => Relation::Second,
@@ -161,7 +161,7 @@ impl Peers {
         if *records.is_second.borrow() {
             return Err(self.other_cluster());
         }
-        // A node in boot 0 has an empty data directory, and asks to be admitted.
+        // A node in boot epoch 0 has an empty data directory, and asks to be admitted.
         let sender = envelope
             .filter(|envelope| envelope.boot > 0)
             .and_then(Envelope::sender);
@@ -194,7 +194,7 @@ impl Peers {
 mod tests {
     use super::*;
 
-    /// A record of node 1. An incarnation that was founded at time 0 is unknown.
+    /// A record of node 1. A founding time of 0 means that the catalog incarnation is unknown.
     fn record(folder: u8, life: u32, founded_unix_ms: u8) -> NodeRecord {
         NodeRecord {
             node: 1,

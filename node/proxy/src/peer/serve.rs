@@ -1,8 +1,8 @@
-//! The other end: answers what other nodes ask.
+//! The server side of node-to-node RPC: authorizes requests and dispatches them to their handlers.
 //!
-//! [`super::raft`] is the raft half. Every request names the cluster in its envelope; one of another
-//! cluster is refused before anything looks at the rest, whether it came by a wrong address or by a
-//! wrong configuration. With TLS, the node that it names must be the one of the caller's certificate.
+//! [`super::raft`] serves the Raft messages. Every request names its cluster in an envelope. A request from another cluster,
+//! due to a wrong address or configuration, is rejected before it is processed. With TLS, the sender in the envelope must match
+//! the caller's certificate.
 
 use super::raft::RaftService;
 use super::{
@@ -36,49 +36,47 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
 
-/// How many exchanges one other node may have under way here: as many as it may relay tunnels. Its
-/// forwarded proposals are batched, so all else is few (about 2 KiB each).
+/// The maximum number of concurrent streams per peer, which equals its limit of relayed tunnels. Other streams are few (about 2
+/// KiB each), because forwarded proposals are batched.
 const STREAMS_MAX: u32 = relay::CARRIED_MAX as u32;
 
-/// Questions that their asker dropped before they were looked at. Whoever wakes from a pause finds many; 20, as the
-/// library has it, would end the connection, and consensus with it.
+/// The maximum number of streams that the peer has reset before they were accepted. A node finds many after a pause, and the
+/// library's default of 20 would close the connection and interrupt consensus.
 const RESETS_MAX: usize = 65_536;
 
-/// How long a relay may take to say what it is for.
+/// The timeout for a relay's first frame.
 const OPEN_WITHIN: Duration = Duration::from_secs(5);
 
-/// How long running exchanges may go on after the order to stop; append streams never end by
-/// themselves.
+/// How long in-flight requests may continue after shutdown begins. Append streams never end by themselves.
 const STOP_GRACE: Duration = Duration::from_millis(500);
 
-/// The longest that a passed-on `end_session` may wait for its confirmation here, whatever was asked.
+/// The upper limit on how long a forwarded `end_session` waits for its confirmation, whatever the caller requested.
 const CONFIRM_MAX: Duration = Duration::from_secs(30);
 
-/// Bytes of a file in one message.
+/// The maximum number of bytes of a diagnostic file per message.
 const FILE_PART: usize = 64 << 10;
 
-/// Hands a message to a sidecar that is attached to this node, and waits for the confirmation when a
-/// span is given.
+/// Delivers a message to a sidecar that is attached to this node. If a timeout is given, waits for the confirmation.
 pub type PassHandler = Arc<
     dyn Fn(WorkerId, NodeMessage, Option<Duration>) -> BoxFuture<'static, Outcome> + Send + Sync,
 >;
 
-/// Takes a relayed tunnel, or refuses it; gives what is said back.
+/// Accepts or rejects a relayed tunnel. Returns the response frames.
 pub type RelayHandler = Arc<dyn Fn(pb::RelayOpen, Frames) -> Frames + Send + Sync>;
 
-/// Makes a tunnel for another node; gives what is said back.
+/// Opens a tunnel for another node. Returns the response frames.
 pub type ReachHandler = Arc<dyn Fn(pb::RelayReach, Frames) -> Frames + Send + Sync>;
 
-/// Judges the data folder that another first member shows.
+/// Validates the data directory that another initial member presents.
 pub type GreetHandler =
     Arc<dyn Fn(NodeId, FolderId) -> BoxFuture<'static, Result<Verdict, Status>> + Send + Sync>;
 
-/// Gives a node with a fresh data folder its number, or says why not.
+/// Assigns a number to a node with a new data directory, or rejects it.
 pub type AdmitHandler = Arc<
     dyn Fn(pb::AdmitRequest) -> BoxFuture<'static, Result<pb::AdmitReply, Status>> + Send + Sync,
 >;
 
-/// Says what closed here lately.
+/// Returns this node's history of recent closes.
 pub type ClosesHandler = Arc<dyn Fn(&pb::ClosesRequest) -> pb::ClosesReply + Send + Sync>;
 
 /// Ends the calls at this node that a request selects.
@@ -87,46 +85,46 @@ pub type EndCallsHandler = Arc<dyn Fn(&pb::EndCallsRequest) -> pb::EndCallsReply
 /// Returns idle credits to a sidecar, for calls that wait at another node.
 pub type RecallHandler = Arc<dyn Fn(&pb::RecallRequest) + Send + Sync>;
 
-/// Asks another voter to lead a group that this node leads, or says why not.
+/// Transfers leadership of a group that this node leads to another voter, or returns the reason why it can't.
 pub type HandOverHandler =
     Arc<dyn Fn(GroupId, NodeId) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
 
-/// A file of a node's own account, by name.
+/// The name and content of a diagnostic file.
 pub type DiagnosisFile = (String, Vec<u8>);
 
-/// What this node tells of itself in a report of a problem.
+/// Collects this node's diagnostic files.
 pub type DiagnoseHandler = Arc<dyn Fn() -> Vec<DiagnosisFile> + Send + Sync>;
 
-/// What is done with what doesn't touch the log.
+/// The handlers for all requests other than Raft messages.
 #[derive(Clone)]
 pub struct Handlers {
     /// Messages for sidecars.
     pub pass: PassHandler,
-    /// Tunnels that landed on other nodes.
+    /// Tunnels whose sidecar dialed another node.
     pub relay: RelayHandler,
-    /// Tunnels that other nodes want from here.
+    /// Tunnel requests from other nodes.
     pub reach: ReachHandler,
-    /// Greetings of first members.
+    /// Greetings from initial members.
     pub greet: GreetHandler,
     /// Nodes that want to join.
     pub admit: AdmitHandler,
-    /// This node's data folder.
+    /// The id of this node's data directory.
     pub folder: FolderId,
-    /// What closed here lately.
+    /// The history of recent closes.
     pub closes: ClosesHandler,
     /// Ends calls for an operator.
     pub end_calls: EndCallsHandler,
     /// Returns idle credits.
     pub recall: RecallHandler,
-    /// Groups that others shall lead.
+    /// Leadership transfers.
     pub hand_over: HandOverHandler,
-    /// What is told in reports of problems.
+    /// Diagnostic files.
     pub diagnose: DiagnoseHandler,
-    /// How this node is, and how it is made to drain.
+    /// Reports this node's state, and starts or stops its drain.
     pub switch: DrainControl,
 }
 
-/// Takes connections from other nodes, with TLS where this node has it.
+/// Accepts connections from other nodes, with TLS if it is configured.
 pub fn incoming(listener: TcpListener, tls: Option<Tls>) -> Incoming {
     accept::incoming(
         listener,
@@ -134,8 +132,8 @@ pub fn incoming(listener: TcpListener, tls: Option<Tls>) -> Incoming {
     )
 }
 
-/// Serves other nodes until `stop` is cancelled; what `incoming` has by then is for the next one who
-/// serves it. Without a cluster, as long as this node has no number yet, it answers what needs none.
+/// Serves other nodes until `stop` is cancelled. Connections that are still queued in `incoming` remain for the next server.
+/// `cluster` is `None` until this node has a number; until then, only requests that need no cluster are served.
 ///
 /// The future is boxed here, so that the server is compiled with this package and not again where it is polled.
 pub fn serve(
@@ -199,8 +197,8 @@ async fn run(
 }
 
 impl LocalNode {
-    /// Refuses a message that is not of this cluster, and one of a node without a join token that counts. With the first
-    /// token, the cluster's id is all that it takes.
+    /// Rejects a message from another cluster, or from a node without a valid join token. While the cluster uses its first
+    /// token, the cluster's id is sufficient.
     pub(super) fn admit(&self, envelope: Option<&pb::Envelope>) -> Result<(), Status> {
         let Some(envelope) = envelope else {
             return Err(Status::invalid_argument("the message has no envelope"));
@@ -208,7 +206,7 @@ impl LocalNode {
         let id = &envelope.cluster[..];
         let has_token = self.join_tokens.admit(id, &envelope.join_tokens);
         let same_id = *id == self.cluster;
-        // A fresh data folder, which is in its boot 0, can't know the id of a cluster that has replaced its token.
+        // A node with a new data directory (boot epoch 0) can't know the id of a cluster that has rotated its token.
         let one_is_fresh = (envelope.boot == 0) != (self.at.boot == 0);
         if has_token && (same_id || one_is_fresh) {
             return Ok(());
@@ -230,9 +228,9 @@ impl LocalNode {
 }
 
 impl Peers {
-    /// Refuses a message that is not of this cluster, one whose sender follows another catalog, and one that names another
-    /// node than the certificate of whoever sent it. A number that this node doesn't know yet passes: its replica of
-    /// the catalog may be behind, and the cluster's CA has vouched for the sender.
+    /// Rejects a message if it is from another cluster, if its sender follows another catalog recovery, or if its sender does
+    /// not match the caller's certificate. An unknown node number is accepted: this node's catalog replica may lag, and the
+    /// cluster's CA has vouched for the sender.
     pub(super) fn admit(
         &self,
         caller: Option<&Caller>,
@@ -244,7 +242,7 @@ impl Peers {
         self.0.catalogs.admit(sender)
     }
 
-    /// The same, without a look at the sender's catalog: pings tell of that.
+    /// Like `admit`, but doesn't check the sender's catalog, because pings are how nodes compare catalogs.
     fn admit_ping(
         &self,
         caller: Option<&Caller>,
@@ -273,7 +271,7 @@ impl Peers {
     }
 }
 
-/// Who this node is, and its attached sidecars.
+/// The gRPC service for all requests other than Raft messages.
 struct PeerService {
     peers: Peers,
     cluster: Option<Cluster>,
@@ -293,7 +291,7 @@ impl PeerService {
     }
 }
 
-/// How far the replica of each region's group has applied, by the region's number.
+/// The applied index of each directory's local replica, by region number.
 pub fn regions_applied(cluster: &Cluster) -> BTreeMap<u32, u64> {
     let regions = cluster.regions().into_iter();
     let applied = regions.map(|(region, group)| (u32::from(region.0), *group.changed().borrow()));
@@ -410,7 +408,7 @@ impl Peer for PeerService {
         let request = request.into_inner();
         let cluster = request.envelope.map(|envelope| envelope.cluster);
         if cluster.is_none_or(|cluster| cluster[..] != self.peers.me().cluster) {
-            // Nobody with a later join token was there when the cluster was founded.
+            // A node with a later join token can't be a founder.
             return Ok(Response::new(pb::GreetReply {
                 verdict: pb::Verdict::Other.into(),
             }));

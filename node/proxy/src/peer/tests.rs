@@ -1,5 +1,4 @@
-//! Two ends over loopback: what callers are told when the other end is well, gone, silent or
-//! foreign.
+//! Tests of node-to-node RPC over loopback, with a peer that is healthy, dead, unresponsive or in another cluster.
 
 use super::*;
 use futures::StreamExt as _;
@@ -24,7 +23,7 @@ const CLUSTER: [u8; 16] = [7; 16];
 const WITHIN: Duration = Duration::from_secs(5);
 const OTHER: NodeId = NodeId(2);
 
-/// The groups of a cluster of one node, reached by these peers.
+/// A single-node cluster that uses `peers` as its transport.
 pub(super) async fn lone(folder: &std::path::Path, peers: &Peers) -> Cluster {
     let me = peers.me();
     let transport = Arc::new(peers.clone());
@@ -49,7 +48,7 @@ fn peers_to(address: &str) -> Peers {
     peers
 }
 
-/// The table in which one node is at this address.
+/// An address table with one node.
 pub(super) fn at(node: NodeId, address: &str) -> BTreeMap<NodeId, PeerAddress> {
     let peer = PeerAddress {
         name: format!("n{}", node.0),
@@ -64,8 +63,7 @@ pub(super) async fn bound() -> (socket::TcpListener, String) {
     (listener, address)
 }
 
-/// A whole server on a cluster of one, as node 2; a pass is answered with `Passed` when it is an
-/// `EndSession` and asks to wait.
+/// A real server for a single-node cluster, as node 2. It responds with `Passed` to an `EndSession` that requests confirmation.
 struct Serving {
     address: String,
     stop: CancellationToken,
@@ -126,10 +124,11 @@ pub(super) fn start(
     );
 }
 
-/// The raft half of a node in a few lines.
+/// A minimal fake of the Raft service.
 #[derive(Clone, Copy)]
 struct Fake {
-    /// Takes a question from each stream and ends it; else it doesn't know such streams, like older builds.
+    /// If true, reads one request from each multiplexed stream and closes it. If false, rejects such streams, like older
+    /// builds.
     streams: bool,
 }
 
@@ -183,7 +182,7 @@ impl Raft for Fake {
         Ok(Response::new(pb::TransferLeaderReply::default()))
     }
 
-    /// Never answers: the outcome stays unknown to whoever asked.
+    /// Never responds, so the caller can't know the outcome.
     async fn propose(
         &self,
         _: Request<pb::ProposeRequest>,
@@ -225,7 +224,7 @@ async fn fake(fake: Fake) -> String {
 }
 
 #[tokio::test]
-async fn votes_reads_and_beats_reach_the_other_node() {
+async fn votes_reads_and_heartbeats_reach_the_peer() {
     let peers = peers_to(&fake(Fake { streams: false }).await);
     let vote = pb::Vote {
         term: 4,
@@ -282,7 +281,7 @@ async fn a_snapshot_larger_than_every_window_arrives_whole() {
 }
 
 #[tokio::test]
-async fn a_message_that_was_sent_and_not_answered_is_not_called_unsent() {
+async fn timed_out_request_is_not_reported_as_unsent() {
     let peers = peers_to(&fake(Fake { streams: false }).await);
     let within = Duration::from_millis(200);
     let error = peers
@@ -293,11 +292,11 @@ async fn a_message_that_was_sent_and_not_answered_is_not_called_unsent() {
 }
 
 #[tokio::test]
-async fn a_connection_that_breaks_under_a_message_leaves_it_unknown() {
+async fn request_on_a_broken_connection_is_not_reported_as_unsent() {
     let (listener, address) = bound().await;
     let peers = peers_to(&address);
     let cut = async {
-        // The first connection swallows what it is sent, then closes; hold the listener open.
+        // Read the request and close the connection, but keep the listener open.
         let (mut socket, _) = listener.accept().await.unwrap();
         let mut seen = 0;
         while seen < 200 {
@@ -317,7 +316,7 @@ async fn a_connection_that_breaks_under_a_message_leaves_it_unknown() {
 }
 
 #[tokio::test]
-async fn nobody_listening_means_unsent_and_fails_fast() {
+async fn refused_connection_fails_fast_as_unsent() {
     let (listener, address) = bound().await;
     drop(listener);
     let peers = peers_to(&address);
@@ -400,7 +399,7 @@ async fn a_message_for_a_sidecar_is_handed_over_and_its_outcome_comes_back() {
 }
 
 #[tokio::test]
-async fn a_node_of_another_cluster_is_refused_and_told_why() {
+async fn node_of_another_cluster_is_rejected_with_the_reason() {
     let serving = serving().await;
     let stranger = LocalNode {
         cluster: [8; 16],
@@ -429,7 +428,7 @@ async fn a_node_of_another_cluster_is_refused_and_told_why() {
 }
 
 #[test]
-fn a_join_token_that_both_sides_have_is_enough_and_none_is_too_little() {
+fn peers_must_share_a_join_token() {
     let (first, second, third) = (CLUSTER, [8; 16], [9; 16]);
     let node = |present, old| LocalNode {
         join_tokens: JoinTokens { present, old },
@@ -476,12 +475,12 @@ fn a_join_token_that_both_sides_have_is_enough_and_none_is_too_little() {
     }
     refuses(&steps[0], &steps[2], "was rotated");
     refuses(&steps[2], &steps[4], "was rotated");
-    // Whoever joins can't know what the cluster was founded with.
+    // A joining node can't know the cluster's original token.
     takes(&fresh(second), &steps[1]);
     takes(&fresh(second), &steps[3]);
     refuses(&fresh(first), &steps[2], "was rotated");
     refuses(&fresh(second), &steps[0], "another cluster");
-    // Two first members have to begin with the same, and another cluster's node is a stranger with any token.
+    // Initial members must start with the same token. A node of another cluster is rejected with any token.
     refuses(&fresh(first), &fresh(second), "another cluster");
     let stranger = LocalNode {
         cluster: third,
@@ -491,7 +490,7 @@ fn a_join_token_that_both_sides_have_is_enough_and_none_is_too_little() {
 }
 
 #[tokio::test]
-async fn a_real_group_answers_over_the_wire_and_says_how_far_its_catalog_is() {
+async fn real_group_serves_read_index_and_reports_applied_index() {
     let serving = serving().await;
     let peers = peers_to(&serving.address);
     let catalog = serving.cluster.catalog();
@@ -515,7 +514,7 @@ fn question(envelope: pb::Envelope) -> Question {
     Question::ReadIndex(pb::ReadIndexRequest { envelope })
 }
 
-/// Questions to this address whose stream is open.
+/// Connects to `address`, and waits until the multiplexed stream is open.
 async fn streaming(address: &str) -> (Questions, Channel) {
     let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{address}")).unwrap();
     let (channel, questions) = (endpoint.connect().await.unwrap(), Questions::default());
@@ -529,7 +528,7 @@ async fn streaming(address: &str) -> (Questions, Channel) {
 }
 
 #[tokio::test]
-async fn each_question_of_a_stream_has_its_own_answer() {
+async fn multiplexed_requests_get_their_own_responses() {
     let serving = serving().await;
     let (questions, channel) = streaming(&serving.address).await;
     let catalog = serving.cluster.catalog();
@@ -557,7 +556,7 @@ async fn each_question_of_a_stream_has_its_own_answer() {
 }
 
 #[tokio::test]
-async fn a_question_whose_stream_ends_has_no_answer_and_the_next_one_has() {
+async fn request_fails_if_its_stream_ends_and_later_ones_succeed() {
     let (questions, channel) = streaming(&fake(Fake { streams: true }).await).await;
     let ask = async || {
         let asked = questions.ask(channel.clone(), question(pb::Envelope::default()));
@@ -571,7 +570,7 @@ async fn a_question_whose_stream_ends_has_no_answer_and_the_next_one_has() {
 }
 
 #[tokio::test]
-async fn another_node_at_a_known_address_is_not_taken_for_the_one_that_was_there() {
+async fn ping_fails_if_a_different_node_responds() {
     let serving = serving().await;
     let peers = Peers::new(me(1), None);
     peers.set_addresses(at(NodeId(3), &serving.address));

@@ -1,4 +1,4 @@
-//! Two ends over loopback with certificates: who is taken, who is refused, and what each side says.
+//! Tests of mutual TLS between nodes over loopback: which certificates are rejected, and the errors on both sides.
 
 use super::tests::{at, bound, lone, me, start};
 use super::*;
@@ -39,13 +39,13 @@ impl Node {
         }
     }
 
-    /// What node `number` is told that dials this one.
+    /// Dials this node as node `number`, and returns the error.
     async fn refuses(&self, number: u32, tls: Option<Tls>) -> String {
         let peers = dialing(number, tls, &self.address);
         let give_up = clock::now() + WITHIN;
         loop {
             let cause = peers.ping(OTHER, WITHIN).await.unwrap_err().cause;
-            // A connection in clear text breaks under the first messages before its cause is known.
+            // On a plaintext connection, the first requests fail before the cause is known.
             if !cause.starts_with("UN") && !cause.starts_with("CANCELLED") {
                 return cause;
             }
@@ -71,7 +71,7 @@ async fn logged(log: &Log, text: &str) {
 }
 
 #[tokio::test]
-async fn nodes_with_certificates_of_one_ca_talk_and_find_each_other_without_a_name() {
+async fn nodes_of_one_ca_connect_with_or_without_a_peer_name() {
     let ca = Ca::new();
     let node = Node::start(Some(ca.tls("n2"))).await;
     let tls = ca.tls("n1");
@@ -94,7 +94,7 @@ async fn a_node_of_a_foreign_ca_is_refused_by_both_sides() {
     assert!(cause.contains("not signed by a trusted CA"), "{cause}");
     logged(&log, "it does not trust the CA that signed it").await;
 
-    // One that trusts us, and has the certificate of another CA.
+    // A node that trusts our CA, but has a certificate from another.
     let mut files = foreign.files("n1");
     let both = fs::read_to_string(ca.pem()).unwrap() + &fs::read_to_string(foreign.pem()).unwrap();
     files.ca = files.ca.with_file_name("both.pem");
@@ -113,7 +113,7 @@ async fn a_node_of_a_foreign_ca_is_refused_by_both_sides() {
 }
 
 #[tokio::test]
-async fn an_expired_certificate_is_refused_on_either_side_with_its_day() {
+async fn expired_certificate_is_rejected_on_either_side_with_its_date() {
     let (log, _guard) = Log::start();
     let ca = Ca::new();
     let node = Node::start(Some(ca.expired("n2"))).await;
@@ -136,7 +136,7 @@ async fn another_nodes_certificate_is_refused_on_either_side() {
     let wanted = "for n3.dev.pontoon, 127.0.0.1, and not for n2.dev.pontoon";
     assert!(cause.contains(wanted), "{cause}");
 
-    // Node 3 has the certificate of node 1: the handshake can't know, its messages tell.
+    // Node 3 uses node 1's certificate. The handshake succeeds, but its messages reveal the mismatch.
     let node = Node::start(Some(ca.tls("n2"))).await;
     let liar = dialing(3, Some(ca.tls("n1")), &node.address);
     let cause = liar.ping(OTHER, WITHIN).await.unwrap_err().cause;
@@ -163,7 +163,7 @@ async fn another_nodes_certificate_is_refused_on_either_side() {
 }
 
 #[tokio::test]
-async fn whoever_shows_no_certificate_is_refused() {
+async fn peer_without_a_certificate_is_rejected() {
     let (log, _guard) = Log::start();
     let ca = Ca::new();
     let node = Node::start(Some(ca.tls("n2"))).await;
@@ -183,7 +183,7 @@ async fn whoever_shows_no_certificate_is_refused() {
 }
 
 #[tokio::test]
-async fn one_side_with_tls_and_one_without_say_what_to_do_once() {
+async fn tls_on_only_one_side_is_logged_once() {
     let (log, _guard) = Log::start();
     let ca = Ca::new();
     let secure = Node::start(Some(ca.tls("n2"))).await;
@@ -219,14 +219,14 @@ async fn one_side_with_tls_and_one_without_say_what_to_do_once() {
 }
 
 #[tokio::test]
-async fn new_files_serve_new_handshakes_and_connections_that_stand_go_on() {
+async fn reload_applies_to_new_handshakes_and_keeps_connections() {
     let (old, new) = (Ca::new(), Ca::new());
     let tls = old.tls("n2");
     let node = Node::start(Some(tls.clone())).await;
     let standing = dialing(1, Some(old.tls("n1")), &node.address);
     standing.ping(OTHER, WITHIN).await.unwrap();
 
-    // A new CA and a certificate of it, put in the place of the old ones.
+    // Replace the CA and the certificate in place.
     fs::copy(new.pem(), &tls.files().ca).unwrap();
     let pair = new.files("n2");
     fs::copy(&pair.cert, &tls.files().cert).unwrap();
@@ -240,7 +240,7 @@ async fn new_files_serve_new_handshakes_and_connections_that_stand_go_on() {
     assert!(late.contains("not signed by a trusted CA"), "{late}");
     standing.ping(OTHER, WITHIN).await.unwrap();
 
-    // Broken ones change nothing.
+    // Invalid files leave the previous configuration in use.
     fs::write(&tls.files().cert, "").unwrap();
     let problem = tls.reload().unwrap_err();
     assert!(problem.0.contains("is empty"), "{problem}");

@@ -1,7 +1,6 @@
-//! The raft crate's view of the network: its messages over the kept connections.
+//! Implements the raft crate's `Transport` on the persistent peer connections.
 //!
-//! Envelopes come filled in. Snapshots take the second connection, so that a large one never stands
-//! in front of a heartbeat.
+//! The caller fills in the envelopes. Snapshots use a separate connection, so that a large one never delays a heartbeat.
 
 use super::link::Connection;
 use super::questions::raft_client;
@@ -18,8 +17,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 use tonic::{Response, Status};
 
-/// A boxed stream under a name of its own: without one the compiler can't show that the future that
-/// sends it is `Send`.
+/// A newtype for a boxed stream. Without it, the compiler can't prove that the future that sends the stream is `Send`.
 struct Outgoing<T>(BoxStream<'static, T>);
 
 impl<T> Stream for Outgoing<T> {
@@ -33,7 +31,7 @@ impl<T> Stream for Outgoing<T> {
 type Answer<R> = BoxFuture<'static, Result<R, Unreachable>>;
 
 impl Peers {
-    /// One question of those that share a stream.
+    /// Sends one request on the multiplexed stream.
     fn ask<R: Send + 'static>(
         &self,
         to: NodeId,

@@ -1,5 +1,6 @@
-//! Calls without sessions, here and at other nodes. Nothing of them is replicated: nodes tell each other with their pings, so
-//! what is known of the others is a second old.
+//! Cluster-wide counts of stateless calls.
+//!
+//! The counts are not replicated. Nodes exchange them in pings, so those of other nodes are about a second old.
 
 use parking_lot::{Mutex, MutexGuard};
 use pontoon_net::clock;
@@ -11,21 +12,21 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long a count of no calls is kept: others compare how many have begun.
+/// How long a counter without calls is kept, because other nodes compute deltas of its `begun`.
 const KEPT_FOR: Duration = Duration::from_secs(60);
 
-/// What calls are counted by.
+/// The key of a counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Counted {
-    /// Those under way, by whose they are.
+    /// A tenant's calls in flight.
     Tenant(TenantId),
-    /// Those under way, by the version that they run on.
+    /// A version's calls in flight.
     Version(VersionId),
-    /// Those that wait for a free worker.
+    /// A version's calls that wait for a free worker.
     Waiting(VersionId),
-    /// Those under way, by their worker.
+    /// A worker's calls in flight.
     Worker(WorkerId),
-    /// Those in flight of one user on a version with a per-user limit, by a hash of both.
+    /// One user's calls in flight on a version with a per-user limit, by a hash of both.
     User([u8; 16]),
 }
 
@@ -38,7 +39,7 @@ impl From<Limited> for Counted {
     }
 }
 
-/// By how much a call is counted at most.
+/// The maximum number of counters per call.
 const BY: usize = 3;
 
 /// The counts of all nodes. Cheap to clone.
@@ -48,8 +49,8 @@ pub struct Usage(Arc<Mutex<State>>);
 #[derive(Debug, Default)]
 struct State {
     own: BTreeMap<Counted, Count>,
-    others: BTreeMap<NodeId, BTreeMap<Counted, Said>>,
-    /// What has begun at other nodes since somebody asked.
+    others: BTreeMap<NodeId, BTreeMap<Counted, ReportedCount>>,
+    /// The number of calls started at other nodes since the last `begun_elsewhere`.
     fresh: BTreeMap<Counted, u64>,
 }
 
@@ -77,14 +78,14 @@ impl State {
     }
 }
 
-/// What another node said.
+/// A counter as reported by another node.
 #[derive(Clone, Copy, Debug)]
-struct Said {
+struct ReportedCount {
     now: u32,
     begun: u64,
 }
 
-/// A call that counts for as long as this lives.
+/// A guard that counts a call until it is dropped.
 #[derive(Debug)]
 pub struct CountedCall {
     usage: Usage,
@@ -101,14 +102,14 @@ impl Usage {
         CountedCall { usage, by }
     }
 
-    /// How many there are at other nodes.
+    /// The count at all other nodes.
     pub fn elsewhere(&self, of: Counted) -> u64 {
         let state = self.lock();
         let others = state.others.values().filter_map(|said| said.get(&of));
         others.map(|said| u64::from(said.now)).sum()
     }
 
-    /// How many there are at all nodes.
+    /// The count at all nodes.
     pub fn total(&self, of: Counted) -> u64 {
         let here = self.lock().own.get(&of).map_or(0, |count| count.now);
         u64::from(here) + self.elsewhere(of)
@@ -130,12 +131,12 @@ impl Usage {
         totals
     }
 
-    /// What has begun at other nodes since the last question.
+    /// The number of calls started at other nodes since this was last called.
     pub(crate) fn begun_elsewhere(&self) -> BTreeMap<Counted, u64> {
         std::mem::take(&mut self.lock().fresh)
     }
 
-    /// What other nodes are told.
+    /// This node's counters, for a ping response.
     pub(super) fn own(&self) -> Vec<CallCount> {
         let mut state = self.lock();
         state.own.retain(|of, count| {
@@ -159,7 +160,7 @@ impl Usage {
         told.collect()
     }
 
-    /// Takes what another node says; nothing from one that gives no answer.
+    /// Replaces a peer's counters. `told` is empty if the peer did not respond.
     pub(super) fn hear(&self, node: NodeId, told: Vec<CallCount>) {
         let mut state = self.lock();
         let said = told.into_iter().filter_map(|one| {
@@ -171,22 +172,22 @@ impl Usage {
                 Of::Worker => Counted::Worker(WorkerId::from_slice(&one.id)?),
                 Of::User => Counted::User(one.id[..].try_into().ok()?),
             };
-            let said = Said {
+            let said = ReportedCount {
                 now: one.now,
                 begun: one.begun,
             };
             Some((of, said))
         });
-        let said: BTreeMap<Counted, Said> = said.collect();
+        let said: BTreeMap<Counted, ReportedCount> = said.collect();
         let before = match said.is_empty() {
             true => state.others.remove(&node),
             false => state.others.insert(node, said.clone()),
         };
-        // Of a node that is new here nobody knows how much of it is new.
+        // A peer's first report has no baseline for a delta.
         let Some(before) = before else { return };
         for (of, said) in said {
             let known = before.get(&of).map_or(0, |before| before.begun);
-            // It may have begun to count anew.
+            // The peer's counter may have been reset.
             let fresh = said.begun.checked_sub(known).unwrap_or(said.begun);
             if fresh > 0 {
                 *state.fresh.entry(of).or_default() += fresh;
@@ -200,7 +201,7 @@ impl Usage {
 }
 
 impl CountedCall {
-    /// The call has another worker now, which was the last that it was counted by.
+    /// Moves the call to another worker's counter. The worker must be the last of the call's keys.
     pub(crate) fn moves_to(&mut self, worker: WorkerId) {
         let mut state = self.usage.lock();
         if let Some(last) = self.by.iter_mut().flatten().last() {
