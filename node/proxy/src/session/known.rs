@@ -1,4 +1,4 @@
-//! What this node knows of a session, also after its end (contract O-WHY-1).
+//! Records ended sessions and serves queries about a session's history (contract O-WHY-1).
 
 use super::Sessions;
 use crate::telemetry::history::End;
@@ -10,7 +10,7 @@ use pontoon_raft::group::Group;
 use std::sync::Arc;
 
 impl Sessions {
-    /// What has happened here lately, and for a question about one session whose connections are in it now.
+    /// Returns this node's recent events. A query for one session also gets that session's current connections.
     pub fn happened(&self, request: &ClosesRequest) -> ClosesReply {
         let mut reply = self.port().history.query(request);
         let id = RequestId::from_slice(&request.request_id);
@@ -22,7 +22,7 @@ impl Sessions {
         reply
     }
 
-    /// Remembers the end of a session at each voter of its group, so that one of them is there when somebody asks.
+    /// Records a session's end at each voter of its group, so that a later query finds it even if some nodes are down.
     pub(super) fn note_end(&self, group: &Group<Directory>, mut end: End) {
         if !group.status().votes {
             return;

@@ -1,8 +1,8 @@
-//! Leaving a session: what its directory is told when the last connection of this node has gone.
+//! Reports to a session's directory that this node's last connection has left the session.
 //!
-//! A leave in good order waits for a moment for this node's next open in that region, and is told in the same entry: a
-//! client that connects, calls once and closes costs one entry then, and finds its own slot free. One that nothing
-//! follows is told by itself.
+//! A clean leave waits briefly for this node's next open in the region, and is batched into the same log entry. A client that
+//! connects, calls once and closes then costs one entry, and finds its own slot free. If no open follows, the leave is proposed
+//! alone.
 
 use super::Sessions;
 use super::local::LocalSession;
@@ -16,26 +16,26 @@ use pontoon_raft::group::Group;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// How long a leave is repeated before the reconciliation is left to find it.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// How long a leave is retried before it is left to reconciliation.
+const RETRY_FOR: Duration = Duration::from_secs(30);
 
-/// How long a leave waits for company.
-const TOGETHER_WITHIN: Duration = Duration::from_millis(5);
+/// How long a leave waits for an open to be batched with.
+const BATCH_DELAY: Duration = Duration::from_millis(5);
 
-/// Maximum number of leaves that go along with one open.
-const TOGETHER_MAX: usize = 64;
+/// The maximum number of leaves that are batched with one open.
+const BATCH_MAX: usize = 64;
 
-/// A leave that waits for company.
+/// A leave that waits for an open.
 struct Waiting {
     version: VersionId,
     command: Command,
 }
 
-/// Those of this node, by session.
+/// This node's pending leaves, by session.
 #[derive(Default)]
 pub(super) struct Leaves {
     waiting: Mutex<BTreeMap<RequestId, Waiting>>,
-    /// Those that the directory is being told.
+    /// The leaves that are being proposed.
     under_way: Mutex<BTreeSet<RequestId>>,
 }
 
@@ -47,12 +47,12 @@ impl Leaves {
         here.filter(|(_, one)| one.version == version).count()
     }
 
-    /// Whether the directory hears of a leave without anybody else's doing.
+    /// Whether a leave of this session is waiting or in flight.
     pub(super) fn has(&self, id: RequestId) -> bool {
         self.lock().contains_key(&id) || self.under_way().contains(&id)
     }
 
-    /// Whoever had left is back.
+    /// Drops a waiting leave, because a client has rejoined the session.
     pub(super) fn forget(&self, id: RequestId) {
         self.lock().remove(&id);
     }
@@ -61,7 +61,7 @@ impl Leaves {
         let mut waiting = self.lock();
         let ids = waiting.keys().copied();
         let ids = ids.filter(|id| id.region() == Some(region));
-        let ids: Vec<_> = ids.take(TOGETHER_MAX).collect();
+        let ids: Vec<_> = ids.take(BATCH_MAX).collect();
         self.under_way().extend(&ids);
         let taken = ids.iter().filter_map(|id| waiting.remove_entry(id));
         taken.map(|(id, one)| (id, one.command)).collect()
@@ -76,15 +76,15 @@ impl Leaves {
     }
 }
 
-/// Leaves that go along with an open. What is not known to be told by its end is told again.
-pub(super) struct Company<'a> {
+/// Leaves that are batched with an open. Unless the entry is known to be applied, they are proposed separately on drop.
+pub(super) struct LeaveBatch<'a> {
     sessions: &'a Sessions,
     group: Group<Directory>,
     leaves: Vec<(RequestId, Command)>,
 }
 
-impl Company<'_> {
-    /// The open, with the leaves before it.
+impl LeaveBatch<'_> {
+    /// Prepends the leaves to `open`.
     pub(super) fn with(&self, open: Command) -> Command {
         if self.leaves.is_empty() {
             return open;
@@ -95,7 +95,7 @@ impl Company<'_> {
         Command::All(all)
     }
 
-    /// The entry was applied.
+    /// Marks the entry as applied.
     pub(super) fn told(&mut self) {
         let mut under_way = self.sessions.0.leaves.under_way();
         for (id, _) in self.leaves.drain(..) {
@@ -104,7 +104,7 @@ impl Company<'_> {
     }
 }
 
-impl Drop for Company<'_> {
+impl Drop for LeaveBatch<'_> {
     fn drop(&mut self) {
         for (id, leave) in self.leaves.drain(..) {
             self.sessions.tell(self.group.clone(), id, leave);
@@ -113,16 +113,16 @@ impl Drop for Company<'_> {
 }
 
 impl Sessions {
-    /// The leaves that go along with an open in this region.
-    pub(super) fn company(&self, region: RegionId, group: &Group<Directory>) -> Company<'_> {
-        Company {
+    /// Takes the waiting leaves of a region, to batch them with an open.
+    pub(super) fn leave_batch(&self, region: RegionId, group: &Group<Directory>) -> LeaveBatch<'_> {
+        LeaveBatch {
             sessions: self,
             group: group.clone(),
             leaves: self.0.leaves.take(region),
         }
     }
 
-    /// The last connection of this node has left a session; `broken` is how long ago one of them broke.
+    /// Reports that this node's last connection has left a session. `broken` is the time since one of its connections broke.
     pub(super) fn leave(&self, local: &LocalSession, seq: u64, broken: Option<Duration>) {
         let target = local.target;
         let Some(group) = self.0.cluster.region(target.region) else {
@@ -147,7 +147,7 @@ impl Sessions {
         self.0.leaves.lock().insert(target.id, waiting);
         let sessions = self.clone();
         tasks::spawn(Kind::Worker, "session leave", async move {
-            tokio::time::sleep(TOGETHER_WITHIN).await;
+            tokio::time::sleep(BATCH_DELAY).await;
             let alone = sessions.0.leaves.lock().remove(&target.id);
             if let Some(alone) = alone {
                 sessions.tell(group, target.id, alone.command);
@@ -155,7 +155,7 @@ impl Sessions {
         });
     }
 
-    /// The command for a leave, in the words that the cluster understands.
+    /// The command for a leave, in a form that the cluster's format version supports.
     pub(super) fn leave_command(
         &self,
         id: RequestId,
@@ -185,7 +185,7 @@ impl Sessions {
         self.0.leaves.under_way().insert(id);
         let sessions = self.clone();
         tasks::spawn(Kind::Worker, "session leave", async move {
-            if let Err(error) = group.propose(leave, PATIENCE).await {
+            if let Err(error) = group.propose(leave, RETRY_FOR).await {
                 tracing::debug!(session = %id, %error, "leaving a session was not confirmed; the next reconciliation retries it, or this node's shutdown implies it");
             }
             sessions.0.leaves.under_way().remove(&id);
@@ -198,7 +198,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_leave_is_known_until_its_directory_was_told() {
+    fn leave_is_tracked_until_it_is_applied() {
         let (leaves, region) = (Leaves::default(), RegionId(1));
         let id = RequestId::mint(region, [1; 16]);
         let waiting = Waiting {

@@ -1,7 +1,7 @@
-//! The sessions in which this node takes part, and how many of its connections are in each.
+//! Counts this node's client connections in each session.
 //!
-//! Only the edges are proposed: 0 -> 1 is `Enter`, 1 -> 0 is a leave. Sequence numbers rise over the
-//! whole life of the process, so that a late copy of an older edge changes nothing.
+//! Only transitions are proposed: 0 -> 1 is `Enter`, and 1 -> 0 is a leave. Sequence numbers increase for the lifetime of the
+//! process, so a late duplicate of an older transition has no effect.
 
 use crate::telemetry::history::Visitor;
 use crate::tunnel::Target;
@@ -14,18 +14,18 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// One session, as this node takes part in it.
+/// This node's state for one session.
 pub(super) struct LocalSession {
     pub(super) target: Target,
     pub(super) version: VersionId,
-    /// The number of the `Enter` that was due with the first connection.
+    /// The sequence number of the first connection's `Enter`.
     pub(super) seq: u64,
     ended: AtomicBool,
-    /// The boot under which the directory has this node in the session; 0: it is not known to.
+    /// The boot epoch in which the directory has recorded this node in the session; 0 if unconfirmed.
     entered: AtomicU64,
-    /// The longest reconnect window that calls here asked for, milliseconds.
+    /// The longest reconnect window that calls at this node have requested, in milliseconds.
     window_ms: AtomicU64,
-    /// Somebody came back to it here, by its id or cookie.
+    /// A client has resumed the session at this node, by its id or cookie.
     returned: AtomicBool,
     connections: Mutex<Connections>,
 }
@@ -34,12 +34,12 @@ pub(super) struct LocalSession {
 #[derive(Default)]
 struct Connections {
     present: Vec<Visitor>,
-    /// When one of them broke last.
+    /// When a connection last broke.
     broke: Option<Instant>,
 }
 
 impl LocalSession {
-    /// The directory has this node in the session.
+    /// Records that the directory has this node in the session.
     pub(super) fn entered(&self, at: NodeBoot) {
         self.entered.fetch_max(at.boot, Ordering::Relaxed);
     }
@@ -48,13 +48,13 @@ impl LocalSession {
         self.entered.load(Ordering::Relaxed) == at.boot
     }
 
-    /// Notes a reconnect window; whether it is longer than all before it.
+    /// Records a reconnect window. Returns whether it is the longest so far.
     pub(super) fn extend_window(&self, window: Option<Duration>) -> bool {
         let ms = window.map_or(0, |window| window.as_millis() as u64);
         self.window_ms.fetch_max(ms, Ordering::Relaxed) < ms
     }
 
-    /// The longest of them, milliseconds.
+    /// The longest requested reconnect window, in milliseconds.
     pub(super) fn window_ms(&self) -> Option<u64> {
         let ms = self.window_ms.load(Ordering::Relaxed);
         (ms > 0).then_some(ms)
@@ -64,13 +64,13 @@ impl LocalSession {
         self.window_ms.store(0, Ordering::Relaxed);
     }
 
-    /// Whose connections are in it here.
+    /// The clients that are connected to the session at this node.
     pub(super) fn present(&self) -> Vec<Visitor> {
         let connections = self.connections.lock();
         connections.present.clone()
     }
 
-    /// Somebody comes back to the session.
+    /// Records that a client has resumed the session.
     pub(super) fn returns(&self) {
         self.returned.store(true, Ordering::Relaxed);
     }
@@ -88,7 +88,7 @@ impl LocalSession {
     }
 }
 
-/// Every session with at least one connection here, or one that is just coming.
+/// The sessions that have a connection at this node, including one that is still joining.
 ///
 /// The lock is held for a map operation only, and never on the path of a call inside a session.
 #[derive(Default)]
@@ -103,9 +103,8 @@ impl LocalSessions {
         self.sequence.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    /// Counts one more connection in. With the first one, the number of the `Enter` that is due then,
-    /// unless the open has done it. It is drawn under the lock: edges of one session are numbered in the
-    /// order in which they happened.
+    /// Adds a connection. For the first one, also returns the sequence number of its `Enter`, which is due unless the open
+    /// included it. The number is taken under the lock, so that a session's transitions are numbered in order.
     pub(super) fn join(
         &self,
         target: Target,
@@ -131,7 +130,7 @@ impl LocalSessions {
         (local.clone(), first.then_some(local.seq))
     }
 
-    /// Counts one out. With the last one, the number of the leave that is due then, and how long ago one broke.
+    /// Removes a connection. For the last one, returns the sequence number of the leave, and the time since a connection broke.
     pub(super) fn leave(
         &self,
         local: &LocalSession,
@@ -153,13 +152,13 @@ impl LocalSessions {
         Some((self.next_sequence(), ago))
     }
 
-    /// The number of an `Enter` of a session that is carried here, also if that is not new.
+    /// A new sequence number for an `Enter`, which may be a repeat; `None` if the session has no connection here.
     pub(super) fn carried(&self, id: RequestId) -> Option<u64> {
         let map = self.map.lock();
         map.contains_key(&id).then(|| self.next_sequence())
     }
 
-    /// The number of a leave of a session that nobody carries here.
+    /// A new sequence number for a leave; `None` if the session has a connection here.
     pub(super) fn left(&self, id: RequestId) -> Option<u64> {
         let map = self.map.lock();
         (!map.contains_key(&id)).then(|| self.next_sequence())

@@ -41,7 +41,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
-use watch::{Lately, Waiters};
+use watch::{LastSeen, Waiters};
 
 /// How often the log reports that calls of a version wait.
 const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -65,8 +65,8 @@ struct Inner {
     http1_workers: open::Http1Workers,
     lines: open::Lines,
     /// When the last free slot of each version in each region was taken.
-    used_up: Lately,
-    /// Limits the lines about waiting calls.
+    used_up: LastSeen,
+    /// Rate-limits the log lines about waiting calls.
     wait_log: RepeatFilter<(RegionId, VersionId)>,
     started: Instant,
 }
@@ -91,7 +91,7 @@ impl Sessions {
             waiters: Waiters::default(),
             http1_workers: open::Http1Workers::default(),
             lines: open::Lines::default(),
-            used_up: Lately::default(),
+            used_up: LastSeen::default(),
             wait_log: RepeatFilter::every(WAIT_LOG_INTERVAL),
             started: clock::now(),
         }));

@@ -159,7 +159,7 @@ impl Sessions {
             match self.find_shared(request) {
                 None => {}
                 Some((id, true)) => return Ok(Found::Shared(id)),
-                // It waits for its slot, and this call with it.
+                // The shared session is queued for a slot, so this call waits too.
                 Some((_, false)) => {
                     tokio::time::sleep(SHARED_PAUSE).await;
                     continue;
@@ -240,7 +240,7 @@ impl Sessions {
             })
     }
 
-    /// Where this open may be tried, the best first.
+    /// The regions and versions in which this open may be tried, best first.
     fn candidates(&self, request: &CallRequest) -> Vec<(Candidate, Group<Directory>)> {
         let mut candidates =
             admission::candidates(&self.0.cluster, &self.0.region, &request.versions);
@@ -257,7 +257,7 @@ impl Sessions {
         candidates
     }
 
-    /// Whether a version may live in a region, as far as this replica of the catalog knows by now.
+    /// Whether a version may run in a region, according to the local catalog replica.
     fn may_live(&self, request: &CallRequest, region: RegionId, version: VersionId) -> bool {
         let candidates = self.candidates(request);
         let mut candidates = candidates.iter().map(|(candidate, _)| candidate);
@@ -368,12 +368,12 @@ impl Sessions {
                 .clamp(timeouts::FIRST_TUNNEL, timeouts::GROUP),
             None => request.left().min(timeouts::GROUP),
         };
-        let mut company = self.company(region, group);
-        let proposed = group.propose(company.with(open), within).await;
+        let mut leave_batch = self.leave_batch(region, group);
+        let proposed = group.propose(leave_batch.with(open), within).await;
         if proposed.is_ok() {
-            company.told();
+            leave_batch.told();
         }
-        drop((company, member));
+        drop((leave_batch, member));
         let binding = match proposed {
             Ok(proposed) => match proposed.reply {
                 Reply::Bound(binding) => {
@@ -496,7 +496,7 @@ impl Drop for OpenGuard<'_> {
 }
 
 impl OpenGuard<'_> {
-    /// Ends the attempt, of which certainly nothing is bound.
+    /// Ends an attempt that has certainly bound nothing.
     fn abandon(&mut self, why: RetryReason) -> Attempt {
         if let Some(tunnel) = self.speculative.take() {
             tunnel.reject();
@@ -606,8 +606,7 @@ impl OpenGuard<'_> {
         Err(fault)
     }
 
-    /// A tunnel came up at a worker that had failed before: three failures in a row would set it
-    /// aside.
+    /// Resets a worker's count of failed tunnels after a success. Three consecutive failures would exclude the worker.
     fn clear_failed_links(&self, target: &Target) {
         let worker = target.binding.worker;
         let failed = self

@@ -1,9 +1,9 @@
-//! Sessions whose home group has no quorum: their sidecars confirm them instead.
+//! Resumes sessions whose directory has no quorum, by having their sidecars confirm them.
 //!
-//! A sidecar knows which session each of its slots has, by the order of bindings. So a client that comes back is taken
-//! to its worker, and the directory hears of it with the first beat that is answered again.
-//! What is carried then is entered at once, and who came and left meanwhile ([`Visits`]) is entered and left, before the
-//! windows that stood still run out. Opens, ends, and "not found" need the quorum.
+//! A sidecar knows which session owns each of its slots, from the order of bindings. So a returning client still reaches its
+//! worker, and the directory is updated after the first heartbeat that succeeds again. Sessions with a connection are then
+//! entered immediately. Those whose clients came and left during the outage ([`Visits`]) are entered and left, before their
+//! paused reconnect windows expire. Opens, ends and "not found" responses need a quorum.
 
 use super::Sessions;
 use super::enter::CONCURRENCY;
@@ -23,33 +23,32 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// The pause before a sidecar is asked again that did not confirm a session: nodes tell it every 2 s whether they have a
-/// quorum.
+/// The delay before retrying a sidecar that did not confirm a session. Nodes report to it every 2 s whether they have a quorum.
 const ASK_AGAIN: Duration = Duration::from_millis(250);
 
-/// Whether a node may take a sidecar's word, by the ages of its last words from a quorum of the catalog and of the home
-/// group. A process that has heard nothing since its start may not know of a key that was revoked long ago.
+/// Whether this node may rely on a sidecar's confirmation, given the ages of its last confirmed heartbeats with the catalog and
+/// the session's directory. A process that has had none since its start may not know that a key was revoked long ago.
 fn is_informed(catalog: Option<Duration>, home: Option<Duration>, at_most: Duration) -> bool {
     [catalog, home]
         .iter()
         .all(|age| age.is_some_and(|age| age < at_most))
 }
 
-/// A client's stay in a session of which the directory has not heard.
+/// A client's join and leave that the directory has not recorded.
 struct Visit {
     version: VersionId,
     window_ms: Option<u64>,
-    /// The numbers of its `Enter` and of its leave.
+    /// The sequence numbers of its `Enter` and its leave.
     seqs: (u64, u64),
     leaving: Leaving,
 }
 
-/// The last one of each session here: about 150 bytes for each that a client came back to during an outage.
+/// The last unreported visit of each session: about 150 bytes per session that was resumed during an outage.
 #[derive(Default)]
 pub(super) struct Visits(Mutex<BTreeMap<RequestId, Visit>>);
 
 impl Visits {
-    /// Whether a region's group has still to hear of one.
+    /// Whether a region has unreported visits.
     pub(super) fn has(&self, region: RegionId) -> bool {
         self.lock().keys().any(|id| id.region() == Some(region))
     }
@@ -93,7 +92,7 @@ impl Sessions {
     fn may_ask_sidecar(&self, group: &Group<Directory>, target: &Target) -> bool {
         let catalog = self.0.cluster.catalog().beat_age();
         let state = group.state();
-        // Time stands still in a group without a quorum, and so do windows.
+        // A group's clock stops while it has no quorum, and so do reconnect windows.
         let lives = state.session(target.id).is_some_and(|session| {
             let hold = state.hold(session);
             session.binding() == Some(target.binding)
@@ -102,8 +101,8 @@ impl Sessions {
         !group.connected() && is_informed(catalog, group.beat_age(), self.0.without_quorum) && lives
     }
 
-    /// Notes how the last connection here left a session, if the directory can't be told now and has not heard that it
-    /// came. False: it can be told as usual.
+    /// Records the leave of a session's last connection here, if the directory has no quorum and never recorded the `Enter`.
+    /// Returns false if the leave should be proposed as usual.
     pub(super) fn visited(&self, local: &LocalSession, seq: u64, leaving: Leaving) -> bool {
         let id = local.target.id;
         let group = self.0.cluster.region(local.target.region);
@@ -115,7 +114,7 @@ impl Sessions {
             version: local.version,
             window_ms: local.window_ms(),
             seqs: (local.seq, seq),
-            // Its window begins when time goes on.
+            // The reconnect window starts when the group's clock runs again.
             leaving: Leaving {
                 broken_ms: leaving.broken_ms.map(|_| 0),
                 ..leaving
@@ -125,7 +124,7 @@ impl Sessions {
         true
     }
 
-    /// The group answers again: it hears who is in its sessions here, and who was meanwhile.
+    /// After a quorum is restored, reports this node's current sessions and the visits during the outage.
     pub(super) async fn recovered(&self, region: RegionId, group: &Group<Directory>) {
         let at = self.0.cluster.at();
         let mut carried = self.0.locals.all();
@@ -135,7 +134,7 @@ impl Sessions {
             let (here, left) = (carried.len(), visits.len());
             tracing::info!(group = %group.id(), here, left, "quorum restored; reporting sessions resumed during the outage");
         }
-        // First, so that an earlier stay of the same client changes nothing.
+        // Current connections go first, so that an earlier visit of the same client has no effect.
         self.reenter(carried).await;
         let told =
             stream::iter(visits).for_each_concurrent(CONCURRENCY, |(id, visit)| async move {
@@ -151,7 +150,7 @@ impl Sessions {
                     told = group.propose(leave, timeouts::GROUP).await;
                 }
                 if told.is_err() {
-                    // The next reconciliation tells it, unless there was a later one.
+                    // The next reconciliation retries it, unless a later visit has replaced it.
                     self.0.visits.lock().entry(id).or_insert(visit);
                 }
             });

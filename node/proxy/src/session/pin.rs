@@ -1,7 +1,7 @@
-//! Pins: which session the calls of one connection keep meeting, and who shares an open that is
-//! still under way (C-PIN-1, C-PIN-2).
+//! Pins keep the calls of one client connection on the same session, and let concurrent calls share an open that is in flight
+//! (C-PIN-1, C-PIN-2).
 //!
-//! Pure: what an open under way is, the holder decides (`O`, a handle that many can wait for).
+//! Pure. The caller chooses the type `O` of an open in flight: a handle that many calls can await.
 //!
 //! ```text
 //! (none) ──starts──▶ Opening ──opened──▶ Session ──forget──▶ (none)
@@ -14,14 +14,14 @@ use pontoon_proto::id::{FunctionId, RequestId, TenantId, VersionId};
 use pontoon_raft::directory::command::Owner;
 use std::collections::BTreeMap;
 
-/// How many pins one connection may have: a client that multiplexes more functions and subjects than
-/// this opens a session per call for the rest. At about 200 B each it costs a connection 200 KiB.
+/// The maximum number of pins per connection. If a client multiplexes more functions and subjects, each call for the rest opens
+/// its own session. At about 200 B per pin, a connection uses up to 200 KiB.
 pub(crate) const PINS_MAX: usize = 1024;
 
-/// What must be equal for two calls of one connection to share a session.
+/// The fields that must be equal for two calls of one connection to share a session.
 ///
-/// The principal is part of it, so that two users behind one HTTP/2 connection never share a session
-/// by accident, and it is not the token, so that a refreshed token keeps its session.
+/// The key includes the principal, so that two users on one HTTP/2 connection never share a session by accident. It excludes
+/// the token, so that a refreshed token keeps its session.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Key {
     /// The function called.
@@ -30,16 +30,16 @@ pub(crate) struct Key {
     pub version: Option<VersionId>,
     /// The account.
     pub tenant: TenantId,
-    /// Who the key is.
+    /// The subject of the caller's credential.
     pub subject: String,
     /// Set if the session may be private: equal subjects can belong to different owners.
     pub owner: Option<(Owner, Reach)>,
 }
 
-/// What a key's calls share.
+/// The session or open that the calls with one key share.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Pin<O> {
-    /// An open that is under way.
+    /// An open in flight.
     Opening(O),
     /// A session.
     Session(RequestId),
@@ -48,7 +48,7 @@ pub(crate) enum Pin<O> {
 /// The pins of one connection.
 #[derive(Debug)]
 pub(crate) struct Pins<O> {
-    /// Most connections have one pin, and a map has room for eleven keys at least: so they are boxed.
+    /// Keys are boxed, because most connections have one pin, and a `BTreeMap` allocates space for at least eleven.
     by_key: BTreeMap<Box<Key>, Pin<O>>,
 }
 
@@ -61,12 +61,12 @@ impl<O> Default for Pins<O> {
 }
 
 impl<O> Pins<O> {
-    /// What this key's calls share at present.
+    /// The current pin for a key.
     pub(crate) fn get(&self, key: &Key) -> Option<&Pin<O>> {
         self.by_key.get(key)
     }
 
-    /// An open starts for this key; false when the connection has too many pins for one more.
+    /// Pins a new open. Returns false if the connection is at its limit of pins.
     pub(crate) fn starts(&mut self, key: Key, open: O) -> bool {
         let room = self.by_key.len() < PINS_MAX || self.by_key.contains_key(&key);
         if room {
@@ -75,22 +75,21 @@ impl<O> Pins<O> {
         room
     }
 
-    /// The open has given this session. Without an open under way (it was forgotten in the meantime)
-    /// nothing is pinned.
+    /// Replaces the open with its session. Does nothing if the open was unpinned meanwhile.
     pub(crate) fn opened(&mut self, key: &Key, session: RequestId) {
         if let Some(pin @ Pin::Opening(_)) = self.by_key.get_mut(key) {
             *pin = Pin::Session(session);
         }
     }
 
-    /// The open failed.
+    /// Unpins an open that has failed.
     pub(crate) fn failed(&mut self, key: &Key) {
         if matches!(self.by_key.get(key), Some(Pin::Opening(_))) {
             self.by_key.remove(key);
         }
     }
 
-    /// The pinned session has ended; a pin that has moved on to another session stays.
+    /// Unpins a session that has ended, unless the key is already pinned to another session.
     pub(crate) fn ended(&mut self, key: &Key, session: RequestId) {
         if matches!(self.by_key.get(key), Some(Pin::Session(pinned)) if *pinned == session) {
             self.by_key.remove(key);
@@ -160,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn pins_are_bounded_and_the_old_ones_stay() {
+    fn pin_limit_rejects_only_new_keys() {
         let mut pins = Pins::default();
         for n in 0..PINS_MAX {
             assert!(pins.starts(key(&n.to_string()), ()));

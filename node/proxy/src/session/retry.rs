@@ -42,20 +42,19 @@ impl Sessions {
         self.silence(group) < timeouts::OUTAGE && clock::now() < deadline
     }
 
-    /// Whether a group that takes opens may be back in a moment. A node that has just started has
-    /// none yet.
+    /// Whether a directory may become available soon. A node that has just started has no replica running yet.
     pub(super) fn may_recover(&self, request: &CallRequest) -> bool {
         let regions = self.0.cluster.regions();
         let soon = |(_, group): &(_, Group<_>)| self.may_retry(group, request.deadline);
         self.0.started.elapsed() < timeouts::OUTAGE || regions.iter().any(soon)
     }
 
-    /// A region's group, once its replica here has started: a node that has just come takes calls
-    /// before it has read all its logs.
+    /// Waits until the local replica of a region's group has started. A starting node accepts calls before it has read all its
+    /// logs.
     ///
     /// # Errors
     ///
-    /// `DirectoryUnavailable` when it does not start for longer than an outage is waited out.
+    /// `DirectoryUnavailable` if it doesn't start within the outage timeout or by the deadline.
     pub(super) async fn wait_for_group(
         &self,
         region: RegionId,
@@ -73,12 +72,11 @@ impl Sessions {
         }
     }
 
-    /// The state of a group as of now or later.
+    /// A linearizable read of a group's state.
     ///
     /// # Errors
     ///
-    /// `DirectoryUnavailable` when the group has been out of reach for longer than an election takes,
-    /// or the caller's time is over.
+    /// `DirectoryUnavailable` if the group has been unreachable for longer than an election takes, or at the deadline.
     pub(super) async fn read_latest<M: Machine>(
         &self,
         group: &Group<M>,
@@ -144,15 +142,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn c_err_11_an_election_is_waited_out_and_a_node_that_is_cut_off_says_so_soon() {
+    fn c_err_11_timeout_outlasts_an_election_and_is_short_in_a_partition() {
         let seconds = Duration::from_secs;
         let minute = seconds(60);
-        // Just now a quorum answered: the leader may have died since.
+        // A quorum responded recently, but the leader may have died since.
         assert!(attempt_timeout(seconds(1), minute) >= seconds(6));
-        // What is left of an outage, and no more than the call has left.
+        // The rest of the outage timeout, limited by the call's deadline.
         assert_eq!(attempt_timeout(seconds(4), minute), seconds(3));
         assert_eq!(attempt_timeout(seconds(1), seconds(2)), seconds(2));
-        // Cut off for long, and a call at its end: one short question.
+        // After a long partition, or at the call's deadline, one short attempt remains.
         assert_eq!(attempt_timeout(minute, minute), LAST_TRY);
         assert_eq!(attempt_timeout(seconds(1), Duration::ZERO), LAST_TRY);
     }

@@ -1,4 +1,4 @@
-//! Sessions as calls use them. Tests of `call` have an implementation without a cluster.
+//! The traits through which calls open, resume and end sessions. Tests of `call` implement them without a cluster.
 
 use crate::admission::CallRequest;
 use crate::auth::identity::Reach;

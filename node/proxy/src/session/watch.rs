@@ -1,8 +1,7 @@
-//! Acting on what the directories say.
+//! Applies the directories' effects to this node's sessions, and reconciles local state with the replicas.
 //!
-//! Effects are hints, so that a queued open wakes at once and an ended session's tunnels close at
-//! once. Nothing depends on them alone: every [`RECONCILE`], after falling behind, after a snapshot,
-//! after an outage, and after a new boot, what this node holds is compared with its replicas.
+//! Effects are only hints, which wake a queued open or close an ended session's tunnels immediately. Correctness rests on
+//! reconciliation. It runs every [`RECONCILE`], and after missed effects, a snapshot, an outage, or a new boot epoch.
 
 use super::Sessions;
 use super::enter::CONCURRENCY;
@@ -26,20 +25,20 @@ use tokio::sync::Notify;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::Instant;
 
-/// How often what is held is compared with the directories.
+/// The interval of reconciliation with the directories.
 const RECONCILE: Duration = Duration::from_secs(10);
 
-/// Opens of this node that have not come to an end, by id.
+/// This node's unfinished opens, by id.
 #[derive(Default)]
 pub(super) struct Waiters {
     map: Mutex<BTreeMap<RequestId, Arc<Notify>>>,
 }
 
-/// Wakes when something happened to one open.
+/// Receives a notification when the state of one open changes.
 pub(super) struct Waiter(Arc<Notify>);
 
 impl Waiter {
-    /// Returns when woken, or after this long.
+    /// Returns when woken, or after `at_most`.
     pub(super) async fn woken(&self, at_most: Duration) {
         let _either = tokio::time::timeout(at_most, self.0.notified()).await;
     }
@@ -77,17 +76,17 @@ impl Waiters {
     }
 }
 
-/// When something happened last to a version in a region, as this node saw it.
+/// The time at which this node last saw an event, per region and version.
 #[derive(Default)]
-pub(super) struct Lately(Mutex<BTreeMap<(RegionId, VersionId), Instant>>);
+pub(super) struct LastSeen(Mutex<BTreeMap<(RegionId, VersionId), Instant>>);
 
-impl Lately {
-    /// It happens now.
+impl LastSeen {
+    /// Records the event now.
     pub(super) fn note(&self, of: (RegionId, VersionId)) {
         self.lock().insert(of, clock::now());
     }
 
-    /// Whether it happened in the last so many seconds.
+    /// Whether the event occurred within the last `span`.
     pub(super) fn within(&self, of: (RegionId, VersionId), span: Duration) -> bool {
         self.lock().get(&of).is_some_and(|at| at.elapsed() < span)
     }
@@ -102,7 +101,7 @@ impl Lately {
 }
 
 impl Sessions {
-    /// Starts one watcher per region's group, also for regions that are born later.
+    /// Starts one watcher per directory, including those of regions that are added later.
     pub(super) fn watch_directories(&self) {
         let sessions = self.clone();
         tasks::spawn(Kind::Critical, "session regions", async move {
@@ -139,7 +138,7 @@ impl Sessions {
         let mut connection = group.connection();
         loop {
             tokio::select! {
-                // A snapshot or a replay brings no effects (H-17).
+                // A snapshot or a replay produces no effects (H-17).
                 moved = restored.changed() => match moved {
                     Ok(()) => self.reconcile(region, &group).await,
                     Err(_) => return std::future::pending().await,
@@ -147,7 +146,7 @@ impl Sessions {
                 effect = effects.recv() => match effect {
                     Ok(effect) => self.act(&group, region, effect),
                     Err(RecvError::Lagged(_)) => self.reconcile(region, &group).await,
-                    // The group has stopped: the process is on its way out.
+                    // The group has stopped, so the process is exiting.
                     Err(RecvError::Closed) => return std::future::pending().await,
                 },
                 Ok(()) = connection.changed() => if *connection.borrow_and_update() {
@@ -223,7 +222,7 @@ impl Sessions {
         }
     }
 
-    /// A session has ended: nothing more is carried for it on this node.
+    /// Marks a session as ended at this node, and closes its tunnels.
     pub(super) fn close_ended(&self, id: RequestId, reason: Option<EndReason>) {
         if let Some(local) = self.0.locals.get(id) {
             local.end();
@@ -231,7 +230,7 @@ impl Sessions {
         self.0.upstream.end(id, reason);
     }
 
-    /// Compares what this node holds with a group's replica, both ways.
+    /// Reconciles this node's sessions with a group's replica, in both directions.
     async fn reconcile(&self, region: RegionId, group: &Group<Directory>) {
         self.0.waiters.wake_all();
         self.0.used_up.forget_before(RECONCILE);
@@ -245,8 +244,8 @@ impl Sessions {
             let here = local.target.region == region && !local.is_ended();
             here && state.session(local.target.id).is_none()
         });
-        // An end is certain only on a state that is not behind, and for those only that were there before it
-        // was asked for: others may have been opened since.
+        // Only a linearizable read proves an end, and only for sessions that were here before the read began: others may have
+        // been opened since.
         if !missing.is_empty()
             && let Ok(certain) = group.read(timeouts::GROUP).await
         {
@@ -263,7 +262,7 @@ impl Sessions {
             let entered = state
                 .session(id)
                 .is_none_or(|session| state.entered(session).any(|at| at.node == me.node));
-            // Its `Enter` was lost, or the directory goes on from before it (H-10, H-23).
+            // Its `Enter` was lost, or the directory was recovered from a state before it (H-10, H-23).
             carried && !entered
         });
         self.reenter(adrift.collect()).await;
@@ -278,7 +277,7 @@ impl Sessions {
         let left = forgotten.try_for_each_concurrent(CONCURRENCY, |id| {
             let (sessions, group) = (self.clone(), group.clone());
             async move {
-                // A client may have come back meanwhile: its `Enter` is the later one.
+                // A client may have rejoined meanwhile, and its `Enter` must stay the later command.
                 let Some(seq) = sessions.0.locals.left(id) else {
                     return Ok(());
                 };

@@ -28,7 +28,7 @@ impl Http1Workers {
         self.0.lock().contains_key(&version)
     }
 
-    /// Those of a version that a directory still has.
+    /// The known HTTP/1.1 workers of a version that are still in `directory`.
     pub(super) fn of(&self, version: VersionId, directory: &Directory) -> BTreeSet<WorkerId> {
         let versions = self.0.lock();
         let known = versions.get(&version).into_iter().flatten().copied();

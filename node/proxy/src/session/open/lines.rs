@@ -1,5 +1,5 @@
-//! Opens that wait at this node, because no directory's queue can hold them: their user is at the per-user limit, or only workers
-//! that they avoid have free slots.
+//! Local wait queues (*lines*) for opens that no directory's queue can hold: their user is at the per-user limit, or only
+//! workers that they avoid have free slots.
 //!
 //! They take turns as in a directory's queue (C-QUE-1). Each waits for the lock of its user, then of its tenant, then of its version,
 //! and these locks are fair. Only the holders poll the replicas.
@@ -20,10 +20,11 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 use tokio::time::{sleep, timeout_at};
 
-/// How often the first open of a version looks for a free slot...
+/// How often a version's first waiting open polls for a free slot.
 const SLOT_POLL: Duration = Duration::from_millis(20);
 
-/// ...and how often that of a user checks its limit, and any open looks for the session that it shares.
+/// How often a user's first waiting open checks the per-user limit, and how often any open polls for the session that it
+/// shares.
 const LIMIT_POLL: Duration = Duration::from_millis(100);
 
 /// gRPC calls have their own lines, because they avoid other workers.

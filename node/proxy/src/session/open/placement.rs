@@ -35,7 +35,7 @@ enum Avoid {
     Http1,
 }
 
-/// The workers that are left.
+/// The availability of the workers that an open does not avoid.
 enum Others {
     /// None is avoided, or all are.
     Any,
@@ -201,7 +201,7 @@ impl Sessions {
 
     fn suspects(&self, version: VersionId) -> Vec<(WorkerId, Standing)> {
         let mut suspects = self.port().health.suspects(version);
-        // An open can avoid workers from format 7 on, which is also that of links.
+        // Avoiding workers needs format 7, which is also the format that introduced links.
         suspects.retain(|_| self.port().supports_links());
         suspects
     }
@@ -226,7 +226,7 @@ impl Sessions {
             freeing > 0 || group.state().free_slots(version) > 0
         };
         if let Some(first) = connected().find(free) {
-            // A session that was left keeps its slot while there are others as near.
+            // Prefer an unused slot in the same region, so that a session whose client has left keeps its slot.
             let near = connected().filter(|(one, _)| one.region == first.0.region);
             let mut unused =
                 near.filter(|(one, group)| group.state().unused_slots(one.version.id) > 0);

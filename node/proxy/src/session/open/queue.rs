@@ -1,6 +1,7 @@
-//! Waiting for a slot, in the queue of one version in one region.
+//! Waits for a slot in a directory's queue, which is per version and region.
 //!
-//! Where a slot frees in another region, or of another version that the call may get, the first of the queue move there.
+//! If a slot becomes free in another region, or in another version that the call may use, the opens at the front of the queue
+//! move there.
 
 use super::{OpenGuard, RetryReason};
 use crate::admission::CallRequest;
@@ -14,39 +15,39 @@ use pontoon_raft::group::Group;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How often a queued open looks for a free slot elsewhere, ...
-const LOOK_AROUND: Duration = Duration::from_millis(250);
+/// How often a queued open checks for a free slot elsewhere.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// ... and how often this many of the first do, whose turn it is to move.
-const LOOK_AROUND_FIRST: Duration = Duration::from_millis(100);
+/// The same interval for the first `FIRST` opens of a queue, which are the next to move.
+const POLL_INTERVAL_FIRST: Duration = Duration::from_millis(100);
 const FIRST: usize = 16;
 
-/// How long an open is the first of its queue before it moves there, and a round trip more: by then, those before it have
-/// asked for their slots.
+/// How long an open must be at the front of its queue before it moves, plus one round trip. By then, the opens that were ahead
+/// of it have requested their slots.
 const SETTLED: Duration = Duration::from_millis(100);
 
-/// How long slots stay free that the first of the queue can't use, for want of a way there or because they are of
-/// another version, before others move.
+/// How long slots must stay free before opens further back move to them. The opens at the front may be unable to use them,
+/// because they can't reach that region or need another version.
 const PASSED_OVER: Duration = Duration::from_secs(3);
 
-/// How many of a queue move between two looks at most, so that a look costs little.
+/// The maximum number of opens that leave a queue per check, which keeps a check cheap.
 const MOVE_MAX: usize = 256;
 
-/// What a queued open sees of other regions, and of other versions in its own.
+/// The free slots that a queued open sees in other regions, and in other versions in its own region.
 #[derive(Default)]
 struct Elsewhere {
     /// The number of free slots.
     free: usize,
-    /// Whether some have been free for [`PASSED_OVER`]: looks come too seldom to see one that is taken and free again.
+    /// Whether some have been free throughout [`PASSED_OVER`]. Polling alone would miss a slot that is taken and freed again.
     passed_over: bool,
-    /// The longest round trip to a leader there.
+    /// The longest round trip to the leader of one of `groups`.
     trip: Duration,
     /// The groups that have the slots.
     groups: Vec<Group<Directory>>,
 }
 
-/// Waits until this replica shows what a group was asked before, and returns whether it does. A read would not wait for entries
-/// that are still on their way to the disks.
+/// Waits until the local replica has applied all earlier proposals to a group; false if that fails. A linearizable read would
+/// not wait for entries that are still being written to disk.
 async fn catch_up(group: &Group<Directory>, within: Duration) -> bool {
     match group.propose(Command::Tick, within).await {
         Ok(tick) => group.applied_at_least(tick.index, within).await.is_ok(),
@@ -55,8 +56,8 @@ async fn catch_up(group: &Group<Directory>, within: Duration) -> bool {
 }
 
 impl OpenGuard<'_> {
-    /// Waits until the queue has served this open. `None`: it has left the queue, because there is a free slot elsewhere or it
-    /// may not live here any more.
+    /// Waits until the queue has bound this open. `None` if it has left the queue, because a slot is free elsewhere or its
+    /// version may no longer run in this region.
     pub(super) async fn wait_in_queue(
         &mut self,
         request: &CallRequest,
@@ -80,7 +81,7 @@ impl OpenGuard<'_> {
                     self.abandon(RetryReason::QueueFull);
                     return Err(self.sessions.0.limiter.reject_full_queue());
                 }
-                // Cancelled by a loss of this node's boot: not in the queue any more.
+                // Removed from the queue, because this node was declared lost.
                 Some(_) => {
                     self.abandon(RetryReason::NoSlot);
                     return Ok(None);
@@ -102,17 +103,17 @@ impl OpenGuard<'_> {
             };
             let is_first = free > 0 && state.is_among_first(self.id, free);
             let is_next = lasts(is_first, &mut first_since) >= SETTLED + trip;
-            // Who moves to a slot that is taken loses its place.
+            // Catch up first: an open that moves to a slot that is already taken loses its place in the queue.
             if is_next && !caught_up {
                 let within = request.left().min(timeouts::GROUP) / 2;
                 let groups = join_all(groups.iter().map(|group| catch_up(group, within))).await;
                 caught_up = groups.contains(&true);
-                // A group that takes no proposal has no slot to give.
+                // A group that accepts no proposals can't assign a slot.
                 first_since = first_since.filter(|_| caught_up);
                 continue;
             }
             caught_up = false;
-            // No more of the others at once than can be served.
+            // On average, only as many opens move as there are free slots.
             let chance = free as f64 / f64::from(state.queued(version).max(1));
             let is_other = lasts(free > 0, &mut free_since) >= PASSED_OVER
                 && passed_over
@@ -124,8 +125,8 @@ impl OpenGuard<'_> {
                 return Ok(None);
             }
             let nap = match state.is_among_first(self.id, FIRST) {
-                true => LOOK_AROUND_FIRST,
-                false => LOOK_AROUND,
+                true => POLL_INTERVAL_FIRST,
+                false => POLL_INTERVAL,
             };
             let nap = nap.min(request.left());
             if let Some(waiter) = &self.waiter {
@@ -134,14 +135,14 @@ impl OpenGuard<'_> {
         }
     }
 
-    /// Looks for free slots that the open could have instead.
+    /// Finds free slots elsewhere that the open could use.
     fn elsewhere(&self, request: &CallRequest, version: VersionId) -> Elsewhere {
         let limiter = &self.sessions.0.limiter;
         let mut found = Elsewhere::default();
         for (candidate, group) in self.sessions.candidates(request) {
             let other = candidate.version.id;
             let is_here = group.id() == self.group.id() && other == version;
-            // This version's limits have let it through.
+            // The open has already passed the limits of its own version.
             let is_allowed = || other == version || limiter.has_capacity(other);
             if is_here || !group.connected() || !is_allowed() {
                 continue;
