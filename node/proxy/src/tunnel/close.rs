@@ -1,6 +1,6 @@
-//! How tunnels end (contract K-CLS-1): a closed list, on a metric, in the log and in the admin API.
+//! The reasons why a tunnel closes (contract K-CLS-1): a fixed list that appears in metrics, the log and the admin API.
 //!
-//! Pure. The first reason that is recorded wins: whatever follows is an echo of it.
+//! Pure. The first recorded reason wins, because later errors are only its consequences.
 
 use pontoon_proto::connect::printable;
 use pontoon_raft::directory::command::EndReason;
@@ -9,23 +9,23 @@ use std::sync::OnceLock;
 /// Why a tunnel closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum CloseReason {
-    /// The directory ended its session; for this reason, where it is known.
+    /// The directory ended its session, with the reason if it is known.
     SessionEnded(Option<EndReason>),
-    /// Its client connection let go of it, and it was not kept for the next one.
+    /// Its client connection released it, and it was not parked for the next one.
     Released,
-    /// This node stops.
+    /// This node is shutting down.
     NodeStopping,
-    /// The other end closed it in good order: FIN, or GOAWAY with NO_ERROR.
+    /// The other end closed it cleanly: FIN, or GOAWAY with NO_ERROR.
     WorkerClosed,
     /// The worker sent GOAWAY with an error code.
     WorkerGoAway,
-    /// The worker broke the HTTP/2 protocol.
+    /// The worker violated the HTTP/2 protocol.
     Protocol,
-    /// The byte stream broke: a reset, a timeout of TCP.
+    /// The byte stream failed, for example by a reset or a TCP timeout.
     Broken,
-    /// A probe got no answer in time.
+    /// A liveness probe timed out.
     Silent,
-    /// The node that relayed it is about to leave: it took no new call, and ended with its last.
+    /// Its relaying node is about to leave. The tunnel accepted no new calls, and closed after its last one.
     RelayLeaving,
 }
 
@@ -46,7 +46,7 @@ impl CloseReason {
     }
 }
 
-/// The reasons on the metric: those of the interface that Pontoon stands in for, which dashboards read, and one of our own.
+/// The metric's reason labels: those of the interface that Pontoon replaces, which dashboards use, and one of our own.
 pub(crate) const METRIC_REASONS: [&str; 8] = [
     "client_closed",
     "worker_closed",
@@ -58,7 +58,7 @@ pub(crate) const METRIC_REASONS: [&str; 8] = [
     "relay_leaving",
 ];
 
-/// The codes on the metric, from the same interface.
+/// The metric's code labels, from the same interface.
 pub(crate) const METRIC_CODES: [&str; 10] = [
     "none",
     "eof",
@@ -72,16 +72,16 @@ pub(crate) const METRIC_CODES: [&str; 10] = [
     "unknown",
 ];
 
-/// A close with what the other side said about it.
+/// The reason and details of a tunnel's close.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Close {
-    /// Why.
+    /// The reason for the close.
     pub reason: CloseReason,
     /// The HTTP/2 error code of a GOAWAY, if there was one.
     pub code: Option<u32>,
-    /// What went wrong with the byte stream.
+    /// The I/O error of the byte stream, if there was one.
     pub error: Option<std::io::ErrorKind>,
-    /// The other side's text, or the error's; printable and at most [`pontoon_proto::connect::TEXT_MAX`] bytes.
+    /// The peer's or the error's message; printable and at most [`pontoon_proto::connect::TEXT_MAX`] bytes.
     pub text: String,
 }
 
@@ -97,7 +97,7 @@ impl From<CloseReason> for Close {
 }
 
 impl Close {
-    /// Its reason on the metric, one of [`METRIC_REASONS`].
+    /// The metric's reason label, one of [`METRIC_REASONS`].
     pub(crate) fn metric_reason(&self) -> &'static str {
         match self.reason {
             CloseReason::Released => "client_closed",
@@ -120,7 +120,7 @@ impl Close {
         }
     }
 
-    /// Its code on the metric, one of [`METRIC_CODES`].
+    /// The metric's code label, one of [`METRIC_CODES`].
     pub(crate) fn metric_code(&self) -> &'static str {
         use std::io::ErrorKind;
         match self.reason {
@@ -144,7 +144,7 @@ impl Close {
     }
 }
 
-/// The kind of the IO error that is behind another one.
+/// The kind of the first I/O error in an error's source chain.
 pub(crate) fn io_kind(error: &(dyn std::error::Error + 'static)) -> Option<std::io::ErrorKind> {
     let mut cause = Some(error);
     while let Some(error) = cause {
@@ -198,7 +198,7 @@ impl Closing {
     }
 }
 
-/// The label under which a session's end is told to sidecars and shown to people.
+/// The label of a session's end reason, for sidecars and operators.
 pub(crate) fn end_label(reason: EndReason) -> &'static str {
     match reason {
         EndReason::Released => "released",

@@ -1,4 +1,4 @@
-//! The far end of a tunnel.
+//! The destination of a tunnel: its worker, and its session if it has one.
 
 use pontoon_proto::id::{RegionId, RequestId, WorkerId};
 use pontoon_raft::directory::command::Binding;

@@ -1,10 +1,10 @@
-//! Runs one tunnel: the HTTP connection over it, its probes, and how it ends.
+//! Runs one tunnel: drives its HTTP connection, sends liveness probes, and records why it closed.
 //!
 //! Only HTTP/2 has probes. They find a worker that hangs; a link detects a dead path by itself.
 //!
-//! A probe is an unchanged SETTINGS, not a PING: RFC 9113 6.5.3 makes the peer acknowledge both at
-//! once, but gRPC servers count PINGs between which they sent no data, and answer the third with
-//! GOAWAY `too_many_pings`. That would cut every call that is silent for 12 s.
+//! A probe is an unchanged SETTINGS frame, not a PING. RFC 9113 6.5.3 makes the peer acknowledge both immediately, but gRPC
+//! servers count PINGs between which they sent no data, and respond to the third with GOAWAY `too_many_pings`. That would abort
+//! every call that is idle for 12 s.
 
 use super::close::{Close, CloseReason};
 use super::destination::Destination;
@@ -37,19 +37,19 @@ use std::task::Poll;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-/// How many header lines an HTTP/1.1 worker's answer may have: a page may set hundreds of cookies. Each costs 32 bytes while
-/// the head is read.
+/// The maximum number of header lines in an HTTP/1.1 worker's response; a page may set hundreds of cookies. Each costs 32 bytes
+/// while the headers are parsed.
 const HEADERS_MAX: usize = 1024;
 
-/// How large the head or the trailers of a worker's answer may be before the codec gives up. What is passed on is less, so that
-/// a call hears of it.
+/// The codec's size limit for a response's headers or trailers. The limit for forwarding them is lower, so that the call
+/// detects an oversized response itself.
 const HEADERS_SIZE_MAX: u32 = 2 << 20;
 
 /// How often a tunnel's liveness is checked while it has calls; its end is noticed at most this much late.
-const LOOK: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The same for an HTTP/2 tunnel without calls.
-const LOOK_IDLE: Duration = Duration::from_secs(15);
+const CHECK_INTERVAL_IDLE: Duration = Duration::from_secs(15);
 
 /// Starts HTTP on a transport. Returns the tunnel, and the future that runs it until it has closed; `None` if the transport
 /// broke immediately. `distance` is the round trip to the relaying node.
@@ -96,24 +96,24 @@ pub(crate) async fn handshake(
     Some((Tunnel { sender, state }, running))
 }
 
-/// The HTTP/1.1 settings of our side of a tunnel: a worker's head may be as long as over HTTP/2.
+/// The HTTP/1.1 client settings of a tunnel. Response headers may be as large as over HTTP/2.
 fn http1_settings() -> http1::Builder {
     let mut builder = http1::Builder::new();
     builder
         .max_buf_size(HEADERS_SIZE_MAX as usize)
         .max_headers(HEADERS_MAX)
-        // `X-A : b`: a proxy takes the space away (RFC 9112 5.1), ...
+        // A proxy must remove the space in `X-A : b` (RFC 9112 5.1).
         .allow_spaces_after_header_name_in_responses(true)
-        // ... and makes one line of several (5.2).
+        // A proxy unfolds multi-line headers (RFC 9112 5.2).
         .allow_obsolete_multiline_headers_in_responses(true);
     builder
 }
 
-/// The HTTP/2 settings of our side of a tunnel.
+/// The HTTP/2 client settings of a tunnel.
 ///
-/// A tunnel outlives any number of cancelled calls, so what the worker still sends for them never
-/// counts against it: by default the 1,025th such frame would end the tunnel and all its calls. 4,096
-/// reset streams are remembered for 1 s, so that frames on their way are ignored.
+/// A tunnel must survive any number of cancelled calls, so frames that the worker still sends for them are not limited. By
+/// default, the 1,025th would close the tunnel and all its calls. 4,096 reset streams are remembered for 1 s, so that frames in
+/// flight are ignored.
 fn settings() -> h2::client::Builder {
     let mut builder = h2::client::Builder::new();
     builder
@@ -130,13 +130,13 @@ fn settings() -> h2::client::Builder {
     builder
 }
 
-/// What is next for the task of an HTTP/2 tunnel.
+/// The next event for the task of an HTTP/2 tunnel.
 enum Step {
     /// The connection has ended.
     Ended(Result<(), h2::Error>),
-    /// A round trip is to be measured.
+    /// A round trip measurement is due.
     Measure,
-    /// There are calls after a time without.
+    /// An idle tunnel has calls again.
     Watch,
 }
 
@@ -160,7 +160,7 @@ impl Driver {
         let mut window = Window::new(state.held.clone(), distance);
         let mut pings = connection.ping_pong();
         let mut watched = false;
-        let mut look = pin!(tokio::time::sleep(LOOK_IDLE));
+        let mut look = pin!(tokio::time::sleep(CHECK_INTERVAL_IDLE));
         let mut closed = OnWake::new(state.close.cancelled());
         let ended = loop {
             tokio::select! {
@@ -181,7 +181,7 @@ impl Driver {
                     }
                     Step::Watch => {
                         watched = true;
-                        look.as_mut().reset(clock::now() + LOOK);
+                        look.as_mut().reset(clock::now() + CHECK_INTERVAL);
                     }
                 },
                 () = answered(&mut pings), if window.is_asking() => {
@@ -194,8 +194,8 @@ impl Driver {
                     }
                     watched = state.is_active();
                     let pause = match watched || window.has_grown() {
-                        true => LOOK,
-                        false => LOOK_IDLE,
+                        true => CHECK_INTERVAL,
+                        false => CHECK_INTERVAL_IDLE,
                     };
                     look.as_mut().reset(clock::now() + pause);
                     if state.is_suspended() {
@@ -206,7 +206,7 @@ impl Driver {
                     match liveness.check(started.elapsed(), received, watched) {
                         Verdict::Alive => {}
                         Verdict::Probe => {
-                            // Refused only while an earlier SETTINGS is unanswered, which asks as well.
+                            // This fails only while an earlier SETTINGS is unacknowledged, which serves as the probe.
                             let _or_asked = connection.set_initial_window_size(window.stream());
                         }
                         Verdict::Dead => {
@@ -257,7 +257,7 @@ impl Driver {
                 state.closing.record(reason, None, "");
             }
             Some(Ok(())) => {
-                // An upgrade took it: whoever has it now cuts it when it is told to close.
+                // The connection was upgraded. Its new owner drops the stream when the tunnel is aborted.
                 gone.cancelled().await;
                 state.closing.record(CloseReason::Released, None, "");
             }
@@ -272,7 +272,7 @@ impl Driver {
         self.closed()
     }
 
-    /// Returns when an HTTP/1.1 tunnel has been idle for as long as it may, or else when its exchange is over.
+    /// Returns when an idle HTTP/1.1 tunnel reaches its keep-alive timeout, or when a busy one finishes its exchange.
     async fn may_expire(&self) {
         let expires = self
             .sender
@@ -284,7 +284,7 @@ impl Driver {
         }
     }
 
-    /// Takes a retired tunnel from its users, between two exchanges, and an HTTP/1.1 one that has been idle for long.
+    /// Drops the sender of a retired tunnel between exchanges, or that of an HTTP/1.1 tunnel past its keep-alive timeout.
     fn retire(&self) {
         let Some(sender) = self.sender.upgrade() else {
             return;
@@ -303,7 +303,7 @@ impl Driver {
     }
 }
 
-/// Returns when the worker has answered our PING; never, when the connection is closed.
+/// Returns when the worker has acknowledged our PING. Never returns if the connection is closed.
 async fn answered(pings: &mut Option<PingPong>) {
     if let Some(pings) = pings
         && poll_fn(|cx| pings.poll_pong(cx)).await.is_ok()
@@ -362,7 +362,7 @@ mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     #[tokio::test]
-    async fn a_worker_may_write_its_headers_as_servers_once_did() {
+    async fn obsolete_response_header_syntax_is_accepted() {
         let (near, mut far) = tokio::io::duplex(1 << 16);
         let (mut sender, connection) = http1_settings()
             .handshake(TokioIo::new(near))

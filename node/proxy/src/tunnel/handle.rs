@@ -230,7 +230,7 @@ impl IdleSender {
             .take_if(|(_, since)| since.elapsed() >= self.keep_alive());
     }
 
-    /// The time of that; `None` during an exchange.
+    /// When the idle sender expires; `None` during an exchange.
     pub(super) fn expires(&self) -> Option<Instant> {
         Some(self.sender.lock().as_ref()?.1 + self.keep_alive())
     }

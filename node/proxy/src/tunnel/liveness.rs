@@ -1,22 +1,23 @@
-//! Whether a tunnel still lives (contract K-CON-4). Pure: time and byte counts come in.
+//! Decides when to probe a tunnel, and when it is dead (contract K-CON-4). Pure: time and byte counts are arguments.
 //!
-//! A silence calls for a probe, which gives the kernel something to miss an answer to. Whatever is received answers it.
+//! A tunnel that has received nothing for a while is probed, which also lets TCP detect a dead peer. Any received byte counts
+//! as a response.
 
 use std::time::Duration;
 
-/// How long a tunnel with calls may be silent, ...
+/// How long a tunnel with calls may receive nothing before it is probed.
 const BUSY: Duration = Duration::from_secs(3);
 
-/// ... and one without: the kernel probes the way to the sidecar by itself.
+/// The same for an idle tunnel. TCP keepalive already probes the path to the sidecar.
 const IDLE: Duration = Duration::from_secs(30);
 
-/// How long a probe may stay unanswered: the worker may be computing, also for a call on another tunnel.
+/// The timeout of a probe. It is long because the worker may be computing, possibly for a call on another tunnel.
 const GRACE: Duration = Duration::from_secs(300);
 
-/// What a check found.
+/// The result of a liveness check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
-    /// Nothing has to be done.
+    /// No action is needed.
     Alive,
     /// Send a probe.
     Probe,
@@ -24,7 +25,7 @@ pub(super) enum Verdict {
     Dead,
 }
 
-/// Watches one tunnel. `now` is a span since any fixed moment.
+/// The liveness state of one tunnel. Times are durations since any fixed instant.
 #[derive(Debug, Default)]
 pub(super) struct Liveness {
     received: u64,
@@ -34,13 +35,13 @@ pub(super) struct Liveness {
 }
 
 impl Liveness {
-    /// Looks at the tunnel: how many bytes it has received in all, and whether it has calls.
+    /// Checks the tunnel, given the total bytes that it has received and whether it has calls.
     pub(super) fn check(&mut self, now: Duration, received: u64, busy: bool) -> Verdict {
         if received != self.received {
             self.probed = None;
             self.heard = now;
         } else if busy && !self.busy {
-            // A call that begins after a long idle time starts its own patience.
+            // A call after an idle period restarts the timer.
             self.heard = now;
         }
         self.received = received;
@@ -78,19 +79,19 @@ mod tests {
     }
 
     #[test]
-    fn k_con_4_a_busy_tunnel_is_asked_after_3_s_and_dead_5_minutes_later() {
+    fn k_con_4_busy_tunnel_is_probed_after_3_s_and_dead_5_minutes_later() {
         assert_eq!(run(true, false, 600), (vec![3], Some(303)));
         assert_eq!(run(true, true, 10), (vec![3, 7], None));
     }
 
     #[test]
-    fn k_con_4_an_idle_tunnel_is_asked_after_30_s_and_dead_5_minutes_later() {
+    fn k_con_4_idle_tunnel_is_probed_after_30_s_and_dead_5_minutes_later() {
         assert_eq!(run(false, false, 600), (vec![30], Some(330)));
         assert_eq!(run(false, true, 61), (vec![30], None));
     }
 
     #[test]
-    fn a_tunnel_that_receives_is_never_asked() {
+    fn tunnel_that_receives_data_is_never_probed() {
         let mut liveness = Liveness::default();
         for second in 0..1000 {
             let verdict = liveness.check(Duration::from_secs(second), second, true);

@@ -1,4 +1,4 @@
-//! Counts what goes through a tunnel's byte stream, and cuts it when the tunnel is to close.
+//! Wraps a tunnel's byte stream to count its bytes, and to abort it when the tunnel must close.
 
 use crate::io::burst::Burst;
 use crate::io::prefixed::ByteStream;
@@ -11,7 +11,7 @@ use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::sync::{CancellationToken, DropGuard, WaitForCancellationFutureOwned};
 
-/// What went through a byte stream.
+/// The byte counters of a stream.
 #[derive(Debug, Default)]
 pub(super) struct Meter {
     received: AtomicU64,
@@ -28,19 +28,19 @@ impl Meter {
         self.sent.load(Ordering::Relaxed)
     }
 
-    /// Whether the other end said that it is done.
+    /// Whether a read has returned EOF.
     pub(super) fn is_finished(&self) -> bool {
         self.finished.load(Ordering::Relaxed)
     }
 }
 
-/// A byte stream that is counted.
+/// A byte stream that updates a `Meter`.
 pub(super) struct Metered {
     inner: Box<dyn ByteStream>,
 
     burst: Burst,
     meter: Arc<Meter>,
-    /// Breaks the stream from outside, whoever holds it by then.
+    /// Aborts the stream from outside, even after an upgrade has moved it to another owner.
     cut: Option<OnWake<WaitForCancellationFutureOwned>>,
     gone: CancellationToken,
     _gone: DropGuard,
@@ -60,7 +60,7 @@ impl Metered {
         }
     }
 
-    /// The stream breaks when this is cancelled.
+    /// Makes reads fail once `cut` is cancelled.
     pub(super) fn cut_by(self, cut: CancellationToken) -> Self {
         Self {
             cut: Some(OnWake::new(cut.cancelled_owned())),
