@@ -1,17 +1,16 @@
-//! Relays: a CONNECT that lands on another node than the one that issued its ticket is carried to
-//! that one, so that workers and nodes can sit behind plain TCP load balancers.
+//! Relays a sidecar's CONNECT to the node that issued its ticket, if it arrived at another node. This lets workers and nodes
+//! sit behind plain TCP load balancers.
 //!
 //! ```text
-//! sidecar ══ CONNECT ══ the node that it landed on ══ Relay (gRPC) ══ the entry node ══ client
+//! sidecar ══ CONNECT ══ relaying node ══ Relay (gRPC) ══ entry node ══ client
 //! ```
 //!
-//! One hop, never two: whoever gets a `Relay` judges the ticket itself or refuses it. Only the process
-//! that issued a ticket judges it, so a relaying node knows nothing of tickets but whose they are. It
-//! asks only nodes that the catalog knows, and a source whose tickets were refused too often is not
-//! served for a while ([`sources`]).
+//! There is only one hop: a node that receives a `Relay` validates the ticket itself or rejects it. Only the issuing process
+//! can validate a ticket, so the relaying node reads nothing from it but the issuer. It contacts only nodes in the catalog, and
+//! rate-limits source addresses whose tickets are rejected too often ([`sources`]).
 //!
-//! [`stream`] is the byte stream over frames that both nodes have. The connection between the nodes is
-//! one of its own, so that no relay ever stands in front of Raft or of a message for a sidecar.
+//! [`stream`] implements the byte stream over frames, for both nodes. Relays have their own connection between the nodes, so
+//! that they never delay Raft or a message for a sidecar.
 
 mod delivery;
 mod sources;
@@ -41,29 +40,29 @@ use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 
-/// How many relays one node carries at once; at about 50 KiB each when idle, 800 MiB.
+/// The maximum number of concurrent relays per node. At about 50 KiB per idle relay, that is 800 MiB.
 pub(crate) const CARRIED_MAX: usize = 16_384;
 
-/// How long a worker may go on with a tunnel that its entry node has left: it may have more to say than is taken, or
-/// not have noticed.
+/// How long a relay stays open after the entry node has left it. The worker may still have data to send, or may not have
+/// noticed.
 const LEFT_MAX: Duration = Duration::from_secs(60);
 
 /// How long the bytes that a sidecar sent before its connection broke may take to reach the entry node.
 const LAST_BYTES_WITHIN: Duration = Duration::from_millis(400);
 
-/// How an attempt to relay came out, for the metric.
+/// The metric labels for the result of a relay attempt.
 pub(crate) const RESULTS: [&str; 5] = ["ok", "refused", "unreachable", "unknown_node", "limited"];
 
 /// Why a CONNECT was not relayed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum NotRelayed {
-    /// The node that issued the ticket refused it, for this reason.
+    /// The issuing node rejected the ticket, for this reason.
     #[error("the ticket was rejected: {0}")]
     Refused(String),
-    /// That node can't be reached, and has surely seen nothing.
+    /// The issuing node is unreachable, and has certainly received nothing.
     #[error("the node that issued the ticket is unreachable: {0}")]
     Unreachable(String),
-    /// That node gave no answer.
+    /// The issuing node did not respond.
     #[error("the node that issued the ticket did not respond: {0}")]
     Silent(String),
 }
@@ -114,8 +113,10 @@ pub(crate) async fn open(
     }
 }
 
-/// The entry node's side: what the other node sends becomes a byte stream if `judge` finds its CONNECT
-/// good, and what it gets is given back. `judge` gives who takes the stream, or why it is refused.
+/// The entry node's side of a relay. Returns the frames to send to the relaying node.
+///
+/// `judged` is the result of validating the CONNECT: the stream's recipient, or the reason for the rejection. If it is `Ok`,
+/// `take` gets the recipient and the byte stream.
 pub(crate) fn answer<T>(
     frames: Frames,
     judged: Result<T, &str>,
@@ -131,13 +132,13 @@ pub(crate) fn answer<T>(
     answers
 }
 
-/// The queue of frames for the other node, with its end as the answer to a call.
+/// Creates the queue of outgoing frames, with its receiver as a gRPC response stream.
 pub(crate) fn outgoing_frames() -> (Outgoing, Frames) {
     let (outgoing, sent) = outgoing();
     (outgoing, ReceiverStream::new(sent).map(Ok).boxed())
 }
 
-/// Says the first frame of whoever was called.
+/// Sends the first response frame. An empty `refused` accepts the relay.
 pub(crate) fn say_answer(outgoing: &Outgoing, refused: String, no_way: bool, ours: &RelayWindow) {
     let answer = RelayAnswer {
         refused,
@@ -150,18 +151,18 @@ pub(crate) fn say_answer(outgoing: &Outgoing, refused: String, no_way: bool, our
 /// How a relay ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum End {
-    /// Both sides had finished.
+    /// Both sides closed cleanly.
     Finished,
-    /// The connection of the sidecar broke.
+    /// The sidecar's connection broke.
     SidecarBroke,
-    /// The entry node broke it, or can't be reached any more.
+    /// The entry node reset the relay, or became unreachable.
     EntryBroke,
-    /// This node stops.
+    /// This node is shutting down.
     NodeStopping,
 }
 
 impl End {
-    /// All of them, for metrics that exist from the start.
+    /// All variants, to register the metrics at startup.
     pub(crate) const ALL: [End; 4] = [
         End::Finished,
         End::SidecarBroke,
@@ -185,7 +186,7 @@ pub(crate) fn ends() -> [&'static str; 4] {
     End::ALL.map(End::label)
 }
 
-/// What a relay carried, and how it ended.
+/// The byte counts and the end of a finished relay.
 #[derive(Debug)]
 pub(crate) struct Carried {
     pub(crate) end: End,
@@ -195,8 +196,8 @@ pub(crate) struct Carried {
     pub(crate) from_worker: u64,
 }
 
-/// Carries until both sides have finished, one breaks, or `stop`. The other node sees a reset when it
-/// was one; resetting the sidecar's connection is the caller's, who has its socket.
+/// Copies bytes in both directions until both sides have finished, one fails, or `stop` is cancelled. After a failure the other
+/// node sees a reset. The caller owns the sidecar's socket, and must reset it.
 pub(crate) async fn carry(
     sidecar: &mut impl ByteStream,
     relayed: Relayed,
@@ -226,7 +227,7 @@ pub(crate) async fn carry(
             ended
         };
         let both = async {
-            // The first that breaks ends both.
+            // An error in either direction ends both.
             let up = async { up.await.map_err(|(at, error)| (at.going_up(), error)) };
             let down = async { down.await.map_err(|(at, error)| (at.going_down(), error)) };
             tokio::try_join!(up, down)
@@ -255,14 +256,14 @@ pub(crate) async fn carry(
     }
 }
 
-/// Which end of a flow broke.
+/// The operation that failed while copying in one direction.
 enum Broke {
     Reading,
     Writing,
 }
 
 impl Broke {
-    /// Of a flow from the sidecar to the entry node.
+    /// The relay's end after an error in the direction from the sidecar to the entry node.
     fn going_up(self) -> End {
         match self {
             Broke::Reading => End::SidecarBroke,
@@ -270,7 +271,7 @@ impl Broke {
         }
     }
 
-    /// Of a flow from the entry node to the sidecar.
+    /// The relay's end after an error in the direction from the entry node to the sidecar.
     fn going_down(self) -> End {
         match self {
             Broke::Reading => End::EntryBroke,
@@ -279,7 +280,7 @@ impl Broke {
     }
 }
 
-/// Moves bytes from the sidecar to the entry node until their end, and passes that on; counts them.
+/// Copies bytes from the sidecar to the entry node, counts them in `moved`, and forwards the EOF.
 async fn ascend(
     mut from: impl AsyncRead + Unpin,
     to: &mut Writing,
@@ -308,7 +309,7 @@ async fn ascend(
     }
 }
 
-/// Moves them the other way.
+/// The same from the entry node to the sidecar.
 async fn descend(
     from: &mut Reading,
     mut to: impl AsyncWrite + Unpin,

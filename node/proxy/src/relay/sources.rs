@@ -1,29 +1,29 @@
-//! How often a source may show tickets that other nodes refuse: each costs two nodes an exchange.
+//! Rate-limits source addresses whose relayed tickets are rejected, because each costs an RPC between two nodes.
 //!
-//! Pure: time comes in as a span since any fixed moment. Good tickets cost nothing, so a source that
-//! behaves is never held up, however many tunnels it opens.
+//! Pure: times are durations since any fixed instant. Valid tickets are not counted, so a well-behaved source is never
+//! throttled, however many tunnels it opens.
 
 use pontoon_net::rate::{Bucket, Rate};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// A source may have 1000 refusals in a row, and 100 more per second. A load balancer is one source for all behind it,
-/// and a restart of a node makes all tickets bad that are on their way to it.
+/// A burst of 1000 rejections per source, and 100 more per second. A load balancer is a single source for all sidecars behind
+/// it, and a node's restart invalidates all its tickets in flight.
 const RATE: Rate = Rate {
     per_1000s: 100_000,
     burst: 1000,
 };
 
-/// How many sources are remembered; about 64 bytes each. More are not held up.
+/// The maximum number of tracked sources, at about 64 bytes each. Further sources are not throttled.
 const SOURCES_MAX: usize = 4096;
 
-/// The refusals that each source may still have.
+/// A token bucket of rejections for each source.
 #[derive(Debug, Default)]
 pub(crate) struct Sources(BTreeMap<IpAddr, Bucket>);
 
 impl Sources {
-    /// Whether a source may have another ticket judged elsewhere.
+    /// Whether another ticket from this source may be relayed.
     pub(crate) fn may(&mut self, now: Duration, source: IpAddr) -> bool {
         self.0.get_mut(&source).is_none_or(|bucket| {
             bucket.refill(RATE, now);
@@ -31,7 +31,7 @@ impl Sources {
         })
     }
 
-    /// Another node has refused a ticket of this source.
+    /// Records that another node has rejected a ticket from this source.
     pub(crate) fn refused(&mut self, now: Duration, source: IpAddr) {
         if self.0.len() >= SOURCES_MAX && !self.0.contains_key(&source) {
             self.0.retain(|_, bucket| {
@@ -57,7 +57,7 @@ mod tests {
     use std::net::Ipv4Addr;
 
     #[test]
-    fn a_source_of_bad_tickets_is_held_up_and_no_other_one() {
+    fn only_the_source_of_bad_tickets_is_throttled() {
         let (bad, good) = ([1, 1, 1, 1].into(), [2, 2, 2, 2].into());
         let mut sources = Sources::default();
         let mut judged = 0;
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn the_memory_of_sources_is_bounded() {
+    fn tracked_sources_are_limited() {
         let mut sources = Sources::default();
         for n in 0..SOURCES_MAX as u32 + 10 {
             sources.refused(Duration::ZERO, Ipv4Addr::from(n).into());

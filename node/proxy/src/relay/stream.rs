@@ -1,9 +1,8 @@
-//! The bytes of one relayed tunnel, as each of the two nodes sees them: a byte stream over frames.
+//! A relayed tunnel as a flow-controlled byte stream over gRPC frames. Both nodes use it.
 //!
-//! Either side may have as many frames of data under way that the other one has not taken as that has [`RelayWindow`] for, and a
-//! task of its own takes frames from the connection between the nodes as they come. So a relay whose
-//! reader is slow holds a bounded number of bytes, and stands in nobody else's way on that connection.
-//! A half-close is a frame; an end without one is a reset.
+//! A sender may have as many unacknowledged data frames as the receiver's [`RelayWindow`] allows, and a dedicated task reads
+//! frames from the peer connection as they arrive. So a relay with a slow reader buffers a limited number of bytes, and doesn't
+//! block other relays on that connection. A half-close is a frame; a stream that ends without one was reset.
 
 use super::delivery::{DeliveryState, Rejection};
 use bytes::{Buf as _, Bytes};
@@ -25,26 +24,26 @@ use tokio_util::sync::{CancellationToken, DropGuard, PollSemaphore};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
-/// The most bytes of one frame, ...
+/// The maximum payload of a data frame, in bytes.
 pub(super) const DATA_MAX: usize = 64 << 10;
 
-/// ... and how many most have: one record of TLS.
+/// The typical payload: one TLS record.
 pub(super) const DATA_USUAL: usize = 16 << 10;
 
-/// How many frames of data may be under way in one direction where neither side has said more: 1 MiB, ...
+/// The default window in each direction, in data frames: 1 MiB.
 pub(super) const WINDOW: usize = 64;
 
-/// ... and how many more for each millisecond of the way: 1 GB/s.
+/// The additional frames per millisecond of round trip: 1 GB/s.
 const WINDOW_PER_MS: usize = 64;
 
-/// The most: 128 MiB.
+/// The maximum window: 128 MiB.
 const WINDOW_MAX: usize = 8192;
 
-/// After how many frames the other side hears that they were taken.
-const TELL_EVERY: u32 = WINDOW as u32 / 2;
+/// The number of frames that are read before they are acknowledged.
+const ACK_EVERY: u32 = WINDOW as u32 / 2;
 
-/// How many frames may wait for the connection: the data, two words of what was taken, the end and an
-/// answer. So there is always room.
+/// The capacity of the send queue: a full window of data, two acknowledgements, the half-close and a response. So it never
+/// fills up.
 const OUTGOING: usize = WINDOW_MAX + 4;
 
 /// Frames from the other node.
@@ -53,12 +52,12 @@ pub(crate) type Frames = BoxStream<'static, Result<RelayFrame, Status>>;
 /// Frames for the other node.
 pub(crate) type Outgoing = mpsc::Sender<RelayFrame>;
 
-/// How many frames of data this node takes ahead from the other one.
+/// This node's receive window for one relay, in data frames.
 #[derive(Debug)]
 pub(crate) struct RelayWindow(Booked);
 
 impl RelayWindow {
-    /// As many as the way needs, and the budget for windows allows.
+    /// Sizes the window for a round trip, as far as the memory budget for windows allows.
     pub(crate) fn over(distance: Option<Duration>) -> Self {
         let ms = distance.unwrap_or_default().as_millis() as usize;
         let more = (ms * WINDOW_PER_MS).min(WINDOW_MAX - WINDOW);
@@ -67,7 +66,7 @@ impl RelayWindow {
         Self(booked)
     }
 
-    /// That number.
+    /// The window's size in frames.
     pub(crate) fn frames(&self) -> u32 {
         (WINDOW + self.0.bytes() / DATA_USUAL) as u32
     }
@@ -83,34 +82,33 @@ pub(super) fn frame(frame: Frame) -> RelayFrame {
     RelayFrame { frame: Some(frame) }
 }
 
-/// One relayed tunnel. Dropped, it says that no more data comes, as a socket does; [`Relayed::reset`]
-/// makes the other side see a reset.
+/// One relayed tunnel. Dropping it closes it cleanly, like a socket; [`Relayed::reset`] makes the other side see a reset.
 pub(crate) struct Relayed {
     pub(super) reading: Reading,
     pub(super) writing: Writing,
-    /// Cancelled when nothing more can come from the other node.
+    /// Cancelled when the incoming frame stream has ended.
     over: CancellationToken,
     _ours: RelayWindow,
     _listen: AbortOnDropHandle<()>,
 }
 
-/// What comes from the other node.
+/// The read half.
 pub(super) struct Reading {
-    heard: mpsc::Receiver<Heard>,
-    /// Why nothing more is heard.
+    received: mpsc::Receiver<Received>,
+    /// The reason why the incoming frame stream ended.
     broken: Broken,
-    /// What was heard and not read yet.
+    /// Received bytes that have not been read yet.
     rest: Bytes,
     at_end: bool,
-    /// Frames that were read since the other side was told.
+    /// The number of frames read since the last acknowledgement.
     taken: u32,
     outgoing: Outgoing,
 }
 
-/// What goes there.
+/// The write half.
 pub(super) struct Writing {
     outgoing: Outgoing,
-    /// Our direction has ended, or shall end without a word.
+    /// The half-close was sent, or must not be sent because of a reset.
     finished: bool,
     room: PollSemaphore,
     broken: Broken,
@@ -127,14 +125,14 @@ impl Broken {
     }
 }
 
-enum Heard {
+enum Received {
     Data(Bytes),
     Finished,
 }
 
 impl Relayed {
-    /// What comes in by `frames` and goes out by `outgoing`; both sides have said their first frame. The other one has
-    /// room for `theirs`, this one for `ours`.
+    /// Creates the byte stream after both sides have sent their first frame. `theirs` is the peer's window, and `ours` this
+    /// node's.
     pub(crate) fn new(frames: Frames, outgoing: Outgoing, theirs: u32, ours: RelayWindow) -> Self {
         Self::start(frames, outgoing, theirs, ours, None)
     }
@@ -156,14 +154,14 @@ impl Relayed {
         ours: RelayWindow,
         delivery: Option<Arc<DeliveryState>>,
     ) -> Self {
-        let (sender, heard) = mpsc::channel(ours.frames() as usize + 1);
+        let (sender, received) = mpsc::channel(ours.frames() as usize + 1);
         let theirs = (theirs as usize).clamp(WINDOW, WINDOW_MAX);
         let room = Arc::new(Semaphore::new(theirs));
         let broken = Broken::default();
         let over = CancellationToken::new();
         let listen = Listen {
             _over: over.clone().drop_guard(),
-            heard: sender,
+            received: sender,
             room: Arc::clone(&room),
             theirs,
             delivery,
@@ -172,7 +170,7 @@ impl Relayed {
         let listen = tasks::spawn(tasks::Kind::Worker, "relay-listen", listen.run(frames));
         Self {
             reading: Reading {
-                heard,
+                received,
                 broken: broken.clone(),
                 rest: Bytes::new(),
                 at_end: false,
@@ -191,7 +189,7 @@ impl Relayed {
         }
     }
 
-    /// Cancelled when nothing more can come from the other node.
+    /// Cancelled when the incoming frame stream has ended.
     pub(crate) fn over(&self) -> CancellationToken {
         self.over.clone()
     }
@@ -206,7 +204,7 @@ impl Relayed {
     pub(super) async fn reset_after_data(mut self, within: Duration) {
         self.writing.finished = true;
         let Reading {
-            heard: _until_closed,
+            received: _until_closed,
             outgoing,
             ..
         } = self.reading;
@@ -215,29 +213,29 @@ impl Relayed {
     }
 }
 
-/// There is always room for a frame, see [`OUTGOING`]; false when the connection is gone.
-fn say(outgoing: &Outgoing, what: Frame) -> bool {
+/// Queues a frame. The queue never fills up (see [`OUTGOING`]), so false means that the connection is closed.
+fn enqueue(outgoing: &Outgoing, what: Frame) -> bool {
     outgoing.try_send(frame(what)).is_ok()
 }
 
 impl Writing {
-    /// Ends our direction; what was sent before is still on its way.
+    /// Half-closes the stream. Data that was sent before is still delivered.
     pub(super) fn finish(&mut self) {
         if !std::mem::replace(&mut self.finished, true) {
-            say(&self.outgoing, Frame::Finished(RelayFinished {}));
+            enqueue(&self.outgoing, Frame::Finished(RelayFinished {}));
         }
     }
 
-    /// Sends a piece, of [`DATA_MAX`] at most, once the other side has room for it.
+    /// Sends a chunk of at most [`DATA_MAX`] bytes, once the peer's window allows it.
     pub(super) async fn send(&mut self, piece: Bytes) -> io::Result<()> {
         poll_fn(|cx| self.poll_room(cx)).await?;
-        match say(&self.outgoing, Frame::Data(piece)) {
+        match enqueue(&self.outgoing, Frame::Data(piece)) {
             true => Ok(()),
             false => Err(self.broken.error()),
         }
     }
 
-    /// Ready when one more frame may be sent, which is counted.
+    /// Waits for space in the peer's window, and reserves one frame of it.
     fn poll_room(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.finished {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
@@ -257,26 +255,26 @@ impl Drop for Writing {
 }
 
 impl Reading {
-    /// The next piece as it came; none at the end.
+    /// The next chunk as it was received; `None` at EOF.
     pub(super) async fn next(&mut self) -> io::Result<Option<Bytes>> {
         poll_fn(|cx| self.poll_rest(cx)).await?;
         let piece = std::mem::take(&mut self.rest);
         Ok((!piece.is_empty()).then_some(piece))
     }
 
-    /// Ready when `rest` has something, or nothing more comes.
+    /// Ready when `rest` has data, at EOF, or on an error.
     fn poll_rest(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while self.rest.is_empty() && !self.at_end {
-            match ready!(self.heard.poll_recv(cx)) {
-                Some(Heard::Data(data)) => {
+            match ready!(self.received.poll_recv(cx)) {
+                Some(Received::Data(data)) => {
                     self.rest = data;
                     self.taken += 1;
-                    if self.taken >= TELL_EVERY {
-                        say(&self.outgoing, Frame::Taken(self.taken));
+                    if self.taken >= ACK_EVERY {
+                        enqueue(&self.outgoing, Frame::Taken(self.taken));
                         self.taken = 0;
                     }
                 }
-                Some(Heard::Finished) => self.at_end = true,
+                Some(Received::Finished) => self.at_end = true,
                 None => return Poll::Ready(Err(self.broken.error())),
             }
         }
@@ -284,14 +282,14 @@ impl Reading {
     }
 }
 
-/// Takes frames from the connection as they come.
+/// The task that reads frames from the connection as they arrive.
 struct Listen {
     _over: DropGuard,
-    heard: mpsc::Sender<Heard>,
+    received: mpsc::Sender<Received>,
     room: Arc<Semaphore>,
-    /// How many frames the other side has room for.
+    /// The peer's window, in frames.
     theirs: usize,
-    /// What its first frame settles, while that is still to come.
+    /// Settled by the peer's first frame; `None` once that has arrived.
     delivery: Option<Arc<DeliveryState>>,
     broken: Broken,
 }
@@ -317,9 +315,9 @@ impl Listen {
     }
 
     fn take(&mut self, frame: Option<Frame>) -> Result<(), &'static str> {
-        let heard = match frame {
-            Some(Frame::Data(data)) => Heard::Data(data),
-            Some(Frame::Finished(_)) => Heard::Finished,
+        let received = match frame {
+            Some(Frame::Data(data)) => Received::Data(data),
+            Some(Frame::Finished(_)) => Received::Finished,
             Some(Frame::Taken(frames)) => {
                 let frames = frames as usize;
                 if frames > self.theirs.saturating_sub(self.room.available_permits()) {
@@ -347,8 +345,8 @@ impl Listen {
                 return Err("the peer sent an unexpected frame");
             }
         };
-        match self.heard.try_send(heard) {
-            // Nobody reads any more, but may still write.
+        match self.received.try_send(received) {
+            // The read half may be dropped while the write half is still in use.
             Ok(()) | Err(mpsc::error::TrySendError::Closed(_)) => Ok(()),
             Err(mpsc::error::TrySendError::Full(_)) => {
                 Err("the peer exceeded the flow control window")
@@ -405,7 +403,7 @@ impl AsyncWrite for Relayed {
             piece.extend_from_slice(&slice[..slice.len().min(n - piece.len())]);
         }
         let piece = Bytes::from(piece);
-        match say(&writing.outgoing, Frame::Data(piece)) {
+        match enqueue(&writing.outgoing, Frame::Data(piece)) {
             true => Poll::Ready(Ok(n)),
             false => Poll::Ready(Err(writing.broken.error())),
         }

@@ -1,4 +1,4 @@
-//! Two ends of a relay over queues in memory, as the nodes have them over gRPC.
+//! Tests of a relay's two ends, connected by in-memory queues instead of gRPC.
 
 use super::stream::{WINDOW, outgoing};
 use super::*;
@@ -16,7 +16,7 @@ fn relay() -> (Relayed, Relayed) {
 }
 
 #[tokio::test]
-async fn bytes_cross_unchanged_both_ways_and_each_way_ends_by_itself() {
+async fn bytes_are_relayed_both_ways_and_directions_close_independently() {
     let (mut a, mut b) = relay();
     let many: Vec<u8> = (0..5_000_000u32).map(|n| (n % 251) as u8).collect();
     let sent = many.clone();
@@ -36,7 +36,7 @@ async fn bytes_cross_unchanged_both_ways_and_each_way_ends_by_itself() {
 }
 
 #[tokio::test]
-async fn a_reset_never_looks_like_an_end() {
+async fn reset_is_not_reported_as_eof() {
     let (mut a, b) = relay();
     b.reset();
     let broken = a.read_u8().await.unwrap_err();
@@ -44,7 +44,7 @@ async fn a_reset_never_looks_like_an_end() {
 }
 
 #[tokio::test]
-async fn who_reads_nothing_is_sent_no_more_than_the_window() {
+async fn sender_blocks_at_the_window_if_nothing_is_read() {
     let (mut a, _b) = relay();
     let mut sent = 0;
     let bytes = vec![0; DATA_MAX];
@@ -60,7 +60,7 @@ async fn who_reads_nothing_is_sent_no_more_than_the_window() {
 }
 
 #[tokio::test]
-async fn who_sends_more_than_it_may_is_cut() {
+async fn exceeding_the_window_aborts_the_relay() {
     let ((to, _kept), (send, at)) = (outgoing(), outgoing());
     let mut relayed = Relayed::new(
         ReceiverStream::new(at).map(Ok).boxed(),
@@ -87,7 +87,7 @@ async fn who_sends_more_than_it_may_is_cut() {
 }
 
 #[tokio::test]
-async fn what_is_carried_ends_as_it_ended_at_the_other_side() {
+async fn carry_forwards_clean_closes_and_counts_bytes() {
     let stop = CancellationToken::new();
     let (near, mut entry) = relay();
     let (mut sidecar, mut socket) = duplex(1024);
@@ -110,7 +110,7 @@ async fn what_is_carried_ends_as_it_ended_at_the_other_side() {
 }
 
 #[tokio::test]
-async fn an_entry_node_that_breaks_it_is_told_apart() {
+async fn reset_by_the_entry_node_is_reported_as_entry_broke() {
     let stop = CancellationToken::new();
     let (near, entry) = relay();
     let (_sidecar, mut socket) = duplex(1024);
