@@ -1,7 +1,7 @@
-//! Limits the concurrent dials of each sidecar to what its line and its CPU complete in time (K-CON-11).
+//! Limits each sidecar's concurrent dials to what its bandwidth and CPU can complete in time (K-CON-11).
 //!
-//! Without a limit, the dials of a burst share the line, all are late, and all are repeated. The limit grows while dials are fast,
-//! and is halved if one times out although others succeed.
+//! Without a limit, the dials of a burst share the bandwidth, all time out, and all are retried. The limit grows while dials
+//! are fast, and is halved if one times out although others succeed.
 
 use crate::tunnel::TunnelError;
 use parking_lot::Mutex;

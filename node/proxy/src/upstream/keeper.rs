@@ -1,4 +1,5 @@
-//! Keeps the node's end of a resumable tunnel while its link fails, and frees the link at its end.
+//! Runs the node's end of a resumable tunnel: gets a new link if the current one fails, and releases the link when the tunnel
+//! ends.
 //!
 //! Only the sidecar can dial, and it usually notices a failure first. The node asks it anyway, over a control stream: a sidecar
 //! that was restarted or has aborted the tunnel responds that it has none, so calls need not wait for the grace period. A sidecar

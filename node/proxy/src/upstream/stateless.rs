@@ -269,7 +269,7 @@ impl StatelessWorker {
         self.reported.notify_waiters();
     }
 
-    /// Returns the ids of relayed tunnels that the sidecar must reset, because their relay may not pass their end on. With
+    /// Returns the ids of relayed tunnels that the sidecar must reset, because their relay may not forward the close. With
     /// `aborts`, that includes the tunnels of unresponsive relays, whose calls it aborts. Call it once a second.
     pub(crate) fn abandoned(&self, aborts: bool) -> Vec<Bytes> {
         let is_dead = |relay| self.upstream.port.nodes.relay_state(relay) == RelayState::Dead;
@@ -279,7 +279,7 @@ impl StatelessWorker {
                 tunnel.close(CloseReason::Silent);
                 return true;
             }
-            // A working relay has passed a close on by the next check.
+            // A working relay has forwarded a close by the next check.
             std::mem::replace(was_closed, tunnel.is_closed())
         });
         let ids = ended.map(|(tunnel, _)| tunnel.destination().id());

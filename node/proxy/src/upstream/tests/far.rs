@@ -1,4 +1,4 @@
-//! Calls that go ahead of the directory and of their tunnels, because the worker is far away (H-36, H-37).
+//! Tests of speculative calls to remote workers, sent before the directory or the tunnel confirms them (H-36, H-37).
 
 use super::sidecar::{WITHIN, Worker, attached_at, call, settings, start};
 use super::{Group, Node, until};
@@ -12,7 +12,7 @@ use pontoon_proto::worker::{OpenTunnel, node_message::Message};
 use pontoon_raft::directory::command::{Command, EndReason};
 
 #[tokio::test]
-async fn a_worker_far_away_is_reached_through_a_node_near_it_first_and_then_straight() {
+async fn remote_worker_is_reached_through_a_nearby_node_then_directly() {
     let group = Group::new(1);
     let (near, far) = (Node::start(&group, 1).await, Node::start(&group, 2).await);
     group.move_away(&far);
@@ -31,7 +31,7 @@ async fn a_worker_far_away_is_reached_through_a_node_near_it_first_and_then_stra
     assert_eq!(call(&first, "straight").await.unwrap(), "straight");
     assert!(near.shows("pontoon_relays_total{result=\"ok\"} 1"));
 
-    // For a session that is being opened it is made as soon as that has its worker.
+    // For a session that is still opening, the tunnel is created as soon as the session has its worker.
     group.end(target.id);
     let id = pontoon_proto::id::RequestId::mint(target.region, [7; 16]);
     let version = group.grant.version;
@@ -51,7 +51,7 @@ async fn a_worker_far_away_is_reached_through_a_node_near_it_first_and_then_stra
     );
     assert_eq!(call(&up, "ahead").await.unwrap(), "ahead");
 
-    // A worker that nobody reaches is known for that, and its caller's request can go elsewhere.
+    // A rejected speculative tunnel is marked as undelivered, so its call can be retried elsewhere.
     let other = far.upstream.speculate(
         pontoon_proto::id::RequestId::mint(target.region, [8; 16]),
         target.region,
@@ -64,7 +64,7 @@ async fn a_worker_far_away_is_reached_through_a_node_near_it_first_and_then_stra
 }
 
 #[tokio::test]
-async fn h_36_a_call_of_a_client_that_came_back_is_finished_although_the_slot_was_given_away() {
+async fn h_36_resumed_call_finishes_although_its_slot_was_reassigned() {
     let group = Group::new(1);
     let node = Node::start(&group, 1).await;
     let worker = Worker::start("127.0.0.1:0").await;
@@ -85,7 +85,7 @@ async fn h_36_a_call_of_a_client_that_came_back_is_finished_although_the_slot_wa
     let request = http::Request::post("http://worker/").body(()).unwrap();
     let (answer, mut body) = sender.send_request(request, false).unwrap();
     let mut echo = answer.await.unwrap().into_body();
-    // What is asked for a client that was there before takes nothing back.
+    // A tunnel without `returning` does not protect the slot from reassignment.
     let late = TunnelRequest {
         purpose: Purpose::Revalidate,
         ..wanted
@@ -150,7 +150,7 @@ async fn h_36_a_node_that_missed_the_end_of_a_session_lets_the_call_finish_too()
     assert_eq!(echo.data().await.unwrap().unwrap(), "still here");
 }
 
-/// Asks again while the slot is busy.
+/// Retries while the slot is busy.
 async fn until_made(node: &Node, target: crate::tunnel::Target) -> Tunnel {
     for _ in 0..10 {
         match node.upstream.tunnel(&target, super::confirmed()).await {
@@ -162,7 +162,7 @@ async fn until_made(node: &Node, target: crate::tunnel::Target) -> Tunnel {
 }
 
 #[tokio::test]
-async fn h_37_a_call_whose_way_was_lost_is_sent_once_more_only_if_its_worker_has_seen_nothing_of_it()
+async fn h_37_speculative_call_is_retried_only_if_undelivered()
  {
     let group = Group::new(1);
     let node = Node::start(&group, 1).await;
@@ -201,7 +201,7 @@ async fn h_37_a_call_whose_way_was_lost_is_sent_once_more_only_if_its_worker_has
     assert_eq!(call(&first, "begun").await.unwrap(), "begun");
     let again = node.upstream.tunnel(&target, unless(5)).await;
     assert_eq!(again.err(), Some(TunnelError::NoDial));
-    // What was given up before it came goes nowhere any more.
+    // An attempt that arrives after its retry never reaches the worker.
     let again = node.upstream.tunnel(&target, unless(6)).await.unwrap();
     assert_eq!(call(&again, "again").await.unwrap(), "again");
     let late = attempt(6).await;

@@ -1,5 +1,4 @@
-//! A node's worker port over real sockets, with the directory in memory, and what other tests request
-//! to have such nodes.
+//! Test fixtures: worker ports on real sockets, with an in-memory directory. Tests of other modules use them too.
 
 mod far;
 mod idle_links;
@@ -95,7 +94,7 @@ impl Group {
         reply
     }
 
-    /// Applies a command as a part of a snapshot, of which nodes get no effects.
+    /// Applies a command as if it were part of a snapshot, so nodes get no effects.
     fn restore(&self, command: Command) {
         self.change(command);
         self.restored.send_modify(|restored| *restored += 1);
@@ -118,7 +117,7 @@ impl Group {
         self.state.lock().unwrap().0.clone()
     }
 
-    /// Whether a node has no quorum from now on.
+    /// Sets whether a node is partitioned from the quorum.
     fn cut_off(&self, node: &Node, is_so: bool) {
         let mut cut_off = self.cut_off.lock().unwrap();
         match is_so {
@@ -137,7 +136,7 @@ impl Group {
         self.open_as(RequestId::mint(HOME, random::bytes()), at)
     }
 
-    /// Opens the session of this id.
+    /// Opens a session with this id.
     fn open_as(&self, id: RequestId, at: NodeBoot) -> Target {
         let reply = self.apply(Command::Open(Open {
             id,
@@ -158,7 +157,7 @@ impl Group {
         target(id, binding)
     }
 
-    /// A node that the catalog has and that answers nobody.
+    /// Makes a node unreachable, although it stays in the catalog.
     fn silence(&self, node: NodeId) {
         self.silent.lock().unwrap().insert(node);
     }
@@ -181,7 +180,7 @@ pub(crate) fn target(id: RequestId, binding: Binding) -> Target {
     }
 }
 
-/// The group as one node sees it.
+/// One node's view of the group.
 struct Seen {
     group: Arc<Group>,
     boots: watch::Sender<NodeBoot>,
@@ -284,7 +283,7 @@ impl Directories for Seen {
     }
 }
 
-/// A node, as far as workers see it.
+/// A test node: a worker port and its tunnels.
 pub(crate) struct Node {
     pub(crate) at: NodeBoot,
     pub(crate) address: String,
@@ -345,7 +344,7 @@ impl Node {
             port.clone(),
         );
         tasks::spawn(tasks::Kind::Worker, "node", served);
-        // What it misses before that, it finds out 10 s later.
+        // Effects before the subscription would only be noticed by the reconciliation, 10 s later.
         until("it watches the directory", || {
             (group.effects.receiver_count() > watched).then_some(())
         })
@@ -431,7 +430,7 @@ impl Nodes for Others {
         }
     }
 
-    /// Nodes of different regions are an ocean apart.
+    /// Nodes in different regions have a round trip of 80 ms.
     fn distance(&self, node: NodeId) -> Option<Duration> {
         let group = self.group.upgrade()?;
         let far = group.far.lock().unwrap();
@@ -449,7 +448,7 @@ fn end_message(target: &Target, reason: EndReason, generation: u64) -> NodeMessa
     NodeMessage { message: Some(end) }
 }
 
-/// Waits until something is so, at most 20 s.
+/// Polls until `look` returns a value, for at most 20 s.
 pub(crate) async fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     let deadline = clock::now() + Duration::from_secs(20);
     loop {

@@ -1,4 +1,4 @@
-//! Sessions that no quorum can confirm, between real nodes' worker ports, a real sidecar and its worker.
+//! Tests of resuming sessions without a quorum, with real worker ports, a real sidecar and its worker.
 
 use super::sidecar::{WITHIN, Worker, attached_at, call, settings, start};
 use super::{Group, Node, target};
@@ -16,10 +16,10 @@ const WITHOUT_QUORUM: TunnelRequest = TunnelRequest {
     ..USUAL
 };
 
-/// Nodes tell a sidecar with each ping whether they have a quorum: every 2 s.
+/// The timeout for a sidecar to learn whether a node has a quorum. Nodes report that in each ping.
 const TOLD_WITHIN: Duration = Duration::from_secs(10);
 
-/// Asks until the sidecar confirms the session, or until it doesn't any more.
+/// Requests tunnels until the sidecar confirms the session, or if `confirms` is false, until it rejects it.
 async fn asked_until(node: &Node, session: &Target, confirms: bool) -> Result<Tunnel, TunnelError> {
     let deadline = clock::now() + TOLD_WITHIN;
     loop {
@@ -33,7 +33,7 @@ async fn asked_until(node: &Node, session: &Target, confirms: bool) -> Result<Tu
 }
 
 #[tokio::test]
-async fn only_what_is_carried_is_confirmed() {
+async fn sidecar_confirms_only_the_exact_bindings_that_it_holds() {
     let group = Group::new(4);
     let node = Node::start(&group, 1).await;
     let worker = Worker::start("127.0.0.1:0").await;
@@ -99,7 +99,7 @@ async fn only_what_is_carried_is_confirmed() {
         let asked = node.upstream.tunnel(&session, WITHOUT_QUORUM).await;
         assert_eq!(asked.err(), Some(TunnelError::NoDial), "{what}");
     }
-    // What was refused has changed nothing.
+    // The rejected requests had no effect.
     let tunnel = node
         .upstream
         .tunnel(&carried, WITHOUT_QUORUM)
@@ -131,7 +131,7 @@ async fn one_node_with_a_quorum_forbids_it() {
     group.cut_off(other, false);
     let asked = asked_until(one, &session, false).await;
     assert_eq!(asked.err(), refused);
-    // It is gone, and with it what it said.
+    // Once that node has stopped, its report of a quorum no longer counts.
     other.stop();
     asked_until(one, &session, true).await.unwrap();
 }

@@ -1,4 +1,4 @@
-//! A sidecar between real nodes' worker ports and a real HTTP/2 worker, all on loopback.
+//! Tests of a real sidecar between real worker ports and an HTTP/2 worker, all on loopback.
 
 use super::{Group, KEY, Node, REGION, until};
 use crate::tunnel::{CallKind, Tunnel, TunnelError};
@@ -28,7 +28,7 @@ use std::time::Duration;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-/// A worker: answers health checks, echoes everything else, and notes what is POSTed to it.
+/// A test worker that responds to health checks, and echoes all other requests.
 pub(super) struct Worker {
     address: String,
     stop: CancellationToken,
@@ -66,7 +66,7 @@ impl Worker {
         }
     }
 
-    /// Dies without a word, as if killed.
+    /// Stops abruptly, as if killed. Returns its address.
     pub(super) async fn kill(self) -> String {
         self.stop.cancel();
         self.accepting.await.unwrap();
@@ -103,7 +103,7 @@ async fn echo(stream: TcpStream) {
     }
 }
 
-/// Takes POSTs over HTTP/1.1 and keeps their bodies.
+/// Starts an HTTP/1.1 server that records the bodies of POSTs. Returns its URL and the bodies.
 async fn ended_sessions() -> (String, Arc<Mutex<Vec<String>>>) {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     let listener = pontoon_net::socket::listen("a test", "127.0.0.1:0")
@@ -176,7 +176,7 @@ pub(super) fn start(settings: Settings) -> Sidecar {
     }
 }
 
-/// The only worker that is attached, and at how many nodes.
+/// The only attached worker, and the number of nodes where it is attached.
 fn attached(group: &Group) -> Option<(WorkerId, usize)> {
     let directory = group.directory();
     let mut workers = directory.workers();
@@ -252,20 +252,20 @@ async fn k_att_1_a_session_is_carried_from_its_first_tunnel_to_its_end() {
         (!parked.is_live() && !second.is_live()).then_some(())
     })
     .await;
-    // K-END-1: the worker is told once.
+    // K-END-1: the worker is notified once.
     let told = until("the worker is told", || ended.lock().unwrap().pop()).await;
     let told: serde_json::Value = serde_json::from_str(&told).unwrap();
     assert_eq!(told["request_id"], target.id.to_string());
     assert_eq!(told["reason"], "released");
 
-    // The node that lags behind gets no tunnel for what has ended.
+    // A lagging node gets no tunnel for an ended session.
     let again = node.upstream.tunnel(&target, super::confirmed()).await;
     assert_eq!(again.err(), Some(TunnelError::NoDial));
     assert!(ended.lock().unwrap().is_empty());
 }
 
 #[tokio::test]
-async fn an_end_is_confirmed_after_the_sidecar_has_let_go() {
+async fn end_is_confirmed_after_the_sidecar_releases_the_session() {
     let group = Group::new(1);
     let node = Node::start(&group, 1).await;
     let worker = Worker::start("127.0.0.1:0").await;
@@ -284,7 +284,7 @@ async fn an_end_is_confirmed_after_the_sidecar_has_let_go() {
 }
 
 #[tokio::test]
-async fn h_23_the_old_side_of_a_region_that_was_recovered_ends_nothing_of_the_new_one() {
+async fn h_23_old_generation_cannot_end_a_session_of_the_new_one() {
     let group = Group::new(1);
     let node = Node::start(&group, 1).await;
     let worker = Worker::start("127.0.0.1:0").await;
@@ -299,7 +299,7 @@ async fn h_23_the_old_side_of_a_region_that_was_recovered_ends_nothing_of_the_ne
         .unwrap();
     let end = |generation| super::end_message(&target, EndReason::Expired, generation);
     let sidecars = &node.port.sidecars;
-    // The sidecar says nothing to it, and the order of messages shows that it was heard.
+    // The sidecar does not respond to this, but the order of messages shows that it was received.
     sidecars.pass(id, end(1), None).await;
     assert_eq!(call(&tunnel, "still").await.unwrap(), "still");
     assert!(tunnel.is_live());
@@ -321,7 +321,7 @@ async fn h_4_a_newer_binding_of_a_slot_closes_the_older_ones_tunnels() {
         .tunnel(&older, TunnelRequest::new(CallKind::Grpc, WITHIN))
         .await
         .unwrap();
-    // Its node doesn't hear that the older session has ended.
+    // The node is not notified that the older session has ended.
     group.change(Command::End {
         id: older.id,
         reason: EndReason::Released,
@@ -401,7 +401,7 @@ async fn c_rsm_7_a_restarted_worker_has_a_new_id_and_the_old_sessions_are_gone()
     .await;
     assert!(group.directory().worker_lost(first));
 
-    // H-22: it dies right after a good check, and is gone for good this time.
+    // H-22: the worker dies right after a successful health check, this time permanently.
     let target = group.open(node.at);
     worker.kill().await;
     until("the session has ended", || {
@@ -412,7 +412,7 @@ async fn c_rsm_7_a_restarted_worker_has_a_new_id_and_the_old_sessions_are_gone()
 }
 
 #[tokio::test]
-async fn k_att_3_a_sidecar_that_is_told_to_leave_lets_its_sessions_end() {
+async fn k_att_3_draining_sidecar_waits_for_its_sessions_to_end() {
     let group = Group::new(2);
     let node = Node::start(&group, 1).await;
     let worker = Worker::start("127.0.0.1:0").await;
@@ -444,7 +444,7 @@ async fn k_att_3_a_sidecar_that_is_told_to_leave_lets_its_sessions_end() {
 }
 
 #[tokio::test]
-async fn k_att_3_what_is_left_when_the_drain_timeout_has_passed_is_cut() {
+async fn k_att_3_remaining_tunnels_are_aborted_at_the_drain_timeout() {
     const MOST: Duration = Duration::from_secs(3);
     let group = Group::new(2);
     let node = Node::start(&group, 1).await;
@@ -524,7 +524,7 @@ async fn a_wrong_key_ends_the_sidecar_with_one_line() {
 }
 
 #[tokio::test]
-async fn a_worker_that_never_comes_up_is_given_up_only_when_asked_to() {
+async fn sidecar_exits_if_its_worker_is_not_up_within_worker_wait() {
     let group = Group::new(1);
     let node = Node::start(&group, 1).await;
     let worker = Worker::start("127.0.0.1:0").await;
@@ -558,7 +558,7 @@ async fn h_5_a_lost_control_stream_closes_no_tunnel_to_another_node() {
 }
 
 #[tokio::test]
-async fn h_21_a_sidecar_whose_id_was_declared_lost_begins_a_new_life() {
+async fn h_21_sidecar_whose_id_was_declared_lost_attaches_with_a_new_id() {
     let group = Group::new(1);
     let mut nodes = Vec::new();
     for number in 1..=3 {
@@ -575,7 +575,7 @@ async fn h_21_a_sidecar_whose_id_was_declared_lost_begins_a_new_life() {
     };
     let left = nodes.iter().find(|node| attached_to(node.at)).unwrap();
 
-    // As after a long sleep: the id is lost, and the next attach is refused for it.
+    // As after a long suspend: the id is declared lost, so the next attach is rejected.
     group.apply(Command::WorkerDead { worker: first });
     left.stop();
     // The other nodes check every 10 s that the directory still has the worker.
@@ -590,7 +590,7 @@ async fn h_21_a_sidecar_whose_id_was_declared_lost_begins_a_new_life() {
 }
 
 #[tokio::test]
-async fn h_27_a_worker_that_was_set_aside_comes_back_when_a_probe_gets_through() {
+async fn h_27_excluded_worker_returns_after_a_successful_probe() {
     let group = Group::new(1);
     let node = Node::start(&group, 1).await;
     let worker = Worker::start("127.0.0.1:0").await;
@@ -608,7 +608,7 @@ async fn h_27_a_worker_that_was_set_aside_comes_back_when_a_probe_gets_through()
     .await;
 }
 
-/// Takes the next tunnel as a node does, and gives the ticket that it came with.
+/// Accepts the next CONNECT as a node would, and returns its ticket.
 async fn next_ticket(listener: &TcpListener, open: &mut Vec<TcpStream>) -> String {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     let (mut stream, _) = listener.accept().await.unwrap();

@@ -19,7 +19,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::mpsc;
 
-/// Sends bytes and gives the whole answer.
+/// Sends bytes and returns the whole response.
 async fn exchange(address: &str, bytes: &[u8]) -> String {
     let mut stream = pontoon_net::socket::dial(address, Duration::from_secs(30))
         .await
@@ -31,7 +31,7 @@ async fn exchange(address: &str, bytes: &[u8]) -> String {
     answer
 }
 
-/// A CONNECT that is taken, with bytes right behind its head and others back: both ends of its tunnel.
+/// Sends a valid CONNECT with data right after its headers, and checks both directions. Returns both ends of the tunnel.
 async fn tunneled(
     address: &str,
     head: &str,
@@ -114,7 +114,7 @@ async fn k_con_2_refusals_are_byte_exact_on_the_wire() {
 }
 
 #[tokio::test]
-async fn h_25_a_used_ticket_is_refused_and_bytes_behind_the_head_are_kept() {
+async fn h_25_used_ticket_is_rejected_and_bytes_after_the_headers_are_kept() {
     let node = Node::start(&Group::new(1), 1).await;
     let target = some_target();
     let mut waiting = node
@@ -150,14 +150,14 @@ async fn k_con_3_a_connect_that_lands_on_another_node_is_relayed_to_the_one_that
     let replayed = exchange(&landed.address, head.as_bytes()).await;
     assert!(replayed.starts_with("HTTP/1.1 403 "), "{replayed}");
     assert!(replayed.ends_with("HTTP CONNECT request is missing valid auth"));
-    // A cut is passed on as a cut.
+    // A reset is forwarded as a reset.
     sidecar.set_reset_on_close(true).unwrap();
     drop(sidecar);
     stream.read_u8().await.unwrap_err();
 }
 
 #[tokio::test]
-async fn k_con_2_a_ticket_of_no_known_node_is_refused_and_one_of_a_silent_node_says_so() {
+async fn k_con_2_unknown_issuer_gets_403_and_unreachable_issuer_502() {
     let group = Group::new(1);
     let landed = Node::start(&group, 2).await;
     let foreign = |node| Ticket {
@@ -177,14 +177,14 @@ async fn k_con_2_a_ticket_of_no_known_node_is_refused_and_one_of_a_silent_node_s
     let answer = exchange(&landed.address, unanswered.as_bytes()).await;
     assert!(answer.starts_with("HTTP/1.1 502 "), "{answer}");
     assert!(answer.ends_with("can't be reached from here"), "{answer}");
-    // A node that is about to end begins no further relay.
+    // A node that is shutting down accepts no new relays.
     landed.port.stop_relaying();
     let answer = exchange(&landed.address, unanswered.as_bytes()).await;
     assert!(answer.starts_with("HTTP/1.1 503 "), "{answer}");
 }
 
 #[tokio::test]
-async fn a_ticket_goes_with_its_waiter() {
+async fn dropping_the_waiter_revokes_its_ticket() {
     let node = Node::start(&Group::new(1), 1).await;
     let target = some_target();
     let tickets = &node.port.tickets;
@@ -207,7 +207,7 @@ async fn a_message_for_a_sidecar_that_is_not_here_is_not_passed() {
     assert_eq!(passed, Outcome::NotAttached);
 }
 
-/// A sidecar without a process: one control stream per node, and what comes down each.
+/// A fake sidecar: one control stream per node, with the messages that each receives.
 struct Attached {
     worker: WorkerId,
     group: Arc<Group>,
@@ -258,7 +258,7 @@ impl Stream<'_> {
     }
 }
 
-/// Dials as a sidecar does that was told to; the status of the answer.
+/// Dials for an order, as a sidecar would. Returns the response's status and the connection.
 async fn dial(open: &OpenTunnel) -> (String, TcpStream) {
     let id = RequestId::from_slice(&open.request_id).unwrap();
     let mut stream = pontoon_net::socket::dial(&open.urls[0], Duration::from_secs(30))
@@ -271,7 +271,7 @@ async fn dial(open: &OpenTunnel) -> (String, TcpStream) {
     (String::from_utf8_lossy(&status).into_owned(), stream)
 }
 
-/// An obtain of a tunnel on its way, and its result.
+/// Requests a tunnel in a background task.
 fn obtaining(node: &Node, target: Target) -> tokio::task::JoinHandle<Result<Tunnel, TunnelError>> {
     let upstream = node.upstream.clone();
     tasks::spawn(tasks::Kind::Worker, "obtain", async move {
@@ -285,14 +285,14 @@ fn obtaining(node: &Node, target: Target) -> tokio::task::JoinHandle<Result<Tunn
 }
 
 #[tokio::test]
-async fn k_att_2_a_message_that_a_lost_control_stream_swallowed_goes_through_another_node() {
+async fn k_att_2_message_lost_on_a_control_stream_is_resent_through_another_node() {
     let group = Group::new(2);
     let nodes = [Node::start(&group, 1).await, Node::start(&group, 2).await];
     let sidecar = Attached::new(&group);
     let mut first = sidecar.at(&nodes[0]);
     let target = group.open(nodes[0].at);
     let obtained = obtaining(&nodes[0], target);
-    // It takes the message and never says a word; the sidecar attaches to another node meanwhile.
+    // The first stream receives the message and never responds. Meanwhile the sidecar attaches to another node.
     let swallowed = first.open_tunnel().await;
     let mut second = sidecar.at(&nodes[1]);
     let again = second.open_tunnel().await;
@@ -312,7 +312,7 @@ async fn k_att_2_a_message_whose_control_stream_ends_goes_through_the_next_one()
     let obtained = obtaining(&nodes[0], target);
     let swallowed = first.open_tunnel().await;
     drop(first.place);
-    // The same node, by a stream that the sidecar has just opened.
+    // The sidecar opens a new stream to the same node.
     let mut next = sidecar.at(&nodes[0]);
     let again = next.open_tunnel().await;
     assert_eq!(again.ticket, swallowed.ticket);
@@ -335,7 +335,7 @@ async fn a_second_dial_with_one_ticket_is_refused_and_harms_neither_its_own_sess
     assert_eq!(status, "HTTP/1.1 200");
     let (status, _) = dial(&first).await;
     assert_eq!(status, "HTTP/1.1 403");
-    // What the sidecar says of that dial is no news of the other one.
+    // The report of that failed dial does not affect the other one.
     let failed = Report::DialFailed(first.ticket.clone());
     stream.place.report(&failed, Outcome::DialFailed);
     let (status, _tunnel) = dial(&second).await;
