@@ -1,8 +1,8 @@
-//! Accepts connections on the worker port, with or without TLS, and sorts them by their first bytes.
+//! Accepts connections on the worker port, with or without TLS, and dispatches them by their first bytes.
 //!
 //! Control streams (HTTP/2) go to the gRPC service in [`super::attach`]. A CONNECT is validated here and handed to its waiter,
-//! or relayed to the node that issued its ticket ([`super::relaying`]). A WebSocket ends here, and its byte stream is sorted like a
-//! new connection.
+//! or relayed to the node that issued its ticket ([`super::relaying`]). A WebSocket is terminated here, and its byte stream is
+//! dispatched like a new connection.
 
 use super::attach::Attach;
 use super::unauthenticated::Unauthenticated;

@@ -1,4 +1,4 @@
-//! A control stream up to its welcome (K-ATT-1). [`super::control`] runs it after that.
+//! The handshake of a sidecar's control stream, from its hello to the welcome (K-ATT-1). [`super::control`] runs it after that.
 //!
 //! The order matters: the key, the hello, the registration, the release of stale sessions, and only then the proposal, because
 //! sessions are bound to the worker from its commit on.

@@ -1,4 +1,4 @@
-//! An attached sidecar's control stream: pings, its reports, and the sessions that it must release.
+//! Runs an attached sidecar's control stream: sends pings, handles its reports, and ends the sessions that it must release.
 //!
 //! The sidecar's status is level-triggered: it is compared with the replica periodically, not proposed once. So a lost proposal
 //! is repeated, and one node's outdated proposal is corrected within [`SYNC_INTERVAL`].
@@ -705,7 +705,7 @@ impl<'a> Control<'a> {
     }
 }
 
-/// Starts at a common moment, so that one wake-up of the node serves several of its sidecars.
+/// Starts on a shared tick, so that one wake-up of the node serves several of its sidecars.
 fn ticker(period: Duration) -> tokio::time::Interval {
     let mut ticker = interval_at(wakes::next(period), period);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Skip);

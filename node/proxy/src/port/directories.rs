@@ -1,4 +1,4 @@
-//! The replicated state as tunnels need it: one interface to the directories and the catalog.
+//! The worker port's interface to the replicated state: the directories and the catalog.
 //!
 //! The node's cluster implements it. Unit tests have an implementation in memory, and run nodes and sidecars without Raft.
 
@@ -66,7 +66,7 @@ pub trait Directories: Send + Sync + 'static {
     /// A version's current slots per worker, by the local replica.
     fn slots(&self, version: VersionId) -> Option<u32>;
 
-    /// The cluster's incarnation. If there is one, the entry format has workers' keys, health and grace periods.
+    /// The catalog incarnation. If there is one, the entry format has workers' keys, health and grace periods.
     fn incarnation(&self) -> Option<[u8; 16]>;
 
     /// The entry format that leaders write.

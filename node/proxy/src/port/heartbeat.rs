@@ -1,4 +1,4 @@
-//! The pings of a control stream: its round trip, and the silence after which it is closed. Time is an argument.
+//! Measures a control stream's round trip from its pings, and computes its idle timeout. Time is an argument.
 
 use crate::timeouts;
 use pontoon_proto::connect::ROUND_TRIP_MAX;
@@ -49,7 +49,8 @@ impl Heartbeat {
         self.round_trip.min(ROUND_TRIP_MAX)
     }
 
-    /// The silence after which the stream is closed. It leaves the directory the time to lose the worker at the end of `grace`.
+    /// How long the stream may receive nothing before it is closed. This leaves the directory enough time to declare the worker
+    /// lost at the end of `grace`.
     pub(super) fn timeout(&self, grace: Option<Duration>) -> Duration {
         let fixed = timeouts::PING_INTERVAL + timeouts::PING;
         grace.map_or(fixed, |grace| {

@@ -75,7 +75,7 @@ enum Step {
     Keep,
     /// Make the stream's key the worker's key.
     Record,
-    /// Close the stream if this is still the step after that long.
+    /// Close the stream if the step is still the same after this delay.
     Close(Duration),
 }
 

@@ -48,7 +48,7 @@ pub(crate) enum Retention {
     Long,
 }
 
-/// A link, and what its CONNECT said.
+/// A link, with the properties that its CONNECT reported.
 pub(crate) struct WorkerLink {
     pub(crate) link: Link,
     pub(crate) speaks: Option<Speaks>,

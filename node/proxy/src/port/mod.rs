@@ -1,10 +1,10 @@
 //! The worker port: everything that sidecars connect to.
 //!
-//! [`accept`] sorts new connections. A control stream goes through [`attach`] and [`hello`], then runs in [`control`] and is
-//! listed in [`sidecars`]. A tunnel begins with a [`request`] to the sidecar, whose CONNECT presents one of the [`tickets`].
-//! [`relaying`] forwards a CONNECT that lands on another node, [`links`] keeps idle links, and [`resumes`] accepts new links for
-//! running tunnels. [`reconcile`] and [`key_watch`] keep sidecars and directories consistent. [`heartbeat`] measures a control
-//! stream, and [`takeover`] hands a worker to its restarted sidecar.
+//! [`accept`] dispatches new connections. A control stream goes through [`attach`] and [`hello`], then runs in [`control`] and
+//! is listed in [`sidecars`]. A tunnel begins with a [`request`] to the sidecar, whose CONNECT presents one of the [`tickets`].
+//! [`relaying`] forwards a CONNECT that arrives at another node, [`links`] keeps idle links, and [`resumes`] accepts new links
+//! for running tunnels. [`reconcile`] and [`key_watch`] keep sidecars and directories consistent. [`heartbeat`] measures a
+//! control stream, and [`takeover`] hands a worker to its restarted sidecar.
 
 mod accept;
 mod attach;
@@ -179,7 +179,7 @@ impl WorkerPort {
         timeouts::with_round_trips(base, self.round_trip(to))
     }
 
-    /// The cluster's incarnation as it is sent to sidecars; empty if there is none yet.
+    /// The catalog incarnation as it is sent to sidecars; empty if there is none yet.
     fn incarnation(&self) -> Bytes {
         let incarnation = self.directories.incarnation();
         incarnation.map_or_else(Bytes::new, |id| Bytes::copy_from_slice(&id))

@@ -1,4 +1,4 @@
-//! The other nodes, as tunnels need them. [`Peers`] implements the trait; unit tests connect nodes in memory.
+//! The worker port's interface to other nodes. [`Peers`] implements the trait; unit tests connect nodes in memory.
 
 use crate::peer::Peers;
 use crate::relay::Frames;

@@ -1,6 +1,6 @@
-//! Tunnels whose sidecar dials another node than the entry node. [`crate::relay`] has the byte stream between the two.
+//! Relays tunnels whose sidecar dials a node other than the entry node. [`crate::relay`] has the byte stream between the two.
 //!
-//! Either a CONNECT lands here by chance, and [`open`] presents it to the entry node ([`WorkerPort::relayed`]). Or a remote
+//! Either a CONNECT happens to arrive here, and [`open`] presents it to the entry node ([`WorkerPort::relayed`]). Or a remote
 //! entry node requests a tunnel from here ([`WorkerPort::reached`]).
 
 use super::WorkerPort;
@@ -214,7 +214,7 @@ impl AcceptedRelay {
 }
 
 impl WorkerPort {
-    /// Rejects new relays, which the end of this node would abort. Sidecars get 503 and dial another address.
+    /// Rejects new relays, which this node's shutdown would abort. Sidecars get 503 and dial another address.
     pub fn stop_relaying(&self) {
         self.relays.permits.close();
     }

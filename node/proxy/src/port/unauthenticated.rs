@@ -1,4 +1,4 @@
-//! HTTP/2 connections of the worker port on which no hello was accepted yet.
+//! Limits HTTP/2 connections to the worker port until their hello is accepted.
 //!
 //! Any client may connect, so their number and lifetime are limited until a sidecar presents a worker key.
 
@@ -23,7 +23,7 @@ pub(super) struct ConnectionPermit {
 }
 
 impl ConnectionPermit {
-    /// Gives the permit back: the sidecar is authenticated.
+    /// Releases the permit once the sidecar is authenticated.
     pub(super) fn release(&self) {
         self.slot().take();
     }
@@ -33,7 +33,7 @@ impl ConnectionPermit {
     }
 }
 
-/// A connection that breaks when it stays unauthenticated for too long.
+/// A connection that fails if it stays unauthenticated for too long.
 pub(super) struct Unauthenticated<T> {
     inner: T,
     permit: ConnectionPermit,
@@ -112,7 +112,7 @@ mod tests {
     use tokio::sync::Semaphore;
 
     #[tokio::test(start_paused = true)]
-    async fn k_att_1_a_connection_without_a_welcome_breaks_and_one_with_it_stays() {
+    async fn k_att_1_only_unauthenticated_connections_time_out() {
         let places = Arc::new(Semaphore::new(2));
         for welcome in [false, true] {
             let (mut sidecar, node) = tokio::io::duplex(64);
