@@ -92,7 +92,7 @@ impl Ledger {
         Ok(())
     }
 
-    /// A session began, here or at another node.
+    /// Takes a token for a session that began at this or another node.
     pub(super) fn take(&mut self, of: Limited, rate: Rate, now: Duration) {
         let rate = of_bucket(rate);
         let bucket = self.buckets.entry(of);
@@ -131,7 +131,7 @@ impl Ledger {
     }
 }
 
-/// The rate of the catalog as buckets take it.
+/// Converts the catalog's rate type to that of the token bucket.
 fn of_bucket(Rate { per_1000s, burst }: Rate) -> rate::Rate {
     rate::Rate { per_1000s, burst }
 }
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn c_err_8_what_is_not_limited_passes_and_leaves_no_trace() {
+    fn c_err_8_unlimited_opens_pass_and_keep_no_state() {
         let mut ledger = Ledger::default();
         for _ in 0..100 {
             let gates = [gate(tenant(), None, None, 1_000_000)];
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn c_err_8_sessions_on_their_way_count_until_the_replicas_show_them() {
+    fn c_err_8_pending_opens_count_until_the_replicas_show_them() {
         let mut ledger = Ledger::default();
         let at = |live| [gate(tenant(), Some(2), None, live)];
         ledger.admit(&at(1), SECOND).unwrap();
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn c_err_8_who_is_refused_by_one_limit_takes_nothing_from_another() {
+    fn c_err_8_rejection_by_one_limit_does_not_charge_another() {
         let mut ledger = Ledger::default();
         let tenant = gate(tenant(), None, Some(SLOW), 0);
         let full = gate(version(), Some(5), None, 5);

@@ -1,9 +1,8 @@
-//! Which version a new session runs on, and in which regions it may live.
+//! Chooses the version of a new session, and the regions in which it may run.
 //!
-//! Pure: the catalog and a number from the caller's randomness in, the choice out. An open chooses its
-//! version once and keeps it through all its attempts; its regions are looked up again for each, so
-//! that a policy that changes while it waits is followed. Distances are those that the catalog has
-//! for the own region: measured round trips, damped there.
+//! Pure: the catalog and a random number are arguments. An open chooses its version once, and keeps it for all attempts. Its
+//! regions are looked up again for each attempt, so that policy changes apply while it waits. Regions are ranked by the
+//! catalog's smoothed round trips from this node's region.
 
 use pontoon_proto::id::{FunctionId, RegionId, VersionId};
 use pontoon_raft::catalog::Catalog;
@@ -226,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_version_is_tried_only_where_it_may_live() {
+    fn version_is_tried_only_in_its_allowed_regions() {
         let mut catalog = catalog();
         spill(&mut catalog, Spill::Home);
         assert_eq!(regions(&catalog, 1), [1]);
