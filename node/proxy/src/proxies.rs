@@ -1,4 +1,4 @@
-//! The load balancers that may say who is behind them (C-LSN-5): lists of addresses.
+//! Lists of trusted proxies: the load balancers that may report a client's address (C-LSN-5).
 
 use pontoon_net::cidr::{self, CidrError, IpNet};
 use std::net::IpAddr;
@@ -8,17 +8,17 @@ use std::str::FromStr;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Range(IpNet);
 
-/// Addresses that are believed.
+/// The address ranges of trusted proxies.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Proxies(Vec<Range>);
 
 impl Proxies {
-    /// These and no others.
+    /// Trusts exactly these ranges.
     pub fn new(ranges: Vec<Range>) -> Self {
         Self(ranges)
     }
 
-    /// Whether this address is one of them.
+    /// Whether `peer` is a trusted proxy.
     pub fn include(&self, peer: IpAddr) -> bool {
         // An IPv4 address has two forms (RFC 4291 2.5.5.2), and a listener on `[::]` reports the mapped one.
         let peer = peer.to_canonical();
@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn c_lsn_5_ranges_that_are_none_say_what_is_wrong() {
+    fn c_lsn_5_invalid_ranges_report_the_reason() {
         for (text, why) in [
             ("10.0.0.1/8", "beyond its prefix"),
             ("10.0.0.0/33", "too long"),
