@@ -17,7 +17,7 @@ use std::process::ExitCode;
 use tokio::runtime::Builder;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// The exit code of a command that was interrupted by Ctrl-C, as shells have it.
+/// The exit code after Ctrl-C, by shell convention.
 const INTERRUPTED: u8 = 130;
 
 /// Test Pontoon under faults, and benchmark it against other systems, on this machine
@@ -98,11 +98,11 @@ pub fn main() -> ExitCode {
     finish(ended)
 }
 
-/// The environment variable that tells which namespaces the process has entered: `mounts`, or `network` for both.
+/// The environment variable that records which namespaces the process has entered: `mounts`, or `network` for both.
 const ENTERED: &str = "PONTOON_CHAOS_ENTERED";
 
-/// Replaces this process by one with mount and network namespaces of its own, where that is allowed: then no mount and
-/// no network device of a run is seen by others or outlives it, however it ends.
+/// Re-executes this process in new mount and network namespaces, if permitted. The mounts and network devices of a run are
+/// then invisible to other processes, and disappear however the run ends.
 fn enter_namespaces(options: &run::Options) {
     let Ok(own) = std::env::current_exe() else {
         return;
@@ -117,7 +117,7 @@ fn enter_namespaces(options: &run::Options) {
         let tried = unshare.args(words).args(["sh", "-c", attempt]).output();
         tried.is_ok_and(|tried| tried.status.success())
     };
-    // A part of what cluster::namespaces does.
+    // Probes some of the operations that `cluster::namespaces` needs.
     let create_devices = "ip link set lo up && ip link add name b0 type bridge && \
                           ip link add name v0 type veth peer name v1";
     let (words, entered) = match options.loopback {
@@ -126,7 +126,7 @@ fn enter_namespaces(options: &run::Options) {
         _ => return,
     };
     let runtime = Builder::new_current_thread().enable_all().build();
-    // Errors come again later, when something needs what is missing, and are reported then.
+    // An error recurs when the missing file is needed, and is reported then.
     if let Ok(runtime) = runtime {
         runtime.block_on(run::prepare(options)).ok();
     }
@@ -135,7 +135,7 @@ fn enter_namespaces(options: &run::Options) {
         .args(words)
         .arg(own)
         .args(std::env::args_os().skip(1));
-    // This returns only when it fails; then the run goes on without namespaces.
+    // `exec` returns only on failure. The run then continues without namespaces.
     let failed = command.env(ENTERED, entered).exec();
     eprintln!("pontoon-chaos: {failed}");
 }

@@ -1,19 +1,19 @@
-//! The error of this package: a text for people.
+//! The error type of this crate: a human-readable message.
 
 use std::path::Path;
 
-/// The reason why something could not be started, asked or measured.
+/// The reason why starting, querying or measuring something failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Error(pub String);
 
 impl Error {
-    /// Adds how to go on without a system that can't be installed.
+    /// Adds a hint on how to skip a system that can't be installed.
     pub(crate) fn unavailable(self, system: &str) -> Self {
         Self(format!("{self}; leave {system} out with --skip"))
     }
 
-    /// Says which action on which file or folder failed.
+    /// An error that names the failed action and its path.
     pub(crate) fn file(action: &str, path: &Path, error: &std::io::Error) -> Self {
         Self(format!("cannot {action} {}: {error}", path.display()))
     }

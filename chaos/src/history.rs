@@ -27,8 +27,7 @@ pub enum Kind {
     Resume,
     /// The end of the session at its client's request.
     Release,
-    /// A call with the session's id and the key of another tenant. It succeeds when the answer is that there is no such
-    /// session.
+    /// A call with the session's id and another tenant's key. It counts as successful if the response is NOT_FOUND.
     Trespass,
 }
 
@@ -59,26 +58,26 @@ impl Kind {
 pub enum Outcome {
     /// It succeeded. Both fields are empty for a release.
     Ok {
-        /// The name and life of the worker that answered.
+        /// The name of the worker incarnation that responded.
         worker: String,
         /// The session's sum after the operation.
         sum: i64,
     },
-    /// It was refused with a gRPC status.
+    /// It failed with a gRPC status.
     Failed {
         /// The status code.
         code: i32,
         /// The status message.
         text: String,
     },
-    /// It broke or took too long, so it may have been done or not.
+    /// It was aborted or timed out, so it may or may not have taken effect.
     Unknown {
         /// The reason.
         why: String,
     },
 }
 
-/// An operation. Times are in microseconds since the begin of the workload.
+/// A client operation. Times are in microseconds since the start of the workload.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Op {
     /// The number of the client.
@@ -89,35 +88,35 @@ pub struct Op {
     pub kind: Kind,
     /// The name of the node that the client called.
     pub node: String,
-    /// Its begin.
+    /// Its start time.
     pub start: u64,
     /// The time at which its outcome was known.
     pub end: u64,
-    /// The lower bound of the sum: all that was acknowledged, and this operation.
+    /// The lower bound of the sum: all acknowledged operations, plus this one.
     pub least: i64,
-    /// The upper bound of the sum: all operations, answered or not.
+    /// The upper bound of the sum: all operations that were sent.
     pub most: i64,
     /// Its outcome.
     pub outcome: Outcome,
-    /// What the worker says of it, if it is one without a session.
+    /// The worker's report, if this is a stateless call.
     pub served: Option<Served>,
 }
 
-/// What a worker says of a call without a session that it answers.
+/// A worker's report on a stateless call, sent as the response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Served {
-    /// The worker's name and life.
+    /// The name of the worker incarnation.
     pub worker: String,
-    /// The ids of the most calls that it has had concurrently, at the latest such time. The last one had just arrived.
+    /// The ids of the calls in flight at the worker's latest peak of concurrency. The last one had just arrived.
     pub fullest: Vec<String>,
-    /// The calls that it had in flight when this one began, including this one.
+    /// The number of calls in flight at the worker when this one started, including this one.
     pub concurrent: u32,
-    /// How long it had this one, in microseconds.
+    /// The time that this call spent in the worker, in microseconds.
     pub took: u64,
 }
 
 impl Served {
-    /// The worker's name, which it keeps over its lives.
+    /// The worker's name, without the number of the worker incarnation.
     pub fn name(&self) -> &str {
         let name = self.worker.rsplit_once('/');
         name.map_or(&self.worker, |(name, _)| name)
@@ -158,7 +157,7 @@ impl Outage {
 /// The gRPC status code NOT_FOUND.
 pub const NOT_FOUND: i32 = 5;
 
-/// The status code of a trespass that was answered: gRPC's OK.
+/// The status code that records a successful call in another tenant's session: gRPC's OK.
 pub const ANSWERED: i32 = 0;
 
 impl Op {
@@ -167,7 +166,7 @@ impl Op {
         matches!(self.outcome, Outcome::Ok { .. })
     }
 
-    /// Whether the answer was that there is no such session.
+    /// Whether the response was NOT_FOUND.
     pub fn not_found(&self) -> bool {
         matches!(
             self.outcome,
@@ -182,7 +181,7 @@ impl Op {
 /// A fault that was injected.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct InjectedFault {
-    /// Its begin.
+    /// Its start time.
     pub at: u64,
     /// Its end; that of the run if it was not undone.
     pub until: u64,
@@ -192,23 +191,23 @@ pub struct InjectedFault {
     pub evidence: String,
 }
 
-/// A life of a worker that a fault ended, or cut off for so long that the cluster gave it up.
+/// A worker incarnation that a fault killed, or made unreachable for long enough to be declared lost.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct LostWorker {
-    /// Its name and life, as in its answers.
+    /// Its name, as in its responses.
     pub worker: String,
-    /// The time from which on its sessions may be gone.
+    /// The time from which its sessions may be lost.
     pub from: u64,
     /// The time at which its sidecar was back: sessions that began later are not affected.
     pub until: u64,
 }
 
-/// A time in which a fault kept a worker or its sidecar from its work.
+/// A period in which a fault made a worker or its sidecar unavailable.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Away {
     /// The worker's name.
     pub worker: String,
-    /// The begin of the fault.
+    /// The start of the fault.
     pub from: u64,
     /// Its end.
     pub until: u64,
@@ -217,7 +216,7 @@ pub struct Away {
 /// An election that was seen during a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Election {
-    /// The time at which it was seen, in microseconds since the begin of the workload.
+    /// The time at which it was seen, in microseconds since the start of the workload.
     pub at: u64,
     /// The name of the group.
     pub group: String,
@@ -228,24 +227,24 @@ pub struct Election {
 /// The history of a run.
 #[derive(Clone, Debug, Default)]
 pub struct History {
-    /// Operations in the order of their ends.
+    /// Operations, sorted by end time.
     pub ops: Vec<Op>,
-    /// Faults in the order of their begins.
+    /// Faults, sorted by start time.
     pub faults: Vec<InjectedFault>,
-    /// Workers whose sessions may be gone.
+    /// Workers whose sessions may be lost.
     pub lost: Vec<LostWorker>,
-    /// When workers could not work.
+    /// The periods in which workers were unavailable.
     pub away: Vec<Away>,
     /// The times at which nodes were paused or unplugged.
     pub outages: Vec<Outage>,
-    /// The workers, each with its life, that began each call without a session, by the call's id.
+    /// For the id of each stateless call, the worker incarnations that started it.
     pub begun: BTreeMap<String, Vec<String>>,
     /// How long sessions are held, in microseconds.
     pub window: u64,
 }
 
 impl History {
-    /// The operations of each session, in the order of their begins.
+    /// The operations of each session, sorted by start time.
     pub fn sessions(&self) -> BTreeMap<&str, Vec<&Op>> {
         let mut sessions: BTreeMap<&str, Vec<&Op>> = BTreeMap::new();
         for op in self.ops.iter().filter(|op| !op.session.is_empty()) {
@@ -262,7 +261,7 @@ impl History {
         self.worker_lost_at(ops).is_some_and(|from| from <= at)
     }
 
-    /// The time from which on a session may be gone with its worker.
+    /// The time from which a session may be lost with its worker.
     pub fn worker_lost_at(&self, ops: &[&Op]) -> Option<u64> {
         let workers = ops.iter().filter_map(|op| match &op.outcome {
             Outcome::Ok { worker, .. } if !worker.is_empty() => Some(worker),
@@ -276,7 +275,7 @@ impl History {
         lost.map(|lost| lost.from).min()
     }
 
-    /// Whether a session's window may have passed before this operation was answered.
+    /// Whether a session's window may have passed before `op` completed.
     pub fn may_be_expired(&self, ops: &[&Op], op: &Op) -> bool {
         let heard = ops
             .iter()
@@ -359,7 +358,7 @@ impl Default for Recorder {
 }
 
 impl Recorder {
-    /// Microseconds since the begin of the workload.
+    /// Microseconds since the start of the workload.
     pub fn now(&self) -> u64 {
         self.began.elapsed().as_micros() as u64
     }
@@ -369,12 +368,12 @@ impl Recorder {
         self.lock().push(op);
     }
 
-    /// Counts a connection that ended by itself while a session was pinned to it.
+    /// Counts a connection that closed unexpectedly while a session was pinned to it.
     pub fn count_lost_pin(&self) {
         self.lost_pins.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Number of connections that ended by themselves while a session was pinned to them.
+    /// Number of connections that closed unexpectedly while a session was pinned to them.
     pub fn lost_pins(&self) -> u64 {
         self.lost_pins.load(Ordering::Relaxed)
     }

@@ -1,4 +1,4 @@
-//! Sockets of this package: the only file here that names `tokio::net`.
+//! Socket helpers: TCP connections and HTTP GET. This is the only file of the crate that names `tokio::net`.
 
 use crate::error::Error;
 pub(crate) use pontoon_net::ports::Ports;
@@ -9,7 +9,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 pub(crate) use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 pub(crate) use tokio::net::{TcpStream, UdpSocket};
 
-/// Timeout for the answer to a GET.
+/// Timeout of a GET request.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 
 /// Connects, with TCP_NODELAY.
@@ -26,7 +26,7 @@ pub(crate) async fn accept(listener: &TcpListener) -> std::io::Result<TcpStream>
     stream.into_os()
 }
 
-/// Returns the body of the answer to an HTTP GET.
+/// Sends an HTTP GET, and returns the response body.
 pub(crate) async fn get(at: SocketAddr, path: &str) -> Result<String, Error> {
     let answered = async {
         let mut stream = dial(at).await?;

@@ -1,4 +1,4 @@
-//! `pontoon-chaos run SCENARIO`: real processes, real faults, and a check of each promise.
+//! `pontoon-chaos run SCENARIO`: runs a cluster of real processes under faults, and checks its guarantees.
 //!
 //! ```text
 //! start the cluster -> clients work while faults are injected and undone -> wait until the cluster is healthy
@@ -40,7 +40,7 @@ pub struct Options {
     /// Write every operation and fault to this file, as lines of JSON
     #[arg(long, value_name = "FILE")]
     pub history: Option<PathBuf>,
-    /// Write the report to this file, as one page of HTML [default: a file in the folder for temporary files]
+    /// Write the HTML report to this file [default: a file in the temporary directory]
     #[arg(long, value_name = "FILE")]
     pub report: Option<PathBuf>,
     /// Keep all processes in this machine's network, even if network namespaces are available
@@ -61,7 +61,7 @@ pub async fn prepare(options: &Options) -> Result<(), Error> {
     world::download_libraries(&folder::home()?, topology.clocks, topology.skip_fsync).await
 }
 
-/// Runs a scenario, and returns the summary; it is the error when a check has failed.
+/// Runs a scenario, and returns the summary. If a check fails, the summary is the error.
 pub async fn run(options: &Options) -> Result<String, Error> {
     let path = scenario_file(&options.scenario);
     let mut scenario = Scenario::read(&path, &options.set)?;
@@ -108,7 +108,7 @@ pub async fn run(options: &Options) -> Result<String, Error> {
     }
 }
 
-/// The directory of the shipped scenarios.
+/// The path of the shipped scenarios.
 pub(crate) const SCENARIOS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/scenarios");
 
 pub(crate) fn scenario_file(given: &PathBuf) -> PathBuf {
@@ -236,7 +236,7 @@ impl RunResult {
         for fault in &mut history.faults {
             fault.until = fault.until.min(end);
         }
-        // A client can't release a session whose id it doesn't know: that is held until its window ends.
+        // A client can't release a session whose id it never received. Such a session is held until its window ends.
         let opens = history.ops.iter().filter(|op| op.kind == Kind::Open);
         let unreleased = opens.filter(|op| !op.ok()).count();
         let mut balance = check_balance(world, workers, unreleased).await;
@@ -258,7 +258,7 @@ impl RunResult {
         let nodes = world.nodes.iter().map(|node| &node.process);
         let peak = nodes.filter_map(Process::memory_peak).max();
         let gaps = check::gaps(&history);
-        // Each node keeps a way to each worker without sessions.
+        // Each node keeps an idle tunnel to each stateless worker.
         let warm = match scenario.workload.mode {
             Mode::Calls => workers * world.nodes.len(),
             Mode::Churn | Mode::Hold | Mode::Race => 0,
@@ -395,10 +395,10 @@ impl RunResult {
     }
 }
 
-/// How long a fault that costs a voter may wait until every group can lose one.
+/// How long a fault that destroys a voter may wait until every group can tolerate that.
 const FRAGILE_MAX: Duration = Duration::from_secs(90);
 
-/// Interval between two looks at fragile groups, and at nodes that have ended by themselves.
+/// Interval at which the groups' fault tolerance and exited nodes are polled.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
 /// Injects and undoes the faults of a run. Returns those that are still to be undone at its end.
@@ -422,7 +422,7 @@ async fn run_schedule(
             injector.heal(world, fault).await?;
             continue;
         }
-        // A fault that costs a voter waits until every group can lose one. Meanwhile, others are undone.
+        // A fault that destroys a voter waits until every group can tolerate that. Other faults are still undone meanwhile.
         let mut due = faults.next_if(|fault| fault.at() <= now);
         let costly = due.take_if(|fault| fault.costs_a_voter());
         delayed.extend(costly.map(|fault| (now + FRAGILE_MAX, fault)));
@@ -462,8 +462,8 @@ async fn run_schedule(
     }
 }
 
-/// Lets clients work for a moment, so that connections, threads and buffers that are made once are there before
-/// anything is measured. Returns the resources after that.
+/// Runs the clients briefly, so that lazily created connections, threads and buffers exist before anything is measured.
+/// Returns the resource usage after that.
 async fn warm_up(scenario: &Scenario, world: &World, seed: &Seed) -> Result<Resources, Error> {
     let record = Recorder::default();
     let mut workload = scenario.workload.clone();
@@ -528,7 +528,7 @@ async fn resources(world: &World) -> Resources {
         sum.descriptors += process.descriptors().unwrap_or_default();
         sum.threads += process.threads().unwrap_or_default();
     }
-    // Without an answer, assume the worst.
+    // Without a response, assume the worst.
     (sum.gauges, sum.tasks) = (u64::MAX, u64::MAX);
     for _ in 0..20 {
         let counted = (

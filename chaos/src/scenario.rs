@@ -1,6 +1,6 @@
-//! Scenarios (`chaos/scenarios/*.toml`): the cluster, what its clients do, which faults it has, and what must hold.
+//! The format of scenario files (`chaos/scenarios/*.toml`): the cluster, the workload, the faults and the expected results.
 //!
-//! Unknown keys, and names of nodes or regions that don't exist, are errors.
+//! Unknown keys, node names and region names are errors.
 
 use crate::error::Error;
 use pontoon_netem::Link;
@@ -11,12 +11,12 @@ use std::path::Path;
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Scenario {
-    /// A sentence that says what the scenario shows.
+    /// A one-sentence description of the scenario.
     pub about: String,
     /// The seed of all random choices.
     #[serde(default)]
     pub seed: u64,
-    /// Whether `suite` runs nothing beside it: it keeps the machine busy, or must see no failure at all.
+    /// Whether `suite` runs it alone, because it saturates the machine or tolerates no failed operation.
     #[serde(default)]
     pub alone: bool,
     /// The values of `--set` with which `suite` shortens it.
@@ -33,7 +33,7 @@ pub struct Scenario {
     pub nemesis: Option<Nemesis>,
     /// More random faults, independent of the nemesis, so that two overlap: bad links, for instance.
     pub weather: Option<Nemesis>,
-    /// Bounds, in addition to what must always hold.
+    /// Limits to check, in addition to the invariants of every run.
     #[serde(default)]
     pub expect: Expect,
 }
@@ -56,13 +56,13 @@ pub struct Topology {
     /// Round trip inside a region, in milliseconds.
     #[serde(default)]
     pub local_ms: u64,
-    /// Number of sessions that one worker takes.
+    /// Number of slots of each worker.
     #[serde(default = "slots")]
     pub slots: u32,
     /// How long a session is held while no client is connected to it, in milliseconds.
     #[serde(default = "window")]
     pub window_ms: u64,
-    /// Silence after which a node counts as lost, in milliseconds.
+    /// Time without a heartbeat after which a node is declared lost, in milliseconds.
     #[serde(default = "node_lost_after")]
     pub node_lost_after_ms: u64,
     /// Size of each node's own disk, in MiB. Without it, nodes use the machine's disk.
@@ -79,7 +79,7 @@ pub struct Topology {
     /// Gives each node a disk of `disk_mib` whose power can be cut.
     #[serde(default)]
     pub power: bool,
-    /// Plants a defect: the nodes' syncs are no-ops.
+    /// Plants a bug: the nodes' syncs are no-ops.
     #[serde(default)]
     pub skip_fsync: bool,
 }
@@ -98,14 +98,13 @@ pub struct RoundTrip {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Mode {
-    /// Each client opens a session, uses it for some calls, streams and resumes at any node, releases it, and begins
-    /// anew.
+    /// Each client opens a session, makes some calls, streams and resumes at any node, releases the session, and repeats.
     Churn,
     /// Each client keeps one session for the whole run.
     Hold,
-    /// Each session is resumed at the farthest node as soon as the headers of its first answer have arrived.
+    /// Each session is resumed at the farthest node as soon as its first response headers arrive.
     Race,
-    /// The function has no sessions. Each client makes one call after the other, and goes to another node for the share
+    /// The function is stateless. Each client makes sequential calls, and reconnects to a random node before the fraction
     /// `resumes` of them.
     Calls,
 }
@@ -150,36 +149,35 @@ pub struct Workload {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Harm {
-    /// SIGKILL. Undone by a new start.
+    /// SIGKILL. Undone by a restart.
     Kill,
     /// SIGSTOP. Undone by SIGCONT.
     Pause,
-    /// SIGTERM. Undone by a new start.
+    /// SIGTERM. Undone by a restart.
     Stop,
-    /// Nothing passes between `target` and `to`, in either direction.
+    /// Partitions `target` from `to`, in both directions.
     Cut,
-    /// Nothing passes from `target` to `to`.
+    /// Blocks traffic from `target` to `to`.
     CutOneWay,
-    /// Existing connections between `target` and `to` lose their bytes, and neither end is told.
+    /// Existing connections between `target` and `to` silently drop their data.
     HalfOpen,
     /// The links between `target` and `to` become `link`.
     Link,
-    /// The cable of the target's network namespace is unplugged: what is sent is lost, and neither end is told. Undone
-    /// by plugging it in. Needs root.
+    /// Disconnects the target's network namespace, so that packets are silently dropped. Undone by reconnecting it. Needs root.
     Unplug,
-    /// A file fills the disk. Undone by removing the file, and a new start. Needs `topology.disk_mib`.
+    /// A file fills the disk. Undone by removing the file and a restart. Needs `topology.disk_mib`.
     FillDisk,
-    /// SIGKILL, and a bit of the log is flipped. Undone by a new start.
+    /// SIGKILL, and a bit of the Raft log is flipped. Undone by a restart.
     Damage,
-    /// The wall clock jumps by `by_s`. Undone by setting it right. Needs `topology.clocks`.
+    /// The wall clock jumps by `by_s`. Undone by resetting it. Needs `topology.clocks`.
     Clock,
-    /// Every node is stopped and started again, one after the other, each once the cluster is healthy again.
+    /// Restarts the nodes one at a time, and waits for a healthy cluster after each.
     RollingRestart,
-    /// SIGKILL, and what was not synced is lost. Undone by a new start. Needs `topology.power`.
+    /// SIGKILL, and unsynced writes are lost. Undone by a restart. Needs `topology.power`.
     Power,
-    /// SIGKILL, and the data is gone. Undone by a new start, as another member.
+    /// SIGKILL, and the data directory is wiped. Undone by a restart, as a new member.
     LoseDisk,
-    /// DNS answers `answer` for the names of the target. Needs `topology.names`.
+    /// DNS returns `answer` for the target's names. Needs `topology.names`.
     Names,
     /// The certificates expire. Undone by valid ones. Needs `topology.tls`.
     Expire,
@@ -187,9 +185,9 @@ pub enum Harm {
     Flood,
     /// The node is removed from the cluster. Undone by a new node with its name.
     Remove,
-    /// The region's group must survive `survive` from now on, and its voters move. Undone by the other value.
+    /// Sets the failure that the region's directory must tolerate to `survive`, which moves its voters. Undone by the other value.
     Survive,
-    /// The worker says by turns that it serves and that it doesn't, whatever it does. Needs `workload.mode = "calls"`.
+    /// The worker alternates between healthy and unhealthy reports, and keeps serving. Needs `workload.mode = "calls"`.
     Lie,
 }
 
@@ -197,10 +195,10 @@ pub enum Harm {
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Fault {
-    /// Its begin, in milliseconds after that of the workload. A nemesis sets it by itself.
+    /// Its start time, in milliseconds after the start of the workload. A nemesis sets this itself.
     #[serde(default)]
     pub at_ms: u64,
-    /// Time until it is undone, in milliseconds. Without it, that is the end of the run, or what the nemesis says.
+    /// Time until it is undone, in milliseconds. Defaults to the nemesis's `for_ms`, or else the end of the run.
     pub for_ms: Option<u64>,
     /// Its kind.
     pub harm: Harm,
@@ -218,16 +216,16 @@ pub struct Fault {
     /// Jump of the clock in seconds.
     #[serde(default)]
     pub by_s: i64,
-    /// The answer of DNS.
+    /// The DNS response, for the harm `names`.
     pub answer: Option<DnsAnswer>,
-    /// What hostile clients send.
+    /// The kind of flood, for the harm `flood`.
     pub flood: Option<Flood>,
-    /// What the region's group must survive.
+    /// The failure to tolerate, for the harm `survive`.
     #[serde(default)]
     pub survive: Survive,
 }
 
-/// What a region's group must survive.
+/// The failure that a region's directory must tolerate.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Survive {
@@ -238,37 +236,37 @@ pub enum Survive {
     Region,
 }
 
-/// Wrong answers of DNS.
+/// The kinds of wrong DNS responses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DnsAnswer {
     /// SERVFAIL.
     Fails,
-    /// No answer: the query times out.
+    /// No response: the query times out.
     Silent,
     /// NXDOMAIN.
     Nothing,
-    /// An address at which nothing listens, like that of a machine that is gone.
+    /// An address at which nothing listens, like that of a dead machine.
     Nowhere,
     /// The address of the next node, as when a machine's address was given to another.
     Another,
 }
 
-/// What hostile clients send.
+/// The kinds of floods that hostile clients send.
 #[derive(clap::ValueEnum, Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Flood {
-    /// Calls that are reset at once (CVE-2023-44487).
+    /// Calls that are reset immediately (CVE-2023-44487).
     RapidReset,
     /// A header block that never ends (CVE-2024-27983 and similar).
     Continuation,
     /// SETTINGS, which must be acknowledged.
     Settings,
-    /// PINGs, which must be answered.
+    /// PINGs, which must be acknowledged.
     Ping,
     /// Header blocks of 1 MiB.
     Headers,
-    /// Calls whose answers can't be sent, because the window is empty (CVE-2019-9517 and similar).
+    /// Calls whose responses can't be sent, because the flow-control window is zero (CVE-2019-9517 and similar).
     ZeroWindow,
     /// Requests on 2,000 connections, one byte at a time.
     SlowHead,
@@ -280,53 +278,52 @@ pub enum Flood {
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Nemesis {
-    /// Begin of the first fault, in milliseconds.
+    /// Start of the first fault, in milliseconds.
     pub from_ms: u64,
-    /// End of the time in which faults begin, in milliseconds.
+    /// No fault starts at or after this time, in milliseconds.
     pub until_ms: u64,
-    /// Time between the begins of two faults, in milliseconds.
+    /// Interval between the starts of two faults, in milliseconds.
     pub every_ms: u64,
-    /// Time until a fault is undone that has no `for_ms` of its own, in milliseconds.
+    /// Duration of a fault that has no `for_ms` of its own, in milliseconds.
     pub for_ms: u64,
     /// The faults to choose from. One that is listed twice comes twice as often.
     pub harms: Vec<Fault>,
 }
 
-/// Bounds that a run must keep.
+/// The limits that a run must meet.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Expect {
-    /// Maximum time without an answer in a session that lives on, in milliseconds.
+    /// Maximum time without a successful response in a surviving session, in milliseconds.
     pub gap_ms: Option<u64>,
-    /// Maximum time from a fault's begin to the last failure of an operation before the next fault, in milliseconds.
+    /// Maximum time from the start of a fault to the last failed operation before the next fault, in milliseconds.
     pub recovery_ms: Option<u64>,
-    /// Maximum time without a successful open after half of the faults, in milliseconds; it may be twice as long after
-    /// any.
+    /// Limit on the time without a successful open, as the median over all faults, in milliseconds. The longest may be twice this.
     pub stall_ms: Option<u64>,
     /// Maximum time from the end of the last fault until the cluster is healthy and its replicas are equal, in
     /// milliseconds.
     pub well_ms: u64,
     /// Maximum number of leader changes in any group.
     pub elections: Option<usize>,
-    /// Minimal number of sessions opened.
+    /// Minimum number of sessions opened.
     pub opens: usize,
-    /// Minimal number of resumes.
+    /// Minimum number of resumes.
     pub resumes: usize,
-    /// Minimal number of workers killed.
+    /// Minimum number of workers killed.
     pub worker_kills: usize,
-    /// Minimal number of nodes killed.
+    /// Minimum number of nodes killed.
     pub node_kills: usize,
-    /// Minimal number of sessions that end with their worker, and whose clients are told.
+    /// Minimum number of sessions that end with their worker, and whose clients are notified.
     pub lost: usize,
     /// Minimum number of sessions that end after their window.
     pub expired: usize,
-    /// Maximum time from the loss of a worker until a client is told, in milliseconds.
+    /// Maximum time from the loss of a worker until a client is notified, in milliseconds.
     pub told_ms: Option<u64>,
-    /// Minimal number of operations during each fault.
+    /// Minimum number of operations during each fault.
     pub ops_in_fault: usize,
-    /// Minimal number of operations during all faults.
+    /// Minimum number of operations during all faults.
     pub ops_in_faults: usize,
-    /// Minimal number of operations that fail: otherwise the fault had no effect.
+    /// Minimum number of failed operations, to show that the fault had an effect.
     pub hurt: usize,
     /// Maximum number of operations that fail.
     pub hurt_max: Option<usize>,
@@ -590,7 +587,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_set_from_outside_and_checked_as_well() {
+    fn overrides_are_applied_and_validated() {
         let sets = |text: &str| Scenario::parse(SMALL, &[text.to_owned()]);
         assert_eq!(sets("workload.run_ms=70").unwrap().workload.run_ms, 70);
         assert_eq!(sets("expect.opens=9").unwrap().expect.opens, 9);
@@ -604,7 +601,7 @@ mod tests {
     }
 
     #[test]
-    fn every_scenario_of_the_folder_is_one() {
+    fn every_shipped_scenario_parses_and_has_a_plan() {
         let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("scenarios");
         let mut read = 0;
         for entry in std::fs::read_dir(folder).unwrap() {

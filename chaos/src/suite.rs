@@ -40,7 +40,7 @@ enum Outcome {
     Skipped,
 }
 
-/// Runs the scenarios, and returns the summary. It is the error unless all have passed.
+/// Runs the scenarios, and returns the summary. Unless all pass, the summary is the error.
 pub async fn run(options: &Options) -> Result<String, Error> {
     let paths = if options.scenarios.is_empty() {
         shipped()?

@@ -1,4 +1,4 @@
-//! The benchmarks in small: what they count as acknowledged is there, in every replica.
+//! Short runs of the write benchmarks: every acknowledged open is in every replica, and opens continue after a failover.
 
 use pontoon_chaos::bench::failover::Cluster;
 use pontoon_chaos::bench::opens;
@@ -19,7 +19,7 @@ async fn every_acknowledged_open_is_in_every_replica_and_the_replicas_are_equal(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn opens_go_on_through_the_others_after_the_leader_was_killed() -> Result<(), Error> {
+async fn opens_continue_after_the_leader_is_killed() -> Result<(), Error> {
     let mut cluster = Cluster::pontoon(cluster().await?).await?;
     for _ in 0..2 {
         cluster.outage().await?;

@@ -1,4 +1,5 @@
-//! Two properties of `pontoon-chaos run` itself. `pontoon-chaos suite` runs the scenarios.
+//! Tests `pontoon-chaos run` itself: it cleans up its namespaces, and detects a planted bug. `pontoon-chaos suite` runs the
+//! scenarios.
 
 mod support;
 

@@ -1,5 +1,5 @@
-//! The operators' scripts, each against a cluster of real processes: `PONTOON_SSH` runs their commands on this
-//! machine, in a network of their own where they change one.
+//! Tests the operator scripts in `chaos/scripts` against real processes. `PONTOON_SSH` runs their commands on this machine,
+//! in a separate network namespace if they change the network.
 
 #![expect(clippy::unwrap_used, reason = "helpers of tests panic as tests do")]
 
@@ -16,7 +16,7 @@ use std::process::{Command, Output};
 use std::time::Duration;
 use support::left_out;
 
-/// How often something that comes by itself is looked for, every 50 ms.
+/// Maximum number of polls for an expected state, 50 ms apart.
 const LOOKS: u32 = 1_200;
 
 fn scripts() -> PathBuf {
@@ -30,7 +30,7 @@ fn script(name: &str, words: &[&str], environment: &[(&str, &str)]) -> Output {
     command.output().unwrap()
 }
 
-/// The same, which must go well; what it printed.
+/// Runs a script that must succeed, and returns its standard output.
 fn done(name: &str, words: &[&str], environment: &[(&str, &str)]) -> String {
     let output = script(name, words, environment);
     let (out, err) = (&output.stdout, &output.stderr);
@@ -39,7 +39,7 @@ fn done(name: &str, words: &[&str], environment: &[(&str, &str)]) -> String {
     out
 }
 
-/// A program that is given a host and a command, as ssh is, and runs the command here.
+/// Writes a fake ssh, which takes a host and a command and runs the command locally.
 fn stand_in(folder: &Path, name: &str, before: &str) -> String {
     let path = folder.join(name);
     std::fs::write(
@@ -47,7 +47,7 @@ fn stand_in(folder: &Path, name: &str, before: &str) -> String {
         format!("#!/bin/bash\nexec {before} bash -c \"$2\"\n"),
     )
     .unwrap();
-    // A shell reads it, so that it need not be one that can be executed.
+    // Run through bash, so that the file need not be executable.
     format!("bash {}", path.display())
 }
 
@@ -60,7 +60,7 @@ fn all() -> Vec<String> {
 }
 
 #[test]
-fn each_script_says_what_it_does_and_does_nothing_in_a_dry_run() {
+fn each_script_has_help_and_a_dry_run_changes_nothing() {
     let mut all = all();
     all.sort();
     assert!(all.len() >= 9, "{all:?}");
@@ -78,7 +78,7 @@ fn each_script_says_what_it_does_and_does_nothing_in_a_dry_run() {
         let wrong = script(name, &["--nothing"], &[]);
         assert_eq!(wrong.status.code(), Some(64), "{name}");
     }
-    // Nobody listens there: a dry run does not try.
+    // This ssh doesn't exist: a dry run must not call it.
     let nowhere = [("PONTOON_SSH", "/nowhere/ssh")];
     for words in [
         &["kill", "h", "--dry-run"][..],
@@ -105,7 +105,7 @@ fn each_script_says_what_it_does_and_does_nothing_in_a_dry_run() {
 }
 
 #[test]
-fn shellcheck_has_nothing_to_say() {
+fn scripts_pass_shellcheck() {
     let mut command = Command::new("shellcheck");
     let files = all().into_iter().chain(["lib.sh".to_owned()]);
     let Ok(output) = command
@@ -121,7 +121,7 @@ fn shellcheck_has_nothing_to_say() {
     assert!(output.status.success(), "{said}");
 }
 
-/// Waits for a state.
+/// Polls `is` until it returns true.
 async fn becomes(what: &str, mut is: impl FnMut() -> bool) {
     for _ in 0..LOOKS {
         if is() {
@@ -142,7 +142,7 @@ fn plan() -> Plan {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_are_killed_paused_and_drained_and_it_is_undone() -> Result<(), Error> {
+async fn kill_pause_and_drain_apply_and_undo() -> Result<(), Error> {
     let program = program(None)?;
     let mut world = World::start(&folder::home()?, &program, &plan()).await?;
     let ssh = stand_in(world.folder(), "ssh", "");
@@ -168,7 +168,7 @@ async fn nodes_are_killed_paused_and_drained_and_it_is_undone() -> Result<(), Er
         world.nodes[0].process.state() != Some('T')
     })
     .await;
-    // Whoever waits to undo it is ended by an undoing: else the next pause would end at the deadline of the first.
+    // `--undo` must cancel the undo timer. Otherwise the next pause would end at the deadline of the first.
     done("pause", &["a-1", "--for", "600"], &host);
     let timer = std::fs::read_to_string(format!("{state}/pause")).unwrap();
     let refused = script("pause", &["a-1"], &host);
@@ -223,7 +223,7 @@ async fn nodes_are_killed_paused_and_drained_and_it_is_undone() -> Result<(), Er
     world.wait_until_healthy(0).await
 }
 
-/// A network of its own, with nothing but loopback in it.
+/// Creates a network namespace with only loopback. Returns its process and a fake ssh that enters it.
 fn network(folder: &Path) -> Option<(Process, String)> {
     let words = ["--net", "sh", "-c", "ip link set lo up && echo up && cat"];
     let unshare = Path::new("/usr/bin/unshare");
@@ -239,7 +239,7 @@ fn network(folder: &Path) -> Option<(Process, String)> {
 }
 
 #[test]
-fn networks_are_cut_and_slowed_and_it_is_undone() {
+fn partition_and_slow_apply_and_undo() {
     let folder = tempfile::tempdir().unwrap();
     let Some((_network, ssh)) = network(folder.path()) else {
         left_out("no network of one's own without root");
@@ -271,7 +271,7 @@ fn networks_are_cut_and_slowed_and_it_is_undone() {
     assert!(cut(&there(rules)), "{}", there(rules));
     done("partition", &["h", "--undo"], &host);
     assert!(!cut(&there(rules)), "{}", there(rules));
-    // Without nft, routes of both families go as they came.
+    // Without nft, the script adds blackhole routes for IPv4 and IPv6, and `--undo` removes them.
     let few = folder.path().join("few");
     std::fs::create_dir(&few).unwrap();
     for name in ["bash", "env", "ip", "cat", "grep", "rm"] {
@@ -290,7 +290,7 @@ fn networks_are_cut_and_slowed_and_it_is_undone() {
     assert_eq!(routes, words.len() - 2, "{}", held());
     done("partition", &["h", "--undo"], &by_routes);
     assert_eq!(held(), "");
-    // Whoever would cut himself off is refused.
+    // A partition that would disconnect the operator's own ssh session is rejected.
     let from = [host[0], ("SSH_CLIENT", "10.9.8.7 5 22")];
     let refused = script("partition", &["h", "10.9.8.7"], &from);
     assert_eq!(refused.status.code(), Some(69));
@@ -333,7 +333,7 @@ fn a_disk_is_filled_and_emptied() {
     let sleeper = Process::start("node", folder.path(), Path::new("/bin/sleep"), ["60"]).unwrap();
     let pid = format!("echo {}", sleeper.pid());
     let host = [host[0], ("PONTOON_PID", &*pid), host[2]];
-    // Its own child must be waited for before it is gone for `tail --pid`.
+    // `tail --pid` sees the child exit only once it has been reaped.
     let waits = std::thread::spawn(move || {
         let mut sleeper = sleeper;
         for _ in 0..500 {

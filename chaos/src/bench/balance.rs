@@ -1,7 +1,7 @@
-//! How calls spread over workers of unlike speed: their latency, and how many of them meet at one worker.
+//! `bench balance`: load balancing across workers of different speeds. Measures latency and the peak number of calls at a worker.
 //!
-//! The workers have a few places each ([`crate::part`]). Envoy sends each call to the less busy of two workers, through one
-//! instance that sees all calls; Pontoon gets them at two nodes.
+//! Each worker has a few slots ([`crate::part`]). One Envoy instance sees all calls, and sends each to the less busy of two
+//! workers. Pontoon receives the calls at two nodes.
 
 use super::calls::load::{self, Caller, Endpoint};
 use super::numbers::{median, percentile};
@@ -19,10 +19,10 @@ use pontoon_net::clock;
 use serde::Serialize;
 use std::time::Duration;
 
-/// How long a call takes at each of the workers, in milliseconds.
+/// The service time of each worker, in milliseconds.
 const WORKERS: [u64; 4] = [10, 20, 40, 80];
 
-/// The places of each worker.
+/// The number of slots of each worker.
 const PLACES: u32 = 4;
 
 /// The arguments of this benchmark.
@@ -62,11 +62,11 @@ struct Row {
     per_second: f64,
     p50_ms: f64,
     p99_ms: f64,
-    /// The most calls that one worker had at once, for each of its places.
+    /// The peak number of concurrent calls at one worker, divided by its slots.
     crowd: f64,
 }
 
-/// The entries to the workers, and the processes behind them.
+/// A system under test: its client endpoints and its processes.
 struct System {
     name: &'static str,
     entries: Vec<Endpoint>,
@@ -114,7 +114,7 @@ pub async fn run(options: &Options) -> Result<String, Error> {
     Ok(options.common.format(&figures, figures.text()))
 }
 
-/// Starts the workers; their processes and ports.
+/// Starts the workers, and returns their processes and ports.
 fn workers(folder: &Folder, ports: &mut Ports) -> Result<(Vec<Process>, Vec<u16>), Error> {
     let own = std::env::current_exe().map_err(|error| Error(error.to_string()))?;
     let start = |takes: u64| {
@@ -184,7 +184,7 @@ async fn nodes(common: &CommonOptions) -> Result<System, Error> {
 }
 
 impl System {
-    /// Waits until every place has a call, where there are as many.
+    /// Waits until all workers receive calls: one caller per slot must reach 60 % of the maximum throughput.
     async fn wait_for_all(self) -> Result<Self, Error> {
         wait_for(self.name, async || {
             let row = self.measure(PLACES * WORKERS.len() as u32, 500).await?;

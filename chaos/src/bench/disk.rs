@@ -1,4 +1,4 @@
-//! The time in which the disk makes 4 KiB durable: the lower bound of every durable write.
+//! Measures `fdatasync` latency after a 4 KiB append, which is the lower bound of every durable write.
 
 use super::numbers::percentile;
 use crate::cluster::folder::Folder;
@@ -24,8 +24,8 @@ pub struct Disk {
     pub fdatasync_p99_us: u64,
 }
 
-/// Measures the disk of this folder, with a pause before each write: a disk that was left alone for some milliseconds takes
-/// several times as long as a busy one. Blocks meanwhile.
+/// Measures the disk that holds `folder`, and blocks the thread. Waits for `pause` before each write: a disk that was idle
+/// for a few milliseconds takes several times as long as a busy one.
 pub fn measure(folder: &Path, pause: Duration) -> Result<Disk, Error> {
     let folder = Folder::inside(folder)?;
     let path = folder.path().join("fdatasync");
@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_that_is_not_there_yet_is_made_and_left_empty() {
+    fn missing_path_is_created_and_left_empty() {
         let parent = tempfile::tempdir().unwrap();
         let folder = parent.path().join("bench");
         measure(&folder, Duration::ZERO).unwrap();

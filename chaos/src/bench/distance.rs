@@ -1,7 +1,7 @@
-//! What callers wait, and how much a stream carries, when regions are far apart.
+//! `bench distance`: call latency and stream throughput between distant regions.
 //!
-//! The worker is in the first of three regions, and between any two are emulated links. A caller of the second region is
-//! compared with one that reaches the worker without Pontoon, over the same way.
+//! The worker is in the first of three regions, which are connected by emulated links. A caller in the second region is
+//! compared with one that reaches the worker over the same link without Pontoon.
 
 use super::CommonOptions;
 use super::calls::load::{self, Caller, Endpoint};
@@ -20,7 +20,7 @@ use serde::Serialize;
 use std::time::Duration;
 use tokio::task::JoinSet;
 
-/// The regions: the worker's, the caller's, and one more, so that the loss of any is survived.
+/// The worker's region, the caller's, and a third one, so that the cluster tolerates the failure of any region.
 const REGIONS: [&str; 3] = ["us-east", "us-west", "eu-central"];
 
 /// Size of a message in a stream.
@@ -29,7 +29,7 @@ const STREAMED: usize = 64 << 10;
 /// Maximum number of open streams on one connection.
 const SHARING: usize = 100;
 
-/// Number of connections that are made at the same time.
+/// Number of connections that are opened concurrently.
 const AT_ONCE: usize = 10;
 
 /// The arguments of this benchmark.
@@ -72,7 +72,7 @@ struct Row {
     rtt_ms: u64,
     /// Medians, in the order of [`STEPS`].
     calls_ms: [f64; STEPS.len()],
-    /// One stream of 64 KiB messages that come back: straight to the worker, and through Pontoon.
+    /// Throughput of one stream of echoed 64 KiB messages, without Pontoon. The next field is the same through Pontoon.
     straight_mb_per_second: f64,
     mb_per_second: f64,
     memory: Vec<Memory>,
@@ -85,7 +85,7 @@ struct Memory {
     mib: f64,
 }
 
-/// The calls of a round, each timed from the request to the end of the answer on an established connection.
+/// The calls of a round. Each is timed from the request to the end of the response, on an established connection.
 const STEPS: [&str; 4] = [
     "first call, local worker",
     "first call, remote worker",
@@ -168,7 +168,7 @@ fn plan(rtt: Duration) -> Plan {
     }
 }
 
-/// Calls the function from a region, at its own node.
+/// The endpoint for clients of `region` at that region's node.
 fn endpoint(world: &World, region: usize) -> Result<Endpoint, Error> {
     let port = world.nodes[region].client_ports[region];
     let called = &world.function;
@@ -195,7 +195,7 @@ async fn round(near: &Endpoint, far: &Endpoint) -> Result<[u32; STEPS.len()], Er
     }
 }
 
-/// Megabytes per second that come back on one stream.
+/// Measures the echo throughput of one stream, in megabytes per second.
 async fn throughput(endpoint: &Endpoint, options: &Options) -> Result<f64, Error> {
     let span = Duration::from_millis(options.span_ms);
     let mut caller = Caller::connect(endpoint).await?;
@@ -203,7 +203,7 @@ async fn throughput(endpoint: &Endpoint, options: &Options) -> Result<f64, Error
     Ok(bytes as f64 / span.as_secs_f64() / 1e6)
 }
 
-/// Holds streams open, each after a message both ways, and returns by how much the node's memory has grown.
+/// Opens `streams` streams and exchanges one message on each. Returns the growth of the node's memory in MiB.
 async fn hold(world: &World, endpoint: &Endpoint, streams: u32) -> Result<f64, Error> {
     let node = &world.nodes[1].process;
     let (before, message) = (node.memory(), load::message(STREAMED));

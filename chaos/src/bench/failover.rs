@@ -1,7 +1,7 @@
-//! The time without successful writes after the leader was killed.
+//! `bench failover`: the time without successful writes after the leader is killed.
 //!
-//! A write begins every 5 ms, through the two remaining nodes in turn. The result is the time from the kill to the
-//! first acknowledgement of a write that began after it.
+//! A write starts every 5 ms, through the two remaining nodes in turn. The result is the time from the kill to the first
+//! acknowledgement of a write that started after it.
 
 use super::load::Writer;
 use super::numbers::{median, percentile};
@@ -18,13 +18,13 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
-/// Interval between the begins of two writes.
+/// Interval between the starts of two writes.
 const EVERY: Duration = Duration::from_millis(5);
 
 /// Time with writes before the kill.
 const BEFORE: Duration = Duration::from_millis(250);
 
-/// Time without a successful write after which the group counts as lost: 60 elections.
+/// The benchmark fails if no write succeeds for this long: the time of 60 elections.
 const LOST: Duration = Duration::from_secs(30);
 
 /// Time without a leader change after which a group is stable.
@@ -248,7 +248,7 @@ impl Row {
     }
 }
 
-/// The goals, as far as they were measured.
+/// The goals that were measured.
 fn goals(rows: &[Row], changes: &[steady::Changes]) -> Vec<Goal> {
     let mut goals = Vec::new();
     if let Some(ours) = rows.iter().find(|row| row.system == "pontoon") {

@@ -1,7 +1,7 @@
-//! The latency of a client's calls while hostile clients flood the node.
+//! `bench floods`: the latency of a client's calls while hostile clients flood the node.
 //!
-//! A client calls at a steady rate through a node while others flood the same port. As a control, the same flood also
-//! goes to a process that only reads: all share one machine, and the difference is the cost of the flood to the node.
+//! One client calls through a node at a steady rate while others flood the same port. All processes share one machine, so as
+//! a control the same flood is also sent to a server that only reads. The difference is the flood's cost to the node.
 
 use super::CommonOptions;
 use super::calls::load;
@@ -100,7 +100,7 @@ async fn row(options: &Options, system: &System, sink: u16, flood: Flood) -> Res
     let mut seen = [Vec::new(), Vec::new()];
     for _ in 0..options.rounds {
         for (seen, port) in seen.iter_mut().zip([sink, system.endpoint.port]) {
-            // The client connects first: a flood of connections must not cut existing ones.
+            // The client connects first: a connection flood must not close existing connections.
             let mut callers = system.connect(CONNECTIONS).await?;
             for caller in &mut callers {
                 caller.call(&message).await?;

@@ -1,4 +1,4 @@
-//! The CPU usage of an idle cluster, and the time for many sidecars to reattach after all nodes restart.
+//! `bench idle`: the CPU usage of an idle cluster, and the time for many sidecars to reattach after all nodes restart.
 
 use super::CommonOptions;
 use super::report::{self, Goal};
@@ -15,7 +15,7 @@ use std::time::Duration;
 /// Time for a cluster to settle after its start.
 const SETTLE: Duration = Duration::from_secs(3);
 
-/// How long all nodes are gone.
+/// How long all nodes stay down.
 const GONE: Duration = Duration::from_secs(5);
 
 /// Number of nodes to which each sidecar attaches.
@@ -43,14 +43,14 @@ struct Figures {
     machine: String,
     rows: Vec<Row>,
     sidecars: u32,
-    /// Seconds from their first start until each is attached to two nodes.
+    /// Seconds from the start of the sidecars until each is attached to two nodes.
     attached_s: Option<f64>,
-    /// Seconds from the start of all nodes until that is so again.
+    /// Seconds from the restart of all nodes until all sidecars have reattached.
     back_s: Option<f64>,
     goals: Vec<Goal>,
 }
 
-/// CPU time while nothing happens, in percent of a core.
+/// Idle CPU usage, in percent of a core.
 #[derive(Clone, Debug, Serialize)]
 struct Row {
     timing: &'static str,
@@ -116,7 +116,7 @@ pub async fn run(options: &Options) -> Result<String, Error> {
     Ok(options.common.format(&figures, figures.text()))
 }
 
-/// Waits until so many sidecars are attached to two nodes each.
+/// Waits until `sidecars` sidecars are attached to two nodes each.
 async fn wait_until_attached(cluster: &Pontoon, sidecars: u32) -> Result<(), Error> {
     let all = ATTACHED * u64::from(sidecars);
     wait_for("the attachment of all sidecars", async || {

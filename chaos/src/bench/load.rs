@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 /// The value that is written to other systems: 256 bytes, about the size of an open.
 const VALUE: Bytes = Bytes::from_static(&[b'v'; 256]);
 
-/// Pause after a failed write, so that a cluster that refuses writes isn't called in a hot loop.
+/// Delay after a failed write, so that a cluster that rejects writes isn't retried in a hot loop.
 const AFTER_ERROR: Duration = Duration::from_millis(10);
 
 /// A connection to one node; clones share it.
@@ -86,7 +86,7 @@ fn random_key() -> String {
 pub struct Writes {
     /// Sorted latencies of the acknowledged writes, in microseconds.
     pub latencies_us: Vec<u32>,
-    /// Number of writes that were refused or not answered.
+    /// Number of writes that were rejected or got no response.
     pub errors: u64,
     /// The first error.
     pub error: Option<String>,
@@ -100,8 +100,8 @@ impl Writes {
     }
 }
 
-/// Lets these clients write until `until`, and counts the writes from `from` on; earlier ones are a warm-up. Returns
-/// the clients, in any order.
+/// Runs the clients until `until`, and counts the writes after `from`; earlier ones are a warm-up. Returns the clients in any
+/// order.
 pub async fn closed_loop(
     clients: Vec<Client>,
     from: Instant,

@@ -1,13 +1,18 @@
-//! Benchmarks.
+//! `pontoon-chaos bench`: one module per benchmark.
 //!
-//! [`cost`] checks the CPU and memory goals against nginx, rathole and HAProxy.
-//! [`calls`] measures the cost of a proxied call, [`balance`] how calls spread over workers, [`sessions`] the latency of
-//! opening and resuming sessions, [`distance`] both with regions far apart, [`pause`] the first call after a pause,
-//! [`floods`] the latency of calls during a flood,
-//! [`opens`] durable writes per second, [`failover`] the time without a leader, and [`idle`] an idle cluster.
+//! * [`cost`]: CPU and memory goals, compared with nginx, rathole and HAProxy.
+//! * [`calls`]: the cost of a proxied call.
+//! * [`balance`]: load balancing across workers.
+//! * [`sessions`]: the latency of opening and resuming sessions.
+//! * [`distance`]: latency and throughput between distant regions.
+//! * [`pause`]: the first call after an idle period.
+//! * [`floods`]: the latency of calls during a flood.
+//! * [`opens`]: durable writes per second.
+//! * [`failover`]: the time without a leader.
+//! * [`idle`]: an idle cluster.
 //!
-//! They measure in rounds, in which all systems take turns, so that a busy moment of the machine affects all of them
-//! alike. Results are medians over the rounds. [`load`] has the clients for durable writes, [`report`] formats results.
+//! Benchmarks run in rounds in which all systems take turns, so that noise on the machine affects them equally. Results are
+//! medians over the rounds. [`load`] has the clients for durable writes, and [`report`] formats results.
 
 pub mod balance;
 pub mod calls;

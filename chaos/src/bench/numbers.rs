@@ -1,4 +1,4 @@
-//! Order statistics.
+//! Percentiles and medians of benchmark samples.
 
 /// The percentile of sorted values by the nearest-rank method, with `part` from 0 to 1; 0 if there are no values.
 pub(super) fn percentile<T: Copy + Default>(sorted: &[T], part: f64) -> T {
@@ -37,7 +37,7 @@ mod tests {
     }
 
     #[test]
-    fn the_median_lies_in_the_middle() {
+    fn median_handles_odd_even_and_empty_input() {
         assert_eq!(median([3.0, 1.0, 2.0]), 2.0);
         assert_eq!(median([4.0, 1.0, 2.0, 3.0]), 2.5);
         assert_eq!(median([]), 0.0);

@@ -1,8 +1,8 @@
-//! Durable writes per second on three nodes: one write per call, through any node.
+//! `bench opens`: durable writes per second on three nodes, with one write per call, through any node.
 //!
-//! Pontoon opens sessions, etcd puts 256 bytes, and NATS puts 256 bytes into a key-value bucket of three replicas with
-//! every write synced. All clusters run at the same time and take turns. The idle ones cost the measured one a few
-//! percent of a core, whichever it is.
+//! Pontoon opens sessions, etcd puts 256 bytes, and NATS puts 256 bytes into a key-value bucket with three replicas and every
+//! write synced. All clusters run concurrently and take turns under load. The idle ones use a few percent of a core,
+//! whichever cluster is being measured.
 
 use super::disk::{self, Disk};
 use super::load::{self, Client, Writer};
@@ -184,7 +184,7 @@ pub async fn check_durability(
 }
 
 impl System {
-    /// Connects this many clients over this many connections to each node.
+    /// Connects `clients` clients, which share `connections` connections to each node.
     async fn new(
         name: &'static str,
         cluster: Cluster,
@@ -202,7 +202,7 @@ impl System {
         for number in 0..connections * NODES {
             writers.push(cluster.writer(number % NODES, version).await?);
         }
-        // Each begins with another node, so that the first writes don't all go to one.
+        // Each client starts at a different node, so that the first writes are spread.
         let client = |number: usize| {
             let from = number % connections * NODES;
             Client::new(writers[from..from + NODES].to_vec(), number)
@@ -300,7 +300,7 @@ fn rows(samples: &[Row]) -> Vec<Row> {
     rows
 }
 
-/// The goals, as far as both sides of them were measured.
+/// The goals for which both compared systems were measured.
 fn goals(rows: &[Row]) -> Vec<Goal> {
     let find = |system: &str, clients: u32| {
         rows.iter()
@@ -402,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn a_goal_whose_other_side_was_left_out_is_not_judged() {
+    fn goal_is_omitted_if_the_other_system_was_skipped() {
         assert!(goals(&[row("pontoon", 256, 90.0, 1.0)]).is_empty());
     }
 }

@@ -1,7 +1,8 @@
-//! The time to the first token after a pause, with a worker far from its node, beside nginx in front of a rathole tunnel.
+//! `bench pause`: the time to the first token from a remote worker after an idle period, compared with nginx in front of a
+//! rathole tunnel.
 //!
-//! The emulator delays the bytes and the dials between the worker's machine and the server. It has no congestion window, so large
-//! requests are faster than in a real network.
+//! The emulator delays the bytes and the dials between the worker's machine and the server. It has no congestion window, so
+//! large requests are faster than in a real network.
 
 use super::calls::http1_client::Caller;
 use super::calls::load::{CHAT, Endpoint, failed};
@@ -59,7 +60,7 @@ struct Figures {
 #[derive(Debug, Serialize)]
 struct Row {
     what: String,
-    /// Milliseconds until the last call has its first bytes: through Pontoon, and through the chain.
+    /// Milliseconds until the last call receives its first bytes: through Pontoon, and through nginx and rathole.
     ms: Vec<f64>,
 }
 
@@ -143,7 +144,7 @@ pub async fn run(options: &Options) -> Result<String, Error> {
     Ok(options.common.format(&figures, figures.text()))
 }
 
-/// Makes calls at once, each on a new connection. The worker responds immediately.
+/// Makes `calls` concurrent calls, each on a new connection. The worker responds immediately.
 async fn first_bytes(endpoint: &Endpoint, calls: u32) -> Result<Duration, Error> {
     let began = clock::now();
     let call = async |_| {

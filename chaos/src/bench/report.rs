@@ -1,4 +1,4 @@
-//! Results as text and as JSON.
+//! Formats benchmark results and goals as tables or JSON.
 
 use serde::Serialize;
 use std::fmt::Write as _;
@@ -12,7 +12,7 @@ pub struct Goal {
     pub what: String,
     /// The measured value.
     pub value: f64,
-    /// The bound, as text.
+    /// The limit, as text.
     pub reach: String,
     /// Whether the goal is met.
     pub met: bool,

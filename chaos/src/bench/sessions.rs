@@ -1,8 +1,8 @@
-//! The latency of opening a session, and of resuming it.
+//! `bench sessions`: the latency of opening and resuming a session.
 //!
-//! Each round opens a session on a new connection, makes one more call in it, and resumes it over another connection,
-//! first to the same node and then to another one. The steps alternate, so a busy moment of the machine affects all of
-//! them alike. At last the directory's leader is killed again and again, and a session is resumed in that moment.
+//! Each round opens a session on a new connection and makes one more call in it. Then it resumes the session over new
+//! connections, first at the same node and then at another one. The steps are interleaved, so noise on the machine affects
+//! them equally. Finally the directory's leader is killed repeatedly, and a session is resumed right after each kill.
 
 use super::CommonOptions;
 use super::calls::load::{self, Caller, Endpoint};
@@ -18,10 +18,10 @@ use pontoon_net::clock;
 use serde::Serialize;
 use std::time::Duration;
 
-/// Pause between the end of one connection and the next call, as a client needs to notice and reconnect.
+/// Delay between closing a connection and the next call: the time that a client needs to notice and reconnect.
 const AWAY: Duration = Duration::from_millis(20);
 
-/// Time after which every node has heard of the leader that followed a killed one.
+/// Time after which every node knows the successor of a killed leader.
 const SETTLED: Duration = Duration::from_millis(1_500);
 
 /// The arguments of this benchmark.
@@ -60,7 +60,7 @@ struct Row {
     p99_us: u32,
 }
 
-/// The steps of a round. Each is measured from the request to the end of the answer, on an established connection.
+/// The steps of a round. Each is timed from the request to the end of the response, on an established connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 enum Step {
     /// The first call, which opens the session.
@@ -69,7 +69,7 @@ enum Step {
     Pinned,
     /// The first resume, on another connection to the same node.
     Here,
-    /// The next one there.
+    /// The second resume at the same node.
     Again,
     /// A resume at another node.
     Elsewhere,
@@ -178,7 +178,7 @@ async fn failover(system: &mut System) -> Result<u32, Error> {
         .await?
         .call_timed(&message)
         .await?;
-    // Until the directory knows that nobody is in the session any more.
+    // Wait until the directory has recorded that the session has no client.
     tokio::time::sleep(AWAY).await;
     cluster.kill(leader);
     let mut caller = reconnect(&there, &id).await?;
@@ -187,13 +187,13 @@ async fn failover(system: &mut System) -> Result<u32, Error> {
     Ok(took)
 }
 
-/// Connects for further calls in a session, a pause after the last connection has ended.
+/// Waits for the reconnect delay, and opens a new connection for calls in session `id`.
 async fn reconnect(endpoint: &Endpoint, id: &HeaderValue) -> Result<Caller, Error> {
     tokio::time::sleep(AWAY).await;
     Caller::join(endpoint, Some(id)).await
 }
 
-/// The goals, by a row for each of [`STEPS`].
+/// Evaluates the goals. `rows` has one row for each of [`STEPS`].
 fn goals(rows: &[Row], disk: Disk) -> Vec<Goal> {
     let ms = |us: u32| f64::from(us) / 1e3;
     let p50 = |step: Step| ms(rows[step as usize].p50_us);
@@ -247,7 +247,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_resume_adds_is_taken_from_a_pinned_call() {
+    fn resume_overhead_is_relative_to_a_pinned_call() {
         let row = |step, p50_us| Row {
             step,
             p50_us,

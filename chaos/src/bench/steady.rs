@@ -1,4 +1,4 @@
-//! Leader changes without a fault. There should be none, idle or under load.
+//! Counts leader changes while no fault is injected. There should be none, idle or under load.
 
 use super::load::{self, Client, Writer};
 use crate::cluster::NODES;
@@ -18,11 +18,11 @@ pub struct Changes {
     pub clients: usize,
     /// Number of sessions that they opened and ended.
     pub writes: usize,
-    /// Number of new terms of the region's group and of the catalog's.
+    /// Number of new terms of the directory and the catalog.
     pub changes: u64,
 }
 
-/// Counts leader changes during a span. Each session is ended at once, so that the directory stays small.
+/// Counts leader changes during `span`. Each session is ended immediately, so that the directory stays small.
 pub(super) async fn count_changes(
     cluster: &mut Pontoon,
     version: Version,

@@ -1,10 +1,10 @@
-//! After a run, the slots in use equal the sessions, all nodes' replicas agree on that, and all workers are ready.
+//! Checks that after a run the slots in use match the sessions, all replicas agree on that, and all workers are ready.
 
 use super::Verdict;
 use crate::cluster::balance::Balance;
 
-/// Checks the counts of all nodes, after every client has released its sessions. At most `left` sessions may remain:
-/// those whose clients don't know of them.
+/// Checks the counts of all nodes after every client has released its sessions. At most `left` sessions may remain: those
+/// whose clients never learned their ids.
 pub fn balance(seen: &[Balance], workers: usize, left: usize) -> Verdict {
     let Some(first) = seen.first() else {
         return Err("no node was asked".to_owned());
@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_leaked_slot_a_leaked_session_and_a_missing_worker_are_refused() {
+    fn leaked_slot_leaked_session_and_missing_worker_are_rejected() {
         let good = Balance {
             ready: 3,
             ..Balance::default()

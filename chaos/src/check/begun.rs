@@ -1,4 +1,4 @@
-//! A lost worker or an unresponsive node costs only the stateless calls that it had, and no call is begun twice.
+//! Checks that no stateless call runs twice, and that a call fails only if its worker was lost or its node was unresponsive.
 
 use super::{Verdict, reject};
 use crate::history::{History, LostWorker, Op};
@@ -9,12 +9,12 @@ const UNNOTICED: u64 = 1_000_000;
 /// How long such a call may wait for a resume of its tunnel, in microseconds: the default grace period of 9 s, and a margin.
 const SUSPENDED: u64 = 11_000_000;
 
-/// Whether a call that no worker began may have been in flight to a lost one. Then its node can't know that it may retry it.
+/// Whether a call that no worker started may have been in flight to a lost worker. Its node can't know then that a retry is safe.
 fn may_be_in_flight(lost: &LostWorker, op: &Op) -> bool {
     op.start < lost.from + UNNOTICED && op.end < lost.from + SUSPENDED
 }
 
-/// Checks each call that failed, and how often each was begun.
+/// Checks that each failed call has a cause, and that no call was started twice.
 pub fn begun(history: &History, slots: u32) -> Verdict {
     let mut wrong = Vec::new();
     for (id, workers) in &history.begun {
@@ -73,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_without_a_lost_worker_and_a_call_begun_twice_are_refused() {
+    fn unexcused_failure_and_duplicate_execution_are_rejected() {
         let fails = op("b", Kind::Open, 2 * UNNOTICED, failed(14));
         let mut history = history(vec![op("a", Kind::Open, 0, ok("w/1", 1)), fails]);
         let by = |workers: &[&str]| workers.iter().map(|name| (*name).to_owned()).collect();

@@ -1,11 +1,11 @@
-//! The credits of an unresponsive node return, so that workers can use all their slots again (K-CRD-1).
+//! Checks that sidecars reclaim the credits of an unresponsive node, so that workers can use all their slots again (K-CRD-1).
 
 use super::{Verdict, reject};
 use crate::history::History;
 use std::collections::BTreeMap;
 
-/// Checks that each worker is full at some time in each outage after the credits must have returned, and again after the last
-/// outage. The clients of the other nodes must be enough to fill all workers.
+/// Checks that each worker is full at some point in each outage, after the deadline for reclaiming credits, and again after
+/// the last outage. The other nodes must have enough clients to fill all workers.
 pub fn capacity(history: &History, slots: u32) -> Verdict {
     let outages = history.outages.iter();
     let during = outages

@@ -1,10 +1,11 @@
-//! No worker gets more stateless calls than it has slots, apart from aborted ones that it has not noticed yet (C-ANY-1).
+//! Checks that no worker gets more stateless calls than it has slots, except for aborted calls that it has not noticed yet
+//! (C-ANY-1).
 
 use super::{Verdict, reject};
 use crate::history::{History, Op, Served};
 use std::collections::BTreeSet;
 
-/// Checks the calls that workers had beside each other. One worker must have been full.
+/// Checks the peak number of concurrent calls at each worker. At least one worker must have been full.
 pub fn crowded(history: &History, slots: u32) -> Verdict {
     let answered = history.ops.iter().filter(|op| op.ok());
     let answered: BTreeSet<&str> = answered.map(|op| &*op.session).collect();

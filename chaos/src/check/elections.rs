@@ -1,4 +1,4 @@
-//! Faults cause only the elections that they must.
+//! Checks that faults cause no more elections than the scenario allows.
 
 use super::Verdict;
 use crate::history::Election;
@@ -25,7 +25,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn leaderships_that_go_to_and_fro_are_refused() {
+    fn too_many_elections_in_one_group_are_rejected() {
         let elected = |group: &str, term| Election {
             at: 0,
             group: group.to_owned(),

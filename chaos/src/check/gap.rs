@@ -1,4 +1,4 @@
-//! Faults interrupt clients only for a limited time.
+//! Checks that faults interrupt clients only for a limited time.
 
 use super::Verdict;
 use crate::history::{History, Kind};
@@ -8,10 +8,10 @@ use crate::history::{History, Kind};
 pub struct Gaps {
     /// The description of the fault.
     pub what: String,
-    /// The longest interruption of a session that lived on, in microseconds: from the begin of the first operation that
-    /// failed to the end of the next that succeeded.
+    /// The longest interruption of a surviving session, in microseconds: from the start of the first failed operation to the
+    /// end of the next successful one.
     pub gap: u64,
-    /// Time from the fault's begin to the end of the last operation that failed, in microseconds.
+    /// Time from the start of the fault to the end of the last failed operation, in microseconds.
     pub recovery: u64,
     /// Number of operations that failed.
     pub failures: usize,
@@ -57,7 +57,7 @@ pub fn gaps(history: &History) -> Vec<Gaps> {
     gaps
 }
 
-/// Checks the bounds, which are in milliseconds.
+/// Checks the longest gap and the recovery time against their limits, in milliseconds.
 pub fn gap(gaps: &[Gaps], gap_ms: Option<u64>, recovery_ms: Option<u64>) -> Verdict {
     let longest = gaps.iter().map(|gaps| gaps.gap).max().unwrap_or(0) / 1_000;
     let recovery = gaps.iter().map(|gaps| gaps.recovery).max().unwrap_or(0) / 1_000;
@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_gap_lasts_from_the_first_failure_to_the_next_answer() {
+    fn gap_lasts_from_the_first_failure_to_the_next_success() {
         let history = history(vec![
             op("s", Kind::Open, 0, ok("w/1", 1)),
             op("s", Kind::Call, 110_000, failed(14)),

@@ -1,10 +1,11 @@
-//! After its window, a session without a client ends if a call needs its slot, or 10 minutes later (C-RSM-6).
+//! Checks that a session without a client ends after its reconnect window: when a call needs its slot, or 10 minutes later
+//! (C-RSM-6).
 
 use super::{Verdict, reject};
 use crate::history::{History, Kind, Op};
 
-/// How much later than its limit a session may end, in microseconds: the node of the last call may have died, which is
-/// certain after 5 s; expiry leaves 5 s to an `Enter` on its way; and groups may have been without a leader.
+/// How long after its deadline a session may end, in microseconds. The node of the last call may have died, which takes 5 s
+/// to detect; expiry waits 5 s for an `Enter` in flight; and groups may have had no leader.
 const LATE: u64 = 20_000_000;
 
 /// How long a session outlasts its window if no call needs its slot, in microseconds.
@@ -13,8 +14,8 @@ const KEPT: u64 = 600_000_000;
 /// An open that takes this long has waited for a slot, in microseconds.
 const WAITED: u64 = 5_000_000;
 
-/// Checks that no session responds long after its limit, and that at least `expired` have ended after their window. If sessions
-/// are expected to end, slots are scarce, and no call may wait for one that an overdue session has.
+/// Checks that no session responds long after its deadline, and that at least `expired` sessions ended after their window. If
+/// `expired` is not 0, slots are scarce, and no call may wait for the slot of an overdue session.
 pub fn held_no_longer(history: &History, expired: usize) -> Verdict {
     let has_waited = |op: &&Op| expired > 0 && op.kind == Kind::Open && op.end - op.start >= WAITED;
     let waited: Vec<&Op> = history.ops.iter().filter(has_waited).collect();

@@ -1,22 +1,23 @@
-//! No slot stays free for long while a call without a session waits.
+//! Checks that no slot stays free for long while a stateless call waits.
 
 use super::Verdict;
 use crate::history::History;
 use std::collections::BTreeMap;
 
-/// Time in which a worker that is back must get calls again, in microseconds: its sidecar checks its health every 2 s, and a
-/// process that was killed starts and attaches first.
+/// Time within which a recovered worker must get calls again, in microseconds. Its sidecar checks its health every 2 s, and a
+/// killed process must first start and attach.
 const BACK: u64 = 8_000_000;
 
-/// Calls that a worker had when it was lost are in no answer. They had begun within this time, in microseconds.
+/// No response reports the calls that a worker had when it was lost. They started at most this long before, in microseconds.
 const UNSEEN: u64 = 500_000;
 
-/// Spans of time.
+/// Time intervals, as start and end.
 type Spans = Vec<(u64, u64)>;
 
-/// Finds the longest time for which a call waited while one and the same worker had a free slot, and checks that it is within
-/// the bound, which is in milliseconds. A call that waits for a worker which stands still doesn't count until that goes on.
-/// Outages of nodes don't count: remote calls leave slots free while they travel, and [`super::capacity()`] checks that time.
+/// Finds the longest time that a call waited while one worker had a free slot, and checks it against `idle_ms`.
+///
+/// Time spent waiting for a paused or dead worker doesn't count. Neither do node outages: remote calls leave slots free while
+/// they are in transit, and [`super::capacity()`] covers that time.
 pub fn idle(history: &History, slots: u32, idle_ms: Option<u64>) -> Verdict {
     let mut changes = BTreeMap::<&str, Vec<(u64, i64)>>::new();
     let mut waits = Vec::new();
@@ -69,7 +70,7 @@ pub fn idle(history: &History, slots: u32, idle_ms: Option<u64>) -> Verdict {
     }
 }
 
-/// When fewer than `slots` calls are under way.
+/// The intervals in which fewer than `slots` calls are in flight.
 fn free(mut changes: Vec<(u64, i64)>, slots: i64) -> Spans {
     changes.sort_unstable();
     let (mut spans, mut active, mut from) = (Vec::new(), 0, Some(0));
@@ -88,7 +89,7 @@ fn free(mut changes: Vec<(u64, i64)>, slots: i64) -> Spans {
     spans
 }
 
-/// The spans in which a worker could take calls.
+/// Removes the intervals in which a worker could not take calls from `spans`.
 fn without(mut spans: Spans, unusable: impl Iterator<Item = (u64, u64)>) -> Spans {
     for (from, until) in unusable {
         let from = from.saturating_sub(UNSEEN);
@@ -108,10 +109,10 @@ mod tests {
     use crate::history::Away;
 
     #[test]
-    fn a_call_that_waits_beside_a_free_slot_is_refused() {
+    fn waiting_while_a_slot_is_free_is_rejected() {
         const S: u64 = 1_000_000;
         let busy = served("a", "w/1", (0, 0, 9 * S), 1);
-        // It has waited for 5 s. The other worker was free until then, and would be so for 2 s, had it been away.
+        // This call waits for 5 s while its worker has a free slot. That is excused only if this worker was unavailable.
         let waited = served("b", "v/1", (2 * S, 7 * S, 8 * S), 1);
         let mut history = history(vec![busy, waited]);
         assert!(idle(&history, 1, Some(5_000)).is_ok());

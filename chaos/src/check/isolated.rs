@@ -1,9 +1,9 @@
-//! No tenant can use another one's sessions, even if it may call the same function.
+//! Checks tenant isolation: no tenant can use another tenant's sessions, even if it may call the same function.
 
 use super::{Verdict, reject};
 use crate::history::{ANSWERED, History, Kind, Outcome};
 
-/// Checks that no session answered a client of another tenant.
+/// Checks that no session served a client of another tenant.
 pub fn isolated(history: &History) -> Verdict {
     let tried = history.ops.iter().filter(|op| op.kind == Kind::Trespass);
     let answered = tried.clone().filter_map(|op| match &op.outcome {
@@ -23,7 +23,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_to_another_tenant_is_refused() {
+    fn serving_another_tenant_is_rejected() {
         let refused = op("", Kind::Trespass, 0, ok("", 0));
         let unheard = op("", Kind::Trespass, 0, failed(14));
         let leak = op("", Kind::Trespass, 0, failed(ANSWERED));

@@ -1,10 +1,9 @@
-//! Each session is linearizable: there is an order of all its operations, each at one moment between its begin and its
-//! end, that explains all answers.
+//! Checks that each session is linearizable: some order of its operations, each taking effect between its start and its end,
+//! explains all responses.
 //!
-//! The search is that of Wing and Gong (Journal of Parallel and Distributed Computing 17, 1993), with Lowe's cache of
-//! visited states (Concurrency and Computation 29, 2017). Each message of an operation with an unknown outcome may
-//! arrive at any moment after its begin, or never: a process that was paused forwards what it had received when it
-//! continues.
+//! The search is that of Wing and Gong (Journal of Parallel and Distributed Computing 17, 1993), with Lowe's cache of visited
+//! states (Concurrency and Computation 29, 2017). Each message of an operation with an unknown outcome may arrive at any time
+//! after its start, or never: a paused process forwards what it had received when it resumes.
 
 use super::{Verdict, reject};
 use crate::history::{History, Kind, Op, Outcome, STREAM_MESSAGES};
@@ -13,7 +12,7 @@ use std::collections::{BTreeMap, HashSet};
 /// Maximum number of states that are visited for one session. A history without concurrency needs one per operation.
 const TRIED_MAX: usize = 200_000;
 
-/// The beginnings of refusals after which the worker has surely not seen the call.
+/// Prefixes of the error messages that guarantee that the worker has not seen the call.
 const UNDONE: [&str; 4] = [
     "session directory unavailable",
     "failed to establish link to worker",
@@ -27,13 +26,13 @@ type Worker = u32;
 /// An effect on the session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Act {
-    /// The first call adds something; its worker answered with this sum.
+    /// The first call; this worker responded with this sum.
     Open(Worker, i64),
-    /// A call adds this amount; its worker answered with this sum.
+    /// A call adds this amount; this worker responded with this sum.
     Add(i64, Worker, i64),
-    /// A message without an answer adds 1.
+    /// A message without a response adds 1.
     Perhaps,
-    /// A client is told that the session is over.
+    /// A client receives NOT_FOUND.
     NotFound,
     /// The session ends.
     End,
@@ -43,7 +42,7 @@ enum Act {
 #[derive(Clone, Copy, Debug)]
 struct Step {
     start: u64,
-    /// `None` is any later moment, or never.
+    /// `None` means at any later time, or never.
     end: Option<u64>,
     act: Act,
 }
@@ -57,7 +56,7 @@ struct State {
 }
 
 impl State {
-    /// The possible states after an effect; none when it is impossible now.
+    /// The possible states after `act`; empty if `act` is impossible in this state.
     fn after(self, act: Act) -> Vec<State> {
         let fits = |worker| self.worker.is_none_or(|known| known == worker);
         let told = |worker, sum| {
@@ -88,7 +87,7 @@ impl State {
     }
 }
 
-/// Checks that the operations of each session have such an order.
+/// Checks that the operations of each session are linearizable.
 pub fn linear(history: &History) -> Verdict {
     let (mut wrong, mut steps) = (Vec::new(), 0);
     for (session, ops) in history.sessions() {
@@ -103,7 +102,7 @@ pub fn linear(history: &History) -> Verdict {
     Ok(format!("{steps} steps have an order"))
 }
 
-/// The operations of one session, and its end where a lost worker or its window allows one.
+/// The steps of one session: its operations, and an optional end if its worker was lost or its window has passed.
 fn steps_of(history: &History, ops: &[&Op]) -> Vec<Step> {
     let mut workers = BTreeMap::new();
     let mut steps: Vec<Step> = Vec::with_capacity(ops.len() + 2);
@@ -146,7 +145,7 @@ fn steps_of(history: &History, ops: &[&Op]) -> Vec<Step> {
     steps
 }
 
-/// Looks for an order; `steps` are sorted by their begins.
+/// Searches for a valid order. `steps` must be sorted by start time.
 fn search(steps: &[Step]) -> Result<(), String> {
     let done = vec![0u64; steps.len().div_ceil(64)];
     let mut tried = HashSet::new();
@@ -155,7 +154,7 @@ fn search(steps: &[Step]) -> Result<(), String> {
     while let Some((done, state)) = open.pop() {
         let is_done = |at: usize| done[at / 64] & (1 << (at % 64)) != 0;
         let missing = steps.iter().enumerate().filter(|(at, _)| !is_done(*at));
-        // Whatever happens next begins before anything that has not happened has ended.
+        // The next step must start before any remaining step ends.
         let Some(bound) = missing.clone().filter_map(|(_, step)| step.end).min() else {
             return Ok(());
         };
@@ -164,7 +163,7 @@ fn search(steps: &[Step]) -> Result<(), String> {
         let mut next = Vec::new();
         for (at, step) in missing.take_while(|(_, step)| step.start <= bound) {
             if step.end.is_none() {
-                // Of several that are the same to the state, the first to begin is as good as any.
+                // Among optional steps with the same effect, it is enough to try the earliest.
                 if unknown.contains(&step.act) {
                     continue;
                 }
@@ -176,7 +175,7 @@ fn search(steps: &[Step]) -> Result<(), String> {
                 next.push((step.end.is_some(), (done, state)));
             }
         }
-        // What surely happened is tried first: the last one pushed is the next one taken.
+        // Steps with a known outcome are tried first: the last one pushed is the next one popped.
         next.sort_by_key(|(sure, _)| *sure);
         for (_, next) in next {
             if tried.insert(next.clone()) {
@@ -205,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn an_order_is_found_for_what_is_right_and_none_for_what_is_not() {
+    fn only_linearizable_histories_pass() {
         let open = op("s", Kind::Open, 0, ok("w/1", 1));
         let call = |start, sum| op("s", Kind::Call, start, ok("w/1", sum));
         let broken = op("s", Kind::Call, 100, unknown());
@@ -213,13 +212,13 @@ mod tests {
         let refused = op("s", Kind::Call, 100, failed(14));
         let good = [
             vec![open.clone(), call(100, 2), call(200, 3)],
-            // An unknown one may have happened, later too, or not.
+            // An operation with an unknown outcome may take effect immediately, later, or never.
             vec![open.clone(), broken.clone(), call(200, 3)],
             vec![open.clone(), broken.clone(), call(200, 2), call(300, 4)],
             vec![open.clone(), broken.clone(), call(200, 2), call(300, 3)],
             // Its messages need not arrive together.
             vec![open.clone(), stream.clone(), call(200, 4), call(300, 7)],
-            // What overlaps has no order of its own.
+            // Overlapping operations may take effect in either order.
             vec![open.clone(), call(100, 3), call(105, 2)],
         ];
         for ops in good {
@@ -246,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn an_end_needs_a_cause_and_lasts() {
+    fn session_end_needs_a_cause_and_is_permanent() {
         let open = op("s", Kind::Open, 0, ok("w/1", 1));
         let gone = op("s", Kind::Resume, 500, failed(5));
         let mut history = history(vec![open.clone(), gone.clone()]);
@@ -270,7 +269,7 @@ mod tests {
         assert!(linear(&history).is_err(), "it was over");
     }
 
-    /// A session as stateright wants to have it; unknown operations are calls without a return.
+    /// The session model for stateright. Operations with an unknown outcome are calls without a return.
     #[derive(Clone)]
     struct Spec(State);
 
@@ -300,7 +299,7 @@ mod tests {
         }
     }
 
-    /// A small history: (kind, begin, length, sum or what else was said).
+    /// A small history of (kind, start, duration, result).
     fn small() -> impl Strategy<Value = Vec<(Kind, u64, u64, i64)>> {
         let kind = prop_oneof![4 => Just(Kind::Call), 1 => Just(Kind::Release)];
         proptest::collection::vec((kind, 0u64..12, 1u64..6, -1i64..5), 1..7)
@@ -308,11 +307,11 @@ mod tests {
 
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(2_000))]
-        /// -1 is an operation of unknown outcome, 0 is NOT_FOUND, all else a sum.
+        /// A result of -1 is an unknown outcome, 0 is NOT_FOUND, and any other is a sum.
         #[test]
-        fn small_histories_are_judged_as_stateright_judges_them(ops in small()) {
+        fn search_agrees_with_stateright_on_small_histories(ops in small()) {
             let mut steps = Vec::new();
-            // (moment, 0 for a return and 1 for a call, thread): what ends at a moment ends before what begins.
+            // (time, 0 for a return and 1 for a call, thread): at equal times, returns sort before calls.
             let mut events = Vec::new();
             for (thread, (kind, start, length, said)) in ops.iter().enumerate() {
                 let (start, end) = (start * 2, (start + length) * 2);

@@ -1,4 +1,4 @@
-//! The nodes' logs explain the fault to an operator.
+//! Checks that the nodes' logs explain the fault to an operator.
 
 use super::{Verdict, reject};
 
@@ -18,7 +18,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reason_that_nobody_gives_is_missed() {
+    fn missing_log_text_is_rejected() {
         let found = |lines| [("expired".to_owned(), lines)];
         assert!(logged(&found(2)).is_ok());
         assert!(logged(&found(0)).unwrap_err().contains("expired"));

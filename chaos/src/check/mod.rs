@@ -1,7 +1,7 @@
-//! Checks of a run, one file for each.
+//! The checks of `pontoon-chaos run`, one per file.
 //!
-//! Each check is a pure function, and its tests include a history that it must reject: a check that has never failed
-//! shows nothing.
+//! Each check is a pure function. Its tests include a history that it must reject, because a check that has never failed
+//! proves nothing.
 
 mod balance;
 mod begun;
@@ -47,7 +47,7 @@ pub use stall::{stall, stalls};
 pub use told::told;
 pub use vacuous::{Kills, vacuous};
 
-/// The result of a check: figures, or what is wrong.
+/// The result of a check: its measurements, or a description of the violation.
 pub type Verdict = Result<String, String>;
 
 /// Fails with the first of these findings, and the number of the others.
@@ -80,7 +80,8 @@ pub(crate) mod example {
         }
     }
 
-    /// A call without a session: when it was sent, begun by its worker and answered, and the number of calls that the worker had then.
+    /// A stateless call. `times` are when it was sent, started by its worker, and completed. `concurrent` is the number of
+    /// calls at the worker when it started.
     pub(crate) fn served(id: &str, worker: &str, times: (u64, u64, u64), concurrent: u32) -> Op {
         let (start, begun, end) = times;
         let served = Served {

@@ -1,4 +1,4 @@
-//! NOT_FOUND is the answer only for a session that is over: released, expired, or lost with its worker.
+//! Checks that NOT_FOUND is returned only for a session that has ended: released, expired, or lost with its worker.
 
 use super::{Verdict, reject};
 use crate::history::{History, Kind};
@@ -33,7 +33,7 @@ mod tests {
     use crate::history::{LostWorker, Op};
 
     #[test]
-    fn a_living_session_that_is_not_found_is_refused_unless_its_worker_was_lost() {
+    fn not_found_for_a_live_session_is_rejected_unless_its_worker_was_lost() {
         let open = op("s", Kind::Open, 0, ok("w/1", 1));
         let gone = op("s", Kind::Resume, 500, failed(5));
         let mut bad = history(vec![open.clone(), gone.clone()]);

@@ -1,9 +1,9 @@
-//! No acknowledged session is lost: its client can resume it until it releases it.
+//! Checks that no acknowledged session is lost: its client can resume it until it releases it.
 
 use super::{Verdict, reject};
 use crate::history::{History, Kind};
 
-/// Checks the last answer in each acknowledged session.
+/// Checks the last response in each acknowledged session.
 pub fn not_lost(history: &History) -> Verdict {
     let (mut wrong, mut kept, mut excused, mut expired) = (Vec::new(), 0, 0, 0);
     for (session, ops) in history.sessions() {
@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_session_that_never_answers_again_is_refused() {
+    fn session_that_never_responds_again_is_rejected() {
         let open = op("s", Kind::Open, 0, ok("w/1", 1));
         let lost = op("s", Kind::Resume, 20, failed(14));
         assert!(not_lost(&history(vec![open.clone(), lost.clone()])).is_err());

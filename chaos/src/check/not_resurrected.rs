@@ -1,9 +1,9 @@
-//! A session that has ended never answers again: after an acknowledged release or a NOT_FOUND, its id is dead.
+//! Checks that an ended session never responds again, after an acknowledged release or a NOT_FOUND.
 
 use super::{Verdict, reject};
 use crate::history::{History, Kind};
 
-/// Checks the answers after the end of each session.
+/// Checks the responses after the end of each session.
 pub fn not_resurrected(history: &History) -> Verdict {
     let (mut wrong, mut over) = (Vec::new(), 0);
     for (session, ops) in history.sessions() {
@@ -34,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_after_the_end_is_refused() {
+    fn response_after_session_end_is_rejected() {
         let after = op("s", Kind::Resume, 50, ok("w/1", 2));
         for end in [
             op("s", Kind::Release, 20, ok("", 0)),

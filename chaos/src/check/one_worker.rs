@@ -1,10 +1,10 @@
-//! All answers in a session come from one worker, and from one life of it.
+//! Checks that all responses in a session come from one worker incarnation.
 
 use super::{Verdict, reject};
 use crate::history::{History, Outcome};
 use std::collections::BTreeSet;
 
-/// Checks the workers that have answered in each session.
+/// Checks the worker names in the responses of each session.
 pub fn one_worker(history: &History) -> Verdict {
     let (mut wrong, mut sessions) = (Vec::new(), 0);
     for (session, ops) in history.sessions() {
@@ -29,7 +29,7 @@ mod tests {
     use crate::history::Kind;
 
     #[test]
-    fn a_session_with_two_lives_of_a_worker_is_refused() {
+    fn session_with_two_worker_incarnations_is_rejected() {
         let open = op("s", Kind::Open, 0, ok("w/1", 1));
         let good = history(vec![open.clone(), op("s", Kind::Resume, 20, ok("w/1", 2))]);
         assert!(one_worker(&good).is_ok());

@@ -1,10 +1,10 @@
-//! Workers remember their sessions: the sum of a session includes every acknowledged operation, and nothing else but
+//! Checks that workers keep session state: a session's sum includes every acknowledged operation, and otherwise only
 //! operations with an unknown outcome.
 
 use super::{Verdict, reject};
 use crate::history::{History, Kind, Outcome};
 
-/// Checks the sum in every answer.
+/// Checks the sum in every response.
 pub fn remembered(history: &History) -> Verdict {
     let (mut wrong, mut sums) = (Vec::new(), 0);
     let ops = history.ops.iter().filter(|op| op.kind != Kind::Release);
@@ -30,7 +30,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_forgotten_and_a_foreign_sum_are_refused() {
+    fn sum_outside_its_range_is_rejected() {
         for (sum, good) in [(4, false), (5, true), (7, true), (8, false)] {
             let mut call = op("s", Kind::Call, 0, ok("w/1", sum));
             (call.least, call.most) = (5, 7);

@@ -1,4 +1,4 @@
-//! Memory, descriptors, tasks and connections return to what they were before the run.
+//! Checks for leaks: memory, file descriptors, tasks and connections must return to their levels before the run.
 
 use super::Verdict;
 
@@ -17,15 +17,15 @@ pub struct Resources {
     pub gauges: u64,
 }
 
-/// Number of gauges that count the tunnel of one session: on the node, on the sidecar, and on a relay between them. A
-/// session whose client doesn't know of it is held with its tunnel.
+/// Number of gauges that count the tunnel of one session: on the node, on the sidecar, and on a relay between them. A session
+/// whose client never learned its id is held with its tunnel.
 const GAUGES_EACH: u64 = 4;
 
 /// Maximum number of tasks for each connection that may remain.
 const TASKS_EACH: u64 = 4;
 
-/// Checks the growth. The gauges may only grow by `unknown` sessions, whose clients don't know of them. Threads are
-/// only shown: a runtime keeps blocking threads for ten seconds.
+/// Checks resource growth. The gauges may grow only by `unknown` sessions, whose clients never learned their ids. Threads are
+/// only reported, because the runtime keeps blocking threads for ten seconds.
 pub fn resources(
     (before, after): (Resources, Resources),
     unknown: usize,
@@ -78,14 +78,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_peak_beyond_the_bound_is_refused() {
+    fn peak_above_the_limit_is_rejected() {
         assert!(peak(Some(100 << 20), Some(100)).is_ok());
         assert!(peak(Some(101 << 20), Some(100)).is_err());
         assert!(peak(None, None).is_err());
     }
 
     #[test]
-    fn growth_beyond_the_bound_is_refused() {
+    fn growth_above_the_limit_is_rejected() {
         let before = Resources {
             memory: 100 << 20,
             descriptors: 50,

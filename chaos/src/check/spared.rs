@@ -1,9 +1,9 @@
-//! Some faults may only delay answers.
+//! Checks the number of failed operations, for faults that should only delay responses.
 
 use super::Verdict;
 use crate::history::History;
 
-/// Checks that at most `most` operations failed, ends of sessions included.
+/// Checks that at most `most` operations failed, including those that got NOT_FOUND.
 pub fn spared(history: &History, most: Option<usize>) -> Verdict {
     let hurt: Vec<_> = history.ops.iter().filter(|op| !op.ok()).collect();
     let figures = format!("{} operations failed", hurt.len());
@@ -22,7 +22,7 @@ mod tests {
     use crate::history::Kind;
 
     #[test]
-    fn an_end_that_nobody_may_notice_is_refused() {
+    fn not_found_counts_against_the_failure_limit() {
         let ended = history(vec![
             op("s", Kind::Open, 0, ok("w/1", 1)),
             op("s", Kind::Stream, 150, failed(5)),

@@ -1,4 +1,4 @@
-//! Opens succeed again soon after a fault.
+//! Checks that opens succeed again soon after a fault.
 
 use super::Verdict;
 use crate::history::{History, Kind};
@@ -13,7 +13,7 @@ pub fn stalls(history: &History) -> Vec<u64> {
     let opens = opens.filter(|op| op.kind == Kind::Open && op.ok());
     let mut ends: Vec<u64> = opens.map(|op| op.end).collect();
     ends.sort_unstable();
-    // Clients that are told to finish open no more sessions.
+    // Clients open no more sessions once the run is finishing.
     let asked = history.ops.iter().filter(|op| op.kind == Kind::Open);
     let last = asked.map(|op| op.end).max().unwrap_or(0);
     let next = history.faults.iter().skip(1).map(|fault| fault.at);
@@ -39,7 +39,7 @@ pub fn stalls(history: &History) -> Vec<u64> {
         .collect()
 }
 
-/// Checks the bound, which is in milliseconds: half of the stalls are within it, and all within twice as much.
+/// Checks that the median stall is at most `stall_ms`, and the longest at most twice that.
 pub fn stall(mut stalls: Vec<u64>, stall_ms: Option<u64>) -> Verdict {
     stalls.sort_unstable();
     let at = |share: usize| stalls.get(share).copied().unwrap_or(0) / 1_000;
@@ -68,7 +68,7 @@ mod tests {
             open(2_000_000),
             open(16_000_000),
         ]);
-        // The second open is later than what counts.
+        // The last open is outside the counted period.
         assert_eq!(stalls(&history), [13_000_090]);
         history.ops.push(open(14_999_000));
         assert_eq!(stalls(&history), [12_999_000]);

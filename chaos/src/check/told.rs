@@ -1,9 +1,9 @@
-//! When a worker is lost, the clients of its sessions soon learn that these are over.
+//! Checks that clients are notified promptly when their sessions end with a lost worker.
 
 use super::Verdict;
 use crate::history::History;
 
-/// Checks that at least `wanted` sessions ended with their worker, and that their clients were told within this time.
+/// Checks that at least `wanted` sessions ended with their worker, and that their clients got NOT_FOUND within `within_ms`.
 pub fn told(history: &History, wanted: usize, within_ms: Option<u64>) -> Verdict {
     let sessions = history.sessions();
     let (mut took, mut untold) = (Vec::new(), 0);
@@ -36,7 +36,7 @@ mod tests {
     use crate::history::{Kind, LostWorker};
 
     #[test]
-    fn a_lost_worker_of_whom_nobody_heard_or_too_late_is_refused() {
+    fn missing_or_late_notification_of_a_lost_worker_is_rejected() {
         let mut history = history(vec![op("s", Kind::Open, 0, ok("w/1", 1))]);
         history.lost.push(LostWorker {
             worker: "w/1".to_owned(),

@@ -1,5 +1,4 @@
-//! A run in which nothing happened shows nothing: there must be evidence of each fault, and enough operations during
-//! it.
+//! Checks that a run didn't pass vacuously: each fault needs evidence that it took effect, and enough operations during it.
 
 use super::{Verdict, reject};
 use crate::history::{History, Kind, Op};
@@ -26,7 +25,7 @@ pub fn vacuous(history: &History, kills: Kills, expect: &Expect) -> Verdict {
                 fault.what
             ));
         }
-        // A kill that is undone at once or never counts until the next fault.
+        // Even a fault that is undone immediately counts for 5 s, or until the next fault.
         let next = history
             .faults
             .get(number + 1)
@@ -89,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_run_without_work_or_without_its_fault_is_refused() {
+    fn run_without_operations_or_fault_evidence_is_rejected() {
         let expect = Expect {
             ops_in_fault: 1,
             ops_in_faults: 1,

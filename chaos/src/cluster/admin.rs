@@ -8,10 +8,10 @@ use tonic::Request;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::Channel;
 
-/// Deadline of one request: hashes of a full directory take seconds.
+/// Timeout of one request: hashing a full directory takes seconds.
 const ANSWER_WITHIN: Duration = Duration::from_secs(20);
 
-/// Size limit of an answer: a full directory is listed in one.
+/// Size limit of a response: a full directory is listed in one message.
 const MESSAGE_MAX: usize = 64 << 20;
 
 /// A client that sends the admin token with every request.

@@ -1,7 +1,7 @@
-//! Certificates of nodes, which can be made to expire within seconds.
+//! Issues TLS certificates for nodes, which can be made to expire within seconds.
 //!
-//! `pontoon cert` counts in days and makes a new key each time. Here, a node keeps its key, and its certificate is
-//! replaced by a rename; the node loads it within 4 s.
+//! `pontoon cert` counts in days and generates a new key each time. Here a node keeps its key, and its certificate is
+//! replaced by a rename. The node reloads it within 4 s.
 
 use super::dns;
 use super::folder::replace;
@@ -63,7 +63,7 @@ impl Certificates {
         self.folder.join("ca.pem")
     }
 
-    /// Writes a node's certificate, valid from now on for this long. Its key is made the first time only.
+    /// Writes a node's certificate, which expires after `validity`. The key is generated only the first time.
     pub fn issue(&self, node: &str, at: IpAddr, validity: Duration) -> Result<(), Error> {
         let (cert, key) = self.files(node);
         let pair = match std::fs::read_to_string(&key) {
@@ -102,7 +102,7 @@ impl Certificates {
         }
     }
 
-    /// The settings with which an operator's client trusts a node.
+    /// The TLS settings of an admin client for a node.
     pub fn trust_for(&self, node: &str) -> ClientTlsConfig {
         ClientTlsConfig::new()
             .ca_certificate(Certificate::from_pem(&self.authority))

@@ -1,12 +1,12 @@
-//! Wall clocks of nodes that can be set, by libfaketime. Their monotonic clocks go on, as they do when an operator or
-//! NTP sets a machine's time.
+//! Adjustable wall clocks for nodes, using libfaketime. Monotonic clocks are not affected, as when an operator or NTP sets a
+//! machine's time.
 
 use super::debian::{self, Package};
 use super::folder::replace;
 use crate::error::Error;
 use std::path::{Path, PathBuf};
 
-/// The library, for programs with threads.
+/// The multi-threaded build of libfaketime.
 const LIBRARY: Package = Package {
     name: "libfaketime",
     binary: "usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1",
@@ -28,8 +28,8 @@ impl Clocks {
         })
     }
 
-    /// The environment that gives a node its clock. The clock is right at the node's first start, and later as it was
-    /// left: a machine's clock isn't corrected by the start of a process.
+    /// The environment variables that give a node its clock. The offset is 0 at the node's first start and survives restarts,
+    /// because starting a process doesn't correct a machine's clock.
     pub fn environment(&self, node: &str) -> Result<Vec<(&'static str, String)>, Error> {
         if !self.file(node).exists() {
             self.set(node, 0)?;
@@ -46,7 +46,7 @@ impl Clocks {
         ])
     }
 
-    /// Sets a node's clock to this many seconds ahead of the right time, or behind it when negative.
+    /// Sets a node's clock `seconds` ahead of the real time, or behind it if negative.
     pub fn set(&self, node: &str, seconds: i64) -> Result<(), Error> {
         replace(&self.file(node), &format!("{seconds:+}"))
     }

@@ -1,5 +1,5 @@
-//! Binaries from Debian packages: the installed ones, or those of a package that is unpacked into a folder, so that
-//! nothing is installed on the machine.
+//! Finds binaries from Debian packages. A package that isn't installed is downloaded and unpacked locally, so nothing is
+//! installed on the machine.
 
 use super::process::run;
 use crate::error::Error;
@@ -11,7 +11,7 @@ use tokio::process::Command;
 pub struct Package {
     /// The name of the package.
     pub name: &'static str,
-    /// The path of the file, below the root folder.
+    /// The path of the file, relative to the filesystem root.
     pub binary: &'static str,
 }
 

@@ -1,8 +1,7 @@
-//! A client that proposes commands to a region's directory from outside the cluster, through any node, one command
-//! per message.
+//! A client that proposes commands to a region's directory from outside the cluster, through any node, one command per message.
 //!
-//! Its workers have no process, and are attached at a node that isn't in the cluster. So no node gives them up or looks
-//! for their tunnels, and the directory alone is measured.
+//! Its workers have no process, and are attached at a node that isn't in the cluster. So no node declares them lost or
+//! requests tunnels from them, and only the directory is measured.
 
 use crate::error::Error;
 use bytes::Bytes;
@@ -109,7 +108,7 @@ impl Directory {
             version: version.version,
             at: NOWHERE,
             seq: 1,
-            // The latest time there is: no open is repeated here, so none is too old.
+            // The maximum time: opens are never retried here, so none must be rejected as too old.
             asked: Clock(u64::MAX),
             wait_ms: 0,
             window_ms: 30_000,

@@ -1,4 +1,4 @@
-//! Disks of nodes, and what faults do to them: full, damaged, replaced, or without power.
+//! Per-node filesystems and disk faults: a full disk, corruption, replacement and power loss.
 
 use super::process::run;
 use crate::error::Error;
@@ -9,20 +9,19 @@ use std::io::{ErrorKind, Read as _, Seek as _, SeekFrom, Write as _};
 use std::path::{Path, PathBuf};
 use tokio::process::Command;
 
-/// A file system of a node's own, mounted on its data folder until this is dropped.
+/// A node's own filesystem, mounted on its data directory until this is dropped.
 #[derive(Debug)]
 pub struct Disk {
     at: PathBuf,
-    /// The file that holds the file system; none when it is in memory.
+    /// The image file of the filesystem; `None` for tmpfs.
     image: Option<PathBuf>,
     options: &'static str,
 }
 
-/// Mount options. The journal is written when a process syncs, and not every five seconds by itself.
+/// Mount options. The journal is committed when a process syncs, and not every five seconds.
 const OPTIONS: &str = "loop,commit=300";
 
-/// Mount options for processes whose syncs are no-ops. Writes that bypass the kernel's cache (O_DIRECT) would be
-/// durable all the same; so they go through the journal, too.
+/// Mount options for processes whose syncs are no-ops. O_DIRECT writes would still be durable, so data is journaled too.
 const OPTIONS_UNSYNCED: &str = "loop,commit=300,data=journal";
 
 impl Disk {
@@ -37,8 +36,8 @@ impl Disk {
         })
     }
 
-    /// Mounts a file system in a file, whose power can be cut: what was not synced is in the kernel's memory only, and
-    /// not in the file. `skip_fsync` is for processes whose syncs are no-ops.
+    /// Mounts a filesystem from an image file, which can simulate a power loss: unsynced data is only in the page cache, not
+    /// in the image. `skip_fsync` is for processes whose syncs are no-ops.
     pub async fn in_file(at: &Path, mib: u64, skip_fsync: bool) -> Result<Self, Error> {
         let image = at.with_extension("disk");
         let made = File::create(&image).and_then(|file| file.set_len(mib << 20));
@@ -68,10 +67,9 @@ impl Disk {
         run(Command::new("sync").arg("-f").arg(&self.at)).await
     }
 
-    /// Cuts the power, and describes what was lost. No process may write at that time.
+    /// Simulates a power loss, and describes what was lost. No process may be writing.
     ///
-    /// The file is copied as it is, and the copy is the disk from now on: its journal is replayed as after a real power
-    /// cut.
+    /// The image file is copied as it is, and the copy replaces the disk. Its journal is replayed as after a real power loss.
     pub async fn cut_power(&self) -> Result<String, Error> {
         let Some(image) = &self.image else {
             return Err(Error("the power of this disk can't be cut".into()));
@@ -83,7 +81,7 @@ impl Disk {
             .arg(image)
             .arg(&copy))
         .await?;
-        // What was in the kernel's memory goes to the old file, which is unused then.
+        // Unmounting flushes the page cache to the old image, which is then discarded.
         run(Command::new("umount").arg("-l").arg(&self.at)).await?;
         let renamed = std::fs::rename(&copy, image);
         renamed.map_err(|error| Error::file("replace", image, &error))?;
@@ -96,13 +94,13 @@ impl Disk {
         let names: Vec<String> = names.map(|name| name.to_string()).collect();
         match names.iter().any(|name| name == UNSYNCED) {
             true => Ok(format!("unsynced writes are lost in {}", names.join(", "))),
-            // The kernel wrote it all the same: perhaps nothing was lost.
+            // The kernel flushed the marker file anyway, so there is no evidence of a loss.
             false => Ok(String::new()),
         }
     }
 }
 
-/// A file that is written without a sync just before the power is cut, and must be lost then.
+/// A marker file that is written without a sync just before a power loss, and must not survive it.
 const UNSYNCED: &str = "unsynced";
 
 /// Writes the file that a power cut must lose.
@@ -112,7 +110,7 @@ pub(crate) fn write_unsynced(folder: &Path) -> Result<(), Error> {
     written.map_err(|error| Error::file("write", &path, &error))
 }
 
-/// All files below a folder, with their content.
+/// All files below `folder`, with their contents.
 fn files(folder: &Path) -> Result<BTreeMap<PathBuf, Vec<u8>>, Error> {
     let failed = |error: std::io::Error| Error::file("read", folder, &error);
     let (mut found, mut folders) = (BTreeMap::new(), vec![folder.to_owned()]);
@@ -136,7 +134,7 @@ async fn mount(at: &Path, words: &[&str]) -> Result<(), Error> {
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        // Lazily: a process that still has a file open keeps it until it closes that.
+        // Unmount lazily, because a process may still have a file open.
         let mut command = std::process::Command::new("umount");
         command.arg("-l").arg(&self.at).status().ok();
     }
@@ -145,7 +143,7 @@ impl Drop for Disk {
 /// The file that fills the disk.
 const FILLER: &str = "filler";
 
-/// Fills the disk of this folder, and describes how much room that took.
+/// Fills the disk that holds `folder`, and describes how much space that took.
 pub(crate) fn fill(folder: &Path) -> Result<String, Error> {
     let path = folder.join(FILLER);
     let failed = |error: std::io::Error| Error::file("write", &path, &error);
@@ -162,11 +160,11 @@ pub(crate) fn fill(folder: &Path) -> Result<String, Error> {
     Ok(format!("{} KiB took all the room", bytes / 1024))
 }
 
-/// Removes everything, as when the disk is replaced by an empty one, and describes how much that was.
+/// Empties `folder`, as if the disk were replaced, and describes how much was removed.
 pub(crate) fn wipe(folder: &Path) -> Result<String, Error> {
     let failed = |error: std::io::Error| Error::file("empty", folder, &error);
     let mut gone = 0;
-    // The folder itself may be where a disk is mounted.
+    // `folder` itself may be a mount point.
     for entry in std::fs::read_dir(folder).map_err(failed)? {
         let path = entry.map_err(failed)?.path();
         let removed = match path.is_dir() {
@@ -182,13 +180,13 @@ pub(crate) fn wipe(folder: &Path) -> Result<String, Error> {
     }
 }
 
-/// Gives back the room that [`fill`] took.
+/// Frees the space that [`fill`] took.
 pub(crate) fn free(folder: &Path) -> Result<(), Error> {
     let path = folder.join(FILLER);
     std::fs::remove_file(&path).map_err(|error| Error::file("remove", &path, &error))
 }
 
-/// Flips a random bit that the file of the log uses, and describes which.
+/// Flips a random bit in the used part of the Raft log file, and describes which.
 pub(crate) fn flip_bit(folder: &Path, seed: &mut Seed) -> Result<String, Error> {
     let path = folder.join("log").join("db");
     let failed = |error: std::io::Error| Error::file("change", &path, &error);

@@ -1,7 +1,7 @@
-//! A DNS server for the names of nodes, which can be made to give wrong answers.
+//! A DNS server for node names, which can inject wrong responses.
 //!
-//! Nodes and sidecars query it over UDP whenever they dial each other. Records are valid for a second, so that a wrong
-//! answer soon takes effect, and soon ends.
+//! Nodes and sidecars query it over UDP whenever they dial a node. Records have a TTL of one second, so a fault starts and
+//! ends quickly.
 
 use crate::error::Error;
 use crate::net::UdpSocket;
@@ -34,7 +34,7 @@ pub struct DnsServer {
 struct State {
     /// The nodes' names and addresses, in their order.
     hosts: Vec<(String, Ipv4Addr)>,
-    /// Wrong answers by node.
+    /// The injected faults, by node index.
     overrides: Mutex<BTreeMap<usize, DnsAnswer>>,
     wrong_answers: AtomicU64,
 }
@@ -59,7 +59,7 @@ impl DnsServer {
         task.spawn(async move {
             let mut query = [0; 512];
             loop {
-                // An error belongs to an earlier answer, whose recipient is gone.
+                // An error refers to an earlier response, whose recipient has closed its socket.
                 if let Ok((length, from)) = socket.recv_from(&mut query).await
                     && let Some(answer) = serving.answer(&query[..length])
                 {
@@ -79,7 +79,7 @@ impl DnsServer {
         self.address
     }
 
-    /// Answers queries for a node's name this way from now on; `None` is the right answer.
+    /// Sets the fault for queries of a node's name. `None` restores the correct record.
     pub fn set_answer(&self, node: usize, answer: Option<DnsAnswer>) {
         let mut overrides = self.state.overrides();
         match answer {
@@ -94,7 +94,7 @@ impl DnsServer {
         move || state.overrides().retain(|node, _| !nodes.contains(node))
     }
 
-    /// Number of queries so far that got a wrong answer, or none.
+    /// Number of queries so far that got a wrong response, or none.
     pub fn wrong_answers(&self) -> u64 {
         self.state.wrong_answers.load(Ordering::Relaxed)
     }
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_name_is_answered_with_its_address_or_as_wrongly_as_was_asked_for() {
+    async fn query_returns_the_address_or_the_injected_fault() {
         let [one, other] = [1, 2].map(|number| Ipv4Addr::new(127, 1, 0, number));
         let hosts = vec![("A-1".to_lowercase(), one), ("b-1".to_owned(), other)];
         let names = DnsServer::start(hosts, Ipv4Addr::LOCALHOST).await.unwrap();

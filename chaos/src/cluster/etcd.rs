@@ -56,7 +56,7 @@ struct StatusResponse {
 pub struct Timing {
     /// Interval of the leader's heartbeats.
     pub heartbeat: Duration,
-    /// Silence after which a follower starts an election.
+    /// Election timeout of followers.
     pub election: Duration,
 }
 

@@ -1,15 +1,15 @@
-//! Temporary folders on the disk that is measured, and small files.
+//! Temporary filesystem directories on the disk under test, and helpers that write small files.
 
 use crate::error::Error;
 use pontoon_net::random;
 use std::path::{Path, PathBuf};
 
-/// A folder that is removed, with everything in it, when this is dropped.
+/// A filesystem directory that is removed recursively when this is dropped.
 #[derive(Debug)]
 pub struct Folder(PathBuf);
 
 impl Folder {
-    /// Creates a folder inside `parent`, which is created when it is missing.
+    /// Creates a temporary directory inside `parent`, and `parent` too if it is missing.
     pub fn inside(parent: &Path) -> Result<Self, Error> {
         let name = u64::from_le_bytes(random::bytes());
         let path = parent.join(format!("run-{}-{name:016x}", std::process::id()));
@@ -25,13 +25,13 @@ impl Folder {
 
 impl Drop for Folder {
     fn drop(&mut self) {
-        // What can't be removed is left for people to look at; it does no harm.
+        // Leftover files are harmless.
         std::fs::remove_dir_all(&self.0).ok();
     }
 }
 
-/// The folder where commands of this package keep things: `bench/` beside the running binary, so on the disk of the
-/// target folder and never on a file system in memory.
+/// The location of this crate's data and downloads: `bench/` next to the running binary. It is therefore on the same disk as
+/// `target/`, and not on a tmpfs.
 pub fn home() -> Result<PathBuf, Error> {
     let exe = std::env::current_exe().map_err(|error| Error(error.to_string()))?;
     let folder = exe.parent().unwrap_or(Path::new("."));

@@ -1,15 +1,15 @@
-//! Network namespaces: each node, and each sidecar with its worker, has a network of its own, with one cable (a veth
-//! pair) to a bridge that belongs to this run.
+//! Network namespaces for a run. Each node, and each sidecar with its worker, has its own namespace, connected to the run's
+//! bridge by a veth pair (a "cable").
 //!
 //! ```text
 //! node a-1: 10.77.1.1 ──┐
-//! node b-1: 10.77.1.2 ──┤ bridge: 10.77.0.254, and 10.77.3.N, where the emulator stands in for node N
+//! node b-1: 10.77.1.2 ──┤ bridge: 10.77.0.254, and 10.77.3.N, where the emulator listens for node N
 //! sidecar 1: 10.77.2.1 ─┘
 //! ```
 //!
-//! All of it is inside a namespace that the command created at its start (`crate::cli`), so it is gone with the last
-//! process of the run, however that ended. An unplugged cable loses what is sent, and neither end is told: established
-//! connections are half-open, as when a machine loses its power.
+//! Everything is inside a namespace that the command creates at startup (`crate::cli`), so it disappears with the last
+//! process of the run, however that ends. An unplugged cable drops packets without notifying either end: established
+//! connections become half-open, as when a machine loses power.
 
 use super::process::{Process, run};
 use crate::error::Error;
@@ -25,7 +25,7 @@ const BRIDGE: &str = "pontoon";
 /// The address of this process on the bridge.
 pub(super) const OWN: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 254);
 
-/// The namespaces of a run, each with a process that keeps it.
+/// The namespaces of a run, each kept alive by a process.
 #[derive(Debug)]
 pub struct Namespaces(BTreeMap<Site, Process>);
 
@@ -38,7 +38,7 @@ pub(super) fn address(site: Site) -> Ipv4Addr {
     }
 }
 
-/// The address at which the emulator stands in for a node.
+/// The address at which the emulator accepts connections for a node.
 pub(super) fn emulated(node: usize) -> Ipv4Addr {
     Ipv4Addr::new(10, 77, 3, node as u8 + 1)
 }

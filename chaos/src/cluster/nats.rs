@@ -1,8 +1,8 @@
-//! NATS JetStream: three servers with a key-value bucket of three replicas, every write synced, and a small client
-//! that writes to it.
+//! A NATS JetStream cluster for comparison: three servers with a replicated key-value bucket that syncs every write, and a
+//! small client for it.
 //!
-//! The client speaks the text protocol (docs.nats.io, "Client Protocol"): it publishes to the bucket's
-//! subject with a reply subject, and a write counts when the stream's acknowledgement arrives there.
+//! The client uses the text protocol (docs.nats.io, "Client Protocol"). It publishes to the bucket's subject with a reply
+//! subject, and a write counts when the stream's acknowledgement arrives there.
 
 use super::folder::{Folder, write};
 use super::process::Process;
@@ -19,13 +19,13 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
-/// Timeout for an answer.
+/// Timeout for a response.
 const WITHIN: Duration = Duration::from_secs(10);
 
-/// Timeout for one look at a bucket that is being created.
+/// Timeout for one check of a bucket that is being created.
 const LOOK_WITHIN: Duration = Duration::from_secs(2);
 
-/// Size limit of a line with its message: answers have a few hundred bytes.
+/// Size limit of a protocol line with its payload. Responses have a few hundred bytes.
 const READ_MAX: usize = 1 << 20;
 
 /// Number of requests that wait to be written on one connection; beyond it, callers wait.
@@ -118,7 +118,7 @@ impl Nats {
             "deny_delete": true,
             "allow_direct": true,
         });
-        // A server that knows no leader of JetStream yet doesn't answer at all.
+        // A server doesn't respond at all until it knows a JetStream leader.
         wait_for("the start of NATS", async || {
             let look = self.check_bucket(&config);
             let looked = tokio::time::timeout(LOOK_WITHIN, look).await;
@@ -147,7 +147,7 @@ impl Nats {
 #[derive(Clone, Debug)]
 pub struct Client(mpsc::Sender<Request>);
 
-/// A message, and the channel for its answer.
+/// A message, and the channel for its response.
 #[derive(Debug)]
 struct Request {
     subject: String,
@@ -156,7 +156,7 @@ struct Request {
 }
 
 impl Client {
-    /// Returns the client, and the future that carries its messages until the last clone is dropped.
+    /// Returns the client, and the future that drives its connection until the last clone is dropped.
     async fn connect(
         port: u16,
     ) -> Result<
@@ -196,7 +196,7 @@ impl Client {
         Ok(())
     }
 
-    /// Publishes a message, and waits for the answer, which is JSON.
+    /// Publishes a message, and waits for the JSON response.
     async fn request(&self, subject: String, payload: Bytes) -> Result<Value, Error> {
         let (answer, answered) = oneshot::channel();
         let request = Request {
@@ -217,7 +217,7 @@ impl Client {
     }
 }
 
-/// The writing half of a connection, and the requests that wait for an answer.
+/// The writing half of a connection, and the requests that wait for a response.
 struct Connection {
     write: OwnedWriteHalf,
     queue: mpsc::Receiver<Request>,
@@ -240,12 +240,12 @@ impl Connection {
                     }
                     self.write.write_all_buf(&mut out).await.map_err(broken)?;
                 }
-                // Cancelling it loses nothing: what was read stays in the buffer.
+                // Cancel safe: bytes that were read stay in the buffer.
                 message = lines.message() => match message? {
                     Message::Ping => self.write.write_all(b"PONG\r\n").await.map_err(broken)?,
                     Message::To(number, payload) => {
                         if let Some(answer) = self.waiting.remove(&number) {
-                            // The caller may have given up.
+                            // The caller may have timed out.
                             answer.send(payload).ok();
                         }
                     }
@@ -265,11 +265,11 @@ impl Connection {
     }
 }
 
-/// A message of the server that matters here.
+/// A server message that the client handles.
 #[derive(Debug, PartialEq)]
 enum Message {
     Ping,
-    /// An answer to the request of this number.
+    /// The response to the request with this number.
     To(u64, Bytes),
 }
 
@@ -297,7 +297,7 @@ impl Lines {
     }
 }
 
-/// Takes the next whole message off the buffer; the inner option is empty for messages that don't matter.
+/// Takes the next complete message off the buffer. The inner option is `None` for ignored messages.
 fn parse(buffer: &mut BytesMut) -> Result<Option<Option<Message>>, Error> {
     let Some(end) = buffer.windows(2).position(|two| two == b"\r\n") else {
         return Ok(None);
@@ -338,7 +338,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_are_taken_off_whole_and_the_rest_stays() {
+    fn parse_consumes_only_complete_messages() {
         let mut buffer = BytesMut::from(
             "INFO {\"a\": 1}\r\nPING\r\nMSG _INBOX.a.17 1 4\r\nab\r\n\r\nMSG _INBOX.a.18 1 9\r\nab",
         );

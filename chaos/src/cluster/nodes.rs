@@ -1,8 +1,8 @@
-//! The nodes of a cluster of several regions: their addresses, names, certificates and configurations, and the
-//! emulator in front of each.
+//! Configures and starts the nodes of a multi-region cluster: their addresses, DNS names, certificates, and the link emulator
+//! in front of each.
 //!
-//! Behind the emulator, each node has an address of loopback of its own, and all have the same ports: so a name
-//! that resolves to another node's address leads to another node.
+//! At the emulator, each node has its own loopback address and all nodes use the same ports. So a name that resolves to
+//! another node's address really reaches that node.
 
 use super::admin::{self, Admin};
 use super::certificates::{Certificates, VALID_FOR};
@@ -45,7 +45,7 @@ pub struct Node {
     pub(super) admin: Admin,
 }
 
-/// The address at which the emulator stands in for a node.
+/// The address at which the emulator accepts connections for a node.
 pub(super) fn address(node: usize, namespaces: bool) -> Ipv4Addr {
     match namespaces {
         true => namespaces::emulated(node),
@@ -232,13 +232,13 @@ impl Setup<'_> {
         })
     }
 
-    /// Sets how a node finds and trusts others.
+    /// Configures a node's DNS servers and TLS.
     fn secure(&self, config: &mut Raw) {
         config.dns.servers = self.dns.iter().map(|dns| dns.address()).collect();
         if let Some(certificates) = self.certificates {
             config.tls = certificates.config(&config.name);
         }
-        // A node refuses clear text beyond loopback, where a name may lead, unless it is told that this is meant.
+        // A node rejects cleartext on addresses other than loopback, which a name may resolve to, unless `insecure` is set.
         let beyond_loopback = self.dns.is_some() || self.plan.namespaces;
         config.insecure = beyond_loopback && (self.certificates.is_none() || self.plan.namespaces);
     }
@@ -255,7 +255,7 @@ impl Setup<'_> {
     }
 }
 
-/// Starts a node with its configuration file, by the command `launcher` and with `environment` added to its own.
+/// Starts a node with its configuration file. `launcher` is a command prefix, and `environment` has additional variables.
 pub(super) fn start_node(
     folder: &Folder,
     program: &Path,

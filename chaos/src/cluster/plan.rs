@@ -1,4 +1,4 @@
-//! What a cluster of several regions consists of, before anything is started.
+//! The description of a cluster to start: its regions, nodes, workers, latencies and support for faults.
 
 use pontoon::config::raw::{Limits, Log, TimingName, Tls};
 use pontoon_netem::seed::Seed;
@@ -14,11 +14,11 @@ pub struct Plan {
     pub round_trips: Vec<(usize, usize, Duration)>,
     /// The round trip inside a region.
     pub local: Duration,
-    /// Number of sessions that one worker takes.
+    /// Number of slots of each worker.
     pub slots: u32,
     /// How long a session is held while no client is connected to it.
     pub window: Duration,
-    /// Silence after which a node's boot is declared over.
+    /// Time without a heartbeat after which a node is declared lost.
     pub node_lost_after: Duration,
     /// The seed of the links' random choices.
     pub seed: Seed,
@@ -32,15 +32,15 @@ pub struct Plan {
     pub tls: bool,
     /// Gives nodes disks that can lose their power.
     pub power: bool,
-    /// Turns the syncs of nodes into no-ops: a planted defect.
+    /// Turns the syncs of nodes into no-ops: a planted bug.
     pub skip_fsync: bool,
     /// Gives each node, and each sidecar with its worker, a network namespace.
     pub namespaces: bool,
     /// The command that runs each node, such as a profiler; empty for none.
     pub launcher: Vec<String>,
-    /// What its workers are.
+    /// The kind of its workers.
     pub workers: Workers,
-    /// Without the link emulator, and with these settings. For benchmarks.
+    /// If set, nodes connect without the link emulator and use these settings. For benchmarks.
     pub direct: Option<Direct>,
 }
 
@@ -60,7 +60,7 @@ pub struct Direct {
     pub stateless: bool,
     /// The minimum number of idle links of a sidecar at each node.
     pub spares: u32,
-    /// Whether the groups have the timing for several regions.
+    /// Whether the Raft groups use WAN timing.
     pub wide: bool,
 }
 
@@ -77,10 +77,10 @@ impl Direct {
 /// The kinds of workers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Workers {
-    /// The demo's, which remember sessions.
+    /// The demo worker, which keeps session state.
     #[default]
     Demo,
-    /// They only answer with what they are sent.
+    /// They echo each request.
     Echo,
     /// They keep nothing between calls, and their function has no sessions.
     Stateless,
@@ -100,7 +100,7 @@ pub struct Region {
 }
 
 impl Plan {
-    /// A plain cluster, without distance and faults of its machines.
+    /// A plain cluster, without latency and without support for disk, clock, DNS or certificate faults.
     pub fn new(regions: Vec<Region>) -> Self {
         Self {
             regions,

@@ -1,4 +1,4 @@
-//! The cluster of benchmarks: a [`World`] with three directly connected nodes in one region, each of them a voter.
+//! The Pontoon cluster for benchmarks: a [`World`] with three directly connected nodes in one region, all of them voters.
 
 use super::admin::timed;
 use super::directory::{Directory, GroupAddress};
@@ -26,7 +26,7 @@ pub struct Pontoon {
     options: Box<Options>,
 }
 
-/// The leaders of a cluster that works.
+/// The leader and the terms of a healthy cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Leadership {
     /// The index of the node that leads the region's group.
@@ -54,7 +54,7 @@ pub fn program(given: Option<PathBuf>) -> Result<PathBuf, Error> {
 }
 
 impl Pontoon {
-    /// Starts three nodes with their data below `home`, and waits until their groups work.
+    /// Starts three nodes with their data below `home`, and waits until their groups are healthy.
     pub async fn start(home: &Path, program: &Path) -> Result<Self, Error> {
         Self::start_with(home, program, &Options::default()).await
     }
@@ -129,7 +129,7 @@ impl Pontoon {
             .start_sidecar_with(Site::Sidecar(0), &worker.to_string(), flags)
     }
 
-    /// Number of control streams that sidecars have with all nodes, as each of them says.
+    /// Total number of control streams, as reported by each node.
     pub async fn attached(&self) -> Result<u64, Error> {
         let mut attached = 0;
         for node in &self.world.nodes {

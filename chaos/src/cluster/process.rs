@@ -1,4 +1,4 @@
-//! Child processes, which log to a file and end with their owner.
+//! Child processes that log to a file and are killed when dropped.
 
 use crate::error::Error;
 use nix::time::clock_getcpuclockid;
@@ -19,8 +19,8 @@ pub struct Process {
 }
 
 impl Process {
-    /// Starts `program`. Both of its outputs are appended to `folder/name.log`; its standard input is a pipe that
-    /// closes when this process ends, however it ends.
+    /// Starts `program`, and appends its stdout and stderr to `folder/name.log`. Its stdin is a pipe that closes when this
+    /// process exits, however it exits.
     pub fn start<A: AsRef<OsStr>>(
         name: &str,
         folder: &Path,
@@ -30,7 +30,7 @@ impl Process {
         Self::start_with(name, folder, (&[], program), arguments, &[])
     }
 
-    /// Like [`Process::start`], with more environment variables, and by `launcher`, a command that becomes the program.
+    /// Like [`Process::start`], with additional environment variables and a `launcher`: a command prefix that execs the program.
     pub fn start_with<A: AsRef<OsStr>>(
         name: &str,
         folder: &Path,
@@ -88,7 +88,7 @@ impl Process {
     pub fn signal(&self, signal: rustix::process::Signal) {
         let pid = i32::try_from(self.pid()).ok();
         if let Some(pid) = pid.and_then(rustix::process::Pid::from_raw) {
-            // The child wasn't waited for yet, so the id is still its own.
+            // The child hasn't been reaped yet, so its pid can't have been reused.
             rustix::process::kill_process(pid, signal).ok();
         }
     }
@@ -142,9 +142,9 @@ impl Process {
         }
     }
 
-    /// User and system time so far; `None` once the process has ended.
+    /// User and system CPU time so far; `None` once the process has exited.
     ///
-    /// `/proc/PID/stat` has it in steps of 10 ms, which is all that an idle sidecar takes in 15 s.
+    /// `/proc/PID/stat` is too coarse: its resolution of 10 ms is all that an idle sidecar uses in 15 s.
     pub fn cpu(&self) -> Option<Duration> {
         let clock = clock_getcpuclockid(Pid::from_raw(self.pid().cast_signed())).ok()?;
         clock.now().ok().map(Duration::from)
@@ -170,7 +170,7 @@ impl Process {
         Some(kib * 1024)
     }
 
-    /// The log of all of its starts.
+    /// Its log, including earlier processes with the same name.
     pub fn log(&self) -> String {
         std::fs::read_to_string(&self.log).unwrap_or_else(|error| error.to_string())
     }
@@ -194,7 +194,7 @@ pub(crate) async fn run(command: &mut tokio::process::Command) -> Result<(), Err
     output(command).await.map(drop)
 }
 
-/// The same; returns its standard output.
+/// Runs a command, which must succeed, and returns its standard output.
 pub(crate) async fn output(command: &mut tokio::process::Command) -> Result<String, Error> {
     let text = format!("{:?}", command.as_std());
     let ended = command.kill_on_drop(true).output().await;
@@ -211,7 +211,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_cpu_time_of_a_process_is_seen() {
+    fn cpu_time_and_memory_are_reported() {
         let folder = super::super::folder::Folder::inside(&std::env::temp_dir()).unwrap();
         let script = "i=0; while [ $i -lt 300000 ]; do i=$((i+1)); done; cat";
         let mut busy =

@@ -1,4 +1,4 @@
-//! Other gRPC proxies, for comparison. Each has one thread, no access log, and allows as many streams as the load
+//! Starts HAProxy, nginx or Envoy for comparison. Each has one thread, no access log, and allows as many streams as the load
 //! opens.
 
 use super::folder::{Folder, write};
@@ -21,7 +21,7 @@ pub enum Proxy {
 }
 
 impl Proxy {
-    /// Starts the proxy: it listens at one port of this machine and forwards to others, the less busy ones first.
+    /// Starts the proxy on the local port `listen`. It forwards to the ports in `to`, and prefers the less busy ones.
     pub async fn start(
         self,
         home: &Path,
@@ -46,7 +46,7 @@ impl Proxy {
                 envoy(listen, to),
             ),
         };
-        // Envoy tells the format by the extension.
+        // Envoy detects the format from the file extension.
         let file = folder.path().join(format!("{name}.yaml"));
         write(&file, &config)?;
         let file = file.display().to_string();

@@ -1,4 +1,4 @@
-//! Server binaries from Python packages, in a virtual environment of this package.
+//! Installs server binaries from Python packages into a private virtual environment.
 
 use super::process::run;
 use crate::error::Error;

@@ -11,9 +11,9 @@ use std::path::Path;
 pub(crate) struct Rathole {
     /// The server's port for callers.
     pub(crate) listen: u16,
-    /// The server's port for its client...
+    /// The server's control port, for the rathole client.
     pub(crate) control: u16,
-    /// ...which dials this one to reach it.
+    /// The port that the rathole client dials to reach `control`.
     pub(crate) dialed: u16,
     pub(crate) worker: u16,
 }

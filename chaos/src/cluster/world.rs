@@ -1,9 +1,7 @@
-//! A Pontoon cluster of several regions with its workers and their sidecars: real processes, and emulated links
-//! between them.
+//! A running multi-region Pontoon cluster with workers and sidecars: real processes, connected by emulated links.
 //!
-//! A node advertises addresses of the [`Emulator`] instead of its own, and the clients of each region have ports of
-//! their own for every node. Admin and ops ports are reached directly, so that no fault gets in the way of the checks.
-//! [`nodes`] starts the nodes.
+//! A node advertises addresses of the [`Emulator`] instead of its own, and has a separate client port for each region. Admin
+//! and ops ports are reached directly, so that faults don't interfere with the checks. [`nodes`] starts the nodes.
 
 use super::admin::{self, Admin, timed};
 use super::certificates::Certificates;
@@ -30,7 +28,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::task::JoinSet;
 
-/// A running cluster with everything around it.
+/// A running cluster with its workers, sidecars and network.
 #[derive(Debug)]
 pub struct World {
     /// The id of the cluster.
@@ -69,7 +67,7 @@ pub struct Worker {
     pub name: String,
     /// The index of its region.
     pub region: usize,
-    /// Number of its starts, which is a part of the name in its answers.
+    /// The number of times it was started. Its responses include this, to identify the worker incarnation.
     pub life: u32,
     /// The worker's process.
     pub process: Process,
@@ -81,8 +79,8 @@ pub struct Worker {
 }
 
 impl Worker {
-    /// The name in the answers of its present process.
-    pub(crate) fn answers_as(&self) -> String {
+    /// The name in the responses of the current worker incarnation.
+    pub(crate) fn incarnation_name(&self) -> String {
         format!("{}/{}", self.name, self.life)
     }
 
@@ -103,12 +101,12 @@ pub struct Function {
     pub id: String,
     /// Its version's id.
     pub version: String,
-    /// The reconnect window that a client requests, if its workload says so.
+    /// The reconnect window that clients request, if their workload enables that.
     pub window: Option<Duration>,
 }
 
 impl World {
-    /// Starts everything with its data below `home`, and waits until it works.
+    /// Starts everything with its data below `home`, and waits until the cluster is healthy.
     pub async fn start(home: &Path, program: &Path, plan: &Plan) -> Result<Self, Error> {
         let mut world = Self::start_nodes(home, program, plan).await?;
         let deployed = world.deploy(plan).await;
@@ -180,7 +178,7 @@ impl World {
         Error(format!("{error}\n{}", tails.join("\n")))
     }
 
-    /// Creates the function once the nodes work, and starts its workers.
+    /// Creates the function once the nodes are healthy, and starts its workers.
     async fn deploy(&mut self, plan: &Plan) -> Result<(), Error> {
         self.wait_until_healthy(0).await?;
         self.create_shared_function(plan).await?;
@@ -199,8 +197,8 @@ impl World {
             .sum()
     }
 
-    /// The first panic in the logs of nodes and sidecars: a task may die while its process lives. Panics of the log
-    /// engine over damaged pages don't count: the node starts anew then.
+    /// The first panic in the logs of nodes and sidecars: a task may panic while its process keeps running. Panics of the
+    /// storage engine on corrupt pages don't count, because the node then starts afresh.
     pub fn find_panic(&self) -> Option<String> {
         let nodes = self.nodes.iter().map(|node| &node.process);
         let sidecars = self.workers.iter().map(|worker| &worker.sidecar);
@@ -213,7 +211,7 @@ impl World {
         })
     }
 
-    /// The calls without sessions that workers have begun, by their ids; each with the names of these workers and their lives.
+    /// For the id of each stateless call, the worker incarnations that started it.
     pub fn begun_calls(&self) -> BTreeMap<String, Vec<String>> {
         let mut begun = BTreeMap::<String, Vec<String>>::new();
         for worker in &self.workers {
@@ -227,7 +225,7 @@ impl World {
         begun
     }
 
-    /// How often workers have said that they don't serve, although they did.
+    /// The number of false `NOT_SERVING` health responses of all workers.
     pub fn count_lies(&self) -> u64 {
         let logs = self.workers.iter().map(|worker| worker.process.log());
         let lies = logs.map(|log| {
@@ -238,7 +236,7 @@ impl World {
         lies.sum::<usize>() as u64
     }
 
-    /// Copies the logs of all processes into a folder, which is created when it is missing.
+    /// Copies the logs of all processes into `to`, which is created if it is missing.
     pub fn copy_logs(&self, to: &Path) -> Result<(), Error> {
         std::fs::create_dir_all(to).map_err(|error| Error::file("create", to, &error))?;
         let files = std::fs::read_dir(self.folder());
@@ -251,7 +249,7 @@ impl World {
         Ok(())
     }
 
-    /// The folder of all configurations, data and logs. It is removed with this cluster.
+    /// The temporary directory with all configurations, data and logs. It is removed with this cluster.
     pub fn folder(&self) -> &Path {
         self.folder.path()
     }
@@ -394,7 +392,7 @@ impl World {
         port: u16,
         slots: u32,
     ) -> Result<Process, Error> {
-        // Its own region's nodes, and one of each other region: it learns the others from these.
+        // The nodes of its own region, and one of each other region. The sidecar discovers the rest through these.
         let mut seen = BTreeSet::new();
         let nodes = self.nodes.iter().filter(|node| {
             let first = seen.insert(node.region);
@@ -402,7 +400,7 @@ impl World {
         });
         let nodes = nodes.map(|node| node.worker.clone());
         let worker = local(port);
-        // Its version allows fewer than it claims.
+        // A stateless sidecar claims more slots than its version allows.
         let claimed = match self.kind {
             Workers::Demo | Workers::Echo | Workers::Openai => slots,
             Workers::Stateless => 2 * slots,
@@ -451,7 +449,7 @@ impl World {
 
     /// Starts a node again, after killing it if it still runs.
     pub fn restart_node(&mut self, node: usize) -> Result<(), Error> {
-        // A node that was told to end may still wait for its calls, on the ports that the new process needs.
+        // A node that received SIGTERM may still be draining, and hold the ports that the new process needs.
         self.nodes[node].process.kill_and_wait();
         let name = self.nodes[node].name.clone();
         let variables = self.environment.variables(&name)?;
@@ -463,7 +461,7 @@ impl World {
         Ok(())
     }
 
-    /// Whether a node has ended by itself because it could not write to its disk.
+    /// Whether a node has exited because it could not write to its disk.
     pub fn has_disk_failure(&self, node: usize) -> bool {
         let process = &self.nodes[node].process;
         let ended = matches!(process.state(), None | Some('Z'));
@@ -483,13 +481,13 @@ impl World {
         IpAddr::V4(nodes::address(node, self.namespaces.is_some()))
     }
 
-    /// A node's data folder.
+    /// A node's data directory.
     pub fn data(&self, node: usize) -> PathBuf {
         self.folder.path().join(&self.nodes[node].name)
     }
 
-    /// Sets a node's wall clock to this many seconds ahead of the right time. Describes that when the node really has
-    /// such a clock.
+    /// Sets a node's wall clock `seconds` ahead of the real time. Returns the evidence, which is empty if the node hasn't
+    /// loaded libfaketime.
     pub fn set_clock(&self, node: usize, seconds: i64) -> Result<String, Error> {
         let node = &self.nodes[node];
         let clocks = self.environment.clocks.as_ref();
@@ -501,7 +499,7 @@ impl World {
         }
     }
 
-    /// Starts a worker again, which has forgotten its sessions, after killing it if it still runs.
+    /// Restarts a worker, after killing it if it still runs. The new process has no session state.
     pub fn restart_worker(&mut self, worker: usize) -> Result<(), Error> {
         let (name, port) = (self.workers[worker].name.clone(), self.workers[worker].port);
         let life = self.workers[worker].life + 1;
@@ -528,7 +526,7 @@ impl World {
         self.wait_until_healthy_within(WITHIN, workers).await
     }
 
-    /// Like [`World::wait_until_healthy`], with another bound than [`WITHIN`].
+    /// Like [`World::wait_until_healthy`], with a timeout other than [`WITHIN`].
     pub async fn wait_until_healthy_within(
         &mut self,
         within: Duration,
@@ -603,7 +601,7 @@ impl World {
         Ok(list.into_inner().groups)
     }
 
-    /// The index of a group's leader, by the word of the first node that knows it.
+    /// The index of a group's leader, according to the first node that knows one.
     pub async fn leader(&mut self, group: &str) -> Option<usize> {
         for node in 0..self.nodes.len() {
             if self.nodes[node].process.has_exited() {
@@ -638,12 +636,12 @@ impl World {
         Ok(all)
     }
 
-    /// The ops addresses of all nodes, which they keep over restarts.
+    /// The ops addresses of all nodes. They don't change on restart.
     pub fn ops(&self) -> Vec<SocketAddr> {
         self.nodes.iter().map(|node| node.listen.ops).collect()
     }
 
-    /// The sum of some metrics over all nodes and sidecars; `None` when one of these doesn't answer.
+    /// The sum of these metrics over all nodes and sidecars; `None` if any process doesn't respond.
     pub async fn sum_metrics(&self, names: &[&str]) -> Option<u64> {
         let mut sum = 0.0;
         let sidecars = self.workers.iter().map(|worker| worker.ops);

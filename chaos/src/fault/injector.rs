@@ -20,14 +20,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::task::JoinSet;
 
-/// Length of a pause, in microseconds, after which a worker may be given up with its sessions: the default grace period of
-/// 9 s, less the interval of pings and a margin for slow machines.
+/// Length of a pause after which a worker may be declared lost with its sessions, in microseconds: the default grace period
+/// of 9 s, minus the ping interval and a margin for slow machines.
 const GIVEN_UP: u64 = 7_000_000;
 
-/// How long a sidecar that is back may still take sessions under a worker id that is given up, in microseconds.
+/// How long a recovered sidecar may still accept sessions under a worker id that was declared lost, in microseconds.
 const BACK: u64 = 2_000_000;
 
-/// Injects faults, and remembers them.
+/// Injects faults, and records them.
 #[derive(Debug)]
 pub struct Injector {
     seed: Seed,
@@ -35,9 +35,9 @@ pub struct Injector {
     record: Recorder,
     /// All faults so far.
     pub faults: Vec<InjectedFault>,
-    /// Workers whose sessions may be gone.
+    /// Workers whose sessions may be lost.
     pub lost: Vec<LostWorker>,
-    /// When workers could not work.
+    /// The periods in which workers were unavailable.
     pub away: Vec<Away>,
     /// The times at which nodes were paused or unplugged.
     pub outages: Vec<Outage>,
@@ -62,7 +62,7 @@ pub struct ActiveFault {
     flood_writes: Arc<AtomicU64>,
 }
 
-/// A function that undoes a fault of links or names.
+/// Returns a function that undoes a link fault or a DNS fault.
 fn heal_network(world: &World, active: &ActiveFault) -> impl FnOnce() + use<> {
     let (emulator, cut) = (world.emulator.clone(), active.links.clone());
     let is_dns = active.planned.fault.harm == Harm::Names;
@@ -133,7 +133,8 @@ impl Injector {
         };
         self.faults[active.index].evidence = self.apply(world, &mut active).await?;
         if let Some(duration) = planned.duration() {
-            // The schedule stands still while another fault waits for the cluster, which may need this one to end.
+            // The schedule is blocked while another fault waits for the cluster, which may need this one to end. So a timer
+            // heals it.
             let heal = heal_network(world, &active);
             active.tasks.spawn(async move {
                 tokio::time::sleep(duration).await;
@@ -143,7 +144,7 @@ impl Injector {
         Ok(active)
     }
 
-    /// Does what the fault says. Returns the evidence, if there is any at once.
+    /// Applies the fault. Returns the evidence, if any is available immediately.
     async fn apply(
         &mut self,
         world: &mut World,
@@ -159,7 +160,7 @@ impl Injector {
                         .is_some_and(|process| !process.has_exited());
                     self.signal(world, *victim, fault.harm);
                 }
-                // A process that had ended by itself was not hurt by this.
+                // A process that had already exited is no evidence of the fault.
                 match ran {
                     true => {
                         self.signal_evidence(world, &active.victims, fault.harm)
@@ -194,7 +195,7 @@ impl Injector {
                 for victim in &active.victims {
                     self.signal(world, *victim, Harm::Kill);
                 }
-                // Nothing is written any more once they have ended.
+                // Wait for their exit, so that nothing writes to the disks any more.
                 let ended = self.signal_evidence(world, &active.victims, Harm::Kill);
                 match &*ended.await {
                     "" => String::new(),
@@ -255,7 +256,7 @@ impl Injector {
         })
     }
 
-    /// Does to the disks of killed nodes what the fault says. Returns the evidence.
+    /// Applies a disk fault to killed nodes. Returns the evidence.
     async fn damage_disks(&mut self, world: &World, active: &ActiveFault) -> Result<String, Error> {
         let mut evidence = Vec::new();
         for node in nodes(&active.victims)? {
@@ -293,7 +294,7 @@ impl Injector {
                     Harm::Kill | Harm::Stop | Harm::Damage | Harm::LoseDisk | Harm::Power,
                     Victim::Site(Site::Node(node)),
                 ) => world.restart_node(*node)?,
-                // A node whose disk was full acknowledges nothing more: it ends, to be started again.
+                // A node exits once its disk is full, and must be restarted.
                 (Harm::FillDisk, Victim::Site(Site::Node(node))) => {
                     disk::free(&world.data(*node))?;
                     wait_for("the node's end", async || {
@@ -351,8 +352,8 @@ impl Injector {
         Ok(())
     }
 
-    /// Starts nodes again that ended by themselves because their disks failed, as a supervisor does. Returns whether
-    /// there were any. The victims of `active` faults stay down.
+    /// Restarts the nodes that exited because their disks failed, as a supervisor would. Returns whether there were any. The
+    /// victims of `active` faults stay down.
     pub fn supervise<'a>(
         &mut self,
         world: &mut World,
@@ -399,8 +400,8 @@ impl Injector {
         self.faults[active.index].evidence = evidence;
     }
 
-    /// Records that a worker's process or its sidecar works again. Only now is it known whether a pause was long enough
-    /// for the worker to be given up.
+    /// Records that a worker or its sidecar is available again. Only now is it known whether a pause was long enough for the
+    /// worker to be declared lost.
     fn record_return(&mut self, world: &World, worker: usize, harm: Harm, from: u64) {
         let now = self.record.now();
         self.away.push(Away {
@@ -411,7 +412,7 @@ impl Injector {
         if harm == Harm::Pause && now - from >= GIVEN_UP {
             self.record_loss(world, worker, from);
         }
-        let worker = world.workers[worker].answers_as();
+        let worker = world.workers[worker].incarnation_name();
         let lost = self.lost.iter_mut();
         for lost in lost.filter(|lost| lost.worker == worker && lost.until == u64::MAX) {
             lost.until = now + BACK;
@@ -420,7 +421,7 @@ impl Injector {
 
     fn record_loss(&mut self, world: &World, worker: usize, from: u64) {
         self.lost.push(LostWorker {
-            worker: world.workers[worker].answers_as(),
+            worker: world.workers[worker].incarnation_name(),
             from,
             until: u64::MAX,
         });
@@ -445,7 +446,7 @@ impl Injector {
         }
     }
 
-    /// Waits a moment until `/proc` shows the effect of the signal on all victims. Returns the evidence.
+    /// Waits up to a second until `/proc` shows the signal's effect on all victims. Returns the evidence.
     async fn signal_evidence(&self, world: &mut World, victims: &[Victim], harm: Harm) -> String {
         let is_hit = |world: &mut World, victim: Victim| {
             world.process(victim).is_some_and(|process| match harm {
@@ -548,7 +549,7 @@ fn nodes(victims: &[Victim]) -> Result<Vec<usize>, Error> {
     nodes.collect()
 }
 
-/// Harms each victim, which must be a node, and joins the evidence.
+/// Applies `harm` to each victim, which must be a node, and joins the evidence.
 fn for_each_node(
     world: &World,
     victims: &[Victim],

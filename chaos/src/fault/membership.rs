@@ -1,4 +1,4 @@
-//! Faults in what nodes know of each other: names, certificates, members and voters.
+//! Faults of discovery and membership: wrong DNS records, expired certificates, node removal and voter moves.
 
 use crate::cluster::admin::timed;
 use crate::cluster::certificates::VALID_FOR;
@@ -10,11 +10,11 @@ use pontoon_net::clock;
 use pontoon_proto::admin as pb;
 use std::time::Duration;
 
-/// Validity of a certificate that is to expire: a node loads it within 4 s, and uses it for a moment.
+/// Validity of a certificate that should expire during the run: a node reloads it within 4 s, and uses it briefly.
 const EXPIRES: Duration = Duration::from_secs(6);
 
 impl World {
-    /// Sets how DNS answers for a node's name from now on; `None` is the right answer.
+    /// Sets the DNS fault for a node's name. `None` restores the correct record.
     pub(super) fn set_dns_answer(
         &self,
         node: usize,
@@ -26,8 +26,7 @@ impl World {
         Ok(())
     }
 
-    /// Gives a node a certificate that soon expires, and waits until new connections to it fail for that. Returns their
-    /// error.
+    /// Gives a node a short-lived certificate, and waits until new connections fail because it has expired. Returns their error.
     pub(super) async fn expire_certificate(&self, node: usize) -> Result<String, Error> {
         self.issue_certificate(node, EXPIRES)?;
         wait_for("the end of a certificate", async || {
@@ -40,7 +39,7 @@ impl World {
         .await
     }
 
-    /// Gives a node a certificate that doesn't expire soon, and waits until it uses that.
+    /// Gives a node a long-lived certificate, and waits until the node uses it.
     pub(super) async fn renew_certificate(&mut self, node: usize) -> Result<(), Error> {
         self.issue_certificate(node, VALID_FOR)?;
         if self.nodes[node].process.has_exited() {
@@ -67,7 +66,7 @@ impl World {
         certificates.connect(&node.name, node.listen.worker).await
     }
 
-    /// Removes a node from the cluster, and waits until its process has ended by itself.
+    /// Removes a node from the cluster, and waits until its process exits.
     pub(super) async fn remove_node(&mut self, node: usize) -> Result<String, Error> {
         let (name, began) = (self.nodes[node].name.clone(), clock::now());
         let request = pb::RemoveNodeRequest {
@@ -79,7 +78,7 @@ impl World {
         wait_for("a removal", async || {
             let removed = self.admin(other).remove_node(timed(request.clone())).await;
             match removed {
-                // An earlier request, whose answer was lost, has removed it.
+                // NOT_FOUND means that an earlier request removed it, and the response was lost.
                 Err(status) if status.code() != tonic::Code::NotFound => Err(status.into()),
                 _ => Ok(()),
             }
@@ -101,11 +100,11 @@ impl World {
         ))
     }
 
-    /// The name of a group that could not lose a voter now, if there is one. A node that loses its log or its
-    /// membership is a lost voter, and a cluster doesn't promise to survive a second loss before the first is repaired.
+    /// The name of a group that has no fault tolerance left, if any. A node that loses its log or its membership is a lost
+    /// voter, and the cluster need not tolerate a second failure before the first is repaired.
     pub(crate) async fn find_fragile_group(&mut self) -> Result<Option<String>, Error> {
         let asked = self.running_node(None)?;
-        // Without an answer, assume the worst.
+        // Without a response, assume the worst.
         let Ok(groups) = self.groups(asked).await else {
             return Ok(Some("a group".into()));
         };
@@ -122,7 +121,7 @@ impl World {
         found.ok_or_else(|| Error("no node runs that can be asked".into()))
     }
 
-    /// Sets what a region's group must survive, and waits until its voters have moved.
+    /// Sets the failure that a region's directory must tolerate, and waits until its voters have moved.
     pub(super) async fn move_voters(
         &mut self,
         region: usize,

@@ -1,7 +1,7 @@
-//! Faults: the plan of a run, and how each is injected and undone.
+//! Fault injection for `pontoon-chaos run`.
 //!
-//! This file decides which faults come when, [`target`] finds their victims, and [`injector`] does the rest, with the
-//! help of `membership` and of the cluster's own disks, clocks and names.
+//! This file turns a scenario into a schedule of faults. [`target`] resolves their victims. [`injector`] injects and undoes
+//! them, using `membership` and the cluster's disks, clocks and DNS server.
 
 pub mod injector;
 mod membership;
@@ -21,8 +21,7 @@ pub struct Planned {
     to: Option<Target>,
 }
 
-/// Returns all faults in the order of their begins: the scheduled ones, and those of the nemesis and the weather, which
-/// the seed determines.
+/// Returns all faults sorted by start time: the fixed ones, and those that the seed draws from `nemesis` and `weather`.
 pub fn plan(scenario: &Scenario) -> Result<Vec<Planned>, Error> {
     let mut faults = scenario.fault.clone();
     let seed = |number| Seed::new(scenario.seed).fork(number);
@@ -116,7 +115,7 @@ impl Planned {
         Ok(Self { fault, target, to })
     }
 
-    /// When it begins, from the start of the workload on.
+    /// Its start time, relative to the start of the workload.
     pub fn at(&self) -> Duration {
         Duration::from_millis(self.fault.at_ms)
     }
@@ -163,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_nemesis_does_the_same_again_with_the_same_seed() {
+    fn same_seed_gives_the_same_schedule() {
         let nemesis = "[nemesis]\nfrom_ms = 0\nuntil_ms = 1000\nevery_ms = 100\nfor_ms = 50\n\
                        harms = [{ harm = \"kill\", target = \"any node\" }, \
                        { harm = \"pause\", target = \"any worker\" }]\n";

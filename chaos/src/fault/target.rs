@@ -1,12 +1,12 @@
-//! Targets of faults: from the text in a scenario to the processes and links at the moment of the fault.
+//! Parses the target of a fault, and resolves it to processes and links when the fault is injected.
 //!
 //! ```text
 //! node NAME           one node                worker NAME     one worker
 //! nodes REGION        all nodes of a region   sidecar NAME    one sidecar
-//! leader GROUP        the node that leads     clients REGION  the clients of a region
+//! leader GROUP        the group's leader      clients REGION  the clients of a region
 //! attached NAME N     the Nth node at which the worker is attached
-//! region REGION       all that is in it       all nodes
-//! any node, any worker, any sidecar, any region: random; the far end of a link is never the near one
+//! region REGION       everything in it        all nodes
+//! any node, any worker, any sidecar, any region: random; the two ends of a link always differ
 //! ```
 
 use crate::cluster::world::World;
@@ -78,7 +78,7 @@ impl Target {
         })
     }
 
-    /// Finds the victims at this moment. Random ones are none of `others`.
+    /// Resolves the target to its current victims. Random choices exclude `others`.
     pub(super) async fn resolve(
         &self,
         world: &mut World,
@@ -124,7 +124,7 @@ impl Target {
                 vec![Victim::Site(Site::Node(at))]
             }
             Self::AnyNode => {
-                // A node that is down can't be hurt.
+                // A fault would have no effect on a node that is down.
                 let mut runs: Vec<usize> = (0..world.nodes.len()).collect();
                 runs.retain(|at| !world.nodes[*at].process.has_exited());
                 draw(runs.len(), &|at| vec![Victim::Site(Site::Node(runs[at]))])
@@ -139,7 +139,7 @@ impl Target {
 }
 
 impl World {
-    /// A worker in the list of the first node that answers: one that has just started may not answer yet.
+    /// Looks up a worker at the running nodes, with retries: a node that has just started may not respond yet.
     async fn find_worker(&mut self, name: &str) -> Result<pontoon_proto::admin::Worker, Error> {
         let mut missing = Error(format!("no node has the worker {name}"));
         for _ in 0..100 {
@@ -174,7 +174,7 @@ fn all_of(world: &World, region: usize) -> Vec<Victim> {
     sites.into_iter().map(Victim::Site).collect()
 }
 
-/// A process or an end of links that a fault hits.
+/// A process or a link endpoint that a fault affects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Victim {
     Site(Site),
@@ -186,7 +186,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn targets_are_those_that_exist() {
+    fn parse_accepts_only_existing_targets() {
         let text = "about = \"x\"\n[topology]\nregions = [\"a\", \"b\"]\nworkers = 2\n\
                     [workload]\nmode = \"hold\"\nclients = 2\nrun_ms = 10\n";
         let scenario = Scenario::parse(text, &[]).unwrap();

@@ -1,5 +1,5 @@
-//! The worker: it answers each request with the request's body, frame by frame, and the trailer `grpc-status: 0`; or with
-//! [`tokens`], where the request asks for them.
+//! The echo worker. It responds with the request's body, frame by frame, and the trailer `grpc-status: 0`. If the request
+//! asks for [`tokens`], it streams those instead.
 
 use super::LocalExecutor;
 use super::tokens::{self, TOKENS};
@@ -17,7 +17,7 @@ use std::task::{Context, Poll, ready};
 /// Maximum number of concurrent streams of a connection: more than any load opens.
 const STREAMS_MAX: u32 = 4_096;
 
-/// What clients and workers at a distance take ahead: 600 MB/s over 200 ms.
+/// The HTTP/2 window of remote clients and workers: enough for 600 MB/s over a round trip of 200 ms.
 pub(crate) const FAR_WINDOW: u32 = 128 << 20;
 
 pub(super) async fn serve(stream: TcpStream, far: bool) {
@@ -44,7 +44,7 @@ pub(super) async fn serve(stream: TcpStream, far: bool) {
         .ok();
 }
 
-/// The same over HTTP/1.1, with the length of the answer in its head.
+/// Serves the echo over HTTP/1.1, with a `content-length` header.
 pub(super) async fn serve_http1(stream: TcpStream) {
     let answer = service_fn(async |request: Request<Incoming>| {
         let body = match request.headers().contains_key(TOKENS) {
@@ -60,7 +60,7 @@ pub(super) async fn serve_http1(stream: TcpStream) {
         .ok();
 }
 
-/// A response body with the frames of a request's, and trailers of its own.
+/// A response body that repeats the request's data frames, and adds its own trailers.
 struct Echo(Option<Incoming>);
 
 impl Body for Echo {

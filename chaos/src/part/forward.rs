@@ -1,4 +1,4 @@
-//! The minimal node: it forwards HTTP/2 requests, over one connection to the worker for each client's.
+//! The minimal node: it forwards HTTP/2 requests, with one worker connection per client connection.
 
 use super::LocalExecutor;
 use crate::net::{self, TcpStream};

@@ -1,7 +1,7 @@
-//! The helper processes of benchmarks and scenarios: workers, and minimal proxies, which do no more than a proxy must.
+//! The helper processes of benchmarks and scenarios: workers, and minimal proxies that serve as a baseline.
 //!
-//! Each runs on one thread in a process of its own (`pontoon-chaos part ...`), so that its CPU time is counted apart
-//! from that of the load. It ends when its standard input does.
+//! Each runs single-threaded in its own process (`pontoon-chaos part ...`), so that its CPU time is measured separately from
+//! the load generator's. It exits when its standard input closes.
 
 mod copy;
 mod echo;
@@ -33,45 +33,45 @@ use tokio::io::{AsyncBufReadExt as _, BufReader};
 /// A helper process.
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum Part {
-    /// Answer each gRPC message with the same message
+    /// Echo each gRPC message
     Echo {
         /// Address to listen on
         listen: SocketAddr,
-        /// Take as much ahead as a long way holds
+        /// Use large HTTP/2 windows, for a long round trip
         #[arg(long)]
         far: bool,
     },
-    /// Answer each HTTP/1.1 request with its own body
+    /// Echo the body of each HTTP/1.1 request
     EchoHttp1 {
         /// Address to listen on
         listen: SocketAddr,
     },
-    /// Forward HTTP/2 requests, over one connection for each client's
+    /// Forward HTTP/2 requests, with one worker connection per client connection
     Forward {
         /// Address to listen on
         listen: SocketAddr,
         /// Address of the worker
         to: SocketAddr,
     },
-    /// Read bytes, and answer nothing
+    /// Read and discard bytes
     Sink {
         /// Address to listen on
         listen: SocketAddr,
     },
-    /// Answer like an echo, from places that each call has for a while
+    /// Echo each call after a delay, with a limited number of slots
     Work {
         /// Address to listen on
         listen: SocketAddr,
-        /// Number of places
+        /// Number of slots
         places: u32,
         /// How long a call takes, in milliseconds
         takes_ms: u64,
     },
-    /// Answer each call after a while with what became of it, and lie about its health when told to
+    /// Respond to each call with statistics after a delay, and report false health on request
     Stateless {
         /// Address to listen on
         listen: SocketAddr,
-        /// Name in answers and in the log
+        /// Name in responses and in the log
         name: String,
     },
     /// Copy bytes in both directions
@@ -107,7 +107,7 @@ impl Part {
         });
         let serve = async {
             loop {
-                // When a connection can't be accepted, the load reports it.
+                // The load generator reports a failed connection.
                 let Ok(stream) = net::accept(&listener).await else {
                     continue;
                 };
@@ -140,7 +140,7 @@ impl Part {
         let ended = async {
             let mut input = BufReader::new(tokio::io::stdin()).lines();
             while let Ok(Some(line)) = input.next_line().await {
-                worker.hear(&line);
+                worker.handle_input(&line);
             }
         };
         let both = async {
@@ -154,7 +154,7 @@ impl Part {
     }
 }
 
-/// A successful answer to a gRPC call.
+/// A successful gRPC response.
 fn answer(body: Bytes) -> Response<impl Body<Data = Bytes, Error = Infallible> + use<>> {
     let ok = (
         http::HeaderName::from_static("grpc-status"),

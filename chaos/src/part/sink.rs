@@ -1,4 +1,4 @@
-//! A server that only reads: the control of the benchmark of floods, for what they cost the machine that sends them.
+//! A server that only reads. It is the control in `bench floods`, and shows what a flood costs the machine that sends it.
 
 use crate::net::TcpStream;
 use tokio::io::AsyncReadExt as _;

@@ -1,7 +1,7 @@
-//! A worker that keeps nothing between calls. It takes its time for each, and says how many it had at once.
+//! A stateless worker. It delays each call as requested, and reports how many calls it had concurrently.
 //!
-//! Its log has the id of each call that it begins. Told to, it lies about its health: it says by turns that it serves and
-//! that it doesn't, whatever it does.
+//! It logs the id of each call that it starts. On request it lies about its health: it alternates between `SERVING` and
+//! `NOT_SERVING`, and keeps serving.
 
 use super::{LocalExecutor, answer};
 use crate::history::Served;
@@ -18,16 +18,16 @@ use std::convert::Infallible;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// The header in which a call says how long it takes, in milliseconds.
+/// The request header with the duration of the call, in milliseconds.
 pub(crate) const TAKES: &str = "x-takes-ms";
 
-/// The line on its standard input with which it begins to lie; any other one ends that.
+/// The line on standard input that starts false health reports. Any other line stops them.
 pub(crate) const LIE: &str = "lie";
 
-/// What its log says of each lie.
+/// The log text for each false health report.
 pub(crate) const LIES: &str = "lies";
 
-/// What its log says of a call, between its own name and the call's id.
+/// The log text for a started call, between the worker's name and the call's id.
 pub(crate) const BEGINS: &str = " begins ";
 
 /// The state of the process.
@@ -42,7 +42,7 @@ pub(super) struct Worker {
     serving: Cell<bool>,
 }
 
-/// A call under way, until this is dropped.
+/// Counts a call as in flight until this is dropped.
 struct Call<'a>(&'a Worker, &'a str);
 
 impl Drop for Call<'_> {
@@ -65,8 +65,8 @@ impl Worker {
         })
     }
 
-    /// Takes a line of its standard input.
-    pub(super) fn hear(&self, line: &str) {
+    /// Handles a line of standard input.
+    pub(super) fn handle_input(&self, line: &str) {
         self.lies.set(line == LIE);
     }
 

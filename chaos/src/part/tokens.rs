@@ -1,4 +1,4 @@
-//! The answer of an LLM: a token each second, without an end.
+//! Imitates an LLM response: an endless stream of one token per second.
 
 use bytes::Bytes;
 use futures::stream;
@@ -13,7 +13,7 @@ pub(crate) const TOKENS: &str = "x-tokens";
 /// A token with the JSON around it.
 const TOKEN: Bytes = Bytes::from_static(&[b't'; 200]);
 
-/// Reads a prompt, and returns the body of its answer.
+/// Reads a prompt, and returns the response body.
 pub(super) async fn answer(prompt: Incoming) -> hyper::Result<BoxBody<Bytes, hyper::Error>> {
     prompt.collect().await?;
     let mut seconds = tokio::time::interval(Duration::from_secs(1));

@@ -1,4 +1,4 @@
-//! A worker with few places: each call has one of them for a while, and the others wait in the worker.
+//! An echo worker with a few slots. Each call holds a slot for a fixed time, and further calls queue in the worker.
 
 use super::{LocalExecutor, answer};
 use crate::net::TcpStream;
@@ -14,14 +14,14 @@ use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 
-/// The header of an answer that says how many calls the worker had when this one came, itself included.
+/// The response header with the number of calls at the worker when this one arrived, including itself.
 pub(crate) const CALLS: &str = "x-calls-at-worker";
 
-/// The worker's places, and the calls that have or want one.
+/// The worker's slots, and the calls that hold or wait for one.
 pub(super) struct Places {
     free: Semaphore,
     takes: Duration,
-    /// Each call has a copy.
+    /// Each call holds a clone, so the reference count gives the number of calls.
     calls: Rc<()>,
 }
 

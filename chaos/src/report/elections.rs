@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
 
-/// Interval between two looks at the metrics.
+/// Interval at which the metrics are polled.
 const EVERY: Duration = Duration::from_secs(1);
 
-/// The begin of the lines with terms.
+/// The prefix of the metric lines with terms.
 const SERIES: &str = "pontoon_group_term{group=\"";
 
 /// Watches until it is stopped or dropped.
@@ -34,7 +34,7 @@ impl ElectionWatch {
                 for node in &nodes {
                     let page = net::get(*node, "/metrics").await.unwrap_or_default();
                     for (group, term) in page.lines().filter_map(term) {
-                        // Terms from before the first look are not counted.
+                        // Terms from before the first poll are not counted.
                         let known = terms.entry(group.clone()).or_insert(term);
                         if term > *known {
                             *known = term;

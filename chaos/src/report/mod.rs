@@ -1,4 +1,4 @@
-//! The report of a run: one HTML file that loads nothing else.
+//! Writes the report of a run as a self-contained HTML file.
 
 mod chart;
 mod elections;
@@ -14,7 +14,7 @@ use std::path::Path;
 /// The content of a report.
 #[derive(Debug)]
 pub struct Report<'a> {
-    /// The sentence that says what the scenario shows.
+    /// The one-sentence description of the scenario.
     pub about: &'a str,
     /// The command that repeats the run.
     pub replay: &'a str,
@@ -178,7 +178,7 @@ mod tests {
     use crate::history::Outcome;
 
     #[test]
-    fn a_report_shows_verdicts_faults_elections_and_the_command_and_escapes_what_was_said() {
+    fn report_has_all_sections_and_escapes_messages() {
         let mut history = history(vec![
             op("s", Kind::Open, 0, ok("w/1", 1)),
             op("s", Kind::Resume, 1_500_000, failed(14)),

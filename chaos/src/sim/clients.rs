@@ -1,5 +1,5 @@
-//! The load. Clients open, resume and delete sessions and make stateless calls, each over a new connection to a random node.
-//! They record what they see in the [`History`].
+//! The clients of a simulation. They open, resume and delete sessions and make stateless calls, each over a new connection to
+//! a random node. They record what they see in the [`History`].
 
 use super::cuts::has_used_ticket;
 use super::deployment::{DEFAULT_WINDOW, Deployment, node_id};

@@ -1,4 +1,4 @@
-//! The command: it runs seeds, sums up their coverage, and prints how to repeat a failed one.
+//! The `sim` command: it runs seeds, sums up their coverage, and prints how to repeat a failed one.
 //!
 //! Each seed runs in a child process. So no memory, open file or static outlives a run, and an abort fails only its seed.
 

@@ -1,4 +1,4 @@
-//! The checks of consensus, on the messages of leaders and on the terms of replicas.
+//! Checks Raft's safety and leader stability, by observing the messages of leaders and the terms of replicas.
 //!
 //! In openraft, a term may have several leaders one after the other, ordered by their member numbers. So each pair of term
 //! and member must belong to a single process.

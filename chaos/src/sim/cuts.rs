@@ -13,7 +13,7 @@ use std::sync::Arc;
 const OFFSETS_BELOW: [(usize, usize); 4] = [(3, 128), (3, 512), (2, 8 << 10), (2, 512 << 10)];
 
 /// The maximum number of resumes that are cut for one tunnel; only the first may be cut silently. So the sidecar has no
-/// reason to give the tunnel up.
+/// reason to abandon the tunnel.
 const RESUMES_CUT_MAX: usize = 3;
 
 /// The type byte of a `Resume` frame.

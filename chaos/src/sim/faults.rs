@@ -1,4 +1,5 @@
-//! The nemesis: it injects random faults, undoes each after its time, and restarts processes as a supervisor does.
+//! The simulation's fault injector (the nemesis). It injects random faults, undoes each after its duration, and restarts
+//! processes as a supervisor does.
 
 use super::cuts::Cutter;
 use super::deployment::{Deployment, NODE_LOST_AFTER, node_id};

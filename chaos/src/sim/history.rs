@@ -1,4 +1,4 @@
-//! The checks from outside: they compare what clients have seen with what workers have received, at the end of a run.
+//! Black-box checks at the end of a run: they compare what clients have seen with what workers have received.
 
 use super::world::World;
 use pontoon_proto::head::REQUEST_ID;

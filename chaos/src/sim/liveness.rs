@@ -1,4 +1,4 @@
-//! The checks after healing: the groups recover, all slots can be used, and the nodes become idle.
+//! Liveness checks after all faults are healed: the groups recover, all slots can be used, and the nodes become idle.
 
 use super::clients::Clients;
 use super::deployment::Deployment;
@@ -14,7 +14,7 @@ use tokio::time::timeout;
 /// The time limit of each check. The slowest recoveries take 30 s: a node drains, or probes a worker that it has set aside.
 pub(super) const LIMIT: Duration = secs(60);
 
-/// How long a node keeps a relay that its entry node has closed, if the sidecar's side stays silent: `LEFT_MAX` of the proxy's relays.
+/// How long a node keeps a relay that its entry node has closed, if the sidecar is unresponsive: `LEFT_MAX` of the proxy's relays.
 const RELAY_LINGER: Duration = secs(60);
 
 /// The timeout of a call that takes a slot. It is longer than the version's `--wait`.

@@ -154,7 +154,7 @@ struct Run {
     links: Arc<Links>,
     replicas: Arc<Replicas>,
     nemesis: RefCell<Nemesis>,
-    /// Set when the cluster has been founded.
+    /// Set once the cluster has bootstrapped.
     load: OnceCell<(Arc<Deployment>, Clients)>,
 }
 
@@ -178,7 +178,7 @@ impl Run {
         }
     }
 
-    /// Founding, faults under load, and recovery.
+    /// Runs the phases: cluster bootstrap, faults under load, and recovery.
     async fn phases(&self) {
         let world = &self.world;
         liveness::check_groups(world, "founding", &self.nodes).await;

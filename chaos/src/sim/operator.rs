@@ -311,7 +311,7 @@ fn replicas_at(nodes: &[&Node], region: RegionId) -> impl Iterator<Item = Group<
         .filter_map(move |node| node.groups()?.region(region))
 }
 
-/// The life of a node's data directory and whether it is a member, in the newest catalog of these nodes.
+/// The `life` counter of a node's data directory and whether the node is a member, in the newest catalog of these nodes.
 fn life_in_catalog(nodes: &[&Node], index: usize) -> Option<(u32, bool)> {
     let catalogs = nodes
         .iter()

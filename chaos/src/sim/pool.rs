@@ -1,4 +1,5 @@
-//! A pool of workers after the recovery: one user floods it, one worker fails, and one hangs or is merely slow (C-QUE, C-EJE).
+//! Checks fair queueing and ejection in a pool of workers, after recovery: one user floods the pool, and one worker fails,
+//! hangs or is merely slow (C-QUE, C-EJE).
 
 use super::random::Random;
 use super::world::World;
@@ -27,7 +28,7 @@ struct Pool<'a> {
     workers: Vec<Worker>,
 }
 
-/// Starts the pool, and checks each kind of trouble.
+/// Starts the pool, and checks it under a flood and with one faulty worker.
 pub(super) async fn check(world: &World, cluster: &Cluster) {
     let (random, mut nodes) = (world.random.fork(), cluster.running());
     let first = random.below(nodes.len());

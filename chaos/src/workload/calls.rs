@@ -1,16 +1,16 @@
-//! Clients of a function without sessions: one call after the other, at one node for a while and then at another.
+//! The workload for a stateless function: each client makes sequential calls, and occasionally switches nodes.
 
 use super::connection::{self, Connection};
 use super::{Client, RETRY};
 use crate::history::{Kind, Op, Outcome};
 use std::time::Duration;
 
-/// How long a worker takes for a call, in milliseconds: from this on, and for less than so much more.
-/// The calls are longer than a round trip, so that calls from other regions can fill a worker.
+/// The duration of a call at the worker, in milliseconds: the minimum, and the exclusive limit of a random addition. Calls
+/// take longer than a round trip, so that calls from other regions can fill a worker.
 const TAKES: (usize, usize) = (100, 300);
 
 impl Client {
-    /// Calls until the clients are told to finish.
+    /// Makes calls until the run finishes.
     pub(super) async fn call_workers(mut self) {
         let mut at: Option<(usize, Connection)> = None;
         while !*self.stopped.borrow() {

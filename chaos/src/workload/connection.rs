@@ -1,4 +1,4 @@
-//! A client's connection, and the calls of the demo function on it.
+//! A workload client's HTTP/2 connection to a node, and its gRPC calls to the demo function.
 
 use crate::cluster::world::Function;
 use crate::history::{Outcome, Served};
@@ -28,11 +28,10 @@ use tokio_util::io::InspectReader;
 
 type Body = BoxBody<Bytes, Infallible>;
 
-/// Timeout for an answer: longer than any part of the product waits before it answers by itself, so that outcomes are
-/// unknown only when there really is no answer.
+/// Timeout for a response. It exceeds all of Pontoon's own timeouts, so an outcome is unknown only if there really is no response.
 const WITHIN: Duration = Duration::from_secs(15);
 
-/// The reason in the outcome of a call that was never sent, and so may be made elsewhere.
+/// The reason recorded for a call that was never sent, and so can be retried at another node.
 const UNSENT: &str = "it was not sent";
 
 /// A connection. Dropping this closes the socket, as the end of a client's process does.
@@ -61,10 +60,10 @@ where
     }
 }
 
-/// The session id in the headers of the answer, and the outcome.
+/// The session id from the response headers, and the outcome.
 pub(super) type CallResult = (Option<String>, Outcome);
 
-/// A call for which the headers of the answer have arrived.
+/// A call whose response headers have arrived.
 pub(super) struct StartedCall {
     /// The session's id.
     pub(super) session: Option<String>,
@@ -154,7 +153,7 @@ impl Connection {
         request.body(body).map_err(unknown)
     }
 
-    /// Sends a call, and waits for the headers of the answer.
+    /// Sends a call, and waits for the response headers.
     pub(super) async fn start_call(&mut self, id: Option<&str>) -> Result<StartedCall, Outcome> {
         let body = Full::new(increment()).boxed();
         let request = self.infer("ModelInfer", id, body)?;
@@ -180,8 +179,7 @@ impl Connection {
         }
     }
 
-    /// Makes a call without a session, for which the worker takes so many milliseconds. Returns its id, and what the worker
-    /// says of it.
+    /// Makes a stateless call that takes `takes` milliseconds at the worker. Returns its id and the worker's report.
     pub(super) async fn work(&mut self, takes: usize) -> (Option<String>, Result<Served, Outcome>) {
         let request = self.infer("Work", None, Empty::new().boxed());
         let started = match request {
@@ -202,7 +200,7 @@ impl Connection {
         }
     }
 
-    /// Sends several messages on one stream, each after the answer to the last and a pause.
+    /// Sends `messages` messages on one stream. Waits for the response to each, and for `pause`, before sending the next.
     pub(super) async fn stream(
         &mut self,
         id: Option<&str>,
@@ -295,7 +293,7 @@ impl StartedCall {
         }
     }
 
-    /// The only message of the answer.
+    /// Reads the single message of the response.
     async fn message(self) -> (Option<String>, Result<Bytes, Outcome>) {
         let StartedCall { session, response } = self;
         let ended = within(async {
@@ -378,7 +376,7 @@ fn next_message(bytes: &mut BytesMut) -> Option<Bytes> {
     Some(message.split_off(5).freeze())
 }
 
-/// Reads the session's sum and the worker's name from an answer.
+/// Reads the session's sum and the worker's name from a response.
 fn outcome(answer: ModelInferResponse) -> Result<Outcome, Outcome> {
     let outputs = tensor::outputs(answer);
     let output = |name: &str| outputs.iter().find(|output| output.name == name);

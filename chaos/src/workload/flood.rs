@@ -31,9 +31,8 @@ const SLOW: usize = 2_000;
 /// Pause between two bytes on these.
 const TRICKLE: Duration = Duration::from_secs(1);
 
-/// Starts to flood a port of this run. The flood ends when the returned tasks are dropped. Successful writes are
-/// counted in
-/// `writes`.
+/// Starts to flood a port of this run, and counts successful writes in `writes`. The flood ends when the returned tasks are
+/// dropped.
 pub(crate) async fn start(
     flood: Flood,
     to: SocketAddr,
@@ -187,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_value_has_the_length_that_its_prefix_says() {
+    fn long_header_value_matches_its_length_prefix() {
         // RFC 7541 5.1: 127 + 1 + 124 * 128.
         let bytes = burst(Flood::Headers, &mut 1);
         let value = 0x01 + (0x7c << 7) + 127;

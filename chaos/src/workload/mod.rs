@@ -1,8 +1,8 @@
-//! The clients of a run. Each opens sessions, calls, streams, resumes at any node and releases, and records the
-//! outcomes.
+//! The clients of `pontoon-chaos run`. Each opens sessions, makes calls and streams, resumes at any node, releases the
+//! session, and records the outcomes.
 //!
-//! The demo function adds up what each session sends, so that a wrong or restarted worker is noticed: its name differs,
-//! or its sum is too small.
+//! The demo function sums what each session sends. That reveals a wrong or restarted worker: its name differs, or its sum is
+//! too small.
 
 mod calls;
 mod connection;
@@ -29,7 +29,7 @@ const TRESPASS_EVERY: usize = 25;
 /// Time in which clients must finish: enough for some attempts of 15 s each.
 const FINISH_WITHIN: Duration = Duration::from_secs(60);
 
-/// What all clients share.
+/// The state that all clients share.
 #[derive(Debug)]
 struct Shared {
     workload: Workload,
@@ -114,13 +114,13 @@ impl Clients {
         Self { stop, running }
     }
 
-    /// Waits until all clients have ended by themselves, as those of a race do.
+    /// Waits until all clients have finished on their own, as they do in the mode `race`.
     pub async fn wait(&mut self) {
         while self.running.join_next().await.is_some() {}
     }
 
-    /// Tells the clients to finish: each resumes its session once more, and releases it. Clients that get no answer are
-    /// stopped after a while.
+    /// Signals the clients to finish: each resumes its session once more, and releases it. Clients that get no response are
+    /// aborted after a timeout.
     pub async fn finish(mut self) {
         self.stop.send_replace(true);
         tokio::time::timeout(FINISH_WITHIN, self.wait()).await.ok();
@@ -171,7 +171,7 @@ impl Client {
         }
     }
 
-    /// Sleeps, but not longer than until the clients are told to finish.
+    /// Waits for `pause`, or until the clients are signalled to finish.
     async fn pause(&mut self, pause: Duration) {
         let stopped = self.stopped.wait_for(|stopped| *stopped);
         tokio::time::timeout(pause, stopped).await.ok();
@@ -282,7 +282,7 @@ impl Client {
         State::Open
     }
 
-    /// Does one operation. When it fails, the session is resumed until it answers again or isn't found.
+    /// Performs one operation. If it fails, resumes the session until that succeeds or returns NOT_FOUND.
     async fn operate(&mut self, session: &mut Session, kind: Kind) -> State {
         let mut kind = kind;
         // The session's window passes long before this many attempts.
@@ -302,8 +302,8 @@ impl Client {
         State::Ended
     }
 
-    /// Closes a session's connection. When that had ended by itself, a client that doesn't send the session's id would
-    /// have lost the session.
+    /// Closes a session's connection. If it was already closed and pinned, counts that: a client that doesn't send the
+    /// session id would have lost the session.
     fn disconnect(&self, session: &mut Session) {
         let ended = session
             .connection
@@ -384,9 +384,9 @@ impl Client {
         }
     }
 
-    /// Records an answer with the id of another session. When the call had an id, that is an error, recorded as an
-    /// answer of a wrong worker. When it had none, the session of the connection had ended, and the call opened a new
-    /// one (C-PIN-3): that is recorded as NOT_FOUND and an open.
+    /// Records a response with another session's id. If the call named a session, that is a violation, recorded as a response
+    /// from a wrong worker. Otherwise the connection's session had ended and the call opened a new one (C-PIN-3), which is
+    /// recorded as a NOT_FOUND and an open.
     fn record_other(
         &self,
         session: &mut Session,
@@ -511,7 +511,7 @@ impl Client {
         }
     }
 
-    /// Opens sessions, and resumes each at the farthest node as soon as the headers of the first answer have arrived.
+    /// Opens sessions, and resumes each at the farthest node as soon as its first response headers arrive.
     async fn race(&mut self) {
         let left = Arc::clone(&self.shared);
         let take = |left: u64| left.checked_sub(1);

@@ -1,4 +1,4 @@
-//! Clients that connect, make one call and close, again and again.
+//! Measures the rate and cost of short connections: each client connects, makes one call and closes, in a loop.
 
 use super::load::{self, Caller, Endpoint, WARM};
 use super::systems::{BASELINE, Route, System};
@@ -11,17 +11,17 @@ use pontoon_net::clock;
 use serde::Serialize;
 use std::time::Duration;
 
-/// Numbers of clients at once.
+/// Numbers of concurrent clients.
 const AT_ONCE: [u32; 2] = [1, 8];
 
-/// Calls that each have a connection of their own.
+/// The results for calls that each use a new connection.
 #[derive(Clone, Debug, Serialize)]
 pub struct Connections {
     /// The name of the system between client and worker.
     pub system: &'static str,
     /// Number of clients.
     pub at_once: u32,
-    /// Number of answered calls per second.
+    /// Number of completed calls per second.
     pub per_second: f64,
     /// CPU time of all processes between client and worker, for each connection.
     pub cpu_us: f64,
@@ -43,7 +43,7 @@ async fn run(endpoint: &Endpoint, at_once: u32, span: Duration) -> Result<u32, E
     Ok(try_join_all(each).await?.into_iter().sum())
 }
 
-/// Measures how many such calls are answered per second, and what each costs.
+/// Measures the connection rate of each system, and the cost per connection.
 pub(super) async fn measure(
     options: &Options,
     systems: &[System],
@@ -81,7 +81,7 @@ pub(super) async fn measure(
     Ok(rows)
 }
 
-/// The goals, as far as both sides of them were measured.
+/// The goals for which both compared systems were measured.
 pub(super) fn goals(rows: &[Connections]) -> Vec<Goal> {
     let mut goals = Vec::new();
     for direct in rows.iter().filter(|row| row.system == "direct") {
@@ -98,7 +98,7 @@ pub(super) fn goals(rows: &[Connections]) -> Vec<Goal> {
             goals.extend([rate(row, "with", 0.17), rate(row, "with", 0.3).aim()]);
             let what = format!("CPU ms of node and sidecar per session, concurrency {at_once}");
             goals.push(Goal::at_most("P-6", what, row.cpu_us / 1e3, 2.0));
-            // A tenth is left for ticks, and for leaves that no open followed within 5 ms.
+            // The extra 0.1 allows for ticks, and for each `Leave` that no `Open` followed within 5 ms.
             let what = format!("log entries per session, concurrency {at_once}");
             goals.push(Goal::at_most("P-6", what, row.entries, 1.1));
             goals.extend(find(BASELINE).map(|baseline| against_baseline(row, baseline)));

@@ -1,4 +1,4 @@
-//! The results as text, and the goals.
+//! Formats the results of `bench calls` as tables, and evaluates its goals.
 
 use super::systems::BASELINE;
 use super::{Cost, Figures, Latency, connections, memory, tokens};
@@ -14,7 +14,7 @@ fn beside<'a>(rows: &'a [Cost], ours: &Cost, name: &str) -> Option<&'a Cost> {
 const LARGE: u32 = 65_536;
 
 impl Figures {
-    /// The goals, as far as both sides of them were measured.
+    /// The goals for which both compared systems were measured.
     pub(super) fn goals(&self) -> Vec<Goal> {
         let mut goals = self.of_cost();
         goals.extend(self.of_latency());
@@ -58,7 +58,7 @@ impl Figures {
                 let of =
                     |part: &str| format!("added {part} latency / minimal proxies, {}", ours.load);
                 let p50 = (ours.p50_us - direct.p50_us) / (chain.p50_us - direct.p50_us);
-                // Tails are too noisy to be taken from each other: the median call is what is added to.
+                // Tail latencies are too noisy to subtract from each other, so both are relative to the direct median.
                 let p99 = (ours.p99_us - direct.p50_us) / (chain.p99_us - direct.p50_us);
                 goals.push(Goal::at_most("P-2", of("p50"), p50, 1.3));
                 goals.push(Goal::at_most("P-2", of("p99"), p99, 2.0));

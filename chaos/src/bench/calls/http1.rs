@@ -1,4 +1,4 @@
-//! Calls over HTTP/1.1 on both sides, as clients of OpenAI's API and most web servers speak it.
+//! Measures CPU time per call when both the client and the worker use HTTP/1.1, as OpenAI clients and most web servers do.
 
 use super::http1_client::Caller;
 use super::load;
@@ -16,7 +16,7 @@ const CONNECTIONS: u32 = 32;
 /// Sizes of the messages, in bytes.
 const SIZES: [u32; 2] = [5, 65_536];
 
-/// Measures CPU time per call, beside nginx.
+/// Measures CPU time per call, for Pontoon and nginx.
 pub(super) async fn measure(options: &Options, launcher: &Launcher) -> Result<Vec<Cost>, Error> {
     let nginx = options.common.wants(Other::Nginx);
     let nginx = nginx.then_some(Route::Other(Proxy::Nginx));

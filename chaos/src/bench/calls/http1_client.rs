@@ -33,7 +33,7 @@ impl Caller {
         })
     }
 
-    /// Makes a call, and returns the body of its answer as soon as that begins.
+    /// Sends a request, and returns the response body once the headers have arrived.
     pub(in crate::bench) async fn ask(&mut self, message: &Bytes) -> Result<Incoming, Error> {
         let mut request = Request::post(self.path.clone()).body(Full::new(message.clone()));
         if let Ok(request) = &mut request {

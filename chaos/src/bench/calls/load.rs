@@ -37,7 +37,7 @@ pub(in crate::bench) struct Endpoint {
     pub(in crate::bench) path: http::Uri,
     pub(in crate::bench) headers: HeaderMap,
     pub(in crate::bench) tls: Option<Arc<ClientConfig>>,
-    /// Whether clients take as much ahead as a long way holds.
+    /// Whether clients use large HTTP/2 windows, for a route with a long round trip.
     pub(in crate::bench) far: bool,
 }
 
@@ -147,7 +147,7 @@ impl Caller {
         })
     }
 
-    /// Connects, and exchanges a greeting; further calls are in this session, if there is one.
+    /// Connects and completes a health check. If `session` is set, later calls use that session.
     pub(in crate::bench) async fn join(
         endpoint: &Endpoint,
         session: Option<&HeaderValue>,
@@ -188,7 +188,7 @@ impl Caller {
         }
     }
 
-    /// Makes a call, whose answer must be the message. Returns the id of the session, if there is one.
+    /// Makes a call, which the worker must echo. Returns the session id, if there is one.
     pub(in crate::bench) async fn call(
         &mut self,
         message: &Bytes,
@@ -196,7 +196,7 @@ impl Caller {
         Ok(self.exchange(message).await?.remove(REQUEST_ID))
     }
 
-    /// Makes a call, whose answer must be the message. Returns the answer's headers.
+    /// Makes a call, which the worker must echo. Returns the response headers.
     async fn exchange(&mut self, message: &Bytes) -> Result<HeaderMap, Error> {
         let response = self.send(Full::new(message.clone()).boxed()).await?;
         let (head, body) = response.into_parts();
@@ -209,8 +209,8 @@ impl Caller {
         }
     }
 
-    /// Makes one call after the other for a span. Returns how long each took in microseconds, and how many its worker had
-    /// when it came.
+    /// Makes sequential calls for `span`. Returns the latency of each in microseconds, and the number of calls at its worker
+    /// when it arrived.
     pub(in crate::bench) async fn crowds(
         &mut self,
         message: &Bytes,
@@ -245,7 +245,7 @@ impl Caller {
         Ok((took, id))
     }
 
-    /// Makes a call, and returns the body of its answer as soon as that begins.
+    /// Sends a request, and returns the response body once the headers have arrived.
     pub(super) async fn ask(&mut self, message: &Bytes) -> Result<Incoming, Error> {
         let response = self.send(Full::new(message.clone()).boxed()).await?;
         check_status(response.headers())?;
@@ -327,15 +327,15 @@ where
 pub(in crate::bench) struct Counted<T> {
     /// Number of calls during the span.
     pub(in crate::bench) calls: u64,
-    /// What was read at the begin of the span.
+    /// The reading at the start of the span.
     pub(in crate::bench) before: T,
-    /// What was read at its end.
+    /// The reading at the end of the span.
     pub(in crate::bench) after: T,
 }
 
-/// A client that makes one call after the other.
+/// A client that makes sequential calls.
 pub(in crate::bench) trait Calls: Send + 'static {
-    /// Makes a call, whose answer must be the message.
+    /// Makes a call, which the worker must echo.
     fn call(&mut self, message: &Bytes) -> impl Future<Output = Result<(), Error>> + Send;
 }
 
@@ -345,8 +345,7 @@ impl Calls for Caller {
     }
 }
 
-/// Keeps this many calls in progress for a span, spread over these connections, and calls `read` at both ends of the
-/// span.
+/// Keeps `streams` calls in flight for `span`, spread over `callers`. Calls `read` at the start and the end of the span.
 pub(in crate::bench) async fn closed_loop<T>(
     callers: &[Caller],
     streams: usize,
@@ -358,7 +357,7 @@ pub(in crate::bench) async fn closed_loop<T>(
     call_all(callers, message, span, read).await
 }
 
-/// Keeps a call of each client in progress for a span, and calls `read` at both ends of the span.
+/// Keeps one call per client in flight for `span`. Calls `read` at the start and the end of the span.
 pub(in crate::bench) async fn call_all<C: Calls, T>(
     callers: impl IntoIterator<Item = C>,
     message: &Bytes,
@@ -400,7 +399,7 @@ pub(in crate::bench) async fn call_all<C: Calls, T>(
     ended.map(|()| counted)
 }
 
-/// Makes one call after the other for a span. Returns the sorted latencies in microseconds.
+/// Makes sequential calls for `span`. Returns the sorted latencies in microseconds.
 pub(in crate::bench) async fn one_by_one(
     caller: &mut Caller,
     message: &Bytes,
@@ -421,8 +420,7 @@ pub(in crate::bench) async fn one_by_one(
     }
 }
 
-/// Makes calls at a fixed rate for a span, whether or not earlier ones are answered. Returns the sorted latencies in
-/// microseconds.
+/// Starts `rate` calls per second for `span`, without waiting for responses. Returns the sorted latencies in microseconds.
 pub(in crate::bench) async fn open_loop(
     callers: &[Caller],
     rate: f64,

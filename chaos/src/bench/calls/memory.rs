@@ -1,4 +1,4 @@
-//! The memory of a client connection, before its first call and after it.
+//! Measures memory per client connection, before and after its first call.
 
 use super::Options;
 use super::load;
@@ -8,7 +8,7 @@ use crate::error::Error;
 use serde::Serialize;
 use std::time::Duration;
 
-/// The name of the worker, where clients connect straight to it.
+/// The name of the worker in the results, if clients connect directly to it.
 const BARE: &str = "bare h2 server";
 
 /// Memory per connection.
@@ -24,7 +24,7 @@ pub struct Memory {
     pub called_kib: f64,
 }
 
-/// Measures once for each system and number, in new processes: memory that was freed before would hide the growth.
+/// Measures each system and connection count once, in new processes: reuse of freed memory would hide the growth.
 pub(super) async fn measure(options: &Options, launcher: &Launcher) -> Result<Vec<Memory>, Error> {
     let routes = [
         Route::Direct,

@@ -1,8 +1,8 @@
-//! The cost of a proxied call: CPU time, latency, connections with one call each, throughput of a stream, and memory of a
+//! `bench calls`: the cost of a proxied call. Measures CPU time, latency, connection rate, stream throughput and memory per
 //! connection.
 //!
-//! The worker only echoes ([`crate::part`]), so nearly all of the cost is that of the proxy. [`systems`] starts the
-//! systems between client and worker, [`load`] has the clients. The systems take turns in each round.
+//! The worker only echoes ([`crate::part`]), so nearly all of the cost is the proxy's. [`systems`] starts the systems between
+//! client and worker, and [`load`] has the clients. The systems take turns in each round.
 
 mod connections;
 mod figures;
@@ -126,7 +126,7 @@ pub struct Figures {
     pub cost: Vec<Cost>,
     /// Latency (P-2).
     pub latency: Vec<Latency>,
-    /// Calls per second over a connection each (P-12).
+    /// Calls per second with a new connection for each call (P-12).
     pub connections_with_a_call: Vec<Connections>,
     /// Throughput of a stream (P-3).
     pub stream: Vec<Stream>,
@@ -134,13 +134,13 @@ pub struct Figures {
     pub memory: Vec<Memory>,
     /// CPU time per call over HTTP/1.1 (P-13).
     pub http1: Vec<Cost>,
-    /// Many slow answers at once (P-4).
+    /// The cost of many concurrent slow streams (P-4).
     pub tokens: Vec<Tokens>,
     /// The goals.
     pub goals: Vec<Goal>,
 }
 
-/// Unary calls, each begun when the one before has ended.
+/// A closed loop of unary calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Load {
     /// Size of the message in each direction.
@@ -159,11 +159,11 @@ pub struct Cost {
     /// The calls.
     #[serde(flatten)]
     pub load: Load,
-    /// Number of answered calls per second.
+    /// Number of completed calls per second.
     pub per_second: f64,
-    /// CPU time of the process with the client's connection.
+    /// CPU time of the process that accepts the client's connection.
     pub cpu_us: f64,
-    /// CPU time of the process behind it: the sidecar.
+    /// CPU time of the second hop: the sidecar.
     pub second_us: f64,
 }
 
@@ -253,7 +253,7 @@ fn routes(common: &CommonOptions) -> Vec<Route> {
     routes
 }
 
-/// Measures each system once in every round, in turns. Returns what was seen of each.
+/// Measures each system once per round, in turns. Returns the samples of each system.
 pub(super) async fn in_turns<T>(
     rounds: u32,
     systems: &[&System],
@@ -328,7 +328,7 @@ impl fmt::Display for Load {
 }
 
 impl Cost {
-    /// The cost of the calls that a loop has made, by the CPU time of the system's processes at both ends of its span.
+    /// Computes the cost per call from the CPU time of the system's processes at the start and the end of `span`.
     fn new(system: &System, load: Load, span: Duration, counted: &Counted<Vec<Duration>>) -> Self {
         let per_call = |hop: usize| {
             let (before, after) = (counted.before.get(hop), counted.after.get(hop));

@@ -1,4 +1,4 @@
-//! The systems between client and worker: none, minimal proxies, other proxies, and Pontoon.
+//! Starts the systems that benchmarks put between client and worker: none, minimal proxies, third-party proxies, or Pontoon.
 
 use super::http1_client;
 use super::load::{Caller, Calls, Endpoint};
@@ -17,7 +17,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Number of sessions that the worker takes: one for each connection of any measurement.
+/// Number of slots of the worker: enough for one session per connection in any measurement.
 const SLOTS: u32 = 16_384;
 
 /// Idle timeout of client connections, so that no node closes one during a measurement.
@@ -39,11 +39,11 @@ pub(in crate::bench) enum Route {
     NginxRathole,
     /// A node and a sidecar.
     Pontoon,
-    /// The same, and the function has no sessions.
+    /// A node and a sidecar, with a stateless function.
     PontoonStateless,
-    /// The same with sessions, and clients over TLS.
+    /// A node and a sidecar, with sessions and TLS for clients.
     PontoonTls,
-    /// The same, with tunnels that another node relays.
+    /// A node and a sidecar, with tunnels that another node relays.
     PontoonRelayed,
     /// With sessions, and HTTP/1.1 on both sides.
     PontoonHttp1,
@@ -85,11 +85,11 @@ pub(in crate::bench) struct Launcher {
     home: PathBuf,
     pontoon: PathBuf,
     own: PathBuf,
-    /// How many files each process may have open.
+    /// The open file limit of each process.
     descriptors: u64,
     /// Number of spare tunnels that the sidecar offers each node.
     pub(in crate::bench) spares: u32,
-    /// The share of calls for which a node writes a line of its log.
+    /// The fraction of calls that a node logs.
     pub(in crate::bench) log_calls: f64,
     /// A second `pontoon` binary to compare with.
     pub(in crate::bench) baseline: Option<PathBuf>,
@@ -112,7 +112,7 @@ pub(in crate::bench) struct System {
     _folder: Folder,
 }
 
-/// The control of the benchmark of floods, which only reads.
+/// A server that only reads. It is the control in `bench floods`.
 pub(in crate::bench) struct Sink {
     pub(in crate::bench) process: Process,
     pub(in crate::bench) port: u16,
@@ -294,7 +294,7 @@ impl Launcher {
 }
 
 impl System {
-    /// Waits until a call is answered.
+    /// Waits until a call succeeds.
     async fn wait_for_answer(&mut self) -> Result<(), Error> {
         let (endpoint, http1) = (self.endpoint.clone(), self.route.is_http1());
         let message = super::load::message(16);
@@ -322,7 +322,7 @@ impl System {
         first
     }
 
-    /// Fails unless a tunnel of the first node was relayed: by the second, or by the third where that answered a dial sooner.
+    /// Fails unless a tunnel to the first node was relayed: by the second node, or by the third if that accepted a dial sooner.
     async fn check_relayed(&self) -> Result<(), Error> {
         let Some(cluster) = &self.cluster else {
             return Ok(());
@@ -347,7 +347,7 @@ impl System {
         Ok(callers)
     }
 
-    /// The processes between client and worker, that with the client's connection first.
+    /// The processes between client and worker, starting with the one that accepts the client's connection.
     pub(in crate::bench) fn hops(&self) -> Vec<&Process> {
         let node = self
             .cluster
@@ -362,7 +362,7 @@ impl System {
         hops.map(|hop| hop.cpu().unwrap_or_default()).collect()
     }
 
-    /// The CPU time of all of them, in microseconds.
+    /// The total CPU time of all hops, in microseconds.
     pub(super) fn cpu_us(&self) -> f64 {
         self.cpu().iter().sum::<Duration>().as_secs_f64() * 1e6
     }
@@ -385,7 +385,7 @@ impl System {
         }
     }
 
-    /// The memory of the process with the client's connection.
+    /// The memory of the process that accepts the client's connection.
     pub(in crate::bench) fn memory(&self) -> u64 {
         let hops = self.hops();
         let first = hops.first().copied().unwrap_or(&self.worker);

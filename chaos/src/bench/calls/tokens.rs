@@ -1,4 +1,5 @@
-//! Many slow answers at once, as LLMs give them: a prompt goes to the worker, and a token comes back each second.
+//! Measures the cost of many concurrent slow streams, like LLM responses: a prompt goes to the worker, which returns one
+//! token per second.
 
 use super::load::{self, Caller, failed};
 use super::systems::{Launcher, Route, System};
@@ -17,30 +18,30 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::task::JoinSet;
 
-/// Size of a prompt, in bytes: some thousand tokens.
+/// Size of a prompt, in bytes: about a thousand tokens.
 const PROMPT: usize = 4096;
 
-/// Number of answers that begin at once. Over HTTP/2 they share a connection.
+/// Number of streams that start concurrently. Over HTTP/2 they share a connection.
 const BATCH: u32 = 100;
 
-/// How long all answers run before the memory is read.
+/// How long all streams run before memory is sampled.
 const SPAN: Duration = Duration::from_secs(10);
 
-/// The name of the protocol in which each answer has a connection, a session and a tunnel of its own.
+/// The name of the protocol in which each stream has its own connection, session and tunnel.
 const HTTP1: &str = "HTTP/1.1";
 
-/// What answers in progress cost.
+/// The cost of streams in flight.
 #[derive(Clone, Debug, Serialize)]
 pub struct Tokens {
-    /// What clients and worker speak.
+    /// The protocol of the clients and the worker.
     pub protocol: &'static str,
-    /// Number of answers at once.
+    /// Number of concurrent streams.
     pub answers: u32,
-    /// KiB of the node for each.
+    /// Node memory per stream, in KiB.
     pub node_kib: f64,
-    /// KiB of the sidecar for each.
+    /// Sidecar memory per stream, in KiB.
     pub sidecar_kib: f64,
-    /// CPU time of both for each token.
+    /// CPU time of node and sidecar per token.
     pub cpu_us: f64,
 }
 
@@ -89,7 +90,7 @@ async fn once(mut system: System, protocol: &'static str, answers: u32) -> Resul
     })
 }
 
-/// Sends so many prompts at once, and returns their answers.
+/// Sends `prompts` requests concurrently, and returns their response bodies.
 async fn ask(system: &System, prompts: u32) -> Result<Vec<Incoming>, Error> {
     let (endpoint, prompt) = (&system.endpoint, &load::message(PROMPT));
     if system.route.is_http1() {
@@ -105,7 +106,7 @@ async fn ask(system: &System, prompts: u32) -> Result<Vec<Incoming>, Error> {
     try_join_all((0..prompts).map(async |_| caller.clone().ask(prompt).await)).await
 }
 
-/// Counts the tokens of an answer, which must not end.
+/// Counts the tokens of a response, which must not end.
 async fn read(mut answer: Incoming, tokens: Arc<AtomicU64>) -> Result<Infallible, Error> {
     while let Some(token) = answer.frame().await {
         token.map_err(failed)?;
@@ -114,7 +115,7 @@ async fn read(mut answer: Incoming, tokens: Arc<AtomicU64>) -> Result<Infallible
     Err(Error("a stream ended early".to_owned()))
 }
 
-/// The goals: bounds by which operators can size a node.
+/// The goals: memory limits that operators can use to size a node.
 pub(super) fn goals(rows: &[Tokens]) -> impl Iterator<Item = Goal> {
     rows.iter().map(|row| {
         let what = format!(
