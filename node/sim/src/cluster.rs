@@ -1,4 +1,4 @@
-//! A cluster of simulated nodes.
+//! A cluster of simulated nodes: starts them, finds leaders, and waits until their Raft groups have settled.
 
 use crate::node::Node;
 use crate::secs;

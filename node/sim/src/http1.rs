@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// The timeout of a page of an ops port.
+/// The timeout of a GET request to an ops port.
 const PAGE_TIMEOUT: Duration = secs(2);
 
 pub(crate) async fn send(

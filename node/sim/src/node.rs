@@ -1,4 +1,4 @@
-//! A node: its configuration, its disk, and the processes that run on them one after the other.
+//! A simulated node: its configuration, its disk, and the successive processes that run the real node code on them.
 
 use crate::http1;
 use crate::machine::{Exit, Machine, Process};

@@ -1,4 +1,5 @@
-//! One run: its runtime, seed, network, log and files.
+//! The entry point of a simulation. Sets up the runtime, seed, network, log and files of one run, and has helpers that wait
+//! for a state.
 
 use crate::log::Log;
 use crate::machine::{Machine, Process, Site};
@@ -91,7 +92,7 @@ fn execute<'a>(seed: u64, test: Box<dyn FnOnce(Sim) -> LocalBoxFuture<'a, ()> + 
     finished.expect("the run ends within an hour of simulated time");
 }
 
-/// A directory for identities and snapshots. Syncs are free in memory, but a container's `/dev/shm` may be too small for a node.
+/// A temporary directory for identities and snapshots. Syncs are free on a tmpfs, but a container's `/dev/shm` may be too small.
 fn temporary_directory() -> TempDir {
     let memory = rustix::fs::statvfs("/dev/shm");
     let has_space = memory.is_ok_and(|space| space.f_bavail * space.f_frsize > 256 << 20);

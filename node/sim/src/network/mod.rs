@@ -1,5 +1,5 @@
-//! The in-memory network. `routes` decides whether and when a packet arrives, `tcp` is a connection, and `sockets` are the
-//! calls of a process. This file has the controls of a test.
+//! The in-memory network. `routes` decides whether and when a packet arrives, `tcp` models a connection, and `sockets`
+//! implements the socket calls of a process. This file has the API with which tests inject network faults.
 
 mod routes;
 mod sockets;

@@ -1,4 +1,4 @@
-//! The socket calls of a process: resolve, connect, listen and accept.
+//! The simulated socket calls of a process: resolve, connect, listen and accept.
 
 use super::routes::{Firewall, Routes};
 pub(super) use super::tcp::Owner;

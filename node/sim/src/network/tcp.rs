@@ -1,7 +1,7 @@
-//! A TCP connection as Linux shows it to a process: limited buffers, half-close, resets, retransmission and keepalive.
+//! A simulated TCP connection that behaves as on Linux: limited buffers, half-close, resets, retransmission and keepalive.
 //!
-//! Each end has one task, [`transmit`], which belongs to no process, because the kernel also works for a paused one. A segment
-//! counts as acknowledged when it arrives. There is no congestion control.
+//! Each end has one task, [`transmit`]. It belongs to no process, because the kernel keeps working while a process is paused.
+//! A segment counts as acknowledged when it arrives. There is no congestion control.
 
 use super::routes::Routes;
 use crate::{millis, secs};
@@ -150,7 +150,7 @@ pub(super) fn open(
     (Arc::downgrade(&shared), sockets)
 }
 
-/// What [`transmit`] does next.
+/// The next action of [`transmit`].
 enum Next {
     Continue,
     WaitUntil(Instant),
@@ -273,7 +273,7 @@ impl Shared {
             return Next::Continue;
         }
         let since = *ours.stalled.get_or_insert(now);
-        // A peer that responds may keep its window closed for ever, unless there is a user timeout.
+        // A responsive peer may keep its window closed indefinitely, unless there is a user timeout.
         let limit = ours
             .timeouts
             .user_timeout
@@ -286,7 +286,7 @@ impl Shared {
         }
         if passes {
             ours.retransmission = None;
-            // The window probe, which notices a peer that has gone.
+            // The zero-window probe, which detects a dead peer.
             return Next::WaitUntil(deadline.into_iter().fold(now + RTO.1, Instant::min));
         }
         let timeout = ours
@@ -614,7 +614,7 @@ impl TcpConnection {
         self.0.state.lock().is_dropped = true;
     }
 
-    /// Has the connection fail in the middle of a later transfer. It replaces an earlier cut of the same direction.
+    /// Makes the connection fail in the middle of a later transfer. It replaces an earlier cut of the same direction.
     pub fn cut(&self, cut: Cut) {
         self.0.state.lock().ends[usize::from(!cut.is_from_client)].cut = Some(cut);
     }

@@ -1,4 +1,4 @@
-//! The model of TCP. The first test runs the same steps on the kernel's sockets, too.
+//! Tests of the TCP model. The first test also runs its steps on the kernel's sockets.
 
 use crate::{Firewall, Process, Sim, millis, run, secs};
 use pontoon_net::clock;
