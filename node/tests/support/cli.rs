@@ -1,11 +1,11 @@
-//! The command line, as an operator uses it.
+//! Helpers that run `pontoon` commands as an operator would, and check their exit codes and output.
 
 use super::cluster::PONTOON;
 use serde_json::Value;
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
-/// Runs a command that must succeed; its standard output.
+/// Runs a command that must succeed, and returns its stdout.
 #[track_caller]
 pub fn run(command: &mut Command) -> String {
     let output = finish(command);
@@ -13,7 +13,7 @@ pub fn run(command: &mut Command) -> String {
     String::from_utf8(output.stdout).expect("UTF-8")
 }
 
-/// Runs a command that must fail with this code; what it said on stderr.
+/// Runs a command that must exit with `code`, and returns its stderr.
 #[track_caller]
 pub fn fail(code: i32, command: &mut Command) -> String {
     let output = finish(command);
@@ -26,7 +26,7 @@ pub fn fail(code: i32, command: &mut Command) -> String {
     String::from_utf8(output.stderr).expect("UTF-8")
 }
 
-/// Runs a command to its end.
+/// Runs a command to completion.
 #[track_caller]
 pub fn finish(command: &mut Command) -> Output {
     command
@@ -35,7 +35,7 @@ pub fn finish(command: &mut Command) -> Output {
         .expect("the command starts")
 }
 
-/// Both outputs, for a message.
+/// Formats the exit status, stdout and stderr for a failure message.
 pub fn both(output: &Output) -> String {
     format!(
         "{}\n{}{}",
@@ -61,7 +61,7 @@ pub fn ask(admin: &str, token: &str, arguments: &[&str]) -> Value {
     json(&mut pontoon(admin, token, arguments))
 }
 
-/// What a command says with `-o json`.
+/// Runs a command with `-o json`, and parses its output.
 #[track_caller]
 pub fn json(command: &mut Command) -> Value {
     let text = run(command.args(["-o", "json"]));
@@ -71,14 +71,14 @@ pub fn json(command: &mut Command) -> Value {
     }
 }
 
-/// As [`ask`], or `None` when it fails: for a node that may be gone, or not there yet.
+/// As [`ask`], but returns `None` on failure. Use it if the node may be down or still starting.
 pub fn try_ask(admin: &str, token: &str, arguments: &[&str]) -> Option<Value> {
     let output = finish(pontoon(admin, token, arguments).args(["-o", "json"]));
     let good = output.status.success();
     good.then(|| serde_json::from_slice(&output.stdout).ok())?
 }
 
-/// A data folder of nobody, for a node that is to refuse its configuration.
+/// The command that starts a node with this configuration file, for tests of invalid configurations.
 pub fn node_with(config: &Path) -> Command {
     let mut command = Command::new(PONTOON);
     command.args(["node", "--config"]).arg(config);

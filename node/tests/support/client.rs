@@ -12,10 +12,10 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// The longest that any command may take: above every deadline that the script sets (60 s).
+/// The timeout of a command. Longer than every deadline that the script sets (60 s).
 const ANSWER_WITHIN: Duration = Duration::from_secs(75);
 
-/// Who waits for an answer, by the command's id.
+/// The senders for pending results, by command id.
 type Waiting = Arc<Mutex<BTreeMap<u64, SyncSender<Value>>>>;
 
 /// The Python process. Its channels close when it is dropped.
@@ -26,11 +26,11 @@ pub struct Client {
     next: AtomicU64,
 }
 
-/// A command under way.
+/// A command in flight.
 pub struct Pending(Receiver<Value>);
 
 impl Pending {
-    /// Waits for the answer.
+    /// Waits for the command's result.
     #[track_caller]
     pub fn wait(self) -> Value {
         let answer = self
@@ -45,13 +45,13 @@ impl Pending {
         answer
     }
 
-    /// Waits for the only call of the answer.
+    /// Waits for the result of a command that makes one call.
     #[track_caller]
     pub fn call(self) -> Call {
         Call(self.wait()["calls"][0].clone())
     }
 
-    /// Whether there is an answer already.
+    /// Whether the result has arrived.
     pub fn is_done(&mut self) -> bool {
         match self.0.try_recv() {
             Ok(answer) => {
@@ -65,7 +65,7 @@ impl Pending {
     }
 }
 
-/// What one gRPC call came to.
+/// The outcome of one gRPC call.
 #[derive(Clone, Debug)]
 pub struct Call(pub Value);
 
@@ -80,7 +80,7 @@ impl Call {
         self.0["details"].as_str().expect("text")
     }
 
-    /// Seconds that it took.
+    /// The call's duration in seconds.
     pub fn seconds(&self) -> f64 {
         self.0["seconds"].as_f64().expect("a number")
     }
@@ -103,21 +103,21 @@ impl Call {
         ids[0].clone()
     }
 
-    /// The answer of a call that went well.
+    /// The first response message. Panics if the call failed.
     #[track_caller]
     pub fn answer(&self) -> &Value {
         assert_eq!(self.code(), 0, "{self:?}");
         &self.0["messages"][0]
     }
 
-    /// The answer as JSON, from a worker that answers so.
+    /// The response message, parsed as JSON.
     #[track_caller]
     pub fn json(&self) -> Value {
         let text = self.answer().as_str().expect("text");
         serde_json::from_str(text).expect("the echo worker answers with JSON")
     }
 
-    /// That it failed so.
+    /// Asserts that the call failed with this status code and message.
     #[track_caller]
     pub fn fails(&self, code: i64, details: &str) {
         assert_eq!((self.code(), self.details()), (code, details), "{self:?}");
@@ -125,7 +125,7 @@ impl Call {
 }
 
 impl Client {
-    /// Starts the script; `None` where there is no Python (said aloud).
+    /// Starts the script. Reports the test as skipped and returns `None` if Python is unavailable.
     pub fn start() -> Option<Client> {
         let python = python::interpreter()?;
         let mut child = Command::new(python)
@@ -159,7 +159,7 @@ impl Client {
         })
     }
 
-    /// Sends a command; it runs beside the others.
+    /// Sends a command without waiting. Commands run concurrently.
     pub fn begin(&self, mut command: Value) -> Pending {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
         command["id"] = json!(id);
@@ -170,25 +170,25 @@ impl Client {
         Pending(receiver)
     }
 
-    /// Sends a command and waits for its answer.
+    /// Sends a command and waits for its result.
     #[track_caller]
     pub fn run(&self, command: Value) -> Value {
         self.begin(command).wait()
     }
 
-    /// Opens a channel: one connection of its own.
+    /// Opens a channel with its own connection.
     #[track_caller]
     pub fn connect(&self, channel: &str, target: &str) {
         self.run(json!({"do": "connect", "channel": channel, "target": target}));
     }
 
-    /// Opens a channel over TLS, which believes the CAs of a file.
+    /// Opens a TLS channel that trusts the CAs in the file `ca`.
     #[track_caller]
     pub fn connect_tls(&self, channel: &str, target: &str, ca: &Path) {
         self.run(json!({"do": "connect", "channel": channel, "target": target, "ca": ca}));
     }
 
-    /// Closes a channel; says when.
+    /// Closes a channel. The result contains the time of closing.
     #[track_caller]
     pub fn close(&self, channel: &str) -> Value {
         self.run(json!({"do": "close", "channel": channel}))
@@ -235,7 +235,7 @@ impl Drop for Client {
     }
 }
 
-/// What a call of the demo function says about itself, and what is added to it.
+/// The metadata for a call of the demo function, followed by `more`.
 pub fn keys<'a>(cluster: &'a Cluster, more: &[(&'a str, &'a str)]) -> Vec<(&'a str, &'a str)> {
     let ready = cluster.ready();
     let mut keys = vec![

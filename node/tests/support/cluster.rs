@@ -1,4 +1,4 @@
-//! A whole cluster: `pontoon dev` as a child process, found by its ready file.
+//! A test cluster: runs `pontoon dev` as a child process, and reads its addresses and keys from the ready file.
 
 use super::process::{self, Process, is_alive, send};
 use super::{cli, wait};
@@ -15,14 +15,14 @@ use std::time::Duration;
 /// The binary under test.
 pub const PONTOON: &str = env!("CARGO_BIN_EXE_pontoon");
 
-/// How long a cluster may take from start to ready on a busy machine of two cores.
+/// The startup timeout of a cluster, sized for a busy machine with two cores.
 pub const READY_WITHIN: Duration = Duration::from_secs(60);
 
-/// How long a killed part may take until the rest has noticed and works again: node loss (5 s), an
-/// election or two, and a busy machine.
+/// The timeout for recovery after a process is killed. Covers detecting the lost node (5 s), one or two elections, and a busy
+/// machine.
 pub const RECOVERED_WITHIN: Duration = Duration::from_secs(30);
 
-/// One node, as the ready file has it.
+/// A node's entry in the ready file.
 #[derive(Clone, Debug)]
 pub struct Node {
     pub name: String,
@@ -45,7 +45,7 @@ pub struct Sidecar {
     pub worker: String,
 }
 
-/// What the ready file says.
+/// The contents of the ready file.
 #[derive(Clone, Debug)]
 pub struct Ready {
     pub nodes: Vec<Node>,
@@ -60,7 +60,7 @@ pub struct Ready {
 }
 
 impl Ready {
-    /// Reads the file; `None` while it is not there.
+    /// Reads the file. Returns `None` if it doesn't exist yet.
     pub fn read(path: &Path) -> Option<Ready> {
         let text = fs::read_to_string(path).ok()?;
         let all: Value = serde_json::from_str(&text).expect("the ready file appears whole");
@@ -119,7 +119,7 @@ impl Ready {
     }
 }
 
-/// A running cluster. Dropping it ends every process of it.
+/// A running cluster. Dropping it stops all its processes.
 pub struct Cluster {
     dev: Process,
     ready: Ready,
@@ -127,7 +127,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Starts a cluster with a data folder of its own.
+    /// Starts a cluster with a new data directory.
     #[track_caller]
     pub fn start() -> Cluster {
         Self::start_in(&folder(), &["--slots", "64"])
@@ -145,13 +145,13 @@ impl Cluster {
         Self::start_with(folder, more, &[])
     }
 
-    /// As [`Cluster::start_in`], with variables for the environment of every process of it.
+    /// As [`Cluster::start_in`], with environment variables for all its processes.
     #[track_caller]
     pub fn start_with(folder: &Path, more: &[&str], environment: &[(&str, &str)]) -> Cluster {
         Self::start_by(&[], folder, more, environment)
     }
 
-    /// As [`Cluster::start_with`], by `launcher`, a command that becomes the program.
+    /// As [`Cluster::start_with`], through `launcher`, a wrapper command that execs the binary.
     #[track_caller]
     pub fn start_by(
         launcher: &[String],
@@ -178,12 +178,12 @@ impl Cluster {
         }
     }
 
-    /// What the ready file said when the cluster had started.
+    /// The ready file as it was at startup.
     pub fn ready(&self) -> &Ready {
         &self.ready
     }
 
-    /// What the ready file says now: processes that were started again have other ids.
+    /// Reads the ready file again. Restarted processes have new pids.
     pub fn now(&self) -> Ready {
         Ready::read(&self.folder.join("ready.json")).expect("a ready cluster has its ready file")
     }
@@ -194,7 +194,7 @@ impl Cluster {
         pid != 0 && is_alive(pid)
     }
 
-    /// Where it keeps everything.
+    /// The cluster's data directory.
     pub fn data(&self) -> PathBuf {
         self.folder.join("data")
     }
@@ -204,7 +204,7 @@ impl Cluster {
         &self.dev
     }
 
-    /// What it has printed to paste, whole: it writes the ready file before that.
+    /// Waits for the complete startup message of `pontoon dev`, which is printed after the ready file is written.
     #[track_caller]
     pub fn screen(&self) -> String {
         wait::until(READY_WITHIN, "the last line to paste", || {
@@ -221,7 +221,7 @@ impl Cluster {
         }
     }
 
-    /// Kills a node with SIGKILL and waits until it is gone.
+    /// Kills a node with SIGKILL and waits until it has exited.
     #[track_caller]
     pub fn kill_node(&self, name: &str) {
         let pid = self.now().node(name).pid;
@@ -237,7 +237,7 @@ impl Cluster {
         self.control("stop", name);
     }
 
-    /// Stops the demo's sidecars, where each region has one.
+    /// Stops the demo's sidecars. Assumes one per region.
     pub fn stop_sidecars(&self) {
         std::thread::scope(|all| {
             for sidecar in &self.ready.sidecars {
@@ -246,7 +246,7 @@ impl Cluster {
         });
     }
 
-    /// Starts a node or sidecar again that was killed or stopped.
+    /// Restarts a node or sidecar that was killed or stopped.
     #[track_caller]
     pub fn start_again(&self, name: &str) {
         self.control("start", name);
@@ -259,7 +259,7 @@ impl Cluster {
         cli::run(Command::new(PONTOON).args(["dev", verb, name, "--data-dir", data]));
     }
 
-    /// `pontoon NOUN VERB ... -o json` at the first node that lives.
+    /// Runs `pontoon NOUN VERB ... -o json` against the first running node.
     #[track_caller]
     pub fn ask(&self, arguments: &[&str]) -> Value {
         let admin = self.admin();
@@ -282,7 +282,7 @@ impl Cluster {
         self.data().join("tls/ca.pem")
     }
 
-    /// The admin address of the first node that lives.
+    /// The admin address of the first running node.
     #[track_caller]
     pub fn admin(&self) -> String {
         let nodes = self.now().nodes;
@@ -292,7 +292,7 @@ impl Cluster {
         alive.expect("a node that lives").admin
     }
 
-    /// Lets a test that fails show the logs of all processes.
+    /// Returns a guard that prints the logs of all processes if the test panics.
     pub fn logs_on_panic(&self) -> LogsOnPanic {
         LogsOnPanic(self.folder.clone())
     }
@@ -317,8 +317,8 @@ impl Drop for LogsOnPanic {
     }
 }
 
-/// Starts `pontoon dev` and does not wait for it. It ends with its standard input, so also when our
-/// process ends without a word: statics are never dropped.
+/// Starts `pontoon dev` without waiting for it. It exits when its stdin closes, so it also stops with the test process, which
+/// never drops statics.
 pub fn begin(folder: &Path, more: &[&str]) -> Process {
     begin_with(&[], folder, more, &[])
 }
@@ -354,12 +354,12 @@ fn begin_with(
     Process::start("dev", folder, &mut command)
 }
 
-/// The range of ports of the cluster in this folder, which no other one of this process has: a killed node wants its
-/// ports again, which another cluster could have drawn meanwhile.
+/// The port range of the cluster in `folder`. Clusters of one test process get separate ranges, so that none takes the ports
+/// that a killed node needs for its restart.
 fn ports(folder: &Path) -> String {
     const WIDTH: usize = 128;
     const RANGES: usize = 93;
-    // Each folder keeps its range, so a second start finds its ports again.
+    // Each folder keeps its range, so a restarted cluster gets the same ports.
     static FOLDERS: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
     let mut folders = FOLDERS.lock();
     let known = folders.iter().position(|known| known == folder);
@@ -372,7 +372,7 @@ fn ports(folder: &Path) -> String {
     format!("{from}-{}", from + WIDTH - 1)
 }
 
-/// A new folder under the target folder. It stays for inspection until the next run of any test.
+/// Creates a filesystem directory under `target`. It is kept for inspection until the next test run.
 pub fn folder() -> PathBuf {
     static NEXT: AtomicUsize = AtomicUsize::new(0);
     let home = Path::new(env!("CARGO_TARGET_TMPDIR"));
@@ -386,7 +386,7 @@ pub fn folder() -> PathBuf {
     folder
 }
 
-/// Removes what test processes left that are gone.
+/// Removes the files of test processes that have exited.
 fn remove_old(home: &Path) {
     for entry in fs::read_dir(home).into_iter().flatten().flatten() {
         let name = entry.file_name();

@@ -1,4 +1,4 @@
-//! A worker's side of `--on-end`: hears from its sidecar that sessions have ended, and why.
+//! An HTTP server that records the notifications of `--on-end`: which sessions ended, and why.
 
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -7,19 +7,19 @@ use std::net::{TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// The longest that a POST may take to arrive.
+/// The read timeout for a POST.
 const ARRIVES_WITHIN: Duration = Duration::from_secs(5);
 
-/// Listens for as long as the test's process lives.
+/// Listens until the test process exits.
 pub struct SessionEnds {
-    /// What `--on-end` is given.
+    /// The value for `--on-end`.
     pub url: String,
-    /// The reasons by session, in the order in which they came.
+    /// The reasons by session, in order of arrival.
     heard: Arc<Mutex<BTreeMap<String, Vec<String>>>>,
 }
 
 impl SessionEnds {
-    /// Begins to listen.
+    /// Starts the server.
     pub fn start() -> SessionEnds {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let address = listener.local_addr().expect("an address");
@@ -49,14 +49,14 @@ impl SessionEnds {
         ends
     }
 
-    /// What was said of a session, each time.
+    /// The reason of each notification for this session.
     pub fn of(&self, session: &str) -> Vec<String> {
         let heard = self.heard.lock().expect("no panic");
         heard.get(session).cloned().unwrap_or_default()
     }
 }
 
-/// The JSON that a POST brings; `None` for anything else, as a connection that only looks.
+/// Reads the JSON body of a POST. Returns `None` for anything else, such as a TCP probe.
 fn body(stream: &mut TcpStream) -> Option<Value> {
     stream.set_read_timeout(Some(ARRIVES_WITHIN)).ok()?;
     let mut text = Vec::new();

@@ -1,4 +1,5 @@
-//! Replicas, looked at from outside: who votes, who listens, and whether all hold the same.
+//! Inspects a cluster's Raft groups through the admin API: their voters and learners, and whether all replicas have the same
+//! state.
 
 use super::cli;
 use super::wait;
@@ -6,11 +7,11 @@ use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// How long memberships may take to be as they are wanted: a leader acts 3 s after its election,
-/// a step at a time, and a change of what a group outlives takes a handful of steps.
+/// The timeout for memberships to converge. A leader starts 3 s after its election and makes one change at a time, and a new
+/// fault tolerance takes several changes.
 pub const SETTLED_WITHIN: Duration = Duration::from_secs(90);
 
-/// How long replicas may take to stand still at one index after the last write.
+/// The timeout for all replicas to reach the same index after the last write.
 const STANDS_WITHIN: Duration = Duration::from_secs(45);
 
 /// One group, as a node sees it.
@@ -26,7 +27,7 @@ pub struct Seen {
     pub failure_tolerance: i64,
 }
 
-/// A number, which JSON may carry as text.
+/// Parses a number that JSON may encode as a string.
 fn number(value: &Value) -> i64 {
     let text = value.as_str().map(str::to_owned);
     let text = text.unwrap_or_else(|| value.to_string());
@@ -40,7 +41,7 @@ fn names(value: &Value) -> BTreeSet<String> {
         .collect()
 }
 
-/// All groups by name, as a node sees them; `None` when it does not answer.
+/// All groups by name, as a node sees them. Returns `None` if it doesn't respond.
 pub fn seen(admin: &str, token: &str) -> Option<BTreeMap<String, Seen>> {
     let groups = cli::try_ask(admin, token, &["group", "list"])?;
     let all = groups.as_array()?.iter().map(|group| {
@@ -59,7 +60,7 @@ pub fn seen(admin: &str, token: &str) -> Option<BTreeMap<String, Seen>> {
     Some(all.collect())
 }
 
-/// Waits until one node sees all groups in a state.
+/// Waits until a node's view of the groups satisfies `is_so`.
 #[track_caller]
 pub fn settle(
     admin: &str,
@@ -78,14 +79,13 @@ pub fn settle(
     }
 }
 
-/// Waits until all these nodes have the same hash of each group at the same index, and the same
-/// generation; the generations.
+/// Waits until all these nodes report the same generation, index and state hash for each group. Returns the generations.
 #[track_caller]
 pub fn agree(admins: &[String], token: &str) -> BTreeMap<String, u64> {
     let mut last = BTreeMap::<String, BTreeSet<String>>::new();
     let mut agreed = BTreeMap::new();
-    // Groups tick while sessions are held, each at its own moments. So all nodes are asked at once, and each group may agree in
-    // another look.
+    // Each group commits ticks on its own schedule while sessions are held. So all nodes are queried concurrently, and the
+    // groups may agree in different polls.
     let found = wait::within(STANDS_WITHIN, || {
         let answers = std::thread::scope(|all| {
             let ask = |admin| all.spawn(move || cli::try_ask(admin, token, &["group", "hash"]));

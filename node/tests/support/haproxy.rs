@@ -9,17 +9,17 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-/// How long it may take to listen.
+/// The timeout for HAProxy to start listening.
 const LISTENS_WITHIN: Duration = Duration::from_secs(10);
 
-/// Starts one process that listens at each front and gives its connections to the servers behind it in
-/// turn; `None`, said aloud, where there is no HAProxy.
+/// Starts one process that listens on each frontend address and balances round-robin over its servers. Reports the test as
+/// skipped and returns `None` if HAProxy isn't installed.
 #[track_caller]
 pub fn start(name: &str, folder: &Path, fronts: &[(&str, Vec<&str>)]) -> Option<Process> {
     start_by("roundrobin", name, folder, fronts)
 }
 
-/// As above, by another of HAProxy's ways to balance.
+/// As `start`, with another of HAProxy's `balance` algorithms.
 #[track_caller]
 pub fn start_by(
     balance: &str,

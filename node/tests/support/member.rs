@@ -1,4 +1,4 @@
-//! Nodes that a test starts itself: beside those of `pontoon dev`, or a whole cluster of them.
+//! Configures and runs single `pontoon node` processes, either to join a `pontoon dev` cluster or to form their own.
 
 use super::cli;
 use super::cluster::{Cluster, PONTOON};
@@ -15,13 +15,13 @@ use std::process::Command;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
-/// How long a node may take from its start to its place in all groups, on a busy machine.
+/// The timeout for a starting node to join all groups, on a busy machine.
 const MEMBER_WITHIN: Duration = Duration::from_secs(60);
 
-/// How long a process may take to find out that it can't go on: a few proposals of 5 s each.
+/// The timeout for a node to detect that it can't continue: a few proposals of 5 s each.
 const REFUSED_WITHIN: Duration = Duration::from_secs(30);
 
-/// What administers a cluster that [`founders`] made.
+/// The admin token of clusters configured by [`founders`].
 pub const ADMIN_TOKEN: &str = "a-token-for-tests-only";
 
 /// A node's configuration.
@@ -37,7 +37,7 @@ impl Settings {
         Settings(text.parse().expect("TOML"))
     }
 
-    /// Another value of a key; `table.key` is one in a table.
+    /// Sets a key. Use `table.key` for a key inside a table.
     #[track_caller]
     pub fn with(mut self, key: &str, value: impl Into<toml::Value>) -> Settings {
         let (table, key) = match key.split_once('.') {
@@ -48,12 +48,12 @@ impl Settings {
         self
     }
 
-    /// A data folder.
+    /// Sets the data directory.
     pub fn in_folder(self, folder: &Path) -> Settings {
         self.with("data_dir", folder.to_string_lossy().into_owned())
     }
 
-    /// Listeners that nobody has.
+    /// Moves all listeners to free ports.
     #[track_caller]
     pub fn at_new_ports(mut self) -> Settings {
         let listen = self.0["listen"].as_table_mut().expect("a table");
@@ -66,7 +66,7 @@ impl Settings {
         }
     }
 
-    /// A node that is to join, with everything its own.
+    /// Configures a joining node with its own name, region, data directory and ports.
     pub fn joining(self, name: &str, region: &str, folder: &Path) -> Settings {
         self.with("name", name)
             .with("region", region)
@@ -75,7 +75,7 @@ impl Settings {
             .at_new_ports()
     }
 
-    /// Where one of its listeners is.
+    /// The address of a listener.
     #[track_caller]
     pub fn address(&self, listener: &str) -> String {
         self.0["listen"][listener]
@@ -84,7 +84,7 @@ impl Settings {
             .to_owned()
     }
 
-    /// Its data folder.
+    /// The data directory.
     pub fn data(&self) -> PathBuf {
         self.0["data_dir"].as_str().expect("text").into()
     }
@@ -108,8 +108,7 @@ impl Settings {
     }
 }
 
-/// A loopback address that nobody listens at: below those that the kernel gives to connections, and
-/// beside those that `pontoon dev` draws.
+/// A free loopback address. The port is below the kernel's ephemeral range and outside the ranges of `pontoon dev`.
 pub fn free() -> String {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     let first = std::process::id() as u16 % 7_000;
@@ -121,7 +120,7 @@ pub fn free() -> String {
     }
 }
 
-/// The configurations of a cluster's first members, each (name, region), in the order of the list.
+/// The configurations of a cluster's initial members, one for each (name, region), in the same order.
 #[track_caller]
 pub fn founders(folder: &Path, members: &[(&str, &str)]) -> Vec<Settings> {
     let listed: Vec<_> = members.iter().map(|member| (*member, free())).collect();
@@ -158,7 +157,7 @@ pub fn founders_at(folder: &Path, listed: &[((&str, &str), String)]) -> Vec<Sett
     each.collect()
 }
 
-/// A running node. Dropping it ends it.
+/// A running node. Dropping it stops the process.
 pub struct Member {
     process: Process,
     pub admin: String,
@@ -173,12 +172,12 @@ impl Member {
         &self.process
     }
 
-    /// What it says about something, or `None` when it does not answer.
+    /// Runs an admin command against this node. Returns `None` if it fails.
     pub fn ask(&self, token: &str, arguments: &[&str]) -> Option<Value> {
         cli::try_ask(&self.admin, token, arguments)
     }
 
-    /// Waits until it is a part of every group and hears a quorum of each; what it says of them.
+    /// Waits until the node has joined every group and is connected to a quorum of each. Returns its `group list`.
     #[track_caller]
     pub fn joins(&self, token: &str) -> Value {
         wait::until(MEMBER_WITHIN, "the node is a part of all groups", || {
@@ -192,7 +191,7 @@ impl Member {
         })
     }
 
-    /// Waits until it has said something in its log.
+    /// Waits for a log line that contains all `words`, and returns it.
     #[track_caller]
     pub fn says(&self, words: &[&str]) -> String {
         wait::until(REFUSED_WITHIN, &format!("the log says {words:?}"), || {
@@ -203,8 +202,7 @@ impl Member {
         })
     }
 
-    /// Waits for the end of a node that has no place in its cluster; its last line, which is for
-    /// people.
+    /// Waits until a node that its cluster rejects exits with `code`. Returns its last line, the error message.
     #[track_caller]
     pub fn is_refused(&self, code: i32) -> String {
         let status = wait::within(REFUSED_WITHIN, || self.process.ended());
@@ -219,7 +217,7 @@ impl Member {
         last
     }
 
-    /// A page of its ops port; `None` when it doesn't answer as fast as probes want it.
+    /// Fetches a page from the ops port. Returns `None` if the node doesn't respond within a probe's timeout.
     pub fn page(&self, path: &str) -> Option<(u16, String)> {
         let within = Duration::from_secs(2);
         let address = self.ops.parse().expect("an address");

@@ -35,10 +35,10 @@ const CLUSTERS_MAX: usize = 4;
 
 static CLUSTERS: (Mutex<usize>, Condvar) = (Mutex::new(0), Condvar::new());
 
-/// A test's place among those that run a cluster.
+/// A permit to run a cluster.
 pub struct Turn(());
 
-/// Waits for a place. Clusters have ports and folders of their own, so this only keeps the machine from being overloaded.
+/// Waits for a permit. Clusters have their own ports and files, so this only limits the load on the machine.
 pub fn turn() -> Turn {
     let (running, changed) = &CLUSTERS;
     let mut running = running.lock();
@@ -47,7 +47,7 @@ pub fn turn() -> Turn {
     Turn(())
 }
 
-/// Waits until no other test runs that changes a cluster which several tests share.
+/// Waits for exclusive access among the tests that modify a shared cluster.
 pub fn alone() -> (MutexGuard<'static, ()>, Turn) {
     static ALONE: Mutex<()> = Mutex::new(());
     let alone = ALONE.lock();
@@ -61,9 +61,9 @@ impl Drop for Turn {
     }
 }
 
-/// Says that a part of the tests can't run on this machine, and why; in CI that is a failure.
+/// Reports that a test can't run on this machine, and why. In CI, it fails the test instead.
 ///
-/// The line goes past the capture of the test harness, so that it is seen when the test passes.
+/// The message bypasses the harness's output capture, so it is visible although the test passes.
 pub fn skipped(why: &str) {
     static COUNT: AtomicUsize = AtomicUsize::new(0);
     let test = std::thread::current().name().unwrap_or("?").to_owned();

@@ -1,4 +1,4 @@
-//! Programs of Node in `node/tests/clients`, with the libraries that they need.
+//! Prepares the Node.js client programs of `node/tests/clients` and installs their npm dependencies.
 
 use super::skipped;
 use std::fs::{self, File};
@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
 
-/// The folder of the programs.
+/// The source location of the programs.
 pub fn folder() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/clients")
 }
 
-/// Node, in a folder that has the programs beside what they need; `None`, said aloud, where that can't be
-/// had.
+/// A `node` command that runs where the programs and their dependencies are installed. Reports the test as skipped and returns
+/// `None` if the installation failed.
 pub fn command() -> Option<Command> {
     match modules() {
         Ok(home) => {
@@ -27,7 +27,7 @@ pub fn command() -> Option<Command> {
     }
 }
 
-/// A folder under the target folder with the programs, and with what `package.json` names.
+/// The location under `target` with a copy of the programs and the dependencies of `package.json`.
 fn modules() -> &'static Result<PathBuf, String> {
     static MODULES: OnceLock<Result<PathBuf, String>> = OnceLock::new();
     MODULES.get_or_init(install)
@@ -35,7 +35,7 @@ fn modules() -> &'static Result<PathBuf, String> {
 
 fn install() -> Result<PathBuf, String> {
     let text = |error: std::io::Error| error.to_string();
-    // The modules may be there from a run that had it.
+    // Check for Node.js first: the modules may be left from an earlier run that had it.
     let found = Command::new("node").arg("--version").output();
     found.map_err(|error| format!("node: {error}"))?;
     let target = Path::new(env!("CARGO_TARGET_TMPDIR"));

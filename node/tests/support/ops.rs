@@ -1,13 +1,13 @@
-//! What ops ports show, over plain HTTP.
+//! A minimal HTTP/1.1 client for ops ports, and lookups in their metrics.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::time::Duration;
 
-/// How long an answer may take.
+/// The read timeout for a response.
 const WITHIN: Duration = Duration::from_secs(5);
 
-/// What is answered to a head, until the other side closes; `None` when nobody answers.
+/// Sends a raw request, and reads until the server closes the connection. Returns `None` on any I/O error.
 pub fn exchange(address: &str, head: &str) -> Option<String> {
     let mut stream = TcpStream::connect(address).ok()?;
     stream.set_read_timeout(Some(WITHIN)).ok()?;
@@ -17,7 +17,7 @@ pub fn exchange(address: &str, head: &str) -> Option<String> {
     Some(answer)
 }
 
-/// A page: status and body; `None` when nobody answers.
+/// The status and body of a GET. Returns `None` if the server doesn't respond.
 pub fn page(address: &str, path: &str) -> Option<(u16, String)> {
     let head = format!("GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n");
     let answer = exchange(address, &head)?;
@@ -26,7 +26,7 @@ pub fn page(address: &str, path: &str) -> Option<(u16, String)> {
     Some((status, body.to_owned()))
 }
 
-/// A series on a page of metrics; 0 where it is not.
+/// The value of a series in a metrics page, or 0 if it is missing.
 pub fn value(page: &str, name: &str) -> f64 {
     let value = page
         .lines()
@@ -34,7 +34,7 @@ pub fn value(page: &str, name: &str) -> f64 {
     value.map_or(0.0, |value| value.parse().expect("a number"))
 }
 
-/// A series of a process; 0 where it is not, or nobody answers.
+/// Fetches the value of a series from an ops port. Returns 0 if it is missing or the process doesn't respond.
 pub fn series(ops: &str, name: &str) -> f64 {
     let (_, page) = page(ops, "/metrics").unwrap_or_default();
     value(&page, name)

@@ -1,4 +1,4 @@
-//! A child process with its logs in files; it ends with its owner, and its owner's process.
+//! Runs a child process with its output in a log file, and stops it on drop. Also inspects processes through `/proc`.
 
 use super::wait;
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
@@ -9,10 +9,10 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::Mutex;
 use std::time::Duration;
 
-/// How long a process may take to end after it was asked to, before it is killed.
+/// The grace period between SIGINT and SIGKILL.
 const END_WITHIN: Duration = Duration::from_secs(10);
 
-/// A running child. Dropping it ends it: its stdin closes, it is killed, and it is waited for.
+/// A running child. Dropping it closes its stdin, terminates it and waits for its exit.
 pub struct Process {
     name: String,
     pid: u32,
@@ -44,7 +44,7 @@ impl Process {
         self.pid
     }
 
-    /// What it has written so far.
+    /// Its stdout and stderr so far.
     pub fn output(&self) -> String {
         fs::read_to_string(&self.log).unwrap_or_default()
     }
@@ -54,13 +54,13 @@ impl Process {
         send(self.pid, signal);
     }
 
-    /// How it ended, if it did.
+    /// The exit status, or `None` if it is still running.
     pub fn ended(&self) -> Option<ExitStatus> {
         let mut child = self.child.lock().expect("no test panicked with it");
         child.try_wait().expect("a child can be waited for")
     }
 
-    /// Waits for its end.
+    /// Waits for it to exit. Panics after the timeout.
     #[track_caller]
     pub fn wait(&self, bound: Duration) -> ExitStatus {
         wait::until(bound, &format!("{} should end", self.name), || self.ended())
@@ -92,7 +92,7 @@ pub fn send(pid: u32, signal: Signal) {
     kill_process(as_pid(pid), signal).ok();
 }
 
-/// Whether a process is there, and not just waiting for its parent to notice its end.
+/// Whether a process exists and is not a zombie.
 pub fn is_alive(pid: u32) -> bool {
     test_kill_process(as_pid(pid)).is_ok() && state(pid).is_some_and(|(_, state, _)| state != 'Z')
 }
@@ -102,23 +102,23 @@ fn as_pid(pid: u32) -> Pid {
     Pid::from_raw(raw).expect("a pid is not zero")
 }
 
-/// One process in one life: pids come again, start times don't.
+/// Identifies a process by pid and start time, because pids are reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Life {
     /// The process id.
     pub pid: u32,
-    /// Clock ticks since the machine's start.
+    /// The start time, in clock ticks since the machine booted.
     pub started: u64,
 }
 
 impl Life {
-    /// Whether this very process is still there.
+    /// Whether this process is still running.
     pub fn goes_on(self) -> bool {
         state(self.pid).is_some_and(|(_, state, started)| state != 'Z' && started == self.started)
     }
 }
 
-/// All children of a process, and theirs.
+/// All descendants of a process.
 pub fn descendants(pid: u32) -> Vec<Life> {
     let mut children: BTreeMap<u32, Vec<Life>> = BTreeMap::new();
     for entry in fs::read_dir("/proc").expect("/proc").flatten() {

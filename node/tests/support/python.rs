@@ -1,4 +1,4 @@
-//! A Python interpreter with the real gRPC clients in it.
+//! Sets up a Python virtual environment with the gRPC clients that the tests use.
 
 use super::skipped;
 use std::fs::{self, File};
@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
 
-/// The folder of the scripts.
+/// The location of the Python scripts.
 pub fn scripts() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/python")
 }
 
-/// The interpreter of a virtual environment that has what `requirements.txt` names; it is made once
-/// and kept under the target folder. `None`, said aloud, where that can't be done.
+/// The interpreter of a virtual environment with the packages of `requirements.txt`, created once and cached under `target`.
+/// Reports the test as skipped and returns `None` if that fails.
 pub fn interpreter() -> Option<PathBuf> {
     static INTERPRETER: OnceLock<Result<PathBuf, String>> = OnceLock::new();
     match INTERPRETER.get_or_init(prepare) {

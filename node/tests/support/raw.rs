@@ -1,4 +1,4 @@
-//! A bare HTTP/2 client, and bare frames, for what a gRPC library does not let one say or see.
+//! A low-level HTTP/2 client and frame encoder, for requests and response details that gRPC libraries don't expose.
 
 use bytes::Bytes;
 use h2::client::SendRequest;
@@ -7,7 +7,7 @@ use pontoon_net::socket;
 use std::time::Duration;
 use tokio::runtime::Runtime;
 
-/// The longest that an exchange may take.
+/// The timeout of an exchange.
 const WITHIN: Duration = Duration::from_secs(20);
 
 /// One frame of HTTP/2 (RFC 9113, section 4.1).
@@ -19,7 +19,7 @@ pub fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// An answer, with the headers and the trailers apart.
+/// A response, with separate headers and trailers.
 #[derive(Debug)]
 pub struct Answer {
     pub status: StatusCode,
@@ -31,7 +31,7 @@ pub struct Answer {
 }
 
 impl Answer {
-    /// A header as text; empty when it is not there.
+    /// A header's value, or an empty string if it is missing.
     pub fn header(&self, name: &str) -> &str {
         let value = self.headers.get(name);
         value.map_or("", |value| value.to_str().expect("printable"))
@@ -51,13 +51,13 @@ impl Answer {
     }
 }
 
-/// One exchange on a connection of its own. `headers` come behind the method and path.
+/// Sends one request on a new connection, and reads the response.
 #[track_caller]
 pub fn exchange(address: &str, method: &str, path: &str, headers: &[(&str, &str)]) -> Answer {
     Connection::open(address).exchange(method, path, headers)
 }
 
-/// A connection for many exchanges, as a page or a portal has one. It closes when it is dropped.
+/// A connection for many requests, like a browser's or a portal's. It closes on drop.
 pub struct Connection {
     runtime: Runtime,
     address: String,
@@ -86,14 +86,14 @@ impl Connection {
         }
     }
 
-    /// One exchange.
+    /// Sends one request, and reads the response.
     #[track_caller]
     pub fn exchange(&self, method: &str, path: &str, headers: &[(&str, &str)]) -> Answer {
         let mut answers = self.side_by_side(1, method, path, headers);
         answers.remove(0)
     }
 
-    /// So many equal exchanges at once.
+    /// Sends `count` identical requests concurrently.
     #[track_caller]
     pub fn side_by_side(
         &self,

@@ -1,4 +1,4 @@
-//! Waiting for a state, with a bound. No test sleeps to let something happen.
+//! Polls for a condition, with a timeout. Tests wait for a state, never for a fixed time.
 
 use pontoon_net::clock;
 use std::time::Duration;
@@ -11,7 +11,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// waiting tests would otherwise starve the processes that they wait for.
 const PAUSE_FACTOR: u32 = 8;
 
-/// Looks until `look` finds something; panics with `what` when it did not within the bound.
+/// Polls `look` until it returns a value. Panics with `what` after the timeout.
 #[track_caller]
 pub fn until<T>(bound: Duration, what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     match within(bound, &mut look) {
@@ -20,7 +20,7 @@ pub fn until<T>(bound: Duration, what: &str, mut look: impl FnMut() -> Option<T>
     }
 }
 
-/// As [`until`], for those who go on without.
+/// As [`until`], but returns `None` after the timeout.
 pub fn within<T>(bound: Duration, mut look: impl FnMut() -> Option<T>) -> Option<T> {
     let deadline = clock::now() + bound;
     loop {
@@ -35,7 +35,7 @@ pub fn within<T>(bound: Duration, mut look: impl FnMut() -> Option<T>) -> Option
     }
 }
 
-/// Holds up whoever calls this: what a slow link does, and no way to let something happen.
+/// Blocks the thread to emulate a slow link. Never use it to wait for an event.
 pub fn hold_up(span: Duration) {
     std::thread::sleep(span);
 }

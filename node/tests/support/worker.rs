@@ -1,4 +1,4 @@
-//! A Python gRPC server that knows nothing of Pontoon, attached through `pontoon sidecar`.
+//! Creates test functions, and starts their workers and sidecars. The default worker is an ordinary Python gRPC server.
 
 use super::cluster::{Cluster, PONTOON};
 use super::process::Process;
@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-/// How long a worker may take from its start to its place in the directory.
+/// The timeout for a new worker to be listed in the directory.
 const ATTACHED_WITHIN: Duration = Duration::from_secs(30);
 
-/// A function of a tenant's own, with one version and a worker key.
+/// A function in its own tenant, with one version, a worker key and a client key.
 #[derive(Clone)]
 pub struct Function {
     pub tenant: String,
@@ -26,7 +26,7 @@ pub struct Function {
 }
 
 impl Function {
-    /// Makes all of it by the command line. `policy` is for `version create`.
+    /// Creates the tenant, function, version and keys with the CLI. `policy` holds flags for `version create`.
     #[track_caller]
     pub fn create(cluster: &Cluster, name: &str, policy: &[&str]) -> Function {
         let tenant = id(&cluster.ask(&["tenant", "create", name]));
@@ -58,7 +58,7 @@ impl Function {
         }
     }
 
-    /// What a call of it says.
+    /// The headers for a call of this function, followed by `more`.
     pub fn keys<'a>(&'a self, more: &[(&'a str, &'a str)]) -> Vec<(&'a str, &'a str)> {
         let mut keys = vec![
             ("authorization", self.bearer.as_str()),
@@ -70,7 +70,7 @@ impl Function {
     }
 }
 
-/// Makes a version and a key for its workers; the version's id and the key.
+/// Creates a version and a worker key. Returns the version's id and the key.
 #[track_caller]
 fn version(cluster: &Cluster, tenant: &str, function: &str, policy: &[&str]) -> (String, String) {
     let mut arguments = vec!["version", "create", "--function", function];
@@ -91,7 +91,7 @@ fn key(cluster: &Cluster, tenant: &str, more: &[&str]) -> Value {
     cluster.ask(&arguments)
 }
 
-/// The `id` of a created thing.
+/// The `id` field of a created resource.
 #[track_caller]
 pub fn id(created: &Value) -> String {
     text(created, "id")
@@ -109,17 +109,17 @@ pub fn text(value: &Value, field: &str) -> String {
 /// A worker process.
 pub struct Worker {
     process: Process,
-    /// Where it listens.
+    /// The address that it listens on.
     pub address: String,
 }
 
 impl Worker {
-    /// Starts the server and waits until it listens; `None` where there is no Python.
+    /// Starts the server and waits until it listens. Returns `None` if Python is unavailable.
     pub fn start(name: &str, folder: &Path) -> Option<Worker> {
         Self::start_at(name, folder, "0")
     }
 
-    /// As [`Worker::start`], at a port that a worker before it had.
+    /// As [`Worker::start`], on a given port, such as that of a previous worker.
     pub fn start_at(name: &str, folder: &Path, port: &str) -> Option<Worker> {
         let python = python::interpreter()?;
         let script = python::scripts().join("echo_worker.py");
@@ -141,7 +141,7 @@ impl Worker {
         Worker { process, address }
     }
 
-    /// Starts a demo worker, whose model `sum` counts per session and says who it is.
+    /// Starts a demo worker. Its `sum` model keeps a total per session and reports the worker's name.
     #[track_caller]
     pub fn demo(name: &str, folder: &Path) -> Worker {
         let mut command = Command::new(PONTOON);
@@ -162,7 +162,7 @@ impl Worker {
         &self.process
     }
 
-    /// Waits until it said an event that begins so; the event.
+    /// Waits for a JSON line of output that contains `what`, and returns it.
     #[track_caller]
     pub fn says(&self, what: &str) -> Value {
         wait::until(Duration::from_secs(10), what, || {
@@ -179,7 +179,7 @@ pub struct Sidecar {
 }
 
 impl Sidecar {
-    /// One that knows only these addresses.
+    /// The command for a sidecar that is given only these node addresses.
     pub fn knowing(nodes: &[&str], name: &str, region: &str, worker: &str, key: &str) -> Command {
         let mut command = Command::new(PONTOON);
         command
@@ -190,7 +190,7 @@ impl Sidecar {
         command
     }
 
-    /// What `pontoon sidecar` is started with; the key comes by the environment.
+    /// The command for a sidecar that is given all nodes, its own region's first. The key is passed in the environment.
     pub fn command(
         cluster: &Cluster,
         name: &str,
@@ -205,7 +205,7 @@ impl Sidecar {
         Self::knowing(&all, name, region, worker, key)
     }
 
-    /// Starts it, and waits until the directory has its worker ready at two nodes.
+    /// Starts a sidecar, and waits until its worker is ready and attached at two nodes.
     #[track_caller]
     pub fn attach(
         cluster: &Cluster,
@@ -243,7 +243,7 @@ impl Sidecar {
     }
 }
 
-/// Waits until a worker is ready and attached at so many nodes; their names.
+/// Waits until a worker is ready and attached at `nodes` nodes or more. Returns their names.
 #[track_caller]
 pub fn attached(cluster: &Cluster, name: &str, nodes: usize) -> Vec<String> {
     wait::until(ATTACHED_WITHIN, "the worker is attached", || {
@@ -255,7 +255,7 @@ pub fn attached(cluster: &Cluster, name: &str, nodes: usize) -> Vec<String> {
     })
 }
 
-/// The worker of this name that the directory has, if any.
+/// Looks up a worker by name in `worker list`.
 #[track_caller]
 pub fn find(cluster: &Cluster, name: &str) -> Option<Value> {
     let workers = cluster.ask(&["worker", "list"]);
