@@ -1,4 +1,4 @@
-//! C-RSP: what an answer says.
+//! Conformance checks for C-RSP: the session id and cookies in responses.
 
 use super::caller::{Conn, ask};
 use super::ids::open;
@@ -143,16 +143,16 @@ async fn cleared(target: Target) -> Checked {
 }
 
 #[test]
-fn c_rsp_1_every_answer_of_a_session_carries_its_id_and_no_other() {
+fn c_rsp_1_every_response_has_exactly_its_session_id() {
     prove("C-RSP-1");
 }
 
 #[test]
-fn c_rsp_2_the_first_answer_on_a_connection_sets_the_cookie_behind_the_workers_own() {
+fn c_rsp_2_first_response_on_a_connection_sets_the_cookie_after_the_workers() {
     prove("C-RSP-2");
 }
 
 #[test]
-fn c_rsp_3_a_session_that_is_gone_clears_its_cookie_in_two_forms() {
+fn c_rsp_3_ended_session_clears_its_cookie_in_both_forms() {
     prove("C-RSP-3");
 }

@@ -1,4 +1,5 @@
-//! Real clients over HTTP/2 without TLS: grpcio in both its forms, tritonclient, @grpc/grpc-js, curl, h2load.
+//! Conformance tests with real clients over plaintext HTTP/2: grpcio (sync and asyncio), tritonclient, @grpc/grpc-js, curl,
+//! h2load.
 
 use super::program::{Program, curl, python};
 use super::target::{Target, Wire};
@@ -7,17 +8,17 @@ use crate::support::python as environment;
 use std::process::Command;
 
 #[test]
-fn c_fwd_5_the_interop_cases_cross_with_grpcio() {
+fn c_fwd_5_interop_cases_pass_with_grpcio() {
     python("grpcio_sync.py", &[]);
 }
 
 #[test]
-fn c_fwd_5_the_interop_cases_cross_with_grpcio_in_asyncio() {
+fn c_fwd_5_interop_cases_pass_with_grpcio_asyncio() {
     python("grpcio_async.py", &[]);
 }
 
 #[test]
-fn c_fwd_5_the_interop_cases_cross_with_grpc_js() {
+fn c_fwd_5_interop_cases_pass_with_grpc_js() {
     super::program::node("grpc_js.js", &[]);
 }
 

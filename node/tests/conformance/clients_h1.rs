@@ -1,4 +1,4 @@
-//! Real clients over HTTP/1.1, WebSockets and TLS: curl, `ws`, Chromium, HAProxy, grpcio with a CA.
+//! Conformance tests with real clients over HTTP/1.1, WebSockets and TLS: curl, `ws`, Chromium, HAProxy, and grpcio with a CA.
 
 use super::program::{Program, curl, node, python, tool};
 use super::target::{Target, Wire, folder};
@@ -39,7 +39,7 @@ fn c_rsp_2_a_cookie_jar_of_curl_resumes_a_session_over_http_1_1() {
 }
 
 #[test]
-fn c_wsp_2_the_ws_library_takes_the_selection_and_resumes_by_item() {
+fn c_wsp_2_ws_library_accepts_the_subprotocol_and_resumes_by_protocol_item() {
     node("ws.js", &[]);
 }
 
@@ -57,7 +57,7 @@ fn c_cor_3_grpc_web_and_connect_web_read_responses_across_origins_in_chromium() 
     }
 }
 
-/// A cluster with TLS on its second client listener: that address, and the CA's file.
+/// Starts a cluster with a TLS client listener. Also returns that listener's address and the CA file.
 fn with_tls() -> (Cluster, String, PathBuf) {
     let folder = folder();
     let cluster = Cluster::start_in(&folder, &["--tls", "--slots", "64"]);
@@ -121,7 +121,7 @@ fn documented(listen: &str, target: &Target) -> String {
 }
 
 #[test]
-fn c_pin_1_users_behind_an_intermediary_are_told_apart_by_what_they_send() {
+fn c_pin_1_users_behind_an_intermediary_proxy_get_separate_sessions() {
     let Some(mut command) = tool("haproxy", "haproxy") else {
         return;
     };

@@ -1,10 +1,10 @@
-//! The table against `docs/reference/contract.md`, both ways: no row is forgotten, and none is made up.
+//! Checks that the conformance table matches `docs/reference/contract.md`: no row is missing, and none is unknown.
 
 use super::table::rows;
 use std::collections::BTreeSet;
 use std::path::Path;
 
-/// Rows that a client of one address can't judge: (id, where they are proved).
+/// Rows that a client of a single address can't check: (id, why not and where it is tested).
 const ELSEWHERE: &[(&str, &str)] = &[
     ("C-LSN-5", "needs a listener with its own configuration"),
     ("C-ERR-8", "needs a full queue or a limit: src/call/tests"),
@@ -130,7 +130,7 @@ fn the_table_has_every_row_of_the_contract_and_no_other() {
 }
 
 #[test]
-fn no_two_rows_of_the_table_have_one_name() {
+fn row_ids_are_unique() {
     let mut seen = BTreeSet::new();
     for row in rows() {
         assert!(seen.insert(row.id), "{} is there twice", row.id);

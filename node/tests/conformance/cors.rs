@@ -1,4 +1,4 @@
-//! C-COR: what a browser is told about origins.
+//! Conformance checks for C-COR: CORS preflights and response headers.
 
 use super::caller::{Ask, ask};
 use super::mutant::Mutant;
@@ -14,7 +14,7 @@ pub const ROWS: &[Row] = &[
         needs: Needs::Client,
         check: check!(preflight),
         mutant: Mutant::Answer(|_, answer| {
-            // A bug that forgets that caches tell requests apart by these.
+            // A bug that omits `vary`, which caches need to distinguish requests.
             answer.headers.remove("vary");
         }),
     },
@@ -24,7 +24,7 @@ pub const ROWS: &[Row] = &[
         needs: Needs::Client,
         check: check!(answers),
         mutant: Mutant::Answer(|asked, answer| {
-            // A bug that gives a worker's answers to every page.
+            // A bug that exposes a worker's responses to every origin.
             if asked.headers.contains_key("origin") {
                 let all = HeaderValue::from_static("*");
                 answer.headers.insert("access-control-allow-origin", all);
@@ -45,7 +45,7 @@ pub const ROWS: &[Row] = &[
 
 const ORIGIN: &str = "https://app.example";
 
-/// The items of list headers, in lower case and in order.
+/// The items of comma-separated header values, in lower case and sorted.
 fn items(values: &[String]) -> Vec<String> {
     let all = values.iter().flat_map(|value| value.split(','));
     let mut items: Vec<String> = all.map(|item| item.trim().to_ascii_lowercase()).collect();
@@ -95,7 +95,7 @@ async fn preflight(target: Target) -> Checked {
             .any(|name| name.as_str().starts_with("access-control"));
         ensure!(!said, "nothing but vary: {reply:?}");
     }
-    // Without the header it is no preflight, but a call.
+    // Without `access-control-request-method`, OPTIONS is an ordinary call.
     let call = ask(&target, &Ask::new("OPTIONS", "/any").with("origin", ORIGIN)).await?;
     call.refuses(401, "no authorization was passed in the metadata")
 }
@@ -185,12 +185,12 @@ async fn translated(target: Target) -> Checked {
 }
 
 #[test]
-fn c_cor_1_a_preflight_is_answered_here() {
+fn c_cor_1_node_responds_to_preflights() {
     prove("C-COR-1");
 }
 
 #[test]
-fn c_cor_2_faults_are_readable_by_pages_and_a_workers_answers_are_left_alone() {
+fn c_cor_2_errors_allow_the_origin_and_worker_responses_keep_their_own_policy() {
     prove("C-COR-2");
 }
 

@@ -1,4 +1,4 @@
-//! C-ERR: the faults, byte for byte, in each rendering.
+//! Conformance checks for C-ERR: the exact status and text of each error, in the plain HTTP and gRPC formats.
 
 use super::caller::{Ask, ask, h2, percent_decoded};
 use super::ids::STRANGER;
@@ -10,7 +10,7 @@ use http::HeaderValue;
 use rustix::process::Signal;
 use std::time::Duration;
 
-/// A mutant that changes the text of faults of this HTTP status, or of this gRPC code.
+/// A mutant that replaces this HTTP status with 418.
 macro_rules! blurred {
     ($status:literal) => {
         Mutant::Answer(|_, answer| {
@@ -39,7 +39,7 @@ pub const ROWS: &[Row] = &[
         Client,
         no_credential,
         Mutant::Answer(|_, answer| {
-            // A bug that forgets to say how to come back.
+            // A bug that omits the authentication challenge.
             answer.headers.remove("www-authenticate");
         })
     ),
@@ -52,7 +52,7 @@ pub const ROWS: &[Row] = &[
         Cluster,
         no_session,
         Mutant::Answer(|asked, answer| {
-            // A bug that tells a foreign session from one that nobody has.
+            // A bug that reveals whether another tenant's session exists.
             let own = asked.headers.get("nvcf-reqid");
             if answer.status == 404 && own.is_some_and(|id| id.as_bytes() != STRANGER.as_bytes()) {
                 answer.status = http::StatusCode::FORBIDDEN;
@@ -73,7 +73,7 @@ pub const ROWS: &[Row] = &[
         needs: Needs::Client,
         check: check!(refused_once),
         mutant: Mutant::Request(|request| {
-            // A bug that passes a refusal on: the worker refuses once more than it was asked to.
+            // A bug that fails to retry, emulated by making the worker reject the retry too.
             if request.headers.contains_key("x-echo-refuse") {
                 request
                     .headers
@@ -100,13 +100,13 @@ pub const ROWS: &[Row] = &[
         Client,
         forms,
         Mutant::Answer(|_, answer| {
-            // A bug that lets a cache keep a refusal.
+            // A bug that lets caches store an error response.
             answer.headers.remove("cache-control");
         })
     ),
 ];
 
-/// The same fault in both renderings.
+/// Checks that a request gets the same error as plain HTTP and as gRPC.
 async fn both(target: &Target, call: &Ask, code: u8, status: u16, text: &str) -> Checked {
     let plain = ask(target, call).await?;
     plain.refuses(status, text)?;
@@ -261,7 +261,7 @@ async fn no_worker(target: Target) -> Checked {
     Ok(())
 }
 
-/// A worker whose sidecar is killed while a call waits for its answer.
+/// Kills the sidecar while a call waits for its response headers.
 async fn tunnel_lost_before(target: Target) -> Checked {
     let own = target.world.own_cluster()?;
     for grpc in [false, true] {
@@ -294,7 +294,7 @@ async fn tunnel_lost_before(target: Target) -> Checked {
     Ok(())
 }
 
-/// Waits until something holds, with a bound of 10 s.
+/// Polls until `holds` returns true, for at most 10 s.
 pub async fn until(what: &str, holds: impl Fn() -> bool) -> Checked {
     let mut ticks = tokio::time::interval(Duration::from_millis(20));
     for _ in 0..500 {
@@ -403,57 +403,57 @@ async fn forms(target: Target) -> Checked {
 }
 
 #[test]
-fn c_err_1_no_credential_in_both_renderings() {
+fn c_err_1_missing_credential_in_both_formats() {
     prove("C-ERR-1");
 }
 
 #[test]
-fn c_err_1_each_content_type_has_its_rendering() {
+fn c_err_1_content_type_selects_the_error_format() {
     prove("C-ERR-1/forms");
 }
 
 #[test]
-fn c_err_2_an_unknown_credential_in_both_renderings() {
+fn c_err_2_unknown_credential_in_both_formats() {
     prove("C-ERR-2");
 }
 
 #[test]
-fn c_err_3_a_key_of_another_function_in_both_renderings() {
+fn c_err_3_key_of_another_function_in_both_formats() {
     prove("C-ERR-3");
 }
 
 #[test]
-fn c_err_4_ids_that_are_none_in_both_renderings() {
+fn c_err_4_missing_or_malformed_ids_in_both_formats() {
     prove("C-ERR-4");
 }
 
 #[test]
-fn c_err_5_functions_that_are_not_there_in_both_renderings() {
+fn c_err_5_unknown_function_in_both_formats() {
     prove("C-ERR-5");
 }
 
 #[test]
-fn c_err_6_sessions_that_are_gone_or_anothers_have_one_text() {
+fn c_err_6_unknown_and_foreign_sessions_get_the_same_error() {
     prove("C-ERR-6");
 }
 
 #[test]
-fn c_err_7_the_wait_for_a_worker_is_bounded_by_the_version_and_by_the_client() {
+fn c_err_7_wait_for_a_worker_is_limited_by_the_version_and_by_grpc_timeout() {
     prove("C-ERR-7");
 }
 
 #[test]
-fn c_err_9_a_tunnel_that_is_lost_before_the_answer_is_told_so() {
+fn c_err_9_tunnel_lost_before_the_response_is_reported() {
     prove("C-ERR-9");
 }
 
 #[test]
-fn c_err_9_a_call_that_the_worker_refused_is_tried_once_more() {
+fn c_err_9_refused_stream_is_retried_once() {
     prove("C-ERR-9/retry");
 }
 
 #[test]
-fn c_err_10_a_tunnel_that_is_lost_behind_the_answer_never_ends_cleanly() {
+fn c_err_10_tunnel_lost_during_the_response_resets_the_stream() {
     prove("C-ERR-10");
 }
 

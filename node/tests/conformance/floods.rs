@@ -1,4 +1,4 @@
-//! C-LSN-3: floods of control frames, written by hand.
+//! Conformance checks for C-LSN-3: a flood of raw HTTP/2 control frames closes only its own connection.
 
 use super::caller::ask;
 use super::mutant::Mutant;
@@ -20,7 +20,7 @@ pub const ROWS: &[Row] = &[Row {
     ),
 }];
 
-/// The preface, SETTINGS, and then whatever a test adds.
+/// Connects, and sends the HTTP/2 preface and SETTINGS.
 async fn raw(target: &Target) -> Result<socket::TcpStream, String> {
     let dialed = socket::dial(&target.address, Duration::from_secs(5)).await;
     let mut stream = dialed.map_err(|error| error.to_string())?;
@@ -33,8 +33,8 @@ async fn raw(target: &Target) -> Result<socket::TcpStream, String> {
     Ok(stream)
 }
 
-/// Writes `one` until the peer ends the connection, at most `count` times; the error code of its
-/// GOAWAY, if it said one.
+/// Writes frames from `one` until the peer closes the connection, at most `count` times. Returns the error code of its GOAWAY,
+/// if any.
 async fn flood(
     target: &Target,
     what: &str,
@@ -60,7 +60,7 @@ async fn flood(
                 return to;
             }
         }
-        // The write side stays open, so that an end is the peer's.
+        // Keep the write side open, so that only the peer can close the connection.
         to
     };
     let ((ended, seen), _to) = tokio::join!(reader, writer);
@@ -90,7 +90,7 @@ const CALM: Option<u32> = Some(11);
 async fn floods(target: Target) -> Checked {
     let ping = |_| frame(6, 0, 0, &[7; 8]);
     let settings = |_| frame(4, 0, 0, &[]);
-    // One HEADERS without END_HEADERS, and then CONTINUATION for ever.
+    // One HEADERS without END_HEADERS, and then endless CONTINUATION frames.
     let continuation = |at| match at {
         0 => frame(1, 0, 1, &[0x82, 0x86, 0x84]),
         _ => frame(9, 0, 1, &vec![0; 4096]),

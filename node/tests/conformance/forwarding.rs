@@ -1,4 +1,4 @@
-//! C-FWD: what the worker sees of a call, and what crosses unchanged.
+//! Conformance checks for C-FWD: the headers, bodies and trailers that are forwarded between client and worker.
 
 use super::caller::{Ask, Conn, Report, ask, h2};
 use super::mutant::{Flaw, Mutant};
@@ -28,7 +28,7 @@ pub const ROWS: &[Row] = &[
         needs: Needs::Cluster,
         check: check!(credentials),
         mutant: Mutant::Request(|request| {
-            // A bug that takes all cookies away with ours.
+            // A bug that strips all cookies instead of only the session cookie.
             request.headers.remove("cookie");
         }),
     },
@@ -38,7 +38,7 @@ pub const ROWS: &[Row] = &[
         needs: Needs::Cluster,
         check: check!(introduction),
         mutant: Mutant::Report(|report| {
-            // What the worker would report, had the client's own value passed.
+            // Emulates a bug that forwards the client's forged value.
             let text = String::from_utf8_lossy(report).replace(r#""tester""#, r#""forged""#);
             *report = text.into_bytes();
         }),
@@ -49,7 +49,7 @@ pub const ROWS: &[Row] = &[
         needs: Needs::Client,
         check: check!(unchanged),
         mutant: Mutant::Request(|request| {
-            // A bug that tidies paths up.
+            // A bug that normalizes paths.
             let path = request
                 .uri
                 .path_and_query()
@@ -66,7 +66,7 @@ pub const ROWS: &[Row] = &[
         needs: Needs::Client,
         check: check!(bodies),
         mutant: Mutant::Body(|bytes| {
-            // A bug that touches what it passes.
+            // A bug that corrupts the body.
             if let Some(last) = bytes.last_mut() {
                 *last ^= 1;
             }
@@ -250,7 +250,7 @@ async fn unchanged(target: Target) -> Checked {
 }
 
 async fn bodies(target: Target) -> Checked {
-    // Bytes that claim to be compressed and are not: nobody looks into them.
+    // Labeled as gzip but not compressed: the proxy must not decode the body.
     let mut bytes: Vec<u8> = (0..300_000_u32).map(|at| (at * 7 % 251) as u8).collect();
     bytes.extend_from_slice(&[0x1f, 0x8b, 0, 0]);
     let mut hash = super::worker::asked::Body::default();
@@ -447,17 +447,17 @@ async fn forwarded(target: Target) -> Checked {
 }
 
 #[test]
-fn c_fwd_1_the_clients_headers_pass_without_those_of_its_connection() {
+fn c_fwd_1_headers_are_forwarded_except_hop_by_hop() {
     prove("C-FWD-1");
 }
 
 #[test]
-fn c_fwd_2_credentials_stay_here_unless_the_version_wants_them() {
+fn c_fwd_2_credentials_are_stripped_unless_the_version_forwards_them() {
     prove("C-FWD-2");
 }
 
 #[test]
-fn c_fwd_3_the_worker_is_told_who_calls_and_a_client_can_not_forge_it() {
+fn c_fwd_3_worker_gets_identity_headers_that_clients_cannot_forge() {
     prove("C-FWD-3");
 }
 
@@ -472,21 +472,21 @@ fn c_fwd_4_a_body_arrives_byte_for_byte() {
 }
 
 #[test]
-fn c_fwd_5_every_kind_of_call_crosses_with_its_trailers() {
+fn c_fwd_5_all_call_types_are_forwarded_with_trailers() {
     prove("C-FWD-5");
 }
 
 #[test]
-fn c_fwd_5_an_early_answer_crosses_before_the_answer() {
+fn c_fwd_5_informational_response_is_forwarded() {
     prove("C-FWD-5/early");
 }
 
 #[test]
-fn c_fwd_5_a_hundred_streams_and_a_hundred_calls_run_at_once() {
+fn c_fwd_5_hundred_streams_and_hundred_unary_calls_run_concurrently() {
     prove("C-FWD-5/at-once");
 }
 
 #[test]
-fn c_fwd_9_a_clients_word_about_addresses_does_not_pass() {
+fn c_fwd_9_forwarded_headers_from_clients_are_stripped() {
     prove("C-FWD-9");
 }

@@ -1,4 +1,4 @@
-//! C-HLT: health on the client port.
+//! Conformance checks for C-HLT: the info and health endpoints on the client port.
 
 use super::caller::{Ask, ask};
 use super::mutant::Mutant;
@@ -12,7 +12,7 @@ pub const ROWS: &[Row] = &[Row {
     needs: Needs::Client,
     check: check!(health),
     mutant: Mutant::Request(|request| {
-        // A bug that answers itself whatever was asked.
+        // A bug that responds to `/health` itself even if the request names a function.
         if request.uri.path() == "/health" {
             request.headers.remove("function-id");
         }
@@ -41,7 +41,7 @@ async fn health(target: Target) -> Checked {
         same!(well.body, [0, 0, 0, 0, 2, 8, 1], "gRPC health says serving");
         same!(well.meta("grpc-status"), "0", "gRPC health");
     }
-    // With a function id, the same paths are the worker's.
+    // With a function id, the same paths are forwarded to the worker.
     for path in ["/info", "/health"] {
         let reply = ask(&target, &target.ask("GET", path)).await?;
         same!(reply.report()?.text("path"), path, "the worker answers");
@@ -61,6 +61,6 @@ async fn health(target: Target) -> Checked {
 }
 
 #[test]
-fn c_hlt_info_and_health_are_ours_without_a_function_and_the_workers_with_one() {
+fn c_hlt_info_and_health_are_forwarded_only_with_a_function_id() {
     prove("C-HLT");
 }

@@ -1,4 +1,5 @@
-//! C-LSN-1, C-LSN-3, C-FWD-5, C-FWD-6 over HTTP/1.1, byte by byte where it matters.
+//! Conformance checks for HTTP/1.1 (C-LSN-1, C-LSN-3, C-FWD-5, C-FWD-6): upgrades, limits and message framing, partly on raw
+//! sockets.
 
 use super::caller::{Ask, Conn, ask};
 use super::mutant::Mutant;
@@ -48,7 +49,7 @@ pub const ROWS: &[Row] = &[
         needs: Needs::Cluster,
         check: check!(old_worker),
         mutant: Mutant::Answer(|_, answer| {
-            // A bug that takes a worker without HTTP/2 for none.
+            // A bug that treats a worker without HTTP/2 as unreachable.
             answer.status = http::StatusCode::BAD_GATEWAY;
         }),
     },
@@ -58,17 +59,17 @@ pub const ROWS: &[Row] = &[
         needs: Needs::Client,
         check: check!(broken),
         mutant: Mutant::AnswerText(|text| {
-            // A bug that gives a body an end that it did not have.
+            // A bug that makes a truncated body look complete.
             text.replace("transfer-encoding: chunked", "connection: close")
         }),
     },
 ];
 
-/// A connection, byte by byte.
+/// A raw TCP connection.
 pub struct Raw(pub TcpStream);
 
 impl Raw {
-    /// Opens one and writes this.
+    /// Connects and writes `text`.
     pub async fn say(target: &Target, text: &str) -> Result<Raw, String> {
         let dialed = socket::dial(&target.address, Duration::from_secs(5)).await;
         let mut stream = dialed.map_err(|error| error.to_string())?;
@@ -79,7 +80,7 @@ impl Raw {
         Ok(Raw(stream))
     }
 
-    /// Reads up to the end of a head, and nothing behind it.
+    /// Reads exactly up to the end of the response headers.
     pub async fn head(&mut self) -> Result<String, String> {
         let mut head = Vec::new();
         let read = async {
@@ -101,14 +102,14 @@ impl Raw {
     }
 }
 
-/// A header of a head as it stands on the wire; the name in any case.
+/// Finds a header in raw header text. The name is case-insensitive.
 pub fn header_of(head: &str, name: &str) -> Option<String> {
     let mut lines = head.lines().filter_map(|line| line.split_once(':'));
     let found = lines.find(|(own, _)| own.eq_ignore_ascii_case(name));
     found.map(|(_, value)| value.trim().to_owned())
 }
 
-/// A request's head as text, from what a call says.
+/// Serializes the request line and headers, followed by the raw header lines in `more`.
 pub fn text_of(ask: &Ask, more: &str) -> String {
     let mut text = format!(
         "{} {} HTTP/1.1\r\nHost: {}\r\n",
@@ -165,7 +166,7 @@ async fn upgrade_to_h2(target: Target) -> Checked {
         .write_all(&hello)
         .await
         .map_err(|error| error.to_string())?;
-    // The answer of the upgraded request comes on stream 1.
+    // The response to the upgraded request arrives on stream 1.
     let read = async {
         loop {
             let mut head = [0; 9];
@@ -189,7 +190,7 @@ async fn upgrade_to_h2(target: Target) -> Checked {
     };
     let read = tokio::time::timeout(Duration::from_secs(10), read).await;
     read.map_err(|_| "no answer on stream 1 within 10 s")??;
-    // With a body there is no upgrade, but an answer.
+    // A request with a body is served without an upgrade.
     let body = format!("{upgrade}Content-Length: 2\r\n");
     let call = target.ask("POST", "/kept");
     let mut raw = Raw::say(&target, &(text_of(&call, &body) + "hi")).await?;
@@ -212,12 +213,12 @@ async fn limits(target: Target) -> Checked {
         .ask("GET", "/within")
         .with("x-wide", &"w".repeat(32 << 10));
     same!(ask(&target, &within).await?.status, 200, "a head of 32 KiB");
-    // A head that never ends has 10 s.
+    // Incomplete headers time out after 10 s.
     let mut raw = Raw::say(&target, "GET / HTTP/1.1\r\nHost: slow\r\n").await?;
     let mut rest = Vec::new();
     let end = tokio::time::timeout(Duration::from_secs(15), raw.0.read_to_end(&mut rest)).await;
     ensure!(end.is_ok(), "half a head is kept for more than 15 s");
-    // Two lengths are an attack on whoever is behind (RFC 9112, 6.3).
+    // An ambiguous length allows request smuggling (RFC 9112, 6.3).
     for smuggled in [
         "Content-Length: 2\r\nContent-Length: 3\r\n",
         "Transfer-Encoding: gzip\r\n",
@@ -228,7 +229,7 @@ async fn limits(target: Target) -> Checked {
         let refused = head.starts_with("HTTP/1.1 400") || head.starts_with("HTTP/1.1 501");
         ensure!(refused, "{smuggled:?}: {head}");
     }
-    // Of a length and chunks the chunks count, and the connection ends (RFC 9112, 6.1).
+    // Chunked encoding overrides `Content-Length`, and the connection is then closed (RFC 9112, 6.1).
     let both = "Content-Length: 2\r\nTransfer-Encoding: chunked\r\n";
     let call = target.ask("POST", "/both");
     let text = text_of(&call, both) + "5\r\nhello\r\n0\r\n\r\nGET /second HTTP/1.1\r\n\r\n";
@@ -251,7 +252,7 @@ async fn limits(target: Target) -> Checked {
 async fn bodies(target: Target) -> Checked {
     let call = target.ask("POST", "/bodies").with("te", "trailers");
     let trailers = call.clone().with("x-echo-trailer", "x-after: kept");
-    // HTTP/1.1 carries those trailers that the head has announced.
+    // Over HTTP/1.1, only trailers announced in the headers are forwarded.
     let trailers = trailers.with("x-echo-header", "trailer: x-after");
     let reply = ask(&target, &trailers.body("x").trailer("x-client", "too")).await?;
     let behind = reply.trailers.clone().unwrap_or_default();
@@ -347,21 +348,21 @@ fn c_lsn_1_h2c_by_upgrade_on_the_same_port() {
 }
 
 #[test]
-fn c_lsn_3_heads_over_http_1_1_are_bounded_in_size_time_and_ambiguity() {
+fn c_lsn_3_oversized_slow_and_ambiguous_http_1_1_headers_are_rejected() {
     prove("C-LSN-3/h1");
 }
 
 #[test]
-fn c_fwd_5_bodies_and_trailers_cross_over_http_1_1() {
+fn c_fwd_5_bodies_and_trailers_are_forwarded_over_http_1_1() {
     prove("C-FWD-5/h1");
 }
 
 #[test]
-fn c_fwd_5_a_worker_may_speak_http_1_1_only() {
+fn c_fwd_5_worker_may_support_only_http_1_1() {
     prove("C-FWD-5/h1-worker");
 }
 
 #[test]
-fn c_err_10_a_broken_answer_over_http_1_1_has_no_end() {
+fn c_err_10_aborted_http_1_1_response_has_no_last_chunk() {
     prove("C-ERR-10/h1");
 }

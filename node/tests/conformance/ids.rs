@@ -1,4 +1,4 @@
-//! C-RID: which session a call means.
+//! Conformance checks for C-RID: how the `nvcf-reqid` header, the cookie and the connection's pin select a session.
 
 use super::caller::{Conn, Reply, ask};
 use super::mutant::Mutant;
@@ -9,7 +9,7 @@ use http::{HeaderName, HeaderValue};
 
 const REQID: HeaderName = HeaderName::from_static("nvcf-reqid");
 
-/// An id that nobody minted.
+/// A well-formed session id that was never issued.
 pub const STRANGER: &str = "67e55044-10b1-426f-9247-bb680e5fe0c8";
 
 pub const ROWS: &[Row] = &[
@@ -31,7 +31,7 @@ pub const ROWS: &[Row] = &[
         needs: Needs::Client,
         check: check!(spellings),
         mutant: Mutant::Request(|request| {
-            // A bug that knows one spelling of an id, and finds nothing under another.
+            // A bug that accepts only one UUID format.
             let own = request.headers.get(REQID);
             if own.is_some_and(|value| value.as_bytes().starts_with(b"urn:")) {
                 request
@@ -65,7 +65,7 @@ pub const ROWS: &[Row] = &[
     },
 ];
 
-/// A session of its own, opened on a connection of its own.
+/// Opens a new session on a new connection, and returns its id.
 pub async fn open(target: &Target) -> Result<String, String> {
     let reply = ask(target, &target.ask("POST", "/open")).await?;
     ensure!(reply.status == 200, "a session opens: {reply:?}");
@@ -171,12 +171,12 @@ async fn over_the_pin(target: Target) -> Checked {
 }
 
 #[test]
-fn c_rid_1_the_header_counts_before_the_cookie() {
+fn c_rid_1_header_overrides_the_cookie() {
     prove("C-RID-1");
 }
 
 #[test]
-fn c_rid_2_an_id_has_four_spellings_and_garbage_is_no_id() {
+fn c_rid_2_four_uuid_formats_are_accepted_and_malformed_ids_are_ignored() {
     prove("C-RID-2");
 }
 
@@ -186,6 +186,6 @@ fn c_rid_3_an_id_that_nobody_minted_opens_nothing() {
 }
 
 #[test]
-fn c_rid_4_an_id_wins_over_the_pin_and_a_cookie_when_its_session_lives() {
+fn c_rid_4_id_or_cookie_of_a_live_session_overrides_the_pin() {
     prove("C-RID-4");
 }

@@ -1,4 +1,4 @@
-//! C-KEY: what a call says, and in which order it is judged.
+//! Conformance checks for C-KEY: the format of credentials, and the order in which a request is validated.
 
 use super::caller::{Ask, ask};
 use super::mutant::Mutant;
@@ -14,7 +14,7 @@ pub const ROWS: &[Row] = &[
         needs: Needs::Client,
         check: check!(order),
         mutant: Mutant::Answer(|asked, answer| {
-            // A bug that looks at the function before the credential.
+            // A bug that validates the function before the credential.
             if !asked.headers.contains_key("function-id") && answer.status == 401 {
                 answer.status = http::StatusCode::BAD_REQUEST;
             }
@@ -26,7 +26,7 @@ pub const ROWS: &[Row] = &[
         needs: Needs::Client,
         check: check!(minted),
         mutant: Mutant::Request(|request| {
-            // A bug that knows the scheme in one spelling only.
+            // A bug that treats the scheme as case-sensitive.
             let own = request.headers.get("authorization");
             if own.is_some_and(|value| value.as_bytes().starts_with(b"BEARER")) {
                 let other = HeaderValue::from_static("Basic BEARER");
@@ -59,7 +59,7 @@ async fn order(target: Target) -> Checked {
     ask(&target, &bad)
         .await?
         .refuses(400, "malformed function-id")?;
-    // Health and info come before all of it; so does a preflight, which has a row of its own.
+    // Health and info are served before any validation. So are preflights, which have their own row.
     let info = ask(&target, &Ask::new("GET", "/info")).await?;
     ensure!(info.status == 200, "info needs no credential: {info:?}");
     Ok(())
@@ -94,11 +94,11 @@ async fn minted(target: Target) -> Checked {
 }
 
 #[test]
-fn c_key_1_the_credential_is_judged_first_then_the_function_then_the_rest() {
+fn c_key_1_credential_is_validated_before_the_function_and_other_headers() {
     prove("C-KEY-1");
 }
 
 #[test]
-fn c_key_2_a_key_is_safe_in_any_header_and_garbage_is_refused() {
+fn c_key_2_keys_are_header_safe_and_invalid_keys_are_rejected() {
     prove("C-KEY-2");
 }

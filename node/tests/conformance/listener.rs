@@ -1,4 +1,4 @@
-//! C-LSN over HTTP/2: prior knowledge, limits, idle connections.
+//! Conformance checks for C-LSN over HTTP/2: prior knowledge, limits, and idle connections.
 
 use super::caller::{ask, h2};
 use super::mutant::{Flaw, Mutant};
@@ -16,7 +16,7 @@ pub const ROWS: &[Row] = &[
         needs: Needs::Client,
         check: check!(prior_knowledge),
         mutant: Mutant::Answer(|_, answer| {
-            // A bug that serves HTTP/2 and sends everybody away.
+            // A bug that accepts HTTP/2 but rejects every request.
             answer.status = http::StatusCode::UPGRADE_REQUIRED;
         }),
     },
@@ -73,7 +73,7 @@ async fn large_heads(target: Target) -> Checked {
     match conn.ask(&beyond).await {
         Ok(reply) => same!(reply.status, 431, "a head of 80 KiB"),
         Err(error) => {
-            // The client's own library refuses to send what the server announced it won't take.
+            // The client library may itself reject headers above the server's advertised limit.
             ensure!(
                 !error.contains("GO_AWAY"),
                 "a large head costs its own stream: {error}"
@@ -100,7 +100,7 @@ async fn rapid_reset(target: Target) -> Checked {
     }
     let end = tokio::time::timeout(Duration::from_secs(20), conn.end()).await;
     let end = end.map_err(|_| "5,000 calls that were given up at once end no connection")?;
-    // Behind a proxy that closes while we still write, the kernel's word may come before the frame.
+    // If a proxy closes while we are still writing, the socket error may arrive before the GOAWAY.
     ensure!(
         end.contains("ENHANCE_YOUR_CALM") || end.contains("broken pipe"),
         "the reason is said: {end}"
@@ -120,7 +120,7 @@ async fn mute(target: Target) -> Checked {
     let mut buffer = [0; 64];
     let began = pontoon_net::clock::now();
     let end = async {
-        // A mutant or a server may say something first; what counts is the end.
+        // A mutant or server may send something first. Only the close matters.
         loop {
             match stream.read(&mut buffer).await {
                 Ok(0) | Err(_) => return,
@@ -160,7 +160,7 @@ fn c_lsn_1_http_2_with_prior_knowledge() {
 }
 
 #[test]
-fn c_lsn_3_a_head_beyond_64_kib_is_refused_and_costs_its_own_stream_only() {
+fn c_lsn_3_headers_over_64_kib_fail_only_their_own_stream() {
     prove("C-LSN-3/head");
 }
 
@@ -170,11 +170,11 @@ fn c_lsn_3_rapid_resets_end_their_own_connection_only() {
 }
 
 #[test]
-fn c_lsn_3_a_connection_that_says_nothing_has_ten_seconds() {
+fn c_lsn_3_connection_that_sends_nothing_is_closed_after_ten_seconds() {
     prove("C-LSN-3/mute");
 }
 
 #[test]
-fn c_lsn_4_a_connection_without_a_call_is_ended_after_half_a_minute() {
+fn c_lsn_4_idle_connection_is_closed_after_half_a_minute() {
     prove("C-LSN-4");
 }

@@ -1,4 +1,4 @@
-//! C-LSN-2: memory stays flat, whatever the size of a body.
+//! Conformance test for C-LSN-2: the memory of nodes and sidecars stays flat while they forward large bodies.
 
 use super::caller::h2;
 use super::target::{Checked, Target, Wire, full_size, run};
@@ -10,8 +10,8 @@ use rustix::process::Signal;
 use std::path::Path;
 use std::time::Duration;
 
-/// What a process may grow by while a body crosses: windows of 1 MiB, buffers of sockets, and what
-/// the allocator keeps, with room.
+/// The limit on a process's growth while it forwards a body. Covers 1 MiB windows, socket buffers and allocator caches, with a
+/// margin.
 const GROWS_MAX: u64 = 64 << 20;
 
 /// A process's resident memory, in bytes (proc(5)).
@@ -26,7 +26,7 @@ fn resident(pid: u32) -> u64 {
         * 1024
 }
 
-/// The processes that carry: the nodes, and the sidecar of the suite's worker.
+/// The pids of the processes on the data path: the nodes, and the sidecar of the suite's worker.
 fn carriers(cluster: &Cluster) -> Vec<u32> {
     let ready = cluster.ready();
     let nodes = ready.nodes.iter().map(|node| node.pid);
@@ -86,7 +86,7 @@ async fn streamed(target: &Target, mib: u64, framed: bool, pids: &[u32]) -> Chec
 }
 
 #[test]
-fn c_lsn_2_memory_stays_flat_while_a_large_unary_and_an_endless_stream_cross() {
+fn c_lsn_2_memory_stays_flat_during_a_large_unary_call_and_a_long_stream() {
     let target = Target::undisturbed(Wire::H2);
     let pids = target
         .world
@@ -112,7 +112,7 @@ fn c_lsn_2_memory_stays_flat_while_a_large_unary_and_an_endless_stream_cross() {
     }
 }
 
-/// Above what 2 GiB take on a slow machine.
+/// Applies a timeout that allows for 2 GiB on a slow machine.
 async fn within_bound(crossing: impl Future<Output = Checked>) -> Checked {
     let bound = Duration::from_secs(300);
     let crossed = tokio::time::timeout(bound, crossing).await;

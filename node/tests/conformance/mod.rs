@@ -1,8 +1,8 @@
-//! Conformance: the contract's client rows, as a client sees them, against real processes.
+//! The conformance suite: checks the client rows of the contract against real processes.
 //!
-//! [`table`] has the rows, a module per section has their checks, [`worker`] is what stands behind the
-//! target, [`mutant`] breaks rows on purpose and [`mutants`] sees to it that the checks notice. `docs/internals/conformance.md`
-//! says how to ask another address.
+//! [`table`] lists the rows, and each section's module has their checks. [`worker`] is the echo worker behind the target.
+//! [`mutant`] violates rows on purpose, and [`mutants`] verifies that the checks detect that. `docs/internals/conformance.md`
+//! explains how to test another deployment.
 
 mod caller;
 mod clients;

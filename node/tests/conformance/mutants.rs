@@ -1,5 +1,5 @@
-//! The table itself is judged: every check is green through a proxy that breaks nothing, and red through
-//! its mutant; and what a mutant breaks, it breaks for its own row.
+//! Mutation tests of the conformance table. Every check must pass through a transparent proxy and fail through its mutant, and
+//! a mutant must break only its own row.
 
 use super::mutant::{Mutant, in_front};
 use super::table::{Row, Wires, can_be_judged, rows, sections};
@@ -10,10 +10,10 @@ use pontoon_net::tasks::blocking;
 
 use std::time::Duration;
 
-/// The most that one check may take through a mutant: above the slowest, that of an idle connection.
+/// The timeout of one check through a mutant. Longer than the slowest check, that of an idle connection.
 const WITHIN: Duration = Duration::from_secs(90);
 
-/// Mutants run side by side, so many at once; each is a proxy and a handful of connections.
+/// The number of mutants that run concurrently. Each is a proxy with a few connections.
 const AT_ONCE: usize = 8;
 
 /// Runs a check. `None` if it has no result within [`WITHIN`].
@@ -26,12 +26,12 @@ async fn bounded(row: &Row, target: Target) -> Checked {
     result.unwrap_or_else(|| Err(format!("not done within {WITHIN:?}")))
 }
 
-/// Makes the target before anything runs beside it: its start blocks.
+/// Starts the target before any concurrent work, because its startup blocks.
 fn begin() {
     Target::shared(Wire::H2);
 }
 
-/// What is wrong with a row's own mutant, if anything.
+/// Runs a row's check through the control and through its mutant. Returns the problems found.
 async fn judge(row: &'static Row) -> Vec<String> {
     let target = Target::shared(row.wire());
     if !can_be_judged(row, &target) {
@@ -82,7 +82,7 @@ fn judge_all(mut rows: Vec<&'static Row>) {
     assert!(wrong.is_empty(), "\n{}\n", wrong.join("\n"));
 }
 
-/// Sections of what a plain HTTP/2 client sees.
+/// The sections that a plain HTTP/2 client can check.
 const OVER_H2: &[&str] = &[
     "keys",
     "ids",
@@ -102,11 +102,11 @@ fn section_rows(over_h2: bool) -> Vec<&'static Row> {
 }
 
 #[test]
-fn every_check_turns_red_through_its_mutant_and_stays_green_through_a_good_proxy() {
+fn every_check_fails_through_its_mutant_and_passes_through_a_transparent_proxy() {
     judge_all(section_rows(true));
 }
 
-/// Rows that share what a mutant breaks: (mutant, also red, why).
+/// Mutants that are allowed to break other rows: (mutant, other row, why).
 const SHARED: &[(&str, &str, &str)] = &[
     (
         "C-PIN-1/subject",
@@ -192,9 +192,9 @@ fn shares(mutant: &str, other: &str) -> bool {
 }
 
 #[test]
-fn what_a_mutant_breaks_it_breaks_for_its_own_row_only() {
+fn mutant_breaks_only_its_own_row() {
     begin();
-    // Sections whose checks are quick: what is left are pairs of rows, not minutes.
+    // Only sections with fast checks: testing every pair of the others would take minutes.
     let quick = ["keys", "ids", "answers", "sessions"];
     let mut pairs: Vec<(&'static Row, &'static Row)> = Vec::new();
     for (_, rows) in sections()
@@ -226,12 +226,12 @@ fn what_a_mutant_breaks_it_breaks_for_its_own_row_only() {
 }
 
 #[test]
-fn every_check_over_http_1_1_turns_red_through_its_mutant_too() {
+fn every_http_1_1_check_fails_through_its_mutant() {
     judge_all(section_rows(false));
 }
 
 #[test]
-fn what_holds_over_http_2_holds_over_http_1_1() {
+fn version_independent_rows_hold_over_http_1_1() {
     begin();
     let both = rows().into_iter().filter(|row| row.wires == Wires::Both);
     let judged = stream::iter(both).map(|row| async move {

@@ -1,4 +1,4 @@
-//! C-FWD-7, C-FWD-8, C-LSN-2: readers that stop, clients that go, bodies without an end.
+//! Conformance checks for backpressure (C-FWD-7), cancellation (C-FWD-8) and large bodies (C-LSN-2).
 
 use super::caller::{ask, h2};
 use super::faults::until;
@@ -34,15 +34,15 @@ pub const ROWS: &[Row] = &[
     },
 ];
 
-/// What one stalled stream may have in flight: the windows of both hops and of the worker's sidecar, and the buffers of
-/// four sockets, rounded up. On a machine that is so busy that the client seems far, a window has 8 MiB at least.
+/// The limit on one stalled stream's bytes in flight: the windows of both hops and of the sidecar, plus four socket buffers,
+/// rounded up. On a machine so busy that the client seems remote, a window is at least 8 MiB.
 const IN_FLIGHT_MAX: u64 = 32 << 20;
 
-/// A piece of a body that is written for ever.
+/// The chunk size of an endless body.
 const PIECE: usize = 64 << 10;
 
 async fn stalled(target: Target) -> Checked {
-    // A reader that stops, stops its writer: the worker never reads, so the client's writes must stop.
+    // The worker never reads, so backpressure must stop the client's writes.
     let conn = h2::Conn::open(&target.address).await?;
     let call = target.ask("POST", "/stall").with("x-echo-stall", "1");
     let mut open = conn.begin(&call, false).await?;
@@ -66,7 +66,7 @@ async fn stalled(target: Target) -> Checked {
     let open = slow.begin(&counted, true).await?;
     let mut held = vec![h2::head(open.answer).await?];
     until_stuck(&target, &tag).await?;
-    // A proxy that takes all would be sent two gigabytes below.
+    // Check early: a proxy without backpressure would buffer two gigabytes below.
     same!(
         ended(&target, &tag),
         0,
@@ -102,13 +102,13 @@ async fn stalled(target: Target) -> Checked {
     Ok(())
 }
 
-/// How many streams a worker could end.
+/// The number of streams with this tag that the worker has finished.
 fn ended(target: &Target, tag: &str) -> usize {
     let notes = target.world.worker.notes(tag);
     notes.iter().filter(|note| *note == "ended").count()
 }
 
-/// Waits until a worker gets nothing more rid of while 50 other calls come and go, or has ended a stream.
+/// Waits until the worker sends nothing for the duration of 50 other calls, or has finished a stream.
 async fn until_stuck(target: &Target, tag: &str) -> Result<(), String> {
     let mut before = 0;
     loop {
@@ -137,7 +137,7 @@ async fn write_until_stuck(out: &mut ::h2::SendStream<Bytes>) -> Result<u64, Str
     Ok(written)
 }
 
-/// How a client gives a call up.
+/// How a client cancels a call.
 #[derive(Clone, Copy, Debug)]
 enum Leaves {
     ResetsBeforeTheAnswer,
@@ -211,11 +211,11 @@ fn c_fwd_7_a_reader_that_stops_stops_its_writer_and_nobody_else() {
 }
 
 #[test]
-fn c_fwd_8_the_worker_is_told_when_a_client_gives_up() {
+fn c_fwd_8_cancellation_reaches_the_worker() {
     prove("C-FWD-8");
 }
 
 #[test]
-fn c_lsn_2_bodies_of_64_mib_cross_in_both_directions() {
+fn c_lsn_2_bodies_of_64_mib_are_forwarded_in_both_directions() {
     prove("C-LSN-2");
 }

@@ -1,6 +1,6 @@
-//! Programs of real clients in `node/tests/clients`: what they are given, and how they are judged.
+//! Runs the real client programs of `node/tests/clients` against the target, which is passed in `CASE_*` variables.
 //!
-//! A program prints `ok NAME` or `not ok NAME` per case and exits with 0 when all went well.
+//! A program prints `ok NAME` or `not ok NAME` for each case, and exits with 0 if all passed.
 
 use super::target::{Target, Wire};
 use crate::support::node::folder;
@@ -11,17 +11,17 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-/// The longest that a program may take.
+/// The timeout of a program.
 const ENDS_WITHIN: Duration = Duration::from_secs(150);
 
-/// One program.
+/// A client program.
 pub struct Program {
     name: String,
     pub command: Command,
 }
 
 impl Program {
-    /// With the target of this run; later variables win.
+    /// Points `command` at this run's target. Variables that are set later override these.
     pub fn new(name: &str, mut command: Command) -> Program {
         let target = Target::shared(Wire::H2);
         for proxy in ["http_proxy", "https_proxy", "HTTP_PROXY", "HTTPS_PROXY"] {
@@ -38,7 +38,7 @@ impl Program {
         }
     }
 
-    /// Runs it; every case must go well.
+    /// Runs the program, and asserts that every case passes.
     #[track_caller]
     pub fn run(mut self) {
         let home = super::target::folder();
@@ -75,7 +75,7 @@ pub fn python(script: &str, more: &[(&str, &str)]) {
     program.run();
 }
 
-/// Runs a program of Node.
+/// Runs a Node.js program.
 #[track_caller]
 pub fn node(script: &str, more: &[(&str, &str)]) {
     let Some(command) = support::node::command() else {
@@ -86,7 +86,7 @@ pub fn node(script: &str, more: &[(&str, &str)]) {
     program.run();
 }
 
-/// A tool of the system; `None`, said aloud with the package that has it, where it is not.
+/// The command for a system tool. If it is missing, reports the test as skipped, names the package, and returns `None`.
 pub fn tool(name: &str, package: &str) -> Option<Command> {
     let mut found = Command::new(name);
     found
@@ -101,11 +101,11 @@ pub fn tool(name: &str, package: &str) -> Option<Command> {
 }
 
 fn found_runs(command: &mut Command) -> bool {
-    // HAProxy knows no `--version` and says so by its exit code; that it starts is enough.
+    // HAProxy has no `--version` and exits with an error, so only check that the tool starts.
     command.stdin(Stdio::null()).status().is_ok()
 }
 
-/// What curl prints for a call of the echo worker.
+/// Calls the echo worker with curl, and returns its output.
 #[track_caller]
 pub fn curl(target: &Target, more: &[&str]) -> Option<String> {
     let mut command = tool("curl", "curl")?;

@@ -1,4 +1,4 @@
-//! C-PIN, C-ABS, C-RSM: how sessions open, are shared, resumed and ended.
+//! Conformance checks for C-PIN, C-ABS and C-RSM: opening, sharing, resuming and ending sessions.
 
 use super::caller::{Conn, ask};
 use super::ids::{STRANGER, open};
@@ -23,7 +23,7 @@ pub const ROWS: &[Row] = &[
         needs: Needs::Cluster,
         check: check!(never_pinned),
         mutant: Mutant::Request(|request| {
-            // A bug that pins in spite of the version.
+            // A bug that pins although the version forbids it.
             let id = HeaderValue::from_static(STRANGER);
             request.headers.insert("nvcf-reqid", id);
         }),
@@ -52,7 +52,7 @@ pub const ROWS: &[Row] = &[
         needs: Needs::Client,
         check: check!(after_the_end),
         mutant: Mutant::Answer(|asked, answer| {
-            // A bug that ends a pin with its session, and remembers that for calls without an id too.
+            // A bug that keeps the pin of an ended session, so later calls without an id fail.
             if asked.uri.path() == "/again" {
                 answer.status = http::StatusCode::NOT_FOUND;
             }
@@ -64,7 +64,7 @@ pub const ROWS: &[Row] = &[
         needs: Needs::Client,
         check: check!(absorbed_apart),
         mutant: Mutant::Request(|request| {
-            // A bug that takes an absorbed call for an ordinary one.
+            // A bug that treats an absorbed call as an ordinary one.
             request.headers.remove("x-nvcf-absorb");
         }),
     },
@@ -86,7 +86,7 @@ pub const ROWS: &[Row] = &[
         needs: Needs::Client,
         check: check!(deleted),
         mutant: Mutant::Answer(|asked, answer| {
-            // A bug that says of every end that it was the first.
+            // A bug that reports success for deleting a session that has already ended.
             if asked.method == http::Method::DELETE {
                 answer.status = http::StatusCode::OK;
             }
@@ -98,7 +98,7 @@ pub const ROWS: &[Row] = &[
         needs: Needs::Client,
         check: check!(asked_after),
         mutant: Mutant::Request(|request| {
-            // A bug that opens a session when it was only asked after one.
+            // A bug that opens a session instead of checking the given one.
             request.headers.remove("nvcf-reqid");
         }),
     },
@@ -121,7 +121,7 @@ pub const ROWS: &[Row] = &[
         needs: Needs::Cluster,
         check: check!(at_once),
         mutant: Mutant::Answer(|asked, answer| {
-            // A bug that needs a moment until a session is known elsewhere.
+            // A bug that makes a new session visible to other nodes only after a delay.
             if asked.headers.contains_key("nvcf-reqid") {
                 answer.status = http::StatusCode::NOT_FOUND;
             }
@@ -133,7 +133,7 @@ pub const ROWS: &[Row] = &[
         needs: Needs::Client,
         check: check!(shared),
         mutant: Mutant::Answer(|asked, answer| {
-            // A bug that lets a session have one connection.
+            // A bug that allows only one connection per session.
             if asked.uri.path() == "/second" {
                 answer.status = http::StatusCode::CONFLICT;
             }
@@ -322,7 +322,7 @@ async fn asked_after(target: Target) -> Checked {
     gone.refuses(404, "no existing session found")
 }
 
-/// The same session through every node.
+/// Checks that the session resumes at every node.
 async fn through_all(target: &Target, id: &str) -> Checked {
     for node in &target.world.own_cluster()?.cluster.ready().nodes {
         let there = target.at(&node.client);
@@ -337,7 +337,7 @@ async fn through_all(target: &Target, id: &str) -> Checked {
 async fn anywhere(target: Target) -> Checked {
     let id = open(&target).await?;
     through_all(&target, &id).await?;
-    // The entry node itself, on a new connection; a mutant in front of it has its say here.
+    // Resume at the entry node too, on a new connection. Only this call passes through a mutant.
     let reply = ask(
         &target,
         &target.ask("POST", "/back").with("nvcf-reqid", &id),
@@ -386,7 +386,7 @@ fn c_pin_1_calls_of_one_connection_share_a_session() {
 }
 
 #[test]
-fn c_pin_1_a_version_may_say_that_nothing_is_pinned() {
+fn c_pin_1_version_can_disable_pinning() {
     prove("C-PIN-1/never");
 }
 
@@ -401,7 +401,7 @@ fn c_pin_2_first_calls_that_race_share_one_open() {
 }
 
 #[test]
-fn c_pin_3_after_its_sessions_end_a_connection_opens_a_new_one() {
+fn c_pin_3_connection_opens_a_new_session_after_its_session_ends() {
     prove("C-PIN-3");
 }
 
@@ -421,7 +421,7 @@ fn c_abs_2_an_absorbed_delete_ends_a_session() {
 }
 
 #[test]
-fn c_abs_3_an_absorbed_post_with_an_id_asks_after_a_session() {
+fn c_abs_3_absorbed_post_with_an_id_checks_that_the_session_exists() {
     prove("C-ABS-3");
 }
 
@@ -431,11 +431,11 @@ fn c_rsm_1_a_session_resumes_through_every_node() {
 }
 
 #[test]
-fn c_rsm_2_a_session_resumes_at_the_farthest_node_at_once() {
+fn c_rsm_2_session_resumes_immediately_at_the_farthest_node() {
     prove("C-RSM-2");
 }
 
 #[test]
-fn c_rsm_3_connections_share_a_session_at_once() {
+fn c_rsm_3_concurrent_connections_share_a_session() {
     prove("C-RSM-3");
 }

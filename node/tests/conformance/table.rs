@@ -1,8 +1,7 @@
-//! The table of the suite: which check proves which row of the contract, and how the row can be broken.
+//! The conformance table: maps each row of the contract to its check, and to a mutant that violates it.
 //!
-//! A check is a function of a target, so that it can be asked about anything: our cluster, another
-//! address, or a *mutant*, a proxy that breaks exactly this row. A check that stays green through its mutant
-//! proves nothing, and [`super::mutants`] looks for those.
+//! A check is a function of a target, so it can run against the suite's cluster, another deployment, or a *mutant*: a proxy
+//! that violates exactly this row. A check that passes through its mutant proves nothing, and [`super::mutants`] detects those.
 
 use super::mutant::Mutant;
 use super::target::{Checked, Target, Wire, run};
@@ -10,10 +9,10 @@ use crate::support::cluster::LogsOnPanic;
 use std::future::Future;
 use std::pin::Pin;
 
-/// What a check is.
+/// An async check of one row against a target.
 pub type Check = fn(Target) -> Pin<Box<dyn Future<Output = Checked> + Send>>;
 
-/// Over which versions of HTTP a row is checked.
+/// The HTTP versions over which a row is checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wires {
     H2,
@@ -21,12 +20,12 @@ pub enum Wires {
     Both,
 }
 
-/// Where a row can be checked.
+/// The kind of target that a row's check requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Needs {
     /// Any address.
     Client,
-    /// A cluster of the suite's own: keys, functions and processes to do things to.
+    /// The suite's own cluster, where a check can create keys and functions and kill processes.
     Cluster,
 }
 
@@ -39,7 +38,7 @@ pub struct Row {
     pub mutant: Mutant,
 }
 
-/// A check as the table holds it.
+/// Boxes an async function for the table.
 #[macro_export]
 macro_rules! check {
     ($check:path) => {
@@ -47,7 +46,7 @@ macro_rules! check {
     };
 }
 
-/// That two values are the same, or what they are.
+/// Like `assert_eq!`, but returns an error instead of panicking.
 #[macro_export]
 macro_rules! same {
     ($is:expr, $wanted:expr, $($what:tt)+) => {
@@ -60,7 +59,7 @@ macro_rules! same {
     };
 }
 
-/// That something holds.
+/// Like `assert!`, but returns an error instead of panicking.
 #[macro_export]
 macro_rules! ensure {
     ($holds:expr, $($what:tt)+) => {
@@ -100,7 +99,7 @@ impl Row {
         self.id.split('/').next().unwrap_or(self.id)
     }
 
-    /// The wire of its own test.
+    /// The HTTP version that the row's own test uses.
     pub fn wire(&self) -> Wire {
         if self.wires == Wires::H1 {
             Wire::H1
@@ -110,7 +109,7 @@ impl Row {
     }
 }
 
-/// Whether a row can be judged against this world; says so aloud when not.
+/// Whether a row can be checked against this target. Prints a notice if not.
 pub fn can_be_judged(row: &Row, target: &Target) -> bool {
     let can = row.needs == Needs::Client || target.world.own.is_some();
     if !can {

@@ -1,7 +1,7 @@
-//! What is judged: an address, and what a caller has to know about what is behind it.
+//! The system under test: its address, credentials and function, and the workers behind it.
 //!
-//! Without further ado that is a development cluster which the suite starts, with the suite's own worker
-//! behind a sidecar. `PONTOON_TARGET` names any other address; `docs/internals/conformance.md` says how.
+//! By default the suite starts a development cluster, with the echo worker behind a sidecar. `PONTOON_TARGET` selects another
+//! deployment; see `docs/internals/conformance.md`.
 
 use super::caller::{Ask, h2};
 use super::worker::EchoWorker;
@@ -16,20 +16,20 @@ use std::sync::OnceLock;
 use std::time::Duration;
 use tokio::runtime::Runtime;
 
-/// What a check found: nothing, or what is wrong.
+/// The result of a check. The error describes the violation.
 pub type Checked = Result<(), String>;
 
-/// How long a worker may take until it is attached.
+/// The timeout for a worker to attach.
 const ATTACHED_WITHIN: Duration = Duration::from_secs(30);
 
-/// The version of HTTP that a check speaks.
+/// The HTTP version that a check uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wire {
     H2,
     H1,
 }
 
-/// Whom a check asks.
+/// The endpoint that a check sends its requests to.
 #[derive(Clone)]
 pub struct Target {
     /// `host:port`.
@@ -39,12 +39,12 @@ pub struct Target {
 }
 
 impl Target {
-    /// The one that the environment names, or the suite's own cluster.
+    /// The target that `PONTOON_TARGET` names, or else the suite's shared cluster.
     pub fn shared(wire: Wire) -> Target {
         Self::of(World::shared(), wire)
     }
 
-    /// As [`Target::shared`], but nobody else calls there: for checks that measure its processes.
+    /// As [`Target::shared`], but starts a cluster that no other test uses. For checks that measure its processes.
     pub fn undisturbed(wire: Wire) -> Target {
         let world = match environment("PONTOON_TARGET") {
             Some(_) => World::shared(),
@@ -61,7 +61,7 @@ impl Target {
         }
     }
 
-    /// A request of the function that says all that a call has to say.
+    /// A request with the credential and ids of the target's function.
     pub fn ask(&self, method: &str, path: &str) -> Ask {
         let ask = Ask::new(method, path)
             .with("authorization", &self.world.bearer)
@@ -72,7 +72,7 @@ impl Target {
         }
     }
 
-    /// The same of another function.
+    /// A request with the credential and ids of another function.
     pub fn ask_of(&self, function: &Function, method: &str, path: &str) -> Ask {
         Ask::new(method, path)
             .with("authorization", &function.bearer)
@@ -89,16 +89,16 @@ impl Target {
     }
 }
 
-/// What is behind the address.
+/// The deployment behind a target.
 pub struct World {
     pub address: String,
     pub bearer: String,
     pub key: String,
     pub function: String,
     pub version: Option<String>,
-    /// What the worker notes; `None` when somebody else runs it.
+    /// The echo worker, which runs in this process.
     pub worker: EchoWorker,
-    /// What only the suite's own cluster has.
+    /// `None` if the target is an external deployment.
     pub own: Option<Own>,
 }
 
@@ -122,12 +122,12 @@ pub fn runtime() -> &'static Runtime {
     RUNTIME.get_or_init(|| Runtime::new().expect("a runtime"))
 }
 
-/// Runs a check to its end.
+/// Runs a check to completion.
 pub fn run<T>(future: impl Future<Output = T>) -> T {
     runtime().block_on(future)
 }
 
-/// Whether bodies and crowds have their full size, as in `.ci/release-check`.
+/// Whether to use the full body sizes and stream counts, as `.ci/release-check` does.
 pub fn full_size() -> bool {
     environment("PONTOON_FULL_SIZE").is_some()
 }
@@ -137,7 +137,7 @@ fn environment(name: &str) -> Option<String> {
 }
 
 impl World {
-    /// The world of this run.
+    /// The deployment that the tests of this run share.
     pub fn shared() -> &'static World {
         static SHARED: OnceLock<World> = OnceLock::new();
         SHARED.get_or_init(|| match environment("PONTOON_TARGET") {
@@ -222,7 +222,7 @@ impl World {
 }
 
 impl Own {
-    /// A function of its own, made at its first use. `worker` says whether it has a worker, and which.
+    /// Returns the function of this name, and creates it on first use. `worker` selects its worker, if any.
     pub fn function(
         &self,
         name: &'static str,
@@ -251,7 +251,7 @@ impl Own {
         })
     }
 
-    /// As [`Own::function`], but nobody else has it: for checks that break it.
+    /// As [`Own::function`], but not shared. For checks that kill its sidecar.
     pub fn victim(&self, name: &str, policy: &[&str]) -> Attached {
         tokio::task::block_in_place(|| {
             let function = Function::create(self.cluster, name, policy);
@@ -279,14 +279,14 @@ impl Own {
         tokio::task::block_in_place(|| self.cluster.ask(arguments))
     }
 
-    /// The processes of the client's node and of the worker's sidecar, for bounds on memory.
+    /// The pids of all nodes, for memory limits.
     pub fn pids(&self) -> Vec<u32> {
         let ready = self.cluster.ready();
         ready.nodes.iter().map(|node| node.pid).collect()
     }
 }
 
-/// Who is behind a function.
+/// The kind of worker that serves a function.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Behind {
     Nobody,
@@ -294,7 +294,7 @@ pub enum Behind {
     OnlyH1,
 }
 
-/// A worker in this process.
+/// Starts an echo worker in this process.
 fn listening(address: &str, only_h1: bool) -> EchoWorker {
     let listen = EchoWorker::listen(address, only_h1);
     let started = match tokio::runtime::Handle::try_current() {
@@ -333,7 +333,7 @@ fn attach(
     }
 }
 
-/// A folder for what a test leaves.
+/// Creates a filesystem directory for a test's files.
 pub fn folder() -> std::path::PathBuf {
     cluster::folder()
 }

@@ -1,4 +1,4 @@
-//! C-WSP, C-FWD-6, C-LSN-6: WebSockets, byte by byte.
+//! Conformance checks for WebSockets (C-WSP, C-FWD-6, C-LSN-6), with raw handshakes and frames.
 
 use super::caller::Report;
 use super::http1::{Raw, header_of, text_of};
@@ -11,7 +11,7 @@ use crate::{check, ensure, same};
 use ::h2::ext::Protocol;
 use std::time::Duration;
 
-/// A key of a handshake, and nothing more.
+/// A `Sec-WebSocket-Key`. It is not a credential.
 const KEY: &str = "dGhlIHNhbXBsZSBub25jZQ==";
 
 pub const ROWS: &[Row] = &[
@@ -75,14 +75,14 @@ pub const ROWS: &[Row] = &[
     },
 ];
 
-/// A head without the lines of this name.
+/// Removes the header lines of this name.
 fn without(head: &str, name: &str) -> String {
     let is_other = |line: &&str| !line.to_ascii_lowercase().starts_with(name);
     let lines = head.split("\r\n").filter(is_other);
     lines.collect::<Vec<_>>().join("\r\n")
 }
 
-/// The two items that say what a call has to say.
+/// The two subprotocol items with the credential and the function id.
 fn own_items(target: &Target) -> String {
     format!(
         "authorization.{}, function-id.{}",
@@ -103,7 +103,7 @@ fn handshake(path: &str, protocols: &[&str], more: &str) -> String {
     text_of(&ask, &head)
 }
 
-/// A WebSocket that is open: the head of the answer, and the worker's report of the handshake.
+/// Opens a WebSocket. Also returns the response headers and the worker's report of the handshake.
 async fn upgraded(
     target: &Target,
     path: &str,
@@ -128,7 +128,7 @@ async fn items(target: Target) -> Checked {
     let (key, function) = (&target.world.key, &target.world.function);
     let one = own_items(&target);
     upgraded(&target, "/", &[&one], "").await?;
-    // Keys in any case; no space or one behind a comma; items without a dot are somebody else's.
+    // Keys are case-insensitive, the space after a comma is optional, and items without a dot belong to the application.
     let shouted = format!("chat,AUTHORIZATION.{key},FUNCTION-ID.{function}");
     upgraded(&target, "/", &[&shouted], "").await?;
     // Several headers are one list, and the first of a repeated key wins.
@@ -138,7 +138,7 @@ async fn items(target: Target) -> Checked {
     );
     let again = format!("function-id.{STRANGER}, authorization.no");
     upgraded(&target, "/", &[&first, &second, &again], "").await?;
-    // A header counts before an item, and an empty header does not.
+    // A header overrides an item, unless it is empty.
     let header = format!("function-id: {function}\r\n");
     let wrong = format!("authorization.{key}, function-id.{STRANGER}");
     upgraded(&target, "/", &[&wrong], &header).await?;
@@ -319,7 +319,7 @@ async fn refusals(target: Target) -> Checked {
             "{protocols}: {head}"
         );
     }
-    // A refusal of the worker's own passes as it is.
+    // The worker's own rejection is forwarded unchanged.
     let mut raw = Raw::say(&target, &handshake("/?status=403", &[&ours], "")).await?;
     let head = raw.head().await?;
     ensure!(
@@ -382,32 +382,32 @@ async fn extended_connect(target: Target) -> Checked {
 }
 
 #[test]
-fn c_wsp_1_the_protocol_list_says_what_headers_would() {
+fn c_wsp_1_subprotocol_items_can_replace_headers() {
     prove("C-WSP-1");
 }
 
 #[test]
-fn c_wsp_2_what_is_selected_was_offered_and_is_no_credential() {
+fn c_wsp_2_selected_subprotocol_was_offered_and_is_not_the_credential() {
     prove("C-WSP-2");
 }
 
 #[test]
-fn c_rid_1_a_protocol_item_counts_between_header_and_cookie() {
+fn c_rid_1_protocol_item_overrides_the_cookie_but_not_the_header() {
     prove("C-RID-1/item");
 }
 
 #[test]
-fn c_pin_4_a_websocket_has_a_session_of_its_own_and_its_101_says_which() {
+fn c_pin_4_each_websocket_gets_a_new_session_named_in_its_101() {
     prove("C-PIN-4/websocket");
 }
 
 #[test]
-fn c_fwd_6_a_websocket_carries_bytes_both_ways() {
+fn c_fwd_6_websocket_frames_are_forwarded_both_ways() {
     prove("C-FWD-6");
 }
 
 #[test]
-fn c_err_6_a_websocket_that_is_refused_is_told_so_by_status() {
+fn c_err_6_rejected_websocket_gets_an_http_status() {
     prove("C-ERR-6/websocket");
 }
 

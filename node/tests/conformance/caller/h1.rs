@@ -1,4 +1,4 @@
-//! The suite's client over HTTP/1.1.
+//! The HTTP/1.1 transport of the conformance client.
 
 use super::{Ask, Reply, WITHIN};
 use bytes::Bytes;
@@ -18,7 +18,7 @@ pub struct Conn {
 }
 
 impl Conn {
-    /// Opens one.
+    /// Connects to `address`.
     pub async fn open(address: &str) -> Result<Conn, String> {
         let stream = socket::dial(address, WITHIN).await;
         let stream = stream.map_err(|error| format!("{address}: {error}"))?;
@@ -28,7 +28,7 @@ impl Conn {
         Ok(Conn { sender })
     }
 
-    /// One exchange.
+    /// Sends a request and reads the whole response.
     pub async fn ask(&mut self, ask: &Ask) -> Result<Reply, String> {
         let said = |error: hyper::Error| format!("HTTP/1.1: {error:?}");
         let mut request = request(ask)?;
@@ -44,7 +44,7 @@ impl Conn {
         let body = body.collect().await.map_err(said)?;
         let trailers = body.trailers().cloned();
         let body = body.to_bytes();
-        // Over HTTP/1.1 trailers only means: no body, and no trailers behind it.
+        // Over HTTP/1.1, trailers-only means no body and no trailers.
         let ended_with_headers = body.is_empty() && trailers.is_none();
         let early = std::mem::take(&mut *early.lock().expect("no panic"));
         Ok(Reply {

@@ -1,4 +1,4 @@
-//! The suite's client over HTTP/2.
+//! The HTTP/2 transport of the conformance client, with access to individual streams.
 
 use super::{Ask, Reply, WITHIN};
 pub use crate::conformance::worker::send_all as send;
@@ -13,7 +13,7 @@ use std::pin::Pin;
 use std::task::Poll;
 use tokio::sync::watch;
 
-/// One connection. It ends when this and its streams are gone.
+/// An HTTP/2 connection. It closes once this handle and all its streams are dropped.
 pub struct Conn {
     sender: SendRequest<Bytes>,
     end: watch::Receiver<Option<String>>,
@@ -25,7 +25,7 @@ pub struct Open {
     pub answer: ResponseFuture,
 }
 
-/// An error as text, with the code of HTTP/2 in it.
+/// Formats an error, including its HTTP/2 error code.
 pub fn said(error: ::h2::Error) -> String {
     match error.reason() {
         Some(reason) => format!("{error} [{reason:?}]"),
@@ -34,7 +34,7 @@ pub fn said(error: ::h2::Error) -> String {
 }
 
 impl Conn {
-    /// Opens one.
+    /// Connects to `address`.
     pub async fn open(address: &str) -> Result<Conn, String> {
         let mut builder = ::h2::client::Builder::new();
         builder
@@ -44,7 +44,7 @@ impl Conn {
         Self::open_with(address, &builder).await
     }
 
-    /// Opens one with settings of the caller's.
+    /// Connects with custom HTTP/2 settings.
     pub async fn open_with(address: &str, builder: &::h2::client::Builder) -> Result<Conn, String> {
         let stream = socket::dial(address, WITHIN).await;
         let stream = stream.map_err(|error| format!("{address}: {error}"))?;
@@ -57,7 +57,7 @@ impl Conn {
         Ok(Conn { sender, end })
     }
 
-    /// How the connection ended, when it does.
+    /// Waits until the connection ends, and returns the reason.
     pub async fn end(&self) -> String {
         let mut end = self.end.clone();
         let found = end.wait_for(Option::is_some).await;
@@ -67,7 +67,7 @@ impl Conn {
         )
     }
 
-    /// Sends a head.
+    /// Sends the request headers. If `ends` is set, they end the stream.
     pub async fn begin(&self, ask: &Ask, ends: bool) -> Result<Open, String> {
         let mut sender = self.sender.clone().ready().await.map_err(said)?;
         let request = request(ask)?;
@@ -75,7 +75,7 @@ impl Conn {
         Ok(Open { out, answer })
     }
 
-    /// One exchange.
+    /// Sends a request and reads the whole response.
     pub async fn ask(&self, ask: &Ask) -> Result<Reply, String> {
         let ends = ask.body.is_empty() && ask.trailers.is_empty();
         let Open { mut out, answer } = self.begin(ask, ends).await?;
@@ -83,7 +83,7 @@ impl Conn {
             if ends {
                 return;
             }
-            // A server may answer without reading all of it; the answer tells what went wrong.
+            // A server may respond without reading the whole body. The response then shows the error.
             let sent = send(&mut out, ask.body.clone()).await;
             if sent.is_ok() && ask.trailers.is_empty() {
                 out.send_data(Bytes::new(), true).ok();
@@ -123,7 +123,7 @@ fn request(ask: &Ask) -> Result<Request<()>, String> {
     Ok(request)
 }
 
-/// The head of an answer, and the 1xx before it.
+/// The response headers, and the 1xx responses that preceded them.
 pub type Head = (http::Response<RecvStream>, Vec<(u16, HeaderMap)>);
 
 /// As [`try_head`], with a timeout, and with the error as text.
@@ -133,7 +133,7 @@ pub async fn head(answer: ResponseFuture) -> Result<Head, String> {
         .map_err(said)
 }
 
-/// Waits for the head of an answer, and for the 1xx before it.
+/// Waits for the response headers, and collects the 1xx responses before them.
 pub async fn try_head(mut answer: ResponseFuture) -> Result<Head, ::h2::Error> {
     let mut early = Vec::new();
     let mut more = true;
@@ -153,7 +153,7 @@ pub async fn try_head(mut answer: ResponseFuture) -> Result<Head, ::h2::Error> {
     Ok((response, early))
 }
 
-/// All of an answer.
+/// Reads a whole response.
 pub async fn receive(answer: ResponseFuture) -> Result<Reply, String> {
     let (response, early) = head(answer).await?;
     let (head, mut body) = response.into_parts();
@@ -179,7 +179,7 @@ pub async fn receive(answer: ResponseFuture) -> Result<Reply, String> {
 impl Conn {
     /// Waits for a server that allows extended CONNECT (RFC 8441, section 3).
     pub async fn allows_extended_connect(&self) -> Result<(), String> {
-        // The server's SETTINGS have arrived when a stream may be opened and an answer came.
+        // After one complete exchange, the server's SETTINGS have arrived.
         let probe = Ask::new("GET", "/info");
         self.ask(&probe).await?;
         if self.sender.is_extended_connect_protocol_enabled() {

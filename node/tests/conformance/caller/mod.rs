@@ -1,6 +1,6 @@
-//! The suite's own client, over HTTP/2 and HTTP/1.1: says what it is told to, hides nothing of the answer.
+//! The conformance suite's HTTP client. It sends requests exactly as specified, and exposes every part of the response.
 //!
-//! [`Ask`] is a request, [`Reply`] all of an answer, [`Conn`] one connection; [`h2`] and [`h1`] carry it.
+//! [`Ask`] is a request, [`Reply`] a complete response, and [`Conn`] a connection. [`h2`] and [`h1`] are the transports.
 
 mod h1;
 pub mod h2;
@@ -9,7 +9,7 @@ use crate::conformance::target::{Checked, Target, Wire};
 use http::HeaderMap;
 use std::time::Duration;
 
-/// The longest that any step of an exchange may take: above every wait of the contract.
+/// The timeout of each step of an exchange. Longer than every timeout in the contract.
 pub const WITHIN: Duration = Duration::from_secs(40);
 
 /// A request.
@@ -24,7 +24,7 @@ pub struct Ask {
 }
 
 impl Ask {
-    /// With nothing but method and path.
+    /// A request without headers or body.
     pub fn new(method: &str, path: &str) -> Ask {
         Ask {
             method: method.to_owned(),
@@ -36,47 +36,47 @@ impl Ask {
         }
     }
 
-    /// With one more header.
+    /// Appends a header.
     pub fn with(mut self, name: &str, value: &str) -> Ask {
         self.headers.push((name.to_owned(), value.to_owned()));
         self
     }
 
-    /// Without any header of this name.
+    /// Removes all headers of this name.
     pub fn without(mut self, name: &str) -> Ask {
         self.headers.retain(|(own, _)| own != name);
         self
     }
 
-    /// As a gRPC call.
+    /// Adds the headers of a gRPC call.
     pub fn grpc(self) -> Ask {
         self.with("content-type", "application/grpc")
             .with("te", "trailers")
     }
 
-    /// With a body.
+    /// Sets the body.
     pub fn body(mut self, body: impl Into<Vec<u8>>) -> Ask {
         self.body = body.into();
         self
     }
 
-    /// With a trailer behind the body.
+    /// Appends a trailer.
     pub fn trailer(mut self, name: &str, value: &str) -> Ask {
         self.trailers.push((name.to_owned(), value.to_owned()));
         self
     }
 }
 
-/// An answer, whole.
+/// A complete response.
 #[derive(Clone, Debug, Default)]
 pub struct Reply {
     pub status: u16,
     pub headers: HeaderMap,
     pub body: Vec<u8>,
     pub trailers: Option<HeaderMap>,
-    /// The stream ended with the headers; over HTTP/1.1, nothing came behind them.
+    /// The stream ended with the headers. Over HTTP/1.1: no body or trailers followed.
     pub ended_with_headers: bool,
-    /// 1xx answers before this one.
+    /// The preceding 1xx responses.
     pub early: Vec<(u16, HeaderMap)>,
 }
 
@@ -89,7 +89,7 @@ impl Reply {
             .collect()
     }
 
-    /// One header; empty when it is not there.
+    /// The first value of a header, or an empty string if it is missing.
     pub fn header(&self, name: &str) -> String {
         self.all(name).into_iter().next().unwrap_or_default()
     }
@@ -132,7 +132,7 @@ impl Reply {
             .map_err(|error| format!("no report of the worker ({error}): {self:?}"))
     }
 
-    /// That it is a fault in the rendering for other than gRPC clients.
+    /// Checks that this is an error response in the plain HTTP format.
     pub fn refuses(&self, status: u16, text: &str) -> Checked {
         let said = self.text();
         if self.status == status && said.starts_with(text) {
@@ -141,7 +141,7 @@ impl Reply {
         Err(format!("{status} {text:?} was expected: {self:?}"))
     }
 
-    /// That it is a fault in the rendering for gRPC: trailers only, unless HTTP/1.1 carried it.
+    /// Checks that this is an error response in the gRPC format: trailers-only, or its HTTP/1.1 equivalent.
     pub fn fails(&self, code: u8, text: &str) -> Checked {
         let message = percent_decoded(&self.header("grpc-message"));
         let same = self.header("grpc-status") == code.to_string() && message.starts_with(text);
@@ -154,7 +154,7 @@ impl Reply {
     }
 }
 
-/// What the echo worker saw.
+/// The echo worker's description of the request that it received.
 #[derive(Clone, Debug)]
 pub struct Report(pub serde_json::Value);
 
@@ -174,7 +174,7 @@ impl Report {
     }
 }
 
-/// `%XX` as bytes.
+/// Decodes `%XX` escapes.
 pub fn percent_decoded(text: &str) -> String {
     let mut bytes = Vec::new();
     let mut rest = text.as_bytes();
@@ -201,7 +201,7 @@ pub enum Conn {
 }
 
 impl Conn {
-    /// Opens one to the target, as the target says.
+    /// Connects to the target, with the target's HTTP version.
     pub async fn open(target: &Target) -> Result<Conn, String> {
         Ok(match target.wire {
             Wire::H2 => Conn::H2(h2::Conn::open(&target.address).await?),
@@ -209,7 +209,7 @@ impl Conn {
         })
     }
 
-    /// One exchange.
+    /// Sends a request and reads the whole response, with a timeout.
     pub async fn ask(&mut self, ask: &Ask) -> Result<Reply, String> {
         let exchange = async {
             match self {
@@ -222,7 +222,7 @@ impl Conn {
     }
 }
 
-/// One exchange on a connection of its own.
+/// Sends one request on a new connection.
 pub async fn ask(target: &Target, ask: &Ask) -> Result<Reply, String> {
     Conn::open(target).await?.ask(ask).await
 }

@@ -1,4 +1,4 @@
-//! The mutant over HTTP/1.1: bytes, but for the first head of each direction.
+//! The HTTP/1.1 mutant proxy. It copies bytes, and may rewrite the first header block in each direction.
 
 use super::Mutant;
 use crate::conformance::caller::WITHIN;
@@ -6,10 +6,10 @@ use pontoon_net::socket::{self, TcpStream};
 use std::io;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-/// The most that a first head may have.
+/// The size limit of the first header block, in bytes.
 const HEAD_MAX: usize = 256 << 10;
 
-/// Passes one connection.
+/// Proxies one connection.
 pub(super) async fn serve(client: TcpStream, behind: &str, mutant: Mutant) -> io::Result<()> {
     let server = socket::dial(behind, WITHIN).await?;
     let (mut from_client, mut to_client) = client.into_os()?.into_split();

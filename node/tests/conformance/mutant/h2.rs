@@ -1,4 +1,4 @@
-//! The mutant over HTTP/2, message by message.
+//! The HTTP/2 mutant proxy. It forwards each stream, and applies the mutant's bug to headers, bodies or trailers.
 
 use super::{Flaw, Mutant};
 use crate::conformance::caller::{WITHIN, h2 as wire};
@@ -14,15 +14,14 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use tokio::sync::Mutex;
 
-/// What the connections of one mutant share: with [`Flaw::Shared`] the way to the target, with
-/// [`Flaw::Single`] a turn.
+/// State shared by a mutant's connections: the upstream connection for [`Flaw::Shared`], and a lock for [`Flaw::Single`].
 #[derive(Clone, Default)]
 pub(super) struct Shared {
     sender: Arc<Mutex<Option<SendRequest<Bytes>>>>,
     turn: Arc<Mutex<()>>,
 }
 
-/// The most that a mutant with [`Flaw::Bounded`] lets through.
+/// The body size limit of [`Flaw::Bounded`].
 const BODY_MAX: u64 = 16 << 20;
 
 type Step<T> = Result<T, ::h2::Error>;
@@ -47,7 +46,7 @@ async fn dial(
     Ok(sender)
 }
 
-/// Passes one connection.
+/// Proxies one connection.
 pub(super) async fn serve(
     client: TcpStream,
     behind: &str,
@@ -147,7 +146,7 @@ async fn exchange(
     } else {
         None
     };
-    // Of what the connection has attached, the protocol of an extended CONNECT goes on.
+    // Of the request's extensions, forward only the protocol of an extended CONNECT.
     let protocol = parts.extensions.remove::<::h2::ext::Protocol>();
     parts.extensions.clear();
     if let Some(protocol) = protocol {
@@ -173,7 +172,7 @@ async fn exchange(
         Ok::<(), ::h2::Error>(())
     };
     let down = async {
-        // A client that gives up is told on at once, unless the mutant is deaf.
+        // Propagate a client's cancellation immediately, except with `Flaw::Deaf`.
         let head = wire::try_head(answer);
         let found = tokio::select! {
             found = head => found,

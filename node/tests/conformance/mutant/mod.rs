@@ -1,8 +1,8 @@
-//! Mutants: proxies in front of the target that break one row of the contract and leave the rest alone.
+//! Mutants: proxies in front of the target that each violate one row of the contract, to prove that its check can fail.
 //!
-//! [`h2`] passes HTTP/2 message by message, with one client connection on one of its own towards the
-//! target, so that pins stay what they are; [`h1`] passes bytes and touches only the first head of each
-//! direction. A mutant without a flaw is the control: every check must be green through it.
+//! [`h2`] proxies HTTP/2 with one upstream connection per client connection, which preserves pins. [`h1`] copies bytes and
+//! rewrites only the first header block in each direction. A mutant without a flaw is the control: every check must pass
+//! through it.
 
 mod h1;
 mod h2;
@@ -17,44 +17,44 @@ use pontoon_net::tasks::{self, Kind};
 pub enum Mutant {
     /// Nothing is broken.
     None,
-    /// The request's head on its way to the target.
+    /// Modifies the request headers.
     Request(fn(&mut request::Parts)),
-    /// The answer's head on its way to the client; it sees the request as the client sent it.
+    /// Modifies the response headers, given the request as the client sent it.
     Answer(fn(&request::Parts, &mut response::Parts)),
-    /// The answer's trailers.
+    /// Modifies the response trailers.
     Trailers(fn(&mut HeaderMap)),
-    /// Every piece of the request's body.
+    /// Modifies each chunk of the request body.
     Body(fn(&mut Vec<u8>)),
-    /// Every piece of the answer's body, which from the suite's worker is a report; its length stays.
+    /// Modifies each chunk of the response body, which is the echo worker's report. Must keep its length.
     Report(fn(&mut Vec<u8>)),
-    /// The way the proxy itself works.
+    /// Changes the behavior of the proxy itself.
     Flaw(Flaw),
-    /// The text of an HTTP/1.1 request's first head.
+    /// Rewrites the header text of the first HTTP/1.1 request.
     RequestText(fn(String) -> String),
-    /// The text of an HTTP/1.1 answer's first head.
+    /// Rewrites the header text of the first HTTP/1.1 response.
     AnswerText(fn(String) -> String),
-    /// A proxy in front can't break it; the reason says what else shows that the check can turn red.
+    /// No proxy can violate this row. The text explains why.
     Elsewhere(&'static str),
 }
 
-/// What a proxy may do wrong.
+/// A bug in the proxy's behavior.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Flaw {
-    /// Takes all that the target sends, however slow the client reads.
+    /// Buffers responses without backpressure.
     Eager,
-    /// Does not tell the target that a client gave up.
+    /// Does not propagate a client's cancellation.
     Deaf,
-    /// Ends a broken answer as if it were whole.
+    /// Ends an aborted response as if it were complete.
     Clean,
     /// Puts all clients on one connection.
     Shared,
     /// Puts every call on a connection of its own.
     Fresh,
-    /// Refuses bodies of more than 16 MiB.
+    /// Rejects bodies of more than 16 MiB.
     Bounded,
-    /// Swallows 1xx answers, and waits for the whole request before it passes any of it.
+    /// Drops 1xx responses, and buffers the whole request before forwarding it.
     Patient,
-    /// Answers heads of any size by itself.
+    /// Accepts oversized headers, and responds to them itself.
     Broad,
     /// Keeps a connection that the target has ended, and counts no resets.
     Lingers,
@@ -75,7 +75,7 @@ pub async fn in_front(target: &Target, mutant: Mutant) -> Target {
             stream.set_nodelay(true).ok();
             let (behind, shared) = (behind.clone(), shared.clone());
             tasks::spawn(Kind::Worker, "mutant connection", async move {
-                // What breaks here is seen by the check.
+                // The check detects any error here.
                 match wire {
                     Wire::H2 => h2::serve(stream, &behind, mutant, shared).await.ok(),
                     Wire::H1 => h1::serve(stream, &behind, mutant).await.ok(),

@@ -1,5 +1,5 @@
-//! What the suite speaks by hand, so that nothing is tidied up on the way: [`ws`] frames, and the two
-//! encodings of a WebSocket handshake.
+//! A minimal WebSocket implementation, so that no library normalizes what the suite sends: [`ws`] frames, and the Base64 and
+//! SHA-1 of the handshake.
 
 pub mod ws;
 
@@ -24,7 +24,7 @@ pub fn base64(bytes: &[u8]) -> String {
     text
 }
 
-/// SHA-1 (FIPS 180-4), which a WebSocket handshake needs and nothing else here.
+/// SHA-1 (FIPS 180-4). Only for the WebSocket handshake.
 pub fn sha1(bytes: &[u8]) -> [u8; 20] {
     let mut state: [u32; 5] = [
         0x6745_2301,
@@ -79,7 +79,7 @@ pub fn accept_of(key: &str) -> String {
 }
 
 #[test]
-fn the_handshake_of_the_standard_has_the_answer_of_the_standard() {
+fn accept_key_matches_the_rfc_example() {
     let accept = accept_of("dGhlIHNhbXBsZSBub25jZQ==");
     assert_eq!(accept, "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=");
 }

@@ -7,14 +7,14 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 pub const TEXT: u8 = 1;
 /// A binary message.
 pub const BINARY: u8 = 2;
-/// The end, with a code.
+/// A close frame, with a status code.
 pub const CLOSE: u8 = 8;
-/// Asks whether the peer is there.
+/// A ping frame.
 pub const PING: u8 = 9;
-/// Says so.
+/// The response to a ping.
 pub const PONG: u8 = 10;
 
-/// The largest message that is read: above all that the tests send.
+/// The size limit of a received message. Larger than any that the tests send.
 const PAYLOAD_MAX: u64 = 64 << 20;
 
 /// One frame that is a whole message.
@@ -41,7 +41,7 @@ impl Frame {
         }
     }
 
-    /// On the wire; a client masks what it sends, a server does not.
+    /// Encodes the frame. Clients mask their frames, and servers don't.
     pub fn bytes(&self, masked: bool) -> Vec<u8> {
         const MASK: [u8; 4] = [0x37, 0xfa, 0x21, 0x3d];
         let flag = if masked { 0x80 } else { 0 };

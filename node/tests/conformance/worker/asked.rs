@@ -1,10 +1,10 @@
-//! A request as the worker got it: what it asks for, and the report about it.
+//! The echo worker's view of a request: parses its `x-echo-` instructions, and builds the response and the report.
 
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, request};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-/// What a request's headers tell the worker to do.
+/// A received request. Its headers tell the worker what to do.
 pub struct Asked {
     pub method: String,
     pub path: String,
@@ -14,7 +14,7 @@ pub struct Asked {
     pub headers: HeaderMap,
 }
 
-/// A body's length and digest, taken as it comes.
+/// A body's length and digest, computed incrementally.
 #[derive(Default)]
 pub struct Body {
     pub length: u64,
@@ -22,11 +22,11 @@ pub struct Body {
     hash: Sha256,
 }
 
-/// How much of a body a report repeats.
+/// The number of body bytes that a report includes.
 const START_MAX: usize = 4096;
 
 impl Body {
-    /// Takes a piece.
+    /// Adds a chunk.
     pub fn take(&mut self, bytes: &[u8]) {
         self.length += bytes.len() as u64;
         self.hash.update(bytes);
@@ -34,7 +34,7 @@ impl Body {
         self.start.extend_from_slice(&bytes[..room]);
     }
 
-    /// The SHA-256 of all of it, in hex.
+    /// The SHA-256 of the body so far, in hex.
     pub fn digest(&self) -> String {
         hex::encode(self.hash.clone().finalize())
     }
@@ -49,7 +49,7 @@ pub fn message(payload: &[u8]) -> Vec<u8> {
 }
 
 impl Asked {
-    /// From a request of HTTP/2.
+    /// Converts an HTTP/2 request.
     pub fn from_h2(parts: &request::Parts) -> Asked {
         let authority = parts.uri.authority().map(ToString::to_string);
         Asked {
@@ -65,7 +65,7 @@ impl Asked {
         }
     }
 
-    /// One `x-echo-` header; empty when it is not there.
+    /// The value of an `x-echo-` header, or an empty string if it is missing.
     pub fn told(&self, name: &str) -> &str {
         let value = self.headers.get(format!("x-echo-{name}"));
         value
@@ -78,7 +78,7 @@ impl Asked {
         self.told(name).parse().ok()
     }
 
-    /// The name of its notes.
+    /// The tag under which this call's events are recorded.
     pub fn tag(&self) -> &str {
         self.told("tag")
     }
@@ -123,7 +123,7 @@ impl Asked {
         found
     }
 
-    /// The trailers that it wants; those of gRPC come by themselves unless it names them.
+    /// The requested trailers. A gRPC call gets `grpc-status: 0` by default.
     pub fn trailers(&self) -> HeaderMap {
         let mut trailers = self.pairs("trailer");
         if self.is_grpc() && !trailers.contains_key("grpc-status") {
@@ -132,7 +132,7 @@ impl Asked {
         trailers
     }
 
-    /// The head of the answer that it wants.
+    /// The requested response status and headers.
     pub fn head(&self) -> Response<()> {
         let mut response = Response::new(());
         let status = self
@@ -170,7 +170,7 @@ impl Asked {
         })
     }
 
-    /// What the body of an answer is: the report as JSON, or as one gRPC message.
+    /// The response body: the report as JSON, framed as one message for gRPC.
     pub fn answer(&self, body: &Body, trailers: Option<&HeaderMap>) -> Vec<u8> {
         let text = if self.told("digest").is_empty() {
             self.report(body, trailers).to_string()
@@ -184,7 +184,7 @@ impl Asked {
         }
     }
 
-    /// Trailers as gRPC-Web has them: a last frame of the body.
+    /// The trailers in gRPC-Web's encoding, as the last frame of the body.
     pub fn web_trailers(&self) -> Vec<u8> {
         let mut lines = String::new();
         for (name, value) in &self.trailers() {

@@ -1,4 +1,4 @@
-//! The worker over HTTP/1.1, by hand: nothing is added or tidied up.
+//! The echo worker's HTTP/1.1 and WebSocket server. It uses raw sockets, so that no library adds or normalizes anything.
 
 use super::Notes;
 use super::asked::{Asked, Body, message};
@@ -11,7 +11,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 
 type Stream = BufReader<TcpStream>;
 
-/// The most that a head may have: above the 64 KiB that Pontoon lets through.
+/// The size limit of request headers. Larger than the 64 KiB that Pontoon allows.
 const HEAD_MAX: usize = 256 << 10;
 
 /// Serves one connection, request after request.
@@ -105,7 +105,7 @@ async fn exchange(asked: &Asked, stream: &mut Stream, notes: &Notes) -> io::Resu
     answer(asked, stream, &taken, trailers.as_ref()).await
 }
 
-/// The head of an answer up to the line that says how its body ends.
+/// The status line and headers of a response, without the framing header.
 fn opening(asked: &Asked) -> String {
     let answer = asked.head();
     let mut head = format!("HTTP/1.1 {} Echo\r\n", answer.status().as_u16());

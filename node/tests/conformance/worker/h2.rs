@@ -1,4 +1,4 @@
-//! The worker over HTTP/2, stream by stream.
+//! The echo worker's HTTP/2 server.
 
 use super::Notes;
 use super::asked::{Asked, Body, message};
@@ -12,7 +12,7 @@ use std::future::poll_fn;
 use std::io;
 use std::sync::Arc;
 
-/// Any step of an exchange may find that the other side has gone.
+/// Any step of an exchange can fail because the peer has reset the stream or disconnected.
 type Step<T> = Result<T, ::h2::Error>;
 
 /// Serves one connection.
@@ -103,7 +103,7 @@ async fn exchange(
         return mirror(asked, body, respond, notes).await;
     }
     let mut taken = Body::default();
-    // The client ends its request once it has seen what comes before the reset.
+    // With `late`, the client ends its request only after it has received what precedes the reset.
     let late = !asked.told("late").is_empty();
     let trailers = match late {
         true => None,
@@ -115,7 +115,7 @@ async fn exchange(
         let one = message(&vec![b'x'; asked.number("size").unwrap_or(1) as usize]);
         for sent in 0..count {
             if asked.number("reset-after") == Some(sent) {
-                // A reset overtakes what waits in front of it, the head too.
+                // A reset would discard the frames that are still queued, including the headers.
                 if late {
                     drain(&mut body, &mut taken).await?;
                 }
@@ -176,7 +176,7 @@ async fn drain(body: &mut RecvStream, taken: &mut Body) -> Step<Option<HeaderMap
     body.trailers().await
 }
 
-/// Sends all of it as the peer makes room.
+/// Sends all bytes, waiting for flow control capacity.
 pub async fn send(out: &mut SendStream<Bytes>, bytes: impl Into<Bytes>) -> Step<()> {
     let mut bytes = bytes.into();
     while !bytes.is_empty() {

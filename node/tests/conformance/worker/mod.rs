@@ -1,28 +1,28 @@
-//! The suite's worker: says exactly what it received, and does what a request's own headers tell it.
+//! The conformance suite's echo worker. It reports exactly what it received, and follows instructions in the request's headers.
 //!
-//! One port speaks HTTP/2 with prior knowledge ([`h2`]), HTTP/1.1 and WebSockets ([`h1`]); the first
-//! bytes of a connection decide. It knows nothing of Pontoon; a sidecar attaches it. What it is told:
+//! One port serves HTTP/2 with prior knowledge ([`h2`]), and HTTP/1.1 and WebSockets ([`h1`]), detected from the first bytes.
+//! It is an ordinary server behind a sidecar. The instructions are:
 //!
-//! | header | what it does |
+//! | header | effect |
 //! | --- | --- |
-//! | `x-echo-status: N` | answers with this status |
-//! | `x-echo-header: name: value` | sends this header; may come several times |
-//! | `x-echo-trailer: name: value` | sends this trailer; may come several times |
+//! | `x-echo-status: N` | responds with this status |
+//! | `x-echo-header: name: value` | sends this header; repeatable |
+//! | `x-echo-trailer: name: value` | sends this trailer; repeatable |
 //! | `x-echo-trailers-only: 1` | ends the stream with the headers |
-//! | `x-echo-informational: N` | sends a 1xx before the answer |
+//! | `x-echo-informational: N` | sends a 1xx before the response |
 //! | `x-echo-messages: N`, `x-echo-size: N` | streams N gRPC messages of this size |
-//! | `x-echo-mirror: 1` | sends the body back as it comes |
-//! | `x-echo-digest: 1` | answers with the length of the body and its SHA-256 alone |
-//! | `x-echo-stall: 1` | answers, and never reads the body |
-//! | `x-echo-hold: 1` | answers nothing until the client has gone |
-//! | `x-echo-reset: N` | resets the stream with this code, without an answer |
-//! | `x-echo-reset-after: N` | resets it behind N messages of the answer |
-//! | `x-echo-count: N` | notes each N messages that it got rid of |
-//! | `x-echo-tag: NAME` | notes under this name what happens to the call |
-//! | `x-echo-refuse: N` | refuses the next N calls of this tag with REFUSED_STREAM |
+//! | `x-echo-mirror: 1` | echoes the body as it arrives |
+//! | `x-echo-digest: 1` | responds with only the body's length and SHA-256 |
+//! | `x-echo-stall: 1` | responds, and never reads the body |
+//! | `x-echo-hold: 1` | never responds, and waits for the client to cancel |
+//! | `x-echo-reset: N` | resets the stream with this code, without a response |
+//! | `x-echo-reset-after: N` | resets the stream after N response messages |
+//! | `x-echo-count: N` | records an event after every N messages sent |
+//! | `x-echo-tag: NAME` | records the call's events under this name |
+//! | `x-echo-refuse: N` | rejects the next N calls of this tag with REFUSED_STREAM |
 //!
-//! A WebSocket's first message to the client is the report of its handshake; then it echoes. It is
-//! told by the query, which browsers can set: `protocol=NAME` is selected, `close=CODE` closes.
+//! On a WebSocket, the worker first sends the report of the handshake, and then echoes. Its instructions are in the query,
+//! which browsers can set: `protocol=NAME` selects a subprotocol, and `close=CODE` closes.
 
 pub mod asked;
 mod h1;
@@ -37,20 +37,20 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
-/// A worker that listens.
+/// A running echo worker.
 #[derive(Clone)]
 pub struct EchoWorker {
-    /// Where.
+    /// The address that it listens on.
     pub address: String,
     notes: Arc<Notes>,
 }
 
-/// What happened, by tag.
+/// The recorded events, by tag.
 #[derive(Default)]
 pub struct Notes(Mutex<BTreeMap<String, Vec<String>>>);
 
 impl Notes {
-    /// Adds what happened to a call of this tag.
+    /// Records an event. Calls without a tag are ignored.
     fn add(&self, tag: &str, what: impl Into<String>) {
         if !tag.is_empty() {
             let mut all = self.0.lock();
@@ -58,7 +58,7 @@ impl Notes {
         }
     }
 
-    /// How many notes of this text a tag has.
+    /// How often this event was recorded for a tag.
     fn count(&self, tag: &str, what: &str) -> usize {
         let all = self.0.lock();
         let notes = all.get(tag).into_iter().flatten();
@@ -67,7 +67,7 @@ impl Notes {
 }
 
 impl EchoWorker {
-    /// Listens; `only_h1` is a worker that has never heard of HTTP/2.
+    /// Starts the worker. With `only_h1`, it doesn't support HTTP/2.
     pub async fn listen(address: &str, only_h1: bool) -> io::Result<EchoWorker> {
         let listener = socket::listen("the echo worker", address).await?;
         let address = listener.local_addr()?.to_string();
@@ -80,7 +80,7 @@ impl EchoWorker {
             while let Ok((stream, _)) = listener.accept().await {
                 let notes = Arc::clone(&notes);
                 tasks::spawn(Kind::Worker, "echo connection", async move {
-                    // A peer that breaks off is noted where a test waits for it.
+                    // Aborted calls are recorded in the notes, where tests check for them.
                     serve(stream, notes, only_h1).await.ok();
                 });
             }
@@ -88,7 +88,7 @@ impl EchoWorker {
         Ok(worker)
     }
 
-    /// What was noted under a tag so far.
+    /// The events recorded under a tag so far.
     pub fn notes(&self, tag: &str) -> Vec<String> {
         let all = self.notes.0.lock();
         all.get(tag).cloned().unwrap_or_default()
