@@ -1,16 +1,16 @@
-//! The house rules that a machine can check: which files may name what, how long a file may get, and
-//! what may be linked in. `CONTRIBUTING.md` says why each rule exists.
+//! Enforces the repository's rules: which files may use which APIs, module dependencies, file length, allowed crates, and test
+//! coverage of the contract. `CONTRIBUTING.md` gives the reason for each rule.
 //!
-//! Every exception is listed here with its reason; an exception that is no longer needed fails too.
+//! Every exception is listed here with its reason. An exception that is no longer needed also fails.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Where a new reader would look for the second half of a file that passed this is unclear: split.
+/// The maximum length of a source file. Split longer ones.
 const LINES_MAX: usize = 800;
 
-/// Files and folders that decide and never do: no clock, no randomness, no IO, no unordered maps.
+/// Paths of pure code: no clock, no randomness, no I/O, no unordered maps.
 const PURE: &[&str] = &[
     "proto/src/backoff.rs",
     "proto/src/id.rs",
@@ -60,7 +60,7 @@ const PURE: &[&str] = &[
     "node/src/admin/backup/plan.rs",
 ];
 
-/// What a pure file may not name.
+/// Identifiers that a pure file must not use.
 const IMPURE: &[&str] = &[
     "tokio",
     "Instant",
@@ -75,10 +75,10 @@ const IMPURE: &[&str] = &[
     "tracing",
 ];
 
-/// (file, word, why it may).
+/// Exceptions for pure files: (file, identifier, reason).
 const PURE_EXCEPTIONS: &[(&str, &str, &str)] = &[];
 
-/// (word, where alone it may occur, why).
+/// Identifiers that are restricted to certain paths: (identifier, allowed paths, reason).
 const CONFINED: &[(&str, &[&str], &str)] = &[
     (
         "tokio::net",
@@ -102,7 +102,7 @@ const CONFINED: &[(&str, &[&str], &str)] = &[
     ),
 ];
 
-/// (file, confined word, why it may).
+/// Exceptions to those restrictions: (file, identifier, reason).
 const CONFINED_EXCEPTIONS: &[(&str, &str, &str)] = &[
     (
         "chaos/src/net.rs",
@@ -116,7 +116,7 @@ const CONFINED_EXCEPTIONS: &[(&str, &str, &str)] = &[
     ),
 ];
 
-/// Words that may be nowhere in the code.
+/// Patterns that are forbidden in all code, each with its reason.
 const NOWHERE: &[(&str, &str)] = &[
     ("todo!(", "finish it, or leave it out and say so"),
     ("unimplemented!(", "finish it, or leave it out and say so"),
@@ -124,7 +124,8 @@ const NOWHERE: &[(&str, &str)] = &[
     ("fn test_", "a test is named as a sentence"),
 ];
 
-/// Libraries whose types cross our modules, or of which two would be two runtimes in one process.
+/// Crates that must have a single version: their types cross our modules, or two versions would mean two runtimes in one
+/// process.
 const SINGLE: &[&str] = &[
     "tokio", "hyper", "h2", "rustls", "prost", "tonic", "http", "bytes",
 ];
@@ -137,7 +138,7 @@ const BANNED: &[(&str, &str)] = &[
     ("rustls-pemfile", "unmaintained"),
 ];
 
-/// Licences that a dependency may offer us.
+/// The accepted licences of dependencies.
 const LICENCES: &[&str] = &[
     "Apache-2.0",
     "BSD-2-Clause",
@@ -159,7 +160,7 @@ struct Source {
 }
 
 impl Source {
-    /// The code without comments; in pure files also without the tests, which may do what they like.
+    /// The code without comments. Unless `with_tests` is set, it ends at the first `#[cfg(test)]`.
     fn code(&self, with_tests: bool) -> String {
         let mut code = String::new();
         for line in self.text.lines() {
@@ -212,7 +213,7 @@ fn walk(folder: &Path, found: &mut Vec<Source>) {
     }
 }
 
-/// Whether `word` is in `code` as a word of its own, not inside a longer one.
+/// Whether `code` contains `word` as a whole word.
 fn names(code: &str, word: &str) -> bool {
     let edge = |c: Option<char>| c.is_none_or(|c| !c.is_alphanumeric() && c != '_');
     code.match_indices(word).any(|(at, _)| {
@@ -261,7 +262,7 @@ fn pure_files_take_time_bytes_and_randomness_as_arguments() {
 }
 
 #[test]
-fn each_seam_is_named_in_one_place_only() {
+fn confined_apis_are_used_only_in_their_modules() {
     let mut wrong = Vec::new();
     let mut used = BTreeSet::new();
     for source in sources() {
@@ -294,7 +295,7 @@ fn each_seam_is_named_in_one_place_only() {
     report(wrong);
 }
 
-/// The packages whose modules are looked at: folder of the sources, and how other packages name it.
+/// The source paths of the packages that are checked for module cycles.
 const PACKAGES: &[&str] = &[
     "proto/src",
     "raft/src",
@@ -308,10 +309,10 @@ const PACKAGES: &[&str] = &[
     "chaos/src",
 ];
 
-/// The sidecar's directories. Each has a part of the state in `life.rs`, and code that uses it, so their files count as modules.
+/// The sidecar's subdirectories. Each both defines and uses a part of the state in `life.rs`, so their files count as modules.
 const GROUPS: [&str; 4] = ["worker", "control", "tunnel", "stateless"];
 
-/// The modules of a package that each of its modules uses, by the first name behind `crate::`. Tests don't count.
+/// Maps each module of a package to the modules that it uses, by the first name after `crate::`. Ignores tests.
 fn uses(package: &str, sources: &[Source]) -> BTreeMap<String, BTreeSet<String>> {
     let mut uses: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for source in sources {
@@ -328,7 +329,7 @@ fn uses(package: &str, sources: &[Source]) -> BTreeMap<String, BTreeSet<String>>
             continue;
         }
         let used = uses.entry(module.to_owned()).or_default();
-        // For a file beside lib.rs, the module above is the package.
+        // In a file beside lib.rs, `super` is the crate root.
         let from_root = [
             "crate::",
             if path.contains('/') {
@@ -360,7 +361,7 @@ fn uses(package: &str, sources: &[Source]) -> BTreeMap<String, BTreeSet<String>>
     uses
 }
 
-/// The items of a group of imports, without those inside of inner groups.
+/// Splits a `use` group into its top-level items.
 fn top_level(group: &str) -> Vec<&str> {
     let (mut depth, mut from, mut items) = (0, 0, Vec::new());
     for (at, c) in group.char_indices() {
@@ -381,13 +382,13 @@ fn top_level(group: &str) -> Vec<&str> {
 }
 
 #[test]
-fn modules_point_one_way() {
+fn modules_have_no_dependency_cycles() {
     let sources = sources();
     let mut wrong = Vec::new();
     for package in PACKAGES {
         let mut uses = uses(package, &sources);
         assert!(uses.len() > 2, "{package} has only the modules {uses:?}");
-        // Modules that use none of those that are left go first; what stays is in a circle, or uses one.
+        // Remove modules without remaining dependencies. Whatever is left is in a cycle, or depends on one.
         while let Some(done) = uses
             .iter()
             .find(|(_, used)| used.is_empty())
@@ -406,7 +407,7 @@ fn modules_point_one_way() {
 }
 
 #[test]
-fn no_file_outgrows_its_reader() {
+fn no_file_exceeds_the_line_limit() {
     report(
         sources()
             .iter()
@@ -438,7 +439,7 @@ fn nothing_is_left_unfinished_in_the_code() {
 }
 
 #[test]
-fn every_file_says_what_it_is() {
+fn every_file_begins_with_module_documentation() {
     report(
         sources()
             .iter()
@@ -449,7 +450,7 @@ fn every_file_says_what_it_is() {
 }
 
 #[test]
-fn every_lint_that_is_switched_off_says_why() {
+fn every_disabled_lint_has_a_reason() {
     let mut wrong = Vec::new();
     for source in sources() {
         let code = source.code(true);
@@ -466,7 +467,7 @@ fn every_lint_that_is_switched_off_says_why() {
 }
 
 #[test]
-fn tests_wait_for_a_level_and_never_sleep() {
+fn tests_wait_for_a_state_and_never_for_a_time() {
     report(
         sources()
             .iter()
@@ -524,7 +525,7 @@ fn tests() -> Vec<String> {
     tests
 }
 
-/// Whether a test's name carries this id: `c_rid_1` for C-RID-1, not `c_rid_12`.
+/// Whether a test's name contains this id: `c_rid_1` matches C-RID-1, but `c_rid_12` does not.
 fn carries(test: &str, id: &str) -> bool {
     let id = id.to_lowercase().replace('-', "_");
     test.match_indices(&id).any(|(at, _)| {
@@ -534,7 +535,7 @@ fn carries(test: &str, id: &str) -> bool {
 }
 
 #[test]
-fn every_row_of_the_contract_has_a_test_of_its_name() {
+fn every_contract_row_has_a_test_named_after_it() {
     let tests = tests();
     report(
         rows()
@@ -546,7 +547,7 @@ fn every_row_of_the_contract_has_a_test_of_its_name() {
 }
 
 #[test]
-fn every_fault_of_the_contract_has_a_section_for_those_who_meet_it() {
+fn every_contract_error_has_a_troubleshooting_section() {
     let read = |name: &str| {
         fs::read_to_string(root().join("docs").join(name)).unwrap_or_else(|_| panic!("docs/{name}"))
     };
@@ -615,7 +616,7 @@ fn every_row_that_a_test_names_is_in_the_contract() {
 }
 
 #[test]
-fn one_version_of_each_library_whose_types_cross_modules_and_one_tls_provider() {
+fn core_libraries_have_one_version_and_banned_ones_are_absent() {
     let text = fs::read_to_string(root().join("Cargo.lock")).expect("Cargo.lock");
     let lock: toml::Table = text.parse().expect("Cargo.lock is TOML");
     let mut versions: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
@@ -643,7 +644,7 @@ fn one_version_of_each_library_whose_types_cross_modules_and_one_tls_provider() 
 }
 
 #[test]
-fn every_dependency_offers_a_licence_that_we_accept_and_packages_depend_one_way() {
+fn licences_are_accepted_and_packages_depend_one_way() {
     let output = std::process::Command::new(env!("CARGO"))
         .args(["metadata", "--format-version", "1", "--locked"])
         .current_dir(root())

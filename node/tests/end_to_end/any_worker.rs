@@ -1,4 +1,4 @@
-//! A grpcio client with a grpcio worker, and workers that their sidecar runs as a child process.
+//! End-to-end tests with a grpcio client and a grpcio worker, and with workers that run as their sidecar's child process.
 
 use crate::support::client::Client;
 use crate::support::cluster::{Cluster, PONTOON, RECOVERED_WITHIN};
@@ -66,7 +66,7 @@ fn c_rsm_1_c_err_1_c_err_6_grpcio_resumes_a_session_and_reads_errors() {
 }
 
 #[test]
-fn c_rsp_1_the_workers_own_headers_pass_but_for_the_request_id() {
+fn c_rsp_1_worker_headers_are_forwarded_except_the_request_id() {
     let Some((shared, client)) = shared() else {
         return;
     };
@@ -87,7 +87,7 @@ fn c_rsp_1_the_workers_own_headers_pass_but_for_the_request_id() {
 }
 
 #[test]
-fn c_fwd_5_all_four_kinds_of_call_cross_unchanged() {
+fn c_fwd_5_all_four_call_types_are_forwarded_unchanged() {
     let Some((shared, client)) = shared() else {
         return;
     };
@@ -152,8 +152,7 @@ fn c_fwd_8_grpcio_worker_sees_cancellation_deadline_and_closed_connection() {
     shared.worker.says(r#""gone", "message": "closed""#);
 }
 
-/// A client, a function of four slots, and a sidecar that runs the Python worker itself, at a port of its
-/// own.
+/// Starts a client, a function with four slots, and a sidecar that runs the Python worker as its child on a free port.
 fn supervised(cluster: &Cluster, name: &str, more: &[&str]) -> Option<(Client, Function, Process)> {
     let client = Client::start()?;
     let policy = ["--slots", "4", "--wait", "30s"];
@@ -174,7 +173,7 @@ fn supervised(cluster: &Cluster, name: &str, more: &[&str]) -> Option<(Client, F
     Some((client, function, sidecar))
 }
 
-/// The worker of this name that takes sessions, but not the one with the id `but`.
+/// Waits for a ready worker of this name whose id is not `but`, and returns its id.
 #[track_caller]
 fn ready(cluster: &Cluster, name: &str, but: Option<&str>) -> String {
     wait::until(Duration::from_secs(30), "a worker takes sessions", || {
@@ -186,7 +185,7 @@ fn ready(cluster: &Cluster, name: &str, but: Option<&str>) -> String {
     })
 }
 
-/// The worker that a sidecar runs.
+/// The pid of the worker that a sidecar runs.
 #[track_caller]
 fn child_of(sidecar: &Process) -> u32 {
     let children = descendants(sidecar.pid());
@@ -213,7 +212,7 @@ fn k_end_1_a_recycled_worker_has_a_new_process_for_each_session() {
             "turn {turn}: nobody was here before"
         );
         let id = first.session();
-        // A second session finds no place on it, although the version has four slots.
+        // A recycled worker takes no second session, although the version has four slots.
         let mut second = client.begin_echo("there", "Unary", &function.keys(&[]), "two", 60.0);
         let again = client.echo("here", &function.keys(&[]), "again");
         assert_eq!(again.json()["count"], 2);
@@ -242,7 +241,7 @@ fn ready_after(cluster: &Cluster, session: &str, worker: &str) -> String {
 }
 
 #[test]
-fn c_rsm_5_a_worker_that_its_sidecar_runs_is_started_again_and_never_outlives_it() {
+fn c_rsm_5_child_worker_is_restarted_and_dies_with_its_sidecar() {
     let cluster = Cluster::shared();
     let _logs = cluster.logs_on_panic();
     let Some((client, function, sidecar)) = supervised(cluster, "child", &[]) else {
@@ -272,7 +271,7 @@ fn c_rsm_5_a_worker_that_its_sidecar_runs_is_started_again_and_never_outlives_it
 }
 
 #[test]
-fn a_sidecar_carries_more_tunnels_than_its_shell_allows_open_files() {
+fn sidecar_opens_more_tunnels_than_the_soft_open_file_limit() {
     let cluster = Cluster::shared();
     let (_logs, logs) = (cluster.logs_on_panic(), cluster.data().join("logs"));
     let function = Function::create(cluster, "files", &["--slots", "64"]);
@@ -297,7 +296,7 @@ fn a_sidecar_carries_more_tunnels_than_its_shell_allows_open_files() {
 }
 
 #[test]
-fn a_worker_whose_command_is_not_there_is_one_clear_line() {
+fn missing_worker_command_gives_a_clear_error() {
     let mut command = Command::new(PONTOON);
     command
         .args(["sidecar", "--node", "127.0.0.1:1", "--region", "us-east"])

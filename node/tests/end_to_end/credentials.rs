@@ -1,4 +1,4 @@
-//! Tokens of an identity provider that nodes reach over TLS.
+//! End-to-end test of OIDC tokens, with an identity provider that the nodes reach over TLS.
 
 use crate::support::cluster::{self, Cluster};
 use crate::support::raw::{self, Answer};
@@ -7,7 +7,7 @@ use pontoon_testing::{Algorithm, Ca, Issuer, Mood, SigningKey};
 use serde_json::Value;
 use std::fs;
 
-/// Opens a session of the demo function without a call, and ends it; the answer to the first.
+/// Opens a session of the demo function with an absorbed call, and ends it. Returns the response to the open.
 fn visit(cluster: &Cluster, region: &str, credential: &str) -> Answer {
     let address = cluster.client_address(region);
     let bearer = format!("Bearer {credential}");
@@ -30,7 +30,7 @@ fn refused(answer: &Answer, status: u16, text: &str) {
     assert_eq!((answer.status.as_u16(), answer.text()), (status, text));
 }
 
-/// Where none of the cluster's logs and metrics may have any of these texts.
+/// Asserts that no log or metric of the cluster contains any of these secrets.
 #[track_caller]
 fn appear_nowhere(cluster: &Cluster, secrets: &[&str]) {
     let logs = fs::read_dir(cluster.data().join("logs")).expect("logs");
@@ -112,7 +112,7 @@ fn c_key_3_an_identity_providers_tokens_open_sessions_on_every_node_while_they_a
     }
     assert_eq!(stranger.asked(), Vec::<String>::new(), "nobody trusts it");
 
-    // The provider has another key, and then none for anybody.
+    // The provider rotates its key, and then goes down.
     issuer.publish(vec![second.clone()]);
     let later = second.sign(&issuer.claims("bob", "calls"));
     assert_eq!(visit(&cluster, "us-east", &later).status, 200);

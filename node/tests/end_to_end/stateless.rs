@@ -1,4 +1,4 @@
-//! Versions without sessions: the tests that need several cores or a child process.
+//! End-to-end tests of stateless versions that need several cores or a child process.
 
 use crate::support::client::Client;
 use crate::support::cluster::{Cluster, PONTOON};
@@ -10,7 +10,7 @@ use std::thread;
 use std::time::Duration;
 
 #[test]
-fn a_core_that_has_many_calls_gets_a_tunnel_of_its_own() {
+fn busy_core_gets_its_own_tunnel() {
     let cluster = Cluster::shared();
     let logs = cluster.data().join("logs");
     let Some((worker, client)) = Worker::start("by-core", &logs).zip(Client::start()) else {

@@ -1,4 +1,4 @@
-//! The story of `docs/get-started/first-steps.md`, run as it stands there, and the lines that `pontoon dev` prints.
+//! Runs the walkthrough of `docs/get-started/first-steps.md` and the commands that `pontoon dev` prints, exactly as written.
 
 use crate::support::client::{Client, keys};
 use crate::support::cluster::{Cluster, PONTOON, RECOVERED_WITHIN, folder};
@@ -41,7 +41,7 @@ fn run_python(
     Some(cli::run(&mut command))
 }
 
-/// What the page's program prints: sum, worker and session, a line per answer.
+/// Parses the program's output: one line per response, with the sum, the worker and the session.
 #[track_caller]
 fn lines(text: &str) -> Vec<(i64, String, String)> {
     text.lines()
@@ -60,7 +60,7 @@ fn lines(text: &str) -> Vec<(i64, String, String)> {
 }
 
 #[test]
-fn c_rsm_1_the_readmes_story_a_session_outlives_the_node_that_opened_it() {
+fn c_rsm_1_first_steps_session_survives_the_node_that_opened_it() {
     let _turn = turn();
     let cluster = Cluster::start();
     let program = page_program();
@@ -95,7 +95,7 @@ fn c_rsm_1_the_readmes_story_a_session_outlives_the_node_that_opened_it() {
             "{next:?}"
         );
     }
-    // The node comes back under its own name, and serves the session again.
+    // The node restarts under the same name, and serves the session again.
     cluster.start_again("us-east-1");
     let client = Client::start().expect("as before");
     client.connect("back", cluster.client_address("us-east"));
@@ -111,7 +111,7 @@ fn c_rsm_1_the_readmes_story_a_session_outlives_the_node_that_opened_it() {
 }
 
 #[test]
-fn the_lines_that_dev_prints_work_as_they_stand() {
+fn commands_printed_by_dev_run_as_written() {
     let _turn = turn();
     let cluster = Cluster::start();
     let screen = cluster.screen();
@@ -131,7 +131,7 @@ fn the_lines_that_dev_prints_work_as_they_stand() {
             commands.iter().any(|start| line.starts_with(start)) || line.contains(" call --")
         })
         .filter(|line| !line.contains("PONTOON_TOKEN"))
-        // The next test runs a shorter cut.
+        // The next test covers the stream, with a shorter `dev cut`.
         .filter(|line| !line.contains("--stream"))
         .collect();
     assert!(shell.len() >= 8, "{shell:?}");
@@ -159,7 +159,7 @@ fn the_lines_that_dev_prints_work_as_they_stand() {
 }
 
 #[test]
-fn k_att_6_the_readmes_story_a_stream_continues_after_dev_cut() {
+fn k_att_6_stream_continues_after_dev_cut() {
     let _turn = turn();
     let cluster = Cluster::start();
     let ready = cluster.ready();
@@ -206,7 +206,7 @@ fn the_snippet_of_the_public_documentation_works_unchanged() {
     let program = fs::read_to_string(python::scripts().join("snippet.py")).expect("the snippet");
     let address = cluster.client_address("us-east");
     let (host, port) = address.rsplit_once(':').expect("host and port");
-    // The test's cluster has free ports; nothing else is changed.
+    // Only the port is replaced, because the test cluster uses free ports.
     let program = program.replace(":10081", &format!(":{port}"));
     if let Some(said) = run_python(cluster, host, &[], &program) {
         assert!(
@@ -233,7 +233,7 @@ fn the_built_in_client_calls_and_resumes() {
             ])
             .args(more)
             .env("FUNCTION_ID", &ready.function_id)
-            // Whoever runs the tests may have another cluster's.
+            // The caller's environment may have the version id of another cluster.
             .env_remove("FUNCTION_VERSION_ID")
             .env("API_KEY", &ready.api_key);
         serde_json::from_str(&cli::run(&mut command)).expect("JSON")

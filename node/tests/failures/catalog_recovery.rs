@@ -177,7 +177,7 @@ fn two_recovered_catalogs_reject_each_other() {
     );
 }
 
-/// Founds a cluster of one node, and kills the node.
+/// Starts a new cluster of one node, and kills the node.
 fn stopped_node(folder: &Path) -> Settings {
     let mut settings = members(folder, 1);
     small_cluster::start(folder, &settings).remove(0).kill();

@@ -1,4 +1,4 @@
-//! A sidecar that supervises its worker's process outlasts a restore of the cluster (H-42).
+//! Tests that a sidecar attaches to a restored cluster without restarting its child worker (H-42).
 
 use crate::support::cluster::{PONTOON, folder};
 use crate::support::member::free;

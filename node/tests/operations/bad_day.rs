@@ -1,4 +1,4 @@
-//! How a full disk, an expired certificate and a dead node are reported by real processes.
+//! Tests how real nodes report a full disk, an expired certificate and a dead peer.
 
 use crate::support::cluster::{self, Cluster};
 use crate::support::process::send;
@@ -18,10 +18,10 @@ const WITHIN: Duration = Duration::from_secs(60);
 /// The node whose disk is small.
 const SMALL: &str = "us-west-1";
 
-/// How long a certificate lasts that expires while the test looks. SIGHUP makes its node take it up at once.
+/// The lifetime of a certificate that expires during the test. SIGHUP makes its node load it immediately.
 const VALID_SECONDS: u64 = 6;
 
-/// `pontoon cluster health`: what it prints, and its code.
+/// Runs `pontoon cluster health`, and returns its output and exit code.
 fn health(cluster: &Cluster) -> (String, Option<i32>) {
     let (admin, token) = (cluster.admin(), &cluster.ready().admin_token);
     let mut command = cli::pontoon(&admin, token, &["cluster", "health"]);
@@ -47,11 +47,11 @@ fn healthy_again(cluster: &Cluster) {
     });
 }
 
-/// A certificate for a node of `pontoon dev` that expires soon, in the place of its own.
+/// Replaces the certificate of a `pontoon dev` node with one that expires soon.
 fn expire(tls: &Path, node: &str) {
     let read = |name: &str| fs::read_to_string(tls.join(name)).expect("a file of the CA");
     let authority = Authority::parse(&read("ca.pem"), &read("ca.key")).expect("a CA");
-    // With it, the node would renew the certificate.
+    // With the CA's key, the node would renew the certificate.
     fs::remove_file(tls.join("ca.key")).expect("removed");
     let now = clock::unix_seconds();
     let span = Validity {
@@ -69,7 +69,7 @@ fn health_reports_a_full_disk_and_an_expired_certificate() {
     let _turn = turn();
     let folder = cluster::folder();
     let small = folder.join("data/nodes").join(SMALL);
-    // A disk of its own for one node, which nobody else sees.
+    // Gives one node its own small disk, in a private mount namespace.
     let mount = "mkdir -p \"$0\"; mount -t tmpfs -o size=256m tmpfs \"$0\"";
     let own_mounts = |script: &str| {
         let mut words = ["unshare", "--map-root-user", "--mount", "sh", "-ec", script]
@@ -90,7 +90,7 @@ fn health_reports_a_full_disk_and_an_expired_certificate() {
     let _logs = cluster.logs_on_panic();
     healthy_again(&cluster);
 
-    // The folder of that node, as `pontoon dev` and its children see it.
+    // That node's data directory, as seen in the mount namespace of `pontoon dev`.
     let root = format!("/proc/{}/root", cluster.dev().pid());
     let filler = format!("{root}{}/filler", small.display());
     let mut file = File::create(&filler).expect("a file on the small disk");

@@ -1,4 +1,4 @@
-//! A process with an unusable port, data directory, configuration or disk exits with an error of one line.
+//! Tests that a process with an unusable port, data directory, configuration or disk exits with a one-line error.
 
 use crate::support::cluster::{self, Cluster, PONTOON};
 use crate::support::process::Process;
@@ -9,10 +9,10 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
-/// How long a process may take to find out that it can't go on.
+/// The timeout for a process to detect the problem and exit.
 const REFUSED_WITHIN: Duration = Duration::from_secs(30);
 
-/// Starts a process that must refuse; what it said last.
+/// Runs a command that must fail. Returns its exit code and last line.
 #[track_caller]
 fn refuses(name: &str, command: &mut Command) -> (i32, String) {
     let folder = cluster::folder();
@@ -30,7 +30,7 @@ fn refuses(name: &str, command: &mut Command) -> (i32, String) {
     (code, last)
 }
 
-/// The configuration file of a node of a cluster, read and changed.
+/// Writes a modified copy of a node's configuration. Returns the paths of the file and its parent.
 fn changed_config(cluster: &Cluster, change: impl FnOnce(&mut toml::Table)) -> (PathBuf, PathBuf) {
     let text = fs::read_to_string(cluster.data().join("config/us-east-1.toml")).expect("its file");
     let mut config: toml::Table = text.parse().expect("TOML");
@@ -45,7 +45,7 @@ fn table<'a>(config: &'a mut toml::Table, key: &str) -> &'a mut toml::Table {
     config[key].as_table_mut().expect("a table")
 }
 
-/// Free ports for all listeners, so that only what is meant can be wrong.
+/// Moves all listeners to free ports, so that only the intended error occurs.
 fn free_ports(config: &mut toml::Table) {
     let mut held = Vec::new();
     let mut free = || {
@@ -62,9 +62,9 @@ fn free_ports(config: &mut toml::Table) {
 }
 
 #[test]
-fn a_taken_port_is_named() {
+fn port_in_use_is_named_in_the_error() {
     let folder = cluster::folder();
-    // Whoever has it: we, or somebody else on this machine.
+    // If this bind fails, another process has the port, which works as well.
     let _taken = TcpListener::bind("127.0.0.1:10081");
     let mut command = Command::new(PONTOON);
     command.args(["dev", "--data-dir"]).arg(folder.join("data"));
@@ -80,7 +80,7 @@ fn a_taken_port_is_named() {
 }
 
 #[test]
-fn a_data_folder_in_use_is_refused() {
+fn data_directory_in_use_is_rejected() {
     let cluster = Cluster::shared();
     let _logs = cluster.logs_on_panic();
     let (path, _) = changed_config(cluster, free_ports);
@@ -89,7 +89,7 @@ fn a_data_folder_in_use_is_refused() {
 }
 
 #[test]
-fn o_cfg_1_an_unknown_key_and_a_broken_relation_are_named_and_the_code_is_64() {
+fn o_cfg_1_invalid_configuration_exits_with_64_and_names_the_key() {
     let cluster = Cluster::shared();
     let (path, _) = changed_config(cluster, |config| {
         table(config, "listen").insert("clientt".into(), "127.0.0.1:0".into());
@@ -124,7 +124,7 @@ fn o_cfg_1_an_unknown_key_and_a_broken_relation_are_named_and_the_code_is_64() {
 }
 
 #[test]
-fn a_full_disk_at_the_start_is_named() {
+fn full_disk_at_startup_is_reported() {
     let folder = cluster::folder();
     let mount = folder.join("tiny");
     fs::create_dir(&mount).expect("a folder");

@@ -1,4 +1,4 @@
-//! The `pontoon` command from outside: exit codes, and what a person is told who got it wrong.
+//! Tests the exit codes and error messages of the `pontoon` command, without a cluster.
 
 use std::net::TcpListener;
 use std::process::{Command, Output};
@@ -16,8 +16,7 @@ fn pontoon(args: &[&str], variables: &[(&str, &str)]) -> Output {
         .expect("the binary runs")
 }
 
-/// Runs it and gives back its exit code and stderr; no failure may print to stdout, and none may
-/// repeat the token.
+/// Runs a failing command, and returns its exit code and stderr. Asserts that stdout is empty and that the token isn't printed.
 fn failed(args: &[&str], variables: &[(&str, &str)]) -> (i32, String) {
     let output = pontoon(args, variables);
     let stderr = String::from_utf8(output.stderr).expect("UTF-8");
@@ -27,7 +26,7 @@ fn failed(args: &[&str], variables: &[(&str, &str)]) -> (i32, String) {
 }
 
 #[test]
-fn wrong_usage_ends_with_64() {
+fn usage_errors_exit_with_64() {
     for args in [
         &["nonsense"][..],
         &[],
@@ -59,7 +58,7 @@ fn invalid_values_are_usage_errors_that_name_the_alternatives() {
 }
 
 #[test]
-fn the_version_that_a_worker_key_covers_is_not_taken_for_a_question() {
+fn version_flag_of_key_create_does_not_print_the_program_version() {
     let args = [
         "key",
         "create",
@@ -79,7 +78,7 @@ fn the_version_that_a_worker_key_covers_is_not_taken_for_a_question() {
 }
 
 #[test]
-fn help_and_version_are_answers() {
+fn help_and_version_print_to_stdout_and_succeed() {
     for args in [
         &["--help"][..],
         &["--version"],
@@ -92,7 +91,7 @@ fn help_and_version_are_answers() {
 }
 
 #[test]
-fn a_missing_token_is_named_with_both_ways_to_give_it() {
+fn missing_token_error_names_the_variable_and_the_flag() {
     let (code, stderr) = failed(&["node", "list"], &[]);
     assert_eq!(code, 64);
     assert!(stderr.contains("PONTOON_TOKEN"), "{stderr}");
@@ -108,7 +107,7 @@ fn a_missing_token_is_named_with_both_ways_to_give_it() {
 }
 
 #[test]
-fn an_endpoint_where_nobody_listens_is_named_with_what_to_try() {
+fn unreachable_endpoint_error_names_the_address_and_the_flag() {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = listener.local_addr().expect("an address").to_string();
     drop(listener);
@@ -131,7 +130,7 @@ fn an_endpoint_where_nobody_listens_is_named_with_what_to_try() {
 }
 
 #[test]
-fn an_endpoint_that_is_none_is_refused_unasked() {
+fn invalid_endpoint_is_rejected_before_connecting() {
     for wrong in ["ftp://x", "not an address", ""] {
         let (code, stderr) = failed(
             &["node", "list", "--endpoint", wrong],

@@ -1,4 +1,4 @@
-//! The console on loopback, with TLS, and in a browser.
+//! Tests the web console: access control on loopback and with TLS, and its pages in Chromium.
 
 use crate::support::cluster::{Cluster, PONTOON};
 use crate::support::worker::{Function, Sidecar, Worker};
@@ -14,7 +14,7 @@ const WITHIN: Duration = Duration::from_secs(30);
 
 const CHROMIUM: &str = "/usr/bin/chromium";
 
-/// The answer to a GET as this host, with more lines in its head.
+/// Sends a GET with this `host` and the raw header lines in `more`, and returns the response.
 fn get(address: &str, path: &str, host: &str, more: &str) -> String {
     let head = format!("GET {path} HTTP/1.1\r\nhost: {host}\r\n{more}connection: close\r\n\r\n");
     ops::exchange(address, &head).expect("an answer")
@@ -43,7 +43,7 @@ fn o_con_1_loopback_console_needs_no_token_and_rejects_other_host_names() {
 }
 
 #[test]
-fn o_con_1_with_tls_the_console_takes_a_viewers_token_and_metrics_none() {
+fn o_con_1_with_tls_the_console_requires_a_viewer_token_but_metrics_do_not() {
     let cluster = super::shared_tls_cluster();
     let _logs = cluster.logs_on_panic();
     let ops = &cluster.ready().nodes[0].ops;

@@ -1,4 +1,4 @@
-//! The demo worker as its clients and its sidecar see it.
+//! Tests the demo worker's gRPC models and HTTP endpoints directly, without a cluster.
 #![allow(
     clippy::unwrap_used,
     reason = "helpers outside of test functions fail a test the same way"
@@ -65,7 +65,7 @@ fn in_session<T>(session: &str, message: T) -> Request<T> {
 }
 
 #[tokio::test]
-async fn identity_gives_back_what_it_got_in_the_form_it_got_it() {
+async fn identity_echoes_raw_and_typed_tensors() {
     let (_, mut client) = serve().await;
     for form in [Form::Raw, Form::Typed] {
         let tensors = vec![
@@ -83,7 +83,7 @@ async fn identity_gives_back_what_it_got_in_the_form_it_got_it() {
 }
 
 #[tokio::test]
-async fn identity_carries_sixteen_mebibytes() {
+async fn identity_echoes_sixteen_mebibytes() {
     let (_, client) = serve().await;
     let tensor = Tensor {
         name: "big".to_owned(),
@@ -100,7 +100,7 @@ async fn identity_carries_sixteen_mebibytes() {
 }
 
 #[tokio::test]
-async fn sum_runs_per_session_and_says_who_and_which() {
+async fn sum_is_per_session_and_reports_the_worker_and_session() {
     let (_, mut client) = serve().await;
     for (session, x, wanted) in [("s1", 2, 2), ("s1", 3, 5), ("s2", 1, 1)] {
         let call = in_session(
@@ -115,7 +115,7 @@ async fn sum_runs_per_session_and_says_who_and_which() {
 }
 
 #[tokio::test]
-async fn a_stream_answers_each_request_in_order_and_survives_a_refused_one() {
+async fn stream_responds_in_order_and_survives_a_rejected_request() {
     let (_, mut client) = serve().await;
     let requests = [
         request("sum", vec![Tensor::int64("x", 1, Form::Raw)]),
@@ -142,7 +142,7 @@ async fn a_stream_answers_each_request_in_order_and_survives_a_refused_one() {
 }
 
 #[tokio::test]
-async fn a_session_that_ended_starts_again_from_nothing() {
+async fn ended_session_restarts_from_zero() {
     let (address, mut client) = serve().await;
     let mut add = async |x| {
         let call = in_session("s", request("sum", vec![Tensor::int64("x", x, Form::Raw)]));
@@ -166,7 +166,7 @@ async fn a_session_that_ended_starts_again_from_nothing() {
 }
 
 #[tokio::test]
-async fn wrong_models_shapes_and_calls_without_a_session_are_refused_in_words() {
+async fn wrong_model_wrong_shape_and_missing_session_are_rejected_with_a_message() {
     let (_, mut client) = serve().await;
     let x = || vec![Tensor::int64("x", 1, Form::Raw)];
     let wide = Tensor {
@@ -202,7 +202,7 @@ async fn wrong_models_shapes_and_calls_without_a_session_are_refused_in_words() 
 }
 
 #[tokio::test]
-async fn metadata_readiness_health_and_reflection_answer() {
+async fn metadata_readiness_health_and_reflection_are_served() {
     let (address, mut client) = serve().await;
     assert!(
         client

@@ -1,4 +1,4 @@
-//! `docs/get-started/getting-started.md`, run as it stands there: three machines with networks and folders of their own.
+//! Runs `docs/get-started/getting-started.md` as written, on three emulated machines with their own networks and file systems.
 
 use crate::support::cluster::{PONTOON, folder};
 use crate::support::{cli, process, python, skipped, turn};
@@ -9,16 +9,16 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// The page and what follows it take 15 s on an idle machine.
+/// The timeout of a script. The page and the steps after it take 15 s on an idle machine.
 const SECONDS_MAX: &str = "180";
 
-/// What an operator does not plan: the second node is killed, and the session goes on through the third.
+/// An extra step after the page: kills the second node, and resumes the session through the third.
 const LOSS: &str = "
 ssh root@$B 'kill -KILL $(cat /var/lib/pontoon.pid)'
 pontoon call --endpoint https://$C --request-id $(awk '{ print $6 }' response) --x 100
 ";
 
-/// Keys of a unit that differ where there is no image, no volume and no secrets manager.
+/// The systemd unit keys that may differ from Terraform's, because a package has no image, volume or secrets manager.
 const OWN: [&str; 10] = [
     "After",
     "Description",
@@ -52,7 +52,7 @@ fn commands(heading: &str) -> String {
     blocks.collect()
 }
 
-/// Three machines, with what each has in a folder below this one.
+/// Three emulated machines. Each keeps its files below this path.
 struct Machines(PathBuf);
 
 impl Machines {
@@ -62,7 +62,8 @@ impl Machines {
         Machines(home)
     }
 
-    /// Runs a bash script beside the clone, and returns its output. `None` where machines can't be made.
+    /// Runs a bash script beside a link to the repository, and returns its output. Returns `None` if machines can't be emulated
+    /// here.
     #[track_caller]
     fn run(script: &str) -> Option<String> {
         let _turn = turn();
@@ -85,7 +86,7 @@ impl Machines {
         ))
     }
 
-    /// A command that reaches them, and ends with all that it has started there.
+    /// Wraps a command so that it can reach the machines. Everything that it starts on them ends with it.
     fn with(&self, command: &[&str]) -> Command {
         let tools = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/machines");
         let own = Path::new(PONTOON).parent().expect("a folder").to_owned();
@@ -120,7 +121,7 @@ impl Drop for Machines {
 }
 
 #[test]
-fn c_rsm_1_the_page_gives_a_cluster_on_three_machines_that_outlives_one_of_them() {
+fn c_rsm_1_three_machine_cluster_of_the_page_tolerates_the_loss_of_one() {
     let page = commands("Three machines");
     let mut lines = page.lines();
     let healthy = lines.find(|line| line.starts_with("until pontoon cluster health"));
@@ -225,7 +226,7 @@ fn the_packaged_units_are_those_of_terraform() {
         let own = file(&format!("deploy/debian/{packaged}.service"));
         let own: Vec<&str> = own.lines().filter(|line| !line.starts_with('#')).collect();
         assert!(own.len() > 20, "{own:?}");
-        // RestartPreventExitStatus is about the main process alone: a check before it would be tried for ever.
+        // RestartPreventExitStatus applies only to the main process, so a failing check before it would be retried forever.
         let tries = |line: &&str| line.starts_with("ExecStartPre=") && line.contains("--check");
         assert!(!unit.iter().any(tries), "{unit:?}");
         for line in own {

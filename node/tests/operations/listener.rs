@@ -1,4 +1,4 @@
-//! The client listener with TLS.
+//! Tests the TLS client listener: handshake timeout, PROXY protocol, ALPN and certificate reloads.
 
 use crate::support::client::Client;
 use crate::support::cluster::{self, Cluster, PONTOON};
@@ -24,7 +24,7 @@ const HANDSHAKE_MS: &str = "1500";
 /// The timeout of every wait.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A cluster whose nodes show clients a certificate of a CA that is nobody else's.
+/// A cluster whose client listeners use a certificate from a separate CA.
 struct Edge {
     cluster: Cluster,
     folder: PathBuf,
@@ -77,7 +77,7 @@ fn make(arguments: &[&str]) {
     cli::run(command.arg("cert").args(arguments));
 }
 
-/// Makes, or makes anew, the certificate for clients.
+/// Issues or reissues the certificate of the client listeners.
 fn issue(folder: &Path) {
     let (ca, out) = (folder.join("ca"), folder.join("edge"));
     let (ca, out) = (text(&ca), text(&out));
@@ -129,7 +129,7 @@ fn c_lsn_5_proxy_header_precedes_the_tls_handshake() {
     assert_eq!(output.trim(), "h2 TLSv1.3");
 }
 
-/// The certificate that a new connection is shown, and the protocol that ALPN or its absence gives.
+/// Connects, and returns the certificate's serial number, the ALPN result and the type of the server's first HTTP/2 frame.
 fn shown(python: &Path, address: SocketAddr, ca: &Path, alpn: &str, version: &str) -> String {
     let script = format!(
         "import socket, ssl\n\
@@ -164,7 +164,7 @@ fn c_lsn_1_clients_over_tls_keep_their_streams_when_the_certificate_changes() {
     let h2 = "context.set_alpn_protocols(['h2', 'http/1.1'])";
     let [before, alpn, first] = see(h2, "TLSv1_3");
     assert_eq!((alpn.as_str(), first.as_str()), ("h2", "4"));
-    // Without ALPN the first bytes tell; TLS 1.2 is good enough for a client.
+    // Without ALPN, the protocol is detected from the first bytes. Clients may use TLS 1.2.
     let [_, alpn, first] = see("", "TLSv1_2");
     assert_eq!((alpn.as_str(), first.as_str()), ("None", "4"));
 

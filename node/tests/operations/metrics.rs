@@ -1,4 +1,5 @@
-//! `/metrics` against `docs/reference/metrics.md`. It takes a real node, because some metrics exist only with the DNS service.
+//! Checks that `/metrics` matches `docs/reference/metrics.md`. This needs a real node, because some metrics exist only with the
+//! DNS service.
 
 use crate::support::cluster::Cluster;
 use crate::support::ops;

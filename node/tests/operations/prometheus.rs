@@ -1,4 +1,4 @@
-//! The alerts and dashboards of `deploy/`, in a real Prometheus that watches a running cluster.
+//! Loads the alerts and dashboard queries of `deploy/` into a real Prometheus that scrapes a running cluster.
 
 use crate::support::client::keys;
 use crate::support::cluster::Cluster;
@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-/// How long Prometheus may take to listen, and to have seen enough: a few scrapes, one second apart.
+/// The timeout for Prometheus to listen, and to collect a few scrapes, one second apart.
 const WITHIN: Duration = Duration::from_secs(20);
 
 fn deployed(path: &str) -> PathBuf {
@@ -25,14 +25,14 @@ fn promtool(arguments: &[&str]) {
     cli::run(command.args(arguments).current_dir(folder));
 }
 
-/// A Prometheus.
+/// A running Prometheus server.
 struct Prometheus {
     process: Process,
     address: String,
 }
 
 impl Prometheus {
-    /// Starts it with the deployed configuration, for this cluster, and in a hurry.
+    /// Starts it with the deployed configuration, changed to scrape this cluster every second.
     fn start(cluster: &Cluster) -> Prometheus {
         let folder = cluster.data().join("prometheus");
         fs::create_dir(&folder).expect("a new folder");
@@ -62,9 +62,9 @@ impl Prometheus {
         Prometheus { process, address }
     }
 
-    /// The data of an answer, if there is a good one.
+    /// The `data` field of a successful API response.
     fn get(&self, path: &str) -> Option<Value> {
-        // By HTTP/1.0 an answer comes in one piece.
+        // HTTP/1.0 avoids chunked encoding.
         let answer = ops::exchange(&self.address, &format!("GET {path} HTTP/1.0\r\n\r\n"))?;
         let (_, body) = answer.split_once("\r\n\r\n")?;
         let mut answer: Value = serde_json::from_str(body).ok()?;
@@ -93,7 +93,7 @@ impl Prometheus {
     }
 }
 
-/// What the panels ask, each with its dashboard and title, as Grafana asks it about this cluster.
+/// The query of each panel, with its dashboard and title. Grafana's variables are filled in for this cluster.
 fn panels() -> Vec<(String, String)> {
     let mut asked = Vec::new();
     for file in fs::read_dir(deployed("grafana")).expect("dashboards") {
@@ -113,7 +113,7 @@ fn panels() -> Vec<(String, String)> {
     asked
 }
 
-/// Opens a session and resumes it, and is refused once.
+/// Generates traffic: opens a session, resumes it, and makes one unauthenticated call.
 fn call(cluster: &Cluster) {
     let address = &cluster.ready().node("us-east-1").client;
     let path = "/inference.GRPCInferenceService/ServerLive";
@@ -138,7 +138,7 @@ fn no_panel_is_empty_and_each_alert_can_be_evaluated_and_has_a_runbook() {
     promtool(&["test", "rules", "rules.test.yml"]);
 
     let _turn = turn();
-    // With TLS there are certificates to look at.
+    // The certificate metrics exist only with TLS.
     let cluster = super::shared_tls_cluster();
     let prometheus = Prometheus::start(cluster);
     let mut empty = panels();
@@ -165,7 +165,7 @@ fn no_panel_is_empty_and_each_alert_can_be_evaluated_and_has_a_runbook() {
         let words = expression.split(|letter: char| !letter.is_alphanumeric() && letter != '_');
         metrics.extend(words.filter(|word| word.starts_with("pontoon_") || *word == "up"));
     }
-    // An alert about a metric that isn't there would be silent for ever.
+    // An alert on a missing metric would never fire.
     for metric in metrics {
         assert!(prometheus.has_data(metric), "{metric} has no data");
     }

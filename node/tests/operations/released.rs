@@ -1,8 +1,8 @@
-//! The data directories of all released builds open whole, and migrate to the current format.
+//! Tests that the data directories of all released builds open without loss, and migrate to the current format.
 //!
 //! Each archive in `node/tests/released/` has the data directories that one release filled, and that release's own listing of
-//! them. 0.1.0 is commit `e60634b` (format 5), 0.2.0 is `5c1f13e` (format 6), and 0.3.0 is `533ec74` (format 7). With a
-//! build of the release:
+//! them. 0.1.0 is commit `e60634b` (format 5), 0.2.0 is `5c1f13e` (format 6), and 0.3.0 is `533ec74` (format 7). To create an
+//! archive with a build of the release:
 //!
 //! ```sh
 //! node/tests/released/make.py target/release/pontoon node/tests/released/0.2.0.tar.gz
@@ -17,7 +17,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-/// Everything that was said before is said now; more is allowed.
+/// Asserts that `now` contains every field of `before` with the same value. New fields are allowed.
 #[track_caller]
 fn keeps(before: &Value, now: &Value, place: &str) {
     match (before, now) {
@@ -78,7 +78,7 @@ fn call(cluster: &Cluster, key: &str) -> Command {
     call
 }
 
-/// Waits until all nodes have the current format, equal replicas and one incarnation, which is returned.
+/// Waits until all nodes have the current format, equal replicas and the same catalog incarnation, which is returned.
 #[track_caller]
 fn migrated(cluster: &Cluster) -> String {
     let (nodes, token) = (&cluster.ready().nodes, &cluster.ready().admin_token);

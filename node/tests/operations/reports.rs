@@ -1,4 +1,4 @@
-//! What an operator keeps and hands on: contexts in a file, lists that are watched, one file for a report.
+//! Tests of CLI conveniences: `debug bundle`, saved contexts, endpoint fallback and `--watch`.
 
 use crate::support::cli;
 use crate::support::cluster::{Cluster, PONTOON, folder};
@@ -8,7 +8,7 @@ use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// All files below a folder.
+/// Lists files recursively.
 fn files(folder: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(folder).expect("a folder").flatten();
     let below = entries.flat_map(|entry| match entry.path() {
@@ -67,7 +67,7 @@ fn a_debug_bundle_has_all_nodes_and_no_secret() {
 }
 
 #[test]
-fn a_context_says_where_commands_go_and_has_no_secret() {
+fn context_selects_the_endpoint_and_stores_no_secret() {
     let cluster = Cluster::shared();
     let folder = folder();
     let (token, contexts) = (folder.join("token"), folder.join("contexts.toml"));
@@ -118,7 +118,7 @@ fn command_falls_back_to_the_next_endpoint() {
 }
 
 #[test]
-fn a_watched_list_comes_again_with_its_time() {
+fn watched_list_repeats_with_a_timestamp() {
     let cluster = Cluster::shared();
     let list = ["tenant", "list", "--watch=1s"];
     let mut command = cli::pontoon(&cluster.admin(), &cluster.ready().admin_token, &list);

@@ -1,4 +1,4 @@
-//! Starting and ending whole clusters: the first call, a second start, and what stays behind.
+//! Tests starting and stopping `pontoon dev`: the first call, a restart on the same data, and that no process is left behind.
 
 use crate::support::client::{Client, keys};
 use crate::support::cluster::{self, Cluster};
@@ -7,7 +7,7 @@ use crate::support::{cli, turn, wait};
 use rustix::process::Signal;
 use std::time::Duration;
 
-/// How long all processes may take to end: a clean stop has 10 s, then they are killed.
+/// The timeout for all processes to exit. They get 10 s for a clean stop, and are then killed.
 const GONE_WITHIN: Duration = Duration::from_secs(20);
 
 #[track_caller]
@@ -22,7 +22,7 @@ fn nothing_is_left(lives: &[Life]) {
 }
 
 #[test]
-fn the_first_call_after_ready_succeeds_each_time_and_an_end_leaves_nothing_behind() {
+fn first_call_after_ready_succeeds_and_shutdown_leaves_no_process() {
     let _turn = turn();
     // One start ends with SIGINT and one with SIGKILL. PONTOON_STARTS sets a higher number.
     let wanted = std::env::var("PONTOON_STARTS").map_or(2, |text| text.parse().expect("a number"));
@@ -49,7 +49,7 @@ fn the_first_call_after_ready_succeeds_each_time_and_an_end_leaves_nothing_behin
 }
 
 #[test]
-fn c_rsm_7_a_second_start_finds_everything_but_the_sessions_of_workers_that_ended() {
+fn c_rsm_7_restart_keeps_the_catalog_but_not_the_sessions_of_exited_workers() {
     let _turn = turn();
     let folder = cluster::folder();
     let Some(client) = Client::start() else {
@@ -61,7 +61,7 @@ fn c_rsm_7_a_second_start_finds_everything_but_the_sessions_of_workers_that_ende
     assert_eq!(old.answer()["sum"], 7);
     let before = first.ready().clone();
 
-    // Nobody else may use the folder, and nothing is damaged by the attempt.
+    // A second cluster on the same data directory is rejected, and damages nothing.
     let second = cluster::begin(&folder, &[]);
     let status = second.wait(GONE_WITHIN);
     assert!(!status.success());
@@ -90,7 +90,7 @@ fn c_rsm_7_a_second_start_finds_everything_but_the_sessions_of_workers_that_ende
     for region in ["us-east", "us-west", "eu-central"] {
         client.connect(region, again.client_address(region));
         let id = old.session();
-        // A worker that could tell nobody of its end is waited for, for as long as a call waits for its link.
+        // If the worker couldn't report its exit, nodes wait for it as long as a call waits for its link.
         let call = wait::until(Duration::from_secs(30), "the session is over", || {
             let call = client.sum(region, &keys(&again, &[("nvcf-reqid", &id)]), 1);
             assert!([5, 14].contains(&call.code()), "{call:?}");
@@ -101,7 +101,7 @@ fn c_rsm_7_a_second_start_finds_everything_but_the_sessions_of_workers_that_ende
     let new = client.sum("us-west", &keys(&again, &[]), 1);
     assert_eq!(new.answer()["sum"], 1);
     assert_ne!(new.session(), old.session());
-    // Everything that ran before is still known to the command line.
+    // The CLI still lists what was created before the restart.
     let functions = again.ask(&["function", "list"]);
     assert!(functions.to_string().contains(&before.function_id));
     let text = cli::run(&mut cli::pontoon(

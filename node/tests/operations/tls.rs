@@ -1,4 +1,5 @@
-//! Certificates, as an operator meets them: made, wrong, replaced while everything runs.
+//! Tests of node certificates: creating them with `pontoon cert`, rejecting invalid ones, and reloading them in a running
+//! cluster.
 
 use crate::support::client::{Client, keys};
 use crate::support::cluster::{self, Cluster, PONTOON};
@@ -15,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-/// How long new files may take until they are in use: two looks of 2 s, on a busy machine.
+/// The timeout for a reload: two polls of 2 s, on a busy machine.
 const TAKEN_UP_WITHIN: Duration = Duration::from_secs(20);
 
 fn cert(arguments: &[&str]) -> Command {
@@ -28,7 +29,8 @@ fn text(path: &Path) -> &str {
     path.to_str().expect("a printable path")
 }
 
-/// A CA for the cluster `prod`, and a certificate for `us-east-1`; gives what was said about it.
+/// Creates a CA for the cluster `prod` and a certificate for `us-east-1`. Returns the certificate's location and the command's
+/// output.
 fn make(folder: &Path) -> (PathBuf, String) {
     let (ca, own) = (folder.join("ca"), folder.join("us-east-1"));
     let said = cli::run(&mut cert(&["ca", "--out", text(&ca), "--cluster", "prod"]));
@@ -63,7 +65,7 @@ fn configuration(folder: &Path, tls: &str) -> PathBuf {
 }
 
 #[test]
-fn o_cfg_1_what_cert_prints_can_be_pasted_and_what_it_made_is_never_replaced_unasked() {
+fn o_cfg_1_cert_prints_valid_configuration_and_overwrites_only_with_force() {
     let folder = cluster::folder();
     let (own, said) = make(&folder);
     assert!(said.contains("us-east-1.prod.pontoon"), "{said}");
@@ -151,7 +153,7 @@ fn o_cfg_1_what_cert_prints_can_be_pasted_and_what_it_made_is_never_replaced_una
 }
 
 #[test]
-fn o_cfg_1_wrong_certificates_are_bad_configuration_also_for_check() {
+fn o_cfg_1_invalid_certificates_fail_both_startup_and_check() {
     let folder = cluster::folder();
     let (own, said) = make(&folder);
     let lines = &said[said.find("[tls]").expect("lines to paste")..];
@@ -209,7 +211,7 @@ fn o_cfg_1_wrong_certificates_are_bad_configuration_also_for_check() {
     assert!(said.contains("not signed by a CA"), "{said}");
 }
 
-/// The admin API of a cluster with TLS.
+/// A `node list` command against a TLS cluster, with this scheme and CA.
 fn admin(cluster: &Cluster, scheme: &str, ca: &Path) -> Command {
     let node = cluster.ready().nodes.first().expect("a node");
     let mut command = Command::new(PONTOON);
@@ -227,7 +229,7 @@ fn log(cluster: &Cluster, process: &str) -> String {
 }
 
 #[test]
-fn o_log_1_a_cluster_with_tls_serves_takes_up_new_files_and_logs_no_key() {
+fn o_log_1_tls_cluster_serves_reloads_certificates_and_logs_no_key() {
     let _turn = turn();
     let folder = cluster::folder();
     let cluster = Cluster::start_in(&folder, &["--tls", "--slots", "8"]);
@@ -244,7 +246,7 @@ fn o_log_1_a_cluster_with_tls_serves_takes_up_new_files_and_logs_no_key() {
         cli::run(&mut command)
     };
     call();
-    // Clients come over TLS, too, and grpcio believes the same CA.
+    // The client listener uses TLS too, with the same CA.
     if let Some(client) = Client::start() {
         let node = cluster.ready().nodes.first().expect("a node");
         client.connect_tls("tls", &node.client_tls, &ca);
@@ -259,7 +261,7 @@ fn o_log_1_a_cluster_with_tls_serves_takes_up_new_files_and_logs_no_key() {
     let refused = cli::fail(69, &mut admin(&cluster, "https", &foreign));
     assert!(refused.contains("not signed by a trusted CA"), "{refused}");
 
-    // A new certificate, and then a broken one, while everything goes on. What was logged before is of the start.
+    // Install a new certificate and then a broken one while the cluster runs. Earlier log lines belong to the startup.
     let logs = || {
         let entries = fs::read_dir(cluster.data().join("logs")).expect("logs");
         entries.map(|entry| entry.expect("a log").path())
@@ -289,7 +291,7 @@ fn o_log_1_a_cluster_with_tls_serves_takes_up_new_files_and_logs_no_key() {
     keys.push(fs::read_to_string(own.join("node.key")).expect("a key"));
     let taken_up = |times: usize, what: &str| {
         wait::until(TAKEN_UP_WITHIN, what, || {
-            // The certificate for clients is the same, and is followed apart.
+            // The client listener uses the same certificate, but reloads it separately.
             (log(&cluster, "us-east-1").matches(what).count() >= times).then_some(())
         });
     };
@@ -306,7 +308,7 @@ fn o_log_1_a_cluster_with_tls_serves_takes_up_new_files_and_logs_no_key() {
     let gauge = "pontoon_certificate_expiry_seconds{certificate=\"node\"}";
     assert!(page.contains(gauge), "{page}");
 
-    // A sidecar that believes another CA.
+    // A sidecar that trusts another CA.
     let mut sidecar = Sidecar::command(
         &cluster,
         "astray",
@@ -321,7 +323,7 @@ fn o_log_1_a_cluster_with_tls_serves_takes_up_new_files_and_logs_no_key() {
         sidecar.output().contains(seen).then_some(())
     });
     drop(sidecar);
-    // Nobody lost a connection over it.
+    // The reloads broke no peer connection.
     for path in logs() {
         let text = fs::read_to_string(&path).expect("a log");
         let since = &text[earlier.get(&path).copied().unwrap_or(0)..];

@@ -1,4 +1,4 @@
-//! Spans for an OpenTelemetry collector.
+//! Tests the export of spans to an OpenTelemetry collector: their content and status, TLS, and the `OTEL_*` variables.
 
 use crate::support::cluster::{self, Cluster, READY_WITHIN};
 use crate::support::member::free;
@@ -31,13 +31,13 @@ use tokio_stream::wrappers::TcpListenerStream;
 use tonic::transport::{Certificate, Identity, Server, ServerTlsConfig};
 use tonic::{Request, Response, Status};
 
-/// What a client says of its trace: the flags want it recorded.
+/// A client's trace context, with the sampled flag set.
 const TRACEPARENT: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
 
-/// How long spans may take to come: they are sent five times a second here, by busy machines.
+/// The timeout for spans to arrive. They are exported five times per second here, on a busy machine.
 const WITHIN: Duration = Duration::from_secs(20);
 
-/// A collector that keeps what it gets. It adds the attributes of the resource to those of each span.
+/// A collector that stores the spans that it receives. It adds the resource's attributes to each span.
 #[derive(Clone, Default)]
 struct Collector(Arc<Mutex<Vec<Span>>>);
 
@@ -92,7 +92,7 @@ impl Collector {
             .any(|span| text(span, "url.path") == Some(path))
     }
 
-    /// The first span for which `wanted` holds, once it is there.
+    /// Waits for the first span that satisfies `wanted`.
     #[track_caller]
     fn wait_for(&self, what: &str, wanted: impl Fn(&Span) -> bool) -> Span {
         wait::until(WITHIN, what, || {
@@ -133,7 +133,7 @@ fn connect(cluster: &Cluster) -> raw::Connection {
     raw::Connection::open(&cluster.ready().nodes[0].client)
 }
 
-/// One gRPC call to the demo's worker; the id of its session, which is the connection's.
+/// Makes one gRPC call to the demo worker. Returns the id of the connection's session.
 fn call(cluster: &Cluster, connection: &raw::Connection) -> String {
     let ready = cluster.ready();
     let headers = [

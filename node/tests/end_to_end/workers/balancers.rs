@@ -1,4 +1,5 @@
-//! Load balancers between sidecars and nodes: with TLS, and one that goes away and comes back.
+//! Sidecars that reach the nodes through TCP load balancers: with TLS, with a shared advertised address, and across a
+//! balancer's outage.
 
 use super::{NOWHERE, Stream, attached_at, relayed, shared, show};
 use crate::support::client::Client;
@@ -12,7 +13,7 @@ use std::process::Command;
 use std::time::Duration;
 
 #[test]
-fn k_att_1_k_con_3_tls_reaches_through_a_load_balancer_from_sidecar_and_client_to_node() {
+fn k_att_1_k_con_3_tls_of_sidecars_and_clients_passes_through_a_load_balancer() {
     let _turn = turn();
     let cluster = Cluster::start_with(&cluster::folder(), &["--tls", "--slots", "4"], &[NOWHERE]);
     let logs = cluster.data().join("logs");
@@ -72,7 +73,7 @@ fn k_att_1_k_con_3_tls_reaches_through_a_load_balancer_from_sidecar_and_client_t
         stream.ends_well();
     }
     assert!(relayed(&cluster) > 0.0, "nothing was relayed");
-    // The balancer sees nothing, so it can't stand in for a node either.
+    // TLS is end to end, so a sidecar verifies the node's certificate through the balancer.
     wait::until(RECOVERED_WITHIN, "a sidecar sees a foreign CA", || {
         let seen = "not signed by a trusted CA";
         astray.output().contains(seen).then_some(())
@@ -81,7 +82,7 @@ fn k_att_1_k_con_3_tls_reaches_through_a_load_balancer_from_sidecar_and_client_t
 }
 
 #[test]
-fn k_att_2_nodes_that_all_advertise_their_balancer_are_met_two_at_a_time() {
+fn k_att_2_sidecar_attaches_to_two_nodes_that_advertise_the_same_balancer() {
     let _turn = turn();
     let front = free();
     let advertise = ("PONTOON__ADVERTISE__WORKER", &*front);
@@ -112,12 +113,11 @@ fn k_att_2_nodes_that_all_advertise_their_balancer_are_met_two_at_a_time() {
     }
 }
 
-/// Not the region of the first node.
+/// The worker's region. It differs from the first node's.
 const HOME: &str = "eu-central";
 
 #[test]
-fn k_att_2_c_rsm_1_without_its_own_regions_balancer_a_sidecar_goes_through_another_one_and_returns()
-{
+fn k_att_2_c_rsm_1_sidecar_fails_over_to_another_regions_balancer_and_returns() {
     let cluster = shared();
     let _logs = cluster.logs_on_panic();
     let logs = cluster.data().join("logs");
@@ -162,7 +162,7 @@ fn k_att_2_c_rsm_1_without_its_own_regions_balancer_a_sidecar_goes_through_anoth
         assert_eq!(show(cluster, &call.session())["region"], HOME);
         ids.push(call.session());
     }
-    // Each session from each node, by its id; never a "not found".
+    // Resumes every session at every node by its id. "Not found" is never acceptable.
     let mut calls = vec![1; ids.len()];
     let mut all_resume = |what: &str| {
         for channel in &channels {

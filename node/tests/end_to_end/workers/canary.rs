@@ -1,4 +1,4 @@
-//! `--canary` tells a hung worker from a slow one (K-HLT-4).
+//! Tests that the sidecar's `--canary` command distinguishes a hung worker from a slow one (K-HLT-4).
 
 use super::fixtures::{RequestHeaders, TIMEOUT, listen, respond};
 use super::shared;
@@ -109,7 +109,7 @@ impl Silent {
     }
 }
 
-/// One test, so that the three stalls take their 20 s together.
+/// All three cases are in one test, so that their 20 s stalls overlap.
 #[test]
 fn k_hlt_4_a_worker_is_dead_only_if_no_canary_passes() {
     let slow = Silent::start("canary-slow", true, &[]);

@@ -1,4 +1,4 @@
-//! More callers than a worker can serve at once, with the clients that people use: the worker keeps nothing between calls.
+//! Stateless workers with more concurrent callers than slots, tested with the OpenAI and gRPC client libraries.
 
 use super::ordinary::{attach, listens, serve};
 use super::{DOMAIN, shared};
@@ -11,20 +11,20 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 use std::process::Command;
 
-/// How many calls a worker serves at once.
+/// The number of concurrent calls that a worker serves.
 const SLOTS: u64 = 3;
 
-/// How many callers there are.
+/// The number of concurrent callers.
 const CALLERS: usize = 20;
 
-/// An LLM server with OpenAI's API behind Pontoon, in a function of this name.
+/// A stateless function whose worker is an OpenAI-compatible chat server.
 struct Chat {
     function: Function,
     _running: [Process; 2],
 }
 
 impl Chat {
-    /// `None` where there is no Python.
+    /// Returns `None` if Python is unavailable.
     #[track_caller]
     fn start(name: &str) -> Option<Chat> {
         let cluster = shared();
@@ -41,7 +41,8 @@ impl Chat {
         })
     }
 
-    /// Has users ask it, all at once and twice each, by a program that gets a base URL, a key and their number.
+    /// Runs a client program whose users make two calls each, concurrently. Its arguments are the base URL, the key and the
+    /// number of users.
     #[track_caller]
     fn serves(&self, name: &str, users: &mut Command) {
         let node = shared().client_address("us-west");
@@ -68,7 +69,7 @@ impl Chat {
                 .max()
         };
         assert_eq!(most("most"), Some(SLOTS));
-        // Nobody had to ask again.
+        // No call was retried.
         assert_eq!(most("all"), Some(2 * CALLERS as u64));
     }
 }

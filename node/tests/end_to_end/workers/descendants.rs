@@ -1,4 +1,4 @@
-//! A worker that the sidecar runs leaves no process behind, and can't read the sidecar's key (K-END-2).
+//! Tests that a worker run by the sidecar leaves no process behind, and can't read the sidecar's key (K-END-2).
 
 use super::fixtures::TIMEOUT;
 use crate::support::cluster::{self, PONTOON};

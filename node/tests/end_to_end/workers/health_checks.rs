@@ -1,4 +1,4 @@
-//! Health checks on another port with TLS (K-HLT-1).
+//! Tests of a sidecar's HTTPS health checks on a separate port (K-HLT-1).
 
 use super::fixtures::{RequestHeaders, TIMEOUT, listen, respond};
 use super::shared;

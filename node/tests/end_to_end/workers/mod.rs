@@ -30,10 +30,10 @@ use crate::support::worker::{Function, find};
 use serde_json::{Value, json};
 use std::sync::OnceLock;
 
-/// Where no sidecar can reach a node.
+/// Makes the nodes advertise an unreachable worker address.
 const NOWHERE: (&str, &str) = ("PONTOON__ADVERTISE__WORKER", "127.0.0.1:1");
 
-/// Below which hosts name functions.
+/// The domain whose subdomains name functions.
 const DOMAIN: (&str, &str) = ("PONTOON__CLIENTS__FUNCTION_DOMAIN", "fn.test");
 
 /// The cluster that most tests share: three regions of one node each.
@@ -52,20 +52,20 @@ fn relayed(cluster: &Cluster) -> f64 {
         .sum()
 }
 
-/// Where a worker is attached.
+/// The names of the nodes where a worker is attached.
 fn attached_at(cluster: &Cluster, name: &str) -> Option<Vec<String>> {
     let worker = find(cluster, name)?;
     let at = worker["attached_at"].as_array()?.iter();
     at.map(|at| at.as_str().map(str::to_owned)).collect()
 }
 
-/// A session's record at its home group, also for a minute after its end.
+/// A session's record in its directory. It is kept for a minute after the session ends.
 #[track_caller]
 fn show(cluster: &Cluster, id: &str) -> Value {
     cluster.ask(&["session", "show", id])
 }
 
-/// That a session is gone for a client, who knows it by its cookie only, and that the cookie is cleared.
+/// Asserts that a call with this session's cookie gets 404, and that the cookie is cleared.
 #[track_caller]
 fn is_gone(cluster: &Cluster, region: &str, function: &Function, id: &str) {
     let cookie = format!("nvcf-request-id={id}");
@@ -78,7 +78,7 @@ fn is_gone(cluster: &Cluster, region: &str, function: &Function, id: &str) {
     assert_eq!(cleared[0], "nvcf-request-id=; Max-Age=0");
 }
 
-/// A stream of the echo worker, opened and used once.
+/// A bidirectional stream to the echo worker. Opening it exchanges one message.
 pub struct Stream<'a> {
     client: &'a Client,
     name: String,
@@ -105,14 +105,14 @@ impl Stream<'_> {
         assert_eq!(next["message"], format!("echo {message}"), "{next}");
     }
 
-    /// The next message, or how it ended.
+    /// The next message, or the final status.
     #[track_caller]
     fn next(&self) -> Value {
         self.client
             .run(json!({"do": "stream_next", "stream": self.name}))
     }
 
-    /// Half-closes it; the worker ends it then.
+    /// Half-closes the stream, and asserts that the worker ends it with OK.
     #[track_caller]
     pub fn ends_well(&self) {
         self.client

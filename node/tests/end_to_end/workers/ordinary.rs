@@ -1,4 +1,5 @@
-//! Ordinary servers and clients, none of which knows anything of Pontoon, and what stands between them.
+//! Compatibility tests with unmodified servers (gunicorn, uvicorn, hypercorn), clients (curl, httpx, grpcio, fetch) and proxies
+//! (tinyproxy, nginx).
 
 use super::{DOMAIN, shared};
 use crate::support::client::{Client, keys};
@@ -16,17 +17,17 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-/// How long a server may take to listen.
+/// The timeout for a server to start listening.
 const LISTENS_WITHIN: Duration = Duration::from_secs(30);
 
-/// Starts a Python server, `-m <module> ...`, beside its apps.
+/// Starts a Python server with `-m <module> ...`, in the location of the test apps.
 pub(super) fn serve(name: &str, folder: &Path, arguments: &[&str]) -> Option<Process> {
     let mut command = Command::new(python::interpreter()?);
     command
         .arg("-m")
         .args(arguments)
         .current_dir(python::scripts());
-    // Else Python writes its bytecode beside the scripts.
+    // Otherwise Python writes its bytecode beside the scripts.
     command.env("PYTHONDONTWRITEBYTECODE", "1");
     Some(Process::start(name, folder, &mut command))
 }
@@ -44,7 +45,7 @@ pub(super) fn listens(process: &Process, address: &str) {
     });
 }
 
-/// Starts an app behind gunicorn, which serves several connections at a time, and gives its address.
+/// Starts the WSGI app in gunicorn, which serves connections concurrently. Also returns its address.
 #[track_caller]
 fn app(name: &str, folder: &Path) -> Option<(Process, String)> {
     let address = free();
@@ -54,7 +55,7 @@ fn app(name: &str, folder: &Path) -> Option<(Process, String)> {
     Some((server, address))
 }
 
-/// A sidecar beside a server, with the README's line and these arguments.
+/// Starts a sidecar for a server with the README's command plus `more`, and waits until it is attached.
 #[track_caller]
 pub(super) fn attach(
     cluster: &Cluster,
@@ -71,7 +72,7 @@ pub(super) fn attach(
     sidecar
 }
 
-/// Whether there is curl; says so aloud when not.
+/// Whether curl is installed. Reports the test as skipped if not.
 fn has_curl() -> bool {
     let found = Command::new("curl").arg("--version").output().is_ok();
     if !found {
@@ -80,7 +81,7 @@ fn has_curl() -> bool {
     found
 }
 
-/// What an app says.
+/// Parses the JSON body of a 200 response.
 #[track_caller]
 fn told(answer: &Answer) -> Value {
     assert_eq!(answer.status, 200, "{}", answer.text());
@@ -117,7 +118,7 @@ fn c_rsm_7_k_hlt_1_unmodified_python_servers_are_workers() {
         assert_eq!(first.status, 200, "{name}: {}", first.text());
         let id = first.header("nvcf-reqid");
         for turn in 2..=8 {
-            // On a connection of its own each.
+            // Each call uses a new connection.
             let again = exchange(node, "GET", "/", &function.keys(&[("nvcf-reqid", id)]));
             assert_eq!(again.status, 200, "{name}: {}", again.text());
             if !app.is_empty() {
@@ -127,7 +128,7 @@ fn c_rsm_7_k_hlt_1_unmodified_python_servers_are_workers() {
             }
         }
         if !app.is_empty() {
-            // A process that it starts for itself comes and goes.
+            // A short-lived child process of the worker must not end the session.
             let keys = function.keys(&[("nvcf-reqid", id)]);
             assert_eq!(told(&exchange(node, "GET", "/fork", &keys))["count"], 9);
             wait::hold_up(Duration::from_secs(3));
@@ -141,7 +142,7 @@ fn c_rsm_7_k_hlt_1_unmodified_python_servers_are_workers() {
 }
 
 #[test]
-fn k_hlt_1_workers_listen_on_unix_sockets_and_with_tls_and_hear_the_host_that_they_want() {
+fn k_hlt_1_workers_on_unix_sockets_and_tls_get_the_configured_host() {
     let cluster = shared();
     let _logs = cluster.logs_on_panic();
     let logs = cluster.data().join("logs");
@@ -205,7 +206,7 @@ fn k_hlt_1_workers_listen_on_unix_sockets_and_with_tls_and_hear_the_host_that_th
 }
 
 #[test]
-fn k_con_1_a_sidecar_finds_its_way_out_through_a_proxy() {
+fn k_con_1_sidecar_connects_through_a_forward_proxy() {
     let cluster = shared();
     let _logs = cluster.logs_on_panic();
     let logs = cluster.data().join("logs");
@@ -275,7 +276,7 @@ fn c_fwd_2_c_key_1_a_client_may_name_its_function_in_the_host_and_keep_its_autho
     }
 }
 
-/// What an everyday client prints.
+/// Runs one client of `everyday.py`, and returns its JSON output.
 fn everyday(what: &str, cluster: &Cluster, keys: &[(&str, &str)]) -> Option<Value> {
     let mut command = Command::new(python::interpreter()?);
     command.arg(python::scripts().join("everyday.py")).arg(what);
@@ -316,7 +317,7 @@ fn c_lsn_1_c_err_15_everyday_clients_need_no_settings() {
         .echo("node", &function.keys(&[]), "hello")
         .fails(12, text);
 
-    // `true`, by three ways to name a node, and as a page hears it.
+    // Each response is `true`: from grpcio with three forms of the node's address, and then over gRPC-Web.
     let demo = keys(cluster, &[]);
     let grpcio = everyday("grpcio", cluster, &demo).expect("Python");
     assert_eq!(grpcio, json!(["0801", "0801", "0801"]));
@@ -331,7 +332,7 @@ fn c_lsn_1_c_err_15_everyday_clients_need_no_settings() {
 }
 
 #[test]
-fn c_pin_4_c_err_16_all_connections_with_a_key_for_one_session_reach_the_same_memory() {
+fn c_pin_4_c_err_16_connections_with_a_one_session_key_share_the_session() {
     let cluster = shared();
     let _logs = cluster.logs_on_panic();
     let logs = cluster.data().join("logs");
@@ -377,7 +378,7 @@ fn c_pin_4_c_err_16_all_connections_with_a_key_for_one_session_reach_the_same_me
     };
     assert_ne!(visit(), visit());
 
-    // Whoever opened the session may leave before it has its worker.
+    // The client that opens the session may disconnect before it gets a worker.
     let another = function.beside(cluster, "one-session-race", &["--slots", "8"]);
     cluster.ask(&["version", "regions", &another.version, "us-east"]);
     let (_server, address) = app("race", &logs).expect("Python");
@@ -399,7 +400,7 @@ fn c_pin_4_c_err_16_all_connections_with_a_key_for_one_session_reach_the_same_me
         );
     }
 
-    // Where sessions may live in several regions, nobody could tell which one it is.
+    // If sessions may be in several regions, no single directory can identify the key's session.
     cluster.ask(&["version", "regions", &function.version, "--any"]);
     let refused = exchange(
         node,
@@ -447,7 +448,7 @@ fn nginx(cluster: &Cluster, folder: &Path) -> Option<(Process, String, String)> 
 }
 
 #[test]
-fn c_lsn_3_behind_nginx_calls_pass_and_uploads_are_refused_with_a_reason() {
+fn c_lsn_3_behind_nginx_calls_succeed_and_unauthenticated_uploads_get_401() {
     if !has_curl() {
         return;
     }

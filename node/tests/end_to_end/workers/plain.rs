@@ -1,5 +1,4 @@
-//! Servers that know nothing of Pontoon, behind sidecars and clients in front of nodes that reach nothing but
-//! load balancers.
+//! Unmodified Node.js and Python servers, with HAProxy between clients and nodes, and between sidecars and nodes.
 
 use super::{Stream, relayed, shared};
 use crate::support::client::Client;
@@ -13,7 +12,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-/// A program of a real client, which prints a line per case.
+/// The timeout of a client program.
 const ENDS_WITHIN: Duration = Duration::from_secs(60);
 
 /// Load balancers in front of all worker ports and of all client ports.
@@ -24,7 +23,7 @@ struct Fronts {
 }
 
 impl Fronts {
-    /// `None` where there is no HAProxy.
+    /// Returns `None` if HAProxy isn't installed.
     fn start(cluster: &Cluster, name: &str) -> Option<Fronts> {
         let nodes = &cluster.ready().nodes;
         let (workers, clients) = (free(), free());
@@ -41,7 +40,7 @@ impl Fronts {
     }
 }
 
-/// One call by curl over HTTP/1.1: the answer's head, and what the worker says that it was asked.
+/// Makes one HTTP/1.1 call with curl. Returns the response headers, and the worker's report of the request.
 #[track_caller]
 fn curl(
     method: &str,
@@ -73,7 +72,7 @@ fn curl(
     (head.to_owned(), serde_json::from_str(body).expect("JSON"))
 }
 
-/// A header of an answer.
+/// The value of a response header that must occur exactly once.
 #[track_caller]
 fn header(head: &str, name: &str) -> String {
     let lines = head.lines().filter_map(|line| line.split_once(": "));
@@ -140,7 +139,7 @@ fn c_fwd_6_k_con_4_a_plain_node_server_serves_curl_and_websockets_through_load_b
     );
     // The balancer gives each of these to the next node.
     for count in 2..=7 {
-        // A body of unknown length, and with a method that seldom has one.
+        // A body of unknown length, with a method that rarely has a body.
         let more = [("nvcf-reqid", &*id), ("transfer-encoding", "chunked")];
         let (head, again) = curl("GET", &fronts.clients, &function, &body, &more);
         assert_eq!(header(&head, "nvcf-reqid"), id);
@@ -151,7 +150,7 @@ fn c_fwd_6_k_con_4_a_plain_node_server_serves_curl_and_websockets_through_load_b
         );
     }
 
-    // Twelve at once on one new connection: over HTTP/1.1 each needs a tunnel of its own.
+    // Twelve concurrent calls on one new connection. With an HTTP/1.1 worker, each needs its own tunnel.
     let mut command = Command::new("h2load");
     command.args(["-n", "12", "-c", "1", "-m", "12", "-T", "30s"]);
     for (name, value) in function.keys(&[("nvcf-reqid", &id)]) {
@@ -216,7 +215,7 @@ fn c_fwd_5_k_con_4_a_plain_python_server_serves_all_kinds_of_calls_through_load_
         assert_eq!(call.json()["message"], many.as_str(), "bytes both ways");
         ids.push(call.session());
     }
-    // Six connections are two to each node, and streams side by side on them stay apart.
+    // Each node gets two of the six connections. Their concurrent streams must not mix.
     let channels: Vec<String> = (0..6).map(|number| format!("open {number}")).collect();
     let streams: Vec<Stream> = channels
         .iter()
@@ -232,7 +231,7 @@ fn c_fwd_5_k_con_4_a_plain_python_server_serves_all_kinds_of_calls_through_load_
         client.connect(&channel, &fronts.clients);
         let call = client.echo(&channel, &function.keys(&[("nvcf-reqid", id)]), "again");
         assert_eq!(call.session(), *id);
-        // A call, a stream, and this.
+        // The first call, the stream, and this call.
         assert_eq!(call.json()["count"], 3, "one memory");
     }
     for stream in &streams {

@@ -1,4 +1,5 @@
-//! A network outage that lasts until the nodes have lost a worker, whose process the sidecar runs (K-ATT-5).
+//! Tests what happens to a sidecar's child worker and its sessions if a network outage lasts until the nodes drop the worker
+//! (K-ATT-5).
 
 use super::fixtures::{TIMEOUT, listen};
 use super::{is_gone, shared};

@@ -1,4 +1,4 @@
-//! Routes of tunnels between nodes with TLS (K-CON-3).
+//! Tests that a TLS tunnel is relayed if its entry node is unreachable, but not if that node is only slow (K-CON-3).
 
 use super::fixtures::{RequestHeaders, listen, respond};
 use super::relayed;

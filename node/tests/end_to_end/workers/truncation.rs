@@ -1,4 +1,4 @@
-//! Responses that only the close of the worker's connection delimits: a truncated one must not look complete.
+//! Tests that a truncated response never looks complete, even if only the close of the worker's connection delimits its body.
 
 use super::fixtures::{RequestHeaders, TIMEOUT, attach_to_first_node, listen};
 use super::{NOWHERE, relayed, shared};

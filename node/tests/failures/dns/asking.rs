@@ -1,4 +1,4 @@
-//! Asking: messages made by hand, and the tools that everybody has.
+//! DNS clients for the tests: hand-built queries over UDP and TCP, and wrappers for `dig` and `kdig`.
 
 use crate::support::skipped;
 use std::collections::BTreeSet;
@@ -9,10 +9,10 @@ use std::process::Command;
 use std::time::Duration;
 use trust_dns_resolver::proto::op::Message;
 
-/// How long one answer may take.
+/// The timeout for one response.
 pub const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 
-/// A question as bytes, made by hand: one of the known types.
+/// Encodes a query for one of the record types below.
 pub fn question(name: &str, kind: &str) -> Vec<u8> {
     let kind: u16 = match kind {
         "A" => 1,
@@ -34,14 +34,14 @@ pub fn question(name: &str, kind: &str) -> Vec<u8> {
     bytes
 }
 
-/// The same with an OPT record, so that 1,232 bytes may come back.
+/// Adds an OPT record, which allows responses of up to 1,232 bytes.
 pub fn with_edns(mut question: Vec<u8>) -> Vec<u8> {
     question[11] = 1;
     question.extend([0, 0, 41, 0x10, 0, 0, 0, 0, 0, 0, 0]);
     question
 }
 
-/// Sends one message by UDP from an address; its answer.
+/// Sends one UDP message from the address `from`, and returns the response.
 pub fn exchange(to: SocketAddr, from: Ipv4Addr, bytes: &[u8]) -> Option<Vec<u8>> {
     let socket = UdpSocket::bind((from, 0)).expect("a socket");
     socket.set_read_timeout(Some(ANSWER_WITHIN)).expect("set");
@@ -51,19 +51,19 @@ pub fn exchange(to: SocketAddr, from: Ipv4Addr, bytes: &[u8]) -> Option<Vec<u8>>
     Some(buffer[..length].to_vec())
 }
 
-/// A message with its length in front, RFC 7766 8.
+/// Adds the length prefix for TCP (RFC 7766, section 8).
 pub fn framed(bytes: &[u8]) -> Vec<u8> {
     [&(bytes.len() as u16).to_be_bytes(), bytes].concat()
 }
 
-/// A connection to a node's port.
+/// Opens a TCP connection to a node's DNS port.
 pub fn connect(to: SocketAddr) -> TcpStream {
     let stream = TcpStream::connect_timeout(&to, ANSWER_WITHIN).expect("a connection");
     stream.set_read_timeout(Some(ANSWER_WITHIN)).expect("set");
     stream
 }
 
-/// The next answer of a connection.
+/// Reads the next response from a TCP connection.
 #[track_caller]
 pub fn next(stream: &mut TcpStream) -> Message {
     let mut length = [0; 2];
@@ -73,13 +73,13 @@ pub fn next(stream: &mut TcpStream) -> Message {
     Message::from_vec(&bytes).expect("a message")
 }
 
-/// The records of an answer, as zone files have them.
+/// The data of a response's answer records, in zone file syntax.
 pub fn data(message: &Message) -> BTreeSet<String> {
     let records = message.answers.iter();
     records.map(|record| record.data.to_string()).collect()
 }
 
-/// The tools that are there; what is missing is said.
+/// Those of `dig` and `kdig` that are installed. Reports each missing one as a skip.
 pub fn tools() -> Vec<&'static str> {
     let installed = ["dig", "kdig"].into_iter().filter(|tool| {
         let tried = Command::new(tool).arg("-v").output();
@@ -100,7 +100,7 @@ pub fn receive(socket: &UdpSocket, buffer: &mut [u8]) -> std::io::Result<(usize,
     }
 }
 
-/// All that a tool prints about a question.
+/// Runs a query with a tool, and returns its stdout and stderr.
 pub fn says(tool: &str, to: SocketAddr, arguments: &[&str]) -> String {
     let mut command = Command::new(tool);
     command
@@ -112,7 +112,7 @@ pub fn says(tool: &str, to: SocketAddr, arguments: &[&str]) -> String {
     text(&output.stdout) + &text(&output.stderr)
 }
 
-/// The records of an answer by a tool: `TTL TYPE DATA`.
+/// Runs a query with a tool, and returns the answer records as `TTL TYPE DATA`.
 #[track_caller]
 pub fn records(tool: &str, to: SocketAddr, arguments: &[&str]) -> BTreeSet<String> {
     let said = says(tool, to, &[&["+noall", "+answer"], arguments].concat());

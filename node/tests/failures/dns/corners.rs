@@ -1,4 +1,4 @@
-//! The protocol's corners, and those who go beyond them.
+//! Edge cases of the DNS service: unsupported and malformed queries, rate limiting, and idle TCP connections.
 
 use super::asking::receive;
 use super::asking::{ANSWER_WITHIN, connect, exchange, framed, next, question, says, tools};
@@ -11,7 +11,7 @@ use std::time::Duration;
 use trust_dns_resolver::proto::op::{Message, ResponseCode};
 
 #[test]
-fn corners_of_the_protocol_are_as_the_tools_expect_them() {
+fn unsupported_and_malformed_queries_get_standard_responses() {
     if !tools().contains(&"dig") {
         return;
     }
@@ -43,7 +43,7 @@ fn corners_of_the_protocol_are_as_the_tools_expect_them() {
         let refused = said.contains("Transfer failed") || said.contains("REFUSED");
         assert!(refused, "{program}: {said}");
     }
-    // Cases mixed, which resolvers do to be harder to fool, come back as they went.
+    // Resolvers randomize the case of a name against spoofing, so the response must preserve it.
     let mixed: String = name
         .chars()
         .enumerate()
@@ -58,7 +58,7 @@ fn corners_of_the_protocol_are_as_the_tools_expect_them() {
     let bytes = question(&mixed, "SRV");
     let answer = exchange(to, home("eu"), &bytes).expect("an answer");
     assert_eq!(answer[12..bytes.len()], bytes[12..]);
-    // Garbage gets a form error when it has a head, and an answer nothing at all.
+    // Garbage with a complete header gets FORMERR. A message that is itself a response is dropped.
     let garbage = exchange(to, home("eu"), &[7; 40]);
     assert!(garbage.is_some_and(|answer| answer[..2] == [7, 7]));
     let before = world.metrics("eu-1", "pontoon_dns_dropped_total{reason=\"response\"}");
@@ -78,7 +78,7 @@ fn corners_of_the_protocol_are_as_the_tools_expect_them() {
     );
     let after = world.metrics("eu-1", "pontoon_dns_dropped_total{reason=\"response\"}");
     assert_eq!(after - before, 1.0);
-    // Several questions at once over one connection, in pieces; the last is garbage, which ends it.
+    // Pipelined queries on one connection, sent in fragments. The last is garbage, which closes the connection.
     let mut stream = connect(to);
     let all = [
         framed(&bytes),
@@ -100,7 +100,7 @@ fn corners_of_the_protocol_are_as_the_tools_expect_them() {
 }
 
 #[test]
-fn a_flood_from_one_prefix_is_held_up_and_nobody_else_is() {
+fn flood_is_rate_limited_only_for_its_prefix() {
     let world = World::get();
     let _alone = alone();
     let to = world.dns("ap-2");
@@ -130,7 +130,7 @@ fn a_flood_from_one_prefix_is_held_up_and_nobody_else_is() {
         }
     }
     assert!(whole >= RATE, "{whole} {cut}");
-    // Whoever is sent to TCP is served there.
+    // A client that gets a truncated response is served over TCP.
     let mut stream = connect(to);
     stream.write_all(&framed(&bytes)).expect("sent");
     assert_eq!(next(&mut stream).answers.len(), 2);
@@ -142,7 +142,7 @@ fn a_flood_from_one_prefix_is_held_up_and_nobody_else_is() {
 }
 
 #[test]
-fn a_connection_without_questions_is_closed() {
+fn idle_tcp_connection_is_closed() {
     let world = World::get();
     let server = world.dns("us-2");
     // Before the connection, so that a slow machine can only lengthen the measured time.

@@ -1,4 +1,4 @@
-//! The line that `pontoon dev` prints.
+//! Runs the `dig` command that `pontoon dev` prints.
 
 use super::asking::tools;
 use super::world::SEEN_WITHIN;
@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::process::Command;
 
 #[test]
-fn the_line_that_pontoon_dev_prints_works_and_says_which_ports_are_whose() {
+fn dig_command_printed_by_dev_lists_the_ports_of_live_nodes() {
     let _turn = turn();
     let cluster = Cluster::start();
     let _logs = cluster.logs_on_panic();

@@ -1,4 +1,4 @@
-//! Clients and sidecars that know one name, while regions and nodes go and come.
+//! DNS failover: clients and sidecars that know only a DNS name keep working while regions and nodes fail, drain and return.
 
 use super::asking::{records, tools};
 use super::world::{SEEN_WITHIN, World, ZONE, home, ip};
@@ -16,11 +16,11 @@ use std::process::Command;
 use std::time::Duration;
 use trust_dns_resolver::proto::op::ResponseCode;
 
-/// How long answers count unless the configuration says otherwise.
+/// The default TTL of the address records of the zone and its regions.
 const ANSWERS_COUNT: Duration = Duration::from_secs(5);
 
-/// A function of the cluster's own, made by the command line. None when a step took too long, which
-/// may still have been done: the next attempt uses other names.
+/// Creates a function with the CLI. Returns `None` if a step timed out. That step may still have been applied, so each attempt
+/// uses new names.
 fn create(admin: &str, attempt: u32) -> Option<Function> {
     let ask = |line: &str| {
         let words: Vec<&str> = line.split(' ').collect();
@@ -45,7 +45,7 @@ fn create(admin: &str, attempt: u32) -> Option<Function> {
 }
 
 #[test]
-fn clients_and_sidecars_find_their_way_when_a_region_dies_and_when_it_comes_back() {
+fn clients_and_sidecars_fail_over_when_a_region_dies_and_return_with_it() {
     let world = World::get();
     let _alone = alone();
     let Some(client) = Client::start() else {
@@ -59,7 +59,7 @@ fn clients_and_sidecars_find_their_way_when_a_region_dies_and_when_it_comes_back
     let function = wait::until(2 * SEEN_WITHIN, "a function is made", || {
         create(&admin, attempts.next()?)
     });
-    // A sidecar that knows nothing but a name and whom to ask.
+    // This sidecar is given only an SRV name and the DNS servers.
     let servers = ["us-1", "ap-1"]
         .map(|node| world.dns(node).to_string())
         .join(",");
@@ -95,7 +95,7 @@ fn clients_and_sidecars_find_their_way_when_a_region_dies_and_when_it_comes_back
     assert_eq!(call.json()["count"], 1);
     let session = call.session();
 
-    // What the catalog has measured says which one is next.
+    // The catalog's latency measurements determine the nearest region.
     let regions = cli::ask(&admin, ADMIN_TOKEN, &["region", "list"]);
     let eu = regions
         .as_array()
@@ -127,7 +127,7 @@ fn clients_and_sidecars_find_their_way_when_a_region_dies_and_when_it_comes_back
         let only = world.ask(node, home("us"), &format!("eu.{ZONE}"), "A");
         assert_eq!(only.metadata.response_code, ResponseCode::NoError);
         assert!(only.answers.is_empty() && only.authorities.len() == 1);
-        // Its nodes still have their names, and others look for them there.
+        // The dead region's nodes keep their own names, which their peers resolve.
         assert_eq!(
             world
                 .addresses(node, "us", &format!("eu-1.peer.{ZONE}"))
@@ -145,7 +145,7 @@ fn clients_and_sidecars_find_their_way_when_a_region_dies_and_when_it_comes_back
         assert_eq!(found, wanted, "{program}");
     }
 
-    // The client asks again, and goes on.
+    // The client resolves the name again, and resumes its session.
     let second = resolve("ap-1", "eu").expect("an address");
     client.connect("second", &format!("{second}:{}", world.ports[0]));
     let keys = function.keys(&[("nvcf-reqid", &session)]);
@@ -168,7 +168,7 @@ fn clients_and_sidecars_find_their_way_when_a_region_dies_and_when_it_comes_back
         },
     );
 
-    // A node that drains is left out at once, answers on, and comes back.
+    // A draining node is immediately removed from responses, but still serves DNS. It returns after `undrain`.
     let only = |node: &str| BTreeSet::from([ip(node).to_string()]);
     let drained = pontoon_net::clock::now();
     cli::ask(&admin, ADMIN_TOKEN, &["node", "drain", "ap-1"]);
@@ -179,7 +179,7 @@ fn clients_and_sidecars_find_their_way_when_a_region_dies_and_when_it_comes_back
             .all(|found| *found == only("ap-2"))
             .then_some(())
     });
-    // Whoever has an older answer, which may name no other node, comes in until that is too old.
+    // A cached response may name only this node, so it accepts clients until the TTL has passed.
     let client = (ip("ap-1"), world.ports[0]);
     wait::until(SEEN_WITHIN, "it takes no more clients", || {
         TcpStream::connect(client).is_err().then_some(())
@@ -201,7 +201,7 @@ fn clients_and_sidecars_find_their_way_when_a_region_dies_and_when_it_comes_back
     );
     world.start_node("ap-1");
     wait::until(2 * SEEN_WITHIN, "it is back after its start", || {
-        // The next test may ask any node.
+        // The next test may query any node.
         let nodes = ["eu-1", "eu-2", "us-1", "us-2", "ap-1", "ap-2"];
         (nodes.map(|node| world.all(node).len()) == [6; 6]).then_some(())
     });

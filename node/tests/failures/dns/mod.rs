@@ -1,7 +1,7 @@
-//! DNS answers of real nodes, asked by `dig`, `kdig` and a client of our own: what each name has, how the
-//! protocol's corners are met, and that clients find their way when a region dies.
+//! Tests of the DNS service of real nodes, queried with `dig`, `kdig` and a hand-written client. They cover its records, the
+//! protocol's edge cases, and failover when a region dies.
 //!
-//! [`world`] is the cluster, [`asking`] the ways to ask it.
+//! [`world`] is the cluster, and [`asking`] has the DNS clients.
 
 mod asking;
 mod world;

@@ -1,4 +1,4 @@
-//! What each name has, and for whom.
+//! Tests the records of each name in the zone, and how the client's location selects the region.
 
 use super::asking::{connect, data, framed, next, question, records, says, tools};
 use super::world::{REGIONS, World, ZONE, home, ip};
@@ -84,7 +84,7 @@ fn dig_kdig_and_our_own_client_read_the_same_records() {
             }
         }
         let udp = world.ask("eu-1", home("us"), &name, kind);
-        // What holds for both ways: the tools' data are ours.
+        // The hand-written client must see the same data as the tools.
         if kind != "ANY" && kind != "SOA" {
             let plain = wanted.iter().filter_map(|line| line.splitn(3, ' ').nth(2));
             assert_eq!(
@@ -94,7 +94,7 @@ fn dig_kdig_and_our_own_client_read_the_same_records() {
             );
         }
         assert_eq!(udp.answers.len(), wanted.len());
-        // One after the other over one connection, which comes from nowhere in the table.
+        // Sequential queries on one TCP connection, whose source address matches no configured prefix.
         connection
             .write_all(&framed(&question(&name, kind)))
             .expect("sent");
@@ -116,7 +116,7 @@ fn dig_kdig_and_our_own_client_read_the_same_records() {
         "512 bytes are too few for six targets"
     );
     for program in tools() {
-        // Both ask again by TCP by themselves.
+        // Both tools retry over TCP automatically.
         let name = format!("_pontoon-client._tcp.{ZONE}");
         let found = records(
             program,
@@ -139,7 +139,7 @@ fn dig_kdig_and_our_own_client_read_the_same_records() {
 }
 
 #[test]
-fn the_client_subnet_decides_or_else_the_resolvers_address_or_else_the_nodes_region() {
+fn region_is_selected_by_client_subnet_then_resolver_address_then_node() {
     let world = World::get();
     let _alone = alone();
     let of = |region: &str| -> BTreeSet<String> {
@@ -151,7 +151,7 @@ fn the_client_subnet_decides_or_else_the_resolvers_address_or_else_the_nodes_reg
         for region in REGIONS {
             assert_eq!(world.addresses(node, region, ZONE), of(region), "{node}");
         }
-        // From nowhere in the table.
+        // This address matches no configured prefix.
         let stranger = Ipv4Addr::new(127, 3, 0, 1);
         let own = node.split('-').next().expect("a region");
         assert_eq!(data(&world.ask(node, stranger, ZONE, "A")), of(own));
@@ -165,7 +165,7 @@ fn the_client_subnet_decides_or_else_the_resolvers_address_or_else_the_nodes_reg
             .collect();
         assert_eq!(found, wanted, "{program}");
         let text = says(program, world.dns("eu-1"), &subnet);
-        // dig and kdig: `CLIENT-SUBNET: 127.2.3.0/24/24`, `CLIENT-SUBNET: 127.2.3.0/24/24`.
+        // Both dig and kdig print `CLIENT-SUBNET: 127.2.3.0/24/24`.
         assert!(text.contains("127.2.3.0/24/24"), "{program}: {text}");
         let nobody = ["-b", "127.2.1.9", "+subnet=0.0.0.0/0", ZONE, "A"];
         let wanted = of("eu")

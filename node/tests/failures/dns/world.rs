@@ -1,5 +1,5 @@
-//! A cluster of two nodes in each of three regions, each on addresses of its own, 127.1.REGION.NODE, with
-//! the same ports everywhere, as on real machines. Whoever asks comes from 127.2.REGION.9.
+//! The cluster for the DNS tests: three regions of two nodes. As on real machines, each node has its own address
+//! (127.1.REGION.NODE) and the same ports. Queries come from 127.2.REGION.9.
 
 use super::asking::{data, exchange, question, with_edns};
 use crate::support::cluster;
@@ -17,14 +17,14 @@ use trust_dns_resolver::proto::op::Message;
 pub const ZONE: &str =
     "answers-by-udp-are-cut.where-the-name-of-a-zone-is-as-long-as-this.example.com";
 
-/// The regions, by their numbers.
+/// The regions, in the order of their address octets.
 pub const REGIONS: [&str; 3] = ["eu", "us", "ap"];
 
-/// How long a change may take until it is in answers: a node that was killed is missed for 1.5 s, after
-/// an election if it led the catalog, and the machine is busy.
+/// The timeout for a change to appear in responses. Detecting a killed node takes 1.5 s, plus an election if it led the
+/// catalog, on a busy machine.
 pub const SEEN_WITHIN: Duration = Duration::from_secs(30);
 
-/// How many answers a second one prefix gets: more than any test but one asks for.
+/// The rate limit per prefix, in responses per second. Only the flood test exceeds it.
 pub const RATE: u32 = 300;
 
 /// The cluster.
@@ -36,13 +36,13 @@ pub struct World {
     pub ports: [u16; 3],
 }
 
-/// Where a node is.
+/// A node's IP address.
 pub fn ip(node: &str) -> Ipv4Addr {
     let (region, number) = node.split_once('-').expect("a node's name");
     Ipv4Addr::new(127, 1, place(region), number.parse().expect("a number"))
 }
 
-/// Where clients of a region ask from.
+/// The source address of a region's clients.
 pub fn home(region: &str) -> Ipv4Addr {
     Ipv4Addr::new(127, 2, place(region), 9)
 }
@@ -150,7 +150,7 @@ impl World {
         world
     }
 
-    /// The nodes that an answer for the whole zone names.
+    /// The nodes in the zone's SRV records, as the node `at` reports them.
     pub fn all(&self, at: &str) -> BTreeSet<String> {
         let question = with_edns(question(&format!("_pontoon-client._tcp.{ZONE}"), "SRV"));
         // A node that is just starting doesn't listen yet.
@@ -166,7 +166,7 @@ impl World {
         targets.collect()
     }
 
-    /// Starts a node that doesn't run.
+    /// Starts a stopped node.
     pub fn start_node(&self, name: &str) {
         let mut running = self.running.lock().expect("no panic");
         let mut label = name.to_owned();
@@ -179,16 +179,16 @@ impl World {
         );
     }
 
-    /// Ends a node's process by a signal, and waits for its end.
+    /// Signals a node, and waits for it to exit.
     pub fn end_node(&self, name: &str, signal: Signal) {
         let member = self.running.lock().expect("no panic").remove(name);
         let member = member.expect("it runs");
         member.process().signal(signal);
-        // It takes clients until the answers that name it are old.
+        // It keeps accepting clients until cached responses that name it have expired.
         member.process().wait(SEEN_WITHIN);
     }
 
-    /// Where a node takes questions.
+    /// A node's DNS address.
     pub fn dns(&self, node: &str) -> SocketAddr {
         (ip(node), self.ports[2]).into()
     }
@@ -208,7 +208,7 @@ impl World {
         value.unwrap_or_else(|| panic!("{sample} is not in\n{page}"))
     }
 
-    /// Asks one node from somewhere, by UDP.
+    /// Sends a UDP query to a node from the address `from`.
     #[track_caller]
     pub fn ask(&self, node: &str, from: Ipv4Addr, name: &str, kind: &str) -> Message {
         let question = question(name, kind);
