@@ -8,7 +8,7 @@ use pontoon_net::tasks::{self, Kind};
 use pontoon_sim::{Client, Cluster, Function, Machine, Sidecar, Sim, Worker, simulate};
 use std::net::SocketAddr;
 
-/// The calls of one count. A table that grows now and then adds less than one allocation to each.
+/// The number of calls per measurement. An occasional table resize adds less than one allocation per call.
 const CALLS: u64 = 256;
 
 /// The maximum number of allocations of a small gRPC call.

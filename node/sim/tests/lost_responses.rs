@@ -1,4 +1,4 @@
-//! A node whose proposals are applied, but whose responses are lost.
+//! Tests that a session survives if its node's proposals are applied, but their responses are lost.
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;

@@ -1,4 +1,5 @@
-//! The scripted tests of whole clusters. They are one binary, because each binary links the whole node.
+//! The scripted tests of whole clusters in the deterministic simulation. They are one binary, because each binary links the
+//! whole node.
 
 #![allow(unreachable_pub, reason = "a module tree inside a test binary")]
 

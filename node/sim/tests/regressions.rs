@@ -74,7 +74,7 @@ fn rejoining_node_gets_no_membership_by_heartbeats_of_its_previous_life() {
         node.start();
         let is_admitted = || groups.catalog().state().node_by_name(&node.name).map(drop);
         catch(&sim, "the node is admitted again", is_admitted).await;
-        // The new life sends no heartbeat, and the last one of the previous life is still recent.
+        // The rejoined node sends no heartbeat, and its last one from before the removal is still recent.
         node.process().pause();
         assert!(sim.elapsed() - left < secs(1));
 

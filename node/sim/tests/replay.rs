@@ -1,4 +1,4 @@
-//! The same seed gives the same run.
+//! Tests that the simulation is deterministic: the same seed gives the same packets and log lines.
 
 use pontoon_sim::{Client, Cluster, Function, Sidecar, Sim, secs, simulate};
 

@@ -1,4 +1,4 @@
-//! Slow disks delay writes. docs/internals/storage.md ("Slow disks") has the limit.
+//! Tests of writes and elections on slow disks. docs/internals/storage.md ("Slow disks") gives the limit.
 
 use futures::future::join_all;
 use pontoon_raft::catalog::Catalog;

@@ -1,4 +1,4 @@
-//! Nodes that must not join, and the error that each reports.
+//! Tests that a cluster rejects nodes that must not join, and the error that each reports.
 
 use crate::admin::support::{
     assert_contains, await_exit, await_log, duplicate, rows, single_node, start_rejected,

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 
-/// A path in the directory of the run.
+/// A path among this run's temporary files.
 fn path(sim: &Sim, name: &str) -> String {
     sim.directory()
         .join(name)

@@ -1,4 +1,4 @@
-//! The first start: a cluster is created once, by exactly its initial members.
+//! Tests of bootstrap: a cluster is created exactly once, and only with all its initial members.
 
 use crate::admin::support::{
     assert_contains, await_equal_replicas, await_groups, await_log, rows, set_members, text,
@@ -41,7 +41,7 @@ impl SameCluster {
     }
 }
 
-/// The nodes run, but have no node number and therefore no Raft log.
+/// Asserts that the nodes are running, but have no node number and therefore no Raft log.
 #[track_caller]
 fn assert_not_bootstrapped(nodes: &[Node]) {
     for node in nodes {

@@ -1,4 +1,4 @@
-//! Commands for tenants, functions, versions and keys, their authorization, and the audit log.
+//! Tests of the admin commands for tenants, functions, versions and keys, their authorization, and the audit log.
 
 use crate::admin::support::{
     assert_contains, body, create_key, deploy, error_text, fails, open_session, rows, single_node,

@@ -1,4 +1,5 @@
-//! The files and the data of the console (O-CON-1). Simulated nodes listen beyond loopback, so it requires a token.
+//! Tests of the web console's assets and JSON endpoints (O-CON-1). Simulated nodes listen beyond loopback, so it requires a
+//! token.
 
 use crate::admin::support::{
     HttpResponse, assert_contains, body, create_key, deploy, header, open_session, rows,
@@ -155,7 +156,7 @@ fn o_con_1_token_is_required_beyond_loopback() {
 }
 
 #[test]
-fn o_con_1_workers_have_their_machine_also_after_they_have_left() {
+fn o_con_1_worker_host_is_listed_even_after_the_worker_has_left() {
     run(async |sim| {
         let cluster = Cluster::start(&sim, &Cluster::ONE_REGION).await;
         let (function, _) = deploy(&cluster).await;

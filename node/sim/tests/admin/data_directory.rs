@@ -1,4 +1,4 @@
-//! Data directories that a node must not run with: copies, outdated ones, and those of other nodes.
+//! Tests that a node rejects a data directory that is a copy, is outdated, or belongs to another node or cluster.
 
 use crate::admin::support::{
     ONE_NODE, assert_contains, await_equal_replicas, duplicate, single_node, start_rejected,
@@ -51,7 +51,7 @@ impl Backup {
 }
 
 #[test]
-fn restored_backup_is_rejected_and_empty_directory_catches_up() {
+fn restored_backup_is_rejected_and_empty_data_directory_catches_up() {
     run(async |sim| {
         let cluster = Cluster::start(&sim, &Cluster::ONE_REGION).await;
         let node = cluster.node("n3");
@@ -117,7 +117,7 @@ fn copy_with_older_boot_epoch_is_rejected() {
 }
 
 #[test]
-fn directory_of_a_replaced_incarnation_is_rejected() {
+fn data_directory_of_a_replaced_node_is_rejected() {
     run(async |sim| {
         let cluster = Cluster::start(&sim, &Cluster::ONE_REGION).await;
         let (nodes, node) = (cluster.nodes(), cluster.node("n2"));
@@ -153,7 +153,7 @@ fn directory_of_a_replaced_incarnation_is_rejected() {
 }
 
 #[test]
-fn directory_of_another_cluster_is_rejected_and_unchanged() {
+fn data_directory_of_another_cluster_is_rejected_and_unchanged() {
     run(async |sim| {
         let (_, owner) = single_node(&sim).await;
         owner.stop().await;
@@ -167,7 +167,7 @@ fn directory_of_another_cluster_is_rejected_and_unchanged() {
 }
 
 #[test]
-fn directory_of_another_node_is_rejected_and_unchanged() {
+fn data_directory_of_another_node_is_rejected_and_unchanged() {
     run(async |sim| {
         let cluster = Cluster::start(&sim, &Cluster::ONE_REGION).await;
         cluster.nodes().iter().for_each(Node::kill);

@@ -1,4 +1,4 @@
-//! `pontoon session explain` (O-WHY-1).
+//! Tests of `pontoon session explain`, which shows a session's history and why it ended (O-WHY-1).
 
 use crate::admin::support::{assert_contains, deploy, fails, rows, single_node, text};
 use pontoon_ctl::exit::Code;

@@ -1,4 +1,4 @@
-//! Commands that list and show the state of a cluster.
+//! Tests of the `list` and `show` commands for nodes, groups, sessions and catalog records.
 
 use crate::admin::support::{
     assert_contains, await_equal_replicas, await_groups, deploy, fails, rows, single_node, text,

@@ -1,4 +1,4 @@
-//! `/metrics` of a node.
+//! Tests of a node's `/metrics`: call counters under the names that dashboards use, and queue gauges.
 
 use crate::admin::support::{deploy, single_node};
 use pontoon_sim::{Client, Cluster, Function, SUM, Sidecar, millis, run, secs};

@@ -1,4 +1,4 @@
-//! The errors of a sidecar with a wrong key, worker address or node port.
+//! Tests of the errors that a sidecar reports for a wrong key, worker address or node port.
 
 use crate::admin::support::{EXIT_TIMEOUT, assert_contains, await_log, single_node};
 use pontoon_sim::{Function, Sidecar, Worker, run, secs};

@@ -1,4 +1,4 @@
-//! Helpers of several modules.
+//! Helpers for the admin tests: starting small clusters, running commands, and waiting for logs, exits and Raft groups.
 
 use bytes::Bytes;
 use futures::future::join_all;

@@ -1,4 +1,4 @@
-//! The webhook that reports calls which wait for a worker.
+//! Tests of the signed webhook that reports calls waiting for a worker.
 
 use crate::admin::support::{ONE_NODE, text};
 use base64::Engine as _;

@@ -1,4 +1,4 @@
-//! Credentials of another system, which nodes validate at its authority.
+//! Tests of credentials that nodes validate with an external authorization service, the *authority*.
 
 use crate::calls::support::{
     Authority, Fixture, INVALID_CREDENTIAL, NOT_AUTHORIZED, ONE_NODE, assert_took, with_credential,

@@ -1,4 +1,4 @@
-//! Links that a browser opens, and their cookie.
+//! Tests of browser links (`pontoon link`): URLs with a token that the node exchanges for a cookie (C-LNK).
 
 use crate::calls::support::{App, Fixture, ONE_NODE, Reply, text};
 use pontoon_sim::{Cluster, Function, Sim, run, secs};
@@ -121,7 +121,7 @@ fn c_lnk_1_link_sets_the_cookie_and_redirects_on_the_same_host() {
 }
 
 #[test]
-fn c_lnk_2_c_lnk_3_cookie_works_only_for_its_own_origin_and_never_passes() {
+fn c_lnk_2_c_lnk_3_cookie_works_only_for_its_own_origin_and_is_never_forwarded() {
     run(async |sim| {
         let (fixture, function) = start(&sim).await;
         let sibling = fixture.create_sibling(&function, "sibling", &[]).await;

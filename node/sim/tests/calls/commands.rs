@@ -119,7 +119,7 @@ fn o_wrn_1_open_trust_in_shared_issuer_warns_and_fails_only_strict_health() {
         let token = provider.token("stranger", json!({"iss": google}));
         assert_eq!(fixture.post_as(&function, &token).await.status, 200);
 
-        // Neither of these keeps a stranger out.
+        // Neither of these restricts who is accepted.
         assert!(warns(google, &["--function", "acme"]).await);
         assert!(warns(google, &["--subject", "ada", "--subject", "*"]).await);
         assert!(!warns(google, &["--claim", "hd=acme.com"]).await);

@@ -1,4 +1,4 @@
-//! Workers whose calls fail are ejected, and `--retry` hides their failures.
+//! Tests of outlier ejection: workers whose calls fail are ejected, and `--retry` hides their failures (C-EJE).
 
 use crate::calls::support::{BOTH_KINDS, Fixture, ONE_NODE, text};
 use futures::future::join_all;
@@ -21,7 +21,7 @@ async fn failures(fixture: &Fixture, node: usize, function: &Function, calls: us
 }
 
 async fn state(fixture: &Fixture, sidecar: &Sidecar) -> [String; 2] {
-    // Reports travel with the nodes' pings.
+    // Ejection reports are piggybacked on the nodes' pings.
     fixture.sim.advance(secs(2)).await;
     let row = sidecar.listed().await.expect("the worker is listed");
     ["state", "problem"].map(|field| row[field].as_str().expect("text").to_owned())

@@ -1,4 +1,4 @@
-//! The error responses of the contract.
+//! Tests of the contract's error responses (C-ERR), over gRPC and plain HTTP.
 
 use crate::calls::support::{
     Fixture, Headers, INVALID_CREDENTIAL, NO_FUNCTION, NO_SESSION, NO_WORKER, NOT_AUTHORIZED,

@@ -1,4 +1,4 @@
-//! The path from a node to a worker: headers, streams, cancellation and idle links.
+//! Tests of forwarding from a node to a worker: headers, streams, cancellation and idle links.
 
 use crate::calls::support::{Fixture, HOLD, ONE_NODE, cookie};
 use futures::future::join_all;

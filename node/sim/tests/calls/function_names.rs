@@ -1,4 +1,4 @@
-//! Calls that have no function id, or no `authorization` header.
+//! Tests how a call names its function (id, name, alias, host or credential), and API key headers other than `authorization`.
 
 use crate::calls::support::{
     App, Fixture, NO_FUNCTION, NOT_AUTHORIZED, ONE_NODE, Provider, bearer_only, trust,

@@ -1,4 +1,4 @@
-//! Tenants and users stay apart: in browsers, in shared caches, and at the worker.
+//! Tests of isolation between tenants and between users: in browsers, in shared caches, and at the worker.
 
 use crate::calls::support::{
     App, Fixture, NAME, NOT_AUTHORIZED, ONE_NODE, Provider, Reply, bearer_only, text, trust,

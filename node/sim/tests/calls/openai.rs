@@ -198,7 +198,7 @@ fn c_api_3_requests_of_one_user_wait_for_memory_and_block_no_other() {
             .with_key(&eve, &["--subject", "ada", "--may-mint"])
             .await;
         let connection = fixture.http(0).await;
-        // Each of these reserves 32 MiB, and has earned 15 s plus 64 s.
+        // Each of these reserves 32 MiB. The data sent extends its timeout from 15 s by 64 s.
         let stalled = [(); 2].map(|()| {
             let (mut body, reply) = connection.start(CHAT, &bearer_only(&eve));
             body.send_data(vec![b' '; 4 * MIB].into(), false)

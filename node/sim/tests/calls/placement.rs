@@ -1,4 +1,4 @@
-//! The version and the region of a new session, as in `docs/internals/openings.md`.
+//! Tests how the version and the region of a new session are chosen (`docs/internals/openings.md`).
 
 use crate::calls::support::{Fixture, NO_WORKER, ONE_NODE, any_version, assert_took};
 use pontoon_proto::id::RequestId;

@@ -1,4 +1,4 @@
-//! Sessions that only their owners may resume or end.
+//! Tests of private sessions, which only their owners may resume or end (C-RSM-9).
 
 use crate::calls::support::{
     ABSORB, Authority, Fixture, Headers, Http, NO_SESSION, Provider, Reply, any_version, cookie,

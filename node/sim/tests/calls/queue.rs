@@ -1,4 +1,4 @@
-//! Opens that wait for a slot.
+//! Tests of the queue in which new sessions wait for a free slot: order, cancellation, fairness and other regions.
 
 use crate::calls::support::{
     Fixture, Headers, NO_SESSION, NO_WORKER, ONE_NODE, any_version, assert_took, text,

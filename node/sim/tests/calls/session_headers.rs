@@ -1,4 +1,4 @@
-//! Versions with `--session-header`, whose workers issue their own session ids.
+//! Tests of versions with `--session-header`, whose workers issue their own session ids, as MCP servers do (C-APP).
 
 use crate::calls::support::{
     App, Fixture, Http, NAME, NO_SESSION, NO_WORKER, ONE_NODE, Reply, UNKNOWN_ID, cookie, text,

@@ -1,4 +1,4 @@
-//! Sessions that callers get or create by name.
+//! Tests of named sessions: callers that send the same name share a session, which the first one creates (C-NAM).
 
 use crate::calls::support::{
     ABSORB, App, Fixture, NAME, NO_SESSION, ONE_NODE, Reply, any_version, cookie, text,

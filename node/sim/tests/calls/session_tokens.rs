@@ -1,4 +1,4 @@
-//! Session tokens, which a backend mints with its key.
+//! Tests of session tokens: restricted credentials that a backend mints with its key (C-TOK).
 
 use crate::calls::support::{
     ABSORB, App, Fixture, INVALID_CREDENTIAL, NAME, NO_FUNCTION, NO_SESSION, NOT_AUTHORIZED,

@@ -1,4 +1,4 @@
-//! A worker without output is the last choice, and nothing is aborted because of that.
+//! Tests of stall detection: a worker that produces no output is chosen last, but its calls are never aborted (C-EJE-3).
 
 use crate::calls::support::{BOTH_KINDS, Fixture, HOLD, ONE_NODE};
 use futures::future::join_all;
@@ -122,7 +122,7 @@ fn c_eje_3_stalls_eject_from_an_openai_version_unless_all_workers_stall() {
 }
 
 #[test]
-fn c_eje_3_a_get_does_not_stall() {
+fn c_eje_3_get_request_does_not_count_as_a_stall() {
     run(async |sim| {
         let fixture = Fixture::start(&sim, &ONE_NODE).await;
         let (function, [polled]) = fixture.pool::<1>(&["--slots", "2", "--stateless"]).await;

@@ -1,4 +1,4 @@
-//! Versions without sessions: each call takes a free slot of any worker, or waits for one.
+//! Tests of stateless versions: each call takes a free slot of any worker, or waits for one (C-ANY).
 
 use crate::calls::support::{ABSORB, Fixture, HOLD, ONE_NODE, Reply, any_version, text};
 use bytes::Bytes;

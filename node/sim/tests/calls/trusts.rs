@@ -1,4 +1,5 @@
-//! Restrictions and signing keys of trusts, and the tokens of common identity providers.
+//! Tests of a tenant's trusts in identity providers: their restrictions and signing keys, and the token formats of common
+//! providers.
 
 use crate::calls::support::{
     Fixture, INVALID_CREDENTIAL, NO_SESSION, ONE_NODE, Provider, trust, with_credential,

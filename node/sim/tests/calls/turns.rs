@@ -1,4 +1,4 @@
-//! Users take turns in the queues, `--per-user` limits their slots, and a timeout says why.
+//! Tests of fair queueing: users take turns, `--per-user` limits their slots, and a queue timeout reports its reason (C-QUE).
 
 use crate::calls::support::{BOTH_KINDS, Fixture, NO_WORKER, ONE_NODE, Reply};
 use futures::future::join_all;
@@ -19,7 +19,7 @@ async fn during_flood<T>(
 }
 
 #[test]
-fn c_que_1_another_user_passes_a_flood_at_any_node() {
+fn c_que_1_another_user_overtakes_a_flood_at_any_node() {
     for (kind, has_ejected) in BOTH_KINDS
         .into_iter()
         .flat_map(|kind| [(kind, false), (kind, true)])

@@ -1,4 +1,4 @@
-//! The regional health check of a node without a quorum.
+//! Tests of the regional health check, by which DNS failover withdraws a partitioned region (O-DNS-1).
 
 use crate::calls::support::Fixture;
 use pontoon_sim::{Cluster, Node, Sim, run, secs};

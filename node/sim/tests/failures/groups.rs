@@ -1,4 +1,4 @@
-//! The Raft groups as the admin API reports them.
+//! Helpers that read the Raft groups from the admin API, and wait for their voters and replicas to converge.
 
 use futures::future::join_all;
 use pontoon_sim::{Cluster, Node, secs};

@@ -1,4 +1,4 @@
-//! Clients that continuously open and resume sessions at random nodes, and validate every response.
+//! A load generator: clients that continuously open and resume sessions at random nodes, and validate every response.
 
 use crate::failures::setup::{LONG_WINDOW, Session, Setup, UNAVAILABLE, is_retryable};
 use parking_lot::Mutex;

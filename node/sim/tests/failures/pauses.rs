@@ -1,4 +1,4 @@
-//! A node that is paused, and receives calls before its replicas have caught up.
+//! Tests of a paused node that receives calls before its replicas have caught up.
 
 use crate::failures::setup::{
     NODE_LOST_AFTER, NOT_FOUND, Session, Setup, assert_between, assert_echoes, is_retryable,

@@ -227,7 +227,7 @@ fn c_rsm_8_sessions_resume_without_a_quorum_except_at_a_restarted_node() {
             }
         }
 
-        // A restarted node can't tell how old its replicas are, and may have missed a revocation.
+        // A restarted node doesn't know how stale its replicas are, and may have missed a revocation.
         let restarted = &survivors[2];
         restarted.kill();
         restarted.start();

@@ -1,4 +1,4 @@
-//! The only initial member of a cluster that has grown loses its disk (H-41).
+//! Tests that no second cluster survives if the only initial member (the founder) of a grown cluster loses its disk (H-41).
 
 use crate::failures::groups;
 use crate::failures::setup::{await_readiness, block_peer_port, sorted_column, text};

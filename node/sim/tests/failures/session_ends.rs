@@ -1,4 +1,5 @@
-//! A session ends while its sidecar and one of the sidecar's nodes can't learn of that (H-19, C-RSM-10).
+//! Tests that "not found" is final even if the sidecar and one of its nodes haven't learned of the session's end (H-19,
+//! C-RSM-10).
 
 use crate::failures::setup::{
     NOT_FOUND, Setup, assert_at_most, assert_between, session_states, unknown_id,

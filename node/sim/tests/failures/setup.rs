@@ -1,4 +1,4 @@
-//! A cluster with one worker, and a client's model of a session.
+//! The fixture of the failure tests: a cluster with one worker, and a client-side model that validates a session's responses.
 
 use crate::failures::groups;
 use pontoon_ctl::exit::Code as ExitCode;

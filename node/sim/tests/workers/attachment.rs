@@ -1,4 +1,4 @@
-//! Workers that lose their attachment (K-ATT-5) or their key (K-ATT-4).
+//! Tests of workers that lose their attachment to the nodes (K-ATT-5), or whose key is revoked (K-ATT-4).
 
 use crate::workers::fixture::{Fixture, ONE_NODE, PROMPTLY, worker_ports};
 use crate::workers::load_balancer::LoadBalancer;

@@ -1,4 +1,4 @@
-//! `pontoon sidecar --check` (K-OPS-2).
+//! Tests of `pontoon sidecar --check`, which diagnoses a sidecar's setup without attaching (K-OPS-2).
 
 use crate::workers::fixture::{Fixture, ONE_NODE, worker_ports};
 use crate::workers::http_proxy::{self, Behavior};

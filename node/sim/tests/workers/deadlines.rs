@@ -44,7 +44,7 @@ fn c_err_7_c_err_11_retryable_rejections_never_run_and_no_call_runs_twice() {
             sim.network().heal();
         };
         let (results, ()) = tokio::join!(join_all(calls), stall);
-        // A call that is still on its way arrives within this time.
+        // A call that is still in flight arrives within this time.
         sim.advance(secs(15)).await;
 
         for (status, path) in &results {

@@ -1,4 +1,4 @@
-//! A stream of numbered messages that a worker echoes, in each protocol that Pontoon forwards.
+//! A test stream of numbered messages that a worker echoes, in each protocol that Pontoon forwards. It measures pauses.
 
 use crate::workers::fixture::Fixture;
 use pontoon_net::clock;

@@ -1,4 +1,4 @@
-//! A call takes one round trip after any pause, and a burst takes one dial per call.
+//! Latency tests: the first call after any idle time takes one round trip, and a burst takes one dial per call.
 
 use crate::workers::fixture::{Fixture, ONE_NODE};
 use futures::future::join_all;

@@ -1,4 +1,4 @@
-//! A cluster with a client, and the calls and checks that several modules need.
+//! The fixture of the worker tests: a cluster with a client, and shared helpers for calls, sidecars and tunnels.
 
 use bytes::Bytes;
 use pontoon_sim::{

@@ -1,4 +1,4 @@
-//! Sessions, sidecars and drains leave no tunnel, relay, task or socket behind.
+//! Tests that sessions, sidecars and drains leak no tunnel, relay, task or socket.
 
 use crate::workers::fixture::{
     Fixture, RELAYS_ACTIVE, SIDECAR_TUNNELS, TUNNELS_ACTIVE, slots_used,

@@ -1,5 +1,5 @@
-//! Credits of stateless workers when a node or relay hangs, a credit stream breaks, or its relay drains (K-CRD-1), and after a
-//! caller's mistake (C-ANY-6).
+//! Tests of the credit leases of stateless workers: if a node or relay hangs, a credit stream breaks, or its relay drains
+//! (K-CRD-1), and after a client error (C-ANY-6).
 
 use crate::workers::fixture::{Fixture, ONE_NODE, PROMPTLY, Request, worker_ports};
 use crate::workers::server::GatedServer;

@@ -1,4 +1,4 @@
-//! The end of a session, as its client, its worker and the directory see it.
+//! Tests of how sessions end by preemption, release or worker loss, as seen by the client, the worker and the directory.
 
 use crate::workers::fixture::{
     ABSORB, Fixture, ONE_NODE, PROMPTLY, close_stream, open_stream, slots_used,

@@ -1,4 +1,4 @@
-//! Links save dials, and limit their memory.
+//! Tests that reusing links saves dials, and that their buffers stay within the memory budget (K-CON-8).
 
 use crate::workers::fixture::{Fixture, ONE_NODE, PROMPTLY, SIDECAR_TUNNELS, worker_ports};
 use crate::workers::server::{RequestHeaders, listen, respond};

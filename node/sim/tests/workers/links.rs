@@ -1,4 +1,5 @@
-//! Workers that no tunnel reaches, clients that vanish, and pages that call two functions.
+//! Tests of hazards on the path of a call: workers that no tunnel reaches, clients that are killed or abandon their sessions,
+//! and pages that call two functions with one cookie.
 
 use crate::workers::fixture::{
     ABSORB, Fixture, ONE_NODE, PROMPTLY, SIDECAR_TUNNELS, assert_echoes, open_stream, slots_used,

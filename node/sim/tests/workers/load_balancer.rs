@@ -61,7 +61,7 @@ impl LoadBalancer {
         *self = LoadBalancer::start_on(self.process.machine(), &self.name, &self.backends);
     }
 
-    /// Has new connections closed once they have carried nothing for this long.
+    /// Makes new connections close after this long without traffic.
     pub fn set_idle_timeout(&self, timeout: Duration) {
         self.idle_timeout.get_or_init(|| timeout);
     }

@@ -1,4 +1,4 @@
-//! Servers that are made for localhost: they check `host` and `origin`, and listen before their model is loaded.
+//! Tests of workers that are designed for localhost: they check `host` and `origin`, and listen before their model is loaded.
 
 use crate::workers::fixture::{Fixture, ONE_NODE, PROMPTLY};
 use crate::workers::server::{RequestHeaders, Stream, listen, respond};

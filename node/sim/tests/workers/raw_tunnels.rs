@@ -1,4 +1,4 @@
-//! Tunnels without links, as a cluster has them while one of its nodes runs 0.2.0 (K-CON-1).
+//! Tests of raw tunnels, without resumable links, which a cluster uses while one of its nodes runs 0.2.0 (K-CON-1).
 
 use crate::workers::echo::{Echo, Protocol};
 use crate::workers::fixture::{Fixture, PROMPTLY, RELAYED, UNREACHABLE, worker_ports};

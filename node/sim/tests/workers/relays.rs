@@ -1,4 +1,4 @@
-//! Tunnels whose CONNECT arrives at another node than the entry node.
+//! Tests of relays: tunnels whose CONNECT arrives at a node other than the entry node.
 //!
 //! All nodes advertise an unreachable worker port, so a sidecar can dial only the addresses through which it is attached.
 
@@ -271,7 +271,7 @@ fn k_con_2_h_25_used_and_unknown_tickets_are_rejected_through_a_relay() {
 fn k_con_2_h_25_ticket_of_a_previous_boot_is_rejected_through_a_relay() {
     run(async |sim| {
         let relayed = Relayed::start(&sim).await;
-        // The sidecar gives its tunnel up meanwhile, so it presents no secret to the next boot.
+        // The sidecar abandons its tunnel meanwhile, so it presents no secret to the restarted node.
         relayed.entry.kill();
         sim.advance(secs(9)).await;
         let response = relayed.connect_with(&relayed.relay, &relayed.ticket).await;

@@ -1,4 +1,4 @@
-//! The framing with which a request body without a length reaches an HTTP/1.1 worker (C-FWD-10).
+//! Tests how a request body of unknown length is framed for an HTTP/1.1 worker: buffered with a length, or chunked (C-FWD-10).
 
 use crate::workers::fixture::{Fixture, Headers, ONE_NODE};
 use crate::workers::http_client::{HttpConnection, Protocol, Upload};

@@ -1,4 +1,4 @@
-//! A sidecar that stops or restarts while its worker's process lives on (K-ATT-3, K-ATT-8).
+//! Tests of a sidecar that stops or restarts while its worker's process keeps running (K-ATT-3, K-ATT-8).
 
 use crate::workers::fixture::{
     Fixture, ONE_NODE, PROMPTLY, UNREACHABLE, assert_echoes, close_stream, open_stream,
@@ -315,7 +315,7 @@ fn k_att_3_only_worker_drains_in_the_last_20_s_and_with_on_drain() {
 }
 
 #[test]
-fn k_att_3_one_of_two_workers_that_stop_together_serves_on() {
+fn k_att_3_one_of_two_workers_that_stop_together_keeps_serving() {
     run(async |sim| {
         let fixture = Fixture::start(&sim, &Cluster::ONE_REGION).await;
         let function = fixture.function(&["--stateless", "--slots", "2"]).await;

@@ -1,4 +1,4 @@
-//! The route of a tunnel if there are several: direct, also in a burst, unless a relay is faster.
+//! Tests how a sidecar selects a tunnel's route: direct, even in a burst, unless a relay is faster.
 
 use crate::workers::fixture::{Fixture, RELAYED};
 use crate::workers::load_balancer::LoadBalancer;

@@ -1,4 +1,4 @@
-//! Checks of sessions and workers, as clients and the admin API see them.
+//! Helpers that open and resume sessions, and assert the state of sessions and workers as clients and the admin API see it.
 
 use crate::workers::fixture::{ABSORB, Fixture, PROMPTLY, text};
 use pontoon_sim::{Connection, Function, Node, Sidecar};

@@ -60,7 +60,7 @@ impl App {
             .count()
     }
 
-    /// Holds no request any longer.
+    /// Releases all held requests, and stops holding new ones.
     pub fn release(&self) {
         self.released.cancel();
     }

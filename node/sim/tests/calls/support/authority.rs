@@ -1,4 +1,4 @@
-//! The authority of another system: the gRPC service `nvcf.Proxy`.
+//! A mock of the external authorization service (the *authority*): the gRPC service `nvcf.Proxy`.
 
 use super::server;
 use parking_lot::Mutex;
@@ -12,7 +12,7 @@ use std::sync::Arc;
 use tonic::codegen::Service as _;
 use tonic::{Code, Request, Response, Status};
 
-/// It allows a known credential the version that a call names. Clones share it.
+/// Authorizes a known credential for whichever version a call names. Clones share their state.
 #[derive(Clone)]
 pub struct Authority {
     pub machine: Machine,
@@ -30,7 +30,7 @@ struct State {
 }
 
 impl Authority {
-    /// The first token of the nodes.
+    /// The nodes' initial token.
     pub const TOKEN: &str = "the-nodes-own-token";
 
     /// Starts it, and configures the nodes of a cluster that has not started yet.

@@ -1,4 +1,4 @@
-//! A settled cluster with a client, and the admin commands that many tests need.
+//! The fixture of the call tests: a settled cluster with a client, and helpers for common admin commands.
 
 use super::{ABSORB, HOLD, Headers, Http, Reply, text, with_credential};
 use futures::future::BoxFuture;

@@ -1,4 +1,4 @@
-//! Plain HTTP requests over HTTP/2.
+//! An HTTP/2 client for plain (non-gRPC) requests to a simulated node.
 
 use super::Headers;
 use bytes::Bytes;

@@ -1,5 +1,5 @@
-//! The [`Fixture`] of a test, an [`Http`] client, a web [`App`] as a worker, and the servers that a node asks about credentials: an identity [`Provider`]
-//! and an [`Authority`].
+//! Support for the call tests: the [`Fixture`], an [`Http`] client, a web [`App`] as a worker, and two mock servers that
+//! validate credentials: an identity [`Provider`] and an [`Authority`].
 
 mod app;
 mod authority;

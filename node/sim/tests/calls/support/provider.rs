@@ -1,4 +1,4 @@
-//! An identity provider with OpenID Connect discovery and one signing key.
+//! A mock identity provider with OpenID Connect discovery and one signing key.
 
 use super::server;
 use http::{Request, Response};
