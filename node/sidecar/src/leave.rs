@@ -1,7 +1,8 @@
-//! The drain of a sidecar after SIGTERM (K-ATT-3).
+//! Drains the sidecar after SIGTERM (K-ATT-3).
 //!
-//! It takes no new work, and exits when the rest has finished. But a version's only ready worker would then reject all calls for as
-//! long as one stream lasts. So that one serves on while calls are in flight, and drains in the next gap.
+//! A draining sidecar accepts no new work, and exits when the rest has finished. If its worker is the version's only
+//! ready one, that would reject all calls for as long as one stream lasts. So such a worker keeps serving while calls
+//! are in flight, and drains as soon as it is idle.
 
 use crate::life::Life;
 use pontoon_net::drain::{Draining, Stage};
@@ -9,13 +10,14 @@ use pontoon_net::{clock, random};
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// How long a draining sidecar must have had no session before it exits: one that was bound just before the nodes knew of the
-/// drain still gets its tunnel.
+/// How long a draining sidecar must have no session before it exits, so that a session that was bound just before the
+/// nodes learned of the drain still gets its tunnel.
 const IDLE_BEFORE_EXIT: Duration = Duration::from_secs(2);
 
 const CHECK_EVERY: Duration = Duration::from_millis(100);
 
-/// In this last part of `--drain-timeout` even the only worker takes nothing new. Calls can wait that long for its successor.
+/// In this last part of `--drain-timeout` even the only worker accepts no new work. Calls can wait that long for its
+/// successor.
 const LAST_PHASE: Duration = Duration::from_secs(20);
 
 /// The range of the random time for which a draining worker must be the only one before it serves again. Of two that drain

@@ -1,6 +1,6 @@
 //! The sidecar: a process beside a worker that attaches it to nodes and forwards its sessions through tunnels.
 //!
-//! [`life`] has the state of a worker between two of its restarts, which the other parts share:
+//! [`life`] has the shared state of one worker incarnation, which lasts from one restart of the worker to the next:
 //!
 //! | module | role |
 //! | --- | --- |
@@ -63,7 +63,7 @@ const CHECK_EVERY: Duration = Duration::from_secs(2);
 /// How often a worker that is not healthy yet is checked.
 const TRY_EVERY: Duration = Duration::from_millis(500);
 
-/// What the log says of a worker that answers, but not as `--health` wants it.
+/// The log message for a worker that responds, but fails the `--health` check.
 const NOT_SERVING: &str = "the worker is running, but its health check reports that it accepts no new sessions: calls wait until it does";
 
 /// How often waiting for the worker is logged while the cause stays the same.
@@ -96,13 +96,13 @@ struct Counters {
     is_blocked: AtomicBool,
 }
 
-/// Runs a sidecar until SIGTERM or SIGINT, which drain it; a second signal stops it at once.
+/// Runs a sidecar until SIGTERM or SIGINT, which drain it; a second signal stops it immediately.
 ///
 /// # Errors
 ///
-/// Wrong options, a key that the nodes refuse, a worker that was not healthy within `--worker-wait`.
+/// If the options are invalid, the nodes reject the key, or the worker is not healthy within `--worker-wait`.
 pub async fn run(options: Options) -> Result<(), Stop> {
-    // A worker of the same user could read the key, with which it could attach others.
+    // Otherwise a worker that runs as the same user could read the key, and attach other workers with it.
     supervisor::protect_memory().map_err(|error| Stop {
         code: 71,
         text: format!("cannot protect the sidecar's memory: {error}"),
@@ -114,7 +114,7 @@ pub async fn run(options: Options) -> Result<(), Stop> {
     }
     let settings = options.settings()?;
     if is_check {
-        // A reader that has gone (`| head`) is no failure.
+        // A closed pipe (`| head`) is not an error.
         return check::run(&settings, |line| {
             drop(writeln!(std::io::stdout(), "{line}"))
         })
@@ -130,7 +130,7 @@ pub async fn run(options: Options) -> Result<(), Stop> {
     {
         tracing::warn!("the proxy in HTTPS_PROXY or ALL_PROXY is ignored: {why}");
     }
-    // Each tunnel takes two.
+    // Each tunnel uses two file descriptors.
     pontoon_net::descriptors::raise();
     for trust in transport.reloadable() {
         let follow = pontoon_net::tls::reload::follow(trust.clone());
@@ -142,7 +142,7 @@ pub async fn run(options: Options) -> Result<(), Stop> {
     }
 }
 
-/// As [`run`], with validated options and without the set-up of the process.
+/// Like [`run`], but takes validated options and skips the process-wide setup.
 ///
 /// # Errors
 ///
@@ -159,16 +159,16 @@ pub async fn serve_until_signal(settings: Settings) -> Result<(), Stop> {
             signals.recv().await;
             drain.enter(stage);
         }
-        // Dropping the drain would stop the sidecar at once.
+        // Dropping the drain would stop the sidecar immediately.
         std::future::pending::<()>().await;
     });
-    // This thread would have to be woken for each message of a node.
+    // Spawned, because otherwise each message from a node would have to wake this thread.
     let served = tasks::spawn(tasks::Kind::Critical, "sidecar", serve(settings, listener));
     // A panic in a critical task ends the process.
     served.await.unwrap_or(Ok(()))
 }
 
-/// Returns when the parent exits, if `watched`: it has the other end of standard input.
+/// If `watched`, returns when the parent exits and thereby closes standard input. Otherwise never returns.
 async fn parent_exit(watched: bool) {
     match watched {
         true => pontoon_net::shutdown::stdin_closed()
@@ -182,7 +182,7 @@ async fn parent_exit(watched: bool) {
 ///
 /// # Errors
 ///
-/// As [`run`], without those of wrong options.
+/// As [`run`], except for invalid options.
 pub async fn serve(settings: Settings, mut drain: Draining) -> Result<(), Stop> {
     let settings = Arc::new(settings);
     let counters = Arc::new(Counters::default());
@@ -210,7 +210,7 @@ pub async fn serve(settings: Settings, mut drain: Draining) -> Result<(), Stop> 
     served
 }
 
-/// Serves one life of the worker after the other.
+/// Serves successive worker incarnations until the sidecar stops.
 async fn lives(
     settings: &Arc<Settings>,
     counters: &Arc<Counters>,
@@ -221,7 +221,7 @@ async fn lives(
     let mut probe = settings.health_probe(counters.heard.clone());
     let mut selector = NodeSelector::new(&settings.region, &settings.nodes);
     selector.learn(known_nodes::load(settings));
-    // The health of a worker that outlived its last id.
+    // The health of a worker that is still running after its id was dropped.
     let mut survivor = None;
     let mut origin = Origin::Start;
     let mut was_attached = false;
@@ -241,7 +241,7 @@ async fn lives(
         if !matches!(origin, Origin::Takeover(_)) {
             counters.lives.add();
         }
-        // A worker that the sidecar runs, or whose sessions each get a process, never outlives it.
+        // The worker can't outlive the sidecar if it is its child process, or with `--recycle`.
         let outlives = settings.command.is_empty() && !settings.recycle;
         let life = Arc::new(Life::new(
             Arc::clone(settings),
@@ -255,7 +255,7 @@ async fn lives(
         let ended = live(&life, &mut probe, child, drain, &attachment).await;
         selector = attachment.successor(settings);
         attached.send_replace(0);
-        // With `--recycle`, a process that has had a session gets no other.
+        // With `--recycle`, a process serves only one session.
         let is_used = life.lock().first.is_some();
         was_attached = matches!(ended, LifeEnd::Detached) && !is_used;
         origin = match ended {
@@ -269,7 +269,7 @@ async fn lives(
             LifeEnd::Detached if drain.stage() >= Stage::Draining => return Ok(()),
             LifeEnd::Detached if !is_used => Some(life.status.borrow().serving),
             LifeEnd::Hung if settings.command.is_empty() => {
-                // Its health check still passes, so only a canary can tell that it works again.
+                // Its health check still passes, so only a canary can detect its recovery.
                 let command = settings.canary.as_deref().unwrap_or_default();
                 tokio::select! {
                     () = canary::repeat(command, settings.silence) => probe.reset(),
@@ -301,23 +301,23 @@ async fn start_worker(
     }
 }
 
-/// How a worker life ended.
+/// How a worker incarnation ended.
 enum LifeEnd {
-    /// The sidecar was told to stop, and has drained.
+    /// The sidecar was asked to stop, and has drained.
     Left,
-    /// The nodes refuse this sidecar.
+    /// The nodes reject this sidecar.
     Refused(Stop),
-    /// The nodes reject the worker's id, and the worker itself is well: it gets a new id.
+    /// The nodes reject the worker's id. The worker itself is healthy, and gets a new id.
     Detached,
-    /// The nodes know the worker's process under this id, which the next life takes over.
+    /// The nodes know the worker's process under this id, which the next worker incarnation takes over.
     Redirected(WorkerId),
-    /// The worker has died or must be restarted; a new life may begin.
+    /// The worker has died or must be restarted; a new worker incarnation may begin.
     Died,
     /// Its calls have stalled, and no canary has passed.
     Hung,
 }
 
-/// Serves one life of the worker, from the first control stream to the end of the last tunnel.
+/// Serves one worker incarnation, from the first control stream to the end of the last tunnel.
 async fn live(
     life: &Arc<Life>,
     probe: &mut Probe,
@@ -387,7 +387,7 @@ async fn live(
     }
     let at_once = drain.reached(Stage::Stopped);
     let close = async {
-        // The nodes are told while the tunnels close. Under a spent id there are no nodes to tell.
+        // Notifies the nodes while the tunnels close. If the id was rejected, no control stream is left.
         let tell = async {
             if !attach.is_terminated() {
                 let _told = timeout(timeouts::REPORT_DEATH, &mut attach).await;

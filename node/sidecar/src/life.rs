@@ -1,9 +1,8 @@
-//! One life of the worker: its id, its slots, and its tunnels.
+//! `Life`, the state of one worker incarnation: its id, slots and tunnels.
 //!
-//! A life begins when the worker is healthy, and ends when it dies or restarts, or when the nodes reject its id. All its
-//! sessions end with it, so that
-//! none continues with a restarted worker that does not know it. One lock guards [`Slots`] and the open tunnels
-//! together.
+//! A worker incarnation begins when the worker is healthy, and ends when it dies or restarts, or when the nodes reject
+//! its id. All its sessions end with it, so that none continues on a restarted worker that has lost its state. One lock
+//! guards both [`Slots`] and the open tunnels.
 
 use super::Counters;
 use super::control::contact::Contact;
@@ -47,16 +46,16 @@ const ON_END_WITHIN: Duration = Duration::from_secs(5);
 /// Number of attempts for a POST to `--on-end`.
 const ON_END_TRIES: u32 = 3;
 
-/// The reasons of a session's end whose slot was given to another one.
+/// The end reasons which mean that the session's slot was reassigned.
 const GIVEN_AWAY: [&str; 2] = ["preempted", "superseded"];
 
-/// Sends answers to the node that a message came from.
+/// Sends responses to the node that a message came from.
 pub(super) type Reply = mpsc::Sender<SidecarMessage>;
 
-/// One life of the worker.
+/// The shared state of one worker incarnation.
 pub(super) struct Life {
     pub(super) id: WorkerId,
-    /// Tells this sidecar from others that had or will have the same worker id: its start time, and 16 random bits.
+    /// Distinguishes this sidecar from others with the same worker id: its start time, and 16 random bits.
     pub(super) instance: u64,
     /// The identity of the worker's process, if a restarted sidecar can recognize it.
     pub(super) process: Option<[u8; 32]>,
@@ -66,17 +65,17 @@ pub(super) struct Life {
     pub(super) status: watch::Sender<WorkerStatus>,
     /// The reasons for a drain, for `--on-drain`.
     pub(super) drains: watch::Sender<Drains>,
-    /// The worker as its health check found it.
+    /// The worker's protocol and processes, as detected by the health check.
     pub(super) worker: Found,
     /// Cancelled when the worker is dead; ends idle links, which belong to no session.
     pub(super) over: CancellationToken,
     /// Cancelled when its only session has ended, with `--recycle`.
     pub(super) spent: CancellationToken,
-    /// Calls without sessions.
+    /// The state of stateless calls.
     pub(super) callers: Callers,
     pub(super) links: Links,
     started: Instant,
-    /// The cluster incarnation that its fences belong to.
+    /// The catalog incarnation that its fences belong to.
     incarnation: OnceLock<Bytes>,
     routes: Mutex<Routes>,
     quorums: Mutex<Quorums>,
@@ -87,7 +86,7 @@ pub(super) struct Life {
 
 #[derive(Default)]
 pub(super) struct State {
-    /// The worker is dead, and no tunnel is made any more: another process may use its port by now.
+    /// The worker is dead. No more tunnels are opened, because another process may use its port by now.
     pub(super) over: bool,
     pub(super) slots: Slots,
     /// The only session of this process, with `--recycle`.
@@ -98,18 +97,18 @@ pub(super) struct State {
     handovers: Handovers,
     /// The worker has passed its health check at least once.
     pub(super) has_served: bool,
-    /// Tickets of open tunnels and of those being made. A node that gets no tunnel in time repeats its request through
-    /// another node; each ticket is used once all the same.
+    /// Tickets of the tunnels that are open or being dialed. A node that gets no tunnel in time repeats its request
+    /// through another node, and this set deduplicates those requests.
     pub(super) tickets: BTreeSet<String>,
     /// The worker's processes that share its port.
     processes: Vec<u32>,
-    /// Calls that came through another node than their client's.
+    /// Speculative calls, which arrive through another node than their entry node.
     attempts: Attempts,
     /// The relation to a predecessor, until the first welcome.
     pub(super) succession: Succession,
 }
 
-/// The source of a life's worker id.
+/// The source of a worker incarnation's id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Origin {
     /// A random id, unless the nodes name a predecessor: the sidecar has just started.
@@ -120,27 +119,27 @@ pub(super) enum Origin {
     Fresh,
 }
 
-/// A tunnel that may be made for a session.
+/// The permission to open a tunnel for a session.
 pub(super) struct Admitted {
     pub(super) ticket: String,
     pub(super) token: TaskTrackerToken,
     pub(super) cut: CancellationToken,
-    /// The end of the slot's last session, which comes first.
+    /// The end of the slot's previous session, which the tunnel must wait for.
     pub(super) handover: Option<Handover>,
-    /// What is sent through it ahead of its making.
+    /// The speculative call that the tunnel carries, if any.
     pub(super) attempt: Option<Arc<Attempt>>,
 }
 
-/// What there is of a session.
+/// The state of an open session.
 #[derive(Clone, Default)]
 pub(super) struct Held {
     tunnels: SessionTunnels,
-    /// The worker's process that has the session, where several share its port.
+    /// The worker process that serves the session, if several share the port.
     process: Option<u32>,
 }
 
 impl Life {
-    /// A life without sessions.
+    /// A worker incarnation without sessions.
     pub(super) fn new(
         settings: Arc<Settings>,
         counters: Arc<Counters>,
@@ -184,22 +183,23 @@ impl Life {
         }
     }
 
-    /// The worker's processes that share its port now, and the one that has a session, if it is known.
+    /// The worker processes that currently share the port, and the one that serves this session, if known.
     pub(super) fn processes(&self, id: RequestId) -> (Vec<u32>, Option<u32>) {
         let state = self.lock();
         let of = state.held.get(&id).and_then(|held| held.process);
         (state.processes.clone(), of)
     }
 
-    /// A connection of a session was accepted by this process; returns the one that has the session.
+    /// Records that `process` accepted a connection of a session. Returns the process that owns the session: the first
+    /// recorded.
     pub(super) fn settle(&self, id: RequestId, process: u32) -> u32 {
         let mut state = self.lock();
         let held = state.held.get_mut(&id);
         held.map_or(process, |held| *held.process.get_or_insert(process))
     }
 
-    /// Takes note of the processes that share the worker's port now. The sessions of those that have exited end: another
-    /// process would answer for them, and know nothing of them. Returns what happened if that was the only one.
+    /// Updates the list of processes that share the worker's port. Ends the sessions of those that have exited, because
+    /// another process would serve them without their state. Returns the cause of death if the only process has exited.
     pub(super) fn follow_processes(self: &Arc<Self>, now: &[u32]) -> Option<String> {
         let lost: Vec<(RequestId, u64)> = {
             let mut state = self.lock();
@@ -235,7 +235,7 @@ impl Life {
         self.routes.lock()
     }
 
-    /// What the attached nodes say of the home group's quorum.
+    /// The quorum state that the attached nodes report for the home region's directory.
     pub(super) fn quorums(&self) -> MutexGuard<'_, Quorums> {
         self.quorums.lock()
     }
@@ -260,7 +260,8 @@ impl Life {
         self.contact().round_trip()
     }
 
-    /// Settles the succession with a welcome. Only the first welcome of a takeover loads its bindings; false if it has none.
+    /// Completes the succession on a welcome. Only the first welcome of a takeover loads its bindings; false if it has
+    /// none.
     pub(super) fn settle_succession(&self, inherited: Option<Inherited>, generation: u64) -> bool {
         let mut state = self.lock();
         if state.succession == Succession::TakingOver {
@@ -288,12 +289,13 @@ impl Life {
         true
     }
 
-    /// The time since it began.
+    /// The time since this worker incarnation began.
     pub(super) fn age(&self) -> Duration {
         clock::now().saturating_duration_since(self.started)
     }
 
-    /// A timeout for a dial, which follows the round trip: TCP, a forward proxy, TLS, a WebSocket and the request take one each.
+    /// A dial timeout of `base` plus five round trips: one each for TCP, a forward proxy, TLS, a WebSocket and the
+    /// request.
     pub(super) fn dial_timeout(&self, base: Duration) -> Duration {
         base + 5 * self.round_trip()
     }
@@ -303,20 +305,21 @@ impl Life {
         self.contact().record_message(self.age());
     }
 
-    /// Whether a node that has been silent `since` then is lost: other nodes have sent messages for [`timeouts::NODE_LOST`]
-    /// plus `allowance`, or the grace period is over.
+    /// Whether a node that has been unresponsive `since` then is lost: other nodes have sent messages for
+    /// [`timeouts::NODE_LOST`] plus `allowance`, or the grace period has expired.
     pub(super) fn has_lost_node(&self, since: Instant, allowance: Duration) -> bool {
         let silent_since = since.saturating_duration_since(self.started);
         let outlasted = self.contact().lasted_since(silent_since);
         outlasted >= timeouts::NODE_LOST + allowance || since.elapsed() >= self.grace()
     }
 
-    /// Sets the generation of the home region's group; it never gets lower.
+    /// Raises the generation of the home region's directory; it never decreases.
     pub(super) fn raise(&self, generation: u64) {
         self.lock().slots.raise(generation);
     }
 
-    /// Records the incarnation of a node that has accepted this life, if the node has one. Only the first counts.
+    /// Records the catalog incarnation of a node that has accepted this worker, if it reports one. Only the first is
+    /// kept.
     pub(super) fn join_incarnation(&self, incarnation: &[u8]) {
         if !incarnation.is_empty() {
             self.incarnation
@@ -324,7 +327,7 @@ impl Life {
         }
     }
 
-    /// That incarnation; empty if there is none.
+    /// The recorded catalog incarnation; empty if there is none.
     pub(super) fn incarnation(&self) -> Bytes {
         self.incarnation.get().cloned().unwrap_or_default()
     }
@@ -343,14 +346,14 @@ impl Life {
             .collect()
     }
 
-    /// The number of sessions, including those that are being closed, and of calls without one.
+    /// The number of sessions, including those that are being closed, plus the credits granted for stateless calls.
     pub(super) fn sessions(&self) -> usize {
         let calls = self.callers.granted();
         let state = self.lock();
         state.slots.len() + state.ending.len() + calls
     }
 
-    /// The request id of a request for this life.
+    /// Checks that `open` is addressed to this worker incarnation, and returns its request id.
     pub(super) fn addressed(&self, open: &OpenTunnel) -> Result<RequestId, &'static str> {
         let id = RequestId::from_slice(&open.request_id).ok_or("a malformed request id")?;
         match WorkerId::from_slice(&open.worker_id) == Some(self.id) {
@@ -359,8 +362,8 @@ impl Life {
         }
     }
 
-    /// Decides whether a session may have one more tunnel, and reserves its slot. `None` when the request is a
-    /// repetition: its tunnel is open or being made.
+    /// Decides whether a session may open another tunnel, and reserves its slot. Returns `None` for a duplicate
+    /// request, whose tunnel is already open or being dialed.
     pub(super) fn admit(
         self: &Arc<Self>,
         id: RequestId,
@@ -404,7 +407,7 @@ impl Life {
             self.status.send_modify(|status| status.draining = true);
         }
         let attempt = state.attempts.get(open.attempt);
-        // Made while the lock is held, so that whoever ends the session from now on waits for this tunnel.
+        // Registered under the lock, so that any later end of the session waits for this tunnel.
         let tunnels = &state.held.entry(id).or_default().tunnels;
         let (token, cut) = tunnels.add(open.returning);
         Ok(Some(Admitted {
@@ -458,7 +461,7 @@ impl Life {
         self.lock().slots.offer(id, slot)
     }
 
-    /// Records that the node has refused the offered tunnel.
+    /// Records that the node has rejected the offered tunnel.
     pub(super) fn retract(&self, id: RequestId, slot: u32) {
         self.lock().slots.retract(id, slot);
     }
@@ -490,7 +493,7 @@ impl Life {
         state.ending.get(&id).cloned()
     }
 
-    /// Stops making tunnels, and waits for the open ones to deliver the last bytes of a worker that has exited.
+    /// Stops opening tunnels, and waits for the open ones to deliver the last bytes of a worker that has exited.
     pub(super) async fn flush(&self) {
         let open: Vec<SessionTunnels> = {
             let mut state = self.lock();
@@ -567,7 +570,7 @@ impl Life {
         let mut backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(1));
         for attempt in 1..=ON_END_TRIES {
             if self.status.borrow().dead.is_some() {
-                // There is nobody left to tell.
+                // A dead worker can't be notified.
                 return;
             }
             let json = serde_json::json!({ "request_id": id.to_string(), "reason": reason });

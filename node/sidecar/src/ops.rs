@@ -17,10 +17,10 @@ use tokio::sync::{Semaphore, watch};
 /// Maximum number of concurrent connections; more wait in the backlog.
 const CONNECTIONS_MAX: usize = 64;
 
-/// Timeout for a request's header.
+/// Timeout for reading a request's headers.
 const HEAD_WITHIN: Duration = Duration::from_secs(10);
 
-/// What the ops port reports.
+/// The state that the ops port reports.
 #[derive(Clone)]
 pub(super) struct State {
     pub(super) counters: Arc<Counters>,

@@ -154,13 +154,13 @@ pub struct Settings {
     pub worker: Target,
     /// The address of its gRPC port, if that is another one.
     pub grpc_worker: Option<Target>,
-    /// The host that requests name to the worker; `None` for what the client called.
+    /// The `Host` header for the worker; `None` keeps the client's.
     pub host: Option<String>,
     /// Makes the connections to nodes.
     pub transport: Arc<Transport>,
     /// The configured addresses of nodes or their load balancers.
     pub nodes: Vec<String>,
-    /// Where the nodes that were learned are remembered.
+    /// The filesystem directory in which the list of discovered nodes is saved.
     pub state_directory: Option<PathBuf>,
     /// The worker's home region.
     pub region: String,
@@ -168,7 +168,7 @@ pub struct Settings {
     pub version: Option<VersionId>,
     /// Maximum number of concurrent sessions; 0 for the version's own limit.
     pub slots: u32,
-    /// The minimum number of idle links per attached node; `None` follows the slots.
+    /// The minimum number of idle links per attached node; `None` derives it from the number of slots.
     pub spares: Option<u32>,
     /// The worker's name in lists.
     pub name: String,
@@ -176,11 +176,11 @@ pub struct Settings {
     pub check: Check,
     /// The address of that check, if it is not the worker's own.
     pub health_port: Option<Target>,
-    /// How long a worker that accepts connections may say nothing.
+    /// How long a worker that accepts connections may be unresponsive (`--dead-after`).
     pub silence: Duration,
     /// The shell command that tests a stalled worker.
     pub canary: Option<String>,
-    /// The URL that is told of ended sessions.
+    /// The URL that is notified of ended sessions.
     pub on_end: Option<http::Uri>,
     /// The URL that is notified of drains.
     pub on_drain: Option<http::Uri>,
@@ -188,13 +188,13 @@ pub struct Settings {
     pub ops: Option<String>,
     /// How long a draining sidecar waits for its sessions.
     pub drain_timeout: Duration,
-    /// How long to wait for a healthy worker; `None` for ever.
+    /// How long to wait for a healthy worker; `None` waits indefinitely.
     pub worker_wait: Option<Duration>,
-    /// The worker key, as it was at the start.
+    /// The worker key that was read at startup.
     pub key: Secret,
-    /// Where it is read again for each connection to a node.
+    /// The key's file, which is read again for each connection to a node.
     pub key_file: Option<PathBuf>,
-    /// The command that starts the worker; empty where the sidecar does not run it.
+    /// The command that starts the worker; empty if the sidecar does not run it.
     pub command: Vec<OsString>,
     /// Whether each session gets a worker process of its own.
     pub recycle: bool,
@@ -423,7 +423,7 @@ impl Settings {
         Probe::new(&self.worker, own, self.silence, heard.clone()).with_other_ports(others)
     }
 
-    /// The worker key as its file has it now. While that can't be read, the one of the start is as good as any.
+    /// Reloads the worker key from its file. Falls back to the key from startup if the file can't be read.
     pub(super) fn current_key(&self) -> Secret {
         let Some(file) = &self.key_file else {
             return self.key.clone();
@@ -440,7 +440,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_replaced_key_counts_from_the_next_connection_on() {
+    fn key_file_is_reloaded_for_each_connection() {
         let file = tempfile::NamedTempFile::new().expect("a file");
         let write = |text: &str| std::fs::write(file.path(), text).expect("written");
         write("\u{feff}first\r\n");

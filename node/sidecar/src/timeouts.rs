@@ -1,4 +1,4 @@
-//! Timeouts that depend on each other, with their relations checked at compile time.
+//! The sidecar's timeouts that depend on each other, with their relations checked at compile time.
 //!
 //! A timeout that nothing else depends on stays beside its use. The proxy's file of the same name checks the relations to nodes.
 
@@ -61,7 +61,7 @@ pub const NODE_LOST: Duration = Duration::from_secs(6);
 /// How long a node that accepts connections without responding keeps its tunnels.
 pub const NODE_PAUSED: Duration = Duration::from_secs(300);
 
-/// How long a tunnel may be resumed again and again without passing data.
+/// How long a tunnel may be resumed repeatedly without passing data.
 pub const STALLED: Duration = Duration::from_secs(20);
 
 // A paused node is recognized before it counts as lost: a link is suspect 1.5 s after its ping.

@@ -1,5 +1,5 @@
-//! Keeps a worker attached: opens control streams to the nodes that the [`NodeSelector`] chooses, and reacts to their
-//! end.
+//! Keeps the worker attached to the cluster: opens control streams to the nodes that the [`NodeSelector`] chooses, and
+//! handles their failures and rejections.
 
 use super::known_nodes;
 use super::outage::OutageLog;
@@ -21,19 +21,19 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-/// The pause between one dial and the next, unless a node answers sooner.
+/// The delay between consecutive dials, unless a node responds sooner.
 const STAGGER: Duration = Duration::from_millis(50);
 
 /// Why a worker is no longer attached.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum DetachReason {
-    /// The nodes refuse this sidecar for good: the key, the version or the region is wrong.
+    /// The nodes reject this sidecar permanently: the key, the version or the region is wrong.
     Refused(Reason, String),
     /// The worker's id can't be used any more.
     Spent(String),
     /// The nodes know the worker's process under this id, which the sidecar should take over.
     Redirected(WorkerId),
-    /// The worker has died, and every attached node knows.
+    /// The worker has died, and every attached node has been notified.
     DeathReported,
 }
 
@@ -102,7 +102,8 @@ impl Attachment {
         }
     }
 
-    /// A selector for the next life. It keeps the nodes that were learned, because the configured ones may be gone.
+    /// A selector for the next worker incarnation. It keeps the discovered nodes, because the configured ones may no
+    /// longer exist.
     pub(crate) fn successor(&self, settings: &Settings) -> NodeSelector {
         let mut selector = NodeSelector::new(&settings.region, &settings.nodes);
         selector.learn(known_nodes::load(settings));
@@ -110,7 +111,7 @@ impl Attachment {
         selector
     }
 
-    /// Attaches, and stays attached until the worker has died or the nodes refuse it.
+    /// Attaches, and stays attached until the worker has died or the nodes reject it.
     pub(crate) async fn run(&self, life: &Arc<Life>) -> DetachReason {
         let mut streams = FuturesUnordered::new();
         let mut attached = self.attached.subscribe();
@@ -153,7 +154,7 @@ impl Attachment {
                             life.lock().succession = Succession::Seeking;
                         }
                         StreamEnd::Redirected(id) if !welcomed_ever || is_standby => return DetachReason::Redirected(id),
-                        // Once attached, a refusal is not the end: live sessions go on.
+                        // A rejection after the first attachment is not fatal: open sessions continue.
                         StreamEnd::Refused(reason, text)
                             if !is_temporary(reason) && !welcomed_ever =>
                         {
@@ -193,7 +194,7 @@ impl Attachment {
                     "closed: this sidecar needs no connection to that node"
                 );
             }
-            // An outage has several failed dials a second.
+            // Deduplicated, because several dials fail each second during an outage.
             StreamEnd::Lost(cause)
                 if outage.is_lost() && !self.rejections.is_new(address, cause) => {}
             StreamEnd::Lost(cause) => tracing::info!(address, cause, "not attached to this node"),

@@ -1,8 +1,8 @@
 //! The state that all control streams of a worker share: which of them are live, and what nodes have reported. Pure: `now` is
 //! the time since any fixed moment.
 //!
-//! It also tells a dead node from a dead uplink. A node that stays silent while others send messages is dead, or partitioned from
-//! all of them. If no node sends any, the uplink is probably down, and the grace period applies.
+//! It also distinguishes a dead node from a dead uplink. A node that sends nothing while others do is dead, or
+//! partitioned from all of them. If no node sends anything, the uplink is probably down, and the grace period applies.
 
 use crate::timeouts;
 use pontoon_proto::connect::{GRACE_DEFAULT, ROUND_TRIP_MAX};
@@ -10,7 +10,7 @@ use pontoon_proto::worker::OnlyWorker;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// The contact with the cluster.
+/// The shared state of a worker's control streams.
 #[derive(Debug)]
 pub(crate) struct Contact {
     /// The streams that have sent their hello and have not ended, by number.
@@ -55,7 +55,7 @@ impl Default for Contact {
 }
 
 impl Contact {
-    /// Numbers a new stream. Also returns the other streams that it must not replace.
+    /// Allocates a number for a new stream. Also returns the other streams, which it must not replace.
     pub(crate) fn open(&mut self) -> (u64, Vec<u64>) {
         let live = self.streams.iter().filter(|(_, stream)| !stream.is_suspect);
         let live = live.map(|(number, _)| *number).collect();
@@ -75,7 +75,7 @@ impl Contact {
             .and_modify(|stream| stream.is_suspect = is_suspect);
     }
 
-    /// Records the round trip of a stream, and returns it within the limit.
+    /// Records the round-trip time of a stream, capped at `ROUND_TRIP_MAX`, and returns the capped value.
     pub(crate) fn set_round_trip(&mut self, stream: u64, round_trip: Duration) -> Duration {
         let round_trip = round_trip.min(ROUND_TRIP_MAX);
         self.streams

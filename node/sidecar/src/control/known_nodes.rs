@@ -1,7 +1,7 @@
-//! Remembers the cluster's nodes across restarts, because those in the worker token may be gone by then (K-ATT-2).
+//! Saves the list of nodes across restarts, because those in the worker token may no longer exist by then (K-ATT-2).
 //!
 //! Only with TLS: the file may be outdated or altered, and only a certificate proves that an address still leads to this cluster.
-//! Sidecars may share the directory, and work without it.
+//! Sidecars may share the state directory, and also work without one.
 
 use super::selector::KnownNode;
 use crate::options::Settings;
@@ -11,10 +11,10 @@ use std::io::{self, Read as _};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
-/// The number of bytes that are read: a thousand nodes.
+/// Maximum number of bytes read from the file: enough for a thousand nodes.
 const FILE_MAX: u64 = 256 << 10;
 
-/// A CA file with more CAs is a system's bundle, of which only these get a file.
+/// Maximum number of CAs that get a file. A CA file with more is a system bundle.
 const CAS_MAX: usize = 4;
 
 /// One file for each CA. Its name also covers the configured nodes, because a company's CA may sign for several clusters.

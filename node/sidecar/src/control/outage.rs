@@ -1,4 +1,4 @@
-//! Logs one line when a sidecar loses contact with all nodes, and one when it is back.
+//! Logs one line when a sidecar loses contact with all nodes, and one when contact is restored.
 
 use crate::life::Life;
 use pontoon_net::clock;

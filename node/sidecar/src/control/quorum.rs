@@ -1,22 +1,22 @@
-//! What the attached nodes say of their quorum in the worker's home group.
+//! Tracks whether the attached nodes have a quorum in the directory of the worker's home region.
 //!
-//! Pure. While none of them has one, the group can't say whether a session lives, and the sidecar does: it fences its
-//! slots by the order of bindings. Where one has, the session may have ended, and its slot be another one's.
+//! Pure. If none of them has one, the directory can't confirm that a session exists, so the sidecar does: it fences its
+//! slots by the order of bindings. If any node has a quorum, the session may have ended and its slot been reassigned.
 
 use super::selector::StreamId;
 use std::collections::BTreeMap;
 
-/// Whether each attached node says that it has no quorum.
+/// For each control stream, whether its node reports that it has no quorum.
 #[derive(Debug, Default)]
 pub(crate) struct Quorums(BTreeMap<StreamId, bool>);
 
 impl Quorums {
-    /// A node has accepted this sidecar, for which it needed a quorum, or has said how it is now.
+    /// Records a node's quorum state from a ping or a welcome. A welcome implies a quorum.
     pub(crate) fn said(&mut self, stream: StreamId, no_quorum: bool) {
         self.0.insert(stream, no_quorum);
     }
 
-    /// The sidecar is no longer attached there.
+    /// Forgets a stream that has ended.
     pub(crate) fn ended(&mut self, stream: StreamId) {
         self.0.remove(&stream);
     }

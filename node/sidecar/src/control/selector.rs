@@ -1,27 +1,27 @@
 //! Chooses the nodes to attach to (contract K-ATT-2): at least two, and three of the sidecar's own region where it has them.
 //!
 //! A configured address may be a load balancer's, which chooses a node for each new connection. So such an address may
-//! have several streams, made one at a time. A connection that reaches a node which is attached already is closed, and
-//! tried again after a delay that grows each time.
+//! have several streams, dialed one at a time. A connection that reaches an already attached node is closed, and
+//! retried with backoff.
 //!
 //! A suspect stream stays in use but does not count, so a replacement is dialed. Without any working stream, the addresses that
 //! worked last are also redialed at a fixed rate, however many attempts still hang.
 //!
-//! Pure: time comes in as a span since any fixed moment.
+//! Pure: callers pass the time as a duration since any fixed moment.
 
 use pontoon_proto::backoff::Backoff;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// The number of nodes to attach to. The loss of one of two costs no session.
+/// The number of nodes to attach to. With two, losing one ends no session.
 const WANTED: usize = 2;
 
-/// The number of nodes of the own region to attach to. A session starts sooner at a node that need not ask another one for its
-/// tunnel, and most regions have three.
+/// The number of nodes to attach to in the sidecar's own region. A session starts sooner at a node that can request its
+/// tunnel directly, and most regions have three nodes.
 const WANTED_AT_HOME: usize = 3;
 
-/// Maximum number of streams that are open or being made: the wanted ones, one to another region, and one beside a connection
-/// attempt that hangs.
+/// Maximum number of streams that are open or being dialed: the wanted ones, one to another region, and one in parallel
+/// with a connection attempt that hangs.
 const STREAMS_MAX: usize = 5;
 
 /// After this time, a connection attempt no longer counts as a stream, and another one may begin.
@@ -33,17 +33,16 @@ const REDIAL: Duration = Duration::from_millis(900);
 /// Maximum number of known addresses.
 const KNOWN_MAX: usize = 1024;
 
-/// The shortest and longest delay before an address whose stream failed is tried again; it doubles each time, with
-/// jitter.
+/// The minimum and maximum delay before a failed address is retried. The delay doubles each time, with jitter.
 const RETRY_DELAY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(1));
 
-/// The longest delay for an address that leads to nodes that are attached already. With two nodes behind it, one
-/// attempt in a hundred gets that far; with one node, this limits the cost of the search for another. It also applies
+/// The maximum retry delay for an address that leads to already attached nodes. With two nodes behind it, only one
+/// search in a hundred reaches this delay; with one node, it limits the cost of searching for another. It also applies
 /// to every address while enough nodes are attached.
 const UNNEEDED_DELAY: Duration = Duration::from_secs(10);
 
-/// The longest delay for an address that leads to nodes of other regions while enough nodes are attached: each attempt
-/// costs the worker's home group two commits, and that group may just have lost its own region.
+/// The maximum retry delay for an address that leads to other regions while enough nodes are attached. Each attempt
+/// costs two commits in the directory of the worker's home region, which may just have lost its own region.
 const FAR_DELAY: Duration = Duration::from_secs(60);
 
 /// How long a draining node is not dialed again.
@@ -52,7 +51,7 @@ const DRAINING_DELAY: Duration = Duration::from_secs(30);
 /// How long a drained node is not dialed after it has closed the stream: it has stopped, and a restart takes seconds.
 const STOPPED_DELAY: Duration = Duration::from_secs(1);
 
-/// What is known about a node or an address.
+/// A node's address, with its name and region if they are known.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct KnownNode {
     /// The address of its worker port; empty if the sidecar may not dial it.
@@ -70,7 +69,7 @@ pub(crate) struct StreamId(u64);
 /// How a stream ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
-    /// It broke, or could not be made.
+    /// It failed, or could not be opened.
     Failed,
     /// It reached a node that is attached already, or one of another region while enough are attached.
     Unneeded,
@@ -87,13 +86,13 @@ struct Stream {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum StreamState {
-    /// It works, or is being made.
+    /// It works, or is being dialed.
     Normal,
-    /// It is being made in addition to the usual attempts, because no stream works.
+    /// It is being dialed in addition to the usual attempts, because no stream works.
     Redial,
     /// Its node has sent nothing for too long.
     Suspect,
-    /// It works again, but a dial from the time of the suspicion may still replace it.
+    /// It works again, but a dial that began while it was suspect may still replace it.
     Recovered,
 }
 
@@ -215,13 +214,14 @@ impl NodeSelector {
         }
         let counts = |stream: &&Stream| stream.welcomed_by.is_some() || now < stream.since + SLOW;
         let counted = self.counted().filter(counts).count();
-        // Nobody knows at first which address is near, and one that is comes back after a restart.
+        // Keeps searching the own region: an address's region is unknown at first, and a local node may return after a
+        // restart.
         if counted >= WANTED && self.at_home() >= WANTED_AT_HOME.min(self.home.len()) {
             return None;
         }
         let free = self.known.iter().filter(|known| self.is_free(known, now));
         let wanted = free.filter(|known| counted < WANTED || self.is_own(known));
-        // Configured addresses come before those that were told: this machine may reach no others.
+        // Configured addresses rank before discovered ones, which may be unreachable from this machine.
         let configured = &self.known[..self.configured];
         let rank = |known: &KnownNode| {
             let failing = self.resting.contains_key(&known.address);
@@ -235,7 +235,7 @@ impl NodeSelector {
         Some(ranked[drawn.min(ranked.len() - 1)].1.clone())
     }
 
-    /// How long it takes until time alone may change the answer of [`Self::next`].
+    /// The time until the next timer that may change the result of [`Self::next`].
     pub(crate) fn changes_in(&self, now: Duration) -> Option<Duration> {
         let dialing = self
             .streams
@@ -274,8 +274,8 @@ impl NodeSelector {
         self.streams.values().any(by)
     }
 
-    /// Whether an address leads to the sidecar's own region, by the list of nodes or by the node that it led to last.
-    /// An address of which neither is known may.
+    /// Whether an address leads to the sidecar's own region, according to the node list or the node that it last
+    /// reached. True if neither is known.
     fn is_own(&self, known: &KnownNode) -> bool {
         let met = || self.met.get(&known.address);
         match &known.region {
@@ -289,7 +289,7 @@ impl NodeSelector {
         self.home.contains(name)
     }
 
-    /// The number of streams to the own region that are open or being made, as far as is known.
+    /// The number of streams, open or being dialed, that are believed to lead to the sidecar's own region.
     fn at_home(&self) -> usize {
         let at_home = self.counted().filter(|stream| match &stream.welcomed_by {
             Some(name) => self.is_home(name),

@@ -1,6 +1,6 @@
-//! The stalls of the worker that nodes report with their pings, and the canaries that have passed.
+//! Tracks the worker's stalled calls, which nodes report in their pings, and the canary runs that have passed.
 //!
-//! Pure: time is the age of the worker's life.
+//! Pure: times are durations since the worker incarnation began.
 
 use pontoon_proto::worker::Ping;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use std::time::Duration;
 /// A stall is over if no ping has reported it for this long. Nodes learn of each other's stalls at different times.
 const REPORTED_WITHIN: Duration = Duration::from_secs(3);
 
-/// How long a pass is repeated in pongs.
+/// How long pongs report a passed canary.
 const PASS_REPORTED_FOR: Duration = Duration::from_secs(60);
 
 /// The latest time of each event.
@@ -50,7 +50,7 @@ impl Stalls {
         self.passed = Some(now);
     }
 
-    /// The age of a recent pass, in milliseconds.
+    /// The time since the last passed canary in milliseconds, if it is recent.
     pub(crate) fn passed_ms(&self, now: Duration) -> Option<u64> {
         let age = now.saturating_sub(self.passed?);
         (age < PASS_REPORTED_FOR).then_some(age.as_millis() as u64)

@@ -1,11 +1,11 @@
-//! What a sidecar reports to every node about its worker.
+//! The worker status that a sidecar reports to every node.
 //!
 //! Each control stream sends the fields that differ from its last report, so all nodes get the same status, whenever
 //! they were attached.
 
 use pontoon_proto::id::RequestId;
 
-/// The worker's present status.
+/// The worker's current status.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct WorkerStatus {
     /// The worker's health check says that it accepts new sessions.

@@ -1,4 +1,5 @@
-//! The sidecar's side of one control stream.
+//! The sidecar's side of one control stream: sends the hello, handles the node's messages, and reports the worker's
+//! status.
 
 use super::known_nodes;
 use super::selector::{KnownNode, StreamId};
@@ -28,15 +29,15 @@ use tonic::{Code, Request, Streaming};
 /// How often a node gets the list of open sessions.
 const HOLDING_EVERY: Duration = Duration::from_secs(10);
 
-/// Length of the queue of messages to one node. When it is full, senders wait, or drop messages that the next list of
-/// sessions makes up for.
+/// Length of the queue of messages to one node. If it is full, senders wait, or drop messages that the next session
+/// list makes redundant.
 const QUEUE: usize = 256;
 
 /// The range for timers that a node may set, so that a wrong one can't keep a dead connection open.
 const TIMER_BOUNDS: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(30));
 
-/// Why a node answers with such a status: its admin port knows no sidecars, and its client port takes no worker keys. The
-/// port for sidecars refuses a key in the stream.
+/// The error for a gRPC status that only other ports return: the admin port has no sidecar service, and the client port
+/// accepts no worker keys. The worker port rejects a key inside the stream instead.
 const NO_WORKER_PORT: &str = "this is not a worker port: set --nodes to the nodes' worker addresses (`listen.worker`, port \
  10086 by default)";
 
@@ -50,16 +51,16 @@ pub(crate) trait StreamEvents: Send + Sync {
     fn leaving(&self, id: StreamId);
     /// The node is no longer draining.
     fn staying(&self, id: StreamId);
-    /// The node has sent nothing for too long, or has sent something again.
+    /// The node has become unresponsive, or responds again.
     fn set_suspect(&self, id: StreamId, is_suspect: bool);
 }
 
 /// How a control stream ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum StreamEnd {
-    /// It could not be opened, broke, or fell silent.
+    /// It could not be opened, failed, or timed out.
     Lost(String),
-    /// The node refused this sidecar.
+    /// The node rejected this sidecar.
     Refused(Reason, String),
     /// The node knows the worker's process under this id.
     Redirected(WorkerId),
@@ -103,7 +104,7 @@ pub(crate) async fn run(
     ended
 }
 
-/// A stream's entry in the life's [`Contact`](super::contact::Contact). Dropping it removes the entry.
+/// A stream's entry in the shared [`Contact`](super::contact::Contact). Dropping it removes the entry.
 struct StreamNumber<'a> {
     life: &'a Life,
     value: u64,
@@ -122,7 +123,8 @@ impl Drop for StreamNumber<'_> {
     }
 }
 
-/// The silences after which a stream is suspect and after which it is closed, each without the allowance for round trips.
+/// The idle timeouts after which a stream is suspect and after which it is closed, without the allowance for round
+/// trips.
 #[derive(Clone, Copy)]
 struct Timers {
     suspect: Duration,
@@ -220,7 +222,7 @@ struct Stream<'a, K> {
     events: &'a K,
     sender: mpsc::Sender<SidecarMessage>,
     reported: WorkerStatus,
-    /// Whether an operator has drained the worker, by this node's last ping.
+    /// Whether an operator has drained the worker, according to this node's last ping.
     drained: Option<bool>,
 }
 
@@ -265,7 +267,7 @@ impl<K: StreamEvents> Stream<'_, K> {
             return Err(StreamEnd::Unneeded);
         }
         self.life.quorums().said(self.id, false);
-        // The node may request a tunnel at once, and this address is known to lead there.
+        // The node may request a tunnel immediately, and this address is known to reach it.
         self.life.routes().attached(self.address);
         tracing::info!(
             node = welcome.node_name,
@@ -348,7 +350,7 @@ impl<K: StreamEvents> Stream<'_, K> {
                 _ = holding.tick() => {
                     let held = self.life.held();
                     self.send(Message::Holding(Holding { held }));
-                    // Sends status changes for which the queue had no room before.
+                    // Retries status changes that found the queue full.
                     let now = status.borrow().clone();
                     self.report(&now);
                 }

@@ -1,4 +1,4 @@
-//! The nodes through which calls without sessions come: their credits, and what each is told next.
+//! The state of the nodes that send stateless calls: their credits, leases and pending grants.
 
 use super::credits::Credits;
 use parking_lot::{Mutex, MutexGuard};
@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// The calls of one worker life.
+/// The stateless calls of one worker incarnation.
 pub(crate) struct Callers {
     state: Mutex<State>,
     /// The tunnels of all nodes.
@@ -34,13 +34,13 @@ impl Default for Callers {
 #[derive(Default)]
 pub(crate) struct State {
     pub(crate) credits: Credits,
-    /// What there is to tell each node.
+    /// The pending grant of each node.
     outboxes: BTreeMap<u64, Outbox>,
-    /// By their ids.
+    /// The leases, by id.
     pub(crate) leases: BTreeMap<u64, Lease>,
     /// Each open tunnel that is not resumable, with the token that resets it.
     pub(crate) resets: BTreeMap<RequestId, CancellationToken>,
-    /// Numbers the nodes.
+    /// The last number that was assigned to a node.
     last: u64,
 }
 
@@ -53,22 +53,22 @@ pub(crate) struct Lease {
     pub(crate) reset: CancellationToken,
 }
 
-/// What a node is told next.
+/// The next message for a node.
 #[derive(Default)]
 struct Outbox {
-    /// What it says of numbers as they are now stays; the rest was sent once it is taken out.
+    /// Sending keeps the fields that describe the current state, and clears the others.
     grant: Grant,
     filled: Arc<Notify>,
 }
 
 impl State {
-    /// A number for a node that asks for credits.
+    /// Allocates a number for a node that requests credits.
     pub(crate) fn next_number(&mut self) -> u64 {
         self.last += 1;
         self.last
     }
 
-    /// A node has a new credit stream. Returns the notification of messages for it.
+    /// Registers a node's new credit stream. Returns the signal that a message is pending for it.
     pub(crate) fn join(&mut self, node: u64, slots: u32) -> Arc<Notify> {
         self.credits.join(node, slots);
         let filled = Arc::<Notify>::default();
@@ -80,12 +80,12 @@ impl State {
         filled
     }
 
-    /// Its stream has ended: nothing more is queued for it.
+    /// Records the end of a node's credit stream: nothing more is queued for it.
     pub(crate) fn disconnect(&mut self, node: u64) {
         self.outboxes.remove(&node);
     }
 
-    /// Grants what is free, and has the nodes told.
+    /// Grants the free credits, and queues the resulting messages.
     pub(crate) fn settle(&mut self, now: Duration) {
         for (node, grant) in self.credits.settle(now) {
             self.tell(node, |told| {
@@ -96,7 +96,7 @@ impl State {
         }
     }
 
-    /// Adds to what a node is told next.
+    /// Updates a node's pending grant, and wakes its stream.
     pub(crate) fn tell(&mut self, node: u64, what: impl FnOnce(&mut Grant)) {
         if let Some(outbox) = self.outboxes.get_mut(&node) {
             what(&mut outbox.grant);
@@ -104,7 +104,7 @@ impl State {
         }
     }
 
-    /// What a node is told now.
+    /// Takes a node's pending grant for sending.
     pub(crate) fn take(&mut self, node: u64) -> Option<Grant> {
         let outbox = self.outboxes.get_mut(&node)?;
         let left = Grant {
@@ -119,7 +119,7 @@ impl State {
 }
 
 impl Callers {
-    /// How many calls may be under way.
+    /// The number of granted credits, which limits the calls in flight.
     pub(crate) fn granted(&self) -> usize {
         self.lock().credits.granted() as usize
     }

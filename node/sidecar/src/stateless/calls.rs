@@ -1,8 +1,8 @@
-//! Calls of a version without sessions.
+//! Serves stateless versions: runs each node's credit stream and lease, and dials the tunnels for its calls.
 //!
-//! Each node through which such calls come has a credit stream: over it, it learns how many of them it may have in flight
-//! ([`super::credits`]), and asks for tunnels. A tunnel carries any number of calls, one after the other or, over HTTP/2, at
-//! once; the node counts them.
+//! Each node that sends stateless calls has a credit stream, on which it learns how many it may have in flight
+//! ([`super::credits`]) and requests tunnels. A tunnel carries any number of calls, in sequence or, over HTTP/2,
+//! concurrently; the node counts them.
 //!
 //! A node's credits and tunnels belong to its lease, which outlives a broken credit stream (K-CRD-1). They return when
 //!
@@ -51,7 +51,7 @@ pub(crate) fn lend(life: &Arc<Life>, request: OpenTunnel) {
     let mut state = life.callers.lock();
     let id = request.lease.map(|lease| lease.id);
     if let Some(known) = id.and_then(|id| state.leases.get(&id)) {
-        // Requests may be repeated and reordered on their way through other nodes.
+        // Requests that pass through other nodes may be duplicated and reordered.
         let sent = |request: &OpenTunnel| request.lease.map(|lease| lease.sent_ms);
         if sent(&request) > sent(&known.request.borrow()) {
             known.request.send_replace(request);
@@ -77,7 +77,7 @@ pub(crate) fn lend(life: &Arc<Life>, request: OpenTunnel) {
     tasks::spawn(tasks::Kind::Worker, "sidecar-credits", node.run(requests));
 }
 
-/// A tunnel that may be made for stateless calls.
+/// The permission to open a tunnel for stateless calls.
 pub(crate) struct CallTunnel {
     life: Arc<Life>,
     reset: CancellationToken,
@@ -101,12 +101,12 @@ impl CallTunnel {
         }
     }
 
-    /// Makes the tunnel, and forwards bytes until it closes or is reset. Returns the number that the worker has received, unless
-    /// it was reset.
+    /// Opens the tunnel, and forwards bytes until it closes or is reset. Returns the number of bytes that the worker
+    /// has received, or `None` after a reset.
     ///
     /// # Errors
     ///
-    /// If the tunnel could not be made.
+    /// If the tunnel could not be opened.
     pub(crate) async fn carry(
         self,
         order: &TunnelRequest,
@@ -179,7 +179,7 @@ impl Caller {
         self.update(|state| state.credits.leave(self.number));
     }
 
-    /// Changes the state, and grants what that has freed.
+    /// Applies `change` to the state, and grants any credits that it has freed.
     fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.life.callers.lock();
         let result = change(&mut state);
@@ -372,7 +372,7 @@ impl Caller {
     }
 }
 
-/// The end of a lease that a node renewed at this time, both by that node's clock.
+/// The expiry of a lease that was renewed at `sent_ms`. Both are in the node's clock.
 fn valid_until(sent_ms: u64) -> u64 {
     sent_ms.saturating_add(timeouts::LEASE.as_millis() as u64)
 }

@@ -1,11 +1,11 @@
-//! How many calls each node may have under way at a worker without sessions.
+//! Distributes a stateless worker's credits among the nodes that send it calls.
 //!
-//! Pure. A credit is the right to one call, and there are as many as the worker has slots. So the worker never gets more
-//! calls than it can take, whichever nodes they come through. A node keeps what it has, so its next call waits for nobody.
-//! While others wait, it returns credits, and each goes to the node whose next tenant has waited longest for its turn. A node with
-//! few idle credits gets some from those with many, or its calls would pass this worker by.
+//! Pure. A credit permits one call in flight, and there are as many as the worker has slots. So the worker is never
+//! overloaded, whichever nodes the calls come through. A node keeps its credits, so its next call needs no round trip.
+//! While other nodes wait, it returns credits, and each goes to the node whose next tenant has waited longest. A node
+//! with few idle credits gets some from those with many, because its calls would otherwise skip this worker.
 //!
-//! Credits are leased to nodes that ask for that. `calls.rs` has the timer, and decides when they return.
+//! Credits are leased to nodes that request a lease. `calls.rs` has the timer, and decides when they are reclaimed.
 
 use pontoon_proto::worker::{Demand, Grant};
 use std::collections::BTreeMap;
@@ -14,11 +14,11 @@ use std::time::Duration;
 /// The number of idle credits that each node gets if there are enough, so that a small burst needs no request for more.
 const BURST: u32 = 8;
 
-/// The credits of one worker life.
+/// The credits of one worker incarnation.
 #[derive(Debug, Default)]
 pub(crate) struct Credits {
     slots: u32,
-    /// No credit is granted, and all are wanted back.
+    /// No credits are granted, and all are recalled.
     closed: bool,
     nodes: BTreeMap<u64, Node>,
 }
@@ -28,16 +28,16 @@ struct Node {
     /// Its id in the cluster.
     id: u64,
     granted: u32,
-    /// Those of them with a call, as far as is known.
+    /// The granted credits that are in use, as last reported.
     active: u32,
     /// Credits of earlier streams whose calls are still in flight; not among `granted`.
     carried: u32,
     waiting: u32,
-    /// Since when its next tenant has waited for its turn.
+    /// The time at which its next tenant began to wait.
     since: Duration,
-    /// The last `wanted`, `active_elsewhere` and `idle_at`.
+    /// The last `wanted`, `active_elsewhere` and `idle_at` that were sent to it.
     told: (u32, u32, u64),
-    /// Its stream has ended, and calls of it go on.
+    /// Its credit stream has ended, but its calls may still be in flight.
     gone: bool,
 }
 
@@ -62,7 +62,7 @@ impl Credits {
         }
     }
 
-    /// A node's stream has ended: what it has no call for is free.
+    /// Records the end of a node's stream, and frees its idle credits.
     pub(crate) fn lose(&mut self, node: u64) {
         if let Some(node) = self.nodes.get_mut(&node) {
             (node.granted, node.waiting, node.gone) = (node.active, 0, true);
@@ -76,7 +76,7 @@ impl Credits {
         }
     }
 
-    /// A node has given up its stream with this many calls in flight: its other credits are free.
+    /// Records that a node has abandoned its stream with `calls` in flight, and frees its other credits.
     pub(crate) fn carry_over(&mut self, node: u64, calls: u32) {
         if let Some(node) = self.nodes.get_mut(&node) {
             let carried = calls.min(node.granted + node.carried);
@@ -98,7 +98,7 @@ impl Credits {
         self.closed = !open;
     }
 
-    /// Takes what a node says. `now` is the time since any fixed moment.
+    /// Applies a node's report. `now` is the time since any fixed moment.
     pub(crate) fn hear(&mut self, node: u64, demand: &Demand, now: Duration) {
         if demand.slots > 0 {
             self.slots = demand.slots;
@@ -112,7 +112,7 @@ impl Credits {
         }
     }
 
-    /// The credits that nodes have.
+    /// The number of credits that nodes hold.
     pub(crate) fn granted(&self) -> u32 {
         self.nodes
             .values()
@@ -128,7 +128,7 @@ impl Credits {
             .sum()
     }
 
-    /// Grants what is free; gives what there is to tell, by node.
+    /// Grants the free credits. Returns the message for each node whose state has changed.
     pub(crate) fn settle(&mut self, now: Duration) -> Vec<(u64, Grant)> {
         let mut granted: BTreeMap<u64, u32> = BTreeMap::new();
         if !self.closed {
@@ -146,7 +146,7 @@ impl Credits {
             let share = self.share(free);
             let ahead = (share / 2).max(share.min(BURST)).max(1);
             for (number, node) in self.nodes.iter_mut().filter(|(_, node)| !node.gone) {
-                // Those that were just granted are for calls that wait.
+                // The credits that were just granted go to waiting calls, so they count as used.
                 let used = node.active + granted.get(number).copied().unwrap_or(0);
                 let more = (used + ahead).saturating_sub(node.granted).min(free);
                 if more > 0 {
@@ -208,7 +208,8 @@ impl Credits {
         next.map(|(number, node)| (*number, node))
     }
 
-    /// An equal share of the idle credits and `free` more. Nodes get half of a large one, so that a growing load finds the rest here.
+    /// One node's equal share of the idle credits plus `free`. Nodes get only half of a large share, to keep a reserve
+    /// for growing load.
     fn share(&self, free: u32) -> u32 {
         let nodes = self.nodes.values().filter(|node| !node.gone);
         let (count, idle) = nodes.fold((0, 0), |(count, idle), node| {
@@ -240,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_has_some_credits_before_it_asks_and_all_of_them_when_it_does() {
+    fn node_gets_half_the_credits_up_front_and_the_rest_on_demand() {
         let mut all = Credits::default();
         all.join(1, 32);
         assert_eq!(credits(&all.settle(MS), 1), 16);
@@ -265,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_gets_a_credit_of_those_who_have_several_before_a_call_of_its_waits() {
+    fn idle_credits_are_rebalanced_to_nodes_without_any() {
         let mut all = Credits::default();
         all.join(1, 4);
         all.hear(1, &says(0, 4, 0), MS);
@@ -284,7 +285,7 @@ mod tests {
         all.hear(1, &back, MS);
         let told = all.settle(MS);
         assert_eq!((credits(&told, 2), credits(&told, 3)), (1, 1));
-        // The last one is nobody else's.
+        // A node's only credit is not recalled for an idle node.
         let mut scarce = Credits::default();
         scarce.join(1, 1);
         scarce.settle(MS);
@@ -293,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_waited_longest_gets_what_comes_back() {
+    fn returned_credit_goes_to_the_longest_waiter() {
         let mut all = Credits::default();
         all.join(1, 1);
         assert_eq!(credits(&all.settle(MS), 1), 1);
@@ -313,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn calls_of_a_node_that_is_gone_keep_their_credits_until_they_end() {
+    fn calls_of_a_disconnected_node_keep_their_credits() {
         let mut all = Credits::default();
         all.join(1, 2);
         all.hear(1, &says(0, 2, 0), MS);
@@ -328,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn a_closed_worker_grants_nothing_and_wants_all_back() {
+    fn closed_worker_grants_nothing_and_recalls_all_credits() {
         let mut all = Credits::default();
         all.join(1, 8);
         all.settle(MS);
@@ -430,9 +431,9 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever nodes say, there are never more credits than slots, and none is kept from those who wait.
+        /// For any sequence of reports, credits never exceed slots, and none stays free while a call waits.
         #[test]
-        fn credits_are_as_many_as_slots(
+        fn credits_never_exceed_slots(
             slots in 1u32..9,
             steps in proptest::collection::vec((0u64..4, 0u32..9, 0u32..9, 0u32..4, 0u8..11), 1..80),
         ) {

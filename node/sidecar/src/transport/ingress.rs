@@ -1,4 +1,4 @@
-//! The address of an HTTPS proxy in front of the nodes' worker ports: `https://HOST[:PORT][/PATH]`.
+//! Parses the address of an ingress, an HTTPS proxy in front of the nodes' worker ports: `https://HOST[:PORT][/PATH]`.
 
 use http::Uri;
 use pontoon_net::discovery::address::Address;

@@ -124,7 +124,7 @@ pub(crate) enum Framing {
 #[derive(Debug)]
 pub struct Transport {
     proxy: ForwardProxy,
-    /// The CAs of `--ca-file` or the worker token; `None` for clear text.
+    /// The CAs of `--ca-file` or the worker token; `None` for plaintext.
     trust: Option<Trust>,
     /// The system's CAs and those of `--ca-file`, if there is an ingress.
     ingress_trust: Option<Trust>,
@@ -136,7 +136,7 @@ pub struct Transport {
 }
 
 impl Transport {
-    /// Validates the addresses of `--nodes`. `trust` has the cluster's CAs; `None` means clear text.
+    /// Validates the addresses of `--nodes`. `trust` has the cluster's CAs; `None` means plaintext.
     ///
     /// # Errors
     ///
@@ -235,7 +235,7 @@ impl Transport {
         Ok(Stream::websocket(upgraded))
     }
 
-    /// Whether this address may be dialed. A sidecar with an `https://` address never uses clear text.
+    /// Whether this address may be dialed. A sidecar with an `https://` address never uses plaintext.
     pub(crate) fn may_dial(&self, address: &str) -> bool {
         self.ingresses.is_empty() || self.trust_for(address).is_some()
     }
@@ -258,7 +258,7 @@ impl Transport {
         self.ingress(address).is_some()
     }
 
-    /// The CAs for this address; `None` for clear text.
+    /// The CAs for this address; `None` for plaintext.
     pub(crate) fn trust_for(&self, address: &str) -> Option<&Trust> {
         match self.is_https(address) {
             true => self.ingress_trust.as_ref(),

@@ -1,30 +1,31 @@
-//! Calls that were sent through another node, and whether they have reached the worker.
+//! Tracks whether speculative calls, which arrive through another node than their entry node, have reached the worker.
 //!
-//! When that node dies, only the sidecar can tell whether such a call may be sent once more (hazard H-37 in
+//! If that node dies, only the sidecar can tell whether such a call may be retried (hazard H-37 in
 //! `docs/internals/hazards.md`).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 
-/// How many are remembered; one matters for the seconds in which its node is missed.
+/// Maximum number of remembered attempts. Each matters only for the few seconds that it takes to detect its node's
+/// failure.
 const KEPT_MAX: usize = 4096;
 
 const WAITS: u8 = 0;
 const BEGUN: u8 = 1;
 const GIVEN_UP: u8 = 2;
 
-/// One of them.
+/// The delivery state of one speculative call: waiting, begun or cancelled.
 #[derive(Debug, Default)]
 pub(crate) struct Attempt(AtomicU8);
 
 impl Attempt {
-    /// Its first bytes are about to go to the worker; false when it was given up.
+    /// Call this before the first bytes go to the worker. Returns false if the attempt was cancelled.
     pub(crate) fn begin(&self) -> bool {
         self.become_or_be(BEGUN)
     }
 
-    /// From now on nothing of it goes to the worker; false when something has.
+    /// Cancels the attempt, so that none of its bytes reach the worker. Returns false if it has already begun.
     fn give_up(&self) -> bool {
         self.become_or_be(GIVEN_UP)
     }
@@ -36,7 +37,7 @@ impl Attempt {
     }
 }
 
-/// The last of them, by the numbers that nodes gave them.
+/// The most recent attempts, by the numbers that nodes assigned.
 #[derive(Debug, Default)]
 pub(crate) struct Attempts {
     known: BTreeMap<u64, Arc<Attempt>>,
@@ -44,7 +45,7 @@ pub(crate) struct Attempts {
 }
 
 impl Attempts {
-    /// The one of this number; 0 stands for none.
+    /// Gets or creates the attempt with this number; 0 means no attempt.
     pub(crate) fn get(&mut self, number: u64) -> Option<Arc<Attempt>> {
         if number == 0 {
             return None;
@@ -74,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn h_37_an_attempt_is_begun_or_given_up_and_never_both() {
+    fn h_37_attempt_is_never_both_begun_and_cancelled() {
         let mut attempts = Attempts::default();
         assert!(attempts.get(0).is_none() && attempts.give_up(0));
         let first = attempts.get(1).unwrap();

@@ -1,8 +1,8 @@
-//! How a slot goes from one session to the next: the next one waits until the tunnels of the last one are closed.
+//! Hands a slot over from one session to the next, which waits until the previous session's tunnels are closed.
 //!
-//! They are cut, but for those of a client that had come back when the slot was given away (hazard H-36 in
-//! `docs/internals/hazards.md`). What that client has begun is finished; the next session doesn't wait for long, is refused, and gets
-//! another slot.
+//! Those tunnels are aborted, except for those of a client that had reconnected when the slot was reassigned (hazard
+//! H-36 in `docs/internals/hazards.md`). That client's calls may finish. The next session waits briefly, is then
+//! rejected, and gets another slot.
 
 use crate::timeouts;
 use std::collections::BTreeMap;
@@ -11,11 +11,11 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
-/// The tunnels of one session, open or being made.
+/// The tunnels of one session that are open or being dialed.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SessionTunnels {
     usual: Tunnels,
-    /// For a client that has come back before the directory knew of it.
+    /// The tunnels of a client that reconnected before the directory knew of it.
     returning: Tunnels,
 }
 
@@ -26,7 +26,8 @@ struct Tunnels {
 }
 
 impl SessionTunnels {
-    /// One more tunnel, which is open until the first token is dropped, and is to close when the other one is cancelled.
+    /// Registers a tunnel. It counts as open until the first token is dropped, and must close if the second is
+    /// cancelled.
     pub(crate) fn add(&self, returning: bool) -> (TaskTrackerToken, CancellationToken) {
         let Tunnels { open, cut } = match returning {
             true => &self.returning,
@@ -35,8 +36,8 @@ impl SessionTunnels {
         (open.token(), cut.clone())
     }
 
-    /// Cuts them, because the slot was `given_away` or for another reason. True when a client that has come back meanwhile
-    /// finishes its calls.
+    /// Aborts the tunnels. If the slot was reassigned (`given_away`), those of a reconnected client stay open to finish
+    /// their calls; returns true if there are any.
     pub(crate) fn cut(&self, given_away: bool) -> bool {
         self.usual.cut.cancel();
         let finishes = given_away && !self.returning.open.is_empty();
@@ -55,31 +56,31 @@ impl SessionTunnels {
     }
 }
 
-/// The end of a session, as the next one in its slot waits for it.
+/// The end of a slot's previous session, which the next session waits for.
 #[derive(Clone, Debug)]
 pub(crate) struct Handover {
-    /// Cancelled when its tunnels are closed and the worker was told.
+    /// Cancelled when its tunnels are closed and the worker was notified.
     done: CancellationToken,
-    /// It finishes its calls: the slot is its own until they are over.
+    /// The previous session keeps the slot until its calls have finished.
     finishes: bool,
-    /// When it is waited for no longer.
+    /// The deadline for waiting.
     until: Instant,
 }
 
 impl Handover {
-    /// Returns when the slot is the next session's; false when it stays with a call of the last one.
+    /// Waits until the slot is free for the next session. Returns false if a call of the previous one still holds it.
     pub(crate) async fn over(&self) -> bool {
         let done = tokio::time::timeout_at(self.until, self.done.cancelled()).await;
         done.is_ok() || !self.finishes
     }
 }
 
-/// The end of the last session that each slot had.
+/// The latest handover of each slot.
 #[derive(Debug, Default)]
 pub(crate) struct Handovers(BTreeMap<u32, Handover>);
 
 impl Handovers {
-    /// A session lets go of its slot, which is `done` when its tunnels are closed.
+    /// Records that a session is releasing its slot. `done` is cancelled when its tunnels are closed.
     pub(crate) fn begin(
         &mut self,
         slot: u32,
@@ -87,7 +88,7 @@ impl Handovers {
         done: CancellationToken,
         now: Instant,
     ) {
-        // Who came after a session that still finishes its calls was never served.
+        // Keeps the handover of a session that is still finishing its calls: no later session has been served.
         let keeps = |last: &Handover| last.finishes && !last.done.is_cancelled();
         if !self.0.get(&slot).is_some_and(keeps) {
             let until = now + timeouts::HANDOVER;
@@ -100,7 +101,7 @@ impl Handovers {
         }
     }
 
-    /// What the slot's present session has to wait for.
+    /// The handover that the slot's current session must wait for.
     pub(crate) fn of(&self, slot: u32) -> Option<Handover> {
         self.0.get(&slot).cloned()
     }
@@ -113,25 +114,25 @@ mod tests {
     use pontoon_net::clock;
 
     #[tokio::test(start_paused = true)]
-    async fn h_36_a_slot_stays_with_the_calls_that_are_finished_whoever_comes_next() {
+    async fn h_36_finishing_calls_keep_the_slot_across_later_handovers() {
         let mut handovers = Handovers::default();
         let (first, second) = (CancellationToken::new(), CancellationToken::new());
         handovers.begin(0, true, first.clone(), clock::now());
         assert!(!handovers.of(0).unwrap().over().await);
-        // The session that was refused ends, and a third one gets the slot.
+        // The rejected session ends, and a third one gets the slot.
         second.cancel();
         handovers.begin(0, false, second, clock::now());
         assert!(!handovers.of(0).unwrap().over().await);
         first.cancel();
         assert!(handovers.of(0).unwrap().over().await);
-        // A worker that is slow to hear of an end keeps nobody out.
+        // A slow notification of the worker does not block the next session.
         handovers.begin(0, false, CancellationToken::new(), clock::now());
         assert!(handovers.of(0).unwrap().over().await);
         assert!(handovers.of(1).is_none());
     }
 
     #[tokio::test]
-    async fn h_36_only_the_tunnels_of_a_client_that_came_back_stay_until_it_is_done() {
+    async fn h_36_only_a_reconnected_clients_tunnels_survive_reassignment() {
         let tunnels = SessionTunnels::default();
         let (usual, cut) = tunnels.add(false);
         let (returning, stays) = tunnels.add(true);
@@ -145,7 +146,7 @@ mod tests {
         drop(returning);
         tunnels.closed().await;
 
-        // A client that came back and has left again has nothing to finish.
+        // A client that reconnected and then disconnected has no calls to finish.
         let tunnels = SessionTunnels::default();
         drop(tunnels.add(true));
         assert!(!tunnels.cut(true));

@@ -1,5 +1,5 @@
-//! Idle links. Each waits for the node to open a tunnel on it, which is validated like an order on a control stream. Only
-//! then does the sidecar connect to the worker. Data that follows the order waits in the socket.
+//! Serves idle links. Each waits for the node's request to open a tunnel on it, which is validated like a request on a
+//! control stream. Only then does the sidecar connect to the worker. Data that follows the request waits in the socket.
 
 use super::dial::{self, Dialed, FirstLink, NodeSide, TunnelRequest};
 use super::links::NodeLink;
@@ -92,7 +92,7 @@ async fn join<'a>(
             return Err(cause);
         }
     };
-    // If the node has died since its order, no client knows the session, and its slot is free again soon (H-15).
+    // If the node has died since its request, no client knows the session, and its slot can be freed soon (H-15).
     if idle.link.is_closed_by_peer() {
         return Err("the node has closed the link".to_owned());
     }

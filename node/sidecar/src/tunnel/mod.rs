@@ -1,10 +1,11 @@
 //! The tunnels between nodes and the worker.
 //!
-//! [`orders`] handles a node's request for one. [`dial`] makes it over one of the [`routes`], and resumes it when its link fails.
-//! [`links`] has the state of all links, and [`idle`] serves those without a tunnel. [`readiness`] notices that dials no longer work.
+//! [`orders`] handles a node's request for one. [`dial`] opens it over one of the [`routes`], and resumes it if its
+//! link fails. [`links`] has the state of all links, and [`idle`] serves those without a tunnel. [`readiness`] detects
+//! that dials no longer work.
 //!
-//! [`slots`] keeps a slot to one session, [`handover`] makes the next one wait, and [`attempts`] and [`pipelined`] decide
-//! which calls may be retried.
+//! [`slots`] limits a slot to one session, [`handover`] makes the next one wait, and [`attempts`] and [`pipelined`]
+//! decide which calls may be retried.
 
 pub(crate) mod attempts;
 pub(crate) mod dial;

@@ -1,4 +1,4 @@
-//! Tunnels of a worker life: asked for by nodes, dialed, and carried until their end.
+//! Handles the nodes' tunnel requests: validates each one, dials the tunnel, and reports failures to the node.
 
 use super::dial::{self, Dialed, TunnelRequest};
 use super::slots::Fence;
@@ -12,7 +12,7 @@ use pontoon_proto::worker::sidecar_message::Message;
 use pontoon_proto::worker::{DialFailed, OpenTunnel};
 use std::sync::Arc;
 
-/// Why a session gets no tunnel although the slot is its own.
+/// The error for a session whose slot is still in use by its predecessor.
 const BUSY: &str = "a call of the slot's previous session is still in flight";
 
 impl Life {
@@ -86,8 +86,8 @@ impl Life {
         reject(request, cause, is_undelivered, reply);
     }
 
-    /// Whether the session of this request lives, as far as this sidecar may say. It forgets ended sessions after a
-    /// while, so one that is merely not known to have ended is rejected, too.
+    /// Confirms without a quorum that the request's session still holds its slot. The sidecar forgets ended sessions
+    /// after a while, so an unknown session is rejected too.
     fn confirm(&self, open: &OpenTunnel) -> Result<(), &'static str> {
         let id = self.addressed(open)?;
         let fence = Fence {
@@ -110,11 +110,11 @@ impl Life {
         }
     }
 
-    /// Makes a tunnel, and forwards bytes until it closes or its session ends.
+    /// Opens a tunnel, and forwards bytes until it closes or its session ends.
     ///
     /// # Errors
     ///
-    /// When the tunnel could not be made.
+    /// If the tunnel could not be opened.
     pub(crate) async fn carry(
         &self,
         admitted: Admitted,

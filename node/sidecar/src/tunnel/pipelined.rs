@@ -34,7 +34,7 @@ impl PipelinedOpens {
         self.decide(id, Outcome::Begun)
     }
 
-    /// Keeps an open's data from the worker; false if some has reached it, or may have.
+    /// Prevents an open's data from reaching the worker; false if some has reached it, or may have.
     pub(crate) fn cancel(&mut self, id: OpenId) -> bool {
         self.decide(id, Outcome::Cancelled)
     }

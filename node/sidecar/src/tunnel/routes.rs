@@ -1,14 +1,14 @@
-//! The routes to a node that wants a tunnel: in which order its addresses and those of relays are tried, and how long
-//! each is given before the next one is tried as well.
+//! Orders the addresses that are dialed for a tunnel, the node's own and those of relays, and gives each a head start
+//! before the next one is dialed in parallel.
 //!
 //! The node lists its own address first, then nodes that relay. The addresses through which this sidecar is attached
-//! follow, because they can certainly be reached: a node of the same region, or a load balancer.
+//! follow, because they are known to be reachable: a node of the same region, or a load balancer.
 //!
-//! This order holds until measurements show a better one. The time that a tunnel takes is remembered by node and
-//! address, because a relay adds its own distance. Once the first address has been slow for a while, each of the others
-//! is tried first once, to find a faster one.
+//! This order holds until measurements show a better one. Dial times are recorded per node and address, because a relay
+//! adds its own latency. Once the first address has been slow for a while, each of the others is tried first once, to
+//! find a faster one.
 //!
-//! Pure: time comes in as a span since any fixed moment.
+//! Pure: callers pass the time as a duration since any fixed moment.
 
 use crate::timeouts;
 use std::collections::BTreeMap;
@@ -21,28 +21,30 @@ const AVOID_FOR: Duration = Duration::from_secs(60);
 /// How often that time doubles while the address keeps failing: up to 4 minutes.
 const DOUBLINGS_MAX: u32 = 2;
 
-/// How long an address that was reached before may be slower than later ones without counting as unreachable: a process may
-/// pause for a moment, and what is avoided for that sends its tunnels by detours.
+/// How long a previously reached address may be slower than later ones before it counts as unreachable. A process may
+/// pause briefly, and avoiding it for that would send its tunnels through relays.
 const PAUSE: Duration = Duration::from_secs(2);
 
 /// Maximum number of unreachable addresses, and of measured times; about 150 bytes each.
 const ENTRIES_MAX: usize = 1024;
 
-/// Minimum head start: a busy process takes this long to answer without being far away.
+/// Minimum head start: even a nearby process may take this long to respond if it is busy.
 const HEAD_START_MIN: Duration = Duration::from_millis(100);
 
 /// How long a measured time is used. Network paths change by the hour.
 const FRESH: Duration = Duration::from_secs(600);
 
-/// What an address that is tried first counts as until its time is known: of many tunnels at once, one tries it.
+/// The placeholder dial time of an address that is being measured, so that only one of many concurrent tunnels tries
+/// it.
 const TRIED: Duration = FRESH;
 
-/// From this time on, an address is far away: below it, a relay can't save as much time as trying it costs. Another
-/// address is preferred if it takes less than four fifths of the first one's time; smaller differences may be noise.
+/// The dial time from which an address counts as distant: below it, a relay can't save as much time as trying it costs.
+/// Another address is preferred if it takes less than four fifths of the first one's time; smaller differences may be
+/// noise.
 const FAR: Duration = Duration::from_millis(50);
 
-/// How long all tunnels by an address must have been slow before it counts as far away. A burst makes them slow, too, and a
-/// session keeps the detour that it was sent on.
+/// How long all dials to an address must have been slow before it counts as distant. A burst also slows them, and a
+/// session keeps the detour that it was given.
 const FAR_FOR: Duration = Duration::from_secs(10);
 
 /// An address to try.
@@ -51,11 +53,11 @@ pub(crate) struct Route {
     pub(crate) address: String,
     /// How long to wait before the next one is tried as well.
     pub(crate) head_start: Duration,
-    /// How much longer, if it has accepted the connection by then.
+    /// The additional head start if the address has accepted the connection by then.
     pub(crate) handshake: Duration,
 }
 
-/// How long the quickest of some tunnels took, and when the first and the last of them were made.
+/// The shortest dial time in a series of measurements, and the times of the first and the last of them.
 #[derive(Clone, Copy, Debug)]
 struct Measured {
     took: Duration,
@@ -63,16 +65,16 @@ struct Measured {
     until: Duration,
 }
 
-/// What is known of the routes to nodes.
+/// The reachability and dial times of the addresses of nodes and relays.
 #[derive(Debug, Default)]
 pub(crate) struct Routes {
     attached: Vec<String>,
     leaving: Vec<String>,
-    /// Until when each address is tried last, and how often it has failed in a row.
+    /// For each unreachable address, until when it is tried last, and its number of consecutive failures.
     failed: BTreeMap<String, (Duration, u32)>,
     /// Since when each address has been slower than later ones without being reached.
     slow: BTreeMap<String, Duration>,
-    /// By the address of the node that wanted the tunnel, and the address that was dialed.
+    /// Dial times, by the address of the node that requested the tunnel and the address that was dialed.
     measured: BTreeMap<(String, String), Measured>,
 }
 
@@ -82,7 +84,7 @@ impl Routes {
         self.attached = addresses;
     }
 
-    /// Those addresses.
+    /// The addresses through which the sidecar is attached.
     pub(crate) fn attached_addresses(&self) -> &[String] {
         &self.attached
     }
@@ -94,8 +96,8 @@ impl Routes {
         }
     }
 
-    /// Sets the addresses of draining nodes, which relay only where nothing else is left: relayed tunnels would delay
-    /// their end.
+    /// Sets the addresses of draining nodes. They relay only as a last resort, because relayed tunnels would delay
+    /// their shutdown.
     pub(crate) fn avoid(&mut self, leaving: Vec<String>) {
         self.leaving = leaving;
     }
@@ -113,7 +115,8 @@ impl Routes {
         self.with_head_starts(now, node, order)
     }
 
-    /// The same for a resume, which tries no unknown relay first. A relay to `avoid` follows the other working addresses.
+    /// The routes to try for a resume, which never tries an unmeasured relay first. A relay at `avoid` follows the
+    /// other working addresses.
     pub(crate) fn order_for_resume(
         &self,
         now: Duration,
@@ -149,7 +152,7 @@ impl Routes {
     fn with_head_starts(&self, now: Duration, node: &str, order: Vec<String>) -> Vec<Route> {
         let routes = order.into_iter().map(|address| Route {
             head_start: self.head_start(now, node, &address),
-            // A relay ends at the same node, so it can't help where that one is busy.
+            // A relay leads to the same node, so it can't help if that node is busy.
             handshake: match address == node && self.took(now, node, node).is_some() {
                 true => timeouts::CONNECT,
                 false => timeouts::HANDSHAKE,
@@ -177,7 +180,7 @@ impl Routes {
         unknown.next().map(|(at, _)| at)
     }
 
-    /// How long a tunnel to a node takes by this address, if there is a recent measurement.
+    /// The dial time to a node through this address, if there is a recent measurement.
     fn took(&self, now: Duration, node: &str, address: &str) -> Option<Duration> {
         self.recent(now, node, address).map(|known| known.took)
     }
@@ -188,7 +191,7 @@ impl Routes {
     }
 
     fn head_start(&self, now: Duration, node: &str, address: &str) -> Duration {
-        // Three times what it takes is late for TCP too (RFC 6298: the mean and four deviations).
+        // TCP also treats three times the usual duration as late (RFC 6298: the mean and four deviations).
         let took = self.took(now, node, address);
         took.map_or(timeouts::HEAD_START, |took| {
             (took * 3).clamp(HEAD_START_MIN, timeouts::HEAD_START)
@@ -200,7 +203,7 @@ impl Routes {
         failed.is_some_and(|(until, _)| now < *until)
     }
 
-    /// Records that a later address answered before this one did.
+    /// Records that an address that was dialed later responded before this one.
     pub(crate) fn overtaken(&mut self, now: Duration, node: &str, address: &str) {
         if self.slow.len() >= ENTRIES_MAX {
             self.slow.clear();
@@ -230,8 +233,8 @@ impl Routes {
         self.slow.remove(address);
     }
 
-    /// Records how long a tunnel to a node took by an address. The shortest time counts: it is that of the way, and what
-    /// others took longer was spent by busy processes at its ends.
+    /// Records the dial time to a node through an address. Keeps the minimum, which reflects the network path: any
+    /// excess was spent in busy processes at its ends.
     pub(crate) fn measured(&mut self, now: Duration, node: &str, address: &str, took: Duration) {
         let before = self.recent(now, node, address);
         let measured = Measured {
@@ -259,7 +262,7 @@ mod tests {
         Duration::from_millis(ms)
     }
 
-    /// Attached through a load balancer and a node that is named too.
+    /// Routes of a sidecar that is attached through a load balancer, and through a node that the request also lists.
     fn routes() -> (Routes, [String; 2]) {
         let mut routes = Routes::default();
         routes.attached_through(vec!["lb:1".to_owned(), "n2:1".to_owned()]);
@@ -278,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_named_comes_first_then_where_we_are_attached_and_last_what_failed_lately() {
+    fn order_is_listed_then_attached_then_recently_failed() {
         let (mut routes, named) = routes();
         assert_eq!(order(&mut routes, AT, &named), ["n1:1", "n2:1", "lb:1"]);
         routes.failed(AT, "n1:1");
@@ -293,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_pauses_for_a_moment_is_not_avoided_and_one_that_stays_silent_is() {
+    fn address_is_avoided_only_if_it_stays_unresponsive() {
         let (mut routes, named) = routes();
         routes.overtaken(AT, "n1:1", "n1:1");
         assert_eq!(order(&mut routes, AT, &named)[0], "n2:1", "never reached");
@@ -311,43 +314,43 @@ mod tests {
     }
 
     #[test]
-    fn a_far_node_has_each_other_way_tried_once_and_then_the_fastest_comes_first() {
+    fn distant_node_tries_each_route_once_then_prefers_the_fastest() {
         let (mut routes, named) = routes();
         far(&mut routes, AT, ms(200));
         assert_eq!(order(&mut routes, AT, &named), ["n2:1", "n1:1", "lb:1"]);
-        // One tunnel of many tries it.
+        // Only one of many concurrent tunnels tries an unmeasured address.
         assert_eq!(order(&mut routes, AT, &named), ["lb:1", "n1:1", "n2:1"]);
         assert_eq!(order(&mut routes, AT, &named), ["n1:1", "n2:1", "lb:1"]);
         routes.measured(AT, "n1:1", "n2:1", ms(190));
         assert_eq!(order(&mut routes, AT, &named), ["n1:1", "n2:1", "lb:1"]);
         routes.measured(AT, "n1:1", "lb:1", ms(120));
         assert_eq!(order(&mut routes, AT, &named), ["lb:1", "n1:1", "n2:1"]);
-        // What holds for one node says nothing of another.
+        // Measurements are per node.
         let other = ["n3:1".to_owned()];
         assert_eq!(order(&mut routes, AT, &other)[0], "n3:1");
-        // Without news the named order is measured anew.
+        // Once the measurements expire, the listed order applies again.
         assert_eq!(order(&mut routes, AT + FRESH, &named)[0], "n1:1");
     }
 
     #[test]
-    fn a_near_node_is_dialed_directly_and_a_little_faster_is_not_better() {
+    fn nearby_node_is_dialed_directly_even_if_a_relay_is_faster() {
         let (mut routes, named) = routes();
         routes.measured(AT, "n1:1", "n1:1", ms(4));
         assert_eq!(order(&mut routes, AT, &named)[0], "n1:1");
         routes.measured(AT, "n1:1", "n2:1", ms(1));
         assert_eq!(order(&mut routes, AT, &named)[0], "n1:1");
-        // However many tunnels wait for a busy node, it is not far.
+        // Slow dials to a busy node don't make it distant, however many there are.
         for _ in 0..100 {
             routes.measured(AT + FRESH / 2, "n1:1", "n1:1", ms(300));
         }
         assert_eq!(order(&mut routes, AT + FRESH / 2, &named)[0], "n1:1");
-        // A way that has become longer is noticed later.
+        // A path that has become slower is detected after the old measurement expires.
         far(&mut routes, AT + 2 * FRESH, ms(300));
         assert_eq!(order(&mut routes, AT + 2 * FRESH, &named)[0], "n2:1");
     }
 
     #[test]
-    fn a_node_that_is_first_met_in_a_burst_is_not_far() {
+    fn initial_burst_does_not_make_a_node_distant() {
         let (mut routes, named) = routes();
         for second in 0..FAR_FOR.as_secs() {
             let now = AT + Duration::from_secs(second);
@@ -358,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_node_that_was_reached_before_has_all_the_time_for_its_handshake() {
+    fn only_a_measured_node_gets_the_full_handshake_timeout() {
         let (mut routes, named) = routes();
         let handshakes = |routes: &mut Routes| {
             let routes = routes.order(AT, &named).into_iter();
@@ -374,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fast_way_that_can_not_be_reached_goes_last_all_the_same() {
+    fn unreachable_route_goes_last_even_if_fastest() {
         let (mut routes, named) = routes();
         far(&mut routes, AT, ms(200));
         routes.measured(AT, "n1:1", "lb:1", ms(20));
@@ -385,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn o_drn_1_a_node_that_leaves_relays_last_and_takes_its_own_tunnels_first() {
+    fn o_drn_1_draining_node_is_last_as_a_relay_but_first_for_its_own_tunnels() {
         let (mut routes, named) = routes();
         far(&mut routes, AT, ms(200));
         routes.measured(AT, "n1:1", "n2:1", ms(20));
@@ -397,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn a_head_start_is_three_times_what_the_way_takes_within_bounds() {
+    fn head_start_is_three_times_the_dial_time_within_limits() {
         let (mut routes, named) = routes();
         for (took, waits) in [(1, 100), (40, 120), (300, 400)] {
             let mut routes = Routes::default();

@@ -1,7 +1,8 @@
-//! Which session each slot has: fencing by the order of bindings, not by timers (hazard H-4 in `docs/internals/hazards.md`).
+//! Tracks which session owns each slot. Slots are fenced by the order of bindings, not by timers (hazard H-4 in
+//! `docs/internals/hazards.md`).
 //!
-//! Pure. Requests may come in any order and more than once. A slot belongs to the newest binding that was ever
-//! requested, by (generation, binding index); older ones are refused for good, and so are sessions that have ended.
+//! Pure. Requests may arrive in any order and more than once. A slot belongs to the newest binding that was ever
+//! requested, by (generation, binding index). Older bindings and ended sessions are rejected permanently.
 
 use pontoon_proto::id::RequestId;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -11,10 +12,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 /// Nodes forget an ended session after 60 s, so this covers 68 ends per second of one worker.
 const ENDED_MAX: usize = 4096;
 
-/// The age of a binding: higher is newer.
+/// The position of a binding in the directory's history: higher is newer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Fence {
-    /// The generation of the home region's group; it counts first.
+    /// The generation of the home region's directory; compared first.
     pub generation: u64,
     /// The log index that made the binding.
     pub index: u64,
@@ -23,23 +24,23 @@ pub(crate) struct Fence {
 /// The decision on an `OpenTunnel`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Decision {
-    /// Make the tunnel, once those of the evicted session are closed.
+    /// Open the tunnel, once those of the evicted session are closed.
     Dial {
         /// The session that had this slot by an older binding.
         evicted: Option<RequestId>,
     },
-    /// Refuse it for good.
+    /// Reject the request permanently.
     Refuse(Refusal),
 }
 
-/// Why a tunnel is refused.
+/// Why a tunnel is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Refusal {
-    /// There was a newer binding of the slot, or the group has a newer generation.
+    /// The slot has had a newer binding, or the directory has a newer generation.
     Older,
     /// The session has ended.
     Ended,
-    /// Another session has the same binding, which no group ever grants.
+    /// Another session has the same binding, which no directory ever grants.
     Conflict,
 }
 
@@ -54,7 +55,7 @@ impl Refusal {
     }
 }
 
-/// All slots of one worker life.
+/// All slots of one worker incarnation.
 #[derive(Debug, Default)]
 pub(crate) struct Slots {
     slots: BTreeMap<u32, Slot>,
@@ -71,19 +72,19 @@ pub(crate) struct Slots {
 struct Slot {
     fence: Fence,
     carries: Option<RequestId>,
-    /// The number of its tunnels that were offered to a node and not certainly refused. Above 0, a client may know of
+    /// The number of its tunnels that were offered to a node and not definitely rejected. Above 0, a client may know of
     /// the session.
     offered: u32,
 }
 
 impl Slots {
-    /// Sets the generation of the home region's group; lower ones are refused from now on.
+    /// Raises the generation of the home region's directory; lower ones are rejected from now on.
     pub(crate) fn raise(&mut self, generation: u64) {
         self.generation = self.generation.max(generation);
     }
 
-    /// Whether a generation of the home region's group is outdated, as far as this sidecar knows. 0 is from an older
-    /// build, and never is.
+    /// Whether a generation of the home region's directory is known to be outdated. Older builds send 0, which never
+    /// is.
     pub(crate) fn is_over(&self, generation: u64) -> bool {
         generation != 0 && generation < self.generation
     }
@@ -153,14 +154,14 @@ impl Slots {
         Decision::Dial { evicted }
     }
 
-    /// Whether a slot has this session, by this very binding.
+    /// Whether a slot holds this session with exactly this binding.
     pub(crate) fn carries(&self, id: RequestId, slot: u32, fence: Fence) -> bool {
         let slot = self.slots.get(&slot);
         slot.is_some_and(|slot| slot.carries == Some(id) && slot.fence == fence)
     }
 
-    /// Ends a session; returns the slot that it had. Every later `OpenTunnel` for it is refused, also one that was sent
-    /// before the end and arrives after it.
+    /// Ends a session, and returns the slot that it had. Every later `OpenTunnel` for it is rejected, even one that was
+    /// sent before the end.
     pub(crate) fn end(&mut self, id: RequestId) -> Option<u32> {
         let mut had = None;
         while let Some(&(_, number)) = self.index.range((id, 0)..=(id, u32::MAX)).next() {
@@ -177,7 +178,7 @@ impl Slots {
         carried.map(|slot| slot.offered += 1).is_some()
     }
 
-    /// Records that the node has refused the offered tunnel.
+    /// Records that the node has rejected the offered tunnel.
     pub(crate) fn retract(&mut self, id: RequestId, slot: u32) {
         if let Some(slot) = self.carrying(id, slot) {
             slot.offered = slot.offered.saturating_sub(1);
@@ -281,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn h_23_a_lower_generation_is_refused_for_good_and_a_higher_one_keeps_the_session() {
+    fn h_23_lower_generation_is_rejected_and_higher_one_keeps_the_session() {
         let mut slots = Slots::default();
         assert_eq!(slots.open(id(1), 0, fence(1, 10)), FREE);
         assert_eq!(slots.open(id(1), 0, fence(2, 10)), FREE);
@@ -306,9 +307,9 @@ mod tests {
     }
 
     #[test]
-    fn h_15_a_session_is_forgotten_for_good_unless_a_tunnel_of_it_was_offered() {
+    fn h_15_session_is_forgotten_unless_a_tunnel_was_offered() {
         let mut slots = Slots::default();
-        // Never heard of, and asked for but not offered, or not taken.
+        // One session is unknown, and the other one's only tunnel was rejected.
         assert!(slots.forget(id(1), 0));
         assert_eq!(slots.open(id(2), 0, fence(1, 10)), FREE);
         assert!(slots.offer(id(2), 0));
@@ -319,14 +320,14 @@ mod tests {
             let late = slots.open(forgotten, 1, fence(1, 11));
             assert_eq!(late, Decision::Refuse(Refusal::Ended));
         }
-        // Offered, and opened once more.
+        // One of two offered tunnels was not rejected.
         assert_eq!(slots.open(id(3), 0, fence(1, 20)), FREE);
         assert!(slots.offer(id(3), 0));
         assert_eq!(slots.open(id(3), 0, fence(1, 20)), FREE);
         assert!(slots.offer(id(3), 0));
         slots.retract(id(3), 0);
         assert!(!slots.forget(id(3), 0));
-        // What was offered of the slot's last session says nothing of the next one.
+        // The previous session's offers don't count for the next one.
         let evicts = Decision::Dial {
             evicted: Some(id(3)),
         };
@@ -336,8 +337,8 @@ mod tests {
     }
 
     proptest! {
-        /// Sessions of one slot are bound one after the other; what nodes say of them arrives in any
-        /// order, any number of times.
+        /// Sessions are bound to one slot in sequence. The nodes' messages about them arrive in any order, any number
+        /// of times.
         #[test]
         fn h_4_no_older_binding_is_ever_dialed_after_a_newer_one(
             messages in proptest::collection::vec((0u8..6, any::<bool>()), 1..60),

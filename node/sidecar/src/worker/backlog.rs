@@ -1,7 +1,7 @@
 //! Keeps a burst of tunnels from overflowing the worker's listen backlog, which holds five connections in Python's `http.server`.
 //!
 //! The kernel drops the SYN of a connection that doesn't fit, and the next one follows only after a second. So a connection that is
-//! late is cancelled, and retried one at a time. Only the handshake takes a turn, so a long poll blocks nothing.
+//! late is cancelled, and retried one at a time. Only the handshake holds the lock, so a long poll blocks nothing.
 
 use parking_lot::Mutex;
 use pontoon_net::clock;

@@ -27,15 +27,15 @@ const RESTART: Backoff = Backoff::new(Duration::from_millis(200), Duration::from
 /// A child that has run for this time did not fail at its start: the next delay is the shortest again.
 const STABLE_AFTER: Duration = Duration::from_secs(10);
 
-/// The exit codes for a command that can't be run, and for one that does not exist, as of a shell.
+/// A shell's exit codes for a command that can't be run, and for one that does not exist.
 const NO_COMMAND: [i32; 2] = [126, 127];
 
-/// The worker, where the sidecar runs it.
+/// The worker's process, if the sidecar runs it.
 pub(crate) struct Child {
     command: Vec<OsString>,
     /// The supervisor.
     running: Option<Process>,
-    /// The sidecar's children from before, as after `server & exec pontoon sidecar`.
+    /// Children that the sidecar already had, as after `server & exec pontoon sidecar`.
     unrelated: Vec<u32>,
     /// A supervisor was killed, so this process has inherited the worker's descendants.
     has_orphans: bool,
@@ -91,7 +91,7 @@ impl Child {
     ///
     /// # Errors
     ///
-    /// When its command can't be run, so that another start would be of no use.
+    /// If its command can't be run, so that a restart would be pointless.
     pub(crate) async fn exited(&mut self) -> Result<String, Stop> {
         let Some(child) = &mut self.running else {
             return std::future::pending().await;
@@ -133,7 +133,7 @@ impl Child {
         self.kill_orphans().await;
     }
 
-    /// A worker has the same user as its supervisor, and can kill it.
+    /// Kills the descendants of a supervisor that was killed. A worker can do that, because it runs as the same user.
     async fn kill_orphans(&mut self) {
         if self.has_orphans {
             supervisor::kill_descendants(&self.unrelated).await;

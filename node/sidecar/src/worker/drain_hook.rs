@@ -13,7 +13,7 @@ use std::time::Duration;
 /// The timeout of one request.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Runs until the worker's life ends.
+/// Runs until the worker incarnation ends.
 pub(crate) async fn run(life: Arc<Life>) {
     if let Some(url) = &life.settings.on_drain {
         life.over.run_until_cancelled(notify(&life, url)).await;

@@ -1,14 +1,14 @@
 //! Health checks of the worker, and the detection of restarts (contract K-HLT-1, C-RSM-7).
 //!
-//! A worker that computes may leave its health check without an answer for minutes, so only a refused port, an exit and a
-//! long silence are its death. On this machine, a new listening socket or another process behind it shows that the worker
-//! was restarted. Of a remote worker, an HTTP/2 connection that broke without GOAWAY counts as a restart, and
-//! [`super::remote`] probes its port between checks.
+//! A busy worker may not respond to its health check for minutes, so it counts as dead only if its port refuses
+//! connections, it exits, or it stays unresponsive for `--dead-after`. For a local worker, a new listening socket or
+//! another process behind it reveals a restart. For a remote worker, an HTTP/2 connection that closed without GOAWAY
+//! counts as a restart, and [`super::remote`] probes its port between checks.
 //!
-//! A check on another port, including the one of `--grpc-worker`, only decides whether the worker serves. Its life and death are
-//! always those of its own port.
+//! A check on another port, including the one of `--grpc-worker`, only decides whether the worker accepts work.
+//! Liveness is always determined on its main port.
 //!
-//! No connection stays open that says nothing: a server that takes one at a time would wait for it.
+//! No connection is left open without a request, because it would block a server that handles one connection at a time.
 
 use super::http::{self, HEALTH_PATH, HealthPath};
 use super::processes::{self, Exits};
@@ -32,10 +32,10 @@ const WITHIN: Duration = Duration::from_secs(2);
 /// A cause of death.
 pub(crate) const REFUSES: &str = "the port refuses connections";
 
-/// How long a worker may take to say what it speaks, before it is taken for one of HTTP/1.1.
+/// Timeout for protocol detection, after which the worker is assumed to use HTTP/1.1.
 const SILENT_MAX: Duration = Duration::from_secs(15);
 
-/// How often, and after which pauses, a new worker's processes are counted again.
+/// The number of times that a new worker's processes are recounted, and the delay before each recount.
 const FORK_LOOKS: u32 = 4;
 const FORK_LOOK: Duration = Duration::from_millis(50);
 
@@ -77,7 +77,7 @@ impl Check {
     }
 }
 
-/// When the worker was last heard of over any of its connections.
+/// The time at which the worker last sent data on any of its connections.
 #[derive(Clone, Debug)]
 pub struct LastHeard {
     origin: Instant,
@@ -95,7 +95,7 @@ impl Default for LastHeard {
 }
 
 impl LastHeard {
-    /// It says something.
+    /// Records that the worker has just sent data.
     pub(crate) fn note(&self) {
         let now = clock::now().saturating_duration_since(self.origin);
         self.millis.store(now.as_millis() as u64, Ordering::Relaxed);
@@ -111,21 +111,21 @@ impl LastHeard {
 enum Finding {
     Serving,
     NotServing,
-    /// It answers, and not what was asked for by name.
+    /// The worker responds, but not as the configured check requires.
     Wrong(String),
     /// The connection was refused.
     Refused,
-    /// It can't be reached.
+    /// The worker is unreachable.
     Failed(String),
-    /// It accepts connections, and doesn't answer.
+    /// The worker accepts connections, but doesn't respond.
     Busy(String),
 }
 
-/// What the first look at a worker came to.
+/// The result of detecting the worker's address and protocol.
 enum Look {
     Known,
     Unreachable(io::Error),
-    /// It accepts connections, and doesn't answer.
+    /// The worker accepts connections, but doesn't respond.
     Silent,
 }
 
@@ -137,24 +137,24 @@ pub(crate) enum Verdict {
         /// Whether it accepts new sessions.
         serving: bool,
     },
-    /// The check has failed, and the worker may live all the same.
+    /// The check has failed, but the worker may still be alive.
     Unsure(String),
-    /// No connection reaches its machine, and it may live all the same.
+    /// Its machine is unreachable, but the worker may still be alive.
     Unreachable(String),
     /// It has died or was restarted.
     Dead(String),
 }
 
-/// What is known of a worker that lives.
+/// The properties of a live worker that the checks have detected.
 #[derive(Clone, Debug)]
 pub(crate) struct Found {
-    /// The address that answered: a name may have several.
+    /// The address that responded: a name may resolve to several.
     pub(crate) target: Target,
     /// Its protocol.
     pub(crate) speaks: Speaks,
-    /// Its listening sockets, where it is on this machine.
+    /// The inodes of its listening sockets, if it is on this machine.
     pub(crate) sockets: Option<BTreeSet<u64>>,
-    /// The processes that accept connections on them, as far as they may be seen.
+    /// The visible processes that accept connections on them.
     pub(crate) processes: Vec<u32>,
     /// The first result of `GET /health` other than 503, with [`Check::Auto`].
     pub(crate) health_path: Arc<OnceLock<HealthPath>>,
@@ -164,21 +164,21 @@ pub(crate) struct Found {
 pub(crate) struct Probe {
     target: Target,
     check: Check,
-    /// How long a worker may say nothing.
+    /// How long the worker may be unresponsive (`--dead-after`).
     silence: Duration,
     heard: LastHeard,
-    /// It was found healthy.
+    /// A check has found the worker alive.
     well: bool,
-    /// The present check has got a connection.
+    /// The current check has established a connection.
     accepted: bool,
     found: Found,
     looked: bool,
-    /// Since when it has not said what it speaks.
+    /// The start of protocol detection, which times out after `SILENT_MAX`.
     silent_since: Option<Instant>,
     kept: Option<Kept>,
     /// All processes that have the listening sockets.
     owners: Vec<u32>,
-    /// Whether that was only one when it first answered: it accepts connections itself.
+    /// Whether there was only one owner at the first response. If so, that process accepts connections itself.
     alone: Option<bool>,
     exits: Exits,
     /// An HTTP/2 connection to it broke without GOAWAY.
@@ -276,7 +276,7 @@ impl Probe {
         .with_other_ports(others.collect());
     }
 
-    /// What is known of the worker, once a check has found it alive.
+    /// The worker's detected properties; valid once a check has found it alive.
     pub(crate) fn found(&self) -> &Found {
         &self.found
     }
@@ -300,7 +300,7 @@ impl Probe {
                 let graceful = kept.as_mut().is_none_or(|kept| said_goaway(&mut kept.sender));
                 self.broke |= !graceful;
             }
-            // It would be told again and again.
+            // Stops watching, because the same exit would be reported repeatedly.
             () = self.exits.next() => self.exits = Exits::default(),
         }
     }
@@ -311,7 +311,7 @@ impl Probe {
         if !self.looked {
             match self.look().await {
                 Look::Known => self.looked = true,
-                // It may be there a moment later, and then it is looked at first.
+                // The worker may start in a moment, so the next check repeats the detection.
                 Look::Unreachable(error) => {
                     return match unreachable(&error) {
                         Finding::Failed(cause) => Verdict::Unsure(cause),
@@ -351,7 +351,7 @@ impl Probe {
         match finding {
             Finding::Serving => self.lives(now, true).await,
             Finding::NotServing => self.lives(now, false).await,
-            // It lives, and is not asked for more until it answers as it should.
+            // The worker is alive, but gets no new work until it passes the check.
             Finding::Wrong(_) if self.well => self.lives(now, false).await,
             Finding::Wrong(cause) => Verdict::Unsure(cause),
             Finding::Refused => Verdict::Dead(REFUSES.to_owned()),
@@ -364,7 +364,7 @@ impl Probe {
                 ))
             }
             Finding::Failed(cause) if now.is_none() => self.without_connection(cause).await,
-            // The queue of a local worker's connections is full.
+            // A local worker's listen backlog is full.
             Finding::Failed(cause) | Finding::Busy(cause) => Verdict::Unsure(cause),
         }
     }
@@ -408,7 +408,7 @@ impl Probe {
         true
     }
 
-    /// Runs the check of a worker that lives, on another port. Any failure, also a timeout, only takes it out of service.
+    /// Runs the check of a live worker on another port. Any failure, even a timeout, only takes it out of service.
     async fn ask_other_port(&mut self) -> Finding {
         let cause = match timeout(WITHIN, self.ask()).await {
             Err(_) => "request timed out".to_owned(),
@@ -423,7 +423,7 @@ impl Probe {
     async fn lives(&mut self, sockets: Option<BTreeSet<u64>>, serving: bool) -> Verdict {
         self.well = true;
         self.heard.note();
-        // A server that forks may start more of them at any time.
+        // A forking server may start more processes at any time.
         let mut owners = match &sockets {
             Some(sockets) if self.found.sockets.is_none() || !self.owners.is_empty() => {
                 processes::owners(sockets, &self.owners)
@@ -431,7 +431,7 @@ impl Probe {
             _ => Vec::new(),
         };
         if let (None, Some(sockets), false) = (self.alone, &sockets, owners.is_empty()) {
-            // One that forks for each connection is alone again soon after our first one.
+            // A server that forks per connection is back to one process soon after the check's connection closes.
             for _ in 0..FORK_LOOKS {
                 if owners.len() > 1 {
                     sleep(FORK_LOOK).await;
@@ -440,7 +440,7 @@ impl Probe {
             }
             self.alone = Some(owners.len() == 1);
         } else if self.alone == Some(true) {
-            // What it starts later has inherited the socket, and is its own matter.
+            // Ignores later children, which have merely inherited the socket.
             owners.retain(|pid| self.owners.contains(pid));
         }
         if owners != self.owners {
@@ -452,7 +452,7 @@ impl Probe {
         Verdict::Alive { serving }
     }
 
-    /// The verdict if another worker answers than before.
+    /// Returns a verdict if the worker was restarted since the last check.
     fn restarted(&mut self, finding: &Finding, now: Option<&BTreeSet<u64>>) -> Option<Verdict> {
         if let Finding::Refused | Finding::Failed(_) | Finding::Busy(_) = finding {
             return None;
@@ -465,13 +465,13 @@ impl Probe {
         restarted.then(|| Verdict::Dead("it was restarted".to_owned()))
     }
 
-    /// The first look at a worker: which of its addresses answers, and what it speaks.
+    /// Detects which of the worker's addresses responds, and its protocol.
     async fn look(&mut self) -> Look {
         let dial = |speaks| self.target.dial(WITHIN, speaks);
         let connection = match dial(Speaks::Http2).await {
             Ok(connection) => connection,
             Err(error) if !self.target.has_tls() => return Look::Unreachable(error),
-            // A server with TLS may refuse what it doesn't speak; or it has just begun to listen.
+            // A TLS server may reject a protocol that it doesn't support, or it may have just begun to listen.
             Err(_) => match (dial(Speaks::Http1).await, dial(Speaks::Http2).await) {
                 (Err(error), _) => return Look::Unreachable(error),
                 (Ok(_), Ok(connection)) => connection,
@@ -518,7 +518,7 @@ impl Probe {
                 },
             };
             return match grpc(sender, self.target.host(), &service, &mut self.is_grpc).await {
-                // It has answered, which is all that was asked.
+                // These checks accept any response.
                 Ok(Finding::Wrong(_)) if !matches!(self.check, Check::Grpc(_)) => Finding::Serving,
                 Ok(finding) => finding,
                 Err(error) => Finding::Failed(error.to_string()),
@@ -534,7 +534,7 @@ impl Probe {
                 )),
                 Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => Finding::Refused,
                 Err(error) => {
-                    // Whether it was the connection or the answer that failed, a new connection tells.
+                    // A new connection shows whether the connect or the request failed.
                     self.accepted = self.dial().await.is_ok();
                     Finding::Failed(error.to_string())
                 }
@@ -580,7 +580,7 @@ fn unreachable(error: &io::Error) -> Finding {
     }
 }
 
-/// Whether the connection behind this sender was told GOAWAY before it closed.
+/// Whether this sender's connection received GOAWAY before it closed.
 fn said_goaway(sender: &mut SendRequest<Bytes>) -> bool {
     let mut cx = std::task::Context::from_waker(std::task::Waker::noop());
     match sender.poll_ready(&mut cx) {
@@ -693,7 +693,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn k_hlt_1_a_refused_port_is_dead_at_once_and_a_restarted_listener_too() {
+    async fn k_hlt_1_refused_port_or_restarted_listener_is_dead_immediately() {
         let bind = |address: &str| std::net::TcpListener::bind(address).unwrap();
         // A child that another test is starting has a copy of each socket until `exec`. shutdown(2) ends that copy's listening too.
         let close =
@@ -701,7 +701,7 @@ mod tests {
         let first = bind("127.0.0.1:0");
         let address = first.local_addr().unwrap().to_string();
         let mut probe = Probe::new(&target(&address), Check::Tcp, LONG, LastHeard::default());
-        // It will not say what it speaks.
+        // Skips protocol detection, to which this listener would not respond.
         probe.looked = true;
         assert_eq!(probe.check().await, Verdict::Alive { serving: true });
         assert_eq!(probe.found().processes, [std::process::id()]);
@@ -716,13 +716,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn k_hlt_1_who_accepts_connections_and_says_nothing_is_busy_and_dead_only_after_long() {
+    async fn k_hlt_1_unresponsive_worker_is_dead_only_after_the_timeout() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let check = Check::Http("/".to_owned());
         let silence = Duration::from_secs(3);
         let mut probe = Probe::new(&target(&address), check, silence, LastHeard::default());
-        // As after a first healthy answer.
+        // The state after a first successful check.
         (probe.well, probe.looked) = (true, true);
         assert!(matches!(probe.check().await, Verdict::Unsure(_)));
         probe.heard.note();

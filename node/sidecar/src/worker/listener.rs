@@ -1,8 +1,8 @@
 //! Detects the restart of a local worker by its listening socket.
 //!
-//! A restarted worker has a new socket and has lost its sessions; resuming one would break C-RSM-7. The kernel tells the
-//! inodes of listening sockets, which are never reused at once. So a new inode reveals a restart, even one between two
-//! health checks.
+//! A restarted worker has a new socket and has lost its sessions; resuming one would break C-RSM-7. The kernel reports
+//! the inodes of listening sockets, which are never reused immediately. So a new inode reveals a restart, even one
+//! between two health checks.
 
 use pontoon_net::sock_diag;
 use std::collections::BTreeSet;
@@ -69,7 +69,7 @@ fn parse(table: &str, port: u16) -> Vec<(IpAddr, u64)> {
     table.lines().skip(1).filter_map(listening).collect()
 }
 
-/// Reads an address of these tables: 32 bits after the other in the machine's own order, and the port.
+/// Parses an address of these tables: the IP as hexadecimal 32-bit words in native byte order, and the port.
 pub(crate) fn address(text: &str) -> Option<SocketAddr> {
     let (ip, port) = text.split_once(':')?;
     let word = |at| u32::from_str_radix(ip.get(at..at + 8)?, 16).ok();
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn a_worker_at_another_address_of_the_same_port_is_another_one() {
+    fn listeners_on_one_port_differ_by_address() {
         let one = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let port = one.local_addr().unwrap().port();
         let _other = std::net::TcpListener::bind(("127.0.0.2", port)).unwrap();
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_listener_on_the_same_port_is_another_one() {
+    fn new_listener_on_the_same_port_has_a_new_inode() {
         let listen = |address: &str| std::net::TcpListener::bind(address).unwrap();
         let first = listen("127.0.0.1:0");
         let address = first.local_addr().unwrap().to_string();
@@ -135,7 +135,7 @@ mod tests {
         let listed = listed(first.local_addr().unwrap().port());
         assert!(listed.iter().any(|(_, inode)| before.contains(inode)));
         drop(first);
-        // A child of another test may have it for a moment.
+        // Another test's child process may briefly hold a copy of the socket.
         let gone = |_: &u32| {
             std::thread::sleep(std::time::Duration::from_millis(1));
             inodes(&address).is_none()
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn c_rsm_7_new_unix_socket_at_the_same_path_is_another_one() {
+    fn c_rsm_7_new_unix_socket_at_the_same_path_has_a_new_id() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("socket");
         let _first = std::os::unix::net::UnixListener::bind(&path).unwrap();
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_remote_worker_nothing_is_known() {
+    fn remote_worker_has_no_inodes() {
         assert_eq!(inodes("192.0.2.1:80"), None);
         assert_eq!(inodes("nonsense"), None);
     }

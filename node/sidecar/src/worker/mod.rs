@@ -1,4 +1,4 @@
-//! The worker beside this sidecar.
+//! Runs, connects to and monitors the worker beside this sidecar.
 //!
 //! [`target`] connects to it, and [`protocol`] detects whether it supports HTTP/2. [`health`], [`listener`], [`processes`] and
 //! [`remote`] detect that it has died or restarted. [`child`] runs it below a [`supervisor`] if the sidecar is given its command.

@@ -1,9 +1,9 @@
-//! The processes behind a local worker's port.
+//! Finds the processes behind a local worker's port through `/proc`, and watches for their exit.
 //!
-//! A server that forks, as gunicorn and uvicorn with workers do, has several processes on one port, each with its own
-//! memory. So all connections of a session must be accepted by one of them, and its sessions end when that one exits,
-//! although the port still answers. The kernel tells which process has a socket to whoever may see that process: the same
-//! user's on the same machine or in the same container.
+//! A forking server, such as gunicorn or uvicorn with workers, has several processes on one port, each with its own
+//! memory. So all connections of a session must be accepted by the same process, and the session ends when that process
+//! exits, although the port stays open. A process's sockets are visible only to the same user on the same machine or in
+//! the same container.
 
 use super::listener;
 use pontoon_net::sock_diag;
@@ -17,8 +17,8 @@ use std::os::fd::OwnedFd;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-/// The processes that have one of these sockets, in order, as far as they may be seen. `known` are those that had it a
-/// moment ago: all others are looked at only when none of them is left.
+/// The visible processes that have one of these sockets open, sorted. `known` are the previous owners: all of `/proc`
+/// is scanned only if none of them or their children is left.
 pub(crate) fn owners(sockets: &BTreeSet<u64>, known: &[u32]) -> Vec<u32> {
     if pontoon_net::host::is_simulated() {
         return Vec::new();
@@ -38,8 +38,8 @@ pub(crate) fn owners(sockets: &BTreeSet<u64>, known: &[u32]) -> Vec<u32> {
     owners
 }
 
-/// Those of a server's processes that accept connections: who has started others leaves that to them. What these start
-/// in turn has inherited the socket, and accepts nothing.
+/// The server's processes that accept connections. A parent leaves that to its children. Its grandchildren have merely
+/// inherited the socket, and accept nothing.
 pub(crate) fn acceptors(owners: &[u32]) -> Vec<u32> {
     let started: Vec<(u32, u32)> = owners
         .iter()
@@ -75,7 +75,7 @@ pub(crate) fn identity(sockets: &BTreeSet<u64>, owners: &[u32]) -> Option<[u8; 3
     )))
 }
 
-/// The processes that this one has started and that live.
+/// The live children of a process.
 pub(crate) fn children(pid: u32) -> Vec<u32> {
     let tasks = fs::read_dir(format!("/proc/{pid}/task"));
     let tasks = tasks.into_iter().flatten().flatten();
@@ -109,8 +109,8 @@ pub(crate) fn accepted_by(stream: &TcpStream, among: &[u32]) -> Option<u32> {
     among.iter().copied().find(|pid| has_socket(*pid, &sockets))
 }
 
-/// The inode of the socket at the other end of a connection on this machine; 0 stands for one that nobody has accepted. Another
-/// worker may have a connection with the same two ports, at another address.
+/// The inode of the socket at the other end of a local connection; `None` if it is not accepted yet (inode 0). Compares
+/// addresses too, because another worker may have a connection with the same two ports.
 fn other_end(table: &str, ours: SocketAddr, theirs: SocketAddr) -> Option<u64> {
     let ends = [theirs, ours].map(|end| (end.ip().to_canonical(), end.port()));
     let end = |field: &str| listener::address(field).map(|end| (end.ip(), end.port()));
@@ -123,12 +123,12 @@ fn other_end(table: &str, ours: SocketAddr, theirs: SocketAddr) -> Option<u64> {
     found.filter(|inode| *inode != 0)
 }
 
-/// Tells at once when one of some processes exits.
+/// Watches processes through pidfds, so that an exit is detected immediately.
 #[derive(Default)]
 pub(crate) struct Exits(Vec<AsyncFd<OwnedFd>>);
 
 impl Exits {
-    /// Of these processes.
+    /// Watches these processes.
     #[expect(
         deprecated,
         reason = "what replaces `with_interest` is unsafe code, and an `OwnedFd` stays what it is"
@@ -142,7 +142,7 @@ impl Exits {
         Exits(pids.iter().filter_map(open).collect())
     }
 
-    /// Returns when one has exited; never, where there is none to watch.
+    /// Returns when a process has exited; never if none is watched.
     pub(crate) async fn next(&self) {
         if self.0.is_empty() {
             return std::future::pending().await;
@@ -158,7 +158,7 @@ mod tests {
     use pontoon_net::socket;
     use std::time::Duration;
 
-    /// The owners, once no process is just starting: those of other tests have copies of all sockets until they run.
+    /// The owners, once no process is starting: children of other tests have copies of all sockets until `exec`.
     async fn settled(sockets: &BTreeSet<u64>, known: &[u32]) -> Vec<u32> {
         let mut found = owners(sockets, known);
         for _ in 0..5_000 {
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn c_rsm_7_a_connection_is_its_process_once_that_has_accepted_it() {
+    async fn c_rsm_7_connection_is_attributed_to_the_process_that_accepted_it() {
         let listener = socket::listen("test", "127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let me = std::process::id();
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn c_rsm_7_a_connection_is_told_from_another_workers_with_the_same_ports() {
+    fn c_rsm_7_connections_with_equal_ports_differ_by_address() {
         let line = |ip: &str, inode: u64| {
             format!(
                 "0: {ip}:1F41 0100007F:9999 01 00000000:00000000 00:00000000 00000000 0 0 {inode} 1\n"
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn c_rsm_7_the_exit_of_a_process_is_noticed_at_once() {
+    async fn c_rsm_7_process_exit_is_detected_immediately() {
         let mut child = std::process::Command::new("sleep")
             .arg("60")
             .spawn()

@@ -1,7 +1,7 @@
-//! Protocol detection: a worker that answers an HTTP/2 preface with SETTINGS speaks HTTP/2.
+//! Detects the worker's protocol: it supports HTTP/2 if it responds to the HTTP/2 preface with SETTINGS.
 //!
-//! This is tested once in a worker's life, on a connection of its own, because an HTTP/1.1 server answers with an error
-//! and closes it.
+//! This is tested once per worker incarnation, on a separate connection, because an HTTP/1.1 server responds with an
+//! error and closes it.
 
 use pontoon_proto::connect::PREFACE;
 use pontoon_proto::connect::Speaks;
@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::timeout;
 
-/// Timeout of the test: the worker has just answered its health check.
+/// Timeout of the test. It is short, because the worker has just accepted the connection.
 const WITHIN: Duration = Duration::from_secs(1);
 
 /// The empty SETTINGS frame that follows the client's preface (RFC 9113 3.4).
@@ -20,7 +20,7 @@ const EMPTY_SETTINGS: &[u8; HEAD] = &[0, 0, 0, SETTINGS, 0, 0, 0, 0, 0];
 const HEAD: usize = 9;
 const SETTINGS: u8 = 4;
 
-/// Detects the worker's protocol on a new connection; `None` without an answer in time: it may be busy.
+/// Detects the worker's protocol on a new connection. Returns `None` after a timeout, because the worker may be busy.
 ///
 /// # Errors
 ///
@@ -43,7 +43,7 @@ async fn answers_preface(mut stream: impl AsyncRead + AsyncWrite + Unpin) -> io:
     stream.write_all(&asks).await?;
     let mut head = [0; HEAD];
     stream.read_exact(&mut head).await?;
-    // An HTTP/1.1 status line has "P/1" where the type and the stream stand.
+    // Checks the frame type and the stream id, where an HTTP/1.1 status line has text.
     Ok(head[3] == SETTINGS && head[5..] == [0; 4])
 }
 
@@ -53,7 +53,7 @@ mod tests {
     use pontoon_net::socket;
 
     #[tokio::test]
-    async fn k_hlt_1_a_server_that_answers_the_preface_speaks_http2() {
+    async fn k_hlt_1_settings_response_to_the_preface_means_http2() {
         for (answer, speaks) in [
             (
                 &b"\0\0\0\x04\0\0\0\0\0\0\0\0\x04\x01\0\0\0\0"[..],

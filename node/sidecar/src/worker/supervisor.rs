@@ -29,7 +29,7 @@ pub(crate) const CANARY_VARIABLE: &str = "PONTOON_CANARY";
 
 const KILL_POLL: Duration = Duration::from_millis(2);
 
-/// The program that runs now, also if an upgrade has replaced its file, with one of its hidden commands.
+/// Builds a command that runs a hidden subcommand of this executable, even if an upgrade has replaced its file.
 pub(crate) fn own_command(name: &str, command: &[OsString]) -> Command {
     let mut own = Command::new("/proc/self/exe");
     own.arg0("pontoon")
@@ -144,7 +144,7 @@ fn kill_child(child: u32) -> Result<(), Errno> {
     }
 }
 
-/// Has the kernel send a signal when the parent exits.
+/// Asks the kernel to send `signal` when the parent exits.
 fn follow_parent(parent: u32, signal: Signal) -> io::Result<()> {
     set_parent_process_death_signal(Some(signal))?;
     // The parent may have exited before that call.

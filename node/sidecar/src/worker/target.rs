@@ -1,4 +1,4 @@
-//! Where a worker listens: on a TCP port, in clear text or with TLS, or on a Unix socket.
+//! Parses and dials a worker's address: a TCP port, in plaintext or with TLS, or a Unix socket.
 
 use super::backlog::Backlog;
 use super::listener;
@@ -22,7 +22,7 @@ use tokio_util::either::Either;
 pub struct Target {
     said: String,
     way: Way,
-    /// The host of requests that the sidecar makes itself.
+    /// The `Host` of requests that the sidecar makes itself.
     host: String,
     backlog: Arc<Backlog>,
 }
@@ -30,7 +30,7 @@ pub struct Target {
 #[derive(Clone, Debug)]
 enum Way {
     Tcp(String),
-    /// With the address that the certificate is for.
+    /// The address to dial, the address that the certificate must match, and the trusted CAs.
     Tls(String, String, Trust),
     Unix(PathBuf),
 }
@@ -39,12 +39,12 @@ enum Way {
 pub(crate) type Connection = Either<Stream, UnixStream>;
 
 impl Target {
-    /// Reads `HOST:PORT`, `https://HOST:PORT` or `unix:/PATH`. `ca` has the CAs of a certificate, `host` is what requests name in
-    /// place of the address.
+    /// Parses `HOST:PORT`, `https://HOST:PORT` or `unix:/PATH`. `ca` is the CA file for `https://`, and `host`
+    /// overrides the `Host` of requests.
     ///
     /// # Errors
     ///
-    /// What is wrong.
+    /// A message for the operator if the address or the CA file is invalid.
     pub fn parse(text: &str, ca: Option<&Path>, host: Option<&str>) -> Result<Self, String> {
         let way = if let Some(path) = text.strip_prefix("unix:") {
             if !path.starts_with('/') {
@@ -81,7 +81,7 @@ impl Target {
             .await
     }
 
-    /// The same for a tunnel, which waits while the worker's listen backlog is full.
+    /// Connects to the worker for a tunnel. Waits while the worker's listen backlog is full.
     pub(crate) async fn dial_in_turn(
         &self,
         within: Duration,
@@ -136,7 +136,7 @@ impl Target {
         Ok(Either::Left(stream))
     }
 
-    /// The same worker, always at the address that this connection has: a name may have several.
+    /// A copy that always dials this connection's peer address, because a name may resolve to several.
     pub(crate) fn pinned(&self, connection: &Connection) -> Self {
         let mut pinned = self.clone();
         let peer = tcp(connection).and_then(|stream| stream.peer_addr().ok());
@@ -169,7 +169,7 @@ impl Target {
         }
     }
 
-    /// Its listening sockets, where it is on this machine.
+    /// The ids of its listening sockets, if it is on this machine.
     pub(crate) fn sockets(&self) -> Option<BTreeSet<u64>> {
         match &self.way {
             Way::Tcp(address) | Way::Tls(address, ..) => listener::inodes(address),
@@ -182,7 +182,7 @@ impl Target {
         matches!(self.way, Way::Tls(..))
     }
 
-    /// The host that requests to it name.
+    /// The `Host` of the sidecar's own requests to it.
     pub(crate) fn host(&self) -> &str {
         &self.host
     }
@@ -194,7 +194,7 @@ impl fmt::Display for Target {
     }
 }
 
-/// The TCP connection beneath, if there is one.
+/// The underlying TCP connection, if there is one.
 pub(crate) fn tcp(connection: &Connection) -> Option<&TcpStream> {
     match connection {
         Either::Left(stream) => Some(stream.socket()),
@@ -202,7 +202,7 @@ pub(crate) fn tcp(connection: &Connection) -> Option<&TcpStream> {
     }
 }
 
-/// Closes a connection with a reset, where it can have one.
+/// Closes a connection, with a reset if it is TCP.
 pub(crate) fn reset(connection: Connection) {
     if let Some(stream) = tcp(&connection) {
         let _or_gone = stream.set_reset_on_close(true);
@@ -214,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn k_hlt_1_addresses_of_workers_are_judged_at_once() {
+    fn k_hlt_1_worker_addresses_are_validated_when_parsed() {
         for good in ["127.0.0.1:8000", "localhost:8000", "unix:/run/worker.sock"] {
             assert_eq!(Target::parse(good, None, None).unwrap().to_string(), good);
         }

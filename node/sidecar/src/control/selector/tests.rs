@@ -1,4 +1,4 @@
-//! The choice of nodes.
+//! Tests of the node selector: which addresses it dials, and when.
 
 use super::*;
 
@@ -20,7 +20,7 @@ fn attach(selector: &mut NodeSelector, now: u64) -> Option<(String, StreamId)> {
 }
 
 #[test]
-fn time_matters_only_while_a_dial_hangs_or_an_address_rests() {
+fn timer_is_set_only_for_pending_dials_and_backoff() {
     let at = Duration::from_millis;
     let mut selector = NodeSelector::new("a", &["a1:10086".to_owned()]);
     let stream = selector.dialing("a1:10086", at(0));
@@ -48,13 +48,13 @@ fn k_att_2_two_nodes_are_attached_the_own_region_first() {
     assert_eq!(attach(&mut selector, 0), None);
     selector.ended(home, Outcome::Failed, Duration::ZERO, 0.0);
     assert_eq!(attach(&mut selector, 0).unwrap().0, "a2");
-    // The own region is sought even though two nodes are attached.
+    // Keeps searching for a node of its own region, although two nodes are attached.
     assert_eq!(attach(&mut selector, 1).unwrap().0, "b1");
     assert_eq!(attach(&mut selector, 1), None);
 }
 
 #[test]
-fn k_att_2_no_node_of_a_region_gathers_all_sidecars() {
+fn k_att_2_sidecars_spread_over_the_nodes_of_a_region() {
     let names = ["b1", "b2", "b3", "b4", "b5", "b6"];
     let addresses = names.map(|name| format!("{name}:10086"));
     for configured in [&addresses[..], &addresses[..1]] {
@@ -69,7 +69,7 @@ fn k_att_2_no_node_of_a_region_gathers_all_sidecars() {
                 *streams.entry(address).or_insert(0) += 1;
             }
         }
-        // The only configured address is everybody's first.
+        // Every sidecar dials the only configured address first.
         let fair = streams.iter().skip(usize::from(configured.len() == 1));
         let fair: Vec<i32> = fair.map(|(_, streams)| *streams).collect();
         assert!(
@@ -80,7 +80,7 @@ fn k_att_2_no_node_of_a_region_gathers_all_sidecars() {
 }
 
 #[test]
-fn k_att_2_failed_nodes_rest_at_most_a_second() {
+fn k_att_2_failed_address_is_retried_within_a_second() {
     let mut selector = NodeSelector::new("b", &["x:1".to_owned()]);
     let mut now = Duration::ZERO;
     for _ in 0..20 {
@@ -103,7 +103,7 @@ fn one_node_behind_two_addresses_is_attached_once() {
 }
 
 #[test]
-fn k_att_2_a_node_that_leaves_does_not_count_until_it_says_that_it_stays() {
+fn k_att_2_draining_node_does_not_count_until_undrained() {
     let mut selector = NodeSelector::new("b", &["b1:10086".to_owned()]);
     selector.learn(["b1", "b2", "b3", "b4"].map(|name| node(name, "b")));
     let (first, stream) = attach(&mut selector, 0).unwrap();
@@ -122,7 +122,7 @@ fn k_att_2_a_node_that_leaves_does_not_count_until_it_says_that_it_stays() {
 }
 
 #[test]
-fn a_node_that_left_and_stopped_is_tried_again_while_a_rolling_restart_goes_on() {
+fn stopped_node_is_redialed_during_a_rolling_restart() {
     let mut selector = NodeSelector::new("b", &["b1:10086".to_owned()]);
     selector.learn([node("b1", "b"), node("b2", "b")]);
     let (_, first) = attach(&mut selector, 0).unwrap();
@@ -142,7 +142,7 @@ fn a_node_that_left_and_stopped_is_tried_again_while_a_rolling_restart_goes_on()
 }
 
 #[test]
-fn a_dial_that_hangs_makes_room_for_another() {
+fn slow_dial_allows_another_dial() {
     let addresses = ["x:1", "y:1", "z:1"].map(str::to_owned);
     let mut selector = NodeSelector::new("b", &addresses);
     selector.dialing("x:1", Duration::ZERO);
@@ -153,7 +153,7 @@ fn a_dial_that_hangs_makes_room_for_another() {
 }
 
 #[test]
-fn k_att_2_the_own_region_is_found_behind_an_address_not_tried_yet_and_behind_one_for_all() {
+fn k_att_2_own_region_is_found_behind_untried_and_shared_addresses() {
     let addresses = ["far:1", "near:1"].map(str::to_owned);
     let mut selector = NodeSelector::new("b", &addresses);
     let told = [
@@ -192,8 +192,8 @@ fn k_att_2_the_own_region_is_found_behind_an_address_not_tried_yet_and_behind_on
     assert_eq!(selector.attached(), ["a1", "a2", "b1"]);
 }
 
-/// A load balancer in front of these nodes of region `b`, and two more of region `a` that can't be
-/// reached but are told of.
+/// A selector with a load balancer in front of the nodes of region `b`. It also knows of an unreachable node in region
+/// `a`.
 fn balanced() -> NodeSelector {
     let mut selector = NodeSelector::new("b", &["lb:1".to_owned(), "far:1".to_owned()]);
     let stream = selector.dialing("lb:1", Duration::ZERO);
@@ -203,7 +203,7 @@ fn balanced() -> NodeSelector {
 }
 
 #[test]
-fn k_att_2_one_address_of_a_load_balancer_is_dialed_until_two_nodes_are_met() {
+fn k_att_2_load_balancer_is_redialed_until_two_nodes_are_attached() {
     let mut selector = balanced();
     let mut now = Duration::ZERO;
     let mut rests = Vec::new();
@@ -211,7 +211,7 @@ fn k_att_2_one_address_of_a_load_balancer_is_dialed_until_two_nodes_are_met() {
         assert!(now < Duration::from_secs(60), "{selector:?}");
         if let Some(address) = selector.next(now, 0.0) {
             let stream = selector.dialing(&address, now);
-            // What is told of and can't be reached does not stand in the way.
+            // Unreachable addresses from the node list must not block the search.
             let outcome = match address.as_str() {
                 "lb:1" => {
                     assert!(!selector.welcomed(stream, "b1"), "it is met again");
@@ -239,7 +239,7 @@ fn k_att_2_one_address_of_a_load_balancer_is_dialed_until_two_nodes_are_met() {
 }
 
 #[test]
-fn k_att_2_an_address_that_several_nodes_advertise_is_dialed_until_two_of_them_are_met() {
+fn k_att_2_shared_address_is_redialed_until_two_nodes_are_attached() {
     let told = |name: &str, region: &str| KnownNode {
         address: format!("lb-{region}:1"),
         ..node(name, region)
@@ -283,7 +283,7 @@ fn k_att_2_an_address_that_several_nodes_advertise_is_dialed_until_two_of_them_a
 }
 
 #[test]
-fn k_att_2_without_the_own_regions_load_balancer_another_one_serves_until_it_is_back() {
+fn k_att_2_falls_back_to_another_region_and_keeps_dialing_its_own() {
     let mut selector = balanced();
     let near = StreamId(0);
     selector.ended(near, Outcome::Failed, Duration::ZERO, 1.0);
@@ -304,7 +304,7 @@ fn k_att_2_without_the_own_regions_load_balancer_another_one_serves_until_it_is_
             _ => selector.ended(stream, Outcome::Failed, now, 1.0),
         }
     }
-    // The own region is sought by its load balancer all the time.
+    // Keeps dialing the load balancer of its own region.
     let tried = (0..40).any(|step| {
         let now = now + Duration::from_millis(50) * step;
         selector.next(now, 0.0).as_deref() == Some("lb:1")

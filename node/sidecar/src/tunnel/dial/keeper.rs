@@ -1,4 +1,4 @@
-//! Keeps the sidecar's end of a resumable tunnel: replaces its link when that fails, and frees it at the end.
+//! Drives the sidecar's end of a resumable tunnel: replaces its link if that fails, and releases the link at the end.
 
 use super::redial::{Reason, Redial, Redialed};
 use super::{FirstLink, TunnelRequest};
@@ -14,7 +14,7 @@ use std::io;
 use std::sync::atomic::Ordering;
 use tokio::time::Instant;
 
-/// Runs until the tunnel is over.
+/// Runs until the tunnel has closed.
 pub(super) async fn keep(
     life: &Life,
     order: &TunnelRequest,
@@ -47,7 +47,7 @@ pub(super) async fn keep(
     };
     let mut redial: Option<BoxFuture<'_, Redialed>> = None;
     let mut stall = Stall::default();
-    // Set from a resume until the node has responded to it, to whether it took a detour.
+    // `Some` from a resume until the node's response to it. The value is true if the resume took a detour.
     let mut resumed = None;
     loop {
         let event = tokio::select! {
@@ -95,7 +95,7 @@ pub(super) async fn keep(
                 }
                 Reason::Detour
             }
-            // Only nodes send orders.
+            // Only nodes open tunnels, so only they receive rejections.
             Event::Rejected(_) => continue,
             Event::Move if redial.is_some() => continue,
             Event::Move => Reason::Requested,
@@ -143,7 +143,7 @@ struct Stall {
 }
 
 impl Stall {
-    /// Call it before each resume of a link that has gone silent. Fails if smaller segments have not helped.
+    /// Call this before each resume of an unresponsive link. Fails if smaller segments have not helped.
     fn check(&mut self, life: &Life, tunnel: &Handle, address: &str) -> io::Result<()> {
         let offset = tunnel.stalled_at();
         let Some((_, since)) = self.at.filter(|(at, _)| Some(*at) == offset) else {

@@ -1,5 +1,5 @@
-//! A tunnel: connects to the worker and to the entry node, sends CONNECT, and copies bytes both ways ([`splice`]). On a link, its
-//! [`keeper`] has it resumed with a [`redial`] when the link fails.
+//! Opens a tunnel: connects to the worker and to the entry node, sends CONNECT, and copies bytes both ways
+//! ([`splice`]). If the tunnel's link fails, its [`keeper`] resumes it with a [`redial`].
 
 mod keeper;
 mod redial;
@@ -183,8 +183,9 @@ impl Status {
 }
 
 impl<'a> Dialed<'a> {
-    /// Copies bytes until the tunnel ends or is `cut`. Then the worker's connection is closed, and `closed` gets the number of
-    /// bytes that the worker has received, unless it was cut. A link may need longer to deliver the last bytes.
+    /// Copies bytes until the tunnel ends or `cut` aborts it. Then closes the worker's connection, and calls `closed`
+    /// with the number of bytes that the worker has received, or `None` after an abort. A link may need longer to
+    /// deliver the last bytes.
     ///
     /// The future is boxed, so that it holds no copy of its arguments.
     pub(crate) fn forward(
@@ -218,7 +219,7 @@ impl<'a> Dialed<'a> {
     }
 }
 
-/// Makes a tunnel and closes it immediately, to test the connection.
+/// Opens a tunnel and closes it immediately, to test the connection.
 pub(crate) async fn probe(life: &Life, order: &TunnelRequest) -> Result<(), String> {
     dial(life, order).await.map(drop)
 }
@@ -293,7 +294,7 @@ async fn dial_process(life: &Life, session: Option<RequestId>) -> Result<Connect
     ))
 }
 
-/// Which process has accepted a connection. None, where it `may_wait` for that and all are busy.
+/// Waits for one of `among` to accept a connection, and returns it. With `may_wait`, returns `None` if all are busy.
 async fn accepted_by(stream: &TcpStream, among: &[u32], may_wait: bool) -> Option<u32> {
     let mut backoff = Backoff::new(Duration::from_millis(1), ACCEPTED_WITHIN);
     let mut waited = Duration::ZERO;
@@ -318,7 +319,7 @@ async fn dial_any(life: &Life) -> Result<Connection, String> {
     };
     let dial = worker.target.dial_in_turn(timeouts::DIAL, speaks);
     let stream = dial.await.map_err(of_worker)?;
-    // The exit of a process that may be seen is noticed by itself.
+    // If the worker's processes are visible, their exit is detected directly.
     if worker.processes.is_empty()
         && let (Some(before), Some(now)) = (&worker.sockets, worker.target.sockets())
         && before.is_disjoint(&now)
@@ -389,7 +390,7 @@ async fn try_routes(
             break;
         }
         let (url, began, reached) = tokio::select! {
-            // Where this process was too busy to notice either, the address was reached.
+            // If this process was so busy that both branches are ready, the completed dial wins.
             biased;
             Some(reached) = dials.next() => reached,
             Some(()) = OptionFuture::from(next.map(head_start_over)) => continue,
@@ -426,7 +427,7 @@ async fn try_routes(
                 let mut routes = life.routes();
                 let (now, node) = (life.age(), order.urls.first());
                 let node = node.map_or("", String::as_str);
-                // Those that began before it were slower; later ones had too little time.
+                // Dials that began earlier were slower; later ones had too little time to tell.
                 for slow in dialed.into_iter().take(ahead) {
                     routes.overtaken(now, node, slow);
                 }
@@ -445,7 +446,7 @@ async fn try_routes(
     Err(printable(&causes.join("; ")))
 }
 
-/// Returns when the next route is to be tried as well.
+/// Returns when the route's head start has expired, so that the next route is dialed in parallel.
 async fn head_start_over((route, accepted): (&Route, &AtomicBool)) {
     sleep(route.head_start).await;
     if accepted.load(Ordering::Relaxed) {

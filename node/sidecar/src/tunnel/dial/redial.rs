@@ -34,7 +34,7 @@ const ROUNDS_MAX: usize = 6;
 pub(super) enum Reason {
     /// The link was closed or reset at this time.
     Closed(Instant),
-    /// It has not responded since this time.
+    /// The link has been unresponsive since this time.
     Silent(Instant),
     /// The node has asked for it.
     Requested,
@@ -100,7 +100,8 @@ impl Redial<'_> {
         }
     }
 
-    /// Starts a round at least once a second, so that a lost SYN does not delay the next.
+    /// Redials until the tunnel is resumed or lost. Starts a round at least once a second, so that a lost SYN does not
+    /// delay the next.
     async fn until_hopeless(
         &self,
         since: Instant,

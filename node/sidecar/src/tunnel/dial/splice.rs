@@ -1,4 +1,4 @@
-//! Copies the bytes of a tunnel. They are not parsed; half-closes and resets of one side are passed on to the other.
+//! Copies a tunnel's bytes between the node and the worker without parsing them, and propagates half-closes and resets.
 
 use crate::life::Life;
 use crate::tunnel::attempts::Attempt;
@@ -23,18 +23,18 @@ use tokio::time::sleep;
 use tokio_util::either::Either;
 use tokio_util::io::InspectReader;
 
-/// How long a worker that reads no more may take to send the rest of its response.
+/// How long a worker that has stopped reading may take to send the rest of its response.
 const EARLY_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a node may take to read it, before the tunnel is reset.
+/// How long a node may take to read that response before the tunnel is reset.
 const DELIVERED_WITHIN: Duration = Duration::from_millis(50);
 
-/// How much is read at once: at 100 MB/s 1,600 turns a second.
+/// Maximum size of one read, in bytes: 1,600 reads a second at 100 MB/s.
 const READ_MAX: usize = 64 * 1024;
 
 thread_local! {
-    /// What all tunnels of a thread read into. Each keeps only what its other side can't take at once, so one that waits for
-    /// the next token of a response has no buffer.
+    /// The read buffer that all tunnels of a thread share. A tunnel keeps only the bytes that it can't write
+    /// immediately, so one that waits for the next token of a response holds no buffer.
     static BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; READ_MAX]);
 }
 
@@ -62,15 +62,15 @@ impl NodeStream {
     }
 }
 
-/// How one direction of a tunnel broke.
+/// The operation that failed in one direction of a tunnel.
 #[derive(Debug)]
 enum Broken {
     Reading(io::Error),
     Writing(io::Error),
 }
 
-/// Copies bytes until both sides have finished. When one breaks, the other is reset too. Returns how many the worker was
-/// sent before it closed its side: it responds to nothing that came later.
+/// Copies bytes until both sides have finished. If one fails, the other is reset. Returns the number of bytes sent to
+/// the worker before it closed its side: it can't have responded to any later ones.
 ///
 /// A worker may respond and close before it has the whole request. That response is still delivered.
 pub(super) async fn splice(
@@ -134,7 +134,7 @@ pub(super) async fn splice(
         }
     };
     if let (Err(Broken::Reading(_)), Either::Right(_)) = (&spliced, &node) {
-        // A reset overtakes nothing that the node has read by then.
+        // A reset discards unread data, so the node gets time to read it first.
         sleep(DELIVERED_WITHIN).await;
     }
 
@@ -177,7 +177,7 @@ async fn copy(
             if read.is_empty() {
                 return Poll::Ready(Ok(None));
             }
-            // From its first byte on, it counts as begun.
+            // The attempt counts as begun from its first byte.
             if count.load(Ordering::Relaxed) == 0 && !attempt.is_none_or(Attempt::begin) {
                 let given_up = io::Error::other("the call was cancelled");
                 return Poll::Ready(Err(Broken::Writing(given_up)));

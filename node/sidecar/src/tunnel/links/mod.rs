@@ -1,4 +1,4 @@
-//! The state that all links of a worker share. `dial/keeper.rs` keeps one tunnel, and `idle.rs` one idle link.
+//! The state that all links of a worker share. `dial/keeper.rs` drives one tunnel, and `idle.rs` one idle link.
 
 mod paths;
 
@@ -74,7 +74,7 @@ impl Links {
     ///
     /// # Errors
     ///
-    /// If the order is a repetition.
+    /// If the request is a duplicate.
     pub(crate) fn register(
         &self,
         secret: Ticket,
@@ -138,7 +138,7 @@ impl Links {
         self.has_released.notify_one();
     }
 
-    /// Waits for such links.
+    /// Waits for released links, and takes them.
     pub(crate) async fn released(&self) -> Vec<NodeLink> {
         self.has_released.notified().await;
         std::mem::take(&mut self.released.lock())

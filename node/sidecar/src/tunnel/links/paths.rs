@@ -1,4 +1,4 @@
-//! Detects the failure of a whole path with one ping a second, however many tunnels use it.
+//! Detects the failure of a network path to a node with one ping a second, however many tunnels use it.
 //!
 //! The oldest tunnel of a path is its canary: a NAT that loses its table spares only newer connections. If the canary's ping is
 //! late, all other links of the path ping too, and each decides for itself.
@@ -31,7 +31,7 @@ struct Path {
     probed: Option<Instant>,
 }
 
-/// A tunnel's place on a path. Dropping it leaves the path.
+/// A tunnel's membership in a path. Dropping it leaves the path.
 pub(crate) struct Member<'a> {
     paths: &'a Paths,
     id: PathId,
@@ -56,7 +56,7 @@ impl Paths {
 }
 
 impl Member<'_> {
-    /// Has the other links of the path ping, if this is the canary.
+    /// If this tunnel is the canary, makes the path's other links send a ping.
     pub(crate) fn probe_others(&self, round_trip: RoundTrip) {
         let mut paths = self.paths.0.lock();
         let Some(path) = paths.get_mut(&self.id) else {
