@@ -1,4 +1,4 @@
-//! The memory that all connections of a process may use for large windows, together.
+//! The process-wide memory budget for large flow-control windows, shared by all connections.
 
 use pontoon_host::Local;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -36,7 +36,7 @@ pub(crate) fn is_half_free() -> bool {
     booked() <= free()
 }
 
-/// A part of the budget. Dropping it returns that.
+/// A reservation from the budget. Dropping it releases the bytes.
 #[derive(Debug, Default)]
 pub struct Booked(usize);
 
@@ -46,27 +46,28 @@ impl Booked {
         self.0
     }
 
-    /// Books `used` bytes in any case, and up to `more` within half of what others leave free. So as the budget runs out,
-    /// the largest users are the first that get no more.
+    /// Reserves `used` bytes unconditionally, and up to `more` within half of what others leave free. So as the budget
+    /// runs out, the largest users are limited first.
     pub fn fit(&mut self, used: usize, more: usize) {
         let limit = BUDGET.with(|budget| budget.limit.load(Ordering::Relaxed));
         let available = limit.saturating_sub(booked().saturating_sub(self.0));
         self.set(used + more.min((available / 2).saturating_sub(used)));
     }
 
-    /// Books up to `more` bytes that may be held for long, so at most a sixteenth of the free ones. Returns how many it got.
+    /// Reserves up to `more` bytes, but at most a sixteenth of the free ones, because they may be held for long.
+    /// Returns how many it got.
     pub fn reserve(&mut self, more: usize) -> usize {
         let more = more.min(free() / 16);
         self.set(self.0 + more);
         more
     }
 
-    /// Returns the bytes beyond `bytes`.
+    /// Releases the part of the reservation that exceeds `bytes`.
     pub fn shrink_to(&mut self, bytes: usize) {
         self.set(self.0.min(bytes));
     }
 
-    /// Books exactly `bytes`, even beyond the limit.
+    /// Reserves exactly `bytes`, even beyond the limit.
     pub(crate) fn set(&mut self, bytes: usize) {
         let change = bytes.wrapping_sub(std::mem::replace(&mut self.0, bytes));
         if change != 0 {
@@ -87,7 +88,7 @@ mod tests {
 
     #[test]
     fn fifty_lasting_reservations_leave_room_for_another() {
-        // A host has its own budget, so other tests keep theirs.
+        // A simulated host has its own budget, which isolates this test from others.
         pontoon_host::Host::new(1).enter(|| {
             let mut reservations: Vec<_> = (0..51).map(|_| Booked::default()).collect();
             let granted: Vec<_> = reservations

@@ -1,10 +1,10 @@
-//! Reads address ranges such as `10.0.0.0/8`.
+//! Parses CIDR address ranges such as `10.0.0.0/8`.
 
 pub use ipnet::IpNet;
 
 use std::net::IpAddr;
 
-/// The part of a text that is not a range.
+/// The invalid part of a CIDR range.
 #[derive(Debug, PartialEq, Eq)]
 pub enum CidrError {
     /// The address.
@@ -15,8 +15,8 @@ pub enum CidrError {
     TooLong,
 }
 
-/// Reads a range, or an address as the range of only itself. Host bits are kept. Unlike `IpNet`'s own parser, this rejects leading
-/// zeros in an address, which other programs read as octal.
+/// Parses a range, or a single address as a full-length prefix. Host bits are kept. Unlike `IpNet`'s own parser, this
+/// rejects leading zeros in an address, which other programs read as octal.
 ///
 /// # Errors
 ///

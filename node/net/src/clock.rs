@@ -10,8 +10,8 @@ use tokio::time::{sleep_until, timeout};
 /// How long an expired [`IdleTimer`] still waits for data that has arrived but was not read yet.
 const LAST_LOOK: Duration = Duration::from_millis(200);
 
-/// Runs a future with a timeout, `None` when it is over. A pause of this process counts as a tenth of the timeout at
-/// most, because what is waited for may have arrived meanwhile.
+/// Runs a future with a timeout, and returns `None` if that expires. A pause of this process counts as at most a tenth
+/// of the timeout, because the awaited event may have happened meanwhile.
 pub async fn within<F: Future>(bound: Duration, work: F) -> Option<F::Output> {
     let mut work = pin!(work);
     for _ in 0..10 {
@@ -62,7 +62,7 @@ pub fn today() -> String {
     utc(unix_seconds())[..10].to_owned()
 }
 
-/// A second since 1970 as people read it: 2026-12-20T23:45:00Z.
+/// Formats seconds since 1970 as an RFC 3339 time in UTC, such as 2026-12-20T23:45:00Z.
 pub fn utc(seconds: u64) -> String {
     let seconds = i64::try_from(seconds).unwrap_or(i64::MAX);
     Timestamp { seconds, nanos: 0 }.to_string()
@@ -83,7 +83,7 @@ mod tests {
     const BOUND: Duration = Duration::from_secs(5);
 
     #[tokio::test(start_paused = true)]
-    async fn work_is_given_up_when_its_time_is_over() {
+    async fn within_cancels_work_at_the_timeout() {
         let began = now();
         assert_eq!(within(BOUND, std::future::pending::<()>()).await, None);
         assert!(began.elapsed() < BOUND + Duration::from_millis(100));
@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_came_during_a_pause_is_still_taken() {
+    async fn within_tolerates_a_process_pause() {
         let (sender, mut steps) = mpsc::channel(2);
         let work = async {
             steps.recv().await;
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_idle_timer_expires_soon_after_a_pause_but_not_before_a_last_look() {
+    async fn idle_timer_waits_briefly_for_unread_data_after_a_pause() {
         let mut timer = IdleTimer::new(BOUND);
         advance(BOUND * 3).await;
         let woke = now();

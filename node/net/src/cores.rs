@@ -1,5 +1,5 @@
-//! A thread for each core of the machine. A client's connection stays on one of them with its calls and their tunnels: to wake a
-//! task on another thread costs about as much as what the task then does for a small call.
+//! Runs one single-threaded runtime per CPU core. A client connection stays on one of them with its calls and tunnels,
+//! because a cross-thread wakeup costs about as much as a small call.
 
 use crate::socket::{OsStream, TcpStream};
 use crate::tasks::{self, Kind};
@@ -11,14 +11,15 @@ use std::thread::{self, JoinHandle};
 use tokio::runtime::{Builder, Handle};
 use tokio_util::sync::CancellationToken;
 
-/// Where connections are served. By default that is wherever they are accepted.
+/// The runtimes that serve connections. The default has none, and serves each connection on the runtime that accepted
+/// it.
 #[derive(Clone, Debug, Default)]
 pub struct Cores(Arc<[Core]>);
 
 #[derive(Debug)]
 struct Core {
     runtime: Handle,
-    /// Each of its connections has a copy.
+    /// Each connection holds a clone, so the reference count is the core's load.
     connections: Arc<()>,
 }
 
@@ -33,7 +34,7 @@ pub struct Threads {
 ///
 /// # Errors
 ///
-/// When the machine has no room for another thread.
+/// If a thread or its runtime can't be created.
 pub fn start() -> io::Result<(Cores, Threads)> {
     let stop = CancellationToken::new();
     let (mut cores, mut threads) = (Vec::new(), Vec::new());
@@ -65,7 +66,7 @@ impl Cores {
     ///
     /// # Errors
     ///
-    /// When the socket can't be moved there, which closes it.
+    /// If the socket can't be moved to that core. It is closed then.
     pub fn serve<F>(
         &self,
         name: &'static str,
@@ -93,7 +94,7 @@ impl Cores {
 }
 
 impl Threads {
-    /// Ends them, with all that is still served.
+    /// Stops the threads, and drops all connections that they still serve.
     pub async fn stop(self) {
         self.stop.cancel();
         let ended = || self.threads.into_iter().try_for_each(JoinHandle::join);

@@ -1,4 +1,4 @@
-//! The limit on file descriptors: raised as far as possible, and the share of it that clients may take.
+//! Raises the limit on file descriptors, and computes the share that client connections may use.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 

@@ -1,4 +1,4 @@
-//! Graceful shutdown: the stages of a process's end, and how its parts learn of them.
+//! Graceful shutdown: its stages, and the channel that announces them to all parts of a process.
 //!
 //! ```text
 //! Serving ──SIGTERM, or an operator──▶ Leaving ──noticed──▶ Draining ──calls done, or grace over──▶ Stopped
@@ -18,11 +18,11 @@ use tokio::sync::watch;
 pub enum Stage {
     /// Normal operation.
     Serving,
-    /// Not ready, and new clients are still served: load balancers go on sending them until they notice.
+    /// Not ready, but new clients are still served, because load balancers keep sending them until they notice.
     Leaving,
     /// Not ready, no new clients, GOAWAY on every connection; calls finish.
     Draining,
-    /// What is still open is closed.
+    /// All remaining connections are closed.
     Stopped,
 }
 
@@ -46,7 +46,7 @@ impl Drain {
         Draining(self.0.subscribe())
     }
 
-    /// Returns to [`Stage::Serving`]. Connections that were told to go away still go; new ones are served.
+    /// Returns to [`Stage::Serving`]. Connections that got a GOAWAY still close; new ones are served.
     pub fn resume(&self) {
         self.0.send_replace(Stage::Serving);
     }
@@ -64,7 +64,7 @@ impl Drain {
 }
 
 impl Draining {
-    /// The present stage.
+    /// The current stage.
     pub fn stage(&self) -> Stage {
         *self.0.borrow()
     }
@@ -102,7 +102,7 @@ impl fmt::Debug for DrainControl {
 }
 
 impl Default for DrainControl {
-    /// The control of a node that is still starting: it refuses to drain.
+    /// The control of a node that is still starting: it rejects drain requests.
     fn default() -> Self {
         DrainControl {
             state: Arc::new(NodeState::default),
@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_stage_is_never_left_backwards() {
+    async fn earlier_stage_is_ignored() {
         let drain = Drain::default();
         let mut part = drain.listener();
         drain.enter(Stage::Stopped);

@@ -1,4 +1,4 @@
-//! Parses the durations of command lines.
+//! Parses command-line durations such as `90s`.
 
 use std::time::Duration;
 

@@ -1,10 +1,10 @@
-//! Whether a file has changed: by its inode, size and modification time, symbolic links followed, so that renamed files
-//! and swapped links are noticed, too.
+//! Detects that a file has changed, by its inode, size and modification time. Follows symbolic links, so that renamed
+//! files and swapped links are detected too.
 
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt as _;
 
-/// What differs between two versions of a file.
+/// The metadata that identifies one version of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Fingerprint {
     inode: u64,

@@ -1,4 +1,5 @@
-//! The way out through an HTTP proxy, by CONNECT (RFC 9110 9.3.6), for machines behind firewalls that have no other.
+//! Dials through an HTTP forward proxy with CONNECT (RFC 9110 9.3.6), for machines whose firewall blocks direct
+//! connections.
 
 use crate::discovery::{self, address::Address};
 use crate::socket::{self, TcpStream};
@@ -12,19 +13,20 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-/// The longest answer to a CONNECT that is read.
+/// Maximum size of the response to a CONNECT, in bytes.
 const HEAD_MAX: usize = 16 << 10;
 
-/// How much earlier the direct way is tried than a proxy of the environment.
+/// The head start of the direct connection over a proxy from the environment.
 const HEAD_START: Duration = Duration::from_millis(250);
 
-/// Why a proxy with another scheme is never contacted: it would get the password in clear text.
+/// Why a proxy with another scheme is never contacted: it would get the password in plaintext.
 const UNSUPPORTED: &str = "only http:// proxies are supported, not https:// or socks5://";
 
-/// The proxy, and for whom it is.
+/// A forward proxy, and the hosts that it applies to.
 pub struct ForwardProxy {
     matcher: Matcher,
-    /// It was asked for by a flag. One of the environment may be meant for other programs, and is the second way.
+    /// Set by a flag, so no direct connection is tried. A proxy from the environment may be meant for other programs,
+    /// and is only a fallback.
     only: bool,
 }
 
@@ -42,7 +44,7 @@ impl ForwardProxy {
     ///
     /// # Errors
     ///
-    /// What is wrong with the URL. The text doesn't quote it, because it may contain a password.
+    /// If the URL is invalid. The text doesn't quote it, because it may contain a password.
     pub fn new(url: &str) -> Result<Self, String> {
         let malformed = || {
             "is not http://[USER:PASSWORD@]HOST:PORT; percent-encode special characters in the password".to_owned()
@@ -95,7 +97,7 @@ impl ForwardProxy {
             .map(proxy_address)
     }
 
-    /// Connects to an address, through the proxy if it is for it.
+    /// Connects to an address, through the proxy if that applies to it.
     pub async fn dial(&self, address: &str, within: Duration) -> io::Result<TcpStream> {
         self.dial_with(address, within, None).await
     }
@@ -155,7 +157,8 @@ impl ForwardProxy {
         let uri: Uri = format!("https://{to}").parse().ok()?;
         let host = uri.host()?.trim_matches(['[', ']']);
         let here = host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
-        // A flag means what it says; what an environment says is about the way out.
+        // A proxy from the environment is for outbound traffic, so loopback bypasses it. An explicit flag applies to
+        // loopback too.
         match here && !self.only {
             true => None,
             false => self.matcher.intercept(&uri),
@@ -189,7 +192,7 @@ async fn connect(
     }
     head.push_str("\r\n");
     stream.write_all(head.as_bytes()).await?;
-    // Byte for byte, so that nothing of what follows is taken.
+    // Reads byte by byte, so that no data after the headers is consumed.
     let mut answer = Vec::new();
     while !answer.ends_with(b"\r\n\r\n") {
         if answer.len() == HEAD_MAX {
@@ -218,7 +221,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_urls_of_http_proxies_are_taken() {
+    fn only_http_proxy_urls_are_accepted() {
         for bad in [
             "proxy.example:3128",
             "https://proxy.example",

@@ -1,36 +1,36 @@
 //! HTTP/2 settings of connections from clients. Those of connections to workers are in
 //! `node/proxy/src/tunnel/driver.rs`.
 //!
-//! Both use the same windows, because a proxy's memory per stream is what it lets either side send ahead of the other.
+//! Both use the same windows, because a proxy's memory per stream is the amount that it lets either side send ahead of
+//! the other.
 
 use h2::server;
 use std::time::Duration;
 
-/// How many bytes of one stream may be on their way or held here, per direction: 256 KiB.
+/// The flow-control window of a stream, which limits its bytes in flight or buffered here, per direction: 256 KiB.
 ///
-/// A stream carries one window per round trip; where that is too little, `node/proxy/src/io/window.rs` gives more.
+/// A stream transfers one window per round trip; if that is too slow, `node/proxy/src/io/window.rs` grows it.
 pub const STREAM_WINDOW: u32 = 256 * 1024;
 
-/// The same for all streams of a connection: 64 stream windows, so that 64 stalled streams leave
-/// the others their share (C-FWD-7). It is also the most that a client can make one connection hold.
+/// The flow-control window of a connection: 64 stream windows, so that 64 stalled streams leave the others their share
+/// (C-FWD-7). It also limits the data that a client can make one connection buffer.
 pub const CONNECTION_WINDOW: u32 = 64 * STREAM_WINDOW;
 
-/// The largest frame that a peer may send, because each costs the same work: a gRPC message of 64 KiB comes in one.
+/// The largest frame that a peer may send. Each frame has a fixed cost, so a gRPC message of 64 KiB should fit in one.
 pub const FRAME_MAX: u32 = 68 * 1024;
 
-/// What small DATA frames may cost in bookkeeping beyond their payload, at 256 B each, before h2
-/// ends the connection: 16 MiB, which is 65,536 frames that nobody has taken yet.
+/// The limit on h2's bookkeeping for small DATA frames, at 256 B each, beyond which it closes the connection: 16 MiB,
+/// or 65,536 unread frames.
 ///
-/// It only has to hold what arrives before a call is carried: from then on each frame is taken out
-/// of h2 as it comes, and small ones are merged (`node/proxy/src/call/exchange/flow.rs`).
+/// It only has to cover frames that arrive before a call is forwarded. From then on each frame is read from h2 as it
+/// arrives, and small ones are merged (`node/proxy/src/call/exchange/flow.rs`).
 const DATA_FRAME_BUDGET: usize = CONNECTION_WINDOW as usize;
 
-/// What h2 may queue of one stream for a peer whose socket is full, beyond which it gives no
-/// capacity: one stream window.
+/// The bytes that h2 may queue per stream while the peer's socket is full, before it grants no more capacity: one
+/// stream window.
 const SEND_BUFFER: usize = STREAM_WINDOW as usize;
 
-/// The longest header list that is taken from a worker, and from a client unless the configuration
-/// says otherwise (C-LSN-3), by RFC 9113's measure.
+/// Maximum size of a header list from a worker, and by default from a client (C-LSN-3), as RFC 9113 measures it.
 pub const HEADER_LIST_MAX: u32 = 64 * 1024;
 
 /// How long h2 remembers a stream that we have reset, so that frames in flight are ignored: 1 s is a slow round trip.
@@ -44,7 +44,7 @@ pub fn reset_memory() -> Duration {
     })
 }
 
-/// How many streams a client may reset before we have even seen them; more is a flood, and ends the
+/// Maximum number of streams that a client may reset before they are accepted. More is a flood, and closes the
 /// connection with ENHANCE_YOUR_CALM (CVE-2023-44487).
 const UNSEEN_RESETS_MAX: usize = 128;
 

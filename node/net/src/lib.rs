@@ -1,14 +1,18 @@
-//! The machine, as the rest of Pontoon sees it: time, randomness, tasks, sockets, names, TLS, logs and counters.
+//! The system and network layer of nodes and sidecars: time, randomness, tasks, sockets, DNS, TLS, logs and metrics.
 //!
-//! [`clock`], [`random`], [`tasks`] and [`socket`] are the only files that touch the real thing; clippy refuses the
-//! originals elsewhere. [`cores`] are the threads that serve clients. [`discovery`] turns names into addresses, [`tls`]
-//! makes connections private, [`http2`] has the settings that all HTTP/2 connections share, [`rate`] has a token bucket,
-//! [`drain`] and [`shutdown`] say how a process ends. [`sock_diag`] asks the kernel for its sockets. [`traces`] tell a
-//! collector where time goes. [`messages`] are those that follow each other on a stream. [`fingerprint`] tells when a file
-//! has changed, [`text`] reads what people have saved, and [`ports`] finds free ones. [`forward_proxy`] is the way out of
-//! networks that have no other, and [`outside`] asks servers that are no part of Pontoon. [`descriptors`] raises the limit on
-//! open files. [`grpc`], [`http1`] and [`websocket`] run their protocols over connections that are already open. [`link`]
-//! carries resumable tunnels, and [`budget`] limits the memory of windows. A [`worker_token`] has what a sidecar needs to attach.
+//! [`clock`], [`random`], [`tasks`] and [`socket`] are the only modules that use the operating system's versions of
+//! these; clippy rejects direct use elsewhere. The other modules:
+//!
+//! * Connecting: [`discovery`] resolves names, [`tls`] encrypts, [`forward_proxy`] dials through an HTTP proxy, and
+//!   [`outside`] is the client for external servers. A [`worker_token`] has what a sidecar needs to attach.
+//! * Protocols on an open connection: [`grpc`], [`http1`], [`websocket`], length-prefixed [`messages`], and [`link`]
+//!   for resumable tunnels. [`http2`] has the shared HTTP/2 settings.
+//! * Limits: [`rate`] is a token bucket, [`budget`] limits the memory of windows, and [`descriptors`] raises the limit
+//!   on open files.
+//! * The process: [`cores`] runs the threads that serve clients, [`drain`] and [`shutdown`] stop it gracefully, and
+//!   [`traces`] exports spans to a collector.
+//! * The machine: [`sock_diag`] lists its sockets, [`ports`] finds free ports, [`fingerprint`] detects changed files,
+//!   and [`text`] reads text files.
 //!
 //! [`on_wake`] makes the rare branches of a hot task cheap.
 //!

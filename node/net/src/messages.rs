@@ -1,16 +1,15 @@
-//! Messages on a byte stream, each behind its length as a varint.
+//! Reads and writes protobuf messages on a byte stream, each prefixed with its length as a varint.
 
 use bytes::{Buf as _, BytesMut};
 use prost::Message;
 use std::io;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
-/// Reads the next message; `None` when the stream ends before it. What was read beyond it stays in `read`, also when
-/// this is dropped while it waits.
+/// Reads the next message; `None` if the stream ends first. Cancel safe: bytes that were read ahead stay in `read`.
 ///
 /// # Errors
 ///
-/// When the stream breaks, the message has more than `most` bytes, or it doesn't parse.
+/// If the stream fails, or the message is longer than `most` bytes or malformed.
 pub async fn next<M: Message + Default>(
     stream: &mut (impl AsyncRead + Unpin),
     read: &mut BytesMut,
@@ -30,7 +29,7 @@ pub async fn next<M: Message + Default>(
 ///
 /// # Errors
 ///
-/// When the stream breaks.
+/// If the stream fails.
 pub async fn send(
     stream: &mut (impl AsyncWrite + Unpin),
     message: &impl Message,
@@ -41,11 +40,11 @@ pub async fn send(
     stream.flush().await
 }
 
-/// Takes the next message out of what was read; `None` while a part of it is missing.
+/// Takes the next message from the buffer; `None` if it is incomplete.
 ///
 /// # Errors
 ///
-/// When the message has more than `most` bytes, or it doesn't parse.
+/// If the message is longer than `most` bytes or malformed.
 pub fn take<M: Message + Default>(read: &mut BytesMut, most: usize) -> io::Result<Option<M>> {
     let mut rest = &read[..];
     let length = match prost::decode_length_delimiter(&mut rest) {
@@ -72,7 +71,7 @@ mod tests {
     use pontoon_proto::worker::OpenTunnel;
 
     #[tokio::test]
-    async fn a_message_is_taken_when_it_is_whole_and_never_when_it_is_too_long() {
+    async fn incomplete_message_waits_and_oversized_one_is_rejected() {
         let order = OpenTunnel {
             ticket: "a ticket".repeat(40),
             slot: 7,

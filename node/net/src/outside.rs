@@ -1,8 +1,8 @@
-//! Servers that are no part of Pontoon, by URL: identity providers and the like.
+//! An HTTP client for servers outside Pontoon, such as identity providers.
 //!
-//! Their certificates must come from a CA that this machine trusts: those of its system, or what the variables
-//! `SSL_CERT_FILE` and `SSL_CERT_DIR` name. Clear text is for loopback, unless the node allows it. Where there is no direct
-//! way, the proxy of the environment is taken. Redirects are not followed: whoever is configured is asked, and nobody else.
+//! Their certificates must come from a CA that this machine trusts: the system's, or those in `SSL_CERT_FILE` and
+//! `SSL_CERT_DIR`. Plaintext is only for loopback, unless the node allows it. The proxy from the environment is the
+//! fallback for a direct connection. Redirects are not followed, so only the configured server is contacted.
 
 use crate::discovery::address::Address;
 use crate::forward_proxy::ForwardProxy;
@@ -16,10 +16,10 @@ use std::net::IpAddr;
 use std::sync::Once;
 use std::time::Duration;
 
-/// How much is read of an answer that only says whether it went well.
+/// Maximum size of a response body if only the status matters, in bytes.
 const ANSWER_MAX: usize = 64 << 10;
 
-/// The URL of such a server.
+/// The URL of an external server.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Outside {
     uri: Uri,
@@ -33,11 +33,11 @@ impl fmt::Debug for Outside {
 }
 
 impl Outside {
-    /// Reads a URL. `clear_text` allows `http` beyond loopback.
+    /// Parses a URL. `clear_text` allows `http` beyond loopback.
     ///
     /// # Errors
     ///
-    /// What the URL lacks, as the end of a sentence that begins with its name.
+    /// The problem with the URL, as the end of a sentence that begins with the setting's name.
     pub fn parse(url: &str, clear_text: bool) -> Result<Self, String> {
         let uri: Uri = url
             .parse()
@@ -111,7 +111,7 @@ impl Outside {
     ///
     /// # Errors
     ///
-    /// A text for operators, also when the answer is not 200.
+    /// A text for operators, also if the status is not 200.
     pub async fn get(&self, accept: &str, max: usize, within: Duration) -> Result<Bytes, String> {
         let request = self.request(Method::GET);
         let request = request.header(ACCEPT, accept).body(Bytes::new());
@@ -121,11 +121,11 @@ impl Outside {
         }
     }
 
-    /// Posts a JSON document with more headers.
+    /// Posts a JSON document with additional headers.
     ///
     /// # Errors
     ///
-    /// A text for operators, also when the answer's status is not a success.
+    /// A text for operators, also if the status is not 2xx.
     pub async fn post(
         &self,
         headers: &HeaderMap,
@@ -153,7 +153,7 @@ impl Outside {
             .header(USER_AGENT, "pontoon")
     }
 
-    /// Sends a request; the answer's status, and its body of at most `max` bytes.
+    /// Sends a request. Returns the response's status, and its body of at most `max` bytes.
     async fn ask(
         &self,
         request: http::Result<Request<Bytes>>,
@@ -173,7 +173,7 @@ impl Outside {
     }
 }
 
-/// Whether a host is this machine by its name alone.
+/// Whether a host is `localhost` or a loopback address, without a DNS lookup.
 fn is_here(host: &str) -> bool {
     let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
     host.eq_ignore_ascii_case("localhost") || address.is_ok_and(|address| address.is_loopback())
@@ -187,7 +187,7 @@ mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     #[test]
-    fn clear_text_is_for_loopback_and_a_wrong_url_says_what_is_right() {
+    fn plaintext_is_only_for_loopback_and_url_errors_give_advice() {
         for good in [
             "https://id.example",
             "https://id.example:8443/realms/a",
@@ -213,7 +213,7 @@ mod tests {
         assert!(Outside::parse("http://id.example", true).is_ok());
     }
 
-    /// Gets a document from a server that answers with these bytes.
+    /// Gets a document from a server that responds with these bytes.
     async fn got(answer: &'static [u8]) -> Result<Bytes, String> {
         let listener = socket::listen("a test", "127.0.0.1:0").await.unwrap();
         let url = format!("http://{}/keys?a=b", listener.local_addr().unwrap());
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_document_is_taken_whole_or_not_at_all() {
+    async fn truncated_oversized_or_redirected_response_is_an_error() {
         let whole = got(b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\n{}").await;
         assert_eq!(whole.unwrap(), "{}");
         let until_the_end = got(b"HTTP/1.1 200 OK\r\nconnection: close\r\n\r\n{ }").await;

@@ -1,4 +1,4 @@
-//! Free ports for servers that are about to start on this machine.
+//! Finds free ports for servers that are about to start on this machine.
 
 use crate::random;
 use parking_lot::Mutex;
@@ -16,7 +16,7 @@ pub const RANGE: RangeInclusive<u16> = 20_000..=31_999;
 /// Number of random draws before the range is searched from its start; with a range half full, 64 fail once in 2^64.
 const DRAWS_MAX: u32 = 64;
 
-/// What all sources of this process have given: a server may be slow to bind its port. They are given again only when the
+/// The ports that this process has handed out. A server may be slow to bind its port, so they are reused only if all
 /// others are in use.
 static GIVEN: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
 
@@ -42,12 +42,12 @@ impl Ports {
         }
     }
 
-    /// Keeps a port for somebody; `false` if it was kept or given before.
+    /// Reserves a port; `false` if it was already reserved or handed out.
     pub fn keep(&mut self, port: u16) -> bool {
         self.taken.insert(port)
     }
 
-    /// A port that nobody uses, by TCP or UDP.
+    /// Returns a port that is free for both TCP and UDP.
     pub fn take(&mut self) -> io::Result<u16> {
         let (from, to) = (*self.range.start(), *self.range.end());
         let count = u32::from(to - from) + 1;
@@ -111,8 +111,8 @@ mod tests {
     }
 
     #[test]
-    fn a_range_gives_each_free_port_once_and_then_says_that_it_is_empty() {
-        // Nobody else looks here: below the default range, and beside those of other tests.
+    fn range_yields_each_free_port_once_then_fails() {
+        // A range that no other test uses, below the default one.
         let mut ports = Ports::within(11_000..=11_003);
         let used = TcpListener::bind((Ipv4Addr::LOCALHOST, 11_001)).unwrap();
         assert!(ports.keep(11_002));

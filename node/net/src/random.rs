@@ -1,4 +1,4 @@
-//! Randomness, from one place: the operating system's, or the seed of a simulated host.
+//! The only source of randomness: the operating system's generator, or the seeded one of a simulated host.
 
 use std::cell::RefCell;
 
@@ -15,8 +15,7 @@ thread_local! {
 ///
 /// # Panics
 ///
-/// When the operating system has no randomness: ids and tickets would be guessable, so nothing may
-/// go on.
+/// If the operating system's generator fails, because ids and tickets would be guessable.
 pub fn bytes<const N: usize>() -> [u8; N] {
     let mut out = [0; N];
     match pontoon_host::Host::current() {

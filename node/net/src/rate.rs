@@ -1,9 +1,10 @@
-//! Rate limits: a token bucket in whole numbers. Time comes in as a span since any fixed moment.
+//! A token bucket for rate limits, in integer arithmetic.
 //!
-//! [`Bucket::try_take`] takes a token if there is one. [`Bucket::take`] takes one in any case, for what has happened
-//! already, elsewhere for example: the bucket then owes it, and the rate is right again in the long run.
+//! [`Bucket::try_take`] takes a token if there is one. [`Bucket::take`] takes one unconditionally, to account for an
+//! event that has already happened, for example on another node. The bucket then goes into debt, which keeps the
+//! long-term rate.
 //!
-//! Pure.
+//! Pure: callers pass the time as a duration since any fixed moment.
 
 use std::time::Duration;
 
@@ -21,25 +22,25 @@ pub struct Rate {
 }
 
 impl Rate {
-    /// So many tokens per second, with the burst of one second.
+    /// A rate of `tokens` per second, with a burst of one second.
     pub fn per_second(tokens: u32) -> Self {
         let burst = u64::from(tokens);
         let per_1000s = burst * 1000;
         Self { per_1000s, burst }
     }
 
-    /// The level that is never exceeded.
+    /// The level of a full bucket.
     fn top(self) -> i128 {
         i128::from(self.burst) * TOKEN
     }
 }
 
-/// A bucket of tokens. Its rate is given with each call, so that a changed one counts at once.
+/// A token bucket. Its rate is passed to each call, so that a change applies immediately.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Bucket {
-    /// Parts of tokens; negative when it owes.
+    /// The level in fractions of a token; negative if the bucket is in debt.
     level: i128,
-    /// When the level was right.
+    /// The time of the last refill.
     at: Duration,
 }
 
@@ -50,7 +51,7 @@ impl Bucket {
         Self { level, at: now }
     }
 
-    /// Brings the level to the present. An earlier `now` than the last one changes nothing.
+    /// Adds the tokens that have accrued until `now`. An earlier `now` than the last one changes nothing.
     pub fn refill(&mut self, rate: Rate, now: Duration) {
         let passed = now.saturating_sub(self.at).as_nanos();
         let gained = i128::from(rate.per_1000s).saturating_mul(passed as i128);
@@ -81,7 +82,7 @@ impl Bucket {
         Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
     }
 
-    /// Whether the bucket was full at the last refill, so that nothing is lost when it is forgotten.
+    /// Whether the bucket was full at the last refill, so that it can be dropped without losing state.
     pub fn is_full(&self, rate: Rate) -> bool {
         self.level >= rate.top()
     }
@@ -99,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn a_burst_is_given_at_once_and_then_one_for_one() {
+    fn burst_is_immediate_then_tokens_follow_the_rate() {
         let rate = rate(2_000, 3);
         let mut bucket = Bucket::full(rate, SECOND);
         for _ in 0..3 {
@@ -114,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_taken_without_asking_is_owed() {
+    fn forced_takes_put_the_bucket_in_debt() {
         let rate = Rate::per_second(1);
         let mut bucket = Bucket::full(rate, Duration::ZERO);
         for _ in 0..3 {
@@ -126,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn a_raised_rate_counts_at_once_and_a_smaller_burst_too() {
+    fn rate_and_burst_changes_apply_immediately() {
         let slow = rate(1, 1);
         let mut bucket = Bucket::full(slow, Duration::ZERO);
         bucket.take();
@@ -141,7 +142,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn never_more_than_the_burst_and_what_the_rate_gives(
+        fn tokens_never_exceed_burst_plus_rate(
             per_1000s in 1..5_000_000u64,
             burst in 1..50u64,
             steps in prop::collection::vec((0..3_000_000_000u64, any::<bool>()), 1..200),
@@ -158,7 +159,7 @@ mod tests {
                     taken.push(now);
                 }
             }
-            // Every span that begins and ends with a token.
+            // Checks every interval between two taken tokens.
             for (first, from) in taken.iter().enumerate() {
                 for (count, to) in taken[first..].iter().enumerate() {
                     let gained = i128::from(per_1000s) * (*to - *from).as_nanos() as i128;
@@ -169,7 +170,7 @@ mod tests {
         }
 
         #[test]
-        fn the_wait_that_is_told_suffices_and_nothing_shorter_does(
+        fn reported_wait_is_exact(
             per_1000s in 1..5_000_000u64,
             owed in 1..20u64,
         ) {

@@ -1,7 +1,7 @@
-//! When a process should end: at a signal, or when its parent exits.
+//! Detects shutdown requests: a signal, or the exit of the parent process.
 //!
-//! A parent that starts children with a pipe as their standard input need not tell them of its end: the kernel closes
-//! the pipe, also when the parent is killed. So no child is left behind.
+//! A parent gives its children a pipe as their standard input. The kernel closes it when the parent exits, even if it
+//! is killed, so no child is left behind.
 
 use crate::tasks::{self, Kind};
 use pontoon_host::{Host, Local};
@@ -81,8 +81,7 @@ pub fn exit_with_stdin() {
 
 /// Waits until standard input is closed, and discards what is written there.
 ///
-/// It is read by a thread of its own, not by one of the runtime's: the read may block for ever, and a runtime that
-/// shuts down would wait for it.
+/// It is read on a dedicated thread, because the read may block forever, and a runtime would wait for it at shutdown.
 pub async fn stdin_closed() -> io::Result<()> {
     let (closed, heard) = tokio::sync::oneshot::channel();
     std::thread::Builder::new()

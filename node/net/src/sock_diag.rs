@@ -1,4 +1,4 @@
-//! Inodes of this machine's TCP sockets, as the kernel tells them (sock_diag(7)). Needs no privileges.
+//! Queries the inodes of this machine's TCP sockets over netlink (sock_diag(7)). Needs no privileges.
 //!
 //! `/proc/net/tcp` has the same information, but costs a walk over all connections of the machine: 30 ms when ten thousand
 //! closed ones are in it.
@@ -17,19 +17,20 @@ const BY_FAMILY: u16 = 20;
 const ERROR: u16 = 2;
 const DONE: u16 = 3;
 
-/// Flags of a question: NLM_F_REQUEST for one socket, with NLM_F_DUMP for all that match.
+/// Request flags: NLM_F_REQUEST for one socket, with NLM_F_DUMP for all that match.
 const ONE: u16 = 1;
 const ALL: u16 = 0x301;
 
-/// Address families, as the question has them.
+/// The address families AF_INET and AF_INET6.
 const IPV4: u8 = 2;
 const IPV6: u8 = 10;
 
 /// The state of a socket that listens.
 const LISTENS: u8 = 10;
 
-/// Where a message has its length, its type and the socket's family, state, port, address and inode. A header of 16 bytes comes first, then
-/// family, state, timer and retransmissions (4), the addresses (48), expiry, both queues and the user (16).
+/// The offsets of a message's length and type, and of the socket's family, state, port, address and inode. A header of
+/// 16 bytes comes first, then family, state, timer and retransmissions (4), the addresses (48), expiry, both queues and
+/// the user (16).
 const LENGTH: Range<usize> = 0..4;
 const TYPE: Range<usize> = 4..6;
 const FAMILY: usize = 16;
@@ -38,7 +39,7 @@ const PORT: Range<usize> = 20..22;
 const ADDRESS: Range<usize> = 24..40;
 const INODE: Range<usize> = 84..88;
 
-/// The largest answer that comes in one piece.
+/// Maximum size of one response datagram, in bytes.
 const PIECE: usize = 32 * 1024;
 
 /// The inode of the socket that is connected from one address to another; `None` until a process has accepted it.
@@ -63,7 +64,7 @@ pub fn connected(from: SocketAddr, to: SocketAddr) -> Result<Option<u64>, Errno>
 ///
 /// # Errors
 ///
-/// When the kernel doesn't tell, as in some sandboxes.
+/// If the kernel does not support the request, as in some sandboxes.
 pub fn listeners(port: u16) -> Result<BTreeSet<(IpAddr, u64)>, Errno> {
     if let Some(network) = crate::socket::simulated::network() {
         return Ok(network.listeners(port));
@@ -83,7 +84,7 @@ pub fn listeners(port: u16) -> Result<BTreeSet<(IpAddr, u64)>, Errno> {
     Ok(found)
 }
 
-/// Adds the listeners in a piece of an answer; says whether it was the last one.
+/// Adds the listeners in one response datagram to `found`. Returns whether it was the last one.
 fn take(mut piece: &[u8], port: u16, found: &mut BTreeSet<(IpAddr, u64)>) -> Result<bool, Errno> {
     while let Some(kind) = kind(piece) {
         match kind {
@@ -127,7 +128,7 @@ fn inode(message: &[u8]) -> Option<u64> {
         .map(u64::from)
 }
 
-/// Asks for the TCP sockets of a family in some states with these ends; 0 stands for any port where all are asked for.
+/// Requests the TCP sockets of a family with these states and endpoints. In a dump, port 0 matches any port.
 fn ask(flags: u16, family: u8, states: u32, ends: [SocketAddr; 2]) -> Result<OwnedFd, Errno> {
     const LENGTH: u32 = 72;
     const TCP: u8 = 6;
@@ -156,7 +157,7 @@ fn ask(flags: u16, family: u8, states: u32, ends: [SocketAddr; 2]) -> Result<Own
         SocketFlags::CLOEXEC,
         Some(netlink::SOCK_DIAG),
     )?;
-    // The answer is there when this returns.
+    // The response is ready when this returns.
     send(&kernel, &message, SendFlags::empty())?;
     Ok(kernel)
 }

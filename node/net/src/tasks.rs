@@ -1,4 +1,4 @@
-//! Gives the end of each task of [`pontoon_host::tasks`] a meaning.
+//! Spawns tasks through [`pontoon_host::tasks`], each with a policy for panics.
 
 pub use pontoon_host::tasks::blocking;
 
@@ -7,11 +7,11 @@ use futures::future::BoxFuture;
 use std::pin::Pin;
 use tokio::task::JoinHandle;
 
-/// What the end of a task means for the process.
+/// The effect of a task's panic on the process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Serves one peer, call, connection or tunnel: its end is ordinary; a panic is logged and
-    /// costs that one only.
+    /// Serves one peer, call, connection or tunnel. It may end at any time; a panic is logged and affects only that
+    /// task.
     Worker,
     /// The process is useless without it: a panic in it ends the process with exit code 70.
     Critical,
@@ -26,7 +26,7 @@ where
     spawn_boxed(kind, name, future.boxed())
 }
 
-/// Allocates before it makes a future, so that the compiler can write it to where it stays. `Box::pin` copies it there.
+/// Allocates before it creates a future, so that the compiler can construct it in place. `Box::pin` would copy it.
 #[inline]
 pub fn boxed<F: Future>(make: impl FnOnce() -> F) -> Pin<Box<F>> {
     Box::write(Box::new_uninit(), make()).into()

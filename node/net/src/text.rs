@@ -1,4 +1,4 @@
-//! Text files as people save them: editors on Windows begin them with a byte-order mark, some in UTF-16.
+//! Reads text files, including those from Windows editors, which may have a byte-order mark or use UTF-16.
 
 use std::io;
 use std::path::Path;
@@ -16,7 +16,7 @@ pub fn read(path: &Path) -> io::Result<String> {
     text.map_err(|_| io::Error::other("it is not text in UTF-8"))
 }
 
-/// A secret without what surrounds it: white space, and the byte-order mark of the file that it was taken from.
+/// Strips white space and a byte-order mark from a secret.
 pub fn secret(text: &str) -> &str {
     text.trim_start_matches(MARK).trim()
 }
@@ -30,7 +30,7 @@ pub fn shell_word(word: &str) -> String {
     }
 }
 
-/// The same bytes without a byte-order mark, as UTF-8 where the mark says that they are UTF-16.
+/// Removes a byte-order mark, and converts to UTF-8 if the mark indicates UTF-16.
 pub fn unmarked(mut bytes: Vec<u8>) -> Vec<u8> {
     let unit: fn([u8; 2]) -> u16 = match &bytes[..] {
         [0xff, 0xfe, ..] => u16::from_le_bytes,
@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_byte_order_mark_is_no_part_of_the_text() {
+    fn byte_order_mark_is_removed() {
         let utf16 = |of: fn(u16) -> [u8; 2]| "\u{feff}ä=1".encode_utf16().flat_map(of).collect();
         for bytes in [
             "ä=1".as_bytes().to_vec(),

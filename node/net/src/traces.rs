@@ -1,7 +1,7 @@
-//! Spans for an OpenTelemetry collector. This file alone names the library.
+//! Exports trace spans to an OpenTelemetry collector. This is the only file that uses that library.
 //!
-//! Nothing is traced before [`start`]. Spans that have ended wait in a bounded queue of the library, and a thread of its own
-//! sends them: what a slow or dead collector doesn't take in time is dropped, and nobody waits for it.
+//! Nothing is traced before [`start`]. Finished spans wait in the library's bounded queue, and a background thread
+//! sends them. If the collector is slow or down, spans are dropped, and no call waits for it.
 
 use crate::text;
 use http::{HeaderMap, HeaderName, HeaderValue};
@@ -24,7 +24,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 use tonic::transport::{Certificate, ClientTlsConfig, Identity};
 
-/// How long the end of a process waits for the collector to take the last spans.
+/// The timeout for sending the last spans at exit.
 const LAST_WITHIN: Duration = Duration::from_secs(1);
 
 static TRACING: OnceLock<Tracing> = OnceLock::new();
@@ -34,7 +34,7 @@ struct Tracing {
     tracer: SdkTracer,
 }
 
-/// Who sends spans, and where to.
+/// The collector, the sampling rate, and this node's identity.
 #[derive(Clone, Debug)]
 pub struct Settings<'a> {
     /// The collector's port for OTLP over gRPC, as a URL; overrides `OTEL_EXPORTER_OTLP_ENDPOINT`.
@@ -171,12 +171,12 @@ pub fn start(settings: &Settings<'_>) -> Result<(), String> {
 pub async fn stop() {
     if let Some(tracing) = TRACING.get() {
         let last = || tracing.provider.shutdown_with_timeout(LAST_WITHIN);
-        // What is lost is a trace, and the process ends.
+        // A failure only loses spans, and the process is exiting anyway.
         let _sent = crate::tasks::blocking(last).await;
     }
 }
 
-/// Begins a span of a trace of its own.
+/// Starts the root span of a new trace.
 pub fn root(name: &'static str) -> Span {
     begin(SpanBuilder::from_name(name), &Context::new())
 }
@@ -204,24 +204,24 @@ fn begin(builder: SpanBuilder, parent: &Context) -> Span {
     Span(span.is_recording().then(|| Box::new(span)))
 }
 
-/// A span that ends when it is dropped. It costs nothing where nothing is traced.
+/// A span that ends when it is dropped. It costs nothing if it is not traced.
 #[derive(Debug, Default)]
 pub struct Span(Option<Box<opentelemetry_sdk::trace::Span>>);
 
 impl Span {
-    /// Whether anybody will see it.
+    /// Whether the span is being recorded.
     pub fn is_recorded(&self) -> bool {
         self.0.is_some()
     }
 
-    /// Notes a value.
+    /// Sets an attribute.
     pub fn set(&mut self, key: &'static str, value: impl Into<Value>) {
         if let Some(span) = &mut self.0 {
             span.set_attribute(KeyValue::new(key, value));
         }
     }
 
-    /// Notes a value as text, if there is one.
+    /// Sets an attribute to the text of `value`, if there is one.
     pub fn show(&mut self, key: &'static str, value: Option<impl Display>) {
         if let (Some(span), Some(value)) = (&mut self.0, value) {
             span.set_attribute(KeyValue::new(key, value.to_string()));
@@ -235,7 +235,7 @@ impl Span {
         }
     }
 
-    /// A part of it that began when it did.
+    /// Starts a child span with the same start time as this one.
     pub fn first_part(&self, name: &'static str) -> Span {
         let began = self.0.as_ref().and_then(|span| span.exported_data());
         let Some(began) = began.map(|data| data.start_time) else {
@@ -252,7 +252,7 @@ impl Span {
         }
     }
 
-    /// Makes a request a part of it.
+    /// Injects this span's context into a request's headers, as the parent of the receiver's spans.
     pub fn lead(&self, headers: &mut HeaderMap) {
         if self.is_recorded() {
             let mut headers = HeadersMut(headers);

@@ -48,7 +48,7 @@ impl WorkerToken {
     ///
     /// # Errors
     ///
-    /// What is wrong, without any part of the text.
+    /// The problem with the token, without any part of its text.
     pub fn parse(text: &str) -> Result<Self, &'static str> {
         let text: String = crate::text::secret(text).split_whitespace().collect();
         let encoded = text.strip_prefix(PREFIX).ok_or(

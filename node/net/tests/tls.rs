@@ -1,4 +1,4 @@
-//! Files that are wrong, each in its way; files that change; and what operators read about it.
+//! Tests of certificate files: the errors for invalid ones, reloading after a change, and the log messages about both.
 
 use pontoon_net::clock;
 use pontoon_net::tls::make::Validity;
@@ -7,7 +7,7 @@ use pontoon_testing::{CLUSTER, Ca, Log};
 use std::fs;
 use std::time::Duration;
 
-/// What is said about the files of the node `n1` of the cluster `dev`.
+/// The error from loading these files for the node `n1` of the cluster `dev`.
 fn problem(files: &Files) -> String {
     match Tls::open(files.clone(), "n1", CLUSTER) {
         Ok(_) => panic!("{files:?} were taken"),
@@ -16,7 +16,7 @@ fn problem(files: &Files) -> String {
 }
 
 #[test]
-fn o_cfg_1_each_wrong_file_is_named_with_what_is_wrong_and_what_to_do() {
+fn o_cfg_1_each_invalid_file_is_reported_with_cause_and_advice() {
     let ca = Ca::new();
     let good = ca.files("n1");
     let other = ca.files("n2");
@@ -141,7 +141,7 @@ fn o_cfg_1_each_wrong_file_is_named_with_what_is_wrong_and_what_to_do() {
 }
 
 #[test]
-fn o_cfg_1_a_certificate_out_of_its_time_is_refused_with_the_day() {
+fn o_cfg_1_expired_or_not_yet_valid_certificate_is_rejected() {
     let ca = Ca::new();
     let now = clock::unix_seconds();
     let at = |from, until| {
@@ -157,7 +157,7 @@ fn o_cfg_1_a_certificate_out_of_its_time_is_refused_with_the_day() {
     assert!(early.contains("clock"), "{early}");
 }
 
-/// Waits for the log, in time that passes only while nothing else happens.
+/// Waits for a log line. The paused clock advances only while all tasks are idle.
 async fn logged(log: &Log, text: &str) {
     let give_up = clock::now() + Duration::from_secs(60);
     while log.lines(text) == 0 {
@@ -167,7 +167,7 @@ async fn logged(log: &Log, text: &str) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn o_log_1_changed_files_are_taken_up_broken_ones_reported_once_and_no_key_is_logged() {
+async fn o_log_1_changed_files_are_reloaded_errors_logged_once_and_keys_never() {
     let (log, _guard) = Log::start();
     let ca = Ca::new();
     let tls = ca.tls("n1");
@@ -200,7 +200,7 @@ async fn o_log_1_changed_files_are_taken_up_broken_ones_reported_once_and_no_key
     );
     assert_eq!(tls.expiry(), taken);
 
-    // A part of a key in the wrong file is not repeated either.
+    // A truncated key is not logged either.
     let (half, _) = pair.key.split_at(pair.key.len() / 2);
     fs::write(&files.key, half).unwrap();
     logged(&log, "is truncated").await;
@@ -221,7 +221,7 @@ async fn o_log_1_changed_files_are_taken_up_broken_ones_reported_once_and_no_key
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_certificate_that_is_not_valid_yet_is_taken_up_when_its_time_has_come() {
+async fn future_certificate_is_loaded_once_it_is_valid() {
     let (log, _guard) = Log::start();
     let ca = Ca::new();
     let tls = ca.tls("n1");
@@ -238,7 +238,7 @@ async fn a_certificate_that_is_not_valid_yet_is_taken_up_when_its_time_has_come(
     };
     ca.put("n1", &ca.issue("n1", renewed));
     logged(&log, "is not valid before").await;
-    // Certificates go by the machine's time, which no test can advance.
+    // Certificates are checked against the system clock, which a test can't advance.
     tokio::time::resume();
     logged(&log, "reloaded the node's certificates").await;
     assert_eq!(tls.expiry().node, renewed.until);
@@ -247,7 +247,7 @@ async fn a_certificate_that_is_not_valid_yet_is_taken_up_when_its_time_has_come(
 }
 
 #[tokio::test]
-async fn a_port_for_others_takes_clear_text_only_where_that_is_allowed() {
+async fn port_accepts_plaintext_only_if_allowed() {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio_stream::StreamExt as _;
     let (log, _guard) = Log::start();

@@ -1,4 +1,4 @@
-//! Addresses of nodes, load balancers and workers, as they stand in configurations and flags.
+//! Parses the addresses of nodes, load balancers and workers in configuration files and flags.
 //!
 //! ```text
 //! 10.0.0.7:10085                                    a socket
@@ -79,7 +79,8 @@ fn service(target: Option<&str>, name: &str) -> Option<Address> {
     })
 }
 
-/// Letters, digits, hyphens and underscores in labels of 1 to 63; a dot may end it.
+/// Whether this is a DNS name: labels of 1 to 63 letters, digits, hyphens and underscores, with an optional trailing
+/// dot.
 fn is_name(text: &str) -> bool {
     let text = text.strip_suffix('.').unwrap_or(text);
     let is_label = |label: &str| {
@@ -150,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_none_of_them_is_refused_with_what_to_write() {
+    fn invalid_address_is_rejected_with_the_expected_form() {
         for text in [
             "",
             "host",

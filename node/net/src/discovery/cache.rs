@@ -1,10 +1,10 @@
 //! The DNS cache, which also serves stale answers.
 //!
 //! DNS fails more often than the machines that it names. So the last good answer is used until there is a newer one. An
-//! answer without records replaces it only when it is confirmed, because a server that has lost its zone gives the
-//! same.
+//! empty answer replaces it only after it is confirmed, because a server that has lost its zone also returns empty
+//! answers.
 //!
-//! Pure: time comes in as a span since any fixed moment.
+//! Pure: callers pass the time as a duration since any fixed moment.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -29,7 +29,7 @@ pub(super) enum Answer<T> {
     Records(Vec<T>, Duration),
     /// The name does not exist, or has no records of this type.
     Nothing,
-    /// No server answered, or all failed.
+    /// All servers failed or timed out.
     Failed,
 }
 
@@ -62,7 +62,7 @@ impl<T: Clone> Cache<T> {
         entry.map_or_else(Vec::new, |entry| entry.records.clone())
     }
 
-    /// Shortens the TTL of a name's records to the minimum, because they led nowhere. They remain the last good answer.
+    /// Shortens the TTL of a name's records to the minimum after a failed dial. They remain the last good answer.
     pub(super) fn expire(&mut self, name: &str) {
         if let Some(entry) = self.0.get_mut(name) {
             entry.fresh_until = entry.fresh_until.min(entry.learned + TTL.0);
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn s_10_the_last_good_answer_counts_while_dns_fails() {
+    fn s_10_last_good_answer_is_used_while_dns_fails() {
         let mut known = Cache::default();
         assert_eq!(after(&mut known, Answer::Records(vec![1], 5 * S), S), [1]);
         assert_eq!(known.fresh("n", 5 * S), Some(vec![1]));
@@ -130,11 +130,11 @@ mod tests {
     }
 
     #[test]
-    fn s_10_an_answer_without_records_counts_when_it_is_confirmed() {
+    fn s_10_empty_answer_applies_only_once_confirmed() {
         let mut known = Cache::default();
         after(&mut known, Answer::Records(vec![1], S), S);
         assert_eq!(after(&mut known, Answer::Nothing, 2 * S), [1]);
-        // The same answer to somebody who asked at the same time confirms nothing.
+        // A concurrent query with the same answer is no confirmation.
         assert_eq!(after(&mut known, Answer::Nothing, 2 * S), [1]);
         assert_eq!(after(&mut known, Answer::Nothing, 3 * S), [1]);
         assert_eq!(after(&mut known, Answer::Failed, 4 * S), [1]);
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_count_for_a_second_at_least_and_a_minute_at_most() {
+    fn ttl_is_clamped_between_a_second_and_a_minute() {
         let mut known = Cache::default();
         after(&mut known, Answer::Records(vec![1], Duration::ZERO), S);
         assert!(known.fresh("n", S + S / 2).is_some());

@@ -1,8 +1,8 @@
 //! Name resolution: from configured addresses to sockets, by A, AAAA and SRV records.
 //!
-//! [`address`] parses an address, [`servers`] asks the DNS servers, [`cache`] decides how long an answer is used, and
-//! [`service`] orders the targets of an SRV name. DNS only finds candidates: it never decides who is a member of a
-//! cluster, or which node has answered.
+//! [`address`] parses an address, [`servers`] queries the DNS servers, [`cache`] decides how long an answer is used,
+//! and [`service`] orders the targets of an SRV name. DNS only finds candidates: it never decides cluster membership,
+//! or the identity of the node that responds.
 //!
 //! The addresses of a name are shuffled for each dial, so that connections spread over them.
 
@@ -49,7 +49,7 @@ pub fn set_servers(servers: &[SocketAddr]) {
 ///
 /// # Errors
 ///
-/// When the address is malformed, or can't be resolved and never could.
+/// If the address is malformed, or resolution fails and no earlier answer is cached.
 pub async fn resolve(text: &str) -> io::Result<Vec<SocketAddr>> {
     let wrong = |text| io::Error::new(io::ErrorKind::InvalidInput, text);
     match text.parse::<Address>().map_err(wrong)? {
@@ -164,7 +164,7 @@ impl NameResolver {
         let mut last = None;
         let targets = service::order(wanted, random::fraction);
         let targets = targets.iter().take(TARGETS_MAX);
-        // Side by side: a dial has no time for one after the other.
+        // Concurrently, because sequential lookups would exceed the dial timeout.
         let found =
             join_all(targets.map(async |target| (self.host(&target.host).await, target.port)));
         for (found, port) in found.await {
@@ -180,8 +180,8 @@ impl NameResolver {
         }
     }
 
-    /// What is known of a name, or else what the servers say now. While they say nothing, the last good answer counts; a
-    /// late one still enters the cache.
+    /// Returns the fresh cached records of a name, or else queries the servers. If they are slow or fail, returns the
+    /// last good answer; a late response still updates the cache.
     async fn known<T: Clone + Send + 'static>(
         &self,
         known: &Arc<Mutex<Cache<T>>>,

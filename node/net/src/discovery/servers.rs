@@ -1,7 +1,7 @@
-//! The DNS servers that are asked: which ones, and for which names and types of records.
+//! Chooses the DNS servers and sends the queries, including those for search domains.
 //!
-//! A failure is never taken for the answer that there is no such name, whatever else was asked for besides. Otherwise
-//! [`super::cache`] would give up an answer that is still good.
+//! A failed query is never reported as "no such name", whatever the other queries return. Otherwise [`super::cache`]
+//! would drop an answer that is still good.
 
 use super::cache::Answer;
 use crate::clock;
@@ -30,14 +30,14 @@ const SERVER_WITHIN: (Duration, usize) = (Duration::from_millis(500), 2);
 /// The timeout of the queries for one name, over all servers.
 const NAME_WITHIN: Duration = Duration::from_millis(1_500);
 
-/// How long the other address family is waited for once one has answered (RFC 8305 3).
+/// How long to wait for the other address family once one has returned records (RFC 8305 3).
 const OTHER_FAMILY_WITHIN: Duration = Duration::from_millis(50);
 
-/// Which servers are asked.
+/// The source of the list of DNS servers.
 pub(super) enum Source {
     /// Those of the configuration.
     Configured(Result<Servers, String>),
-    /// Those that a file in the form of `/etc/resolv.conf` names now.
+    /// Those currently listed in a file in the format of `/etc/resolv.conf`.
     File {
         path: PathBuf,
         port: u16,
@@ -45,7 +45,7 @@ pub(super) enum Source {
     },
 }
 
-/// What a file said when it was last read.
+/// The servers from the last read of the file, and its version at that time.
 pub(super) struct Read {
     version: Option<Fingerprint>,
     servers: Result<Servers, String>,
@@ -78,7 +78,7 @@ impl Source {
         }
     }
 
-    /// The servers to ask now, or why there are none. A file that has become unusable changes nothing.
+    /// The servers to query, or why there are none. If the file has become invalid, the previous servers stay in use.
     pub(super) fn servers(&self) -> Result<Servers, String> {
         let (path, port, read) = match self {
             Self::Configured(servers) => return servers.clone(),
@@ -106,13 +106,13 @@ impl Source {
     }
 }
 
-/// A set of servers, and how they complete a name.
+/// A set of DNS servers, with their search domains.
 #[derive(Clone)]
 pub(super) struct Servers {
     resolver: TokioResolver,
-    /// The domains below which a name may be meant.
+    /// The search domains for relative names.
     search: Vec<Name>,
-    /// A name with so many dots is an absolute one first of all (resolv.conf(5)).
+    /// The `ndots` option: a name with at least this many dots is tried as an absolute one first (resolv.conf(5)).
     dots: usize,
 }
 
@@ -151,9 +151,9 @@ impl Servers {
         })
     }
 
-    /// Asks for the records of a name that `read` takes; also returns why there are none.
+    /// Queries a name's records, and converts them with `read`. Also returns the reason if there are none.
     ///
-    /// The name is asked for as it is, and below the search domains only where there is no such name.
+    /// The name is tried as given, and below the search domains only if it does not exist.
     pub(super) async fn ask<T>(
         &self,
         name: &str,
@@ -172,7 +172,7 @@ impl Servers {
                     _ => outcome = answer,
                 }
             }
-            // Below a search domain there may be a record for any name, which is not what was asked for.
+            // A search domain may have a wildcard record, which must not hide the failure.
             let absolute = name.matches('.').count() >= self.dots;
             if absolute && matches!(outcome.0, Answer::Failed) {
                 break;
@@ -181,7 +181,7 @@ impl Servers {
         outcome
     }
 
-    /// The names that may be meant, in groups: the second one counts when there is nothing under the first.
+    /// The candidate names in groups. The second group is used only if the first has no records.
     fn candidates(&self, text: &str) -> Vec<Vec<Name>> {
         // IDNA rejects underscores, which the names of Compose services may have.
         let Ok(name) = Name::from_ascii(text).or_else(|_| Name::from_utf8(text)) else {
@@ -196,14 +196,14 @@ impl Servers {
         let below = below.filter_map(|domain| name.clone().append_domain(domain).ok());
         let mut candidates = vec![vec![absolute], below.collect()];
         if name.num_labels() == 1 && !name.is_localhost() {
-            // No server has addresses for a top-level domain, and some are slow to say so.
+            // No server has addresses for a top-level domain, and some are slow to report that.
             candidates.reverse();
         }
         candidates
     }
 
-    /// Asks for all these types of one name at once. One that has records suffices when the others fail, and then counts
-    /// as briefly as possible.
+    /// Queries all these record types of one name concurrently. If some fail, the others' records are returned with the
+    /// minimum TTL.
     async fn records<T>(
         &self,
         name: Name,

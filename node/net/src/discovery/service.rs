@@ -14,7 +14,7 @@ pub(super) struct Target {
     pub(super) host: String,
 }
 
-/// Reads an SRV record. A target that is a single dot says that the service is not there.
+/// Converts an SRV record. A target that is a single dot means that the service is unavailable.
 pub(super) fn target(record: &RData) -> Option<Target> {
     match record {
         RData::SRV(srv) if !srv.target.is_root() => Some(Target {

@@ -1,4 +1,4 @@
-//! Look-ups against a DNS server with real sockets.
+//! Tests of name resolution against a local DNS server with real sockets.
 
 use super::NameResolver;
 use super::address::Address;
@@ -18,21 +18,21 @@ use trust_dns_resolver::proto::op::{Message, MessageType, ResponseCode};
 use trust_dns_resolver::proto::rr::rdata::{A, SRV};
 use trust_dns_resolver::proto::rr::{Name, RData, Record, RecordType};
 
-/// What a server says.
+/// The records and the failure modes of a test server.
 #[derive(Clone, Default)]
 struct Zone {
     records: Vec<(&'static str, RData)>,
     fails: bool,
     silent: bool,
-    /// Questions for these records get no answer.
+    /// Queries for this record type get no response.
     ignored: Option<RecordType>,
-    /// Questions for this name fail.
+    /// Queries for this name fail.
     broken: Option<&'static str>,
     /// The TTL of all records in seconds, if it is not 1.
     ttl: Option<u32>,
 }
 
-/// A server of one zone, whose records count for a second.
+/// A DNS server for one zone, with a default TTL of one second.
 struct Server {
     at: SocketAddr,
     zone: Arc<Mutex<Zone>>,
@@ -75,7 +75,7 @@ impl Server {
         }
     }
 
-    /// Has this server asked as one of `/etc/resolv.conf`, whose content is `text`.
+    /// Makes the resolver find this server through a `resolv.conf` file with the content `text`.
     fn named_by(mut self, file: &Path, text: &str) -> Self {
         fs::write(file, text).unwrap();
         self.names = NameResolver::new(Source::file(file, self.at.port()));
@@ -99,7 +99,7 @@ impl Server {
         self.names.expire(&address.parse().unwrap());
     }
 
-    /// Until the answer for this address is the wanted one: answers count for a second.
+    /// Polls until the address resolves as wanted, because answers are cached for a second.
     async fn becomes(&self, address: &str, wanted: Result<&[&str], &str>) {
         let mut seen = None;
         for _ in 0..400 {
@@ -174,7 +174,7 @@ fn two_nodes() -> Vec<(&'static str, RData)> {
 }
 
 #[tokio::test]
-async fn names_have_the_addresses_and_services_the_ports_that_dns_says() {
+async fn resolves_hosts_and_srv_names() {
     let server = Server::start(two_nodes()).await;
     let both = sockets(&["127.0.0.1:7", "127.0.0.2:7"]);
     assert_eq!(server.find("all.example.com:7").await, Ok(both));
@@ -205,14 +205,14 @@ async fn s_10_answers_are_kept_while_the_server_fails_and_followed_when_they_cha
         .await;
     server.says(|zone| zone.fails = true);
     let before = server.asked.load(Ordering::Relaxed);
-    // Long after its end, the last answer still counts.
+    // The last answer is still used long after its TTL.
     while server.asked.load(Ordering::Relaxed) < before + 4 {
         server
             .becomes(address, Ok(&["127.0.0.1:7", "127.0.0.2:7"]))
             .await;
         tokio::time::sleep(std::time::Duration::from_millis(25)).await;
     }
-    // Nobody waits for a server that says nothing: a dial has a second for all of it.
+    // The lookup does not wait for an unresponsive server, because a whole dial has only a second.
     server.says(|zone| zone.silent = true);
     tokio::time::sleep(Duration::from_millis(1_100)).await;
     let began = clock::now();
@@ -230,7 +230,7 @@ async fn s_10_answers_are_kept_while_the_server_fails_and_followed_when_they_cha
 }
 
 #[tokio::test]
-async fn a_name_of_this_machine_needs_no_server() {
+async fn localhost_resolves_without_a_server() {
     let server = Server::start(Vec::new()).await;
     let found = server.find("localhost:9").await.unwrap();
     assert!(
@@ -240,7 +240,7 @@ async fn a_name_of_this_machine_needs_no_server() {
 }
 
 #[tokio::test]
-async fn one_address_family_suffices_while_questions_for_the_other_one_get_no_answer() {
+async fn one_address_family_suffices_if_the_other_times_out() {
     let server = Server::start(two_nodes()).await;
     server.says(|zone| zone.ignored = Some(RecordType::AAAA));
     let began = clock::now();
@@ -257,7 +257,7 @@ async fn one_address_family_suffices_while_questions_for_the_other_one_get_no_an
 }
 
 #[tokio::test]
-async fn a_name_is_an_absolute_one_first_and_no_search_domain_hides_its_failure() {
+async fn absolute_name_is_tried_first_and_search_domains_do_not_hide_its_failure() {
     let folder = tempfile::tempdir().unwrap();
     let mut records = two_nodes();
     records.push(("n.example.org", a(7)));
@@ -291,7 +291,7 @@ async fn a_name_is_an_absolute_one_first_and_no_search_domain_hides_its_failure(
 }
 
 #[tokio::test]
-async fn the_servers_are_those_that_their_file_names_now() {
+async fn resolv_conf_changes_are_followed() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("resolv.conf");
     let name = "n.example.com";
@@ -303,7 +303,7 @@ async fn the_servers_are_those_that_their_file_names_now() {
     old.becomes("n.example.com:7", Ok(&["127.0.0.1:7"])).await;
     fs::write(&file, "nameserver 127.0.0.2\n").unwrap();
     old.becomes("n.example.com:7", Ok(&["127.0.0.2:7"])).await;
-    // As while somebody writes it.
+    // The file is empty while it is being rewritten.
     fs::write(&file, "").unwrap();
     let found = old.find("other.example.com:7").await;
     assert_eq!(found, Ok(sockets(&["127.0.0.3:7"])));

@@ -1,4 +1,5 @@
-//! One link: its byte stream, its pings, and the frames between two tunnels.
+//! One link, a connection between a sidecar and a node: its byte stream, its pings, and the frames sent while it has no
+//! tunnel.
 
 use super::Io;
 use crate::clock;
@@ -235,7 +236,7 @@ impl Link {
         Poll::Ready(Ok(()))
     }
 
-    /// Returns bytes that were read too far.
+    /// Puts back bytes that were read ahead.
     pub(super) fn unread(&mut self, bytes: &[u8]) {
         if !bytes.is_empty() {
             self.unparsed = [bytes, &self.unparsed[..]].concat()[..].into();

@@ -1,4 +1,4 @@
-//! The keeper's half of a tunnel's end: timers, events, and the change of links.
+//! The driver of one end of a resumable tunnel: runs its timers, reports events, and switches it to new links.
 
 use super::connection::{KEEPALIVE, Link};
 use super::state::{ACK_DELAY, Activity, Health, LastRead, Shared, Side, State};
@@ -35,7 +35,7 @@ const NODE_DELAY: Duration = Duration::from_secs(5);
 pub enum Event {
     /// The tunnel has a working link again.
     Up,
-    /// Its link is gone or suspect. A suspect one stays in use until it is replaced.
+    /// Its link is closed or suspect. A suspect one stays in use until it is replaced.
     Down,
     /// The ping of a canary is late. Other links of its path should be [probed](Handle::probe).
     Overdue,
@@ -43,7 +43,7 @@ pub enum Event {
     Move,
     /// The sidecar has rejected the order of [`Driver::open_on`], for this reason. The keeper must [fail](Driver::fail) the tunnel.
     Rejected(Bytes),
-    /// The tunnel is over. After a clean close, its link is free for another one.
+    /// The tunnel has ended. After a clean close, its link is free for another one.
     Closed(Option<Box<Link>>),
 }
 
@@ -259,7 +259,7 @@ impl Handle {
         self.0.state.lock().is_opening
     }
 
-    /// Since when, and the last link's error: `TimedOut` if it was only silent.
+    /// The time at which the tunnel was suspended, and the last link's error: `TimedOut` if it was only unresponsive.
     pub fn suspended(&self) -> Option<(Instant, io::ErrorKind)> {
         self.0.state.lock().suspended
     }
@@ -316,17 +316,17 @@ impl Handle {
         })
     }
 
-    /// Has the keeper get another link, although the current one may work.
+    /// Asks the keeper for another link, although the current one may work.
     pub fn request_move(&self) {
         self.signal(|state| state.signals.moves = true);
     }
 
-    /// Has the link ping after a second of silence, on behalf of all links of its path.
+    /// Makes the link ping after a second without data, on behalf of all links of its path.
     pub fn make_canary(&self) {
         self.signal(|state| (state.signals.is_canary, state.signals.check) = (true, true));
     }
 
-    /// Ends that.
+    /// Ends the link's role as its path's canary.
     pub fn relieve_canary(&self) {
         self.0.state.lock().signals.is_canary = false;
     }

@@ -1,4 +1,4 @@
-//! The state that the two halves of a tunnel's end share, and its transfers.
+//! The state that the stream and the driver of a resumable tunnel share, and its reads and writes on the link.
 //!
 //! Either half may read and write the link, always with the driver's waker. So the application reads straight into its own
 //! buffer, and the driver is still woken for everything.
@@ -23,7 +23,7 @@ pub(super) const UNSENT_MAX: usize = 128 << 10;
 /// The bytes that a tunnel may keep for retransmission without the budget, so that each makes progress when that is used up.
 const KEPT_FREE: usize = 16 << 10;
 
-/// The same for received bytes that the application has not read.
+/// The unread received bytes that a tunnel may buffer without the budget.
 const BUFFERED_FREE: usize = 16 << 10;
 
 /// Data is acknowledged if more arrives this much later. So a slow stream needs no timer at its receiver.
@@ -50,7 +50,7 @@ thread_local! {
     static SCRATCH: RefCell<Vec<u8>> = RefCell::new(vec![0; 64 << 10]);
 }
 
-/// The end of a tunnel.
+/// Which end of a tunnel this is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Side {
     /// Dropping the stream looks like the close of a socket to the worker.
@@ -65,7 +65,7 @@ pub(super) enum Health {
     Up,
     /// It has a new link, on which the peer has not responded yet.
     Resuming,
-    /// Its link is suspect or gone.
+    /// Its link is suspect or closed.
     Down,
 }
 
@@ -413,7 +413,7 @@ impl State {
         self.signals.check = true;
     }
 
-    /// Marks the link as suspect or gone.
+    /// Marks the link as suspect or closed.
     pub(super) fn suspend(&mut self, since: Instant, cause: io::ErrorKind) {
         let since = self.suspended.map_or(since, |(first, _)| first);
         self.suspended = Some((since, cause));

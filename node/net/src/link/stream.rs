@@ -1,4 +1,4 @@
-//! The application's half of a tunnel's end.
+//! The `AsyncRead` and `AsyncWrite` stream through which the application uses a resumable tunnel.
 
 use super::state::{LastRead, Shared, Side, State, UNSENT_MAX};
 use std::io::{self, IoSlice};

@@ -1,4 +1,4 @@
-//! Whole tunnels over in-memory links that break at chosen bytes, on paused time.
+//! Tests of whole tunnels over in-memory links that fail at chosen byte offsets, on paused time.
 
 use super::*;
 use pontoon_proto::link::{Frame, WINDOW_INITIAL};
@@ -47,12 +47,12 @@ async fn wire(mut node: DuplexStream, mut sidecar: DuplexStream, cut: Cut) {
     }
 }
 
-/// Keeps an end that waits to be resumed.
+/// Drives the node's end, which waits to be resumed.
 async fn keep_node(mut driver: Driver) {
     while !matches!(driver.event().await, Event::Closed(_)) {}
 }
 
-/// Keeps the sidecar's end: each failure gets the next link.
+/// Drives the sidecar's end, and resumes it on a new link after each failure.
 async fn keep_sidecar(mut driver: Driver, node: Handle, mut cuts: impl Iterator<Item = Cut>) {
     loop {
         match driver.event().await {
@@ -204,7 +204,7 @@ proptest! {
 }
 
 #[test]
-fn k_con_8_reader_that_rests_costs_one_window_and_blocks_nothing_else() {
+fn k_con_8_stalled_reader_costs_one_window_and_blocks_nothing_else() {
     let (written, ()) = paused(run(
         &[],
         async |mut stream: Stream| {

@@ -1,5 +1,4 @@
-//! The warnings of the consensus library, at most one a minute from each place in its code: while a node is away, there are
-//! dozens a second.
+//! Limits openraft's warnings to one a minute per call site. While a node is down, it logs dozens a second.
 
 use super::RepeatFilter;
 use std::time::Duration;
@@ -7,7 +6,7 @@ use tracing::subscriber::Interest;
 use tracing::{Level, Metadata, Subscriber};
 use tracing_subscriber::layer::{Context, Layer};
 
-/// How long a line isn't repeated.
+/// The minimum interval between two lines from one call site.
 const QUIET_FOR: Duration = Duration::from_secs(60);
 
 /// Filters by file and line.
@@ -20,7 +19,7 @@ impl Default for OnceAMinute {
     }
 }
 
-/// Whether it is a warning of that library. Who asks for more than warnings wants all of it.
+/// Whether this is an openraft warning. More verbose levels are not limited, because they were explicitly enabled.
 fn repeats(metadata: &Metadata<'_>) -> bool {
     metadata.target().starts_with("openraft") && *metadata.level() == Level::WARN
 }

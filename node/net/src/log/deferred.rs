@@ -1,6 +1,6 @@
-//! Lines that a thread of their own formats and writes, many at a time, so that no call waits for its line.
+//! Deferred logging: a background thread formats and writes lines in batches, so that no call waits for its log line.
 //!
-//! Such a line has the time of its event, and may stand behind other lines that are some milliseconds younger.
+//! A deferred line has the time of its event, so it may follow lines that are a few milliseconds newer.
 
 use super::recent;
 use crate::clock;
@@ -13,21 +13,22 @@ use std::{fmt, io};
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 
-/// How long an event waits for others.
+/// How long the thread collects events before it writes them.
 const WAIT: Duration = Duration::from_millis(10);
 
-/// How many events may wait: 4 MB, and 800,000 a second. Who finds so many writes them, so none is lost.
+/// Maximum number of queued events: 4 MB, or 800,000 a second. A caller that fills the queue writes it, so none is
+/// lost.
 const WAITING_MAX: usize = 8192;
 
 /// Number of lines in one write: 64 KB.
 const TOGETHER: usize = 128;
 
-/// When an event happened, since 1970, and what logs it.
+/// The time of an event since 1970, and the closure that logs it.
 type Event = (Duration, Box<dyn FnOnce() + Send>);
 
 static WAITING: Mutex<Vec<Event>> = Mutex::new(Vec::new());
 
-/// Held by whoever writes events, so that they keep their order.
+/// Held while events are written, so that they keep their order.
 static WRITING: Mutex<()> = Mutex::new(());
 
 static THREAD: OnceLock<Thread> = OnceLock::new();
@@ -35,9 +36,9 @@ static THREAD: OnceLock<Thread> = OnceLock::new();
 thread_local! {
     /// The time of the deferred event that this thread is logging.
     static HAPPENED: Cell<Option<Duration>> = const { Cell::new(None) };
-    /// The second of the last one, and its text.
+    /// The second of the last deferred event, and its formatted text.
     static SECOND: RefCell<(Option<u64>, String)> = const { RefCell::new((None, String::new())) };
-    /// The lines of those that it has logged and not written.
+    /// The lines that this thread has formatted but not yet written.
     static LINES: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
 }
 
@@ -54,7 +55,7 @@ pub(super) fn start() -> io::Result<()> {
     Ok(())
 }
 
-/// Has the log's thread call `log` in a moment; calls it at once in a process without that thread.
+/// Queues `log` for the logging thread. Calls it immediately in a process without that thread.
 pub fn defer(log: impl FnOnce() + Send + 'static) {
     let Some(thread) = THREAD.get() else {
         return log();
@@ -71,11 +72,11 @@ pub fn defer(log: impl FnOnce() + Send + 'static) {
     }
 }
 
-/// Writes all that was deferred. A process does so before it exits.
+/// Writes all deferred lines. Call it before the process exits.
 pub fn flush() {
     let _in_order = WRITING.lock();
     let events = std::mem::take(&mut *WAITING.lock());
-    // A write fails when nobody reads the log any more.
+    // A write fails if the log's reader has closed it.
     format(events, |lines| drop(recent::write(lines)));
 }
 
@@ -111,7 +112,7 @@ impl FormatTime for Timer {
     }
 }
 
-/// Where a line goes: to the other deferred ones, or else out at once.
+/// The log writer. Buffers deferred lines, and writes all others immediately.
 pub(super) struct Output;
 
 impl io::Write for Output {

@@ -1,5 +1,5 @@
-//! The fields of a line for people: `name=value`, as the subscriber itself writes them. Its way leads through the styles of a
-//! terminal, which costs each call as much as everything else in its line.
+//! Formats the fields of a text log line as `name=value`. The output equals that of `tracing_subscriber`, whose
+//! formatter goes through terminal styling, which costs as much as the rest of a call's line.
 
 use std::fmt::{self, Debug, Write as _};
 use tracing::field::{Field, Visit};
@@ -7,7 +7,7 @@ use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::fmt::FormatFields;
 use tracing_subscriber::fmt::format::Writer;
 
-/// The size of a call's line.
+/// The initial capacity, in bytes: enough for a call's line.
 const CAPACITY: usize = 768;
 
 /// Writes fields.
@@ -31,10 +31,10 @@ impl<'writer> FormatFields<'writer> for Fields {
 struct Line(String);
 
 impl Line {
-    /// Writes a field with what `value` writes of it.
+    /// Appends a field's name, and calls `value` to append its value.
     fn write(&mut self, field: &Field, value: impl FnOnce(&mut String)) {
         let name = field.name();
-        // Where a line of another library's log came from: the line has that already.
+        // Skips the origin of a `log` crate record, which the line already shows.
         if name.starts_with("log.") {
             return;
         }
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_are_those_of_the_subscriber() {
+    fn output_matches_the_default_formatter() {
         let (ours, theirs) = (Lines::default(), Lines::default());
         let plain = || fmt().without_time().with_ansi(false);
         let to = ours.clone();

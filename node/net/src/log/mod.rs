@@ -1,4 +1,4 @@
-//! Logs: lines for people, or JSON for machines, on standard error.
+//! Sets up logging to standard error, as text or JSON.
 //!
 //! No credential, ticket, cookie or key is ever logged (contract O-LOG-1): secrets are kept in types
 //! whose `Debug` hides them, and call events name fields one by one.
@@ -20,14 +20,15 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, fmt, registry};
 
-/// The default log filter: ours at INFO. The consensus library tells each election there, at length.
-/// Three of its modules speak only of messages that find a group stopped, as at every clean stop, and of heartbeats that
-/// got no answer, and call that an error; when a group stops for another reason, `openraft::core` says which, and lost
-/// connections between nodes have lines of their own.
+/// The default log filter: INFO, except for openraft, which logs each election at length at that level.
+///
+/// Three of its modules are off. They only log errors about messages to a stopped group, as at every clean stop, and
+/// about heartbeats without a response. If a group stops for another reason, `openraft::core` logs it, and lost
+/// connections between nodes have their own lines.
 pub const FILTER: &str = "info,openraft=warn,openraft::core::heartbeat=off,openraft::raft::raft_inner=off,\
                           openraft::raft::stream_append=off";
 
-/// The target of the line of each call. Collectors of access logs select lines by it, so it stays.
+/// The target of each call's access log line. It must not change, because log collectors select lines by it.
 pub const CALLS: &str = "pontoon::call::story";
 
 /// `text` or `json`.

@@ -124,7 +124,7 @@ const MOVED_LATER: &[(&str, &str)] = &[
     ),
 ];
 
-/// The filter, and for each module that has moved the same directive under its present name.
+/// Extends a filter: each directive for a module that has moved is repeated under the module's current name.
 pub(super) fn with_moved(filter: &str) -> String {
     let mut all = filter.to_owned();
     for directive in filter.split(',').map(str::trim) {

@@ -1,4 +1,4 @@
-//! The log's way out. The latest lines of this process are kept for whoever reports a problem.
+//! Writes log lines to standard error, and keeps the latest ones in memory for problem reports.
 
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::VecDeque;
@@ -8,14 +8,14 @@ use std::io::{self, Write as _};
 /// seconds are left; the log output has all.
 const BYTES_MAX: usize = 1 << 20;
 
-/// How much of the oldest lines goes at once: to look for the end of a line takes longer than to write one.
+/// The bytes of old lines that are evicted in one step, because finding a line's end costs more than writing a line.
 const ROOM: usize = BYTES_MAX / 64;
 
 static RECENT: Mutex<Recent> = Mutex::new(Recent {
     bytes: VecDeque::new(),
 });
 
-/// The latest lines, oldest first. They share one piece of memory, because each call writes a line.
+/// The latest lines, oldest first. They share one ring buffer, because each call writes a line.
 #[derive(Debug)]
 struct Recent {
     bytes: VecDeque<u8>,

@@ -108,7 +108,7 @@ impl RepeatFilter {
         self.suppress(subject, problem) == 0
     }
 
-    /// Forgets the subject's problem, because it is solved; whether there was one.
+    /// Forgets the subject's problem after it was resolved. Returns whether there was one.
     pub fn clear(&self, subject: &str) -> bool {
         self.subjects.lock().remove(subject).is_some()
     }
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_problem_is_news_once_and_again_when_it_changes_or_stays_for_long() {
+    async fn problem_is_logged_again_if_it_changes_or_persists() {
         let filter = RepeatFilter::default();
         assert!(filter.is_new("n2", "expired"));
         assert!(!filter.is_new("n2", "expired"));

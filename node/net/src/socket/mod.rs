@@ -1,5 +1,5 @@
-//! The network: the only module that names `tokio::net`. Dials and listens; `tcp` has the socket types, and [`simulated`]
-//! is the interface of an in-memory network.
+//! Dials, listens, and sets TCP timeouts. This is the only module that uses `tokio::net`. `tcp` has the socket types,
+//! and [`simulated`] is the interface of an in-memory network.
 
 mod reset;
 pub mod simulated;
@@ -21,8 +21,8 @@ use std::time::Duration;
 /// How long a connection attempt runs alone before the next address is tried as well: Happy Eyeballs, RFC 8305 5.
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
-/// Connects to an address, which may be a name, see [`discovery`]. Where a name has several addresses, the first that
-/// answers is taken. Sets TCP_NODELAY.
+/// Connects to an address, which may be a name, see [`discovery`]. If a name has several addresses, the first
+/// connection that succeeds is used. Sets TCP_NODELAY.
 pub async fn dial(address: &str, within: Duration) -> io::Result<TcpStream> {
     dial_with(address, within, None).await
 }
@@ -51,7 +51,7 @@ pub async fn dial_with(
     Ok(stream)
 }
 
-/// Connects to the first of these that answers. The next is tried when one has failed or takes long.
+/// Connects to the first of these addresses that accepts. The next is tried if one fails or is slow.
 async fn first(sockets: &[SocketAddr], max_segment: Option<u32>) -> io::Result<TcpStream> {
     let mut left = sockets.iter();
     let mut dialed = FuturesUnordered::new();
@@ -118,11 +118,11 @@ fn cannot_listen(what: &str, address: &str, error: &io::Error) -> io::Error {
     )
 }
 
-/// Lets the kernel notice a peer that vanished: the connection ends when nothing was acknowledged for so long, and a
-/// silent peer is probed before.
+/// Enables dead peer detection: the kernel probes an idle peer, and closes the connection if nothing is acknowledged
+/// for `within`.
 ///
-/// The kernel counts data that a full window keeps back as unacknowledged, too (tcp(7),
-/// TCP_USER_TIMEOUT), so this also ends a peer that has taken nothing for so long.
+/// The kernel also counts data that a full window holds back as unacknowledged (tcp(7), TCP_USER_TIMEOUT), so this also
+/// disconnects a peer that reads nothing for that long.
 pub fn notice_vanished(stream: &TcpStream, within: Duration) {
     let part = |fifths: u64| Duration::from_secs((within.as_secs() * fifths / 5).max(1));
     let timeouts = TcpTimeouts {
@@ -134,8 +134,8 @@ pub fn notice_vanished(stream: &TcpStream, within: Duration) {
     }
 }
 
-/// Lets the kernel notice a peer that vanished without a word within 60 s, while nothing is in flight; else only its
-/// retransmissions end, after 15 minutes. One that lives may take nothing for as long as it likes.
+/// Enables TCP keepalive, which detects a dead peer within 60 s on an idle connection. With data in flight, only the
+/// retransmission timeout of 15 minutes applies. A live peer may stop reading indefinitely.
 pub fn keep_alive(stream: &TcpStream) -> io::Result<()> {
     stream.set_timeouts(TcpTimeouts {
         keepalive: Some((Duration::from_secs(30), Duration::from_secs(5))),
@@ -143,8 +143,8 @@ pub fn keep_alive(stream: &TcpStream) -> io::Result<()> {
     })
 }
 
-/// Lets the kernel give up a connection on which nothing was acknowledged for 60 s, or taken: for peers that always
-/// read, as HTTP/2 does.
+/// Makes the kernel close a connection on which no data was acknowledged or read for 60 s. Only for peers that always
+/// read, as in HTTP/2.
 pub fn set_user_timeout(stream: &TcpStream) -> io::Result<()> {
     stream.set_timeouts(TcpTimeouts {
         keepalive: None,
@@ -159,11 +159,11 @@ mod tests {
     use rustix::net::sockopt;
 
     #[tokio::test]
-    async fn hundreds_connect_at_once_to_a_busy_process() {
+    async fn backlog_holds_hundreds_of_concurrent_connections() {
         let listener = listen("a test", "127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let clients = (0..500).map(|_| TcpStream::connect(address));
-        // Whoever finds the queue full tries again after a second.
+        // A client that finds the backlog full would retry only after a second.
         let all = clock::within(Duration::from_millis(900), try_join_all(clients)).await;
         assert_eq!(all.unwrap().unwrap().len(), 500);
     }
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn c_lsn_4_the_kernel_looks_for_clients_that_have_no_ping_within_30_s() {
+    async fn c_lsn_4_keepalive_detects_a_dead_client_within_30_s() {
         let listener = listen("a test", "127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let stream = dial(&address, Duration::from_secs(5)).await.unwrap();
@@ -223,7 +223,7 @@ mod tests {
         let silent = sockopt::tcp_keepidle(&stream).unwrap();
         let probes = sockopt::tcp_keepintvl(&stream).unwrap();
         let given_up = Duration::from_millis(sockopt::tcp_user_timeout(&stream).unwrap().into());
-        // The end comes with the first probe that is due when the time is over.
+        // The connection closes at the first probe that is due after the timeout.
         assert!(silent + probes <= given_up);
         assert!(given_up + probes <= Duration::from_secs(30));
     }

@@ -1,8 +1,7 @@
-//! Accepts connections, with TLS where it is configured and in clear text elsewhere.
+//! Accepts connections, with TLS if it is configured and in plaintext otherwise.
 //!
-//! The first byte tells the two apart: a TLS handshake begins with 22 (RFC 8446 5.1), which neither
-//! HTTP/1.1 nor HTTP/2 does. A caller that uses the wrong one gets an answer that it understands, and the log says what
-//! to do.
+//! The first byte distinguishes the two: a TLS handshake begins with 22 (RFC 8446 5.1), which neither HTTP/1.1 nor
+//! HTTP/2 does. A client that uses the wrong one gets a response that it understands, and the log has advice.
 
 use super::{Stream, Tls, explain};
 use crate::log::RepeatFilter;
@@ -19,8 +18,8 @@ use tokio_stream::wrappers::ReceiverStream;
 /// The first byte of a TLS handshake.
 pub const HANDSHAKE: u8 = 22;
 
-/// An empty SETTINGS frame, with which an HTTP/2 server begins (RFC 9113 3.4): from it, a TLS client can tell that the
-/// server speaks clear text.
+/// An empty SETTINGS frame, with which an HTTP/2 server begins (RFC 9113 3.4). It shows a TLS client that the server
+/// uses plaintext.
 const SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
 
 /// The timeout for the first byte and the handshake: ten round trips of 150 ms, and a reserve for machines that are
@@ -30,10 +29,10 @@ const HANDSHAKE_WITHIN: Duration = Duration::from_secs(5);
 /// Maximum number of concurrent handshakes, about 20 KiB each. More connections wait in the kernel's backlog.
 const HANDSHAKES_MAX: usize = 256;
 
-/// Length of the queue of accepted connections, which the server takes at once.
+/// Length of the queue of accepted connections, which the server empties immediately.
 const READY_MAX: usize = 16;
 
-/// For how long, and how many bytes, a refused caller's data is read before the connection closes.
+/// The time and byte limits for reading a rejected client's data before the connection closes.
 const LINGER: (Duration, u64) = (Duration::from_secs(1), 64 * 1024);
 
 /// The pause after a failed accept, as when the machine is out of file descriptors.
@@ -54,7 +53,7 @@ pub struct Port {
     name: &'static str,
     tls: Option<Tls>,
     auth: ClientAuth,
-    /// Accepts clear text beside TLS.
+    /// Accepts plaintext as well as TLS.
     clear_too: bool,
     refusals: Arc<RepeatFilter>,
 }
@@ -113,13 +112,13 @@ impl Port {
         }
     }
 
-    /// Whether to accept clear text beside TLS.
+    /// Sets whether to accept plaintext as well as TLS.
     pub fn allow_clear_text(mut self, clear: bool) -> Self {
         self.clear_too = clear;
         self
     }
 
-    /// Performs the handshake. `None` when the connection is refused or closed; the log says why.
+    /// Performs the handshake. `None` if the connection is rejected or closed; the reason for a rejection is logged.
     pub async fn greet(&self, mut stream: TcpStream) -> Option<Stream> {
         let _or_broken = stream.set_nodelay(true);
         let mut first = [0];
@@ -141,7 +140,7 @@ impl Port {
         }
     }
 
-    /// Performs the server's side of the handshake. A caller in clear text gets a TLS alert.
+    /// Performs the server's side of the handshake. A plaintext client gets a TLS alert.
     async fn handshake(&self, stream: TcpStream, tls: &Tls, speaks_tls: bool) -> Option<Stream> {
         let config = match self.auth {
             ClientAuth::NodeCertificate => tls.config_for_nodes(),
@@ -166,7 +165,7 @@ impl Port {
         }
     }
 
-    /// Logs a refusal, once per caller and problem.
+    /// Logs a rejection, once per client and problem.
     fn refuse(&self, stream: &TcpStream, text: &str) {
         let from = stream
             .peer_addr()
@@ -178,7 +177,7 @@ impl Port {
     }
 }
 
-/// Closes the connection after the other side had time to read our answer. Its data is read and discarded, because
+/// Closes the connection after the peer has had time to read the response. Its data is read and discarded, because
 /// unread bytes would turn the close into a reset.
 async fn linger(mut stream: TcpStream) {
     let _or_gone = stream.shutdown().await;
@@ -188,7 +187,7 @@ async fn linger(mut stream: TcpStream) {
     let _or_timed_out = tokio::time::timeout(LINGER.0, drain).await;
 }
 
-/// Log texts for clear text where TLS is configured.
+/// Log texts for a plaintext client on a TLS port.
 const CLEAR_NODE: &str =
     "the peer uses plaintext, but this node uses TLS: configure [tls] on both nodes or on neither";
 const CLEAR_OTHER: &str = "the client uses plaintext, but this port uses TLS: give the client --ca-file or \

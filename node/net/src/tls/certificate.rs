@@ -1,4 +1,4 @@
-//! TLS on a port that shows a certificate and speaks HTTP/1.1 alone.
+//! Accepts TLS on a port that serves only HTTP/1.1, with either the node's certificate or the one for clients.
 
 use super::frontend::FrontendTls;
 use super::material::HTTP1;
@@ -9,17 +9,17 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
-/// Whose certificate is shown; the files that were loaded last count.
+/// The certificate to present. Each handshake uses the most recently loaded files.
 #[derive(Clone)]
 pub enum Certificate {
     /// The node's own, as on the admin port.
     Node(Tls),
-    /// That for clients.
+    /// The certificate for clients.
     Client(FrontendTls),
 }
 
 impl Certificate {
-    /// The node's own, which is for the name of its machine; else the one for clients.
+    /// Prefers the node's certificate, which has its machine's name, to the one for clients.
     pub fn of(node: Option<Tls>, clients: Option<FrontendTls>) -> Option<Self> {
         node.map(Self::Node).or(clients.map(Self::Client))
     }

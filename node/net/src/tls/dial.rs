@@ -49,7 +49,7 @@ impl Trust {
     ///
     /// # Errors
     ///
-    /// What is wrong with the file.
+    /// If the file is unreadable or invalid.
     pub fn open(path: &Path) -> Result<Self, Problem> {
         Self::new(Some(path), RootCertStore::empty())
     }
@@ -93,7 +93,7 @@ impl Trust {
         })))
     }
 
-    /// Reads it again; on an error everything stays as it was.
+    /// Reloads the CA file; on an error the previous CAs stay in use.
     pub(super) fn reload(&self) -> Result<(), Problem> {
         self.0
             .now
@@ -154,7 +154,7 @@ impl Trust {
 ///
 /// # Errors
 ///
-/// What is wrong with the file.
+/// If the file is unreadable or invalid.
 pub fn read_authorities(path: &Path) -> Result<Vec<Vec<u8>>, Problem> {
     let certificates = ConfiguredFile::new(FLAG, path).certificates()?;
     Ok(certificates.iter().map(|der| der.to_vec()).collect())

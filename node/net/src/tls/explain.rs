@@ -162,7 +162,7 @@ fn certificate(error: &CertificateError) -> String {
     }
 }
 
-/// Explains why the other side refused us, as far as its alert says (RFC 8446 6.2).
+/// Explains why the peer rejected the handshake, according to its alert (RFC 8446 6.2).
 fn alerted(alert: AlertDescription) -> String {
     use AlertDescription as A;
     let why = match alert {

@@ -12,8 +12,8 @@ use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::FromDer as _;
 use x509_parser::time::ASN1Time;
 
-/// The largest file that is read: a CA bundle of 500 certificates. The bound keeps a wrong path, to
-/// a disk image say, from filling memory.
+/// Maximum file size: a CA bundle of 500 certificates. The limit keeps a wrong path, such as a disk image's, from
+/// filling memory.
 const FILE_MAX: u64 = 1 << 20;
 
 /// The files of a node.
@@ -27,7 +27,7 @@ pub struct Files {
     pub key: PathBuf,
 }
 
-/// What is wrong with a file: the configuration key or flag, the path, and what to do.
+/// An error in a certificate or key file: the configuration key or flag, the path, and advice.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Problem(pub String);

@@ -1,4 +1,4 @@
-//! TLS towards clients.
+//! The TLS server configuration and certificate of the client port.
 //!
 //! Its certificate is usually not the node's own but one from a public CA, for the names that clients dial. Any server
 //! name gets this one certificate. TLS 1.2 is allowed beside 1.3, because clients may be old. Client certificates are
@@ -63,7 +63,7 @@ impl FrontendTls {
         })))
     }
 
-    /// Reads the files again; on an error everything stays as it was.
+    /// Reloads the files; on an error the previous certificate stays in use.
     pub fn reload(&self) -> Result<(), Problem> {
         self.0
             .now

@@ -54,7 +54,7 @@ impl Validity {
         self.until.saturating_sub(self.from)
     }
 
-    /// The time after two thirds of it.
+    /// The time at which renewal is due: after two thirds of the period.
     pub(super) fn renewal(self) -> u64 {
         self.from + self.lifetime() * 2 / 3
     }

@@ -244,7 +244,7 @@ impl Checked {
             .with_client_cert_verifier(Arc::new(callers))
             .with_cert_resolver(own.clone());
         nodes.alpn_protocols = vec![H2.to_vec()];
-        // A resumed session would not be judged again.
+        // A resumed TLS session would skip certificate verification.
         nodes.session_storage = Arc::new(NoServerSessionStorage {});
         nodes.send_tls13_tickets = 0;
         let mut others = server()?
@@ -268,7 +268,8 @@ impl Checked {
     }
 }
 
-/// A client configuration with these CAs, which are `known` as they are, too, and no certificate.
+/// A client configuration without a certificate. It trusts the CAs in `roots`, and also the exact certificates in
+/// `known`.
 pub(super) fn client_without_certificate(
     roots: RootCertStore,
     known: Vec<CertificateDer<'static>>,

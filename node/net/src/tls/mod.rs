@@ -6,10 +6,10 @@
 //! and ask for none; their callers authenticate with tokens and keys.
 //!
 //! [`files`] reads and checks the configured files, [`material`] builds rustls configurations from them, [`verify`]
-//! checks that a certificate belongs to a node of the cluster, [`accept`] accepts connections, [`dial`] makes them for
+//! checks that a certificate belongs to a node of the cluster, [`accept`] accepts connections, [`dial`] opens them for
 //! sidecars and operators, [`reload`] watches the files, [`explain`] turns errors into texts for operators, [`make`]
-//! issues certificates, and [`renewal`] renews them. [`frontend`] is TLS towards clients, and [`Certificate`] either's for the ops port.
-//! [`outside`] is TLS to servers that are no part of Pontoon.
+//! issues certificates, and [`renewal`] renews them. [`frontend`] is TLS towards clients, and [`Certificate`] chooses
+//! the ops port's certificate. [`outside`] is TLS to external servers.
 //!
 //! TLS 1.3 only, except for clients and ingresses: every other program that connects is part of Pontoon or recent. Between nodes,
 //! sessions are never resumed, because a resumed one would skip the check of the certificate; connections are
@@ -47,8 +47,8 @@ use std::sync::Arc;
 use tokio::io::AsyncBufReadExt as _;
 use tokio_rustls::TlsConnector;
 
-/// The last label of every node's name: no public authority signs for it (it is no domain of the
-/// internet), so that such a certificate can only come from a CA of one's own.
+/// The last label of every node's name. It is not a public top-level domain, so only a private CA can issue such a
+/// certificate.
 const SUFFIX: &str = "pontoon";
 
 /// The name that a node's certificate must carry, as a DNS name among its alternative names.
@@ -120,7 +120,7 @@ impl Tls {
         })))
     }
 
-    /// Reads the files again; on an error everything stays as it was.
+    /// Reloads the files; on an error the previous certificates stay in use.
     pub fn reload(&self) -> Result<(), Problem> {
         let Inner {
             files,

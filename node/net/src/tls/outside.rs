@@ -1,4 +1,4 @@
-//! TLS to servers that are no part of Pontoon, which public CAs have signed for as a rule.
+//! TLS connections to external servers, verified with the system's CAs.
 
 use super::{Stream, material};
 use crate::socket::TcpStream;
@@ -7,8 +7,8 @@ use rustls::{ClientConfig, RootCertStore};
 use std::sync::Arc;
 use tokio_rustls::TlsConnector;
 
-/// Performs the client's side of a handshake with the server `name`. The machine's CAs are read each time, so those that
-/// were replaced count at once; connections of this kind are few.
+/// Performs the client's side of a handshake with the server `name`. The system's CAs are read each time, so that
+/// changes apply immediately; such connections are rare.
 pub(crate) async fn handshake(
     stream: TcpStream,
     name: &str,

@@ -1,8 +1,8 @@
 //! Reloads certificates when their files change, and warns before they expire.
 //!
-//! New handshakes use the new files. Files that can't be used are logged once, and tried again at each check, because
-//! time may be all that they lack: a new certificate can begin to be valid some seconds after it was written. SIGHUP
-//! reloads at once, changed or not.
+//! New handshakes use the new files. Unusable files are logged once, and retried at each check, because a new
+//! certificate may become valid a few seconds after it was written. SIGHUP reloads immediately, even if nothing has
+//! changed.
 
 use super::dial::Trust;
 use super::frontend::FrontendTls;
@@ -30,7 +30,7 @@ const DAY: u64 = 24 * 60 * 60;
 pub trait Reload: Clone + Send + Sync + 'static {
     /// The files.
     fn paths(&self) -> Vec<PathBuf>;
-    /// Reads them again; on an error everything stays as it was.
+    /// Reloads the files; on an error the previous certificates stay in use.
     fn reload(&self) -> Result<(), Problem>;
     /// Whether a reload would renew a certificate, although the files are unchanged.
     fn is_due(&self) -> bool {
@@ -171,7 +171,7 @@ async fn fingerprints(paths: &[PathBuf]) -> Vec<Option<Fingerprint>> {
     found
 }
 
-/// Reads the files, and returns why they can't be used. A problem that is in the log already is not `logged` again.
+/// Reloads the files, and returns the problem if they are unusable. It is not logged again if it equals `logged`.
 async fn read<R: Reload>(source: &R, logged: Option<Problem>) -> Option<Problem> {
     let reading = source.clone();
     let outcome = crate::tasks::blocking(move || reading.reload()).await;

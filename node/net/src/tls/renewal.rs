@@ -26,7 +26,7 @@ pub struct Renewal {
 /// Whether a node renews its certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Renews {
-    /// Another CA has issued it, or this CA expires first.
+    /// Another CA has issued it, or this CA expires too soon for a renewal to help.
     #[default]
     Never,
     /// It does, as soon as the time is outside this period, in seconds since 1970.
@@ -171,7 +171,7 @@ mod tests {
     const DAY: u64 = 24 * 60 * 60;
     const START: u64 = 20_000 * DAY;
 
-    /// The directory of the node `one`, whose certificate lasts 300 days from [`START`].
+    /// The temporary filesystem directory of the node `one`, whose certificate lasts 300 days from [`START`].
     struct Directory(tempfile::TempDir);
 
     impl Directory {

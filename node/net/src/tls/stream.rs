@@ -1,4 +1,4 @@
-//! A connection in clear text, over TLS or inside a WebSocket, as one type.
+//! One stream type for connections in plaintext, over TLS or inside a WebSocket.
 
 use super::verify;
 use crate::socket::TcpStream;
@@ -12,7 +12,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::TlsStream;
 use tonic::transport::server::Connected;
 
-/// A connection in clear text or over TLS, or a byte stream inside a WebSocket over such a connection.
+/// A connection in plaintext or over TLS, or a byte stream inside a WebSocket over such a connection.
 #[derive(Debug)]
 pub struct Stream {
     io: Io,
@@ -27,17 +27,17 @@ enum Io {
     WebSocket(Box<WebSocket<Stream>>),
 }
 
-/// The other side of a connection.
+/// The identity and address of a connection's peer.
 #[derive(Clone, Debug, Default)]
 pub struct Caller {
-    /// The nodes in its certificate, usually one; `None` where no certificate was asked for.
+    /// The nodes in its certificate, usually one; `None` if no certificate was requested.
     pub nodes: Option<Arc<[String]>>,
     /// Its address.
     pub address: Option<SocketAddr>,
 }
 
 impl Stream {
-    /// A connection in clear text.
+    /// A plaintext connection.
     pub fn clear(stream: TcpStream) -> Self {
         Self {
             io: Io::Clear(stream),

@@ -113,11 +113,11 @@ impl ClientCertVerifier for CallerVerifier {
     }
 }
 
-/// Accepts servers by a rule of ours.
+/// Verifies server certificates with a custom rule.
 #[derive(Debug)]
 pub(super) struct ServerVerifier {
     pub(super) rule: Rule,
-    /// Checks what the rule leaves to it, and the signatures of the handshake.
+    /// The standard verifier, for handshake signatures and for certificates that the rule does not decide.
     pub(super) plain: Arc<WebPkiServerVerifier>,
 }
 
@@ -130,8 +130,8 @@ pub(super) enum Rule {
         algorithms: WebPkiSupportedAlgorithms,
         cluster: String,
     },
-    /// Those whose certificate is signed for the name, or is one of these: a certificate that somebody signed for a single
-    /// machine is its own CA's.
+    /// Those with a valid certificate for the name, or with exactly one of these certificates, which allows self-signed
+    /// ones.
     Known(Vec<CertificateDer<'static>>),
 }
 
