@@ -1,4 +1,4 @@
-//! The only module that reads the time.
+//! The monotonic clock and the wall clock, real or simulated. This is the only module that reads the time.
 
 use crate::Host;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -11,7 +11,7 @@ pub fn now() -> Instant {
     Instant::now()
 }
 
-/// The clock that stamps log entries. In a simulated host it can jump ahead of the timers.
+/// The clock that stamps Raft log entries. In a simulated host it can jump ahead of the timers.
 pub fn stamping() -> Instant {
     now() + Host::current().map_or(Duration::ZERO, |host| host.ahead())
 }
@@ -27,7 +27,7 @@ pub fn unix_time() -> Duration {
     }
 }
 
-/// The wall clock in seconds. Only what people read, and the expiry of keys and certificates need it.
+/// The wall clock in seconds. Only displayed times and the expiry of keys and certificates need it.
 pub fn unix_seconds() -> u64 {
     unix_time().as_secs()
 }

@@ -1,4 +1,4 @@
-//! Statics that each simulated host has its own value of.
+//! `Local`, a static with a separate value for each simulated host.
 
 use crate::Host;
 use std::sync::OnceLock;

@@ -1,4 +1,4 @@
-//! The only module that spawns tasks.
+//! Spawns tasks and blocking work in the real process or a simulated host. This is the only module that spawns tasks.
 
 use crate::{Host, is_simulated};
 use parking_lot::Mutex;
@@ -30,7 +30,7 @@ pub async fn blocking<T: Send + 'static>(
     if is_simulated() {
         return Ok(work());
     }
-    // The result travels beside the task, so that all tasks have one type.
+    // The result goes through a channel, so that all blocking tasks have one type.
     let (sender, receiver) = std::sync::mpsc::sync_channel(1);
     run_on_thread(Box::new(move || drop(sender.send(work())))).await?;
     Ok(receiver

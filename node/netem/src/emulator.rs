@@ -28,11 +28,11 @@ use tokio::time::Instant;
 /// Maximum number of bytes of one read.
 const CHUNK: usize = 16 << 10;
 
-/// Maximum number of chunks on their way in one direction: 1 MiB, about as much as the buffers of two sockets hold, ...
+/// Maximum number of chunks in flight in one direction: 1 MiB, about as much as the buffers of two sockets hold.
 const QUEUE: usize = 64;
 
-/// ... and with distance 1 MiB more for each millisecond, so that a connection carries 1 GB/s. A full queue stops
-/// reading, as a full window does.
+/// The additional chunks for each millisecond of delay: 1 MiB, so that a connection can transfer 1 GB/s. A full queue
+/// stops reading, as a full TCP window does.
 const QUEUE_PER_MS: usize = 64;
 
 /// How long the target may take to accept a connection.
@@ -46,9 +46,9 @@ const DROP_ALL: SockFilter = SockFilter::new(0x06, 0, 0, 0);
 pub struct Counters {
     /// Connections that reached their target.
     pub carried: AtomicU64,
-    /// Connections that were refused because no site has dialed them.
+    /// Connections that were rejected because their dialer belongs to no site.
     pub unknown: AtomicU64,
-    /// Chunks and dials that a cut direction has held.
+    /// Chunks and dials that a partition has held back.
     pub held: AtomicU64,
 
     /// Chunks that were delayed.
@@ -68,14 +68,14 @@ struct State {
     owners: Owners,
     addresses: Mutex<BTreeMap<IpAddr, Site>>,
     connections: Mutex<Vec<Weak<Connection>>>,
-    /// Whether processes that belong to no site are near each.
+    /// Whether to accept connections from processes that belong to no site, as if from the target's site.
     takes_strangers: AtomicBool,
     counters: Counters,
     seed: Seed,
     numbers: AtomicU64,
 }
 
-/// A connection that is carried.
+/// A connection that is being forwarded.
 #[derive(Debug)]
 struct Connection {
     from: Site,
@@ -105,7 +105,7 @@ impl Emulator {
         &self.0.counters
     }
 
-    /// The present links.
+    /// The current links.
     pub fn links(&self) -> Links {
         self.0.links.borrow().clone()
     }
@@ -122,7 +122,8 @@ impl Emulator {
         processes.push((pid, site));
     }
 
-    /// Carries connections of processes that belong to no site, as if they were near; without this, they are refused.
+    /// Accepts connections from processes that belong to no site, as if from the target's site. By default they are
+    /// rejected.
     pub fn take_strangers(&self) {
         self.0.takes_strangers.store(true, Ordering::Relaxed);
     }
@@ -157,8 +158,8 @@ impl Emulator {
         count
     }
 
-    /// Listens at `near` for connections to `target`, which belongs to the site `to`. They are taken for connections
-    /// from `from`; without it, from the site that has dialed.
+    /// Listens at `near` for connections to `target`, which belongs to the site `to`. They count as coming from `from`,
+    /// or if that is `None`, from the site of the process that dialed.
     pub async fn listen(
         &self,
         near: SocketAddr,
@@ -283,14 +284,14 @@ impl Emulator {
 
     fn register(&self, connection: &Arc<Connection>) {
         let mut connections = lock(&self.0.connections);
-        // Closed ones are removed now and then only, because that looks at all.
+        // Closed connections are removed only occasionally, because that scans the whole list.
         if connections.len() % 256 == 255 {
             connections.retain(|connection| connection.strong_count() > 0);
         }
         connections.push(Arc::downgrade(connection));
     }
 
-    /// Waits until a direction is not cut.
+    /// Waits until a direction is not partitioned.
     async fn wait_until_open(&self, from: Site, to: Site) {
         let mut links = self.0.links.subscribe();
         if links.borrow_and_update().of(from, to).cut {
@@ -385,7 +386,7 @@ async fn accept(listener: &socket::TcpListener, running: &mut JoinSet<()>) -> Tc
     loop {
         while running.try_join_next().is_some() {}
         if let Ok((stream, _)) = listener.accept().await {
-            // It fails only where the connection is gone again.
+            // This fails only if the connection has already closed.
             let _or_gone = stream.set_nodelay(true);
             return stream;
         }

@@ -1,14 +1,15 @@
-//! Links between sites, emulated in user space: a proxy that delays the bytes of every connection.
+//! Emulates latency, loss and partitions between sites in user space, with a TCP proxy that delays the bytes of every
+//! connection.
 //!
 //! Kernels without `netem` can't delay packets, and a container is rarely allowed to change its network. So each node
 //! advertises an address of the emulator instead of its own. [`owner`] finds out which process has dialed it, and
-//! [`emulator`] carries the bytes of the connection with the delays of that link.
+//! [`emulator`] forwards the connection's bytes with the delays of that link.
 //!
-//! The emulation is of what an application sees of TCP. A lost segment arrives late, and so does everything behind it:
-//! loss adds a retransmission timeout, and reordering, which TCP hides, is only seen as jitter. A cut direction holds
-//! its bytes, as retransmission does, and releases them when it heals; no handshake succeeds meanwhile, though the
-//! dialer's own kernel already reports a connection. A half-open connection loses all its packets permanently, so only a
-//! timeout ends it.
+//! It emulates what an application sees of TCP. A lost segment arrives late, and so does everything behind it: loss
+//! adds a retransmission timeout, and reordering, which TCP hides, is only seen as jitter. A partitioned direction
+//! holds its bytes, as retransmission does, and releases them when it heals; no handshake succeeds meanwhile, though
+//! the dialer's own kernel already reports a connection. A half-open connection loses all its packets permanently, so
+//! only a timeout ends it.
 
 pub mod emulator;
 mod owner;
@@ -45,13 +46,13 @@ pub struct Link {
     pub loss: f64,
     /// Bandwidth in kilobits per second; 0 is unlimited.
     pub kbit: u64,
-    /// Lets nothing pass.
+    /// The direction is partitioned: nothing passes.
     #[serde(skip)]
     pub cut: bool,
 }
 
 impl Link {
-    /// The latency of a chunk, without the time that its bytes need.
+    /// The latency of a chunk, without its transmission time.
     pub fn latency(&self, seed: &mut Seed) -> Duration {
         let jitter = self.jitter_ms as f64 * seed.fraction();
         let delay = Duration::from_millis(self.delay_ms);
@@ -143,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_link_is_that_of_its_regions_until_it_is_changed_and_again_when_it_heals() {
+    fn link_defaults_to_its_regions_and_heals_back() {
         let (one, other) = (Site::Node(0), Site::Sidecar(3));
         let mut links = Links::default();
         links.set_region(one, 0);
@@ -158,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn loss_is_lateness_and_bandwidth_is_time() {
+    fn loss_adds_latency_and_bandwidth_adds_transmission_time() {
         let mut seed = Seed::new(1);
         let lossy = Link {
             delay_ms: 30,

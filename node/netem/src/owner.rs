@@ -13,8 +13,8 @@ use tokio::sync::Mutex;
 /// The sites of sockets, by inode.
 type Sockets = HashMap<u64, Site>;
 
-/// The owners of all sockets at the last look. A look costs as much as there are descriptors, so it serves every
-/// connection that waits for it.
+/// The socket owners from the last scan of `/proc`. A scan reads every descriptor, so all waiting connections share its
+/// result.
 #[derive(Debug, Default)]
 pub(super) struct Owners(Mutex<Sockets>);
 
@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn one_look_finds_the_dialers_of_all_connections_by_their_process() {
+    async fn one_scan_finds_the_dialers_of_all_connections() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let at = listener.local_addr().unwrap();
         let dialed = [(); 3].map(|()| std::net::TcpStream::connect(at).unwrap());

@@ -1,17 +1,17 @@
-//! Choices that a seed decides: SplitMix64 (Steele, Lea, Flood: "Fast splittable pseudorandom number
-//! generators", 2014), because it is five lines, and its numbers are the same on every machine.
+//! A seeded random number generator: SplitMix64 (Steele, Lea, Flood: "Fast splittable pseudorandom number generators",
+//! 2014), because it is five lines, and its numbers are the same on every machine.
 
-/// A source of choices.
+/// The state of the generator.
 #[derive(Clone, Debug)]
 pub struct Seed(u64);
 
 impl Seed {
-    /// From a number that people can repeat.
+    /// A generator whose sequence is determined by `seed`.
     pub fn new(seed: u64) -> Self {
         Self(seed)
     }
 
-    /// Another source, for one of several tasks whose order is not fixed.
+    /// Derives an independent generator, for one of several tasks whose order is not fixed.
     pub fn fork(&self, number: u64) -> Self {
         let mut fork = Self(self.0 ^ number.wrapping_mul(0xd134_2543_de82_ef95));
         fork.number();
@@ -27,8 +27,7 @@ impl Seed {
         z ^ (z >> 31)
     }
 
-    /// A number below `bound`; 0 when there is none. The bias of the remainder is below 2^-32 for the
-    /// small bounds that are asked for.
+    /// A number below `bound`, or 0 if that is 0. The modulo bias is below 2^-32 for the small values that callers use.
     pub fn below(&mut self, bound: usize) -> usize {
         match bound {
             0 => 0,

@@ -1,4 +1,4 @@
-//! The authority of another system on loopback: `nvcf.Proxy`, with credentials that a test makes up.
+//! A mock of an external authorization service on loopback: `nvcf.Proxy`, with credentials that the test defines.
 
 use crate::Mood;
 use pontoon_net::socket;
@@ -13,21 +13,21 @@ use tokio::sync::watch;
 use tonic::transport::Server;
 use tonic::{Code, Request, Response, Status};
 
-/// An authority that runs until the process ends.
+/// A mock authorization service that runs until the process ends.
 pub struct AuthorityServer {
-    /// Where it is asked.
+    /// The URL of the service.
     pub url: String,
     state: Arc<State>,
 }
 
-/// Account and subject of a credential's holder, or how it is refused.
+/// The account and subject of a credential's holder, or the status code that rejects it.
 type Holder = Result<(String, String), Code>;
 
 struct State {
-    /// What whoever asks must show.
+    /// The bearer token that callers must present.
     token: Mutex<String>,
     credentials: Mutex<BTreeMap<String, Holder>>,
-    /// What everybody may call.
+    /// The versions that every credential may call.
     versions: Mutex<Vec<String>>,
     mood: watch::Sender<Mood>,
     asked: Mutex<Vec<ProxyAuthRequest>>,
@@ -36,7 +36,7 @@ struct State {
 struct Service(Arc<State>);
 
 impl AuthorityServer {
-    /// Starts an authority that answers who shows this token.
+    /// Starts a service that requires this bearer token.
     pub fn start(token: &str) -> Self {
         let state = Arc::new(State {
             token: Mutex::new(token.to_owned()),
@@ -69,30 +69,30 @@ impl AuthorityServer {
         }
     }
 
-    /// Knows a credential from now on: whose it is, or how it is refused.
+    /// Registers a credential with its account and subject, or with the status code that rejects it.
     pub fn know(&self, credential: &str, holder: Result<(&str, &str), Code>) {
         let holder = holder.map(|(account, subject)| (account.to_owned(), subject.to_owned()));
         let mut credentials = self.state.credentials.lock().unwrap();
         credentials.insert(credential.to_owned(), holder);
     }
 
-    /// Lets everybody call these versions, and no others.
+    /// Allows every credential to call these versions, and no others.
     pub fn allow(&self, versions: &[&str]) {
         let versions = versions.iter().map(|version| (*version).to_owned());
         *self.state.versions.lock().unwrap() = versions.collect();
     }
 
-    /// Wants another token of those who ask.
+    /// Changes the bearer token that callers must present.
     pub fn set_token(&self, token: &str) {
         *self.state.token.lock().unwrap() = token.to_owned();
     }
 
-    /// Answers otherwise from now on; where it is down, with UNAVAILABLE.
+    /// Sets the failure mode. While it is down, the service responds with UNAVAILABLE.
     pub fn set(&self, mood: Mood) {
         self.state.mood.send_replace(mood);
     }
 
-    /// What it was asked.
+    /// The authenticated requests that it has received.
     pub fn asked(&self) -> Vec<ProxyAuthRequest> {
         self.state.asked.lock().unwrap().clone()
     }

@@ -1,4 +1,4 @@
-//! A cluster of one node, which needs no other for a quorum.
+//! Starts a single-node Raft cluster for tests.
 
 use pontoon_proto::id::NodeId;
 use pontoon_raft::cluster::{self, Cluster};
@@ -10,7 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Starts a cluster of one node, in the region `us-east`, that keeps its data in `folder`.
+/// Starts a cluster of one node in the region `us-east`, with `folder` as its data directory.
 pub async fn single_node_cluster(
     folder: &Path,
     cluster_id: [u8; 16],

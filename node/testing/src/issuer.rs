@@ -1,4 +1,4 @@
-//! An identity provider on loopback: OpenID Connect discovery, and keys with which it signs real tokens.
+//! A mock identity provider on loopback: serves OpenID Connect discovery and its keys, and signs real tokens.
 
 use crate::Ca;
 use base64::Engine as _;
@@ -20,13 +20,13 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
-/// ring makes no RSA keys, so this one was made before. It signs nothing but tests' tokens.
+/// A pregenerated key, because ring can't generate RSA keys. It only signs test tokens.
 const RSA: &[u8] = include_bytes!("issuer.rsa");
 
-/// How long a silent provider holds a connection at most.
+/// The maximum time for which an unresponsive provider holds a connection.
 const SILENCE: Duration = Duration::from_secs(60);
 
-/// How a key signs.
+/// The signature algorithm of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Algorithm {
     /// RSA, PKCS #1 1.5.
@@ -37,7 +37,7 @@ pub enum Algorithm {
     EdDsa,
 }
 
-/// A key with its name.
+/// A signing key with its key id.
 pub struct SigningKey {
     id: String,
     pair: Pair,
@@ -49,20 +49,20 @@ enum Pair {
     Ed25519(Ed25519KeyPair),
 }
 
-/// How a provider answers.
+/// The failure mode of a mock server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mood {
-    /// As it should.
+    /// It responds normally.
     Well,
     /// It closes each connection.
     Down,
-    /// It takes connections and says nothing.
+    /// It accepts connections, but never responds.
     Silent,
 }
 
 /// A provider that runs until the process ends.
 pub struct Issuer {
-    /// Its name, and the URL at which it is asked.
+    /// Its issuer name, which is also its URL.
     pub url: String,
     state: Arc<State>,
 }
@@ -84,7 +84,7 @@ fn text(bytes: impl AsRef<[u8]>) -> String {
 }
 
 impl SigningKey {
-    /// Makes a key; those of RSA are all the same.
+    /// Generates a key; all RSA keys are the same.
     pub fn new(id: &str, algorithm: Algorithm) -> Arc<Self> {
         let random = SystemRandom::new();
         let pair = match algorithm {
@@ -105,7 +105,7 @@ impl SigningKey {
         })
     }
 
-    /// What everybody may know of it, as a JSON Web Key.
+    /// The public key, as a JSON Web Key.
     pub fn public(&self) -> Value {
         let mut key = match &self.pair {
             Pair::Rsa(pair) => {
@@ -139,7 +139,7 @@ impl SigningKey {
         )
     }
 
-    /// The same with a header of one's own.
+    /// A token with these claims and a custom header.
     pub fn sign_as(&self, header: &Value, claims: &Value) -> String {
         let signed = format!("{}.{}", text(header.to_string()), text(claims.to_string()));
         let (message, random) = (signed.as_bytes(), SystemRandom::new());
@@ -158,7 +158,7 @@ impl SigningKey {
 }
 
 impl Issuer {
-    /// Starts a provider with these keys, in clear text.
+    /// Starts a provider with these keys, in plaintext.
     pub fn start(keys: Vec<Arc<SigningKey>>) -> Self {
         Self::begin(keys, None)
     }
@@ -222,18 +222,18 @@ impl Issuer {
         format!("{}/keys", self.url)
     }
 
-    /// Answers otherwise from now on.
+    /// Sets the failure mode.
     pub fn set(&self, mood: Mood) {
         *self.state.mood.lock() = mood;
         self.state.changed.notify_all();
     }
 
-    /// The paths that were asked for.
+    /// The paths of the requests that it has received.
     pub fn asked(&self) -> Vec<String> {
         self.state.asked.lock().clone()
     }
 
-    /// The claims of a token for an hour.
+    /// The claims of a token that is valid for an hour.
     pub fn claims(&self, subject: &str, audience: &str) -> Value {
         let now = clock::unix_seconds();
         json!({"iss": self.url, "sub": subject, "aud": audience, "iat": now, "exp": now + 3600})
@@ -257,7 +257,7 @@ impl State {
                 self.answer(StreamOwned::new(connection, stream))
             }
         };
-        // A client that leaves is its own business.
+        // A client may disconnect early, which is not an error.
         drop(served);
     }
 

@@ -1,5 +1,5 @@
-//! Helpers for the unit tests of several packages: certificates, captured logs, a cluster of one node, an identity
-//! provider, an authority.
+//! Helpers for the unit tests of several packages: certificates, captured logs, a single-node cluster, and mocks of an
+//! identity provider and an authorization service.
 
 #![allow(
     clippy::unwrap_used,

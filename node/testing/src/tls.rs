@@ -1,4 +1,4 @@
-//! Certificates for tests: a CA in a temporary folder, and node certificates.
+//! Certificates for tests: a CA in a temporary filesystem directory, and node certificates.
 
 use pontoon_net::clock;
 use pontoon_net::tls::make::{self, Authority, Pair, Validity};
@@ -9,9 +9,9 @@ use std::path::PathBuf;
 /// The cluster name in all certificates.
 pub const CLUSTER: &str = "dev";
 
-/// A CA in a temporary folder.
+/// A CA whose files are temporary.
 pub struct Ca {
-    /// Where all files are.
+    /// The filesystem directory with all its files.
     pub folder: tempfile::TempDir,
     authority: Authority,
 }
