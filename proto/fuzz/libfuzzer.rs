@@ -1,4 +1,4 @@
-//! libFuzzer's entry: one binary for all targets, the name of which is in `PONTOON_FUZZ_TARGET`.
+//! The libFuzzer entry point: one binary for all targets. `PONTOON_FUZZ_TARGET` selects one.
 
 #![no_main]
 

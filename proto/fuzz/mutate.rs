@@ -1,4 +1,4 @@
-//! Seeded mutations for the driver without coverage: everything follows from one number.
+//! The input mutator of the fuzz driver that has no coverage feedback. A seed determines all mutations.
 
 /// A small generator of random numbers (SplitMix64): good enough to choose mutations by.
 pub(crate) struct Random(pub(crate) u64);
@@ -23,10 +23,10 @@ impl Random {
     }
 }
 
-/// The longest input. Above the longest head of a CONNECT, which is the largest bound of a parser.
+/// Maximum input length. It exceeds the limit on a CONNECT's headers, which is the largest limit of any parser.
 pub(crate) const INPUT_MAX: usize = 20 * 1024;
 
-/// Bytes at which parsers decide.
+/// Bytes that are significant to the parsers, such as delimiters and the edges of ranges.
 const SHARP: &[u8] = b"\0\t\n\r \"%+,-./0:;=?@AZ_az{}~\x7f\x80\xc3\xff";
 
 /// A new input from those in the pool: a copy, sometimes of two, with one to eight changes.
@@ -67,7 +67,7 @@ fn change(random: &mut Random, input: &mut Vec<u8>, pool: &[Vec<u8>], words: &[V
             input.splice(at.., other[from..].iter().copied());
         }
         9 if random.below(64) == 0 => {
-            // Rare, because long inputs are slow: this one looks for bounds.
+            // Tests length limits. Rare, because long inputs are slow.
             let piece = input[at..end].repeat(random.below(2048));
             input.splice(at..at, piece);
         }

@@ -1,13 +1,14 @@
-//! What a cluster is called among its nodes, which secret makes somebody one of them, and what others may see of that.
+//! Derives a cluster's id from its join token, validates the join tokens of other nodes, and derives the id's public
+//! form.
 
 use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
 
-/// The id of a cluster that is founded with this join token: the first 16 bytes of a SHA-256 over its name, the token, and
-/// the names and regions of its first members. Addresses are left out: they may change.
+/// The id of a cluster that is created with this join token: the first 16 bytes of a SHA-256 over its name, the token,
+/// and the names and regions of its initial members. Addresses are left out, because they may change.
 ///
-/// The cluster keeps it when the token is replaced. Nodes show each other a later token as the id that it gives: see
-/// [`JoinTokens`].
+/// The cluster keeps its id when the token is rotated. Nodes present a later token to each other as the id derived from
+/// it: see [`JoinTokens`].
 pub fn id<'a>(
     name: &str,
     join_token: &str,
@@ -28,35 +29,35 @@ pub fn id<'a>(
     first(&hash.finalize())
 }
 
-/// The join tokens that count, each as the id of a cluster that is founded with it. A node shows all that it has, and takes
-/// whoever shows one of them. So one follows the other while the nodes are started again with both, and then with the
-/// present one alone.
+/// The valid join tokens, each as the cluster id derived from it. A node presents all of its tokens, and accepts any
+/// peer that presents one of them. To rotate a token, the nodes are restarted with both, and then with only the new
+/// one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct JoinTokens {
-    /// The present one.
+    /// The current token.
     pub present: [u8; 16],
-    /// The one that it replaces.
+    /// The token that it replaces, during a rotation.
     pub old: Option<[u8; 16]>,
 }
 
 impl JoinTokens {
-    /// The older one: what the cluster's id is, as far as a node can know that hasn't met the cluster yet.
+    /// The older token: the presumed cluster id for a node that has not contacted the cluster yet.
     pub fn first(&self) -> [u8; 16] {
         self.old.unwrap_or(self.present)
     }
 
-    /// All that count.
+    /// All valid tokens.
     pub fn iter(&self) -> impl Iterator<Item = [u8; 16]> + use<> {
         [Some(self.present), self.old].into_iter().flatten()
     }
 
-    /// What a message shows beside the cluster's id: nothing where that stands for the only token.
+    /// The tokens to send along with the cluster id; empty if the only token is the one that the id is derived from.
     pub fn beside(&self, id: [u8; 16]) -> Vec<Bytes> {
         let all = self.iter().filter(|_| *self != id.into());
         all.map(|token| Bytes::copy_from_slice(&token)).collect()
     }
 
-    /// Whether one that counts was shown, in a message with this id.
+    /// Whether a message presents a valid token: in `shown`, or as its `id` if `shown` is empty.
     pub fn admit(&self, id: &[u8], shown: &[Bytes]) -> bool {
         self.iter().any(|token| match shown {
             [] => *id == token,
@@ -66,7 +67,7 @@ impl JoinTokens {
 }
 
 impl From<[u8; 16]> for JoinTokens {
-    /// The token with which the cluster of this id was founded.
+    /// The token with which the cluster of this id was created.
     fn from(id: [u8; 16]) -> JoinTokens {
         JoinTokens {
             present: id,
@@ -75,8 +76,8 @@ impl From<[u8; 16]> for JoinTokens {
     }
 }
 
-/// What operators and sidecars see of it. Where nodes have no TLS, whoever knows the id itself is taken for one, until the
-/// join token has been replaced.
+/// The public form of a cluster id, for operators and sidecars. The id itself is a secret: without TLS, any peer that
+/// knows it is accepted as a node, until the join token has been rotated.
 pub fn shown(id: &[u8; 16]) -> [u8; 16] {
     let mut hash = Sha256::new();
     hash.update(b"pontoon shown cluster id 1");

@@ -1,25 +1,25 @@
-//! The head of an HTTP/1.1 request on the worker port: what it asks for, and the byte-exact
-//! refusals (contract K-CON-1, K-CON-2).
+//! Parses HTTP/1.1 requests on the worker port, such as a sidecar's CONNECT, and defines the byte-exact rejections
+//! (contract K-CON-1, K-CON-2).
 //!
-//! Bytes in, a decision out. Who reads and writes the socket keeps what came behind the head.
+//! Pure. The caller does the I/O, and keeps the bytes that follow the headers.
 
 use crate::id::{RequestId, WorkerId};
 use std::time::Duration;
 
-/// The longest head that is read, in bytes.
+/// Maximum size of the request line and headers, in bytes.
 pub const HEAD_MAX: usize = 16 * 1024;
 
-/// The most header lines of a head.
+/// Maximum number of headers.
 const HEADERS_MAX: usize = 64;
 
-/// How an HTTP/2 client begins (RFC 9113 3.4).
+/// The HTTP/2 client connection preface (RFC 9113 3.4).
 pub const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// As much of it as tells: HTTP/1.1 has no method `PRI`.
+/// The prefix that identifies the preface: HTTP/1.1 has no method `PRI`.
 const PREFACE_START: &[u8] = PREFACE.split_at(4).0;
 
-/// The grace period of a version that has none of its own. It is the longest with which a dead worker's sessions are not found
-/// within 10 s (C-RSM-5).
+/// The default grace period of a version. It is the longest with which a dead worker's sessions are reported as not
+/// found within 10 s (C-RSM-5).
 pub const GRACE_DEFAULT: Duration = Duration::from_secs(9);
 
 /// The longest round trip between a sidecar and a node that timeouts follow.
@@ -28,22 +28,22 @@ pub const ROUND_TRIP_MAX: Duration = Duration::from_secs(4);
 /// The maximum number of idle links between a sidecar and a node. Each costs about 1 KiB and a descriptor at both ends.
 pub const SPARES_MAX: u32 = 64;
 
-/// The most of a peer's text that is kept, in bytes.
+/// The length to which text from a peer is truncated, in bytes.
 pub const TEXT_MAX: usize = 256;
 
-/// What a worker speaks, as its sidecar found out.
+/// A worker's protocol, as its sidecar has detected it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Speaks {
-    /// It answered an HTTP/2 preface.
+    /// It responded to an HTTP/2 preface.
     Http2,
-    /// It did not.
+    /// It supports only HTTP/1.1.
     Http1,
     /// It serves gRPC on a port of its own, and everything else over HTTP/1.1 (`--grpc-worker`).
     Http1AndGrpc,
 }
 
 impl Speaks {
-    /// As the CONNECT's `X-Worker-Protocol` says it.
+    /// The value of the CONNECT's `X-Worker-Protocol` header.
     pub fn label(self) -> &'static str {
         match self {
             Speaks::Http2 => "h2",
@@ -60,7 +60,7 @@ impl Speaks {
     }
 }
 
-/// The text with every unprintable or non-ASCII character as `?`, cut to [`TEXT_MAX`] bytes.
+/// Replaces every unprintable or non-ASCII character with `?`, and truncates the text to [`TEXT_MAX`] bytes.
 pub fn printable(text: &str) -> String {
     text.chars()
         .take(TEXT_MAX)
@@ -68,7 +68,7 @@ pub fn printable(text: &str) -> String {
         .collect()
 }
 
-/// What a connection's first bytes say.
+/// A connection's protocol, according to its first bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protocol {
     /// Too early to tell.
@@ -79,7 +79,7 @@ pub enum Protocol {
     Http1,
 }
 
-/// Tells HTTP/2 from HTTP/1.1 by the first bytes.
+/// Distinguishes HTTP/2 from HTTP/1.1 by the first bytes.
 pub fn protocol(bytes: &[u8]) -> Protocol {
     let n = bytes.len().min(PREFACE_START.len());
     if bytes[..n] != PREFACE_START[..n] {
@@ -91,20 +91,20 @@ pub fn protocol(bytes: &[u8]) -> Protocol {
     }
 }
 
-/// What a complete and acceptable head asks for.
+/// A complete, valid request.
 #[derive(Clone, PartialEq, Eq)]
 pub enum Request {
     /// A tunnel.
     Connect {
-        /// The bearer token, still to be judged.
+        /// The bearer token, not yet validated.
         ticket: String,
         /// The session that it names.
         id: RequestId,
-        /// The worker, where the sidecar names it (`X-Worker-ID`).
+        /// The worker, if the sidecar sends `X-Worker-ID`.
         worker: Option<WorkerId>,
-        /// What the worker speaks, where the sidecar says (`X-Worker-Protocol`).
+        /// The worker's protocol, if the sidecar sends `X-Worker-Protocol`.
         speaks: Option<String>,
-        /// The host that its requests are to name, where the sidecar says (`X-Worker-Host`).
+        /// The `Host` for requests to the worker, if the sidecar sends `X-Worker-Host`.
         host: Option<String>,
         /// Frames follow the response instead of raw bytes (`X-Link`).
         is_link: bool,
@@ -120,18 +120,18 @@ pub enum Request {
     Probe,
 }
 
-/// What could be made of the bytes so far.
+/// The result of parsing the bytes received so far.
 #[derive(Clone, PartialEq, Eq)]
 pub enum Parsed {
-    /// The head is not complete.
+    /// The headers are incomplete.
     Incomplete,
-    /// A request, and how many bytes its head took.
+    /// A request, and the length of its request line and headers in bytes.
     Complete(Request, usize),
-    /// To be refused, without reading on.
+    /// The request must be rejected, without reading more.
     Refused(Refusal),
 }
 
-/// An answer other than 200.
+/// A response other than 200.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
     /// No bearer token.
@@ -140,18 +140,17 @@ pub enum Refusal {
     MissingId,
     /// An `X-Request-ID` that is not a UUID.
     InvalidId,
-    /// The token is not a good ticket for this id; one text for every cause.
+    /// The token is not a valid ticket for this id; all causes have the same text.
     InvalidAuth,
-    /// The node that issued the ticket can't be reached from the one that the CONNECT landed on: it has
-    /// surely not seen the CONNECT.
+    /// The relay can't reach the node that issued the ticket, which has certainly not received the CONNECT.
     EntryUnreachable,
-    /// It gives no answer: it may have seen the CONNECT.
+    /// The node that issued the ticket does not respond, and may have received the CONNECT.
     EntrySilent,
-    /// This node relays no more CONNECTs for now.
+    /// This node has reached its limit of relayed tunnels.
     RelaysLimited,
     /// Not HTTP/1.1.
     Malformed,
-    /// Longer than [`HEAD_MAX`] or with more lines than we read.
+    /// Longer than [`HEAD_MAX`], or with too many headers.
     TooLarge,
     /// A path or method that is not served here.
     NotServed,
@@ -195,8 +194,8 @@ impl Refusal {
         }
     }
 
-    /// The metric label of those refusals of a CONNECT that are decided here; the ticket's have
-    /// their own.
+    /// The metric label for the rejections of a CONNECT that this module decides. Ticket rejections have their own
+    /// labels.
     pub fn label(self) -> &'static str {
         match self {
             Refusal::MissingAuth => "missing_auth",
@@ -206,19 +205,19 @@ impl Refusal {
         }
     }
 
-    /// The whole answer; the connection closes after it.
+    /// The complete response; the connection closes after it.
     pub fn answer(self) -> String {
         let (status, text) = self.parts();
         answer(status, text)
     }
 }
 
-/// The answer to `GET /health`.
+/// The response to `GET /health`.
 pub fn healthy() -> String {
     answer("200 OK", "ok")
 }
 
-/// The answer to a good CONNECT; raw bytes follow.
+/// The response to an accepted CONNECT; raw bytes follow.
 pub const CONNECTED: &str = "HTTP/1.1 200 OK\r\n\r\n";
 
 /// The response to a probe. An HTTP proxy changes the case of its header, or adds others.
@@ -241,7 +240,7 @@ fn answer(status: &str, text: &str) -> String {
     )
 }
 
-/// Reads a head, as far as it has come.
+/// Parses the bytes of a request that have arrived so far.
 pub fn parse(bytes: &[u8]) -> Parsed {
     let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
     let mut request = httparse::Request::new(&mut headers);
@@ -322,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn k_con_2_refusals_come_in_their_order_and_byte_for_byte() {
+    fn k_con_2_rejections_have_a_fixed_order_and_exact_text() {
         let cases = [
             ("", 401, "HTTP CONNECT request is missing auth"),
             (
@@ -373,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn k_con_1_origin_and_authority_form_are_accepted_and_the_head_ends_where_it_ends() {
+    fn k_con_1_origin_and_authority_form_are_accepted_without_consuming_later_bytes() {
         for target in ["/v1/proxy", "proxy.example:10086"] {
             let head = format!("CONNECT {target} HTTP/1.1\r\nauthorization: bearer t\r\n{ID}\r\n");
             let bytes = format!("{head}PRI * HTTP/2.0");
@@ -387,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn every_prefix_of_a_head_is_incomplete() {
+    fn every_prefix_of_a_request_is_incomplete() {
         let head = format!("CONNECT /v1/proxy HTTP/1.1\r\nAuthorization: Bearer t\r\n{ID}\r\n");
         for n in 0..head.len() {
             assert!(parse(&head.as_bytes()[..n]) == Parsed::Incomplete, "{n}");
@@ -395,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_heads_are_refused() {
+    fn invalid_requests_are_rejected() {
         assert_eq!(refused("\u{1}\r\n\r\n"), Refusal::Malformed);
         assert_eq!(refused("GET / HTTP/1.1\r\n\r\n"), Refusal::NotServed);
         assert_eq!(refused("CONNECT /v2 HTTP/1.1\r\n\r\n"), Refusal::NotServed);

@@ -1,4 +1,5 @@
-//! Pontoon's cookies among the others of a request: the session's id (C-RID-1, C-RID-4) and the token of a link (C-LNK-2).
+//! Reads and removes Pontoon's cookies in a request: the session's id (C-RID-1, C-RID-4) and the token of a link
+//! (C-LNK-2).
 
 use crate::id::RequestId;
 use http::header::{COOKIE, HeaderMap, HeaderValue};
@@ -10,10 +11,10 @@ pub const COOKIE_NAME: &str = "nvcf-request-id";
 /// The cookie with the token of a link. Browsers accept this prefix only from the host itself, over a secure connection.
 pub const TOKEN_COOKIE: &str = "__Host-pontoon-token";
 
-/// How many cookies of our name count; browsers send one per path and domain that set it.
+/// Maximum number of session cookies that are considered; browsers send one per path and domain that set it.
 ///
-/// Each one that this node doesn't know may cost a read at its home group, so a client must not be
-/// able to ask for the 1,300 that fit into a header list of 64 KiB.
+/// Each id that this node doesn't know may cost a read at its home region's directory, so a client must not be able to
+/// trigger one for each of the 1,300 that fit into a header list of 64 KiB.
 pub const COOKIES_MAX: usize = 4;
 
 /// The values of our cookies in one request.

@@ -1,4 +1,4 @@
-//! The fault table: what can go wrong with a call, and how each victim sees it.
+//! The error table: each way in which a call can fail, with the text and status that the client gets.
 //!
 //! One row per situation of the contract's section C-ERR. Texts are byte-exact and carry no
 //! addresses, causes or other tenants' data. The gRPC code decides the HTTP status, except for
@@ -44,16 +44,16 @@ impl Code {
     }
 }
 
-/// Who has to act; the label of the fault metric.
+/// The party that is responsible for an error; a label of the error metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Blame {
-    /// The caller sent something wrong.
+    /// The client sent an invalid request.
     Client,
     /// The worker or its sidecar.
     Worker,
     /// The cluster: no quorum, draining.
     Cluster,
-    /// A bug in us.
+    /// A bug in Pontoon.
     Us,
 }
 
@@ -69,7 +69,7 @@ impl Blame {
     }
 }
 
-/// An error as its victim sees it, before any response byte was sent.
+/// An error as the client sees it, before any response byte was sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Fault {
     /// C-ERR-1.
@@ -86,11 +86,11 @@ pub enum Fault {
     MalformedVersionId,
     /// C-ERR-5.
     FunctionNotFound,
-    /// C-ERR-6. Only ever after a linearizable read, or for an id that we did not mint.
+    /// C-ERR-6. Only after a linearizable read, or for an id that Pontoon did not mint.
     SessionNotFound,
     /// C-ERR-7.
     NoWorkerInTime,
-    /// C-ERR-8, when nobody knows how long it lasts.
+    /// C-ERR-8, if the time until the limit resets is unknown.
     RateExceeded,
     /// C-ERR-9.
     WorkerLost,
@@ -122,24 +122,24 @@ pub enum Fault {
     MalformedSessionName,
     /// C-ERR-24.
     NamesInSeveralRegions,
-    /// C-ERR-7, when it is known beforehand: otherwise as [`Fault::NoWorkerInTime`].
+    /// C-ERR-7, if the timeout is certain in advance; otherwise like [`Fault::NoWorkerInTime`].
     TooManyWait {
         /// Seconds, at least 1.
         retry_after: u32,
-        /// The calls that wait already.
+        /// The number of calls that are already waiting.
         waiting: u32,
     },
-    /// C-ERR-8, when it is known how long it lasts: otherwise as [`Fault::RateExceeded`].
+    /// C-ERR-8, if the time until the limit resets is known; otherwise like [`Fault::RateExceeded`].
     LimitReached {
         /// Seconds, at least 1.
         retry_after: u32,
     },
 }
 
-/// The longest that a client is told to wait, seconds: limits change, and an hour is long enough to look again.
+/// Maximum `retry-after`, in seconds. Limits change, so a client should retry after an hour at the latest.
 const RETRY_AFTER_MAX: u64 = 3_600;
 
-/// For how many seconds a client is told to wait.
+/// Converts a wait to a `retry-after` value: whole seconds, rounded up, from 1 to 3,600.
 pub fn retry_after(wait: Duration) -> u32 {
     let millis = u64::try_from(wait.as_millis()).unwrap_or(u64::MAX);
     let seconds = millis.saturating_add(999) / 1000;
@@ -151,20 +151,20 @@ pub fn retry_after(wait: Duration) -> u32 {
 pub struct Row {
     /// Byte-exact text.
     pub text: &'static str,
-    /// What gRPC clients get.
+    /// The status for gRPC clients.
     pub code: Code,
-    /// What everybody else gets.
+    /// The status for all other clients.
     pub http_status: u16,
-    /// Who has to act.
+    /// The responsible party.
     pub blame: Blame,
     /// The metric's label.
     pub label: &'static str,
-    /// `retry-after`, seconds, where the contract has one.
+    /// The `retry-after` in seconds, if the contract specifies one.
     pub retry_after: Option<u32>,
 }
 
 impl Fault {
-    /// Every situation, for tables and metrics; [`Fault::place`] finds a fault's own.
+    /// Every kind of error, for tables and metrics; [`Fault::place`] gives an error's index.
     pub const ALL: [Fault; 25] = [
         Fault::NoCredential,
         Fault::InvalidCredential,
@@ -193,19 +193,19 @@ impl Fault {
         Fault::NamesInSeveralRegions,
     ];
 
-    /// Which of [`Fault::ALL`] this is.
+    /// The index of this error in [`Fault::ALL`].
     pub fn place(self) -> usize {
         let alike = match self {
             Fault::LimitReached { .. } => Fault::RateExceeded,
             Fault::TooManyWait { .. } => Fault::NoWorkerInTime,
             other => other,
         };
-        // All of them are there.
+        // The list has every variant that can occur here.
         let place = Fault::ALL.iter().position(|fault| *fault == alike);
         place.unwrap_or(0)
     }
 
-    /// This fault's row.
+    /// This error's row of the table.
     pub fn row(self) -> Row {
         use Blame::{Client, Cluster, Us, Worker};
         let (text, code, blame, label) = match self {

@@ -1,4 +1,4 @@
-//! What the generated clients and servers have in common, compiled once for all of them.
+//! The code that all generated gRPC clients and servers share, so that it is compiled only once.
 //!
 //! tonic's machinery is generic over the messages of each call, and there are about 60 calls. A unary call crosses it
 //! here as bytes, so that only encoding and decoding are compiled for each type. The few streaming calls use tonic's own
@@ -17,13 +17,13 @@ use tonic::transport::Channel;
 use tonic::{Code, IntoStreamingRequest, Request, Response, Status, Streaming};
 use tonic_prost::ProstCodec;
 
-/// What a call gives: the answer, or why there is none.
+/// The future of a call's response or error status.
 pub type Answer<T> = BoxFuture<'static, Result<Response<T>, Status>>;
 
-/// What a server streams back.
+/// A server's stream of response messages.
 pub type Replies<T> = BoxStream<'static, Result<T, Status>>;
 
-/// What a server's HTTP side gets.
+/// The future of a server's HTTP response.
 pub(crate) type Served = BoxFuture<'static, Result<http::Response<Body>, Infallible>>;
 
 /// The message of an error that was written as `CODE_NAME: message`, if it has this code.
@@ -67,10 +67,10 @@ impl<M: Message> Outgoing for M {
     }
 }
 
-/// One such message. Without a name of its own the compiler can't show that the futures that hold it are `Send`.
+/// A boxed outgoing message. Without a named type the compiler can't prove that the futures that hold it are `Send`.
 struct Written(Box<dyn Outgoing>);
 
-/// Writes any message, and reads bytes.
+/// A codec that encodes any message, and decodes to raw bytes.
 #[derive(Clone, Copy, Debug, Default)]
 struct Raw;
 
@@ -112,7 +112,7 @@ fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, Status> {
     M::decode(bytes).map_err(|error| Status::internal(error.to_string()))
 }
 
-/// The largest messages that are read and written, in bytes; tonic's defaults where nothing is said.
+/// Maximum sizes of decoded and encoded messages, in bytes; `None` uses tonic's default.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Limits {
     pub(crate) decoding: Option<usize>,
@@ -158,7 +158,7 @@ impl Caller {
         request
     }
 
-    /// One message each way.
+    /// Makes a unary call.
     pub(crate) fn unary<Q, R>(&self, path: &'static str, request: Request<Q>) -> Answer<R>
     where
         Q: Message + 'static,
@@ -180,7 +180,7 @@ impl Caller {
         })
     }
 
-    /// Many messages there, one back.
+    /// Makes a client-streaming call.
     pub(crate) fn client_streaming<Q, R>(
         &self,
         path: &'static str,
@@ -199,7 +199,7 @@ impl Caller {
         })
     }
 
-    /// One message there, many back.
+    /// Makes a server-streaming call.
     pub(crate) fn server_streaming<Q, R>(
         &self,
         path: &'static str,
@@ -213,7 +213,7 @@ impl Caller {
         self.streaming(path, request.map(one))
     }
 
-    /// Many messages each way.
+    /// Makes a bidirectional streaming call.
     pub(crate) fn streaming<Q, R>(
         &self,
         path: &'static str,
@@ -239,7 +239,7 @@ async fn ready(grpc: &mut Grpc) -> Result<(), Status> {
         .map_err(|error| Status::unknown(format!("Service was not ready: {error}")))
 }
 
-/// One type for all streams of requests.
+/// Boxes a request stream, so that all have one type.
 pub(crate) fn boxed<Q: 'static>(
     request: impl IntoStreamingRequest<Message = Q>,
 ) -> Request<BoxStream<'static, Q>> {
@@ -250,10 +250,10 @@ pub(crate) fn boxed<Q: 'static>(
 
 type Handler<Q, R> = Box<dyn FnOnce(Request<Q>) -> Answer<R> + Send>;
 
-/// A handler as tonic's server wants it. It is called once.
+/// Adapts a handler to tonic's service traits. It is called once.
 struct Once<Q, R>(Option<Handler<Q, R>>);
 
-/// The same for many answers.
+/// The same adapter for a streaming response.
 struct Stream<Q, R>(Once<Streaming<Q>, Replies<R>>);
 
 impl<Q, R> Once<Q, R> {
@@ -301,7 +301,7 @@ fn server<C: Codec>(codec: C, limits: Limits) -> tonic::server::Grpc<C> {
     tonic::server::Grpc::new(codec).apply_max_message_size_config(limits.decoding, limits.encoding)
 }
 
-/// Serves a call of one message each way.
+/// Serves a unary call.
 pub(crate) fn serve_unary<Q, R>(
     limits: Limits,
     request: http::Request<Body>,
@@ -331,7 +331,7 @@ fn serve_raw(
     })
 }
 
-/// Serves a call of many messages there and one back.
+/// Serves a client-streaming call.
 pub(crate) fn serve_client_streaming<Q, R>(
     limits: Limits,
     request: http::Request<Body>,
@@ -348,7 +348,7 @@ where
     })
 }
 
-/// Serves a call of one message there and many back.
+/// Serves a server-streaming call.
 pub(crate) fn serve_server_streaming<Q, R>(
     limits: Limits,
     request: http::Request<Body>,
@@ -369,7 +369,7 @@ where
     })
 }
 
-/// Serves a call of many messages each way.
+/// Serves a bidirectional streaming call.
 pub(crate) fn serve_streaming<Q, R>(
     limits: Limits,
     request: http::Request<Body>,
@@ -386,7 +386,7 @@ where
     })
 }
 
-/// Answers a call that the service doesn't have.
+/// Responds with UNIMPLEMENTED to a call of an unknown method.
 pub(crate) fn unimplemented() -> Served {
     Box::pin(async { Ok(Status::unimplemented("").into_http()) })
 }

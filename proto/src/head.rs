@@ -1,11 +1,10 @@
-//! A call's head: what it says about itself, read once and judged later.
+//! Parses a call's request headers: its credential, function, version, session and options. They are validated later.
 //!
-//! [`Head::read`] never fails: what is missing or malformed is kept as the fault that it stands for,
-//! because the contract fixes the order in which they are reported (C-KEY-1: the credential, the
-//! function id, the rest), and whether a credential is good is not known here. Optional values that
-//! are malformed are ignored and named in [`Ignored`], so that they can be counted.
+//! [`Head::read`] never fails. A missing or malformed value is stored as its error, because the contract fixes the
+//! order in which errors are reported (C-KEY-1: the credential, the function id, the rest), and the credential can't be
+//! validated here. Malformed optional values are ignored and recorded in [`Ignored`], so that they can be counted.
 //!
-//! It reads `http` types only and doesn't care which protocol carried them.
+//! It uses only `http` types, so it is independent of the HTTP version.
 
 use crate::cookies::Cookies;
 use crate::fault::Fault;
@@ -16,7 +15,7 @@ use crate::protocols::Protocols;
 use http::header::{CONTENT_TYPE, HeaderMap};
 use std::time::Duration;
 
-/// What a call says, as far as it was said.
+/// The values in a call's request headers.
 #[derive(Debug)]
 pub struct Head<'a> {
     /// The credential, or C-ERR-1.
@@ -31,17 +30,17 @@ pub struct Head<'a> {
     pub session_name: Option<&'a [u8]>,
     /// The version, if one was named, or its row of C-ERR-4.
     pub version: Result<Option<VersionId>, Fault>,
-    /// The session that the call wants, by the most binding source that named one.
+    /// The requested session, from the source with the highest precedence that names one.
     pub session: Wanted,
     /// The ids in our cookies, in order; also set when a header decides, for C-RSP-3.
     pub cookies: Vec<RequestId>,
-    /// A session is wanted, and no call (C-ABS).
+    /// The client requests only a session, without a call (C-ABS).
     pub absorb: bool,
-    /// The reconnect window asked for, not yet capped.
+    /// The requested reconnect window, not yet capped.
     pub window: Option<Duration>,
-    /// gRPC's deadline, from when the head arrived.
+    /// gRPC's timeout, counted from the arrival of the headers.
     pub timeout: Option<Duration>,
-    /// How faults are rendered.
+    /// The format of error responses.
     pub dialect: Dialect,
     /// Which values were malformed and therefore ignored.
     pub ignored: Ignored,
@@ -50,15 +49,15 @@ pub struct Head<'a> {
 /// Which session a call wants (C-RID-1, C-RID-2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wanted {
-    /// This one: a header or a WebSocket protocol item says so.
+    /// The session that a header or a WebSocket protocol item names.
     Named(RequestId),
-    /// The one of a cookie, if that lives; [`Head::cookies`] has them.
+    /// The session of a cookie, if it still exists; [`Head::cookies`] has the ids.
     Cookie,
-    /// None was named, or something that isn't an id: the pin's, or a new one.
+    /// No valid id was sent: the pinned session, or a new one.
     Any,
 }
 
-/// How a client wants its answers, by the request's content type.
+/// The response format that a client expects, according to the request's content type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Dialect {
     /// `application/grpc` and `application/grpc+...`.
@@ -169,7 +168,7 @@ impl<'a> Head<'a> {
         }
     }
 
-    /// Whether any function id was sent at all; without one, health and info are answered here.
+    /// Whether any function id was sent. Without one, the node itself responds to health and info requests.
     pub fn names_a_function(&self) -> bool {
         self.function != Err(Fault::NoFunctionId)
     }
@@ -222,8 +221,8 @@ pub fn name(bytes: &[u8], max: usize) -> Option<&str> {
 /// The usual header for a credential.
 const AUTHORIZATION: &str = "authorization";
 
-/// What the headers say by the names that concern a call, each without the white space around it (RFC 9110 5.5). Of several
-/// with one name the first counts.
+/// The raw values of the headers that concern a call, without surrounding white space (RFC 9110 5.5). If a header is
+/// repeated, the first one wins.
 #[derive(Default)]
 struct Lines<'a> {
     credential: Option<&'a [u8]>,
@@ -239,7 +238,7 @@ struct Lines<'a> {
 }
 
 impl<'a> Lines<'a> {
-    /// Reads all headers once: a search for each name would take longer than everything else that is read of a head.
+    /// Makes one pass over the headers, because a lookup for each name would take longer than the rest of the parsing.
     fn read(headers: &'a HeaderMap) -> Self {
         let mut lines = Self::default();
         for (name, value) in headers {
@@ -263,8 +262,8 @@ impl<'a> Lines<'a> {
     }
 }
 
-/// The bearer token of the header; where that is empty, the bare one of the protocol item. A header of our own comes
-/// before both.
+/// The bearer token of `x-pontoon-authorization`, or else of `authorization`. If both are empty, the bare token of the
+/// WebSocket protocol item.
 fn credential<'a>(lines: &Lines<'a>, protocols: &Protocols<'a>) -> Result<&'a str, Fault> {
     let said = [lines.credential, lines.authorization];
     let token = match said.into_iter().flatten().find(|value| !value.is_empty()) {
@@ -342,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn c_key_1_nothing_said_is_no_credential_and_no_function() {
+    fn c_key_1_no_headers_mean_no_credential_and_no_function() {
         let none = HeaderMap::new();
         let head = Head::read(&none);
         assert_eq!(head.credential, Err(Fault::NoCredential));
@@ -384,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn c_key_1_an_empty_header_gives_way_to_the_protocol_item() {
+    fn c_key_1_empty_header_falls_back_to_the_protocol_item() {
         let protocols = format!(
             "authorization.tok, function-id.{ID}, function-version-id.{OTHER}, nvcf-reqid.{ID}"
         );
@@ -404,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn c_err_4_ids_that_are_no_uuids_are_told_from_missing_ones() {
+    fn c_err_4_malformed_ids_differ_from_missing_ones() {
         let map = headers(&[(FUNCTION_ID, "nope"), (VERSION_ID, "nope")]);
         let head = Head::read(&map);
         assert_eq!(head.function, Err(Fault::MalformedFunctionId));
@@ -591,7 +590,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whatever_is_sent_is_read_without_a_panic(
+        fn arbitrary_headers_never_panic(
             values in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..80), 9)
         ) {
             let names = [

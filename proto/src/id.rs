@@ -1,7 +1,6 @@
-//! Typed ids: a request id can't be passed where a worker id is wanted.
+//! Typed ids, so that a request id can't be passed as a worker id.
 //!
-//! All are cheap to copy, ordered (the state machines iterate in this order) and print the way
-//! people paste them.
+//! All are cheap to copy, ordered (the state machines iterate in this order), and printed in the form that users enter.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -57,8 +56,8 @@ macro_rules! uuid_id {
 }
 
 uuid_id!(
-    /// The public name of a session (`nvcf-reqid`) and its only key: a UUIDv8 that names its home
-    /// region, so that every node knows which group to ask.
+    /// The public id of a session (`nvcf-reqid`) and its only key: a UUIDv8 that contains its home region, so that
+    /// every node knows which directory to query.
     RequestId
 );
 uuid_id!(
@@ -66,7 +65,7 @@ uuid_id!(
     TenantId
 );
 uuid_id!(
-    /// What is invoked.
+    /// The id of a function, which clients call.
     FunctionId
 );
 uuid_id!(
@@ -74,7 +73,7 @@ uuid_id!(
     VersionId
 );
 uuid_id!(
-    /// One life of a worker: minted by its sidecar at each start and whenever the worker restarted.
+    /// The id of one worker incarnation. The sidecar mints it at each start, and whenever the worker restarts.
     WorkerId
 );
 uuid_id!(
@@ -95,14 +94,14 @@ impl RequestId {
         Self(Uuid::from_bytes(bytes))
     }
 
-    /// Mints an id that begins with these bytes, as others do that stand for the same; 62 bits are random.
+    /// Mints an id that begins with these 6 bytes, so that related ids share a prefix; 62 bits are random.
     pub fn mint_alike(region: RegionId, begins: [u8; 6], random: [u8; 16]) -> Self {
         let mut bytes = random;
         bytes[..6].copy_from_slice(&begins);
         Self::mint(region, bytes)
     }
 
-    /// All ids that begin as this one does.
+    /// The range of all ids with the same first 6 bytes as this one.
     pub fn alike(self) -> RangeInclusive<Self> {
         let mut bytes = *self.0.as_bytes();
         bytes[6..].fill(0);
@@ -111,8 +110,8 @@ impl RequestId {
         first..=Self(Uuid::from_bytes(bytes))
     }
 
-    /// The home region, or `None` when this is not an id that we mint (another UUID version or
-    /// variant, or region 0): such an id is refused without asking anybody.
+    /// The home region, or `None` if Pontoon did not mint this id (another UUID version or variant, or region 0). Such
+    /// an id is rejected without a lookup.
     pub fn region(self) -> Option<RegionId> {
         let bytes = self.0.as_bytes();
         let minted = bytes[6] >> 4 == 8 && bytes[8] >> 6 == 0b10;
@@ -137,7 +136,7 @@ impl fmt::Display for RegionId {
     }
 }
 
-/// The number of a node, 1 and up; given by the catalog and kept in the node's data folder.
+/// The number of a node, 1 and up; assigned by the catalog and stored in the node's data directory.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct NodeId(pub u32);
@@ -155,12 +154,12 @@ impl fmt::Display for NodeId {
     }
 }
 
-/// One life of a node: what it did in an earlier boot no longer counts.
+/// A node in one boot epoch. State from its earlier boot epochs is no longer valid.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct NodeBoot {
-    /// Which node.
+    /// The node's number.
     pub node: NodeId,
-    /// Raised at every start of the node.
+    /// The boot epoch, which rises at every start of the node.
     pub boot: u64,
 }
 
@@ -170,7 +169,7 @@ impl fmt::Display for NodeBoot {
     }
 }
 
-/// Which replicated state: the catalog, or the directory of one region.
+/// Identifies a Raft group: the catalog, or the directory of one region.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub enum GroupId {
     /// The cluster-wide group.
@@ -225,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn a_uuid_of_another_kind_is_not_ours() {
+    fn foreign_uuid_has_no_region() {
         for text in [
             "00000000-0000-0000-0000-000000000000",
             "67e55044-10b1-426f-9247-bb680e5fe0c8",

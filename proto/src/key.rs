@@ -1,11 +1,10 @@
-//! The secrets that we mint: how they look, how garbage is told from them, how they are remembered.
+//! API keys: their format, and how they are minted, validated, hashed and redacted.
 //!
-//! A key is `pnt_c_` (client), `pnt_w_` (worker) or `pnt_a_` (admin), 32 characters of randomness
-//! and a 6-character checksum over everything before it; only `A-Z a-z 0-9 - _` occur (contract
-//! C-KEY-2), so a key passes unquoted through headers, shells and WebSocket protocol lists. The
-//! prefix lets secret scanners find leaked keys, the checksum refuses mistyped ones without asking
-//! anybody. The catalog keeps only [`hash`]: with 192 random bits behind it a plain SHA-256 can't
-//! be reversed by guessing, so no slow password hash is needed on the path of a call.
+//! A key is `pnt_c_` (client), `pnt_w_` (worker) or `pnt_a_` (admin), 32 characters of randomness and a 6-character
+//! checksum over everything before it; only `A-Z a-z 0-9 - _` occur (contract C-KEY-2), so a key passes unquoted
+//! through headers, shells and WebSocket protocol lists. The prefix lets secret scanners find leaked keys, and the
+//! checksum rejects mistyped ones without a lookup. The catalog stores only [`hash`]. With 192 random bits, a plain
+//! SHA-256 can't be reversed by guessing, so calls need no slow password hash.
 
 use sha2::{Digest as _, Sha256};
 use std::fmt;
@@ -30,14 +29,14 @@ const SUM_LEN: usize = 6;
 /// Digits first, so that its first 62 characters are base 62 and all 64 are 6 bits.
 const ALPHABET: &[u8; 64] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz-_";
 
-/// What a key says of itself. What it may do, only the catalog knows.
+/// The class of a key, according to its prefix. Its permissions are in the catalog.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyClass {
     /// Calls functions.
     Client,
     /// Attaches workers.
     Worker,
-    /// Speaks to the admin API.
+    /// Calls the admin API.
     Admin,
 }
 
@@ -45,7 +44,7 @@ impl KeyClass {
     /// Every class, in the order of the module's docs.
     pub const ALL: [KeyClass; 3] = [KeyClass::Client, KeyClass::Worker, KeyClass::Admin];
 
-    /// How keys of this class begin.
+    /// The prefix of keys of this class.
     pub fn prefix(self) -> &'static str {
         match self {
             KeyClass::Client => "pnt_c_",
@@ -55,13 +54,12 @@ impl KeyClass {
     }
 }
 
-/// A key in the clear. It exists once, between minting and showing; neither `Debug` nor anything
-/// else prints it.
+/// A key in plaintext. It exists only from minting until it is shown once; neither `Debug` nor anything else prints it.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(String);
 
 impl Secret {
-    /// The text itself, for the one answer that shows it.
+    /// The key's text, for the one response that shows it.
     pub fn expose(&self) -> &str {
         &self.0
     }
@@ -73,7 +71,7 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// Why a text is not a key of ours. It never repeats the text, which may be a mistyped secret.
+/// Why a text is not a well-formed key. The error never includes the text, which may be a mistyped secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Garbage {
     /// It begins with none of the prefixes.
@@ -82,15 +80,15 @@ pub enum Garbage {
     /// A part is missing, or something was pasted behind it.
     #[error("it does not have {LEN} characters")]
     Length,
-    /// A character that occurs in no key; a checksum alone would let it pass, for whoever makes one up.
+    /// A character that occurs in no key. The checksum alone would not catch it, because anyone can compute that.
     #[error("it has a character other than A-Z, a-z, 0-9, - and _")]
     Character,
-    /// Something was mistyped or cut.
+    /// The key was mistyped or corrupted.
     #[error("its checksum is wrong")]
     Checksum,
 }
 
-/// Whether a byte is one of [`ALPHABET`]. Each call asks for each byte of its key.
+/// Whether a byte is in [`ALPHABET`]. This runs for each byte of each call's key.
 fn occurs(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_')
 }
@@ -109,7 +107,7 @@ pub fn mint(class: KeyClass, random: [u8; RANDOM_LEN]) -> Secret {
     Secret(text)
 }
 
-/// Tells a key from garbage by its form alone; that it was ever minted, only the catalog can say.
+/// Validates a key's format. Only the catalog knows whether it was ever minted.
 pub fn check(text: &str) -> Result<KeyClass, Garbage> {
     let class = KeyClass::ALL
         .into_iter()
@@ -127,7 +125,7 @@ pub fn check(text: &str) -> Result<KeyClass, Garbage> {
     }
 }
 
-/// The text without the secrets in it: of each key, also of a mistyped or cut one, only the beginning is left.
+/// Redacts the keys in a text, including mistyped and truncated ones. Only their prefixes remain.
 pub fn hide(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     let mut rest = text;
@@ -145,7 +143,7 @@ pub fn hide(text: &str) -> String {
     shown + rest
 }
 
-/// How a key is remembered: SHA-256 of the whole text.
+/// The stored form of a key: the SHA-256 of its whole text.
 pub fn hash(text: &str) -> [u8; 32] {
     Sha256::digest(text.as_bytes()).into()
 }
@@ -167,7 +165,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn of_a_key_in_a_text_only_the_beginning_is_left() {
+    fn hide_leaves_only_the_prefix_of_a_key() {
         let key = mint(KeyClass::Admin, [7; RANDOM_LEN]);
         let text = format!("a={} b={}, (pnt_c_...)", key.expose(), &key.expose()[..20]);
         let shown = hide(&text);
@@ -192,7 +190,7 @@ mod tests {
         }
 
         #[test]
-        fn c_key_2_one_wrong_character_is_refused_without_asking(
+        fn c_key_2_one_wrong_character_is_rejected(
             random in any::<[u8; RANDOM_LEN]>(),
             at in 0..LEN,
             instead in 0..64_usize,
@@ -206,7 +204,7 @@ mod tests {
         }
 
         #[test]
-        fn c_key_2_arbitrary_text_is_refused_and_never_panics(text in ".{0,64}") {
+        fn c_key_2_arbitrary_text_is_rejected_and_never_panics(text in ".{0,64}") {
             prop_assert!(check(&text).is_err());
         }
     }
@@ -220,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn garbage_says_what_is_wrong_with_it() {
+    fn malformed_key_reports_its_cause() {
         let good = mint(KeyClass::Admin, [9; RANDOM_LEN]);
         let good = good.expose();
         assert_eq!(check(""), Err(Garbage::Prefix));
@@ -234,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn c_key_2_a_right_checksum_does_not_excuse_a_character_that_no_key_has() {
+    fn c_key_2_invalid_character_is_rejected_despite_a_valid_checksum() {
         for body in ["a b", "a\tb", "a;b", "a.b", "aéb"] {
             let mut text = format!("pnt_c_{body}");
             text.push_str(&"x".repeat(LEN - SUM_LEN - text.len()));

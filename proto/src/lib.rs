@@ -1,13 +1,14 @@
-//! What crosses a wire, and nothing else.
+//! Pontoon's wire formats: parsers, typed ids, the error table and the generated gRPC code.
 //!
-//! Read [`id`] for the names of things, [`head`] for what a call says, [`protocols`] and [`cookies`]
-//! for two places where it may say so, [`fault`] for what goes wrong and how callers see it, [`key`]
-//! for the secrets that callers hold, [`ticket`] for the one with which a sidecar dials back, and
-//! [`connect`] for how it says so, [`link`] for the frames of tunnels, [`proxy_header`] for what a load balancer says of its clients,
-//! [`trace`] for the trace that a call is a part of, [`cluster`] for what a cluster is called. The
-//! generated gRPC types are in [`admin`], [`peer`], [`worker`], [`inference`] and [`nvcf`];
-//! [`grpc`] is what their clients and servers share. [`backoff`] spaces out retries.
-//! [`websocket`] frames a byte stream, so that it passes HTTP proxies. [`metrics`] has counters and their text format.
+//! * Calls: [`head`] parses a call's headers, with [`protocols`] for the WebSocket protocol list, [`cookies`], and
+//!   [`trace`] for its trace context. [`proxy_header`] parses a load balancer's PROXY header, and [`fault`] is the
+//!   error table.
+//! * Identity: [`id`] has the typed ids, [`key`] the API keys, and [`cluster`] the cluster id and join tokens.
+//! * Tunnels: a sidecar presents a [`ticket`] in a request that [`connect`] parses. [`link`] has the frames of tunnels,
+//!   and [`websocket`] frames a byte stream so that it passes HTTP proxies.
+//! * gRPC: the generated types are in [`admin`], [`peer`], [`worker`], [`inference`] and [`nvcf`], and [`grpc`] has the
+//!   code that their clients and servers share.
+//! * Utilities: [`backoff`] spaces out retries, and [`metrics`] has counters and their text format.
 //!
 //! All modules here are pure: they take bytes, time and randomness as arguments.
 
@@ -32,14 +33,14 @@ pub mod websocket;
 
 pub use generated::{admin, inference, nvcf, peer, worker};
 
-/// Response metadata of a write: names of the nodes that had not applied it when it was answered, and
-/// may not know for a moment what was written.
+/// The response metadata of a write that names the nodes which had not applied it yet. They may briefly serve stale
+/// reads.
 pub const LAGGARDS: &str = "pontoon-laggards";
 
 /// The encoded descriptors of all Pontoon services, for gRPC reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!("generated/pontoon.bin");
 
-/// The same of the demo worker's protocol.
+/// The encoded descriptors of the demo worker's protocol.
 pub const INFERENCE_DESCRIPTORS: &[u8] = include_bytes!("generated/inference.bin");
 
 /// The maximum number of concurrent calls at one worker that take no slot (C-API-4).

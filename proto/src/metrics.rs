@@ -33,7 +33,7 @@ impl Gauge {
         GaugeGuard(self.clone())
     }
 
-    /// The present value.
+    /// The current value.
     pub fn get(&self) -> u64 {
         self.0.load(Relaxed)
     }
@@ -64,7 +64,7 @@ impl Counter {
         self.0.fetch_add(many, Relaxed);
     }
 
-    /// The present value.
+    /// The current value.
     pub fn get(&self) -> u64 {
         self.0.load(Relaxed)
     }

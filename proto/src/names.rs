@@ -1,18 +1,19 @@
-//! Names of the headers by which a call says what it wants; a WebSocket says the same in its protocol list.
+//! The names of the headers that Pontoon reads and sets. A WebSocket client can send some of them as items of its
+//! protocol list.
 
-/// The header with our credential where the worker wants the usual one for itself.
+/// The header for Pontoon's credential, if the worker needs `authorization` for its own.
 pub const CREDENTIAL: &str = "x-pontoon-authorization";
-/// The header that names a session, both ways.
+/// The header with the session's id, in requests and responses.
 pub const REQUEST_ID: &str = "nvcf-reqid";
 /// The header that names a function.
 pub const FUNCTION_ID: &str = "function-id";
 /// The header that names a version.
 pub const VERSION_ID: &str = "function-version-id";
-/// The header that asks for a session without a call.
+/// The header that requests a session without a call.
 pub const ABSORB: &str = "x-nvcf-absorb";
-/// The header that asks for a reconnect window.
+/// The header that requests a reconnect window.
 pub const WINDOW: &str = "x-nvcf-reconnect-window-secs";
-/// The header whose value keeps calls without sessions together.
+/// The header that routes stateless calls with the same value to the same worker.
 pub const AFFINITY: &str = "x-pontoon-affinity";
 /// gRPC's deadline.
 pub const TIMEOUT: &str = "grpc-timeout";

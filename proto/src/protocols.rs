@@ -1,4 +1,5 @@
-//! The WebSocket protocol list of a request: a second place for what headers say (C-WSP).
+//! Parses and filters `Sec-WebSocket-Protocol`, in which browsers send the values that other clients send as headers
+//! (C-WSP).
 
 use crate::names::{ABSORB, FUNCTION_ID, REQUEST_ID, SESSION_NAME, VERSION_ID, WINDOW};
 use http::header::{HeaderMap, SEC_WEBSOCKET_PROTOCOL};
@@ -42,10 +43,10 @@ impl<'a> Protocols<'a> {
         &self.items
     }
 
-    /// The list as the worker is offered it: never with a credential, and with our other items only
-    /// where the version wants them (C-WSP-2). Empty items go too, since a list may not be sent with
-    /// them, and so does white space, which is no part of an item (RFC 9110 5.6.1): else the next
-    /// reader of the list sees another one. Empty when nothing is left to offer.
+    /// The list to offer to the worker: never with a credential, and with Pontoon's other items only if the version
+    /// wants them (C-WSP-2). Empty items are removed, because a sender must not generate them. So is white space, which
+    /// is not part of an item (RFC 9110 5.6.1) and could make the next parser read another list. Empty if nothing is
+    /// left to offer.
     pub fn forwarded(&self, keep_ours: bool) -> String {
         self.items
             .iter()
@@ -56,13 +57,12 @@ impl<'a> Protocols<'a> {
             .join(", ")
     }
 
-    /// What the handshake's answer selects, given what the worker selected (C-WSP-2).
+    /// The protocol to select in the handshake response, given the worker's selection (C-WSP-2).
     ///
-    /// Chromium, `ws` and undici refuse a handshake that selects nothing of what they offered. A
-    /// worker that was offered nothing, because all items were ours, can't select anything; for it
-    /// the item is echoed that names the function, else any but a credential. A worker that passes
-    /// over the client's own items has said no, and is not spoken for. Its word counts only for what
-    /// was offered: clients close a connection that selects anything else.
+    /// Chromium, `ws` and undici reject a handshake that selects none of the offered items. If all items were
+    /// Pontoon's, the worker was offered nothing and can't select one. The item that names the function is echoed then,
+    /// or else any but a credential. If the worker declines the client's own items, nothing is selected. Its selection
+    /// counts only if it was offered, because clients close a connection that selects anything else.
     pub fn selected(&self, by_worker: Option<&str>) -> Option<&'a str> {
         let mut offered = self
             .items
@@ -84,8 +84,8 @@ impl<'a> Protocols<'a> {
     }
 }
 
-/// An item's key, also where white space would keep [`Protocols::get`] from finding it: what looks
-/// like a credential must not reach a worker either.
+/// An item's key, even if white space would keep [`Protocols::get`] from finding it: anything that looks like a
+/// credential must not reach a worker.
 fn key(item: &str) -> Option<&str> {
     item.split_once('.').map(|(key, _)| key.trim())
 }
@@ -94,7 +94,7 @@ fn is_credential(item: &str) -> bool {
     key(item).is_some_and(|key| key.eq_ignore_ascii_case(CREDENTIAL))
 }
 
-/// Whether the item is for us, a credential included.
+/// Whether the item is meant for Pontoon, which includes a credential.
 fn is_ours(item: &str) -> bool {
     is_credential(item)
         || key(item).is_some_and(|key| {
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn c_wsp_2_the_answer_selects_what_was_offered_or_nothing() {
+    fn c_wsp_2_response_selects_an_offered_item_or_nothing() {
         for (list, by_worker, selected) in [
             ("graphql, a.b", Some("a.b"), Some("a.b")),
             ("graphql, a.b", None, None),

@@ -1,9 +1,9 @@
-//! The header in front of a connection with which a load balancer says who is behind it: the PROXY
-//! protocol, versions 1 and 2 (haproxy's `proxy-protocol.txt`, contract C-LSN-5).
+//! Parses the PROXY protocol header, versions 1 and 2, with which a load balancer passes on its client's address
+//! (haproxy's `proxy-protocol.txt`, contract C-LSN-5).
 //!
-//! [`parse`] is a function of the bytes that have come so far. It looks at no more than [`LENGTH_MAX`]
-//! of them, so whoever reads for it needs no larger buffer. Left out: what TLVs say, and their
-//! checksum; a balancer whose memory is broken is no case that a header can save.
+//! [`parse`] is a pure function of the bytes received so far. It reads at most [`LENGTH_MAX`] of them, so the caller
+//! needs no larger buffer. TLVs are ignored, except for the flag that the client used TLS. Their checksum is ignored
+//! too, because it could not make a load balancer with corrupt memory safe.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -11,15 +11,14 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 /// enough to store all the line and a trailing zero").
 pub const V1_LENGTH_MAX: usize = 107;
 
-/// The longest that is taken: version 2's fixed part, the largest address block (two paths of local
-/// sockets), and 4 KiB of TLVs. Balancers send some 100 bytes of TLVs, more where they pass on a
-/// client's certificate's name.
+/// Maximum header length: version 2's fixed part, the largest address block (two Unix socket paths), and 4 KiB of TLVs.
+/// Load balancers send about 100 bytes of TLVs, or more if they include the name in a client's certificate.
 pub const LENGTH_MAX: usize = V2_FIXED + V2_LOCAL_SOCKETS + 4096;
 
-/// What every header of version 1 begins with.
+/// The signature of version 1.
 const V1_BEGIN: &[u8] = b"PROXY ";
 
-/// What every header of version 2 begins with; chosen so that no other protocol does.
+/// The signature of version 2, chosen so that no other protocol begins with it.
 const V2_BEGIN: &[u8] = b"\r\n\r\n\0\r\nQUIT\n";
 
 /// Signature, version and command, family and transport, length (section 2.2).
@@ -30,7 +29,7 @@ const V2_INET: usize = 12;
 const V2_INET6: usize = 36;
 const V2_LOCAL_SOCKETS: usize = 216;
 
-/// Who is behind the balancer, and whom they dialed.
+/// The addresses of the client's connection to the load balancer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Addresses {
     /// The client's address.
@@ -39,36 +38,36 @@ pub struct Addresses {
     pub destination: SocketAddr,
 }
 
-/// What the bytes so far are.
+/// The result of parsing the bytes received so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Parsed {
     /// The beginning of a header, possibly.
     NeedsMore,
     /// A header.
     Complete {
-        /// How many bytes it has; what follows is the connection's.
+        /// The header's length in bytes; the connection's data follows.
         length: usize,
-        /// Whom the balancer speaks for. `None` where it speaks for itself (LOCAL, as health checks
-        /// do) or does not know (UNKNOWN, UNSPEC), and for clients that did not come by TCP: then
-        /// the socket's own addresses count.
+        /// The client's addresses. `None` for the load balancer's own connections (LOCAL, as in health checks), if it
+        /// does not know them (UNKNOWN, UNSPEC), and for clients that did not use TCP. The socket's own addresses apply
+        /// then.
         addresses: Option<Addresses>,
-        /// The client speaks TLS to the balancer, which says so in version 2.
+        /// The client uses TLS to the load balancer. Only version 2 reports this.
         tls: bool,
     },
     /// No header.
     Malformed(Malformed),
 }
 
-/// Why bytes are no header.
+/// Why the bytes are not a valid header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Malformed {
-    /// They begin as no version does.
+    /// They begin with neither version's signature.
     #[error("no PROXY header")]
     Absent,
-    /// Version 1's line does not end where it must.
+    /// Version 1's line does not end within its length limit.
     #[error("an unterminated PROXY line")]
     Endless,
-    /// Version 1's line has other words than it must, or an address or port that is none.
+    /// Version 1's line has wrong fields, or an invalid address or port.
     #[error("a malformed PROXY line")]
     Line,
     /// Version 2 with a version, command, family or transport that is not assigned.
@@ -99,12 +98,12 @@ pub fn parse(bytes: &[u8]) -> Parsed {
     }
 }
 
-/// Whether these are enough bytes to tell that a header is meant, of either version.
+/// Whether `bytes` begin with the complete signature of either version.
 pub fn is_announced(bytes: &[u8]) -> bool {
     bytes.starts_with(V1_BEGIN) || bytes.starts_with(V2_BEGIN)
 }
 
-/// Whether `bytes` agree with `text` as far as both go.
+/// Whether one of `bytes` and `text` is a prefix of the other.
 fn begins(bytes: &[u8], text: &[u8]) -> bool {
     bytes.iter().zip(text).all(|(byte, wanted)| byte == wanted)
 }
@@ -123,7 +122,7 @@ fn v1(bytes: &[u8]) -> Result<Header, Malformed> {
     let line = most.get(V1_BEGIN.len()..end).ok_or(Malformed::Line)?;
     let line = std::str::from_utf8(line).map_err(|_| Malformed::Line)?;
     let length = end + 2;
-    // Behind UNKNOWN anything may stand, and nothing of it counts.
+    // Anything may follow UNKNOWN, and is ignored.
     if line == "UNKNOWN" || line.starts_with("UNKNOWN ") {
         return Ok(Some((length, None)));
     }
@@ -151,7 +150,7 @@ fn v1(bytes: &[u8]) -> Result<Header, Malformed> {
     Ok(Some((length, Some(addresses))))
 }
 
-/// A decimal number without a sign or zeros in front.
+/// Parses a decimal port without a sign or leading zeros.
 fn port(text: &str) -> Result<u16, Malformed> {
     let plain = text.bytes().all(|byte| byte.is_ascii_digit());
     let padded = text.len() > 1 && text.starts_with('0');
@@ -188,7 +187,7 @@ fn v2(bytes: &[u8]) -> Result<Header, Malformed> {
     let Some(rest) = bytes.get(V2_FIXED..length) else {
         return Ok(None);
     };
-    // Datagrams and local sockets don't come here; a balancer that says so speaks of something else.
+    // UDP and Unix socket addresses can't be those of a TCP client, so they are ignored.
     let addresses = match family {
         _ if speaks_for_itself => None,
         0x11 => inet(rest),
@@ -304,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn c_lsn_5_a_balancer_says_that_its_client_came_by_tls() {
+    fn c_lsn_5_ssl_tlv_reports_client_tls() {
         let from = "192.0.2.7:50000".parse().unwrap();
         let to = "192.0.2.1:443".parse().unwrap();
         let other = [5, 0, 2, b'h', b'i'];
@@ -326,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn c_lsn_5_lines_of_version_1_say_who_is_behind_the_balancer() {
+    fn c_lsn_5_version_1_lines_give_the_client_address() {
         let four = b"PROXY TCP4 192.0.2.7 198.51.100.1 56324 443\r\nPRI * HTTP";
         assert_eq!(
             parse(four),
@@ -339,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn c_lsn_5_lines_that_are_not_exactly_so_are_malformed() {
+    fn c_lsn_5_invalid_version_1_lines_are_malformed() {
         for line in [
             "PROXY TCP4 192.0.2.7 198.51.100.1 56324\r\n",
             "PROXY TCP4 192.0.2.7 198.51.100.1 56324 443 1\r\n",
@@ -370,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn c_lsn_5_a_balancer_may_speak_for_itself_or_not_know() {
+    fn c_lsn_5_local_unspec_and_non_tcp_headers_have_no_addresses() {
         // LOCAL ignores the family; UNSPEC has no addresses; both may carry TLVs.
         assert_eq!(parse(&header(0x20, 0x00, b"")), nobody(16));
         assert_eq!(parse(&header(0x20, 0x99, &[7; 5])), nobody(21));
@@ -398,7 +397,7 @@ mod tests {
                 ..
             }
         ));
-        // A length that is too long is refused before the bytes have come.
+        // An excessive length is rejected before its bytes have arrived.
         assert_eq!(
             parse(&header(0x21, 0x11, &[0; 4313])[..16]),
             Parsed::Malformed(Malformed::Length)
@@ -415,7 +414,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn c_lsn_5_what_a_balancer_writes_is_read_back_and_every_part_of_it_needs_more(
+        fn c_lsn_5_headers_round_trip_and_their_prefixes_are_incomplete(
             (from, to) in addresses(),
             version in 1_u8..=2,
             tlvs in proptest::collection::vec(any::<u8>(), 0..200),
@@ -436,7 +435,7 @@ mod tests {
         }
 
         #[test]
-        fn c_lsn_5_no_bytes_make_it_ask_for_more_than_the_longest_header(
+        fn c_lsn_5_parser_never_needs_more_than_the_length_limit(
             begin in prop_oneof![Just(V1_BEGIN), Just(V2_BEGIN), Just(&b""[..])],
             rest in proptest::collection::vec(any::<u8>(), 0..300),
             filling in any::<u8>(),

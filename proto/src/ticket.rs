@@ -1,10 +1,10 @@
 //! Tickets: the one-time secrets with which a sidecar opens one tunnel.
 //!
-//! A ticket is (entry node, boot, nonce). Nothing in it is signed, because nobody but the process
-//! that issued it ever judges it: [`Table`] holds what is outstanding, by the issuer's monotonic
-//! clock, for one request id and one worker id, and strikes a ticket out when it is used. A restart
-//! forgets the table, so a ticket of an earlier life is unknown, and no wall clock takes part
-//! (hazard H-25). Node and boot are in the text so that another node can tell whose it is.
+//! A ticket is (entry node, boot epoch, nonce). It is not signed, because only the process that issued it ever
+//! validates it. [`Table`] holds the outstanding tickets, each for one request id and one worker id, expires them by
+//! the issuer's monotonic clock, and marks them when they are used. A restart loses the table, so a ticket of an
+//! earlier process is unknown, and no wall clock is involved (hazard H-25). The node and boot epoch are in the text so
+//! that another node can identify the issuer.
 
 use crate::id::{NodeBoot, NodeId, RequestId, WorkerId};
 use std::collections::{BTreeMap, VecDeque};
@@ -16,8 +16,8 @@ pub const LIFE: Duration = Duration::from_secs(30);
 
 /// How many tickets one process remembers: about 100 bytes each, so 13 MB.
 ///
-/// It bounds those that somebody waits with, for 10 s each: 13,107 new tunnels per second, above what one
-/// node accepts. Used and cancelled ones make room for new ones.
+/// This limits the pending tickets, each awaited for 10 s: 13,107 new tunnels per second, more than one node accepts.
+/// Used and cancelled tickets are evicted to make room.
 pub const TABLE_MAX: usize = 131_072;
 
 const PREFIX: &str = "ptt_";
@@ -26,9 +26,9 @@ const HEX_LEN: usize = 8 + 16 + 32 + 8;
 /// The secret itself. Its `Debug` form hides the nonce: tickets never reach a log (O-LOG-1).
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Ticket {
-    /// The entry node that issued it, in the life that did.
+    /// The entry node that issued it, with its boot epoch at that time.
     pub issuer: NodeBoot,
-    /// 128 bits that nobody can guess.
+    /// 128 random bits.
     pub nonce: [u8; 16],
 }
 
@@ -39,8 +39,8 @@ impl fmt::Debug for Ticket {
 }
 
 impl Ticket {
-    /// The text that goes into the CONNECT's `authorization`: a prefix, then node, boot, nonce and a
-    /// CRC-32C of these, in lower-case hex, so that garbage is refused without a look-up.
+    /// The text for the CONNECT's `authorization`: a prefix, then node, boot epoch, nonce and a CRC-32C of these, in
+    /// lower-case hex. The checksum rejects malformed tickets without a lookup.
     pub fn encode(&self) -> String {
         let body = self.body();
         let mut text = String::with_capacity(PREFIX.len() + HEX_LEN);
@@ -90,14 +90,14 @@ fn nibble(digit: u8) -> Option<u8> {
     }
 }
 
-/// Why a ticket was refused. One text for the caller, one metric label each (K-CON-2).
+/// Why a ticket was rejected. The sidecar gets the same text for all causes, but each has a metric label (K-CON-2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// Not a ticket, not of this process, or forgotten: never issued by this life of this node.
+    /// Malformed, not issued by this process, or no longer in the table.
     Unknown,
     /// It is another session's or another worker's.
     WrongId,
-    /// It was good, longer than [`LIFE`] ago.
+    /// It was issued more than [`LIFE`] ago.
     Expired,
     /// It has opened its tunnel already.
     Used,
@@ -130,14 +130,14 @@ pub struct Presented {
     pub ticket: Ticket,
     /// The CONNECT's request id.
     pub id: RequestId,
-    /// The worker, where the sidecar names it; older sidecars don't.
+    /// The worker, if the sidecar names it; older sidecars don't.
     pub worker: Option<WorkerId>,
 }
 
-/// What a judgement found: whether the ticket was good, and how old it was if it was known at all.
+/// The result of validating a ticket, and its age if it was in the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Judgement {
-    /// Good, and from now on used; or why not.
+    /// `Ok` if the ticket was valid, and is now used.
     pub verdict: Result<(), Refusal>,
     /// The time since it was minted.
     pub age: Option<Duration>,
@@ -145,8 +145,7 @@ pub struct Judgement {
 
 /// The tickets that this process has issued.
 ///
-/// `now` is always a span on the issuer's monotonic clock since any fixed moment; it must not go
-/// back.
+/// `now` is always a duration on the issuer's monotonic clock since any fixed moment; it must not decrease.
 #[derive(Debug)]
 pub struct Table {
     issuer: NodeBoot,
@@ -164,7 +163,7 @@ struct Entry {
 }
 
 impl Table {
-    /// An empty table of this life of this node.
+    /// An empty table for this node and boot epoch.
     pub fn new(issuer: NodeBoot) -> Self {
         Self {
             issuer,
@@ -173,14 +172,13 @@ impl Table {
         }
     }
 
-    /// The node took a new boot: tickets from now on carry it. The process is the same one, so what
-    /// is outstanding stays good.
+    /// Sets the node's new boot epoch for future tickets. The process is the same, so outstanding tickets stay valid.
     pub fn rise(&mut self, issuer: NodeBoot) {
         self.issuer = issuer;
     }
 
-    /// Issues a ticket for one tunnel of this session by this worker's sidecar. `None` when
-    /// [`TABLE_MAX`] are remembered and the oldest is still good: the caller refuses the tunnel.
+    /// Issues a ticket for one tunnel of this session by this worker's sidecar. Returns `None` if the table has
+    /// [`TABLE_MAX`] tickets and the oldest is still valid; the caller then rejects the tunnel.
     pub fn mint(
         &mut self,
         now: Duration,
@@ -209,10 +207,10 @@ impl Table {
         })
     }
 
-    /// Judges a ticket and, when it is good, strikes it out.
+    /// Validates a ticket and, if it is valid, marks it as used.
     ///
-    /// A ticket that comes with the wrong id stays good for the right one: whoever holds it could
-    /// have used it, and a confused sidecar must not cost a session its tunnel.
+    /// A ticket that is presented with the wrong id stays valid for the right one: its holder could have used it
+    /// anyway, and a confused sidecar must not cost a session its tunnel.
     pub fn present(&mut self, now: Duration, presented: &Presented) -> Judgement {
         self.forget(now);
         let found = (presented.ticket.issuer.node == self.issuer.node)
@@ -244,7 +242,7 @@ impl Table {
         }
     }
 
-    /// Nobody waits for this ticket's tunnel any more.
+    /// Invalidates a ticket whose tunnel is no longer needed.
     pub fn cancel(&mut self, ticket: &Ticket) {
         self.entries.remove(&ticket.nonce);
     }
@@ -259,7 +257,7 @@ impl Table {
         self.order.is_empty()
     }
 
-    /// The oldest go that can't open a tunnel any more, up to the first that still can.
+    /// Evicts used, cancelled and expired tickets from the front, up to the first that is still valid.
     fn make_room(&mut self, now: Duration) {
         while let Some((minted, nonce)) = self.order.front() {
             let entry = self.entries.get(nonce);
@@ -272,8 +270,8 @@ impl Table {
         }
     }
 
-    /// Expired tickets are remembered for one more [`LIFE`], so that a late one is called expired
-    /// and not unknown; then they go.
+    /// Removes old tickets. Expired ones are kept for one more [`LIFE`], so that a late one is reported as expired
+    /// rather than unknown.
     fn forget(&mut self, now: Duration) {
         while let Some((minted, nonce)) = self.order.front().copied() {
             if now.saturating_sub(minted) <= 2 * LIFE {
@@ -332,7 +330,7 @@ mod tests {
         }
 
         #[test]
-        fn k_con_3_a_ticket_works_once_within_its_life_and_for_its_pair_only(
+        fn k_con_3_ticket_works_once_before_expiry_and_only_for_its_session_and_worker(
             tries in proptest::collection::vec((0u64..20_000, 0u8..3, 0u8..3), 1..12),
         ) {
             let mut table = Table::new(ISSUER);
@@ -382,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn h_25_a_replay_after_a_restart_is_refused_whatever_the_clock_says() {
+    fn h_25_replay_after_a_restart_is_rejected_at_any_time() {
         let mut before = Table::new(ISSUER);
         let ticket = before
             .mint(Duration::ZERO, [1; 16], id(1), worker(1))
@@ -399,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn h_25_a_good_ticket_outlives_a_new_boot_of_the_same_process() {
+    fn h_25_valid_ticket_survives_a_new_boot_epoch_of_the_same_process() {
         let mut table = Table::new(ISSUER);
         let ticket = table
             .mint(Duration::ZERO, [1; 16], id(1), worker(1))
@@ -441,21 +439,21 @@ mod tests {
         let (mut table, tickets) = full_table();
         let nonce = u128::MAX.to_be_bytes();
         let mint = |table: &mut Table| table.mint(LIFE, nonce, id(2), worker(1));
-        // In the middle it frees nothing: the oldest is still waited for.
+        // Cancelling a ticket in the middle frees nothing, because the oldest is still pending.
         table.cancel(&tickets[2]);
         assert!(mint(&mut table).is_none());
         assert_eq!(present(&mut table, 1, tickets[0], 1, None).verdict, Ok(()));
         table.cancel(&tickets[1]);
         assert!(mint(&mut table).is_some());
         assert_eq!(table.len(), TABLE_MAX - 2);
-        // What made room is unknown now, what did not is as good as before.
+        // Evicted tickets are unknown now, and the others are still valid.
         let used = present(&mut table, 2, tickets[0], 1, None).verdict;
         assert_eq!(used, Err(Refusal::Unknown));
         assert_eq!(present(&mut table, 2, tickets[3], 1, None).verdict, Ok(()));
     }
 
     #[test]
-    fn o_log_1_a_debugged_ticket_tells_no_secret() {
+    fn o_log_1_debug_output_hides_the_nonce() {
         let ticket = Ticket {
             issuer: ISSUER,
             nonce: [0xab; 16],

@@ -1,6 +1,6 @@
-//! The trace that a call says it belongs to: W3C Trace Context, `traceparent`.
+//! Parses a call's `traceparent` header (W3C Trace Context).
 //!
-//! What is read here joins our log lines with the spans of others.
+//! Its ids correlate Pontoon's log lines with the spans of other services.
 
 use http::{HeaderMap, HeaderName};
 use std::fmt;
@@ -8,10 +8,10 @@ use std::fmt;
 /// The header.
 const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 
-/// How long version 00 is; later ones may go on behind a hyphen.
+/// The length of version 00; later versions may append fields after a hyphen.
 const LEN: usize = 55;
 
-/// A trace, and whose part of it called us.
+/// A trace id, and the id of the caller's span.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Trace {
     trace: [u8; 16],
@@ -19,15 +19,14 @@ pub struct Trace {
 }
 
 impl Trace {
-    /// The trace of a request. None for a header that is not valid, or there more than once: by the
-    /// standard both count as absent.
+    /// The trace of a request. `None` if the header is invalid or repeated: the standard treats both as absent.
     pub fn read(headers: &HeaderMap) -> Option<Trace> {
         let mut all = headers.get_all(TRACEPARENT).iter();
         let only = all.next().filter(|_| all.next().is_none())?;
         Self::parse(only.as_bytes())
     }
 
-    /// Reads `00-<trace>-<span>-<flags>` and what later versions may make of it (Trace Context 3.2.2).
+    /// Parses `00-<trace>-<span>-<flags>`, and the same fields of later versions (Trace Context 3.2.2).
     pub fn parse(text: &[u8]) -> Option<Trace> {
         let (known, rest) = text.split_at_checked(LEN)?;
         let [version] = from_lower_hex(&known[..2])?;
@@ -72,7 +71,7 @@ impl<const N: usize> fmt::Display for Hex<N> {
     }
 }
 
-/// Exactly so many bytes from lower-case hex digits; others are not allowed (Trace Context 3.2.2.3).
+/// Decodes exactly `N` bytes from lower-case hex digits; upper case is not allowed (Trace Context 3.2.2.3).
 fn from_lower_hex<const N: usize>(digits: &[u8]) -> Option<[u8; N]> {
     let mut bytes = [0; N];
     hex::decode_to_slice(digits, &mut bytes).ok()?;
@@ -94,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn o_log_1_a_trace_is_read_as_the_standard_has_it() {
+    fn o_log_1_valid_traceparent_is_parsed() {
         let trace = read(&[GOOD]).unwrap();
         assert_eq!(trace.to_string(), "4bf92f3577b34da6a3ce929d0e0e4736");
         assert_eq!(trace.span().to_string(), "00f067aa0ba902b7");
@@ -104,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn o_log_1_what_is_no_valid_trace_counts_as_none() {
+    fn o_log_1_invalid_traceparent_is_ignored() {
         let (id, span) = (&GOOD[3..35], &GOOD[36..52]);
         for wrong in [
             "",

@@ -1,8 +1,8 @@
-//! Mutates kept inputs and checks what must hold for every parser of bytes that strangers send.
+//! Fuzzes every parser of untrusted input: mutates the corpus, and checks each parser's properties.
 //!
-//! The properties are in `proto/fuzz/properties`; `proto/fuzz/run` looks for inputs with the help of
-//! coverage, and this test runs on what it found, on any toolchain. Here an input counts as new when
-//! the parser decided something new, and new ones are mutated further.
+//! The properties are in `proto/fuzz/properties`. `proto/fuzz/run` finds inputs with coverage feedback, and this test
+//! starts from those, on any toolchain. Here an input counts as new if the parser made a new decision, and new inputs
+//! are mutated further.
 //!
 //! `PONTOON_FUZZ_SECONDS` is how long each parser is tried: 10 in CI, else 1. `PONTOON_SEED` repeats a
 //! run, `PONTOON_FUZZ_INPUT` checks the one input in that file; a failure prints the whole command.
@@ -21,11 +21,11 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use std::{env, fs};
 
-/// How many inputs a run mutates; further new ones are checked and let go.
+/// Maximum number of inputs in the mutation pool; further new ones are checked and discarded.
 const POOL_MAX: usize = 4096;
 
 #[test]
-fn k_con_1_the_head_of_a_connect_is_judged_once_and_within_its_bound() {
+fn k_con_1_connect_parser_is_consistent_and_limits_its_input() {
     fuzz("connect");
 }
 
@@ -35,12 +35,12 @@ fn k_con_5_websocket_frames_decode_the_same_however_they_are_split() {
 }
 
 #[test]
-fn c_rid_4_our_cookie_is_found_and_taken_out_whatever_its_neighbours() {
+fn c_rid_4_session_cookie_is_found_and_removed_among_any_others() {
     fuzz("cookies");
 }
 
 #[test]
-fn c_key_1_whatever_a_call_says_is_read_in_one_way_only() {
+fn c_key_1_request_headers_parse_unambiguously() {
     fuzz("head");
 }
 
@@ -60,12 +60,12 @@ fn c_wsp_2_no_credential_is_passed_on_and_nothing_is_selected_that_was_not_offer
 }
 
 #[test]
-fn c_lsn_5_a_proxy_header_is_bounded_and_judged_once() {
+fn c_lsn_5_proxy_header_parser_is_consistent_and_limits_its_input() {
     fuzz("proxy_header");
 }
 
 #[test]
-fn k_con_3_a_text_is_a_ticket_only_if_it_can_be_printed() {
+fn k_con_3_only_the_exact_ticket_encoding_is_accepted() {
     fuzz("ticket");
 }
 
@@ -101,7 +101,7 @@ fn fuzz(name: &str) {
     let began = now();
     let mut random = Random(seed);
     let words = mutate::words(&read_text(&folder().join("words").join(name)));
-    // The clock is asked once in a while only: most inputs take a few microseconds.
+    // The clock is read only occasionally, because most inputs take a few microseconds.
     while !run.executions.is_multiple_of(64) || now() - began < span {
         let input = mutate::mutant(&mut random, &run.pool, &words);
         let new = run.check(&input);
@@ -109,7 +109,7 @@ fn fuzz(name: &str) {
             run.pool.push(input);
         }
     }
-    // Past the capture of the test harness, because a run is worth nothing when nobody sees its size.
+    // Bypasses the test harness's output capture, so that the size of the run is always visible.
     let said = writeln!(
         std::io::stderr(),
         "fuzz {name}: {} executions in {} s, {} decisions, PONTOON_SEED={seed}",
@@ -157,7 +157,7 @@ fn folder() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz")
 }
 
-/// The kept inputs in the order of their names, so that a seed means the same on every machine.
+/// The corpus, sorted by file name, so that a seed gives the same run on every machine.
 fn corpus(name: &str) -> Vec<Vec<u8>> {
     let entries = fs::read_dir(folder().join("corpus").join(name)).expect("a corpus");
     let mut files: Vec<PathBuf> = entries

@@ -1,4 +1,4 @@
-//! The committed clients, servers and messages are those of the protocol files.
+//! Checks that the committed generated code matches the `.proto` files.
 
 use sha2::{Digest as _, Sha256};
 use std::fs;

@@ -1,10 +1,10 @@
-//! The head of a CONNECT (K-CON-1, K-CON-2): reading on never changes what was decided, a part of a
-//! good head is only ever incomplete, and no head is longer than its bound.
+//! Fuzz properties of the CONNECT parser (K-CON-1, K-CON-2): more input never changes a decision, a prefix of a valid
+//! request is always incomplete, and no request's headers exceed the limit.
 
 use super::decisions;
 use pontoon_proto::connect::{HEAD_MAX, Parsed, Protocol, Refusal, Request, parse, protocol};
 
-/// How many places to cut an input at; all of them would make long inputs slow.
+/// The number of prefixes to test; testing all would make long inputs slow.
 const CUTS: usize = 48;
 
 pub(super) fn check(bytes: &[u8]) -> u64 {
@@ -82,7 +82,7 @@ fn complete(bytes: &[u8], request: &Request, length: usize) {
     first_wins(head, request);
 }
 
-/// What was understood, written down, is understood as the same.
+/// Checks that a parsed request, serialized as `text`, parses to the same request.
 fn printed(request: &Request, text: &str) {
     let expected = Parsed::Complete(request.clone(), text.len());
     assert!(text.len() > HEAD_MAX || parse(text.as_bytes()) == expected);
@@ -97,7 +97,7 @@ fn render(ticket: &str, id: &str, worker: Option<&impl ToString>) -> String {
     )
 }
 
-/// More lines of the same names, behind those that were sent, change nothing.
+/// Checks that later duplicates of the headers change nothing.
 fn first_wins(head: &[u8], request: &Request) {
     let end = if head.ends_with(b"\r\n") { 2 } else { 1 };
     let mut more = head[..head.len() - end].to_vec();
@@ -136,7 +136,7 @@ fn refused(bytes: &[u8], refusal: Refusal) {
     }
 }
 
-/// Places to cut: spread over the whole, and close to its end.
+/// The prefix lengths to test: evenly spread, and those close to the end.
 fn cuts(length: usize) -> impl Iterator<Item = usize> {
     let step = length / CUTS + 1;
     let spread = (0..length).step_by(step);

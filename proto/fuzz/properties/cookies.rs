@@ -1,4 +1,5 @@
-//! Cookies (C-RID-1, C-RID-4, C-FWD-2): ours is found whatever its neighbours, and taken out alone.
+//! Fuzz properties of cookies (C-RID-1, C-RID-4, C-FWD-2): the session cookie is found among any others, and removing
+//! it keeps those.
 //!
 //! An input is a list of `cookie` headers, one a line.
 

@@ -1,5 +1,5 @@
-//! A call's head (C-KEY-1, C-RID-1..2): what is malformed counts as it says there, the first of a
-//! repeated header wins, and what was understood reads back as the same.
+//! Fuzz properties of a call's headers (C-KEY-1, C-RID-1..2): malformed values are handled as the contract says, the
+//! first of a repeated header wins, and parsed values survive a round trip.
 //!
 //! An input is a list of headers, one a line, `name: value`.
 
@@ -51,7 +51,7 @@ pub(super) fn check(bytes: &[u8]) -> u64 {
     ])
 }
 
-/// A credential comes from its header verbatim, or from the protocol item where the header is empty.
+/// Checks that a credential comes verbatim from its header, or from the protocol item if the header is empty.
 fn credential(map: &HeaderMap, head: &Head<'_>) {
     let Ok(token) = head.credential else { return };
     assert!(!token.is_empty() && token.bytes().all(|b| b.is_ascii_graphic()));
@@ -67,7 +67,7 @@ fn credential(map: &HeaderMap, head: &Head<'_>) {
     }
 }
 
-/// The header and the item bind, a cookie may be outvoted, and something that is no id is none.
+/// Checks that the header and the protocol item override a cookie, and that a malformed id counts as no id.
 fn request_id(map: &HeaderMap, head: &Head<'_>) {
     let mut silent = map.clone();
     silent.remove(REQUEST_ID);
@@ -97,7 +97,7 @@ fn request_id(map: &HeaderMap, head: &Head<'_>) {
     }
 }
 
-/// A field never holds another field's fault: C-KEY-1 fixes the order in which they are reported.
+/// Checks that a field never holds another field's error: C-KEY-1 fixes the order in which they are reported.
 fn rows_stay_apart(head: &Head<'_>) {
     assert!(matches!(head.credential, Ok(_) | Err(Fault::NoCredential)));
     let function = head.function;
@@ -118,7 +118,7 @@ fn rows_stay_apart(head: &Head<'_>) {
     );
 }
 
-/// gRPC's grammar, and no deadline beyond its largest.
+/// Checks that the timeout follows gRPC's grammar, and never exceeds its maximum.
 fn timeout(map: &HeaderMap, head: &Head<'_>) {
     let sent = map.get(TIMEOUT).map(|v| v.as_bytes().trim_ascii());
     let good = sent.is_some_and(|text| {
@@ -133,7 +133,7 @@ fn timeout(map: &HeaderMap, head: &Head<'_>) {
     }
 }
 
-/// Writes down what was understood, in the headers alone, and reads it again.
+/// Serializes the parsed values as plain headers, and checks that they parse the same.
 fn printed(head: &Head<'_>) {
     let mut map = HeaderMap::new();
     let mut put = |name: &'static str, value: String| {
@@ -177,7 +177,7 @@ fn printed(head: &Head<'_>) {
     assert_eq!(again.window, head.window);
 }
 
-/// Another header of each name, behind the first, changes nothing; so does one that nobody reads.
+/// Checks that neither a later duplicate of a header nor an unrelated header changes the result.
 fn first_wins(map: &HeaderMap, head: &Head<'_>) {
     let mut more = map.clone();
     more.append("x-unrelated", HeaderValue::from_static("nvcf-reqid"));

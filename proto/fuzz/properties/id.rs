@@ -1,4 +1,4 @@
-//! Ids (C-RID-2): four spellings and no others, one id for all of them.
+//! Fuzz properties of ids (C-RID-2): exactly four spellings are accepted, and all parse to the same id.
 
 use super::decisions;
 use pontoon_proto::id::{RegionId, RequestId};
@@ -22,7 +22,7 @@ pub(super) fn check(bytes: &[u8]) -> u64 {
     decisions(&[spelling.unwrap_or(0), usize::from(ours)])
 }
 
-/// Every way to write an id reads back as that id, and an id that counts as minted could have been.
+/// Checks that every spelling of an id parses to it, and that an id with a region could have been minted.
 fn same(id: RequestId) {
     let uuid = id.0;
     for text in [

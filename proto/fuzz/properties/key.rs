@@ -1,4 +1,4 @@
-//! Keys (C-KEY-2): what is accepted is exactly what can be minted.
+//! Fuzz properties of keys (C-KEY-2): a text is accepted if and only if it can be minted.
 
 use super::decisions;
 use pontoon_proto::key::{self, Garbage, KeyClass, LEN, RANDOM_LEN};
@@ -8,13 +8,13 @@ const ALPHABET: &[u8; 64] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmn
 pub(super) fn check(bytes: &[u8]) -> u64 {
     let text = String::from_utf8_lossy(bytes);
     let verdict = judged(&text);
-    // No mutation hits a checksum, so the input's form is also tried with the right one.
+    // Mutations never hit a valid checksum, so the input is also tried with the correct one.
     let completed = completed(&text).map(|text| judged(&text));
     minted(bytes);
     decisions(&[number(Some(verdict)), number(completed)])
 }
 
-/// Whoever is accepted decodes to randomness from which the same text is minted.
+/// Validates a key, and checks that an accepted one decodes to random bytes that mint the same text.
 fn judged(text: &str) -> Result<KeyClass, Garbage> {
     let verdict = key::check(text);
     if let Ok(class) = verdict {
@@ -45,7 +45,7 @@ fn completed(text: &str) -> Option<String> {
     Some(format!("{head}{}", String::from_utf8_lossy(&sum)))
 }
 
-/// What is minted is accepted, and refused as soon as one character is another.
+/// Checks that a minted key is accepted, and rejected once one character is changed.
 fn minted(bytes: &[u8]) {
     let Some((random, rest)) = bytes.split_first_chunk::<RANDOM_LEN>() else {
         return;

@@ -1,4 +1,4 @@
-//! Inputs as text: one header a line, so that a corpus can be read, and mutations keep their meaning.
+//! Converts fuzz inputs to headers, one per line, so that a corpus is readable and mutations stay meaningful.
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 
@@ -29,7 +29,7 @@ pub(super) fn all_as(name: &HeaderName, bytes: &[u8]) -> HeaderMap {
     map
 }
 
-/// The same headers, each name's joined into one; HTTP allows that for lists, and for cookies.
+/// Joins all headers of this name into one, as HTTP allows for lists and cookies.
 pub(super) fn joined(map: &HeaderMap, name: &HeaderName, by: &[u8]) -> HeaderMap {
     let values: Vec<&[u8]> = map.get_all(name).iter().map(|v| v.as_bytes()).collect();
     let mut one = HeaderMap::new();

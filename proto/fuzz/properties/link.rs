@@ -1,4 +1,5 @@
-//! Links: no input makes an end of a tunnel panic, buffer more than its window, or send bytes that it was never given.
+//! Fuzz properties of links: no input makes an end of a tunnel panic, buffer more than its window, or send bytes that
+//! it was never given.
 
 use super::decisions;
 use pontoon_proto::link::{Decoder, Frame, Item, Tunnel, Violation};

@@ -1,12 +1,11 @@
-//! What must hold for any bytes that strangers send, one file for each parser that reads them.
+//! Fuzz properties that must hold for any untrusted input, with one file per parser.
 //!
 //! Two drivers run these: `proto/tests/fuzz.rs` on every run of the tests, and libFuzzer by
 //! `proto/fuzz/run`. A check panics when a property is broken, and returns a number for what the
 //! parser decided. Inputs with a number that was not seen before are worth keeping.
 //!
-//! A new parser is a file here, its line in each of the two lists below, and a test in
-//! `proto/tests/fuzz.rs`. Words to build inputs from may lie in `proto/fuzz/words/<name>`, inputs to
-//! begin with in `proto/fuzz/corpus/<name>/`.
+//! To add a parser, add a file here, its line in each of the two lists below, and a test in `proto/tests/fuzz.rs`. Its
+//! optional dictionary is `proto/fuzz/words/<name>`, and its initial inputs are in `proto/fuzz/corpus/<name>/`.
 
 mod connect;
 mod cookies;
@@ -21,7 +20,7 @@ mod ticket;
 mod trace;
 mod websocket;
 
-/// One parser, and what must hold for it.
+/// One parser and its properties.
 pub(crate) struct Target {
     /// The name of its file, its words and its corpus.
     pub(crate) name: &'static str,
@@ -29,7 +28,7 @@ pub(crate) struct Target {
     pub(crate) check: fn(&[u8]) -> u64,
 }
 
-/// All of them.
+/// All fuzz targets.
 pub(crate) const TARGETS: &[Target] = &[
     target("connect", connect::check),
     target("cookies", cookies::check),

@@ -1,5 +1,5 @@
-//! The WebSocket protocol list (C-WSP-1, C-WSP-2): the first of a key wins, no credential is passed
-//! on, and nothing is selected that was not offered.
+//! Fuzz properties of the WebSocket protocol list (C-WSP-1, C-WSP-2): the first item with a key wins, no credential is
+//! forwarded, and only an offered item is selected.
 //!
 //! An input's first line is what the worker selects, nothing when it is empty; each other line is one
 //! `sec-websocket-protocol` header.
@@ -69,7 +69,7 @@ fn forwarded(list: &Protocols<'_>, keep_ours: bool) {
     assert_eq!(trimmed(seen.items()), expected);
     assert_eq!(seen.get("authorization"), None);
     assert_eq!(seen.forwarded(keep_ours), text);
-    // Shorter ones occur elsewhere by chance, and with white space inside it is no credential.
+    // Short values occur elsewhere by chance, and a value with white space is not a credential.
     let secret = list
         .get("authorization")
         .filter(|secret| secret.len() > 8 && secret.bytes().all(|byte| byte.is_ascii_graphic()));

@@ -1,5 +1,5 @@
-//! PROXY headers (C-LSN-5): bounded, judged as early as they can be and never taken back, and what is
-//! read of the one-line form is read again from what was read.
+//! Fuzz properties of PROXY headers (C-LSN-5): their length is limited, more input never changes a decision, and
+//! addresses survive a round trip through the version 1 format.
 
 use super::decisions;
 use pontoon_proto::proxy_header::{
@@ -47,12 +47,12 @@ pub(super) fn check(bytes: &[u8]) -> u64 {
     ])
 }
 
-/// Where to cut: everywhere in a short text, and near both ends of a long one.
+/// The prefix lengths to test: all for a short input, and those near both ends for a long one.
 fn cuts(length: usize) -> impl Iterator<Item = usize> {
     (0..length).filter(move |end| *end < 128 || length - end < 32)
 }
 
-/// The addresses in the form of version 1 are the same addresses.
+/// Checks that the addresses, written as a version 1 header, parse the same.
 fn printed(addresses: Addresses) {
     let Addresses {
         source,

@@ -1,4 +1,4 @@
-//! Tickets (K-CON-3): what is accepted is exactly what is printed, and `Debug` keeps the secret.
+//! Fuzz properties of tickets (K-CON-3): only the exact encoding is accepted, and `Debug` hides the secret.
 
 use super::decisions;
 use pontoon_proto::id::{NodeBoot, NodeId};

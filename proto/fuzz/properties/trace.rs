@@ -1,4 +1,4 @@
-//! Traces: what is logged of one are the very digits that were sent, and nothing else of it.
+//! Fuzz properties of `traceparent`: the logged ids are exactly the digits that were sent, and nothing else is logged.
 
 use super::decisions;
 use pontoon_proto::trace::Trace;
@@ -17,7 +17,7 @@ pub(super) fn check(bytes: &[u8]) -> u64 {
         let again = format!("00-{id}-{span}-00");
         assert_eq!(Trace::parse(again.as_bytes()), traced);
     }
-    // No mutation writes 48 hex digits, so the input's are also tried in the right places.
+    // Mutations never produce 48 hex digits, so the input is also tried hex-encoded in the right positions.
     let digits: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
     let written = digits.get(..50).and_then(|digits| {
         let (version, rest) = digits.split_at(2);

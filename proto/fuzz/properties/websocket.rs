@@ -1,4 +1,5 @@
-//! WebSocket frames (K-CON-5): the result doesn't depend on how the input is split, and encoded data decodes to itself.
+//! Fuzz properties of WebSocket frames (K-CON-5): the result doesn't depend on how the input is split, and encoded data
+//! decodes to itself.
 
 use super::decisions;
 use pontoon_proto::websocket::{Decoder, End, Kind, Role, encode};

@@ -14,7 +14,7 @@ use std::path::Path;
 use std::process::Command;
 use std::{fs, io};
 
-/// Name of the module, protocol file, and what the module is.
+/// For each protocol: its module name, its `.proto` file, and the module's doc comment.
 const PROTOCOLS: [(&str, &str, &str); 5] = [
     ("admin", "pontoon/admin/v1/admin.proto", "The admin API, `pontoon.admin.v1`."),
     ("peer", "pontoon/peer/v1/peer.proto", "What nodes say to each other, `pontoon.peer.v1`."),
@@ -33,7 +33,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         config.service_generator(Box::new(Services));
         // A hash map would be encoded in a different order in each run of a simulation.
         config.btree_map(["regions_applied", ".pontoon.peer.v1.NodeState.settings"]);
-        // The command line prints what the admin API answers as JSON, field by field; `Bytes` can't be printed.
+        // The CLI prints admin API responses as JSON, and `Bytes` is not serializable.
         match name {
             "admin" => config.type_attribute(".", "#[derive(serde::Serialize)]"),
             _ => config.bytes(["."]),

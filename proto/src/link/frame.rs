@@ -61,7 +61,7 @@ pub enum Frame {
     Open(Bytes),
     /// The sidecar has connected that tunnel to its worker.
     Opened,
-    /// It has not, for this reason. The link ends.
+    /// The sidecar has rejected that tunnel, for this reason. The link ends.
     Rejected(Bytes),
     /// The sidecar's instance. Data may follow an `Open` on this link before `Opened`. Only sent to nodes that ask for it.
     Instance(u64),
@@ -242,7 +242,7 @@ impl Decoder {
         self.data_left > 0
     }
 
-    /// The number of bytes needed to decode the frame that begins with `known`, as far as those tell.
+    /// The number of bytes needed to decode the frame that begins with `known`, as far as those show.
     fn size(known: &[u8]) -> Result<usize, Violation> {
         let Some((kind, length)) = header(known) else {
             return Ok(HEADER);

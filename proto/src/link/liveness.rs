@@ -69,7 +69,7 @@ impl Liveness {
         self.received = now;
     }
 
-    /// The time since then.
+    /// The time since bytes last arrived.
     pub fn silence(&self, now: Duration) -> Duration {
         now.saturating_sub(self.received)
     }

@@ -1,4 +1,4 @@
-//! Bad input, and the timers. `pontoon_net::link` tests whole tunnels over links that break.
+//! Tests of the link protocol's validation and timers. `pontoon_net::link` tests whole tunnels over links that fail.
 
 use super::frame::{CONTROL_MAX, DATA_MAX, put_data_header};
 use super::*;

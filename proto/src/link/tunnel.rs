@@ -381,7 +381,7 @@ impl Tunnel {
         }
     }
 
-    /// Has the next [`Self::transmit`] acknowledge everything.
+    /// Makes the next [`Self::transmit`] acknowledge everything.
     pub fn request_ack(&mut self) {
         self.receive.is_ack_due = true;
     }
