@@ -1,19 +1,17 @@
-//! Answers one question: bytes in, bytes out.
+//! Builds the response to one DNS query. Does no I/O: the view, the rotation and the message are arguments.
 //!
-//! | a message that | gets | by |
+//! | message | response | specified in |
 //! | --- | --- | --- |
-//! | is no whole head, or an answer | nothing | |
-//! | is no query | NOTIMP | RFC 1035 4.1.1 |
-//! | breaks the form | FORMERR | RFC 1035, 6891 6.1.1, 7871 7.2.1, 9619 |
-//! | has EDNS of another version | BADVERS | RFC 6891 6.1.3 |
-//! | asks for another class, another zone, or a transfer | REFUSED | |
-//! | asks before this node knows the cluster, or where all that is ready has names that can't be looked up | SERVFAIL | |
-//! | asks a withdrawn node for the nearest region's addresses | SERVFAIL | O-DNS-1 |
-//! | asks for a name that there isn't | NXDOMAIN with SOA | RFC 2308 |
-//! | asks a name for what it doesn't have | no records, with SOA | RFC 2308 |
-//! | asks for ANY | HINFO | RFC 8482 4.2 |
-//!
-//! Pure: the view, the rotation and the bytes come in.
+//! | shorter than a header, or itself a response | none | |
+//! | opcode other than QUERY | NOTIMP | RFC 1035 4.1.1 |
+//! | malformed | FORMERR | RFC 1035, 6891 6.1.1, 7871 7.2.1, 9619 |
+//! | unknown EDNS version | BADVERS | RFC 6891 6.1.3 |
+//! | another class, another zone, or a zone transfer | REFUSED | |
+//! | the cluster is not known yet, or no ready node's name resolves | SERVFAIL | |
+//! | the nearest region's addresses, while this node is withdrawn | SERVFAIL | O-DNS-1 |
+//! | unknown name | NXDOMAIN with SOA | RFC 2308 |
+//! | known name without records of that type | no records, with SOA | RFC 2308 |
+//! | type ANY | HINFO | RFC 8482 4.2 |
 
 use super::query::{self, Head, ReadError, Request, SUBNET};
 use super::view::{Isolation, Node, Service, View};
@@ -28,36 +26,33 @@ use trust_dns_resolver::proto::rr::rdata::opt::EdnsOption;
 use trust_dns_resolver::proto::rr::rdata::{A, AAAA, HINFO, NS, SOA, SRV};
 use trust_dns_resolver::proto::rr::{DNSClass, Name, RData, Record, RecordType};
 
-/// The largest answer by UDP: what crosses IPv6's smallest MTU in one piece, so that nobody depends on
-/// fragments (the DNS flag day of 2020).
+/// The size limit of a UDP response. It fits IPv6's minimum MTU, which avoids fragmentation (DNS flag day 2020).
 pub(super) const UDP_MAX: u16 = 1_232;
 
-/// The largest answer by UDP to somebody who doesn't say more, RFC 1035 4.2.1.
+/// The size limit of a UDP response to a client without EDNS (RFC 1035 4.2.1).
 const UDP_PLAIN: u16 = 512;
 
-/// The most nodes, or addresses, in one answer; of more, each answer has others. Over TCP they fill about
-/// 12 KiB.
+/// Maximum number of nodes or addresses in one response, about 12 KiB over TCP. Larger sets are rotated.
 const NODES_MAX: usize = 64;
 
-/// How long the records of nodes count that don't depend on who is ready: a node changes its address
-/// only with a restart.
+/// The TTL of a node's own records. They don't depend on readiness, and an address changes only with a restart.
 const NODE_TTL: u32 = 60;
 
-/// How long the names of the servers count.
+/// The TTL of NS records.
 const SERVER_TTL: u32 = 3_600;
 
-/// Serial, refresh, retry and expire of the SOA record. There are no transfers, so nobody compares
-/// serials; all servers say the same.
+/// Serial, refresh, retry and expire of the SOA record. They are constant: without zone transfers, serials are not
+/// compared.
 const SOA_NUMBERS: (u32, i32, i32, i32) = (1, 3_600, 600, 86_400);
 
-/// How a question was answered.
+/// The outcome of a query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the names of the codes")]
 pub enum Outcome {
     Answered,
     NoData,
     NxDomain,
-    /// By UDP it would be too long, or comes too often: the client is to ask by TCP.
+    /// The response is too long for UDP, or the source is rate-limited. The client should retry over TCP.
     Truncated,
     FormErr,
     ServFail,
@@ -67,7 +62,7 @@ pub enum Outcome {
 }
 
 impl Outcome {
-    /// All of them, in order.
+    /// All variants, in declaration order.
     pub const ALL: [Outcome; 9] = [
         Self::Answered,
         Self::NoData,
@@ -80,7 +75,7 @@ impl Outcome {
         Self::BadVers,
     ];
 
-    /// For metrics and the log.
+    /// The label in metrics and logs.
     pub fn label(self) -> &'static str {
         match self {
             Self::Answered => "answered",
@@ -108,41 +103,41 @@ impl Outcome {
     }
 }
 
-/// How a question came.
+/// The transport on which a query arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Transport {
     Udp,
-    /// By UDP, from a source over its rate: the answer only says that TCP works.
+    /// UDP from a source over its rate limit. The response is empty and truncated, so that the client retries over TCP.
     UdpLimited,
     Tcp,
 }
 
-/// What is sent, and what is counted.
+/// An encoded response, with the details for metrics.
 #[derive(Debug)]
 pub(super) struct Reply {
     pub(super) bytes: Vec<u8>,
     pub(super) outcome: Outcome,
-    /// None when there was no question.
+    /// `None` if the question could not be parsed.
     pub(super) question: Option<Query>,
 }
 
-/// Why a message gets no answer.
+/// The reason why a message gets no response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Dropped {
     /// It is shorter than a header.
     Short,
-    /// It is an answer itself.
+    /// It is itself a response.
     Response,
-    /// Its source is over the rate.
+    /// Its source exceeds the rate limit.
     Rate,
-    /// The kernel had no room for the answer.
+    /// The socket's send buffer was full.
     Unsent,
-    /// The answer could not be written: a bug.
+    /// The response could not be encoded, which is a bug.
     Broken,
 }
 
 impl Dropped {
-    /// All of them, in order.
+    /// All variants, in declaration order.
     pub(super) const ALL: [Dropped; 5] = [
         Self::Short,
         Self::Response,
@@ -151,7 +146,7 @@ impl Dropped {
         Self::Broken,
     ];
 
-    /// For metrics.
+    /// The label in metrics.
     pub(super) fn label(self) -> &'static str {
         match self {
             Self::Short => "short",
@@ -163,7 +158,7 @@ impl Dropped {
     }
 }
 
-/// Answers one message. `rotation` is any number; the order of the records is rotated by it.
+/// Builds the response to one message. The records are rotated by `rotation`, which can be any number.
 pub(super) fn answer(
     zone: &Zone,
     view: Option<&View>,
@@ -196,7 +191,7 @@ pub(super) fn answer(
     answer.finish(outcome, request, transport)
 }
 
-/// An answer without records, to what could not be read.
+/// An error response without records, for a message that could not be parsed.
 fn error(head: Head, question: Option<Query>, outcome: Outcome) -> Result<Reply, Dropped> {
     let mut message = empty(head, question.as_ref());
     message.metadata.response_code = outcome.code();
@@ -214,17 +209,17 @@ fn empty(head: Head, question: Option<&Query>) -> Message {
     message
 }
 
-/// An answer that is being written.
+/// A response under construction.
 struct Answer<'a> {
     zone: &'a Zone,
     rotation: usize,
     message: Message,
-    /// How many bits of the client's address this is good for.
+    /// The ECS scope: the number of bits of the client's address for which the response is valid.
     scope: u8,
 }
 
 impl Answer<'_> {
-    /// Finds the records.
+    /// Looks up the queried name and adds its records.
     fn resolve(
         &mut self,
         view: Option<&View>,
@@ -244,7 +239,7 @@ impl Answer<'_> {
         self.message.metadata.authoritative = true;
         let address = matches!(kind, RecordType::A | RecordType::AAAA);
         let Some(view) = view else {
-            // What the zone itself is, this node knows by its configuration.
+            // The SOA and NS records come from the configuration, so they need no view.
             if !labels.is_empty() || address {
                 self.message.metadata.authoritative = false;
                 return Ok(Outcome::ServFail);
@@ -268,7 +263,7 @@ impl Answer<'_> {
             Some(region) => vec![view.offering(region.number, service)],
             None => self.nearest(view, service, request, from),
         };
-        // Others may know where those nodes are: that there is nothing would be believed for a while.
+        // Another server may be able to resolve those nodes, and resolvers would cache an empty response.
         if fits && nodes.iter().all(Vec::is_empty) && view.has_unresolved(service) {
             self.message.metadata.authoritative = false;
             return Ok(Outcome::ServFail);
@@ -276,7 +271,7 @@ impl Answer<'_> {
         self.put(view, entry, request, nodes)
     }
 
-    /// The regions' nodes, the nearest first, for whoever asks.
+    /// The nodes that offer `service`, grouped by region, nearest to the client first.
     fn nearest<'v>(
         &mut self,
         view: &'v View,
@@ -295,7 +290,7 @@ impl Answer<'_> {
         nearest
     }
 
-    /// Writes the records of the wanted type that a name has.
+    /// Adds the entry's records of the requested type.
     fn put(
         &mut self,
         view: &View,
@@ -336,7 +331,7 @@ impl Answer<'_> {
                 RecordType::A | RecordType::AAAA,
             ) => {
                 let nodes = nodes.into_iter().next().unwrap_or_default();
-                // Nodes behind one balancer share its addresses, and each is answered once (RFC 2181 5).
+                // Nodes behind one load balancer share its addresses, and duplicates are not allowed (RFC 2181 5).
                 let all = nodes
                     .iter()
                     .flat_map(|node| &node.endpoint(Service::Client).addresses);
@@ -371,7 +366,7 @@ impl Answer<'_> {
         Ok(Outcome::Answered)
     }
 
-    /// The SRV record of a node. Its addresses go along (RFC 2782).
+    /// Returns a node's SRV record, and adds its addresses to the additional section (RFC 2782).
     fn target(
         &mut self,
         name: &Name,
@@ -393,7 +388,7 @@ impl Answer<'_> {
         ))
     }
 
-    /// The addresses of a server that is a node of this zone.
+    /// Adds glue records if the name server is a node of this zone.
     fn glue(&mut self, view: &View, server: &Name) {
         let labels = self.zone.labels(server).unwrap_or_default();
         if let Entry::Node(node, service) = lookup(self.zone, view, &labels) {
@@ -404,7 +399,7 @@ impl Answer<'_> {
         }
     }
 
-    /// Adds OPT, and shortens the answer where it doesn't fit.
+    /// Adds the OPT record and encodes the response, truncating it if it is too long.
     fn finish(
         mut self,
         outcome: Outcome,
@@ -422,7 +417,7 @@ impl Answer<'_> {
             let mut opt = Edns::new();
             opt.set_max_payload(UDP_MAX).set_dnssec_ok(edns.dnssec_ok);
             if let Some(subnet) = &edns.subnet {
-                // Caches take it that what is not there is there for nobody (RFC 7871 7.4).
+                // Resolvers cache negative responses for all clients (RFC 7871 7.4).
                 let scope = match outcome {
                     Outcome::Answered => self.scope,
                     _ => 0,
@@ -436,7 +431,7 @@ impl Answer<'_> {
         let write = |message: &Message| message.to_vec().map_err(|_| Dropped::Broken);
         let mut bytes = write(&self.message)?;
         if bytes.len() > most && !self.message.additionals.is_empty() {
-            // Those are a courtesy, and nothing is said of their absence (RFC 2181 9).
+            // Additional records are optional, so omitting them doesn't set TC (RFC 2181 9).
             self.message.additionals.clear();
             bytes = write(&self.message)?;
         }
@@ -447,7 +442,7 @@ impl Answer<'_> {
                 question,
             });
         }
-        // Half a set of records could be mistaken for a whole one.
+        // A partial record set could be mistaken for a complete one.
         Ok(Reply {
             bytes: write(&self.message.truncate())?,
             outcome: Outcome::Truncated,
@@ -473,8 +468,8 @@ fn of_kind(name: &Name, ttl: u32, kind: RecordType, addresses: &[IpAddr]) -> Vec
         .collect()
 }
 
-/// The record that says who answers, and for how long it counts that something is not there: as long as
-/// anything else, because a node that comes back shouldn't wait for it.
+/// The zone's SOA record. Its negative-caching TTL is as short as the usual TTL, so that a recovered node is found
+/// quickly.
 fn soa(zone: &Zone) -> Record {
     let (serial, refresh, retry, expire) = SOA_NUMBERS;
     let primary = zone.servers.first().unwrap_or(&zone.name).clone();

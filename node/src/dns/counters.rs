@@ -1,5 +1,4 @@
-//! What is counted of questions, and which refusals get a line in the log. `docs/reference/metrics.md` explains
-//! each series.
+//! DNS metrics, and rate-limited logging of rejected queries. `docs/reference/metrics.md` explains each series.
 
 use super::answer::{Dropped, Outcome};
 use pontoon_net::metrics::{Counter, Gauge, header, sample};
@@ -10,7 +9,7 @@ use std::time::Duration;
 use trust_dns_resolver::proto::op::Query;
 use trust_dns_resolver::proto::rr::RecordType;
 
-/// The types that are counted one by one; then `other`, and `none` for what had no question.
+/// The values of the `type` label. `none` is for messages without a valid question.
 const TYPES: [(&str, Option<RecordType>); 8] = [
     ("A", Some(RecordType::A)),
     ("AAAA", Some(RecordType::AAAA)),
@@ -25,10 +24,10 @@ const TYPES: [(&str, Option<RecordType>); 8] = [
 const OTHER: usize = TYPES.len() - 2;
 const NONE: usize = TYPES.len() - 1;
 
-/// The least time between two lines of one outcome.
+/// The minimum interval between two log lines for the same outcome.
 const LINE_EVERY: Duration = Duration::from_secs(1);
 
-/// The counts.
+/// The DNS server's counters.
 #[derive(Debug, Default)]
 pub struct Counters {
     queries: [[Counter; Outcome::ALL.len()]; TYPES.len()],
@@ -39,12 +38,12 @@ pub struct Counters {
     refusals: [LogLimit; Outcome::ALL.len()],
 }
 
-/// Lets one line a second through to the log.
+/// Limits logging to one line per second.
 #[derive(Debug, Default)]
 struct LogLimit {
-    /// When there may be another line, in milliseconds.
+    /// The earliest time of the next line, in milliseconds.
     next: AtomicU64,
-    /// Number of lines that were left out since the last one.
+    /// Number of lines suppressed since the last one.
     skipped: AtomicU64,
 }
 
@@ -53,7 +52,7 @@ impl Counters {
         self.dropped[why as usize].add();
     }
 
-    /// Counts an answer. What was refused gets a line, but no more than one a second for each outcome.
+    /// Counts a response. Logs errors, at most once per second for each outcome.
     pub(super) fn answered(
         &self,
         outcome: Outcome,
@@ -67,7 +66,7 @@ impl Counters {
         });
         self.queries[kind][outcome as usize].add();
         match outcome {
-            // What clients and caches ask all the time.
+            // These outcomes are routine.
             Outcome::Answered | Outcome::NoData | Outcome::NxDomain | Outcome::Truncated => return,
             Outcome::FormErr
             | Outcome::ServFail
@@ -87,7 +86,7 @@ impl Counters {
         }
     }
 
-    /// Writes all of it as metrics. Every label value is there from the start.
+    /// Renders the counters as Prometheus metrics, including series that are still zero.
     pub fn render(&self, out: &mut String) {
         let get = |count: &Counter| count.get() as f64;
         let name = "pontoon_dns_queries_total";
@@ -137,7 +136,7 @@ impl Counters {
 }
 
 impl LogLimit {
-    /// The number of lines that were left out since the last one, if there may be one now.
+    /// If a line may be logged now, returns the number of lines suppressed since the last one.
     fn allow(&self, now: Duration) -> Option<u64> {
         let now = now.as_millis() as u64;
         let next = self.next.load(Relaxed);
@@ -194,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_of_refusals_is_a_line_a_second_and_says_how_many_more_there_were() {
+    fn logs_once_per_second_and_counts_suppressed_lines() {
         let line = LogLimit::default();
         let said = |ms| line.allow(Duration::from_millis(ms));
         assert_eq!(said(0), Some(0));

@@ -1,15 +1,10 @@
-//! Which nodes are ready: what each says of itself, and what counts of those that are silent.
+//! Tracks which nodes are ready, and builds the view from which the DNS server responds.
 //!
-//! ```text
-//!             says that it is ready                says that it is not, or is gone
-//! Unknown ───────────────────────────▶ In ◀─────────────────────────────────────▶ Out
-//! ```
+//! A node that responds to pings reports its own readiness. An unresponsive node keeps its last state until `SILENT`
+//! has passed and a catalog quorum has acknowledged a heartbeat that this node sent after the pings began to fail. So a
+//! partitioned node keeps serving its last known state, and doesn't declare all others dead (H-6).
 //!
-//! A silent node is gone when it has been silent for a while, and a quorum of the catalog's group has
-//! confirmed a beat of this node that was sent since the silence began. So a node that is cut off from
-//! the others keeps answering what it last knew, and doesn't call everybody else gone (H-6).
-//!
-//! Pure: time comes in as a span since any fixed moment.
+//! Does no I/O. Time is passed in as a duration since any fixed instant.
 
 use super::view::{Endpoint, Isolation, Node, Region, Service, View};
 use pontoon_net::discovery::address::Address;
@@ -19,69 +14,68 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long a node may be silent. Nodes are pinged once a second, and a ping that fails is silence: this
-/// is two pings that failed.
+/// How long a node may be unresponsive. Nodes are pinged once per second, so this is two failed pings.
 const SILENT: Duration = Duration::from_millis(1_500);
 
-/// What this node knows of the cluster at one moment.
+/// This node's current knowledge of the cluster.
 #[derive(Clone, Debug, Default)]
 pub struct Snapshot {
     /// The region of this node, once the catalog has it.
     pub own: Option<RegionId>,
-    /// Whether this node takes traffic.
+    /// Whether this node is ready for traffic.
     pub ready: bool,
-    /// Since this node's last beat in the catalog's group that a quorum confirmed was sent.
+    /// The time since this node sent its last catalog heartbeat that a quorum acknowledged.
     pub beat_age: Option<Duration>,
     /// The effect of a lost quorum.
     pub isolation: Isolation,
-    /// The regions that there are.
+    /// All regions.
     pub regions: Vec<Region>,
-    /// The nodes that there are, this one included.
+    /// All nodes, including this one.
     pub nodes: Vec<Member>,
 }
 
 /// One node of the catalog.
 #[derive(Clone, Debug)]
 pub struct Member {
-    /// Its number.
+    /// The node's id.
     pub number: NodeId,
-    /// Its name.
+    /// The node's name.
     pub name: String,
-    /// Where it is.
+    /// The node's region.
     pub region: RegionId,
-    /// What it advertises, by [`Service`].
+    /// The advertised addresses, indexed by [`Service`].
     pub advertised: [String; 4],
-    /// Whether it last said that it is ready; none while it is silent.
+    /// The readiness that the node last reported. `None` while it is unresponsive.
     pub says_ready: Option<bool>,
-    /// The cluster has replaced it in its groups.
+    /// The cluster has declared the node dead and replaced it in its Raft groups.
     pub dead: bool,
 }
 
-/// What is remembered of one node.
+/// The tracked state of one node.
 #[derive(Clone, Copy, Debug, Default)]
 struct Seen {
-    /// What it last said; false when it is gone; none while nothing is known.
+    /// The last reported readiness. False once the node counts as dead, and `None` while it is unknown.
     ready: Option<bool>,
     silent_since: Option<Duration>,
 }
 
-/// The addresses of names that nodes advertise; none of a name that was looked up in vain.
+/// The resolved addresses of advertised host names. `None` if the lookup failed.
 pub(super) type Hosts = BTreeMap<String, Option<Vec<IpAddr>>>;
 
-/// The nodes as they were last known.
+/// The last known state of all nodes.
 #[derive(Debug, Default)]
 pub(super) struct Liveness {
-    /// Answers may have loopback addresses.
+    /// Responses may contain loopback addresses.
     local: bool,
-    /// This node has been ready, so its replicas are no empty ones.
+    /// This node has been ready at least once, so its replicas are not empty.
     joined: bool,
-    /// It has heard of everybody, too.
+    /// In addition, the state of every node has been known at least once.
     settled: bool,
     seen: BTreeMap<NodeId, Seen>,
 }
 
 impl Liveness {
-    /// Nothing is known yet. `local`: questions come from this machine only, so answers may have loopback addresses.
+    /// If `local`, queries come only from this machine, so responses may contain loopback addresses.
     pub(super) fn new(local: bool) -> Self {
         Self {
             local,
@@ -89,9 +83,10 @@ impl Liveness {
         }
     }
 
-    /// Makes the view of a snapshot. None while too little is known to answer: this node was never ready, or since
-    /// its start there is a node that it neither heard nor missed for long enough, or a name that was not
-    /// looked up (`looked_up`). A node that comes later is not ready before it says so.
+    /// Builds the view from a snapshot.
+    ///
+    /// After startup, returns `None` until this node has been ready, every node has responded or timed out, and all
+    /// advertised names are `looked_up`. A node that joins later counts as not ready until it reports otherwise.
     pub(super) fn view(
         &mut self,
         now: Duration,
@@ -132,7 +127,7 @@ impl Liveness {
         })
     }
 
-    /// Where an advertised address leads.
+    /// Converts an advertised address to usable IP addresses and a port.
     fn endpoint(&self, advertised: &str, hosts: &Hosts) -> Endpoint {
         let (mut addresses, port, unresolved) = match advertised.parse() {
             Ok(Address::Socket(socket)) => (vec![socket.ip()], socket.port(), false),
@@ -145,7 +140,7 @@ impl Liveness {
                     unresolved,
                 )
             }
-            // A service has no address of its own.
+            // An SRV name has no address of its own.
             Ok(Address::Service { .. }) | Err(_) => return Endpoint::default(),
         };
         addresses.retain(|address| why_unusable(*address, self.local).is_none());
@@ -156,8 +151,8 @@ impl Liveness {
         }
     }
 
-    /// The advertised names that have to be looked up, and the addresses that are of no use. A name in the zone
-    /// itself would be looked up here.
+    /// Returns the advertised names to resolve, and the advertised addresses that are unusable. A name inside the zone
+    /// is unusable, because its lookup would come back to this server.
     pub(super) fn advertised(
         &self,
         snapshot: &Snapshot,
@@ -191,7 +186,7 @@ impl Liveness {
     }
 }
 
-/// Why clients could not connect to an address.
+/// The reason why clients could not connect to `address`, if any.
 fn why_unusable(address: IpAddr, local: bool) -> Option<&'static str> {
     match address {
         address if address.is_unspecified() => {
@@ -205,7 +200,7 @@ fn why_unusable(address: IpAddr, local: bool) -> Option<&'static str> {
 }
 
 impl Seen {
-    /// `confirmed`: when this node's last beat was sent that a quorum confirmed.
+    /// `confirmed` is the send time of this node's last heartbeat that a quorum acknowledged.
     fn update(&mut self, now: Duration, says_ready: Option<bool>, confirmed: Option<Duration>) {
         if says_ready.is_some() {
             (self.ready, self.silent_since) = (says_ready, None);
@@ -218,10 +213,10 @@ impl Seen {
     }
 }
 
-/// What is wrong with an advertised address, for the log.
+/// An advertised address that is omitted from responses, and the reason, for the log.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Unusable {
-    /// Whose, and of what.
+    /// The name of the node that advertises it.
     pub(super) node: String,
     pub(super) service: &'static str,
     pub(super) advertised: String,
@@ -245,7 +240,7 @@ mod tests {
         }
     }
 
-    /// This node, and another one that says so.
+    /// A snapshot of this node and a second one, which reports `says_ready`.
     fn snapshot(says_ready: Option<bool>, beat_age: Option<Duration>) -> Snapshot {
         Snapshot {
             own: Some(RegionId(1)),
@@ -257,14 +252,14 @@ mod tests {
         }
     }
 
-    /// Whether the other one is ready.
+    /// Whether the second node is ready in the view.
     fn look(liveness: &mut Liveness, now: Duration, snapshot: &Snapshot) -> Option<bool> {
         let view = liveness.view(now, snapshot, &Hosts::new(), true)?;
         Some(view.nodes[1].ready)
     }
 
     #[test]
-    fn a_word_counts_at_once_and_silence_after_two_pings() {
+    fn reports_apply_immediately_and_timeouts_after_two_pings() {
         let mut liveness = Liveness::default();
         let beat = Some(Duration::ZERO);
         assert_eq!(
@@ -301,13 +296,13 @@ mod tests {
     }
 
     #[test]
-    fn h_6_a_node_that_is_cut_off_answers_what_it_last_knew() {
+    fn h_6_partitioned_node_serves_last_known_state() {
         let mut liveness = Liveness::default();
         let beat = Some(Duration::ZERO);
         look(&mut liveness, S, &snapshot(Some(true), beat));
         for second in 2..100 {
             let now = second * S;
-            // The last confirmed beat was sent as the silence began.
+            // The last acknowledged heartbeat was sent just as the pings began to fail.
             let late = snapshot(None, Some(now - 2 * S));
             assert_eq!(look(&mut liveness, now, &late), Some(true));
         }
@@ -315,12 +310,12 @@ mod tests {
             look(&mut liveness, 100 * S, &snapshot(None, None)),
             Some(true)
         );
-        // It is among the others again, and one of them is not.
+        // The partition has healed, but the other node is still unresponsive.
         assert_eq!(
             look(&mut liveness, 101 * S, &snapshot(None, beat)),
             Some(false)
         );
-        // What was gone stays gone.
+        // A dead node stays dead without a quorum.
         assert_eq!(
             look(&mut liveness, 102 * S, &snapshot(None, None)),
             Some(false)
@@ -328,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_answers_only_once_it_was_ready_and_knows_of_everybody() {
+    fn no_view_until_ready_and_all_nodes_are_known() {
         let mut liveness = Liveness::default();
         let beat = Some(Duration::ZERO);
         let mut starting = snapshot(Some(true), beat);
@@ -348,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_are_taken_as_they_are_names_are_looked_up_and_the_rest_is_said() {
+    fn advertised_names_are_resolved_and_unusable_addresses_reported() {
         let mut snapshot = snapshot(Some(true), None);
         snapshot.nodes[1].advertised = [
             "n2.example.com:81".to_owned(),
@@ -385,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn loopback_is_an_answer_only_to_questions_from_this_machine() {
+    fn loopback_addresses_are_served_only_by_a_local_server() {
         let mut snapshot = snapshot(Some(true), None);
         let own = |port| format!("127.0.0.1:{port}");
         snapshot.nodes[0].advertised = [1, 2, 3, 4].map(own);

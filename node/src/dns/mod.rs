@@ -1,16 +1,15 @@
-//! A DNS server for the cluster's own zone: where the nearest nodes are, and which are ready.
+//! An authoritative DNS server for the cluster's zone. It directs clients to the nearest ready nodes.
 //!
 //! ```text
 //! snapshot ──▶ liveness ──▶ view ──▶ answer ◀── query ◀── udp, tcp
-//!                 ▲
-//!               hosts (names that nodes advertise, looked up by discovery)
 //! ```
 //!
-//! [`zone`] has the names, [`view`] what is known and which region is the nearest, [`liveness`] which nodes are
-//! ready, [`answer`] the rules of the protocol, and [`rate`] the limit for each source. The regions of clients are in
-//! `config/prefixes.rs`. This file keeps the view current. Answers read it through one pointer and take no lock.
+//! [`zone`] defines the names, [`liveness`] tracks which nodes are ready, [`view`] orders regions by distance,
+//! [`answer`] implements the protocol, and [`rate`] limits each source. `config/prefixes.rs` maps client addresses to
+//! regions. This file keeps the view current, and resolves the host names that nodes advertise for `liveness`. Queries
+//! read the view without a lock.
 //!
-//! It is off unless `[dns_service]` says where to listen. `docs/guides/dns.md` is for operators. Left out: DNSSEC,
+//! The server is off unless `[dns_service]` has a listen address; see `docs/guides/dns.md`. Not supported: DNSSEC, zone
 //! transfers, updates, cookies (RFC 7873), DNS over TLS or HTTPS.
 
 pub mod answer;
@@ -46,33 +45,32 @@ use std::time::Duration;
 use tokio::time::Instant;
 use view::View;
 
-/// How often the view is made anew: a change is in the answers this much later at most.
+/// How often the view is rebuilt, and so the longest delay until responses reflect a change.
 const VIEW_EVERY: Duration = Duration::from_millis(250);
 
-/// How often advertised names are looked up. Discovery remembers answers for as long as they count, so
-/// most of these ask nobody.
+/// How often advertised names are resolved. Discovery caches results for their TTL, so most lookups send no query.
 const RESOLVE_EVERY: Duration = Duration::from_secs(1);
 
-/// Maximum number of advertised names that are looked up, all at the same time.
+/// Maximum number of advertised names that are resolved. The lookups run concurrently.
 const HOSTS_MAX: usize = 256;
 
-/// The two sockets of one address.
+/// The server's sockets, both bound to the same address.
 #[derive(Debug)]
 pub struct Sockets {
-    /// For messages.
+    /// The UDP socket.
     pub udp: UdpSocket,
-    /// For connections.
+    /// The TCP listener.
     pub tcp: TcpListener,
 }
 
-/// Returns what this node knows now, without waiting.
+/// Returns a snapshot of the cluster without blocking.
 pub type Observe = Arc<dyn Fn() -> Snapshot + Send + Sync>;
 
-/// What all tasks of the service share.
+/// The state shared by the server's tasks.
 struct Shared {
     zone: Zone,
     rate: u32,
-    /// None while too little is known.
+    /// `None` until enough of the cluster is known.
     view: ArcSwapOption<View>,
     hosts: ArcSwap<Hosts>,
     wanted: ArcSwap<BTreeSet<Arc<str>>>,
@@ -118,10 +116,10 @@ impl Shared {
         self.started.elapsed()
     }
 
-    /// The answer to a message, if it gets one.
+    /// Returns the response to a message, or `None` if it is dropped.
     fn answer(&self, bytes: &[u8], from: SocketAddr, transport: Transport) -> Option<Vec<u8>> {
         let view = self.view.load();
-        // Not a count: who asks for A and AAAA in turn would get A in the same order for ever.
+        // With a counter, a client that alternates between A and AAAA could always get the same order.
         let rotation = u32::from_le_bytes(random::bytes()) as usize;
         let view = view.as_deref();
         match answer::answer(&self.zone, view, bytes, from.ip(), transport, rotation) {
@@ -139,7 +137,7 @@ impl Shared {
     }
 }
 
-/// Keeps the view current, and logs each advertised address that is of no use, once.
+/// Keeps the view current, and logs each unusable advertised address once.
 async fn keep_view(shared: Arc<Shared>, mut liveness: Liveness, observe: Observe) {
     let mut said = BTreeSet::new();
     loop {
@@ -176,13 +174,13 @@ async fn keep_view(shared: Arc<Shared>, mut liveness: Liveness, observe: Observe
     }
 }
 
-/// Looks up the names that nodes advertise, and logs when one can't be found any more.
+/// Periodically resolves the names that nodes advertise, and logs when a lookup starts to fail.
 async fn resolve_hosts(shared: Arc<Shared>) {
     let mut failed: BTreeSet<Arc<str>> = BTreeSet::new();
     loop {
         let wanted = shared.wanted.load_full();
         let found = wanted.iter().take(HOSTS_MAX).map(async |host| {
-            // Any port does.
+            // The port is irrelevant.
             let found = discovery::resolve(&format!("{host}:1")).await;
             (host.clone(), found)
         });

@@ -1,10 +1,7 @@
-//! Reads questions.
+//! Parses DNS queries. Does no I/O.
 //!
-//! Names are read by the library; the records behind the question are walked here, because only one of
-//! them matters, OPT (RFC 6891), and because of its options only one does, the client's subnet (RFC
-//! 7871), whose form has to be checked more strictly than the library does.
-//!
-//! Pure.
+//! The DNS library parses names. The records after the question are parsed here, because only OPT (RFC 6891) matters,
+//! and its client subnet option (RFC 7871) needs stricter validation than the library's.
 
 use crate::config::prefixes::Prefix;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -12,13 +9,13 @@ use trust_dns_resolver::proto::op::Query;
 use trust_dns_resolver::proto::rr::{Name, RecordType};
 use trust_dns_resolver::proto::serialize::binary::{BinDecodable as _, BinDecoder, DecodeError};
 
-/// The length of a message's head, RFC 1035 4.1.1.
+/// The length of a message header (RFC 1035 4.1.1).
 const HEAD: usize = 12;
 
-/// The code of the option with the client's subnet, RFC 7871 6.
+/// The code of the EDNS Client Subnet option (RFC 7871 6).
 pub(super) const SUBNET: u16 = 8;
 
-/// What of a head comes back with every answer.
+/// The header fields that every response echoes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Head {
     pub(super) id: u16,
@@ -26,7 +23,7 @@ pub(super) struct Head {
     pub(super) recursion_desired: bool,
 }
 
-/// A question, and what came with it.
+/// A parsed query.
 #[derive(Clone, Debug)]
 pub(super) struct Request {
     pub(super) head: Head,
@@ -38,23 +35,23 @@ pub(super) struct Request {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Edns {
     pub(super) version: u8,
-    /// How much may be sent by UDP.
+    /// The largest UDP response that the client accepts, in bytes.
     pub(super) payload: u16,
     pub(super) dnssec_ok: bool,
     pub(super) subnet: Option<Subnet>,
 }
 
-/// The client on whose behalf a resolver asks.
+/// The EDNS Client Subnet option: the client on whose behalf a resolver queries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Subnet {
-    /// The option's data as they came; an answer repeats them, but for the scope.
+    /// The raw option data. The response echoes it, except for the scope.
     pub(super) data: Vec<u8>,
-    /// None when the resolver keeps its client to itself, by a prefix of no length.
+    /// `None` if the resolver hides its client with a zero-length prefix.
     pub(super) client: Option<Prefix>,
 }
 
 impl Subnet {
-    /// The data of the answer's option: the scope is the fourth byte.
+    /// The option data for the response. The scope is the fourth byte.
     pub(super) fn scoped(&self, scope: u8) -> Vec<u8> {
         let mut data = self.data.clone();
         if let Some(byte) = data.get_mut(3) {
@@ -64,20 +61,20 @@ impl Subnet {
     }
 }
 
-/// Why a message can't be read as a question.
+/// The reason why a message is not a valid query.
 #[derive(Clone, Debug)]
 pub(super) enum ReadError {
-    /// Too short to be answered.
+    /// Shorter than a header.
     Short,
-    /// An answer. Two servers that answer answers would never stop.
+    /// The message is a response. Responding to it could start an endless loop between two servers.
     Response,
-    /// Another operation than a query.
+    /// The opcode is not QUERY.
     Opcode(Head),
-    /// It breaks the rules; with its question, if that could be read.
+    /// The message is malformed. Includes the question if that could be parsed.
     Malformed(Head, Option<Query>),
 }
 
-/// Reads a message.
+/// Parses a message.
 pub(super) fn read(bytes: &[u8]) -> Result<Request, ReadError> {
     let Some(head_bytes) = bytes.first_chunk::<HEAD>() else {
         return Err(ReadError::Short);
@@ -95,7 +92,7 @@ pub(super) fn read(bytes: &[u8]) -> Result<Request, ReadError> {
     if head.opcode != 0 {
         return Err(ReadError::Opcode(head));
     }
-    // A query has one question, RFC 9619, and no answers.
+    // A query has exactly one question (RFC 9619) and no answer records.
     let [questions, answers, authorities, additionals] = [4, 6, 8, 10].map(word);
     if questions != 1 || answers != 0 {
         return Err(ReadError::Malformed(head, None));
@@ -114,7 +111,7 @@ pub(super) fn read(bytes: &[u8]) -> Result<Request, ReadError> {
     }
 }
 
-/// Something that is not as the RFCs have it.
+/// A format error.
 struct Broken;
 
 impl From<DecodeError> for Broken {
@@ -123,8 +120,8 @@ impl From<DecodeError> for Broken {
     }
 }
 
-/// Walks the records behind the question. Each takes eleven bytes at least, so the counts of a head
-/// can't make this long.
+/// Scans the records after the question for OPT. Each takes at least 11 bytes, so the message's length limits the loop,
+/// whatever counts the header claims.
 fn records(
     decoder: &mut BinDecoder<'_>,
     authorities: u16,
@@ -141,7 +138,7 @@ fn records(
         if RecordType::from(kind) != RecordType::OPT {
             continue;
         }
-        // One at most, of the root, and among the additionals: RFC 6891 6.1.1.
+        // At most one OPT is allowed, with the root name, in the additional section (RFC 6891 6.1.1).
         if edns.is_some() || !name.is_root() || number < u32::from(authorities) {
             return Err(Broken);
         }
@@ -171,7 +168,7 @@ fn subnet(mut options: &[u8]) -> Result<Option<Subnet>, Broken> {
         let [code, length] = [[head[0], head[1]], [head[2], head[3]]].map(u16::from_be_bytes);
         let (data, rest) = rest.split_at_checked(usize::from(length)).ok_or(Broken)?;
         options = rest;
-        // Some tools leave the family out when they name nobody: that is as good as no option.
+        // Some tools send family 0 if there is no client. That counts as no option.
         if code == SUBNET && found.is_none() && data != [0; 4] {
             found = Some(Subnet {
                 data: data.to_vec(),
@@ -182,8 +179,7 @@ fn subnet(mut options: &[u8]) -> Result<Option<Subnet>, Broken> {
     Ok(found)
 }
 
-/// Reads the option's data: family, source prefix, scope, and the address as far as the prefix goes,
-/// with zeros behind it (RFC 7871 6).
+/// Parses the option data: family, source prefix length, scope, and the address prefix, padded with zeros (RFC 7871 6).
 fn client(data: &[u8]) -> Result<Option<Prefix>, Broken> {
     let (head, address) = data.split_first_chunk::<4>().ok_or(Broken)?;
     let (family, source, scope) = (u16::from_be_bytes([head[0], head[1]]), head[2], head[3]);
@@ -202,7 +198,7 @@ fn client(data: &[u8]) -> Result<Option<Prefix>, Broken> {
         2 => Ipv6Addr::from(padded::<16>(address)?).into(),
         _ => return Err(Broken),
     };
-    // An IPv4 address in IPv6 form would be of another family, with another length.
+    // An IPv4-mapped address would change its family, and the prefix length would no longer fit.
     let mapped = matches!(address, IpAddr::V6(six) if six.to_ipv4_mapped().is_some());
     if mapped {
         return Ok(None);

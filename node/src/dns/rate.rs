@@ -1,11 +1,10 @@
-//! The limit on answers by UDP to one source.
+//! Response rate limiting for DNS over UDP, against reflection attacks.
 //!
-//! Whoever sends questions in somebody else's name makes this node send its answers there. So answers to
-//! one prefix, an IPv4 /24 or an IPv6 /56, are counted by a token bucket. Beyond it every second question gets
-//! an answer that is no longer than the question and says that TCP works, which a victim doesn't notice and a
-//! real client follows; the others get nothing.
+//! Queries with a spoofed source would make this node flood a victim. So each prefix, an IPv4 /24 or an IPv6 /56, has a
+//! token bucket. Over the limit, every second query gets a truncated response that is no longer than the query, and the
+//! others are dropped. A real client then retries over TCP, and a victim sees no amplification.
 //!
-//! Pure: time comes in as a span since any fixed moment.
+//! Does no I/O. Time is passed in as a duration since any fixed instant.
 
 use pontoon_net::rate::{Bucket, Rate};
 use std::collections::BTreeMap;
@@ -13,15 +12,14 @@ use std::collections::btree_map::Entry;
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// Maximum number of prefixes that are remembered; about 64 bytes each, 1 MB in all. Those that find no room
-/// share one bucket: a flood from everywhere costs unknown sources their answers by UDP, and nobody memory.
+/// Maximum number of tracked prefixes: about 64 bytes each, 1 MB in total. Further prefixes share one bucket, so a
+/// flood from many sources denies UDP responses to new sources, but uses no more memory.
 const PREFIXES_MAX: usize = 16_384;
 
-/// How often buckets that are full again are thrown away, when there is no room: it takes a
-/// millisecond.
+/// How often refilled buckets are evicted while the table is full. A sweep takes a millisecond.
 const SWEEP: Duration = Duration::from_secs(1);
 
-/// What becomes of a question.
+/// The limiter's decision for one query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     Answer,
@@ -29,11 +27,11 @@ pub(super) enum Verdict {
     Drop,
 }
 
-/// One prefix.
+/// The state of one prefix.
 #[derive(Clone, Debug)]
 struct Source {
     bucket: Bucket,
-    /// Whether its last question over the rate got a truncated answer: the next one gets none.
+    /// Whether the last query over the limit got a truncated response. If so, the next one is dropped.
     truncated: bool,
 }
 
@@ -57,8 +55,8 @@ impl Limiter {
         }
     }
 
-    /// Takes one answer out of the bucket of this source.
-    pub(super) fn judge(&mut self, now: Duration, source: IpAddr) -> Verdict {
+    /// Takes one token from the bucket of `source`.
+    pub(super) fn check(&mut self, now: Duration, source: IpAddr) -> Verdict {
         let (prefix, rate) = (prefix(source), self.rate);
         if self.sources.len() >= PREFIXES_MAX
             && !self.sources.contains_key(&prefix)
@@ -96,7 +94,7 @@ impl Source {
     }
 }
 
-/// The source's prefix as a number; the highest bit tells the families apart.
+/// The source's prefix as a number. The highest bit distinguishes the address families.
 pub(super) fn prefix(source: IpAddr) -> u64 {
     match source.to_canonical() {
         IpAddr::V4(four) => 1 << 63 | u64::from(four.to_bits() >> 8),
@@ -114,14 +112,14 @@ mod tests {
     fn many(limiter: &mut Limiter, now: Duration, source: &str, times: u32) -> [u32; 3] {
         let mut counts = [0; 3];
         for _ in 0..times {
-            let verdict = limiter.judge(now, source.parse().unwrap());
+            let verdict = limiter.check(now, source.parse().unwrap());
             counts[verdict as usize] += 1;
         }
         counts
     }
 
     #[test]
-    fn a_prefix_has_its_rate_and_no_other_one_is_held_up() {
+    fn prefixes_are_limited_independently() {
         let mut limiter = Limiter::new(10);
         assert_eq!(many(&mut limiter, S, "192.0.2.1", 30), [10, 10, 10]);
         assert_eq!(many(&mut limiter, S, "192.0.2.200", 4), [0, 2, 2]);
@@ -136,14 +134,14 @@ mod tests {
     }
 
     #[test]
-    fn the_memory_of_prefixes_is_bounded_and_unknown_ones_share_a_bucket() {
+    fn new_prefixes_share_a_bucket_when_the_table_is_full() {
         let mut limiter = Limiter::new(2);
         for number in 0..PREFIXES_MAX as u32 {
-            limiter.judge(S, Ipv4Addr::from(number << 8).into());
+            limiter.check(S, Ipv4Addr::from(number << 8).into());
         }
         assert_eq!(limiter.sources.len(), PREFIXES_MAX);
         let unknown = ["250.0.0.1", "250.0.1.1", "250.0.2.1"];
-        let verdicts = unknown.map(|one| limiter.judge(S, one.parse().unwrap()));
+        let verdicts = unknown.map(|one| limiter.check(S, one.parse().unwrap()));
         assert_eq!(
             verdicts,
             [Verdict::Answer, Verdict::Answer, Verdict::Truncate]

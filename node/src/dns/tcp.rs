@@ -1,5 +1,4 @@
-//! The TCP port (RFC 7766): each message has its length in front, connections carry many, and answers
-//! come in the order of the questions.
+//! DNS over TCP (RFC 7766). A connection can send many length-prefixed queries, and gets the responses in order.
 
 use super::Shared;
 use super::answer::Transport;
@@ -15,23 +14,22 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::time::timeout;
 
-/// Connections at the same time; a connection holds about 12 KiB, so all of them 6 MB.
+/// Maximum number of connections. Each uses about 12 KiB, 6 MB in total.
 const CONNECTIONS_MAX: u32 = 512;
 
-/// Connections of one prefix, an IPv4 /24 or an IPv6 /56: nobody takes all of them.
+/// Maximum number of connections per IPv4 /24 or IPv6 /56, so that one source can't take them all.
 const SOURCE_MAX: u32 = 64;
 
-/// How long a connection may stay without a question, and a question or an answer may take. RFC 7766
-/// 6.2.3 asks for seconds.
+/// The timeout for an idle connection, and for reading or writing one message. RFC 7766 6.2.3 recommends seconds.
 const IDLE: Duration = Duration::from_secs(10);
 
-/// The longest question, as by UDP.
+/// The size limit of a query, as for UDP.
 const QUESTION_MAX: u16 = 4_096;
 
-/// The pause after a connection that could not be accepted, for want of descriptors most likely.
+/// The delay after a failed accept, which is most likely caused by a lack of file descriptors.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Serves for ever.
+/// Accepts and serves connections. Never returns.
 pub(super) async fn serve(listener: TcpListener, shared: Arc<Shared>) {
     let connections: Arc<Connections> = Arc::default();
     loop {
@@ -50,7 +48,7 @@ pub(super) async fn serve(listener: TcpListener, shared: Arc<Shared>) {
         let shared = shared.clone();
         drop(tasks::spawn(Kind::Worker, "DNS connection", async move {
             let _counted = shared.counters.connections.enter();
-            // A client that breaks off is no news.
+            // Client disconnects are not worth logging.
             let _ = answer_all(stream, from, &shared).await;
             drop(permit);
         }));
@@ -68,11 +66,11 @@ async fn answer_all(stream: TcpStream, from: SocketAddr, shared: &Shared) -> io:
         }
         question.resize(usize::from(length), 0);
         timeout(IDLE, stream.read_exact(&mut question)).await??;
-        // What gets no answer would leave its sender waiting.
+        // Closing the connection keeps the client from waiting for a response to a dropped message.
         let Some(answer) = shared.answer(&question, from, Transport::Tcp) else {
             return Ok(());
         };
-        // Never longer than a message can be.
+        // Responses are already limited to this length.
         let length = u16::try_from(answer.len()).map_err(io::Error::other)?;
         let mut framed = Vec::with_capacity(answer.len() + 2);
         framed.extend_from_slice(&length.to_be_bytes());
@@ -86,7 +84,7 @@ async fn answer_all(stream: TcpStream, from: SocketAddr, shared: &Shared) -> io:
 struct Connections(Mutex<BTreeMap<u64, u32>>);
 
 impl Connections {
-    /// Counts a connection of this source in, unless there are too many.
+    /// Registers a connection from `source`. Returns `None` if a limit is reached.
     fn admit(connections: &Arc<Connections>, source: u64) -> Option<Permit> {
         let mut open = connections.0.lock();
         let all: u32 = open.values().sum();
@@ -102,7 +100,7 @@ impl Connections {
     }
 }
 
-/// One counted connection; dropping it counts it out.
+/// Counts as one open connection until dropped.
 #[derive(Debug)]
 struct Permit {
     connections: Arc<Connections>,
@@ -124,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_source_never_takes_all_connections_and_all_sources_never_more() {
+    fn connections_are_limited_per_source_and_in_total() {
         let connections: Arc<Connections> = Arc::default();
         let mut held = Vec::new();
         for source in 0..20 {

@@ -1,5 +1,4 @@
-//! Questions and answers as bytes: what each name has, how the protocol's corners are met, and that no
-//! message of a stranger does harm.
+//! Tests DNS responses at the wire level: the records of each name, protocol edge cases, and malformed input.
 
 use super::answer::{Dropped, Outcome, Reply, Transport, UDP_MAX, answer};
 use super::view::tests::view;
@@ -14,7 +13,7 @@ use trust_dns_resolver::proto::rr::{Name, RData, RecordType};
 
 const ZONE: &str = "g.example.com.";
 
-/// Nowhere in the table.
+/// An address that matches no configured prefix.
 const STRANGER: [u8; 4] = [192, 0, 2, 1];
 
 fn question(name: &str, kind: RecordType) -> Message {
@@ -24,7 +23,7 @@ fn question(name: &str, kind: RecordType) -> Message {
     message
 }
 
-/// The same with EDNS, and the option of a client's subnet if there is one.
+/// A query with EDNS, and optionally a client subnet.
 fn with_edns(name: &str, kind: RecordType, subnet: Option<&[u8]>) -> Message {
     let mut message = question(name, kind);
     let mut edns = Edns::new();
@@ -62,7 +61,7 @@ fn ask(message: &Message) -> (Outcome, Message) {
     ask_in(Some(&view()), message, STRANGER, Transport::Udp)
 }
 
-/// The data of an answer's records, as zone files have them.
+/// The data of the answer records, in zone file format.
 fn data(message: &Message) -> Vec<String> {
     let records = message.answers.iter();
     records.map(|record| record.data.to_string()).collect()
@@ -121,7 +120,7 @@ fn every_name_has_its_records() {
 }
 
 #[test]
-fn targets_and_servers_of_the_zone_come_with_their_addresses() {
+fn srv_and_ns_responses_include_addresses() {
     let of = |name, kind| {
         let (_, message) = ask(&with_edns(name, kind, None));
         let more = message.additionals.iter();
@@ -142,7 +141,7 @@ fn targets_and_servers_of_the_zone_come_with_their_addresses() {
 }
 
 #[test]
-fn names_without_such_records_and_names_that_are_none_come_with_the_soa() {
+fn nodata_and_nxdomain_include_the_soa() {
     let empty = [
         (ZONE, RecordType::AAAA),
         (ZONE, RecordType::TXT),
@@ -176,12 +175,12 @@ fn assert_soa(message: &Message) {
         panic!("{message}");
     };
     assert_eq!(soa.name.to_ascii(), ZONE);
-    // What counts for the absence is the smaller one of the two (RFC 2308 5).
+    // The negative-caching TTL is the smaller of the two (RFC 2308 5).
     assert!(matches!(&soa.data, RData::SOA(data) if data.minimum == 5 && soa.ttl == 5));
 }
 
 #[test]
-fn what_is_none_of_our_business_is_refused() {
+fn other_zones_classes_and_transfers_are_refused() {
     for (name, kind) in [
         ("example.com.", RecordType::A),
         (".", RecordType::NS),
@@ -203,7 +202,7 @@ fn what_is_none_of_our_business_is_refused() {
 }
 
 #[test]
-fn a_region_of_its_own_name_has_no_stand_in_and_the_service_has() {
+fn apex_fails_over_but_region_names_do_not() {
     let mut view = view();
     for node in &mut view.nodes {
         node.ready = !node.name.starts_with("eu");
@@ -221,7 +220,7 @@ fn a_region_of_its_own_name_has_no_stand_in_and_the_service_has() {
     assert_eq!(of(ZONE), (Outcome::Answered, us.clone()));
     assert_eq!(of("us.g.example.com."), (Outcome::Answered, us));
     assert_eq!(of("eu.g.example.com."), (Outcome::NoData, Vec::new()));
-    // A node's own name only says where it is.
+    // A node's own name resolves even if the node is not ready.
     let own = of("eu-1.client.g.example.com.");
     assert_eq!(own, (Outcome::Answered, vec!["10.1.0.1".to_owned()]));
     for node in &mut view.nodes {
@@ -250,12 +249,12 @@ fn both_families_come_from_the_same_region() {
         data(&ask_in(Some(&view), &question(ZONE, kind), from, Transport::Udp).1)
     };
     assert_eq!(of(RecordType::AAAA), ["2001:db8::1", "2001:db8::2"]);
-    // Else a client of both families would go to the farther region half of the time.
+    // Otherwise a dual-stack client would use the more distant region half of the time.
     assert!(of(RecordType::A).is_empty());
 }
 
 #[test]
-fn the_clients_subnet_counts_or_else_the_resolvers_address() {
+fn client_subnet_takes_precedence_over_resolver_address() {
     let region = |message: &Message, from| {
         let (_, message) = ask_in(Some(&view()), message, from, Transport::Udp);
         let address = data(&message).swap_remove(0);
@@ -273,13 +272,13 @@ fn the_clients_subnet_counts_or_else_the_resolvers_address() {
     ] {
         assert_eq!(region(&plain, from), (wanted.to_owned(), None));
     }
-    // Family, source, scope, address; and with which scope it comes back.
+    // The option (family, source prefix, scope, address), the expected address, and the expected scope.
     let cases: [(&[u8], &str, u8); 5] = [
         (&[0, 1, 24, 0, 10, 3, 9], "10.3.0.1", 16),
         (&[0, 1, 32, 0, 10, 2, 9, 9], "10.2.0.1", 16),
         (&[0, 1, 16, 0, 11, 2], "10.1.0.1", 8),
         (&[0, 2, 32, 0, 0x20, 1, 0x0d, 0xb8], "10.3.0.1", 32),
-        // Who asks for somebody that it doesn't name is taken for the client.
+        // With a zero-length prefix, the resolver's own address is used.
         (&[0, 1, 0, 0], "10.2.0.1", 0),
     ];
     for (option, wanted, scope) in cases {
@@ -292,13 +291,13 @@ fn the_clients_subnet_counts_or_else_the_resolvers_address() {
     let message = with_edns(ZONE, RecordType::A, Some(&[0; 4]));
     let nobody = ("10.2.0.1".to_owned(), None);
     assert_eq!(region(&message, [10, 2, 7, 7]), nobody);
-    // Names that mean the same to everybody are good for everybody.
+    // A response that doesn't depend on the client has scope 0.
     let message = with_edns("us.g.example.com.", RecordType::A, Some(&[0, 1, 8, 0, 10]));
     assert_eq!(region(&message, STRANGER).1, Some(vec![0, 1, 8, 0, 10]));
 }
 
 #[test]
-fn an_answer_that_there_is_nothing_is_good_for_every_client() {
+fn negative_responses_have_scope_zero() {
     let option = vec![0, 1, 24, 0, 10, 3, 9];
     for (name, outcome) in [
         (ZONE, Outcome::NoData),
@@ -313,7 +312,7 @@ fn an_answer_that_there_is_nothing_is_good_for_every_client() {
 }
 
 #[test]
-fn a_subnet_that_breaks_the_form_is_a_form_error() {
+fn malformed_subnet_gets_formerr() {
     let broken: [&[u8]; 8] = [
         &[0, 1, 24, 0, 10, 3],
         &[0, 1, 24, 0, 10, 3, 9, 0],
@@ -349,7 +348,7 @@ fn edns_is_answered_with_edns_and_another_version_with_badvers() {
 }
 
 #[test]
-fn the_case_of_a_name_comes_back() {
+fn query_name_case_is_preserved() {
     let asked = "_Pontoon-CLIENT._tCp.g.exAmple.COM.";
     let (_, message) = ask(&question(asked, RecordType::SRV));
     assert!(
@@ -366,7 +365,7 @@ fn the_case_of_a_name_comes_back() {
 }
 
 #[test]
-fn nodes_behind_one_balancer_are_answered_once() {
+fn shared_load_balancer_addresses_are_deduplicated() {
     let mut view = view();
     for node in &mut view.nodes {
         let shared = [[10, 9, 0, 1], [10, 9, 0, 2]].map(IpAddr::from);
@@ -393,7 +392,7 @@ fn nodes_behind_one_balancer_are_answered_once() {
 }
 
 #[test]
-fn where_all_names_are_looked_up_in_vain_another_server_may_know_more() {
+fn servfail_if_no_advertised_name_resolves() {
     let mut view = view();
     for node in &mut view.nodes {
         for at in &mut node.endpoints {
@@ -410,7 +409,7 @@ fn where_all_names_are_looked_up_in_vain_another_server_may_know_more() {
         assert_eq!(outcome, Outcome::ServFail, "{name}");
         assert!(!answer.metadata.authoritative);
     }
-    // Where one is known, its region stands in.
+    // If one node's name resolves, its region is the fallback.
     let address = IpAddr::from([10, 3, 0, 1]);
     let known = view.nodes.last_mut().unwrap();
     (known.endpoints[0].addresses, known.endpoints[0].unresolved) = (vec![address], false);
@@ -424,7 +423,7 @@ fn where_all_names_are_looked_up_in_vain_another_server_may_know_more() {
 }
 
 #[test]
-fn the_order_turns_from_answer_to_answer() {
+fn record_order_rotates() {
     let bytes = question(ZONE, RecordType::A).to_vec().unwrap();
     let first = |turn| {
         let from = IpAddr::from(STRANGER);
@@ -452,7 +451,7 @@ fn large(nodes: u32) -> View {
 }
 
 #[test]
-fn what_is_too_long_for_udp_is_cut_and_whole_by_tcp() {
+fn long_responses_are_truncated_over_udp_but_not_tcp() {
     let view = large(100);
     let srv = "_pontoon-client._tcp.eu.g.example.com.";
     let cases = [
@@ -479,7 +478,7 @@ fn what_is_too_long_for_udp_is_cut_and_whole_by_tcp() {
         assert_eq!((outcome, whole.answers.len()), (Outcome::Answered, 64));
         assert!(!whole.metadata.truncation);
     }
-    // A little too long: the addresses of the targets are left out, and nothing is said of it.
+    // Slightly too long: the additional records are omitted, without setting TC.
     let (outcome, said) = ask_in(
         Some(&large(8)),
         &question(srv, RecordType::SRV),
@@ -491,7 +490,7 @@ fn what_is_too_long_for_udp_is_cut_and_whole_by_tcp() {
 }
 
 #[test]
-fn of_more_nodes_than_fit_each_answer_has_others() {
+fn rotation_covers_nodes_beyond_the_response_limit() {
     let view = large(100);
     let bytes = question(ZONE, RecordType::A).to_vec().unwrap();
     let mut seen = BTreeSet::new();
@@ -504,7 +503,7 @@ fn of_more_nodes_than_fit_each_answer_has_others() {
 }
 
 #[test]
-fn a_source_over_its_rate_hears_of_tcp_in_no_more_bytes_than_it_sent() {
+fn rate_limited_response_is_truncated_without_amplification() {
     let message = with_edns(ZONE, RecordType::A, Some(&[0, 1, 24, 0, 10, 3, 9]));
     let bytes = message.to_vec().unwrap();
     let cut = send(Some(&view()), &bytes, STRANGER, Transport::UdpLimited).unwrap();
@@ -515,7 +514,7 @@ fn a_source_over_its_rate_hears_of_tcp_in_no_more_bytes_than_it_sent() {
 }
 
 #[test]
-fn before_the_cluster_is_known_only_the_zone_itself_is() {
+fn without_a_view_only_static_apex_records_are_served() {
     for (name, kind, wanted) in [
         (ZONE, RecordType::SOA, Outcome::Answered),
         (ZONE, RecordType::NS, Outcome::Answered),
@@ -531,7 +530,7 @@ fn before_the_cluster_is_known_only_the_zone_itself_is() {
 }
 
 #[test]
-fn messages_that_are_no_questions_get_what_the_rfcs_say_or_nothing() {
+fn invalid_messages_get_an_error_or_are_dropped() {
     let good = question(ZONE, RecordType::A).to_vec().unwrap();
     let changed = |at: usize, value: u8| {
         let mut bytes = good.clone();
@@ -555,7 +554,7 @@ fn messages_that_are_no_questions_get_what_the_rfcs_say_or_nothing() {
     ] {
         assert_eq!(changed(2, opcode << 3), Ok((Outcome::NotImp, known)));
     }
-    // No question, two of them, an answer, and a record that isn't there.
+    // No question, two questions, an answer record, and counts of records that are missing.
     for (at, count) in [(5, 0), (5, 2), (7, 1), (9, 1), (11, 1)] {
         assert_eq!(changed(at, count), query(Outcome::FormErr), "{at}");
     }
@@ -578,7 +577,7 @@ fn messages_that_are_no_questions_get_what_the_rfcs_say_or_nothing() {
 }
 
 #[test]
-fn two_opt_records_or_one_of_another_name_are_a_form_error() {
+fn duplicate_or_misplaced_opt_gets_formerr() {
     let good = with_edns(ZONE, RecordType::A, None).to_vec().unwrap();
     let opt = good[good.len() - 11..].to_vec();
     let mut two = [&good[..], &opt].concat();
@@ -600,7 +599,7 @@ fn two_opt_records_or_one_of_another_name_are_a_form_error() {
     assert_eq!(reply.outcome, Outcome::Answered);
 }
 
-/// What holds for the answer to any bytes.
+/// Checks the invariants of the response to arbitrary bytes.
 fn is_harmless(bytes: &[u8], transport: Transport) -> Result<(), TestCaseError> {
     for view in [Some(&large(40)), None] {
         let Ok(reply) = send(view, bytes, STRANGER, transport) else {
@@ -630,7 +629,7 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_behind_the_head_of_a_question_do_no_harm(
+    fn any_bytes_after_a_query_header_do_no_harm(
         counts in proptest::collection::vec(0u8..3, 4),
         rest in proptest::collection::vec(any::<u8>(), 0..200),
     ) {
@@ -661,7 +660,7 @@ proptest! {
         is_harmless(&bytes, Transport::Udp)?;
     }
 
-    /// Whoever asks in good form is answered, whatever the name.
+    /// A well-formed query gets a response, whatever the name.
     #[test]
     fn any_name_and_type_is_answered(
         labels in proptest::collection::vec("[a-zA-Z0-9_]{1,20}", 0..5),

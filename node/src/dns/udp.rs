@@ -1,7 +1,7 @@
-//! The UDP port: one loop, which answers each message before it takes the next.
+//! DNS over UDP: a single loop that responds to each message before it receives the next.
 //!
-//! An answer takes microseconds and waits for nothing: the view is a pointer, the limiter is the loop's
-//! own, and what the kernel has no room for is dropped.
+//! A response takes microseconds and never blocks: the view needs no lock, the loop owns the rate limiter, and
+//! responses are dropped if the send buffer is full.
 
 use super::Shared;
 use super::answer::{Dropped, Transport};
@@ -11,15 +11,15 @@ use pontoon_net::tasks::{self, Kind};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The longest question. One with every option that there is takes a few hundred bytes; a longer message
-/// is cut here, and so malformed.
+/// The size limit of a query. One with every option takes a few hundred bytes. Longer ones are truncated, and so
+/// malformed.
 const QUESTION_MAX: usize = 4_096;
 
-/// The pause after an error of the socket, which keeps the loop from spinning.
+/// The delay after a socket error, which keeps the loop from spinning.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Serves for ever. The loop is a task of its own: a bug that some message finds costs that message, not
-/// the node.
+/// Never returns. The loop runs in its own task and is restarted after a panic, so a bug loses one message, not the
+/// node.
 pub(super) async fn serve(socket: Arc<UdpSocket>, shared: Arc<Shared>) {
     loop {
         let messages = receive(socket.clone(), shared.clone());
@@ -42,7 +42,7 @@ async fn receive(socket: Arc<UdpSocket>, shared: Arc<Shared>) {
                 continue;
             }
         };
-        let transport = match limiter.judge(shared.now(), from.ip()) {
+        let transport = match limiter.check(shared.now(), from.ip()) {
             Verdict::Answer => Transport::Udp,
             over => {
                 shared.counters.limited.add();

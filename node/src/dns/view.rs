@@ -1,28 +1,28 @@
-//! What this node knows of its cluster at one moment, and the order in which it sends clients to regions.
+//! The DNS server's view of the cluster: regions, nodes and their addresses, and the order of regions by distance.
 //!
-//! Pure. A view is built by [`super::liveness`] and read by every answer; it never changes.
+//! A view is immutable. [`super::liveness`] builds it, and every query reads it.
 
 use pontoon_proto::id::RegionId;
 use std::net::IpAddr;
 
-/// What nodes offer, each on a listener of its own.
+/// The services of a node. Each has its own listener.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Service {
-    /// Calls.
+    /// The port for clients.
     Client,
-    /// Sidecars.
+    /// The port for sidecars.
     Worker,
-    /// Other nodes.
+    /// The port for other nodes.
     Peer,
-    /// Operators.
+    /// The admin API.
     Admin,
 }
 
 impl Service {
-    /// All of them, in the order of [`Node::endpoints`].
+    /// All services, in the order of [`Node::endpoints`].
     pub const ALL: [Service; 4] = [Self::Client, Self::Worker, Self::Peer, Self::Admin];
 
-    /// The name of its listener in the configuration, and in the names of nodes.
+    /// The listener's name in the configuration and in DNS names.
     pub fn label(self) -> &'static str {
         match self {
             Self::Client => "client",
@@ -32,12 +32,12 @@ impl Service {
         }
     }
 
-    /// The service of `client`, and so on.
+    /// Parses a label such as `client`.
     pub(super) fn of_label(label: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|one| one.label() == label)
     }
 
-    /// The service of `_pontoon-client`, and so on.
+    /// Parses an SRV label such as `_pontoon-client`.
     pub(super) fn of_srv(label: &str) -> Option<Self> {
         Self::of_label(label.strip_prefix("_pontoon-")?)
     }
@@ -46,15 +46,15 @@ impl Service {
 /// A region.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Region {
-    /// Its number.
+    /// The region's id.
     pub number: RegionId,
-    /// Its name.
+    /// The region's name.
     pub name: String,
-    /// The others, the nearest first, as the catalog has them from measured round trips.
+    /// The other regions, nearest first, by the round-trip times recorded in the catalog.
     pub nearest: Vec<RegionId>,
 }
 
-/// The addresses of one listener of a node; none when they are not known.
+/// One listener of a node. `addresses` is empty if they are unknown.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Endpoint {
     pub(super) addresses: Vec<IpAddr>,
@@ -68,11 +68,11 @@ pub(super) struct Endpoint {
 pub(super) struct Node {
     pub(super) name: String,
     pub(super) region: RegionId,
-    /// Whether to send clients and sidecars there.
+    /// Whether clients and sidecars should be directed to it.
     pub(super) ready: bool,
     /// It doesn't respond to pings, so `ready` is its last known state.
     pub(super) is_silent: bool,
-    /// Its listeners, by [`Service`].
+    /// Its listeners, indexed by [`Service`].
     pub(super) endpoints: [Endpoint; 4],
 }
 
@@ -81,8 +81,8 @@ impl Node {
         &self.endpoints[service as usize]
     }
 
-    /// Whether answers for a service include it. Nodes find each other whether they are ready
-    /// or not: one that comes back must be found to be heard.
+    /// Whether responses for `service` include this node. Peer addresses are served regardless of readiness, because a
+    /// restarted node must be reachable to report that it is ready.
     fn offers(&self, service: Service) -> bool {
         (self.ready || service == Service::Peer) && !self.endpoint(service).addresses.is_empty()
     }
@@ -91,19 +91,19 @@ impl Node {
 /// How the lack of a quorum changes the addresses that this node gives to clients.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Isolation {
-    /// Not at all.
+    /// No effect.
     #[default]
     None,
-    /// It prefers the regions from which it still receives, because the others may be dead.
+    /// This node prefers the regions that still respond, because the others may be dead.
     Serving,
-    /// It gives none, so that resolvers query another server.
+    /// This node returns no addresses, so that resolvers query another server.
     Withdrawn,
 }
 
 /// The whole cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct View {
-    /// The region of the node that answers.
+    /// This node's region.
     pub(super) own: Option<RegionId>,
     pub(super) isolation: Isolation,
     pub(super) regions: Vec<Region>,
@@ -126,8 +126,7 @@ impl View {
         wanted.any(|node| node.endpoint(service).unresolved)
     }
 
-    /// All regions by their distance from one: itself, then as its record has the others, then, by
-    /// number, those that nobody has measured from there.
+    /// All regions by distance from `from`: itself, then the measured ones, then the unmeasured ones by id.
     fn order(&self, from: RegionId) -> Vec<RegionId> {
         let nearest = self.regions.iter().find(|region| region.number == from);
         let nearest = nearest.map_or(&[][..], |region| &region.nearest);
@@ -149,8 +148,8 @@ impl View {
         here.filter(|node| node.offers(service)).collect()
     }
 
-    /// The regions that offer a service, with their nodes, the nearest to a client first: to the region
-    /// that its address belongs to, or else to the node that answers.
+    /// The nodes that offer a service, grouped by region, nearest first. Distance is measured from the client's region
+    /// `home`, or from this node's if that is unknown.
     pub(super) fn nearest(&self, home: Option<&str>, service: Service) -> Vec<Vec<&Node>> {
         let home = home.and_then(|name| self.region(name));
         let from = home.map(|region| region.number).or(self.own);
@@ -170,8 +169,8 @@ impl View {
 pub(super) mod tests {
     use super::*;
 
-    /// Regions 1 to 3, `eu`, `us` and `ap`, with two nodes each, `eu-1` at 10.1.0.1 and so on; the node
-    /// that answers is in `eu`. The ports count up from 10080.
+    /// Regions 1 to 3 (`eu`, `us`, `ap`) with two nodes each: `eu-1` at 10.1.0.1, and so on. This node is in `eu`.
+    /// Ports count up from 10080.
     pub(in crate::dns) fn view() -> View {
         let regions = [("eu", [2, 3]), ("us", [3, 1]), ("ap", [2, 1])];
         let mut view = View {
@@ -218,7 +217,7 @@ pub(super) mod tests {
             (&[], Some("eu"), &[&eu, &us, &ap]),
             (&[], Some("us"), &[&us, &ap, &eu]),
             (&[], Some("ap"), &[&ap, &us, &eu]),
-            // A region that there isn't: as if the table had nothing.
+            // An unknown region is treated like no match.
             (&[], Some("sa"), &[&eu, &us, &ap]),
             (&["us-1"], Some("us"), &[&["us-2"], &ap, &eu]),
             (&["us-1", "us-2"], Some("us"), &[&ap, &eu]),
@@ -237,7 +236,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn what_nobody_has_measured_goes_by_number_and_without_an_own_region_too() {
+    fn unmeasured_regions_are_ordered_by_id() {
         let mut view = view();
         view.regions[0].nearest = vec![RegionId(3)];
         assert_eq!(view.order(RegionId(1)), [1, 3, 2].map(RegionId));
@@ -267,7 +266,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn services_have_their_places() {
+    fn service_indexes_and_labels_round_trip() {
         for (place, service) in Service::ALL.into_iter().enumerate() {
             assert_eq!(service as usize, place);
             assert_eq!(Service::of_label(service.label()), Some(service));

@@ -1,25 +1,23 @@
-//! The names of the zone, and what each of them stands for.
+//! Maps the names in the DNS zone to regions, services and nodes. Does no I/O.
 //!
-//! ```text
-//! ZONE                                   SOA, NS; A, AAAA: the nearest region
-//! LABEL.FUNCTION_DOMAIN                  A, AAAA: the same, if no other name of the zone matches
-//! REGION.ZONE                            A, AAAA: that region and no other
-//! _pontoon-SERVICE._tcp.ZONE             SRV: all regions, the nearest first
-//! _pontoon-SERVICE._tcp.REGION.ZONE      SRV: that region
-//! NODE.SERVICE.ZONE                      A, AAAA: where a node offers it, ready or not
-//! ```
+//! | name | records |
+//! | --- | --- |
+//! | `ZONE` | SOA, NS; A, AAAA: the nearest region |
+//! | `LABEL.FUNCTION_DOMAIN` | A, AAAA: the nearest region, if no other name matches |
+//! | `REGION.ZONE` | A, AAAA: only that region |
+//! | `_pontoon-SERVICE._tcp.ZONE` | SRV: all regions, nearest first |
+//! | `_pontoon-SERVICE._tcp.REGION.ZONE` | SRV: only that region |
+//! | `NODE.SERVICE.ZONE` | A, AAAA: that node's listener, ready or not |
 //!
-//! SERVICE is `client`, `worker`, `peer` or `admin`. Names of regions and nodes are labels without
-//! underscores, so nothing here can be two things but `SERVICE.ZONE`, where a region comes first.
-//!
-//! Pure.
+//! SERVICE is `client`, `worker`, `peer` or `admin`. Region and node names contain no underscores, so only
+//! `SERVICE.ZONE` is ambiguous. There a region takes precedence.
 
 use super::view::{Node, Region, Service, View};
 use crate::config::dns_service::Zone;
 use trust_dns_resolver::proto::ProtoError;
 use trust_dns_resolver::proto::rr::Name;
 
-/// What a name of the zone stands for.
+/// The meaning of a name in the zone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Entry<'a> {
     /// The zone itself.
@@ -32,15 +30,14 @@ pub(super) enum Entry<'a> {
     Service(Service, Option<&'a Region>),
     /// A node.
     Node(&'a Node, Service),
-    /// It has no records, but names below it have (RFC 8020 2).
+    /// The name has no records, but names below it do (RFC 8020 2).
     EmptyNonTerminal,
     /// There is no such name.
     Missing,
 }
 
 impl Zone {
-    /// The labels of a name in front of the zone's own, in lower case; none for a name that is not in
-    /// the zone.
+    /// The labels of `name` that precede the zone's, in lower case. `None` if it is outside the zone.
     pub(super) fn labels(&self, name: &Name) -> Option<Vec<String>> {
         if !self.name.zone_of(name) {
             return None;
@@ -59,16 +56,16 @@ impl Zone {
         })
     }
 
-    /// A node's name.
+    /// The name `NODE.SERVICE.ZONE`.
     pub(super) fn node_name(&self, node: &Node, service: Service) -> Result<Name, ProtoError> {
-        // As bytes: as text a label that looks like punycode would be taken for it.
+        // Passed as bytes, because a text label that looks like Punycode would be decoded.
         self.name
             .prepend_label(service.label())?
             .prepend_label(node.name.as_bytes())
     }
 }
 
-/// What these labels stand for.
+/// Looks up a name by its labels relative to the zone.
 pub(super) fn lookup<'a>(zone: &Zone, view: &'a View, labels: &[String]) -> Entry<'a> {
     let entry = cluster_entry(view, labels);
     let domain = zone.function_domain.as_ref();
