@@ -1,7 +1,8 @@
-//! Where a first member is looked for when the catalog and the configuration disagree.
+//! Chooses the peer address of an initial member if the catalog and the configuration disagree.
 //!
-//! The catalog's address counts: its node wrote it. But nodes that have moved can't write their new ones without a quorum, and
-//! find none at the old ones. So while there is none, the two addresses of a silent node are tried in turn.
+//! The catalog's address takes precedence, because the node itself wrote it. But nodes that have moved can't record
+//! their new addresses without a quorum, and can't form one at the old addresses. So while there is no quorum, an
+//! unresponsive node's two addresses are tried alternately.
 
 use crate::config::Config;
 use pontoon_proto::id::NodeId;
@@ -10,7 +11,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long an address may be silent before the other one is tried: three pings.
+/// How long an address may be unresponsive before the other one is tried: three pings.
 const TRIED_FOR: Duration = Duration::from_secs(3);
 
 /// The peer addresses of the initial members, as configured.
@@ -42,17 +43,17 @@ pub(super) fn seeds(config: &Config) -> impl Iterator<Item = (NodeId, PeerAddres
 pub(super) struct Addresses(BTreeMap<NodeId, Choice>);
 
 struct Choice {
-    /// The catalog's address; a new one is tried at once.
+    /// The catalog's address. A changed one is tried immediately.
     recorded: String,
     is_configured: bool,
-    /// When it was made, or the node last answered.
+    /// When this choice was made, or the node last responded.
     since: Instant,
 }
 
-/// What is heard at present.
+/// The current reachability of a node and of the catalog.
 #[derive(Clone, Copy)]
-pub(super) struct Heard {
-    /// The node answers pings.
+pub(super) struct Reachability {
+    /// The node responds to pings.
     pub(super) node: bool,
     /// The catalog has a quorum.
     pub(super) quorum: bool,
@@ -64,7 +65,7 @@ impl Addresses {
         &mut self,
         node: NodeId,
         recorded: &str,
-        heard: Heard,
+        heard: Reachability,
         now: Instant,
     ) -> bool {
         let first = || Choice {
@@ -103,7 +104,7 @@ mod tests {
             (60, "old", true, true, true),
             (61, "new", true, true, false),
         ] {
-            let (heard, now) = (Heard { node, quorum }, start + Duration::from_secs(second));
+            let (heard, now) = (Reachability { node, quorum }, start + Duration::from_secs(second));
             let chosen = addresses.is_configured(NodeId(2), recorded, heard, now);
             assert_eq!(chosen, is_configured, "after {second} s");
         }

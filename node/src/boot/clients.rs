@@ -1,8 +1,7 @@
-//! The ports for clients: open while the node serves, closed while it drains, once load balancers had the time to
-//! notice, and open again when it serves again.
+//! Opens and closes the client ports. They close during a drain, once load balancers have had time to notice it, and
+//! reopen if the drain is cancelled.
 //!
-//! Closed, and not merely unanswered: a load balancer that connects to see who lives sends its clients
-//! elsewhere at once.
+//! The sockets are really closed, so that a load balancer's TCP health check fails immediately.
 
 use super::parts::Parts;
 use crate::config::raw::Clients;
@@ -21,10 +20,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// The pause after a port could not be bound again.
+/// The delay before retrying a failed bind.
 const RETRY: Duration = Duration::from_millis(200);
 
-/// One port.
+/// The settings needed to reopen one port.
 struct Port {
     address: SocketAddr,
     tls: Option<FrontendTls>,
@@ -39,7 +38,7 @@ pub(super) struct ClientPorts {
 }
 
 impl ClientPorts {
-    /// Takes the ports of a node, which are bound already.
+    /// Takes over listeners that are already bound.
     pub(super) fn new(
         parts: &Parts,
         clear: TcpListener,
@@ -66,8 +65,8 @@ impl ClientPorts {
         Ok(all)
     }
 
-    /// Serves for as long as the process lives. What was accepted before a drain that was cancelled
-    /// goes on beside what comes later, and counts against another limit on connections.
+    /// Serves until the process exits. Connections accepted before a cancelled drain continue, and count against a
+    /// separate connection limit from later ones.
     pub(super) async fn serve(
         mut self,
         cx: Arc<Context<Sessions>>,
@@ -128,7 +127,7 @@ pub(super) fn link_base(
     })
 }
 
-/// Binds a port again, however long it takes: the node is not ready before.
+/// Retries until the port is bound again. The node is not ready until then.
 async fn bind_again(address: SocketAddr) -> TcpListener {
     let mut logged = false;
     loop {

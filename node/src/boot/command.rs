@@ -36,14 +36,12 @@ pub struct Options {
     pub exit_with_stdin: bool,
 }
 
-/// Runs a node until it is told to leave.
+/// Runs a node until it shuts down.
 ///
 /// # Errors
-///
-/// When it can't start; nothing was damaged then.
+/// If the node can't start, which leaves its data intact, or has to exit by itself.
 pub async fn run(options: Options) -> Result<(), Error> {
-    // Certificates are read again on it. From the first one on, the process no longer ends by one, also where it
-    // has none.
+    // SIGHUP reloads certificates. This handler keeps it from killing the process, even one without certificates.
     let _hangup = signal(SignalKind::hangup());
     if options.print_config {
         stdout::line(layers(&options)?.print()?);
@@ -91,7 +89,7 @@ pub(super) fn read_config(layers: &Layers) -> Result<Config, ConfigError> {
     checked().map_err(|error| layers.locate(error))
 }
 
-/// Refuses an empty name for a new cluster. Those that 0.1.0 has founded without a name go on.
+/// Rejects an empty name for a new cluster. Clusters that 0.1.0 created without a name keep working.
 fn check_name(raw: &Raw) -> Result<(), ConfigError> {
     let is_new = !raw.cluster.join
         && raw.cluster.bootstrap != Some(false)
@@ -121,7 +119,7 @@ fn start_traces(config: &Config) -> Result<(), ConfigError> {
     })
 }
 
-/// Reads the certificates; what is wrong with them is wrong with the configuration.
+/// Loads the node's certificates. Failures are configuration errors.
 pub(super) fn open_tls(config: &Config) -> Result<Option<Tls>, ConfigError> {
     let Some(tls) = &config.tls else {
         return Ok(None);
@@ -136,7 +134,7 @@ pub(super) fn open_tls(config: &Config) -> Result<Option<Tls>, ConfigError> {
     .map_err(|problem| ConfigError(problem.0))
 }
 
-/// The same for the certificate for clients.
+/// Loads the certificate for clients. Failures are configuration errors.
 fn open_front(config: &Config, node: Option<Tls>) -> Result<Option<FrontendTls>, ConfigError> {
     let front = config
         .front

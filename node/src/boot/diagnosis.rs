@@ -1,4 +1,4 @@
-//! What this node tells of itself in a report of a problem. There is no secret in it.
+//! Collects this node's files for a diagnostic report: configuration, readiness, metrics and log, without secrets.
 
 use crate::config::Config;
 use crate::ops::{self, Sources};
@@ -7,7 +7,7 @@ use pontoon_proto::key;
 use pontoon_proxy::peer::DiagnoseHandler;
 use std::sync::{Arc, OnceLock};
 
-/// The files of this node; none before its ops port has its sources.
+/// The handler returns no files until `sources` is set.
 pub(super) fn handler(config: &Config, sources: Arc<OnceLock<Sources>>) -> DiagnoseHandler {
     let config = config.shown.clone();
     Arc::new(move || {

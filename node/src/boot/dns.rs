@@ -1,5 +1,5 @@
-//! Starts the DNS server, and tells it what this node knows of the cluster: the catalog's regions and nodes, and what
-//! each node last said of itself. All of it is this node's own memory.
+//! Starts the DNS server, and supplies its snapshots of the cluster: the catalog's regions and nodes, and the readiness
+//! that each node last reported. A snapshot reads only local memory.
 
 use super::facts;
 use super::parts::Parts;
@@ -10,7 +10,7 @@ use pontoon_proxy::peer::Peers;
 use pontoon_raft::catalog::command::{Node, Standing};
 use std::sync::Arc;
 
-/// Starts the service, where the configuration wants it.
+/// Starts the DNS server if it is configured.
 pub(super) fn serve(
     parts: &Parts,
     sockets: Option<Sockets>,
@@ -52,8 +52,7 @@ fn observer(parts: &Parts, draining: Draining) -> dns::Observe {
     })
 }
 
-/// Whether a node is ready, by its answer to the last ping. An older build that doesn't say takes
-/// traffic as long as it answers.
+/// A node's readiness according to its last ping response. An older build reports none, and is ready while it responds.
 fn says_ready(peers: &Peers, node: NodeId) -> Option<bool> {
     match peers.state(node) {
         Some(state) => Some(state.ready),

@@ -1,5 +1,5 @@
-//! Draining a node, and cancelling that: by an operator's command, which leaves the process running, or by
-//! SIGTERM, which ends it.
+//! Drains a node, on an operator's command or on SIGTERM. An operator's drain leaves the process running, and can be
+//! cancelled.
 //!
 //! ```text
 //! Serving ──drain──▶ Draining ──nothing left, or the deadline──▶ Drained
@@ -7,10 +7,10 @@
 //!    └──────undrain─────┴─────────────────undrain───────────────────┘
 //! ```
 //!
-//! From the first moment of a drain the node is not ready, asks its sidecars to attach elsewhere, and lets others
-//! lead. It accepts no client and asks those that it has to go (GOAWAY) as soon as the load balancers in front of it
-//! had the time to notice: until then they would send it clients that meet a closed port, those that had just been told
-//! to go among them. At the deadline what is left is cut, and the node counts as drained too, but says so.
+//! A draining node immediately reports that it is not ready, asks its sidecars to attach elsewhere, and transfers its
+//! leaderships. It closes its client ports and sends GOAWAY only after load balancers have had time to notice.
+//! Otherwise they would route new and reconnecting clients to a closed port. At the deadline the remaining calls are
+//! aborted, and the node reports that it is drained, with `cut` set.
 //!
 //! The only ready node has nowhere to send its clients, so after SIGTERM it serves until no call is in flight.
 
@@ -27,24 +27,24 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
-/// How often a drain checks what is left.
+/// How often a drain checks the remaining work.
 const CHECK_EVERY: Duration = Duration::from_millis(100);
 
 /// The same for the only ready node, which waits for a gap between calls.
 const IDLE_CHECK_EVERY: Duration = Duration::from_millis(10);
 
-/// How long that node waits for its clients to close their connections. It refuses new ones meanwhile.
+/// How long that node waits for its clients to close their connections. It rejects new ones meanwhile.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How often sidecars and groups are told again: some come while the node drains.
+/// How often the drain is announced again, because sidecars and groups can appear during it.
 const TELL_EVERY: Duration = Duration::from_secs(2);
 
-/// The open work of a node: what a drain waits for, and what shows its progress.
+/// A node's remaining work. A drain waits for it, and reports it as progress.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Work {
-    /// Calls of clients.
+    /// Client calls in flight.
     pub(super) calls: u64,
-    /// Connections of clients.
+    /// Client connections.
     pub(super) connections: u64,
     /// Sessions of those connections.
     pub(super) sessions: u64,
@@ -56,7 +56,7 @@ pub(super) struct Work {
     pub(super) groups_led: u64,
     /// Control streams of sidecars.
     pub(super) sidecars: u64,
-    /// Those of sidecars that are attached nowhere else.
+    /// Control streams of sidecars that are attached to no other node.
     pub(super) sidecars_only_here: u64,
 }
 
@@ -78,14 +78,13 @@ impl std::fmt::Display for Work {
 }
 
 impl Work {
-    /// Whether the process can end without anybody noticing. Control streams stay to the end, and so do the
-    /// tunnels that wait with their sessions: the next call of one gets another tunnel.
+    /// Whether the process can exit without disruption. Control streams and parked tunnels don't count: they stay until
+    /// the exit, and a session's next call gets a new tunnel.
     fn is_done(self) -> bool {
         self.is_idle() && self.groups_led == 0 && self.sidecars_only_here == 0
     }
 
-    /// Whether the process can end without cutting a call, its own or another node's, and no client is
-    /// connected that could begin one.
+    /// Whether no call is in flight, local or relayed, and no client is connected that could start one.
     pub(super) fn is_idle(self) -> bool {
         self.has_no_calls() && self.connections == 0
     }
@@ -95,11 +94,11 @@ impl Work {
     }
 }
 
-/// How far a drain is.
+/// The state of a drain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Progress {
     Serving,
-    /// Clients are sent away `from` a moment on.
+    /// Clients are sent away at `from`, and `by` is the deadline.
     Draining {
         from: Instant,
         by: Instant,
@@ -110,11 +109,11 @@ enum Progress {
 }
 
 impl Progress {
-    /// Begins a drain, or sets another deadline. A drained node has nothing left to do.
+    /// Starts a drain, or changes its deadline. Has no effect on a drained node.
     fn drain(self, from: Instant, by: Instant) -> Progress {
         match self {
             Progress::Serving => Progress::Draining { from, by },
-            // Who has noticed needs no more time.
+            // Load balancers that have noticed the drain need no second notice period.
             Progress::Draining { from: begun, .. } => Progress::Draining {
                 from: begun.min(from),
                 by,
@@ -123,7 +122,7 @@ impl Progress {
         }
     }
 
-    /// Moves on when the work is done or the deadline has passed.
+    /// Finishes the drain if the work is done or the deadline has passed.
     fn advance(self, now: Instant, work: Work) -> Progress {
         match self {
             Progress::Draining { from, .. } if now >= from && work.is_done() => {
@@ -138,14 +137,14 @@ impl Progress {
 /// Counts the open work.
 pub(super) type Count = Arc<dyn Fn() -> Work + Send + Sync>;
 
-/// Drains a node, and makes it serve again. Clones share the state.
+/// Starts and cancels a node's drain. Clones share the state.
 #[derive(Clone)]
 pub(super) struct DrainHandle(Arc<Inner>);
 
 struct Inner {
     drain: Drain,
     progress: watch::Sender<Progress>,
-    /// The process was told to end.
+    /// The process is shutting down.
     ending: AtomicBool,
     cluster: Cluster,
     port: Arc<WorkerPort>,
@@ -172,7 +171,7 @@ impl DrainHandle {
         }))
     }
 
-    /// What tells the node's parts how far the drain is.
+    /// Broadcasts the stage of the drain to the node's components.
     pub(super) fn stages(&self) -> &Drain {
         &self.0.drain
     }
@@ -187,18 +186,19 @@ impl DrainHandle {
         matches!(*self.0.progress.borrow(), Progress::Drained { .. })
     }
 
-    /// Begins to drain, or sets another deadline. Half of the time at least is for calls.
+    /// Starts a drain, or changes its deadline. The notice period takes at most half of `within`; the rest is for
+    /// calls.
     pub(super) fn begin(&self, within: Duration) {
         self.begin_after(self.0.notice.min(within / 2), within);
     }
 
-    /// The same, with clients sent away after `notice`.
+    /// Like `begin`, but sends clients away after `notice`.
     fn begin_after(&self, notice: Duration, within: Duration) {
         let now = clock::now();
         self.0
             .progress
             .send_modify(|progress| *progress = progress.drain(now + notice, now + within));
-        // Only once it is on its way: a stage is never entered for a drained node.
+        // The progress is updated first: a stage is never entered for a drained node.
         self.0.drain.enter(Stage::Leaving);
         self.send_clients_away();
         self.tell();
@@ -209,7 +209,7 @@ impl DrainHandle {
         tracing::info!("draining: no new connections{after}; calls may finish within {within:?}");
     }
 
-    /// Closes the ports for clients and asks those that are there to go, when it is time for that.
+    /// Closes the client ports and asks connected clients to leave, if the notice period is over.
     fn send_clients_away(&self) {
         // The drain can't be cancelled while this is borrowed.
         let progress = self.0.progress.borrow();
@@ -223,15 +223,16 @@ impl DrainHandle {
         }
     }
 
-    /// Begins to drain, unless a drain is under way already: that one keeps its deadline.
+    /// Starts a drain unless one is in progress, which keeps its deadline.
     pub(super) fn begin_unless_begun(&self, within: Duration) {
         if self.is_serving() {
             self.begin(within);
         }
     }
 
-    /// Begins the drain before the process ends, which can't be cancelled, and returns its deadline once clients are sent away.
-    /// They have this `grace` from then on. A drain that has begun keeps its deadline, unless `may_shorten` and this one is earlier.
+    /// Starts the final drain before exit, which can't be cancelled. Returns its deadline once clients are being sent
+    /// away; they have `grace` from then on. A drain in progress keeps its deadline, unless `may_shorten` and the new
+    /// one is earlier.
     pub(super) async fn begin_final(&self, grace: Duration, may_shorten: bool) -> Instant {
         self.0.ending.store(true, Ordering::Release);
         let (now, usual) = (clock::now(), self.0.notice + grace);
@@ -267,7 +268,7 @@ impl DrainHandle {
                 if self.work().has_no_calls() {
                     return;
                 }
-                // A long call has crossed the GOAWAY. An operator's drain stays in force.
+                // A long call raced with the GOAWAY. An operator's drain stays in force.
                 if self.is_serving() {
                     self.0.drain.resume();
                 }
@@ -281,11 +282,10 @@ impl DrainHandle {
         *self.0.progress.borrow() == Progress::Serving
     }
 
-    /// Serves again.
+    /// Cancels the drain.
     ///
     /// # Errors
-    ///
-    /// When the process is about to end.
+    /// If the process is shutting down.
     fn cancel(&self) -> Result<(), String> {
         if self.0.ending.load(Ordering::Acquire) {
             return Err(
@@ -307,7 +307,7 @@ impl DrainHandle {
         self.0.port.set_draining(true);
     }
 
-    /// Follows the drain, for ever.
+    /// Drives the drain's state machine. Never returns.
     pub(super) async fn watch(self) {
         let mut progress = self.0.progress.subscribe();
         let mut told = clock::now();
@@ -347,7 +347,7 @@ impl DrainHandle {
         }
     }
 
-    /// The node's state, without whether it is ready, and what troubles it.
+    /// The node's state, without the fields that `switch` adds.
     fn state(&self) -> NodeState {
         let progress = *self.0.progress.borrow();
         let work = self.work();
@@ -377,8 +377,8 @@ impl DrainHandle {
         }
     }
 
-    /// The switch for other parts of the node; `ready` says whether traffic should come here, `trouble` what keeps the
-    /// node from working, and `warnings` what else needs attention.
+    /// Returns the handle through which other components drain the node and read its state. `ready` reports whether the
+    /// node accepts traffic, `trouble` what keeps it from working, and `warnings` what else needs attention.
     pub(super) fn switch(
         &self,
         ready: impl Fn() -> bool + Send + Sync + 'static,
@@ -431,7 +431,7 @@ mod tests {
     const WITHIN: Duration = Duration::from_secs(10);
 
     #[tokio::test]
-    async fn o_drn_1_a_drain_ends_when_nothing_is_left_or_cuts_at_its_deadline() {
+    async fn o_drn_1_drain_ends_when_idle_or_aborts_at_its_deadline() {
         let now = clock::now();
         let draining = Progress::Serving.drain(now, now + WITHIN);
         let one = Work {
@@ -469,7 +469,7 @@ mod tests {
     }
 
     #[test]
-    fn each_thing_that_others_would_miss_keeps_a_drain_going() {
+    fn drain_waits_for_each_kind_of_blocking_work() {
         let keeps: [fn(&mut Work); 5] = [
             |work| work.calls = 1,
             |work| work.connections = 1,

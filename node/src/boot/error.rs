@@ -1,4 +1,4 @@
-//! Why a node did not start, or stopped.
+//! The errors that keep a node from starting or make it exit, and their exit codes.
 
 use crate::config::ConfigError;
 
@@ -8,13 +8,13 @@ const EXIT_CONFIG: u8 = 64;
 /// Why a node did not start, or stopped.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The configuration can't be run.
+    /// The configuration is invalid.
     #[error("invalid configuration: {0}")]
     Config(#[from] ConfigError),
-    /// The node lacks something that it needs; the text says what to do.
+    /// The node can't start or continue. The message says what to do.
     #[error("{0}")]
     Start(String),
-    /// It could write nothing more to its disk.
+    /// The data directory is no longer writable.
     #[error(
         "cannot write to the data directory ({0}): exiting so that a supervisor can restart this node"
     )]

@@ -12,7 +12,7 @@ use pontoon_raft::identity::SECOND_CLUSTER_EXPORT;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long a node with free space again waits for the restart of those before it.
+/// How long a node that has free space again waits for lower-numbered nodes to restart.
 const TURN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The longest drain of a node that can't write to its disk: its groups miss its votes until the restart.
@@ -21,11 +21,11 @@ const LOST_DISK_DEADLINE: Duration = Duration::from_secs(30);
 /// How often a node whose disk was full checks for free space.
 const SPACE_CHECK_EVERY: Duration = Duration::from_secs(1);
 
-/// How long its streams may go on meanwhile, if there is none.
+/// The drain deadline while the disk stays full, so how long streams may continue.
 const SPACE_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
-/// Returns, with what to do, when the data directory turns out to be an older copy of itself. No process starts with it any
-/// more.
+/// Returns an error message if the data directory turns out to be an older copy, and marks it so that no process starts
+/// with it again.
 pub(super) async fn outdated(peers: &Peers, cluster: &Cluster) -> String {
     peers.outdated().await;
     let identity = Arc::clone(cluster.identity());
@@ -33,8 +33,8 @@ pub(super) async fn outdated(peers: &Peers, cluster: &Cluster) -> String {
     marked.map_or_else(|error| error.to_string(), |why| why.to_string())
 }
 
-/// Returns, with what to do, when this node turns out to have founded a second cluster. Its catalog is saved as an export, and no
-/// process starts with its data directory any more.
+/// Returns an error message if this node turns out to have bootstrapped a second cluster. Saves its catalog as an
+/// export, and marks the data directory so that no process starts with it again.
 pub(super) async fn second_cluster(peers: &Peers, cluster: &Cluster) -> String {
     peers.founded_second_cluster().await;
     // First, so that no write is acknowledged which the export lacks.
@@ -54,15 +54,15 @@ pub(super) async fn second_cluster(peers: &Peers, cluster: &Cluster) -> String {
     marked.await.unwrap_or_else(|error| error.to_string())
 }
 
-/// SIGTERM drains, a second one stops immediately; SIGINT counts the same (O-DRN-1). A node that an operator
-/// has drained ends with the first.
+/// SIGTERM drains, and a second one stops immediately. SIGINT is equivalent (O-DRN-1). A node that an operator has
+/// already drained exits on the first signal.
 pub(super) async fn drain_on_signal(parts: &Parts) {
     let Ok(mut signals) = Signals::new() else {
         tracing::error!("cannot install signal handlers: this node will not drain on SIGTERM");
         return std::future::pending().await;
     };
     signals.recv().await;
-    // Tunnels that it relays may have come since.
+    // A drained node may have started to relay new tunnels.
     if !(parts.drain.is_drained() && parts.drain.work().is_idle()) {
         tokio::select! {
             () = drain_for_restart(parts) => {}
@@ -100,9 +100,9 @@ pub(super) async fn drain_before_exit(parts: &Parts) {
     }
 }
 
-/// Returns, with why, when this process can write nothing more to its disk and its calls had the time that a
-/// drain gives them. Its votes are missed, and only another process may write again (the engine may have lost
-/// what it was told to write): the supervisor restarts it.
+/// Returns the storage error once the data directory is unwritable and the node has drained. The node must exit so that
+/// its supervisor restarts it: its groups lack its votes, and only a new process may write again, because the storage
+/// engine may have lost writes.
 pub(super) async fn drain_on_lost_disk(parts: &Parts, cluster: &Cluster, peers: &Peers) -> String {
     let why = cluster.storage_fails().await;
     tracing::error!(%why, "cannot write to the data directory: this node will exit");
@@ -112,9 +112,9 @@ pub(super) async fn drain_on_lost_disk(parts: &Parts, cluster: &Cluster, peers: 
     why
 }
 
-/// Waits while the disk is full, because the next process could not start. This one drains, so that clients and
-/// sidecars find the others before the cluster declares it lost. Where most of them don't serve either, it stays for the
-/// sessions that it has, and they end one after the other, in the order of their numbers.
+/// Waits while the disk is full, because a new process could not start. The node drains meanwhile, so that clients and
+/// sidecars move before the cluster declares it lost. If most other nodes are not ready either, it keeps serving its
+/// sessions, and the nodes restart one at a time, ordered by id.
 async fn wait_for_space(parts: &Parts, cluster: &Cluster, peers: &Peers) {
     let has_room = async || {
         let identity = Arc::clone(cluster.identity());

@@ -1,4 +1,4 @@
-//! What the ops port reports about this node.
+//! Collects the node's state for the ops port: readiness, Raft groups, workers, versions and disk usage.
 
 use super::parts::Parts;
 use super::warnings;
@@ -33,7 +33,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// The sources of one node's ops port.
+/// The data sources of the ops port.
 pub(super) fn sources(
     parts: &Parts,
     draining: Draining,
@@ -85,7 +85,7 @@ pub(super) fn sources(
     }
 }
 
-/// The switch by which this node is told to drain, and says how it is.
+/// Returns the handle that drains this node and reports its state.
 pub(super) fn switch(parts: &Parts, draining: Draining) -> DrainControl {
     let settings = parts.config.agreed.clone();
     parts.drain.switch(
@@ -96,7 +96,7 @@ pub(super) fn switch(parts: &Parts, draining: Draining) -> DrainControl {
     )
 }
 
-/// What keeps this node from working, for `pontoon cluster health`.
+/// The problem that keeps this node from working, if any, for `pontoon cluster health`.
 fn trouble(parts: &Parts) -> impl Fn() -> Option<String> + Send + Sync + 'static {
     let (cluster, tls) = (parts.cluster.clone(), parts.peers.tls().cloned());
     let (freshness, authority) = (parts.replicas.freshness.clone(), parts.authority.clone());
@@ -120,7 +120,7 @@ fn trouble(parts: &Parts) -> impl Fn() -> Option<String> + Send + Sync + 'static
     }
 }
 
-/// Whether this node takes traffic.
+/// Whether this node is ready for traffic.
 pub(super) fn ready(
     parts: &Parts,
     draining: Draining,
@@ -130,7 +130,8 @@ pub(super) fn ready(
     move || readiness.judge(&facts()).ready
 }
 
-/// What readiness is judged by; `counted`: with what the directories count, which walks them.
+/// The inputs of the readiness check. `counted` adds worker and session counts, which requires a scan of each
+/// directory.
 fn facts(parts: &Parts, draining: Draining, counted: bool) -> Arc<dyn Fn() -> Facts + Send + Sync> {
     let (cluster, peers) = (parts.cluster.clone(), parts.peers.clone());
     let members = parts.config.members.clone();
@@ -217,7 +218,7 @@ fn count(group: &Group<Directory>) -> DirectoryFacts {
     facts
 }
 
-/// What the node knows of the other nodes, of versions and of its disk.
+/// Collects the state of the other nodes, the versions and the disk.
 fn overview(parts: &Parts) -> Arc<dyn Fn() -> Overview + Send + Sync> {
     let (cluster, peers) = (parts.cluster.clone(), parts.peers.clone());
     let (data, versions) = (parts.config.data_dir.clone(), versions(parts));
@@ -289,7 +290,7 @@ fn workers(cluster: &Cluster, peers: &Peers) -> Vec<WorkerFacts> {
     workers
 }
 
-/// Every version that has a worker, or for which somebody waits.
+/// Collects every version that has a worker or a waiting call.
 pub(super) fn versions(parts: &Parts) -> impl Fn() -> Vec<VersionFacts> + Send + Sync + 'static {
     let (cluster, peers, waits) = (
         parts.cluster.clone(),
@@ -327,7 +328,7 @@ fn count_versions(cluster: &Cluster, peers: &Peers, catalog: &Catalog) -> Vec<Ve
     );
     let versions = in_use.into_iter().filter_map(|id| {
         let version = catalog.version(id)?;
-        // Calls without sessions are in no directory.
+        // Stateless calls are not recorded in a directory.
         let stateless = catalog.stateless(id);
         let calls = |of| match stateless {
             true => peers.usage().total(of),

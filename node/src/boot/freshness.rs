@@ -40,7 +40,7 @@ impl Freshness {
             return Some(STUCK);
         }
         let (limit, catalog) = (self.without_quorum?, self.cluster.catalog());
-        // After a restart, nothing says how old the replica is.
+        // After a restart, the replica's age is unknown.
         let is_over = !catalog.connected() && catalog.beat_age().is_none_or(|age| age >= limit);
         is_over.then_some(NO_QUORUM)
     }

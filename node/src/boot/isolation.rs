@@ -1,7 +1,8 @@
-//! What a node without a quorum tells DNS resolvers and regional health checks (O-DNS-1).
+//! Decides how a node without a quorum responds to DNS queries and regional health checks (O-DNS-1).
 //!
-//! It can't tell a partition from the death of the others, so it decides by the cluster's layout. With three regions, the others
-//! have a quorum without this one, and serve its clients better. With fewer, this node may be all that is left.
+//! It can't distinguish a partition from the failure of the other nodes, so it decides by the cluster's layout. With
+//! three regions, the others have a quorum without this one, and serve its clients better. With fewer, this node may be
+//! the only survivor.
 
 use crate::dns::Isolation;
 use pontoon_raft::cluster::Cluster;
@@ -11,7 +12,7 @@ use std::time::Duration;
 /// How long a group must have been without a quorum. That is several elections, also on slow disks.
 const ISOLATED_AFTER: Duration = Duration::from_secs(10);
 
-/// The number of regions from which on none has a majority of the catalog's voters.
+/// With at least this many regions, none has a majority of the catalog's voters.
 const REGIONS_MIN: usize = 3;
 
 /// This node's isolation. `may_withdraw` is `cluster.withdraw_without_quorum`.

@@ -1,8 +1,9 @@
-//! How a node with a fresh data folder gets its number and its life, and how it gives other nodes theirs.
+//! Joins a node with an empty data directory to the cluster, and admits other such nodes.
 //!
-//! A first member shows its folder to the others, and is founded when enough of them met no other
-//! folder under its name. Everybody else, and a first member that lost its folder, is admitted by the
-//! catalog, as is a node with `cluster.bootstrap = false`. Until then the peer port answers greetings and nothing else.
+//! Joining assigns a node id and a `life`, which counts the data directories that the node has had. An initial member
+//! sends its data directory's id to the other initial members, and bootstraps once enough of them have seen no other id
+//! under its name. The catalog admits all other nodes, including an initial member that has lost its data or has
+//! `cluster.bootstrap = false`. Until a node has joined, its peer port only responds to greetings.
 
 use super::addresses;
 use super::error::Error;
@@ -34,19 +35,17 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-/// How long one greeting, and one request to be admitted, may take: a new leader may have to be
-/// elected meanwhile.
+/// The timeout of one greeting or admission request. It allows for a leader election.
 const WITHIN: Duration = Duration::from_secs(5);
 
-/// The pause between two rounds: first boots are waited for by people.
+/// The delay between rounds. It is short because people wait for a first start.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// How often a fresh node logs what it waits for.
+/// How often a joining node logs what it is waiting for.
 const LOG_EVERY: Duration = Duration::from_secs(5);
 
-/// Gives a fresh folder its number and its life; at once when it has both. Gives the connections of
-/// peers and the listener of ops back. A peer that is in its handshake meanwhile stays with the node,
-/// and is served by what comes after.
+/// Obtains the node id and `life` for a new data directory; returns immediately if it has them. Hands back the peer and
+/// ops listeners. A peer connection that is in its handshake meanwhile is kept, and served after the join.
 pub(super) async fn settle(
     config: &Config,
     identity: &Arc<Identity>,
@@ -84,7 +83,7 @@ pub(super) async fn settle(
     Ok((incoming.map_err(broken)?, ops))
 }
 
-/// What the ops port says while the folder is fresh: alive, and not ready.
+/// The ops port's sources during the join: alive, but not ready.
 fn waiting(tls: Option<Certificate>) -> ops::Sources {
     ops::Sources {
         alive: Arc::new(|| Ok(())),
@@ -100,7 +99,7 @@ fn waiting(tls: Option<Certificate>) -> ops::Sources {
     }
 }
 
-/// Asks the other first members until they vouch for this folder, or say that they can't.
+/// Greets the other initial members until they accept this data directory (true) or report an earlier one (false).
 async fn found(
     config: &Config,
     identity: &Arc<Identity>,
@@ -162,7 +161,7 @@ async fn found(
     }
 }
 
-/// Asks the initial members and the seeds in turn until one gives an answer of the catalog's.
+/// Requests admission from the initial members and the seeds in turn, until one returns the catalog's decision.
 async fn admit(config: &Config, identity: &Arc<Identity>, peers: &Peers) -> Result<(), Error> {
     let request = pb::AdmitRequest {
         envelope: None,
@@ -227,14 +226,15 @@ async fn admit(config: &Config, identity: &Arc<Identity>, peers: &Peers) -> Resu
     }
 }
 
-/// A cluster that has replaced its join token says what its id is; the token that a new node has doesn't give it.
+/// Stores the cluster id from the admission response. A new node can't derive it from a join token that has been
+/// rotated.
 async fn learn_id(identity: &Arc<Identity>, said: &[u8]) -> Result<(), Error> {
     match <[u8; 16]>::try_from(said) {
         Ok(id) if id != identity.cluster() => {
             let learnt = blocking(identity, move |identity| identity.set_cluster(id)).await;
             learnt.map_err(|error| Error::Start(error.to_string()))
         }
-        // Older builds say nothing.
+        // Older builds send no id.
         _ => Ok(()),
     }
 }
@@ -260,7 +260,7 @@ async fn blocking<T: Send + 'static>(
     })
 }
 
-/// What the peer port answers while the folder is fresh.
+/// The peer port's handlers during the join.
 fn fresh(identity: &Arc<Identity>) -> Handlers {
     Handlers {
         pass: Arc::new(|_, _, _| async { pb::pass_reply::Outcome::NotAttached }.boxed()),
@@ -281,7 +281,7 @@ fn fresh(identity: &Arc<Identity>) -> Handlers {
     }
 }
 
-/// Another first member shows its folder.
+/// Handles the greeting in which another initial member presents its data directory's id.
 pub(super) fn greet(identity: &Arc<Identity>) -> peer::GreetHandler {
     let identity = identity.clone();
     Arc::new(move |node, folder| {
@@ -294,7 +294,7 @@ pub(super) fn greet(identity: &Arc<Identity>) -> peer::GreetHandler {
     })
 }
 
-/// A node with a fresh folder asks for its number.
+/// Handles the admission request of a node with an empty data directory.
 pub(super) fn admission(
     config: &Arc<Config>,
     cluster: &Cluster,
@@ -410,7 +410,7 @@ fn admission_of(
     })
 }
 
-/// Whether the folder that the catalog knows under a name is in use.
+/// Whether the node is running with the data directory that the catalog has recorded for it.
 async fn is_alive(known: &Node, cluster: &Cluster, peers: &Peers) -> bool {
     if known.at.node == cluster.at().node {
         return true;

@@ -1,4 +1,4 @@
-//! Writes into the catalog when keys were used last.
+//! Records in the catalog when each key was last used.
 
 use pontoon_net::clock;
 use pontoon_proto::id::KeyId;
@@ -9,20 +9,19 @@ use pontoon_raft::cluster::Cluster;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How often this node looks which keys were used.
+/// How often this node collects the keys that were used.
 const EVERY: Duration = Duration::from_secs(10);
 
-/// How much later a use must be than the one that is written down, in seconds. So a key costs one write an hour, however
-/// much it is used.
+/// The resolution of the recorded time, in seconds. A key costs at most one write per hour, however often it is used.
 const COARSE: u64 = 3_600;
 
-/// Number of keys in one command: 32 KB.
+/// Maximum number of keys in one command: 32 KB.
 const KEYS_MAX: usize = 1_000;
 
-/// How long a write may take.
+/// The timeout of one write.
 const WITHIN: Duration = Duration::from_secs(5);
 
-/// Writes for ever.
+/// Periodically records key usage. Never returns.
 pub(super) async fn write(cluster: Cluster, uses: Arc<KeyUses>) {
     loop {
         tokio::time::sleep(EVERY).await;

@@ -53,7 +53,7 @@ impl Listeners {
     }
 }
 
-/// Binds one port by UDP and TCP.
+/// Binds the same port for UDP and TCP.
 async fn bind_dns(address: SocketAddr) -> Result<Sockets, Error> {
     let what = "DNS queries";
     let both = async {

@@ -1,17 +1,17 @@
-//! How much memory this process may use, for what is sized by it.
+//! Derives the default memory budget for flow-control windows from the machine's memory and the cgroup limit.
 
-/// The share of it that peers may fill by sending ahead, beyond the usual windows.
+/// Windows beyond their default size may use 1/`AHEAD` of the usable memory.
 const AHEAD: usize = 8;
 
-/// What counts where the machine doesn't say.
+/// The assumed memory in bytes, if it can't be detected.
 const UNKNOWN: usize = 2 << 30;
 
-/// How many bytes peers may send ahead where nothing else is configured.
+/// The default for `limits.window_bytes`.
 pub(super) fn window_bytes() -> usize {
     usable().unwrap_or(UNKNOWN) / AHEAD
 }
 
-/// The machine's memory, or what this process may have of it.
+/// The machine's memory or the cgroup limit, whichever is smaller.
 fn usable() -> Option<usize> {
     let machine = std::fs::read_to_string("/proc/meminfo").ok();
     let machine = machine.as_deref().and_then(total);
@@ -21,7 +21,7 @@ fn usable() -> Option<usize> {
     machine.into_iter().chain(group).min()
 }
 
-/// `MemTotal`, which is in KiB.
+/// Parses `MemTotal`, which is in KiB, and returns bytes.
 fn total(meminfo: &str) -> Option<usize> {
     let line = meminfo
         .lines()

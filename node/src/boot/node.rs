@@ -119,7 +119,7 @@ async fn run(
     ended
 }
 
-/// The connections to the other initial members; the catalog names more nodes later.
+/// Creates the peer table with the initial members. The catalog adds more nodes later.
 fn peers(config: &Config, identity: &Arc<Identity>, tls: Option<Tls>) -> Peers {
     let mut at = identity.at();
     if let Some(number) = config.number() {

@@ -1,4 +1,4 @@
-//! The parts of a running node. `wiring` builds and starts them.
+//! The components of a running node. `wiring` builds and starts them.
 
 use super::drain::DrainHandle;
 use super::replicas::Replicas;
@@ -17,7 +17,7 @@ use pontoon_raft::cluster::Cluster;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-/// The parts of a running node.
+/// The components of a running node.
 pub(super) struct Parts {
     pub(super) config: Arc<Config>,
     pub(super) cluster: Cluster,
@@ -39,10 +39,10 @@ pub(super) struct Parts {
     pub(super) authority: Option<Authority>,
 }
 
-/// What the client listeners are built with.
+/// The settings of the client listeners.
 pub(super) struct Clients {
     /// TLS towards clients.
     pub(super) front: Option<FrontendTls>,
-    /// How many descriptors this process may have; `None` for no limit.
+    /// The process's file descriptor limit. `None` if it is unlimited.
     pub(super) descriptors: Option<u64>,
 }

@@ -1,7 +1,8 @@
-//! `pontoon node recover-catalog`: lets the catalog go on from the folder of a stopped node, after most of its voters were
-//! lost for good.
+//! `pontoon node recover-catalog`: recovers the catalog from a stopped node's data directory, after most of its voters
+//! are permanently lost.
 //!
-//! It asks all other nodes that the catalog or the configuration names, and refuses where the catalog can go on without it.
+//! It first contacts all other nodes in the catalog and the configuration, and fails if the recovery is unnecessary or
+//! another node has a newer catalog.
 
 use super::addresses;
 use super::command::{self, layers, open_tls, read_config};
@@ -26,10 +27,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long other nodes are asked: one that was just started again answers within this.
+/// The timeout for contacting other nodes. It is long enough for one that has just restarted.
 const ASK_WITHIN: Duration = Duration::from_secs(5);
 
-/// The pause before a node is asked again.
+/// The delay before retrying a node.
 const PAUSE: Duration = Duration::from_millis(500);
 
 /// The options of `pontoon node recover-catalog`.
@@ -52,7 +53,7 @@ pub struct Options {
     dry_run: bool,
 }
 
-/// Runs the command; the text for stdout.
+/// Runs the command, and returns the text for stdout.
 pub async fn run(options: Options) -> Result<String, Failure> {
     let (accept_loss, dry_run) = (options.accept_loss, options.dry_run);
     let (config, survivor, peers) = open(options).await?;
@@ -86,7 +87,7 @@ pub async fn run(options: Options) -> Result<String, Failure> {
     ))
 }
 
-/// Reads the configuration and the data folder, and finds the other nodes.
+/// Reads the configuration and the data directory, and finds the other nodes.
 async fn open(options: Options) -> Result<(Config, Survivor, Peers), Failure> {
     let node = command::Options {
         config: options.config,
@@ -125,9 +126,9 @@ async fn open(options: Options) -> Result<(Config, Survivor, Peers), Failure> {
     Ok((config, survivor, peers))
 }
 
-/// Refuses another user than the node's: the node could not write to the files that this process creates.
+/// Rejects any user but the node's, because the node could not write to the files that this process creates.
 fn check_user(config: &Config) -> Result<(), String> {
-    // The node writes it anew at each start. Without it there is nothing to recover, and whoever opens the folder says so.
+    // The node rewrites this file at each start. If it is missing, opening the data directory reports that.
     let Ok(record) = fs::metadata(config.data_dir.join("identity")) else {
         return Ok(());
     };
@@ -142,7 +143,7 @@ fn check_user(config: &Config) -> Result<(), String> {
     ))
 }
 
-/// Where the other nodes are, by the catalog and by the configuration.
+/// The other nodes' addresses, from the catalog and the configuration.
 fn places(config: &Config, survivor: &Survivor) -> BTreeMap<NodeId, PeerAddress> {
     let mut places = addresses::configured(config);
     for node in survivor.catalog().members() {
@@ -156,11 +157,11 @@ fn places(config: &Config, survivor: &Survivor) -> BTreeMap<NodeId, PeerAddress>
     places
 }
 
-/// The other nodes.
+/// The results of pinging the other nodes.
 struct Others {
-    /// What those say that answer.
+    /// The responses.
     answers: BTreeMap<NodeId, PingReply>,
-    /// Those that don't, and why.
+    /// The error for each node that did not respond.
     silent: BTreeMap<NodeId, String>,
 }
 
@@ -189,8 +190,8 @@ async fn ask(peers: &Peers) -> Others {
     others
 }
 
-/// Refuses where the catalog has gone on already, where it has its quorum as soon as this node is started, and where another
-/// node has more of it.
+/// Fails if the catalog was already recovered, if starting this node would restore its quorum, or if another node has a
+/// newer one.
 fn check(survivor: &Survivor, answers: &BTreeMap<NodeId, PingReply>) -> Result<(), String> {
     let generations = survivor.catalog().generations();
     let present = generations.last().copied().unwrap_or(FOUNDED);
@@ -231,7 +232,7 @@ fn check(survivor: &Survivor, answers: &BTreeMap<NodeId, PingReply>) -> Result<(
     }
 }
 
-/// What would go on.
+/// Describes the catalog that would be recovered, and the state of the other nodes.
 fn describe(config: &Config, survivor: &Survivor, others: &Others) -> String {
     let catalog = survivor.catalog();
     let mut text = format!(
@@ -265,7 +266,7 @@ fn names(nodes: Vec<&Node>) -> String {
     names.join(", ")
 }
 
-/// The highest numbers that the others have.
+/// The highest node id, `life` and region id that the responding nodes use.
 fn held(answers: &BTreeMap<NodeId, PingReply>) -> Held {
     let regions = answers
         .values()

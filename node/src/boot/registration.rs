@@ -1,6 +1,6 @@
 //! Keeps this node's record in the catalog current, and this node's table of the other nodes' addresses.
 
-use super::addresses::{self, Addresses, Heard};
+use super::addresses::{self, Addresses, Reachability};
 
 use crate::admin;
 use crate::config::Config;
@@ -20,30 +20,28 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How often this node's table of addresses follows the catalog.
+/// How often the address table is updated from the catalog.
 const FOLLOW_EVERY: Duration = Duration::from_millis(500);
 
-/// How long a removed node stays for groups that count on its vote and give no sign of life: they
-/// have no quorum with it either, and nothing says that they ever will. A group that works lets go of
-/// it within a few steps of half a second each, and is waited for.
+/// How long a removed node waits for groups in which it still votes, but which have no quorum even with it, and may
+/// never regain one. A working group removes the voter in a few steps of half a second each, and is always waited for.
 const LEAVE_MAX: Duration = Duration::from_secs(60);
 
 /// How often a removed node logs what it waits for.
 const LOG_EVERY: Duration = Duration::from_secs(10);
 
-/// How long one attempt to write the record may take.
+/// The timeout of one attempt to write the record.
 const WITHIN: Duration = Duration::from_secs(5);
 
-/// Why this node is no member of the cluster any more.
+/// The reason why this node is no longer a member of the cluster.
 pub(super) struct Expelled {
     pub(super) why: String,
-    /// An operator removed it, and it may end in its own time. Else another process may be this very member.
+    /// An operator removed the node, so it may drain first. Otherwise another process may be running with its identity.
     pub(super) removed: bool,
 }
 
-/// Writes this node into the catalog, under each boot that it takes, and follows the catalog for the
-/// other nodes' addresses. Returns only when this node is no member of the cluster any more; the text
-/// says why, and what to do.
+/// Registers this node in the catalog for each new boot epoch, and updates the other nodes' addresses from it. Returns
+/// only when this node is no longer a member, with a message that says what to do.
 pub(super) async fn keep(config: Arc<Config>, cluster: Cluster, peers: Peers) -> Expelled {
     let mut known: Option<(NodeBoot, u64)> = None;
     let mut removal = Removal {
@@ -69,7 +67,7 @@ pub(super) async fn keep(config: Arc<Config>, cluster: Cluster, peers: Peers) ->
             wakes::pause(FOLLOW_EVERY).await;
             continue;
         }
-        // One that has gone on from another node's replica may have forgotten this node.
+        // A catalog that was recovered from another node's replica may lack this node's record.
         if known != Some((at, generation)) {
             match announce(&state, &config, &cluster, at).await {
                 Ok(true) => known = Some((at, generation)),
@@ -96,7 +94,7 @@ pub(super) async fn keep(config: Arc<Config>, cluster: Cluster, peers: Peers) ->
     }
 }
 
-/// Saves what this node has of a catalog that has gone on from another node's replica: it may be more than that one had.
+/// Exports this node's replica after the catalog was recovered from another node, because it may have newer records.
 async fn save(config: &Config, id: [u8; 16], generation: u64, state: Arc<Catalog>) {
     let path = config.data_dir.join(format!("catalog-{generation}.json"));
     if state.tenants().next().is_none() && state.keys().next().is_none() || path.exists() {
@@ -114,15 +112,14 @@ async fn save(config: &Config, id: [u8; 16], generation: u64, state: Arc<Catalog
     }
 }
 
-/// The end of a removed node, which waits for the groups that still count its vote: one may have no quorum
-/// without it.
+/// Delays a removed node's exit while it is still a voter: a group may have no quorum without it.
 struct Removal {
     since: Option<Instant>,
     log: RepeatFilter,
 }
 
 impl Removal {
-    /// Whether a group still needs this node, and can let go of it.
+    /// Whether a group still needs this node's vote, and can be expected to remove it.
     fn waits(&mut self, state: &Catalog, cluster: &Cluster) -> bool {
         let waited = self.since.get_or_insert_with(clock::now).elapsed();
         let needing = needing(state, cluster);
@@ -151,7 +148,7 @@ impl Removal {
     }
 }
 
-/// The groups that count this node's vote, with the age of their last sign of life.
+/// The groups in which this node still votes, with the age of their last acknowledged heartbeat.
 fn needing(state: &Catalog, cluster: &Cluster) -> Vec<(String, Option<Duration>)> {
     let mut needing = Vec::new();
     if cluster.catalog().needs_me() {
@@ -167,19 +164,19 @@ fn needing(state: &Catalog, cluster: &Cluster) -> Vec<(String, Option<Duration>)
     needing
 }
 
-/// How a data folder ceased to be this node's.
+/// The reason why a data directory no longer belongs to a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Ended {
     /// An operator removed the node.
     Removed,
-    /// The node has another folder now.
+    /// The node has rejoined with another data directory.
     Replaced,
 }
 
 impl Ended {
-    /// What the catalog's record of a node says of a folder that it had in this life.
+    /// Compares the catalog's record of a node with a data directory's `life` and id.
     fn of(record: &Node, life: u32, folder: FolderId) -> Option<Ended> {
-        // A catalog that catches up shows the node's earlier lives once more, and how they ended.
+        // A replica that is catching up replays the records of the node's earlier data directories, including removals.
         if record.life < life {
             None
         } else if record.standing == Standing::Removed {
@@ -190,7 +187,7 @@ impl Ended {
     }
 }
 
-/// Checks the catalog's record for whether this folder is still this node's.
+/// Checks whether the catalog still lists this data directory as this node's.
 fn expelled(state: &Catalog, config: &Config, cluster: &Cluster) -> Option<Expelled> {
     let record = state.node(cluster.at().node)?;
     let identity = cluster.identity();
@@ -226,8 +223,8 @@ async fn announce(
 ) -> Result<bool, String> {
     let identity = cluster.identity();
     let life = identity.settled().map_or(0, |(_, life)| life);
-    // Admission has written the region into the node's record. A replica without that record is behind, and may have
-    // a region of this name that is gone. Only the first members begin without one.
+    // Admission has written the region into the node's record. A replica without that record is behind, and may still
+    // have a deleted region of the same name. Only initial members start without a record.
     let admitted = state.node(at.node).filter(|known| known.life == life);
     let founder = life <= 1
         && config
@@ -265,7 +262,8 @@ async fn announce(
         Ok(Reply::Refused(why) | Reply::Conflict(why) | Reply::Invalid(why)) => {
             Err(format!("the catalog rejected this node: {why}"))
         }
-        // The catalog knows a later boot of this name. It is another process's: this one announces its own in order.
+        // The catalog has a later boot epoch for this name. It is another process's, because this one registers in
+        // order.
         Ok(Reply::Stale) => Err(out_of_date(config, cluster)),
         Ok(reply) => {
             tracing::debug!(%reply, "the catalog has not accepted this node's registration yet");
@@ -278,8 +276,8 @@ async fn announce(
     }
 }
 
-/// The other nodes' addresses. A removed one stays in the table while it may be a member of a group:
-/// whoever shall lead there instead of it needs its vote, and it has to be told that it has none.
+/// The other nodes' addresses. A removed node stays in the table while it may be a member of a group: its successor as
+/// leader needs its vote, and it must be notified of its removal.
 fn places(
     state: &Catalog,
     config: &Config,
@@ -291,7 +289,7 @@ fn places(
     let (quorum, now) = (cluster.catalog().connected(), clock::now());
     for node in state.nodes() {
         let number = node.at.node;
-        let heard = Heard {
+        let heard = Reachability {
             node: peers.rtt(number).is_some(),
             quorum,
         };
@@ -304,7 +302,7 @@ fn places(
         };
         places.insert(number, place);
     }
-    // Until its catalog has caught up, a node that was just admitted may know no living node but those that contact it.
+    // Until its catalog has caught up, a newly admitted node may know no live nodes except those that contact it.
     let life = cluster.identity().settled().map_or(0, |(_, life)| life);
     let is_listed = state
         .node(cluster.at().node)
@@ -320,7 +318,7 @@ fn places(
     }
     let wanted = cluster.wanted_peers();
     places.retain(|node, _| wanted.contains(node));
-    // Whoever leads takes a new node in, and need not be one of the first members.
+    // The leader adds a new node to the group, and need not be an initial member.
     if let Some((leader, place)) = peers.catalog_leader() {
         places.entry(leader).or_insert(place);
     }
@@ -356,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_came_back_does_not_take_the_end_of_an_earlier_life_for_its_own() {
+    fn rejoined_node_ignores_removal_of_its_earlier_data_directory() {
         let says = |life, folder, standing| Ended::of(&record(life, folder, standing), 2, FOLDER);
         assert_eq!(says(1, [1; 16], Standing::Member), None);
         assert_eq!(says(1, [1; 16], Standing::Removed), None);

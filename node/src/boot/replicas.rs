@@ -1,4 +1,4 @@
-//! This node's replicas, as tunnels and calls see them.
+//! Gives the proxy access to this node's replicas of the catalog and the directories, by implementing its traits.
 
 use super::freshness::Freshness;
 use super::isolation;
@@ -23,14 +23,14 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{broadcast, watch};
 
-/// How long a linearizable read may take before the asker hears that there is no answer.
+/// The timeout of a linearizable read.
 const READ_WAIT: Duration = Duration::from_secs(4);
 
 /// The replicas of one node.
 #[derive(Clone)]
 pub(super) struct Replicas {
     pub(super) cluster: Cluster,
-    /// The keys that were used here lately.
+    /// The keys recently used on this node.
     pub(super) key_uses: Arc<KeyUses>,
     pub(super) freshness: Freshness,
     /// `cluster.withdraw_without_quorum`.
@@ -73,8 +73,8 @@ impl Replicas {
         }))
     }
 
-    /// Waits for the incarnation if the cluster is about to record one, as in its first seconds and at the end of an upgrade. A
-    /// sidecar that attached just before would not know which cluster its sessions belong to.
+    /// Waits for the catalog incarnation if the cluster is about to record one, as in its first seconds and at the end
+    /// of an upgrade. A sidecar that attached just before would not know which cluster its sessions belong to.
     async fn await_incarnation(&self) {
         let catalog = self.cluster.catalog();
         let mut changed = catalog.changed();
@@ -103,7 +103,7 @@ impl Directories for Replicas {
         if let Some(Ok(grant)) = self.grant(&self.cluster.catalog().state(), secret) {
             return Ok(grant);
         }
-        // The replica may lag (H-7): only a linearizable read may refuse.
+        // The replica may lag (H-7), so a key is only rejected after a linearizable read.
         let certain = self
             .cluster
             .catalog()
@@ -218,7 +218,7 @@ impl Directories for Replicas {
 
     fn nodes(&self) -> Vec<pb::NodeAddress> {
         let catalog = self.cluster.catalog().state();
-        // Sidecars would look for dead ones until they are back, and they say themselves when they are.
+        // Dead nodes are omitted, or sidecars would keep dialing them. They register again when they are back.
         let living = catalog.nodes();
         let living = living.filter(|node| node.standing == Standing::Member);
         living

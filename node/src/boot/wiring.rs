@@ -41,7 +41,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-/// How often open calls are counted before the process ends.
+/// How often calls in flight are counted before the process exits.
 const IDLE_CHECK: Duration = Duration::from_millis(50);
 
 impl Parts {
@@ -119,12 +119,10 @@ impl Parts {
         }
     }
 
-    /// Serves on every port. Peers and ops come first: the groups need the one, and whoever waits
-    /// for this node needs the other.
+    /// Starts serving on every port. The peer and ops ports come first, for the Raft groups and for readiness probes.
     ///
     /// # Errors
-    ///
-    /// When a listener has no address any more.
+    /// If a listener's local address can't be read.
     pub(super) fn serve(
         &self,
         listeners: Listeners,
@@ -147,7 +145,8 @@ impl Parts {
         let in_flight = Arc::<call::InFlight>::default();
         let calls = in_flight.clone();
         let end_calls: peer::EndCallsHandler = Arc::new(move |request| calls.end(request));
-        // Reports have what the ops port shows, which shows what operators ask for, and that is reports, too.
+        // Set later, to break a cycle: diagnostics need the ops sources, whose console needs the admin API, which
+        // serves diagnostics.
         let told: Arc<OnceLock<Sources>> = Arc::default();
         let diagnose = diagnosis::handler(&self.config, told.clone());
         let peers = self.peers.clone();
@@ -293,9 +292,9 @@ impl Parts {
         }
     }
 
-    /// Returns once no call is open, here or relayed through here, and no client is connected that could begin
-    /// one. It first waits a moment, so that what was accepted just before the drain is counted. It checks once
-    /// more after relaying has ended, because a sidecar may have begun a tunnel through here in between.
+    /// Returns once no call is in flight, local or relayed, and no client is connected. It waits briefly first, so that
+    /// connections accepted just before the drain are counted. It checks again after relaying has stopped, because a
+    /// sidecar may have opened a relayed tunnel in between.
     pub(super) async fn idle(&self) {
         for relaying_ended in [false, true] {
             if relaying_ended {
