@@ -1,4 +1,4 @@
-//! The settings in which nodes must agree, because a call should get the same result at any of them.
+//! Extracts the settings on which all nodes must agree, so that a call gets the same result at any node.
 
 use super::raw::Raw;
 use pontoon_ctl::init::AGREED_SETTINGS;

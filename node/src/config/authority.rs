@@ -1,4 +1,4 @@
-//! Whom a node asks for credentials that its cluster has not made.
+//! Validates `[authority]`: the external service that checks credentials which this cluster did not issue.
 
 use super::raw::Raw;
 use super::{ConfigError, bad};
@@ -6,7 +6,7 @@ use pontoon_net::outside::Outside;
 pub(super) use pontoon_proxy::auth::nvcf::Settings;
 use std::time::Duration;
 
-/// Both the endpoint and the node's credential there, or none.
+/// The endpoint and the credential file must both be set, or neither.
 pub(super) fn check(raw: &Raw) -> Result<Option<Settings>, ConfigError> {
     let authority = &raw.authority;
     match (&authority.endpoint, &authority.credential_file) {

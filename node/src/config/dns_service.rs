@@ -1,4 +1,4 @@
-//! The DNS server's settings, and the checks of the keys of `[dns_service]`.
+//! The DNS server's settings, and the validation of `[dns_service]`.
 
 use super::prefixes::{PREFIXES_MAX, Prefix, Prefixes};
 use super::raw::{self, Raw};
@@ -10,34 +10,33 @@ use trust_dns_resolver::proto::rr::Name;
 /// The settings of the DNS server.
 #[derive(Clone, Debug)]
 pub struct DnsService {
-    /// Where to listen, by UDP and TCP.
+    /// The listen address, for UDP and TCP.
     pub listen: SocketAddr,
     /// The zone.
     pub zone: Zone,
-    /// Maximum number of answers by UDP to one prefix in a second.
+    /// Maximum number of UDP responses per second to one prefix.
     pub rate: u32,
 }
 
-/// The zone that the DNS server answers for.
+/// The zone for which the DNS server is authoritative.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Zone {
     /// Its name.
     pub name: Name,
-    /// How long answers are valid that depend on which nodes are ready, in seconds.
+    /// The TTL of records that depend on which nodes are ready, in seconds.
     pub ttl: u32,
     /// The names of its name servers; the first one is called the primary.
     pub servers: Vec<Name>,
-    /// The mail address of whoever is responsible, in the form of RFC 1035 8.
+    /// The administrator's email address, encoded as in RFC 1035 8.
     pub contact: Name,
-    /// The regions of clients.
+    /// Maps client addresses to regions.
     pub prefixes: Prefixes,
     /// `clients.function_domain`. Its hosts resolve like the zone itself, if it lies in the zone.
     pub function_domain: Option<Name>,
 }
 
-/// The longest name that a zone may have: with the longest labels of a node or region, and those of a
-/// service, in front of it a name must not pass the 255 bytes of RFC 1035 2.3.4. `_pontoon-worker`,
-/// `_tcp` and a region of 63 take 85.
+/// Maximum length of the zone's name. With the longest labels in front, a name must not exceed 255 bytes (RFC 1035
+/// 2.3.4). `_pontoon-worker`, `_tcp` and a 63-byte region take 85.
 const ZONE_MAX: usize = 160;
 
 /// Checks the keys; `None` when the server is off.
@@ -81,7 +80,7 @@ pub(super) fn check(raw: &Raw) -> Result<Option<DnsService>, ConfigError> {
     }))
 }
 
-/// Keys without effect are a mistake.
+/// Rejects keys that have no effect because the server is off.
 fn unused(service: &raw::DnsService) -> Result<Option<DnsService>, ConfigError> {
     let set = [
         ("zone", service.zone.is_some()),
@@ -98,7 +97,7 @@ fn unused(service: &raw::DnsService) -> Result<Option<DnsService>, ConfigError> 
     }
 }
 
-/// The TCP side of its address is a listener like the others.
+/// Rejects an address that another TCP listener uses.
 fn check_port(raw: &Raw, listen: SocketAddr) -> Result<(), ConfigError> {
     let mut others = raw.listen.all().into_iter();
     match others.find(|(_, address)| *address == listen && listen.port() != 0) {
@@ -109,7 +108,7 @@ fn check_port(raw: &Raw, listen: SocketAddr) -> Result<(), ConfigError> {
     }
 }
 
-/// A domain name: letters, digits, hyphens, and underscores where somebody has them.
+/// Parses a domain name of letters, digits, hyphens and underscores.
 fn name(key: &str, text: &str) -> Result<Name, ConfigError> {
     let good = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
     let parsed = text.bytes().all(good).then(|| Name::from_ascii(text));
@@ -124,7 +123,7 @@ fn name(key: &str, text: &str) -> Result<Name, ConfigError> {
     }
 }
 
-/// A mail address as a name: what is before the `@` is one label, whatever is in it (RFC 1035 8).
+/// Encodes an email address as a domain name. The local part becomes one label, even if it has dots (RFC 1035 8).
 fn contact(address: Option<&str>, zone: &Name) -> Result<Name, ConfigError> {
     let wrong = |text: &str| {
         bad(format!(
@@ -183,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_off_until_it_says_where_to_listen() {
+    fn server_is_off_without_a_listen_address() {
         assert!(load(|file| file).unwrap().dns_service.is_none());
         for line in [
             "zone = \"z\"",
@@ -197,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_absolute_and_the_contact_is_one_of_them() {
+    fn names_and_contact_are_fully_qualified() {
         let good = settings(GOOD).unwrap();
         assert_eq!(good.zone.name.to_ascii(), "grpc.example.com.");
         assert_eq!((good.zone.ttl, good.rate), (5, 1_000));
@@ -210,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_stops_takes_clients_until_their_answers_are_old() {
+    fn drain_notice_follows_the_dns_ttl() {
         let notice = |text: &str| {
             let loaded = load(|file| file + text).expect("a good file");
             loaded.drain_notice().as_secs()
@@ -222,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn o_cfg_1_what_makes_no_sense_is_said_with_its_key() {
+    fn o_cfg_1_invalid_dns_settings_name_their_key() {
         let cases = [
             ("zone = \"grpc.example.com\"\n", "", "dns_service.zone"),
             ("\"grpc.example.com\"", "\".\"", "at least one label"),

@@ -1,8 +1,8 @@
-//! Layers of configuration, and where each value came from.
+//! Merges the configuration file, environment variables and flags, and tracks the origin of each value.
 //!
 //! `PONTOON__LISTEN__CLIENT=127.0.0.1:1` in the environment sets `listen.client`, and so does the flag
-//! `--set listen.client=127.0.0.1:1`. A value is read as TOML, and as a plain string where it is not
-//! TOML. Lists of tables (`cluster.members`) come from the file only.
+//! `--set listen.client=127.0.0.1:1`. A value is parsed as TOML, or taken as a plain string if that fails. Lists of
+//! tables (`cluster.members`) come from the file only.
 
 use super::raw::Raw;
 use super::{ConfigError, bad};
@@ -38,7 +38,7 @@ impl fmt::Display for Origin {
     }
 }
 
-/// The prefix of the command line's own variables, and of [`PREFIX`] with an underscore too few.
+/// The prefix of the CLI's own variables, which is also [`PREFIX`] mistyped with one underscore.
 const SHORT_PREFIX: &str = "PONTOON_";
 
 /// The merged layers.
@@ -46,10 +46,10 @@ const SHORT_PREFIX: &str = "PONTOON_";
 pub struct Layers {
     table: Table,
     origins: BTreeMap<String, Origin>,
-    /// The file and its text, for the lines of its errors.
+    /// The file's path and text, for line numbers in errors.
     path: String,
     text: String,
-    /// Variables that are not read here.
+    /// Variables with only the short prefix. They set nothing, but are checked for typos.
     others: Vec<(String, String)>,
 }
 
@@ -97,7 +97,7 @@ impl Layers {
         Ok(layers)
     }
 
-    /// Sets a key by a flag of its own, which wins over everything else.
+    /// Sets a key from a dedicated flag, which overrides all other layers.
     pub fn flag(&mut self, key: &str, value: &str, name: &'static str) -> Result<(), ConfigError> {
         self.set(key, value, Origin::Flag(name))
     }
@@ -137,8 +137,7 @@ impl Layers {
     /// The merged configuration.
     ///
     /// # Errors
-    ///
-    /// They name the key and where it was set.
+    /// If a key is unknown, missing or invalid. The error names the key and where it was set.
     pub fn raw(&self) -> Result<Raw, ConfigError> {
         let raw = self.deserialize().map_err(|error| self.explain(&error))?;
         self.check_underscores(&raw)?;
@@ -156,7 +155,7 @@ impl Layers {
             }
             _ => table,
         };
-        // Parsed alone, the file has the same error, and its place.
+        // If the file alone has the same error, that one includes a position.
         let alone = toml::from_str::<Raw>(&self.text).err();
         let alone = alone.filter(|alone| alone.message() == cause);
         let line = alone.and_then(|alone| Some(line(&self.text, alone.span()?.start)));
@@ -164,8 +163,8 @@ impl Layers {
         ConfigError(format!("{key}{}: {cause}", self.place(&key, line)))
     }
 
-    /// Refuses `PONTOON_LISTEN_CLIENT`, unless `listen.client` has its value all the same. Keys outside of tables are left
-    /// out: a `PONTOON_REGION` may be somebody else's.
+    /// Rejects a typo such as `PONTOON_LISTEN_CLIENT`, unless `listen.client` has that value anyway. Top-level keys are
+    /// exempt, because `PONTOON_REGION` may be meant for another program.
     fn check_underscores(&self, raw: &Raw) -> Result<(), ConfigError> {
         let in_force = table(raw)?;
         let tables = in_force.iter().filter(|(_, value)| value.is_table());
@@ -200,7 +199,7 @@ impl Layers {
         serde::Deserialize::deserialize(Value::Table(self.table.clone()))
     }
 
-    /// Adds to an error that begins with a key where that key was set.
+    /// Adds the key's origin to an error message that starts with a key.
     pub fn locate(&self, error: ConfigError) -> ConfigError {
         let is_key =
             |character: char| character.is_ascii_alphanumeric() || "._[]".contains(character);
@@ -210,7 +209,7 @@ impl Layers {
         ConfigError(format!("{key}{place}{rest}"))
     }
 
-    /// Where a key was set, in brackets; `line` is its line, if it is in the file. Nothing for one that is set nowhere.
+    /// A key's origin in parentheses, with `line` if it is in the file. Empty if the key is not set.
     fn place(&self, key: &str, line: Option<usize>) -> String {
         match (self.origins.get(key), line) {
             (None | Some(Origin::File(_)), Some(line)) => {
@@ -230,7 +229,7 @@ impl Layers {
         found
     }
 
-    /// Every value in force with its origin, a line each, sorted by key.
+    /// Every effective value with its origin, one per line, sorted by key.
     pub fn print(&self) -> Result<String, ConfigError> {
         let effective = table(&self.raw()?)?;
         let mut lines = Vec::new();
@@ -307,7 +306,7 @@ fn add_lines(prefix: &str, table: &DeTable<'_>, text: &str, found: &mut BTreeMap
     }
 }
 
-/// The number of the line that has this byte.
+/// The line number of byte offset `at`.
 fn line(text: &str, at: usize) -> usize {
     let before = text.bytes().take(at);
     before.filter(|byte| *byte == b'\n').count() + 1
@@ -320,7 +319,7 @@ fn join(table: &str, key: &str) -> String {
     }
 }
 
-/// The dotted key of the value, or of the table, that an error is about: the library only prints it, in the last line.
+/// The dotted key that an error refers to. The `toml` crate exposes it only in the last line of the message.
 fn table_of(error: &toml::de::Error) -> String {
     let text = error.to_string();
     let last = text
@@ -371,7 +370,7 @@ mod tests {
         }
     }
 
-    /// What is wrong with the file after a change, or with a flag.
+    /// The error after replacing `from` with `to` in the file, and applying `flags`.
     fn refused(from: &str, to: &str, flags: &[&str]) -> String {
         let flags: Vec<String> = flags.iter().map(|flag| (*flag).to_owned()).collect();
         let layers = Layers::new("f", &FILE.replace(from, to), &[], &flags);
@@ -421,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn o_cfg_1_a_variable_with_an_underscore_too_few_is_refused_where_it_would_change_something() {
+    fn o_cfg_1_single_underscore_variable_is_rejected_unless_redundant() {
         let with = |name: &str, value: &str| {
             let environment = [(name.to_owned(), value.to_owned())];
             Layers::new("f", FILE, &environment, &[]).and_then(|layers| layers.raw())
@@ -463,7 +462,7 @@ mod tests {
     }
 
     #[test]
-    fn o_cfg_1_a_broken_relation_is_located() {
+    fn o_cfg_1_validation_errors_get_their_origin() {
         let text = FILE.replace("members = []", "[[cluster.members]]\nname = \"a\"");
         let layers = Layers::new("f", &text, &[], &["region=s".into()]).unwrap();
         for (said, wanted) in [

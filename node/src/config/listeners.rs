@@ -1,5 +1,5 @@
-//! Checks of listeners and advertised addresses: each has its own port, others can reach it, and clear text
-//! beyond loopback is allowed explicitly.
+//! Validates listeners and advertised addresses: each needs its own port and a reachable address, and plaintext beyond
+//! loopback must be allowed explicitly.
 
 use super::raw::{Listen, Raw};
 use super::{ConfigError, bad};
@@ -31,7 +31,7 @@ pub(super) fn check(raw: &Raw, tls: bool, front: bool) -> Result<(), ConfigError
             "admin" => &raw.advertise.admin,
             _ => &raw.advertise.ops,
         };
-        // The client port has no TLS. The ops port speaks it, too, and gives no more than counts, names and ids without it.
+        // The client port has no TLS. The ops port supports TLS, and without it reveals only counts, names and ids.
         let guarded = match *key {
             "client" => false,
             "ops" => tls || front,
@@ -41,7 +41,7 @@ pub(super) fn check(raw: &Raw, tls: bool, front: bool) -> Result<(), ConfigError
             if !address.ip().is_loopback() {
                 return clear(&format!("listen.{key}"), &address.to_string(), key);
             }
-            // Clients may be told of the port that has TLS, while this one is for this machine only.
+            // The advertised address may be the TLS port's, while the plaintext port stays on loopback.
             let other = *key == "client" && front;
             if let Some(advertised) = advertised.as_ref().filter(|text| !is_loopback(text))
                 && !other
@@ -78,8 +78,8 @@ pub(super) fn proxies(key: &str, texts: &[String]) -> Result<Proxies, ConfigErro
     ranges.map(Proxies::new)
 }
 
-/// Who may send a PROXY header to the ops port: the load balancers of clients, whose probes begin as their connections
-/// do, and those that are listed for it.
+/// The addresses that may send a PROXY header to the ops port: `ops_proxy_from`, and the client load balancers, whose
+/// health checks send one too.
 pub(super) fn ops_proxies(listen: &Listen) -> Result<Proxies, ConfigError> {
     let texts = [
         &*listen.ops_proxy_from,
@@ -105,8 +105,7 @@ fn is_host_port(text: &str) -> bool {
         .is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
 }
 
-/// Whether host:port leads to this machine for certain: a name other than `localhost` may lead
-/// anywhere.
+/// Whether `host:port` is certainly loopback. Any name except `localhost` may resolve elsewhere.
 fn is_loopback(text: &str) -> bool {
     let host = text.rsplit_once(':').map_or(text, |(host, _)| host);
     let bare = host.trim_start_matches('[').trim_end_matches(']');
@@ -118,7 +117,7 @@ mod tests {
     use super::super::tests::{TLS, load};
 
     #[test]
-    fn clear_text_beyond_loopback_needs_a_word() {
+    fn plaintext_beyond_loopback_requires_insecure() {
         let listen = "[listen]\nclient = \"0.0.0.0:10081\"\n";
         let error = load(|file| file.clone() + listen).unwrap_err();
         assert!(error.0.contains("insecure = true"), "{error}");
@@ -136,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn with_tls_the_ports_that_have_it_may_be_anywhere_and_the_one_for_clients_may_not() {
+    fn tls_allows_any_address_except_for_the_plaintext_client_port() {
         let anywhere = |key: &str| {
             let listen = format!("[listen]\n{key} = \"10.0.0.1:9000\"\n");
             load(|file| format!("{file}{TLS}{listen}"))
@@ -150,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn c_lsn_1_the_port_with_tls_for_clients_counts_where_there_is_tls_for_clients() {
+    fn c_lsn_1_client_tls_port_is_validated_only_if_enabled() {
         let front = "[tls]\nclient_cert_file = \"/c\"\nclient_key_file = \"/k\"\n";
         let listen = "[listen]\nclient_tls = \"0.0.0.0:10443\"\n";
         load(|file| file + listen + front).unwrap();
@@ -164,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn c_lsn_1_clients_may_be_told_of_the_port_with_tls() {
+    fn c_lsn_1_client_tls_port_may_be_advertised() {
         let front = "[tls]\nclient_cert_file = \"/c\"\nclient_key_file = \"/k\"\n";
         let advertise = "[advertise]\nclient = \"198.51.100.7:10443\"\n";
         let config = load(|file| file + advertise + front).unwrap();
@@ -206,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn what_others_are_to_dial_has_a_host_and_a_port() {
+    fn advertised_address_needs_host_and_port() {
         let error = load(|file| file.clone() + "[advertise]\nops = \"localhost\"\n").unwrap_err();
         assert!(error.0.contains("advertise.ops"), "{error}");
     }

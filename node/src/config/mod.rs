@@ -1,8 +1,7 @@
-//! Configuration of a node: TOML, then environment, then flags; the later one wins.
+//! A node's configuration: a TOML file, overridden by environment variables, overridden by flags.
 //!
-//! Read [`raw`] for what a file may say, [`layers`] for how the layers are laid over each other and
-//! where each value came from, and this file for the checks across values. Unknown keys
-//! and broken relations are errors that name the keys (contract O-CFG-1).
+//! [`raw`] defines the keys, [`layers`] merges the sources and tracks each value's origin, and this file validates the
+//! result. Unknown keys and inconsistent values are errors that name the keys (contract O-CFG-1).
 
 mod agreed;
 mod authority;
@@ -39,40 +38,40 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Within this time every node knows what another one says of itself: it asks each second.
-const HEARD: Duration = Duration::from_secs(1);
+/// The time until all nodes know a change in another's readiness. They ping each other once per second.
+const READINESS_DELAY: Duration = Duration::from_secs(1);
 
-/// The longest that a stop waits for caches of DNS unless it is told to.
-const ANSWERS_MOST: Duration = Duration::from_secs(15);
+/// The upper limit of the default drain notice, which waits for DNS caches to expire.
+const DNS_NOTICE_MAX: Duration = Duration::from_secs(15);
 
-/// A configuration that can be run.
+/// A validated configuration.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// This node's name; one of the members', or that of a node that joins them.
+    /// This node's name. It is an initial member's, unless the node joins later.
     pub name: String,
     /// Its region's name.
     pub region: String,
-    /// Where it keeps everything.
+    /// The data directory.
     pub data_dir: PathBuf,
-    /// What makes this node one of the cluster's.
+    /// The secrets that authenticate a node to the cluster.
     pub join_tokens: JoinTokens,
     /// SHA-256 of the token that may administer a cluster without any key yet.
     pub admin_token_sha256: Option<[u8; 32]>,
-    /// What region groups survive.
+    /// The failure that each region's directory must tolerate.
     pub survive: Survive,
-    /// How patient the groups are.
+    /// The profile of Raft heartbeat and election timeouts.
     pub timing: TimingName,
-    /// Silence after which a node's boot is declared over.
+    /// How long a node may be unresponsive before its boot epoch is declared over.
     pub node_lost_after: Duration,
-    /// Silence after which a node's places in all groups are given to others.
+    /// How long a node may be unresponsive before it is replaced in all groups.
     pub node_dead_after: Duration,
-    /// How long after its last word from a quorum this node takes sidecars' word for their sessions.
+    /// How long after its last contact with a quorum this node resumes sessions that their sidecars confirm.
     pub without_quorum: Duration,
     /// How long credentials are accepted without a quorum of the catalog; `None` for no limit.
     pub credentials_without_quorum: Option<Duration>,
-    /// Whether this node may found the cluster.
+    /// Whether this node may bootstrap the cluster.
     pub bootstrap: bool,
-    /// The first members, in order.
+    /// The initial members, in order.
     pub members: Vec<Member>,
     /// Further members to ask for admission.
     pub seeds: Vec<Seed>,
@@ -82,51 +81,51 @@ pub struct Config {
     pub withdraw_without_quorum: bool,
     /// The settings that all nodes should have in common, by key.
     pub agreed: BTreeMap<String, String>,
-    /// Where to listen.
+    /// The listen addresses.
     pub listen: raw::Listen,
     /// How others reach this node: host:port.
     pub advertise: Advertise,
-    /// The files of TLS; `None` for clear text.
+    /// TLS for the cluster's own ports; `None` for plaintext.
     pub tls: Option<Tls>,
-    /// The files of TLS towards clients; `None` without it.
+    /// TLS for clients; `None` if it is off.
     pub front: Option<FrontendFiles>,
-    /// Whose connections to the client listener begin with a PROXY header.
+    /// The addresses whose connections to the client listener begin with a PROXY header.
     pub client_proxies: Proxies,
     /// The same for the client listener with TLS.
     pub client_tls_proxies: Proxies,
-    /// Whose connections to the ops port may begin with one.
+    /// The addresses whose connections to the ops port may begin with a PROXY header.
     pub ops_proxies: Proxies,
-    /// The load balancers whose headers say where a call comes from.
+    /// The load balancers whose forwarding headers are trusted.
     pub balancers: Proxies,
-    /// Whether all its ports are for this machine alone.
+    /// Whether all ports are on loopback, without TLS.
     pub on_loopback: bool,
-    /// Whether clear text beyond loopback is allowed.
+    /// Whether plaintext beyond loopback is allowed.
     pub clear_text: bool,
-    /// Whether the worker port takes sidecars that speak clear text, where there is TLS.
+    /// Whether the worker port accepts plaintext sidecars even if TLS is configured.
     pub clear_sidecars: bool,
-    /// The DNS servers to ask for names.
+    /// The DNS resolver's settings.
     pub dns: raw::Dns,
-    /// The DNS server for the cluster's own zone; `None` where it is off.
+    /// The DNS server for the cluster's own zone; `None` if it is off.
     pub dns_service: Option<DnsService>,
-    /// Bounds on clients.
+    /// Limits and timeouts for clients.
     pub limits: raw::Limits,
-    /// What clients and workers learn of each other.
+    /// Settings for cookies, client addresses and function hosts.
     pub clients: raw::Clients,
-    /// Who is asked for credentials that this cluster has not made; `None` where nobody is.
+    /// The external service that validates credentials which this cluster did not issue, if any.
     pub authority: Option<authority::Settings>,
     /// Logging.
     pub log: Log,
-    /// Spans for a collector.
+    /// OpenTelemetry tracing.
     pub traces: raw::Traces,
-    /// Whether this node may bring a region whose name looks like a slip.
+    /// Whether this node may create a region whose name looks like a typo of an existing one.
     pub new_region: bool,
-    /// All of it as TOML, without secrets.
+    /// The whole configuration as TOML, without secrets.
     pub shown: String,
-    /// Who is told that calls wait for workers.
+    /// The webhook that is notified when calls wait for workers.
     pub webhook: Option<Webhook>,
 }
 
-/// The files of TLS, and the name that certificates carry.
+/// The TLS files, and the cluster name that certificates contain.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tls {
     /// The files.
@@ -148,18 +147,18 @@ pub struct Advertise {
     pub ops: String,
 }
 
-/// What is logged, and how.
+/// The logging settings.
 #[derive(Clone, Debug)]
 pub struct Log {
     /// A tracing filter, for example `info,pontoon_proxy::call=debug`.
     pub filter: String,
     /// Text for people, JSON for machines.
     pub format: LogFormat,
-    /// The share of calls that are logged, of those that came to their end.
+    /// The fraction of completed calls that are logged.
     pub calls: f64,
 }
 
-/// A configuration that can't be run; `Display` says which key and what to do.
+/// An invalid configuration. The message names the key and says what to do.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 #[error("{0}")]
 pub struct ConfigError(pub String);
@@ -169,7 +168,7 @@ fn bad<T>(text: impl Into<String>) -> Result<T, ConfigError> {
 }
 
 impl Config {
-    /// Checks the values, each and together. `join_token` and `old_join_token` are the contents of
+    /// Validates the values, individually and together. `join_token` and `old_join_token` are the contents of
     /// `cluster.join_token_file` and `cluster.old_join_token_file`, which the caller has read.
     pub fn validate(
         raw: Raw,
@@ -270,7 +269,7 @@ impl Config {
 }
 
 impl Config {
-    /// This node's place in the list of first members, if it has one.
+    /// This node's id if it is an initial member: its position in `cluster.members`, from 1.
     pub fn number(&self) -> Option<NodeId> {
         let place = self.members.iter().position(|one| one.name == self.name);
         place.map(|index| NodeId(index as u32 + 1))
@@ -281,11 +280,11 @@ impl Config {
         Duration::from_millis(self.limits.drain_deadline_ms.unwrap_or(30_000))
     }
 
-    /// How long a draining node still takes new clients. Where it answers DNS, an answer that names no other node may be in
-    /// caches until its time is over, and the other nodes' servers hear of the drain [`HEARD`] after it began.
+    /// How long a draining node still accepts new clients. If it serves DNS, the default covers cached responses that
+    /// name only this node: the TTL, plus [`READINESS_DELAY`] until the other nodes' servers learn of the drain.
     pub fn drain_notice(&self) -> Duration {
         let of_answers = |service: &DnsService| {
-            (Duration::from_secs(u64::from(service.zone.ttl)) + HEARD).min(ANSWERS_MOST)
+            (Duration::from_secs(u64::from(service.zone.ttl)) + READINESS_DELAY).min(DNS_NOTICE_MAX)
         };
         match self.limits.drain_notice_ms {
             Some(asked) => Duration::from_millis(asked),
@@ -294,8 +293,8 @@ impl Config {
     }
 }
 
-/// The join tokens that count. A byte-order mark is no part of the token, but 0.1.0 took it for one: so the present one
-/// counts with and without it, as if it replaced itself.
+/// The valid join tokens. A byte-order mark is not part of a token, but 0.1.0 included it. So the current token is
+/// valid both with and without it, as during a rotation.
 fn join_tokens(raw: &Raw, present: &str, old: Option<&str>) -> Result<JoinTokens, ConfigError> {
     const KEY: &str = "cluster.join_token_file";
     let unmarked = present.strip_prefix(text::MARK);
@@ -312,7 +311,7 @@ fn join_tokens(raw: &Raw, present: &str, old: Option<&str>) -> Result<JoinTokens
     })
 }
 
-/// A join token, as nodes show it.
+/// Derives the value that nodes present to each other from a join token.
 fn token(raw: &Raw, key: &str, text: &str) -> Result<[u8; 16], ConfigError> {
     let token = text.trim();
     if token.len() < 16 {
@@ -396,7 +395,7 @@ fn check_members(raw: &Raw) -> Result<(), ConfigError> {
     Ok(())
 }
 
-/// All three files of `[tls]`, or none.
+/// The three files of `[tls]` must all be set, or none.
 fn tls(raw: &Raw) -> Result<Option<Tls>, ConfigError> {
     let raw::Tls {
         ca_file,
@@ -447,7 +446,7 @@ fn tls(raw: &Raw) -> Result<Option<Tls>, ConfigError> {
     }
 }
 
-/// Both files of the certificate for clients, or none.
+/// The certificate for clients and its key must both be set, or neither.
 fn front(raw: &Raw) -> Result<Option<FrontendFiles>, ConfigError> {
     match (&raw.tls.client_cert_file, &raw.tls.client_key_file) {
         (None, None) => Ok(None),
@@ -505,7 +504,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn o_cfg_1_errors_name_the_keys_and_the_way_out() {
+    fn o_cfg_1_errors_name_the_key_and_the_fix() {
         let cases = [
             (
                 "name = \"us-east-1\"\n        region = \"us-east\"\n        data",
@@ -559,7 +558,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn o_cfg_1_some_of_the_files_of_tls_are_not_enough() {
+    fn o_cfg_1_tls_needs_all_three_files() {
         let config = load(|file| file.clone() + TLS).unwrap();
         assert_eq!(config.tls.unwrap().files.key, PathBuf::from("/k"));
         for (missing, set) in [

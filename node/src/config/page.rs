@@ -1,5 +1,4 @@
-//! The page of the configuration, `docs/reference/configuration.md`, and the keys that there are: each has a
-//! row there, and each row is a key.
+//! Tests that `docs/reference/configuration.md` has a complete row for every configuration key, and no other rows.
 
 use super::raw::{
     Advertise, Authority, Clients, Cluster, Dns, DnsService, Limits, Listen, Log, LogFormat,
@@ -8,7 +7,7 @@ use super::raw::{
 use std::collections::{BTreeMap, BTreeSet};
 use toml::{Table, Value};
 
-/// A file that says everything. It is spelled out, so that a new key has to be added here.
+/// A configuration that sets every key. The fields are spelled out, so that a new key has to be added here.
 fn full() -> Raw {
     let text = || Some("x:1".to_owned());
     Raw {
@@ -108,7 +107,7 @@ fn full() -> Raw {
     }
 }
 
-/// Tables whose keys are the operator's own.
+/// Tables whose keys the operator chooses.
 const OWN_KEYS: [&str; 1] = ["dns_service.prefixes"];
 
 /// Dotted keys; those of a list of tables are those of its first table.
@@ -193,7 +192,7 @@ fn o_cfg_1_the_page_and_the_program_have_the_same_keys() {
 }
 
 #[test]
-fn o_cfg_1_every_row_of_the_page_says_default_range_and_what_breaks() {
+fn o_cfg_1_every_row_has_default_range_meaning_and_extremes() {
     for (key, cells) in rows() {
         assert_eq!(
             cells.len(),

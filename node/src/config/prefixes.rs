@@ -1,21 +1,17 @@
-//! Which region a client's address belongs to: a table of prefixes, the longest one wins.
+//! Maps a client's IP address to a region by longest prefix match, for the DNS server.
 //!
-//! The scope that goes with an answer says for which other addresses it is good (RFC 7871 7.2.1). An
-//! answer for 10.2.0.0/16 out of a table of 10.0.0.0/8 and 10.1.0.0/16 must not be called good for
-//! 10.0.0.0/8: a cache would give it to 10.1.0.1, too. So the scope is the widest block around the client
-//! in which no other entry of the table begins.
-//!
-//! Pure.
+//! A lookup also returns the ECS scope: the addresses for which the response may be cached (RFC 7871 7.2.1). With
+//! entries for 10.0.0.0/8 and 10.1.0.0/16, a response for 10.2.0.0/16 must not have scope /8, or a cache would serve it
+//! to 10.1.0.1 too. So the scope is the widest block around the client that contains no other entry.
 
 use pontoon_net::cidr::{self, CidrError};
 use std::net::IpAddr;
 use std::str::FromStr;
 
-/// Maximum number of entries. Each is looked at for each answer: 4,096 cost about 10 us.
+/// Maximum number of entries. Each lookup scans all of them: 4,096 take about 10 us.
 pub const PREFIXES_MAX: usize = 4_096;
 
-/// An address of one family as a number whose first bit is the highest one, so that prefixes of both
-/// families are compared alike.
+/// An IPv4 or IPv6 prefix. The bits are left-aligned, so that both families are compared in the same way.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Prefix {
     six: bool,
@@ -24,7 +20,7 @@ pub struct Prefix {
 }
 
 impl Prefix {
-    /// The first `length` bits of an address; all of them at most.
+    /// The first `length` bits of an address. `length` is capped at the address's length.
     pub fn of(address: IpAddr, length: u8) -> Self {
         let (six, bits, most) = match address.to_canonical() {
             IpAddr::V4(four) => (false, u128::from(four.to_bits()) << 96, 32),
@@ -38,7 +34,7 @@ impl Prefix {
         }
     }
 
-    /// How many bits the two have in common; none across families.
+    /// The length of the common prefix. `None` if the families differ.
     fn common(self, other: Self) -> Option<u8> {
         let same = (self.bits ^ other.bits).leading_zeros() as u8;
         (self.six == other.six).then(|| same.min(self.length).min(other.length))
@@ -49,7 +45,7 @@ impl Prefix {
         self.bits == other.bits
     }
 
-    /// Whether all of `other` is inside.
+    /// Whether this prefix contains `other`.
     fn holds(self, other: Self) -> bool {
         self.common(other) == Some(self.length)
     }
@@ -81,26 +77,26 @@ impl FromStr for Prefix {
     }
 }
 
-/// The region of a client.
+/// The result of a lookup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Found<'a> {
-    /// A region's name; none where no entry matches.
+    /// The region's name. `None` if no entry matches.
     pub region: Option<&'a str>,
-    /// How many bits of the client's address this is good for.
+    /// The number of bits of the client's address for which the result is valid.
     pub scope: u8,
 }
 
-/// The table.
+/// A table of prefixes and their regions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Prefixes(Vec<(Prefix, String)>);
 
 impl Prefixes {
-    /// These prefixes with their regions.
+    /// Creates the table from prefixes and region names.
     pub fn new(entries: Vec<(Prefix, String)>) -> Self {
         Self(entries)
     }
 
-    /// The region of a client that is known by a prefix of its address.
+    /// Looks up the region of a client, given a prefix of its address.
     pub fn find(&self, client: Prefix) -> Found<'_> {
         let holding = self.0.iter().filter(|(prefix, _)| prefix.holds(client));
         let best = holding.max_by_key(|(prefix, _)| prefix.length);
@@ -113,7 +109,7 @@ impl Prefixes {
         let scope = others.filter_map(|(prefix, _)| {
             let common = prefix.common(client)?;
             match common == client.length {
-                // Some of the client's block is in that entry, and only a longer prefix can say more.
+                // That entry covers part of the client's block, so only a longer prefix is conclusive.
                 true => Some(prefix.length),
                 false => Some(common + 1),
             }
@@ -140,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_prefix_wins_and_the_scope_keeps_clear_of_the_others() {
+    fn longest_prefix_wins_and_scope_excludes_other_entries() {
         let table = table(&[
             ("10.0.0.0/8", "eu"),
             ("10.1.0.0/16", "us"),
@@ -150,7 +146,7 @@ mod tests {
         ]);
         for (client, region, scope) in [
             ("10.1.0.0/24", Some("us"), 16),
-            // The same region inside: the answer is the same all over the /16.
+            // A nested entry with the same region doesn't narrow the scope for the rest of the /16.
             ("10.1.2.0/24", Some("us"), 24),
             ("10.1.9.0/24", Some("us"), 16),
             // 10.0.0.0/16 and 10.1.0.0/16 differ in the sixteenth bit.
@@ -178,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn prefixes_that_are_none_say_what_is_wrong() {
+    fn invalid_prefixes_are_explained() {
         for (text, why) in [
             ("10.1.0.0", "not a prefix"),
             ("eu.example/16", "not a prefix"),
@@ -193,7 +189,7 @@ mod tests {
     }
 
     proptest! {
-        /// What a scope promises: every address inside gets the same answer.
+        /// Every address within the scope maps to the same region.
         #[test]
         fn an_answer_is_right_for_all_of_its_scope(
             entries in proptest::collection::vec((any::<u32>(), 0u8..=32, 0u8..3), 0..12),

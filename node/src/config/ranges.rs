@@ -1,4 +1,4 @@
-//! The ranges of numbers, and what breaks beyond their ends.
+//! Validates the ranges of numeric configuration keys. Each error says what would break.
 
 use super::raw::Raw;
 use super::{ConfigError, bad};

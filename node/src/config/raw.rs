@@ -1,4 +1,4 @@
-//! What a configuration file may say. Every key has its unit in its name and its default here.
+//! The schema of the configuration file, before validation. Keys have their unit in their name, and their default here.
 
 pub use pontoon_net::log::{FILTER, LogFormat};
 use serde::{Deserialize, Serialize};
@@ -14,14 +14,14 @@ pub struct Raw {
     pub name: String,
     /// Its region's name, a DNS label.
     pub region: String,
-    /// A folder of its own; made when missing.
+    /// The node's data directory. It is created if missing.
     pub data_dir: PathBuf,
-    /// Allows clear text beyond loopback. Default false.
+    /// Allows plaintext beyond loopback. Default false.
     #[serde(default)]
     pub insecure: bool,
     /// The cluster that it belongs to; the same on every node.
     pub cluster: Cluster,
-    /// Where to listen.
+    /// The listen addresses.
     #[serde(default)]
     pub listen: Listen,
     /// How others reach this node, host:port; default: as `listen`.
@@ -30,28 +30,28 @@ pub struct Raw {
     /// Certificates between nodes and for operators and sidecars.
     #[serde(default)]
     pub tls: Tls,
-    /// The DNS servers to ask for names.
+    /// The DNS resolver's settings.
     #[serde(default)]
     pub dns: Dns,
     /// The DNS server for the cluster's own zone.
     #[serde(default)]
     pub dns_service: DnsService,
-    /// Bounds on clients.
+    /// Limits and timeouts for clients.
     #[serde(default)]
     pub limits: Limits,
-    /// What clients and workers learn of each other.
+    /// Settings for cookies, client addresses and function hosts.
     #[serde(default)]
     pub clients: Clients,
-    /// Who knows credentials that this cluster has not made.
+    /// The external service that validates credentials which this cluster did not issue.
     #[serde(default)]
     pub authority: Authority,
     /// Logging.
     #[serde(default)]
     pub log: Log,
-    /// Spans for an OpenTelemetry collector.
+    /// OpenTelemetry tracing.
     #[serde(default)]
     pub traces: Traces,
-    /// Who is told that calls wait for workers.
+    /// The webhook that is notified when calls wait for workers.
     #[serde(default)]
     pub webhook: Webhook,
 }
@@ -84,45 +84,44 @@ impl Raw {
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct Cluster {
-    /// For people; part of the cluster's id.
+    /// The cluster's name, which is part of its id.
     pub name: String,
     /// A file with a secret of at least 16 characters, which makes a process a node of this cluster.
     pub join_token_file: PathBuf,
-    /// A file with the one that it replaces; both count meanwhile.
+    /// A file with the previous token. Both are valid during a rotation.
     pub old_join_token_file: Option<PathBuf>,
     /// SHA-256, hex, of the token that may administer a cluster without any key yet.
     pub admin_token_sha256: Option<String>,
-    /// What region groups outlive: `region` (default) or `zone`.
+    /// The failure that each region's directory must tolerate: `region` (default) or `zone`.
     #[serde(default)]
     pub survive: SurviveName,
-    /// How patient the groups are: `auto` (default), `wan` or `lan`. The same on every node.
+    /// The profile of Raft timeouts: `auto` (default), `wan` or `lan`. The same on every node.
     #[serde(default)]
     pub timing: TimingName,
-    /// Silence after which a node's boot is declared over. Default 5,000; at least 2,000. Shorter:
-    /// a pause costs a node its entries. Longer: sessions of a dead node end later.
+    /// How long a node may be unresponsive before its boot epoch is declared over. Default 5,000; at least 2,000. If
+    /// shorter, a paused node loses its entries in sessions. If longer, a dead node's sessions end later.
     #[serde(default = "node_lost_after_ms")]
     pub node_lost_after_ms: u64,
-    /// Silence after which a node's places in all groups are given to others. Default 600,000; at
-    /// least 10,000. Shorter: a restart moves voters back and forth. Longer: a group goes on for so
-    /// long with a voter less.
+    /// How long a node may be unresponsive before it is replaced in all groups. Default 600,000; at least 10,000. If
+    /// shorter, a restart moves voters back and forth. If longer, a group lacks a voter for longer.
     #[serde(default = "node_dead_after_ms")]
     pub node_dead_after_ms: u64,
-    /// How long after its last word from a quorum a node resumes sessions that their sidecars confirm. Default 600,000; 0:
-    /// never.
+    /// How long after its last contact with a quorum a node resumes sessions that their sidecars confirm. Default
+    /// 600,000; 0 disables it.
     pub resume_without_quorum_ms: Option<u64>,
     /// How long after its last contact with a quorum of the catalog a node accepts credentials. Default: without limit.
     pub credentials_without_quorum_ms: Option<u64>,
-    /// Whether this node may found the cluster if its data directory is empty. Default true, unless there are `seeds`.
-    /// Optional, so that written configurations stay readable by 0.2.0.
+    /// Whether this node may bootstrap the cluster if its data directory is empty. Default true, unless there are
+    /// `seeds`. Optional, so that written configurations stay readable by 0.2.0.
     pub bootstrap: Option<bool>,
-    /// This node is not among the first members and asks them to be admitted. Default false, so that
-    /// a misspelled name does not become a new node.
+    /// This node is not an initial member, and requests admission. Default false, so that a misspelled name does not
+    /// become a new node.
     #[serde(default)]
     pub join: bool,
-    /// A node that joins may bring a new region although its name looks like a misspelt one. Default false.
+    /// A joining node may create a region even if its name looks like a typo of an existing one. Default false.
     #[serde(default)]
     pub new_region: bool,
-    /// The first members, in the same order on every node; their positions are their numbers.
+    /// The initial members, in the same order on every node. Their positions are their node ids.
     pub members: Vec<Member>,
     /// Further members that a node with an empty data directory asks for admission. They are no part of the cluster's id.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -166,7 +165,7 @@ fn node_dead_after_ms() -> u64 {
     600_000
 }
 
-/// One of the first members.
+/// An initial member.
 #[derive(Clone, Debug, Deserialize, Serialize, PartialEq, Eq)]
 #[serde(deny_unknown_fields)]
 pub struct Member {
@@ -192,10 +191,10 @@ pub struct Seed {
 #[derive(Clone, Copy, Debug, Default, Deserialize, Serialize, PartialEq, Eq)]
 #[serde(rename_all = "lowercase")]
 pub enum SurviveName {
-    /// Groups outlive any one region.
+    /// Directories tolerate the loss of any one region.
     #[default]
     Region,
-    /// Groups outlive zones of their own region.
+    /// Directories tolerate the loss of a zone in their own region.
     Zone,
 }
 
@@ -203,7 +202,7 @@ pub enum SurviveName {
 #[derive(Clone, Copy, Debug, Default, Deserialize, Serialize, PartialEq, Eq)]
 #[serde(rename_all = "lowercase")]
 pub enum TimingName {
-    /// Each group by the round trips between its voters.
+    /// Each group's timing follows the round-trip times between its voters.
     #[default]
     Auto,
     /// Heartbeat 225 ms, election 550 to 800 ms: round trips up to 200 ms.
@@ -212,21 +211,22 @@ pub enum TimingName {
     Lan,
 }
 
-/// Where to listen.
+/// The listen addresses.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Listen {
-    /// Clients, in clear text. Default 127.0.0.1:10081.
+    /// Clients, in plaintext. Default 127.0.0.1:10081.
     pub client: SocketAddr,
-    /// Clients, over TLS, where `tls.client_cert_file` is set. Default 127.0.0.1:10443.
+    /// Clients, over TLS, if `tls.client_cert_file` is set. Default 127.0.0.1:10443.
     pub client_tls: SocketAddr,
     /// Addresses and ranges whose connections to `client` begin with a PROXY header. Default none.
     pub client_proxy_from: Vec<String>,
     /// The same for `client_tls`.
     pub client_tls_proxy_from: Vec<String>,
-    /// Addresses and ranges whose connections to `ops` may begin with one, beside those of the two lists above. Default none.
+    /// Addresses and ranges whose connections to `ops` may begin with a PROXY header, in addition to the two lists
+    /// above. Default none.
     pub ops_proxy_from: Vec<String>,
-    /// Addresses and ranges whose `forwarded` and `x-forwarded-*` headers say who calls. Default none.
+    /// Addresses and ranges whose `forwarded` and `x-forwarded-*` headers are trusted. Default none.
     pub client_forwarded_from: Vec<String>,
     /// Sidecars: control streams and CONNECT. Default 127.0.0.1:10086.
     pub worker: SocketAddr,
@@ -285,50 +285,50 @@ pub struct Advertise {
     pub ops: Option<String>,
 }
 
-/// Certificates between nodes: all three files, or none for clear text; and the one for clients. They
-/// are read again when they change.
+/// Certificates. TLS between nodes needs the first three files; without them it is off. Files are reloaded when they
+/// change.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Tls {
-    /// The CAs whose certificates are believed, PEM.
+    /// The trusted CA certificates, PEM.
     pub ca_file: Option<PathBuf>,
-    /// This node's certificate and those between it and the CA, PEM.
+    /// This node's certificate and its intermediates, PEM.
     pub cert_file: Option<PathBuf>,
     /// The certificate's private key, PEM.
     pub key_file: Option<PathBuf>,
     /// The key of the CA, with which the node renews its certificate. Default: `ca.key` or `ca/ca.key` beside `ca_file`.
     pub ca_key_file: Option<PathBuf>,
-    /// The certificate for clients and those between it and its authority, PEM.
+    /// The certificate presented to clients and its intermediates, PEM.
     pub client_cert_file: Option<PathBuf>,
     /// Its private key, PEM.
     pub client_key_file: Option<PathBuf>,
 }
 
-/// The DNS servers to ask for names.
+/// The DNS resolver's settings.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Dns {
-    /// Servers that are asked instead of those of `/etc/resolv.conf`.
+    /// Servers to query instead of those in `/etc/resolv.conf`.
     pub servers: Vec<SocketAddr>,
 }
 
-/// The DNS server for the cluster's own zone, which answers where the nearest ready nodes are.
+/// The DNS server for the cluster's own zone, which directs clients to the nearest ready nodes.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct DnsService {
-    /// Where to listen, by UDP and TCP. Default: nowhere, and nothing is answered.
+    /// The listen address, for UDP and TCP. Default none, which turns the server off.
     pub listen: Option<SocketAddr>,
-    /// The zone whose names are answered.
+    /// The zone to serve.
     pub zone: Option<String>,
-    /// The names of the zone's servers, as its parent has them.
+    /// The zone's name servers, as listed in its parent zone.
     pub name_servers: Vec<String>,
-    /// The mail address of whoever is responsible for it. Default: hostmaster of the zone.
+    /// The administrator's email address. Default: `hostmaster` at the zone.
     pub contact: Option<String>,
-    /// How long answers count, seconds. Default 5.
+    /// The TTL of responses, in seconds. Default 5.
     pub ttl_seconds: u32,
-    /// Answers by UDP to one IPv4 /24 or IPv6 /56 in a second. Default 1,000.
+    /// Maximum number of UDP responses per second to one IPv4 /24 or IPv6 /56. Default 1,000.
     pub answers_per_second: u32,
-    /// Regions of clients, by the prefixes of their addresses.
+    /// Maps client address prefixes to regions.
     pub prefixes: BTreeMap<String, String>,
 }
 
@@ -346,30 +346,30 @@ impl Default for DnsService {
     }
 }
 
-/// Bounds on clients (contract C-LSN-3, C-LSN-4).
+/// Limits and timeouts for clients (contract C-LSN-3, C-LSN-4).
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Limits {
-    /// Bytes of a header list. Default 65,536.
+    /// Maximum size of a header list, in bytes. Default 65,536.
     pub header_list_bytes: u32,
-    /// Concurrent streams of a connection. Default 1,024.
+    /// Maximum number of concurrent streams per connection. Default 1,024.
     pub streams_max: u32,
-    /// Client connections; beyond, they are accepted and closed. Default 20,000.
+    /// Maximum number of client connections. Further ones are accepted and closed. Default 20,000.
     pub connections_max: usize,
-    /// For the handshake, the first bytes and a complete head, each, milliseconds. Default 10,000.
+    /// The timeout of each of the handshake, the first bytes and the request headers, in milliseconds. Default 10,000.
     pub handshake_ms: u64,
-    /// A connection with no open stream for so long gets GOAWAY, milliseconds. Default 30,000.
+    /// The idle timeout, after which a connection without streams gets GOAWAY, in milliseconds. Default 30,000.
     pub idle_ms: Option<u64>,
     /// The same for HTTP/1.1 connections that have served a call, milliseconds. Default `idle_ms` where that is set, else
     /// 620,000.
     pub http1_idle_ms: Option<u64>,
-    /// Bytes that clients and workers far away may send ahead, all together, beyond 256 KiB per stream. Default an eighth of
-    /// the memory.
+    /// The total memory for flow-control windows beyond 256 KiB per stream, which distant clients and workers need, in
+    /// bytes. Default an eighth of the memory.
     pub window_bytes: Option<u64>,
     /// Bytes of the request bodies that are buffered to find their `model`. Default 256 MiB.
     pub buffer_bytes: u64,
-    /// How long a draining node still takes new clients, until those who send them have noticed, milliseconds. Default 0,
-    /// and where the node answers DNS as long as answers count, see [`super::Config::drain_notice`].
+    /// How long a draining node still accepts new clients, so that load balancers can notice, in milliseconds. Default
+    /// 0, or derived from the TTL if the node serves DNS; see [`super::Config::drain_notice`].
     pub drain_notice_ms: Option<u64>,
     /// How long calls may take to finish after SIGTERM, milliseconds. Default 30,000.
     pub drain_deadline_ms: Option<u64>,
@@ -392,23 +392,23 @@ impl Default for Limits {
     }
 }
 
-/// What clients and workers learn of each other (contract C-RSP-2, C-FWD-9).
+/// Settings for cookies, client addresses and function hosts (contract C-RSP-2, C-FWD-9).
 #[derive(Clone, Debug, Default, Deserialize, Serialize, PartialEq, Eq)]
 #[serde(deny_unknown_fields, default)]
 pub struct Clients {
-    /// Pages can't read our cookie. Default false.
+    /// Hides the session cookie from scripts (`HttpOnly`). Default false.
     pub cookie_http_only: bool,
-    /// Our cookie goes with requests of pages of other sites. Default false.
+    /// Lets browsers send the session cookie with cross-site requests. Default false.
     pub cookie_cross_site: bool,
-    /// Workers are told the client's address. Default false.
+    /// Forwards the client's address to workers. Default false.
     pub forward_client_address: bool,
-    /// The domain below which the host's name says which function is called. Default none.
+    /// The domain under which the host name selects the function. Default none.
     pub function_domain: Option<String>,
     /// The port in links. Default: this node's client port.
     pub link_port: Option<std::num::NonZeroU16>,
 }
 
-/// Spans for an OpenTelemetry collector.
+/// OpenTelemetry tracing.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Traces {
@@ -418,17 +418,17 @@ pub struct Traces {
     pub share: Option<f64>,
 }
 
-/// Who knows credentials that this cluster has not made: `nvcf.Proxy/AuthStatefulWork`.
+/// The external service that validates credentials which this cluster did not issue: `nvcf.Proxy/AuthStatefulWork`.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Authority {
-    /// Its URL. Default: nobody is asked.
+    /// Its URL. Default none.
     pub endpoint: Option<String>,
-    /// A file with this node's own credential there.
+    /// A file with this node's credential for that service.
     pub credential_file: Option<PathBuf>,
-    /// For an answer, all attempts together, milliseconds. Default 5,000.
+    /// The timeout of a request including all retries, in milliseconds. Default 5,000.
     pub timeout_ms: u64,
-    /// How long an answer counts, milliseconds. Default 30,000.
+    /// How long a response is cached, in milliseconds. Default 30,000.
     pub cache_ms: u64,
 }
 
@@ -443,7 +443,7 @@ impl Default for Authority {
     }
 }
 
-/// Who is told that calls wait for workers.
+/// The webhook that is notified when calls wait for workers.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Webhook {
@@ -461,7 +461,7 @@ pub struct Log {
     pub filter: String,
     /// `text` (default) or `json`.
     pub format: LogFormat,
-    /// The share of calls that are logged, of those that came to their end, from 0 to 1. Default 1.
+    /// The fraction of completed calls that are logged, from 0 to 1. Default 1.
     pub calls: f64,
 }
 

@@ -1,15 +1,16 @@
-//! A configuration as it may be shown to anybody.
+//! Renders the configuration as TOML with secrets redacted, for diagnostic reports.
 
 use super::raw::Raw;
 use toml::Value;
 
-/// What stands for a value that is hidden.
+/// The placeholder for a redacted value.
 const HIDDEN: &str = "(hidden)";
 
-/// Ends of keys whose values are shown in any case: paths and numbers.
+/// Suffixes of keys whose values are always shown: paths and numbers.
 const OPEN_ENDS: [&str; 5] = ["_file", "_dir", "_ms", "_bytes", "_max"];
 
-/// Parts of keys whose values may be secrets, or help to guess one. Files have the real ones, so few keys have any.
+/// Substrings of keys whose values may be secrets, or help to guess one. Few keys match, because secrets are kept in
+/// files.
 const SECRET_PARTS: [&str; 8] = [
     "token",
     "secret",
@@ -21,7 +22,7 @@ const SECRET_PARTS: [&str; 8] = [
     "auth",
 ];
 
-/// The configuration that is in force, as TOML, without anything that could be a secret.
+/// The effective configuration as TOML, without anything that could be a secret.
 pub(super) fn shown(raw: &Raw) -> String {
     let text = Value::try_from(raw).map(|mut all| {
         hide(&mut all);
@@ -45,7 +46,7 @@ fn hide(value: &mut Value) {
             }
         }
         Value::Array(all) => all.iter_mut().for_each(hide),
-        // A URL may have a user and a password, or a token behind it.
+        // A URL may contain credentials, or a token in its query.
         Value::String(text) if text.contains("://") && text.contains(['@', '?']) => {
             *text = HIDDEN.to_owned();
         }

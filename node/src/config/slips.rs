@@ -1,5 +1,5 @@
-//! What a node starts with, and what is likely a mistake all the same. An error would keep a node from its start that
-//! has worked so far.
+//! Finds settings that are valid but probably mistakes. They are only warnings, because an error would keep a node from
+//! starting that has worked so far.
 
 use super::Config;
 use crate::spelling;
@@ -38,7 +38,7 @@ impl Config {
     }
 }
 
-/// A word that stands alone in a log filter, and is nearly a level: it counts as the name of a module, and little is logged.
+/// Detects a misspelled level in a log filter. It would be treated as a module name, so little would be logged.
 fn of_level(directive: &str) -> Option<String> {
     let word = directive.trim().to_ascii_lowercase();
     let meant = spelling::meant(&word, LEVELS.into_iter())?;
@@ -47,7 +47,7 @@ fn of_level(directive: &str) -> Option<String> {
     ))
 }
 
-/// A filter of single words, none of which is a level.
+/// Detects a filter that has only module names and no level.
 fn without_level(filter: &str) -> Option<String> {
     let is_level = |word: &str| {
         let level = word.trim().to_ascii_lowercase();
@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_word_that_is_nearly_a_level_is_a_slip() {
+    fn misspelled_log_level_is_reported() {
         for (word, meant) in [("inof", "info"), (" Warnn", "warn"), ("debgu", "debug")] {
             assert!(of_level(word).unwrap().contains(&format!("use {meant:?}")));
         }

@@ -1,10 +1,10 @@
-//! Who is told that calls wait for a worker.
+//! Validates `[webhook]`, which is notified when calls wait for a worker.
 
 use super::raw;
 use super::{ConfigError, bad};
 use crate::waits::Webhook;
 
-/// Both the receiver and the file with the secrets that sign the messages, or none.
+/// The URL and the file with the signing secrets must both be set, or neither.
 pub(super) fn check(raw: raw::Webhook, clear_text: bool) -> Result<Option<Webhook>, ConfigError> {
     let webhook = match (raw.url, raw.secret_file) {
         (None, None) => return Ok(None),
