@@ -1,9 +1,8 @@
-//! The ops port: health, readiness and metrics of this process, and the console of its cluster.
+//! The ops port: `/livez`, `/readyz` and `/metrics` of this process, and the cluster's web [`console`].
 //!
-//! HTTP/1.1, in clear text and, where the node has a certificate, over TLS: the first byte tells them apart. Read [`ready`]
-//! for the verdict of `/readyz` and [`metrics`] for the numbers; [`probe`] takes away what a load balancer says before its
-//! probes. All that these report comes in through [`Sources`]; they never ask another machine, so a probe costs
-//! microseconds and never hangs. [`console`] is for people.
+//! It serves HTTP/1.1 in plaintext and, if the node has a certificate, over TLS, detected by the first byte. [`ready`]
+//! decides `/readyz`, [`metrics`] formats the numbers, and [`probe`] strips a load balancer's PROXY header. All values
+//! come from [`Sources`], which never contact another machine, so a probe takes microseconds and never hangs.
 
 pub mod console;
 pub mod overview;
@@ -33,51 +32,50 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
 use tokio::sync::Semaphore;
 
-/// Probes, scrapers and viewers at the same time; beyond, connections wait in the kernel's backlog. A scrape
-/// holds under 1 MiB with 1,000 functions, so a misbehaving scraper costs at most 64 MiB there.
+/// Maximum number of connections; more wait in the kernel's backlog. A scrape holds under 1 MiB with 1,000 functions,
+/// so a misbehaving scraper costs at most 64 MiB.
 const CONNECTIONS_MAX: usize = 64;
 
-/// With fewer free places than these, a viewer's connection closes after each answer, so that probes find one.
+/// With fewer free permits than this, console connections close after each response, to leave room for probes.
 const FREE_MIN: usize = 32;
 
-/// When a client that acknowledges nothing counts as vanished.
+/// The timeout for a client that acknowledges no data.
 const VANISHED: Duration = Duration::from_secs(25);
 
-/// How long a prober may take to send a head, and an idle connection may stay.
+/// The timeout for request headers, and for an idle connection.
 const HEAD_WITHIN: Duration = Duration::from_secs(10);
 
-/// Where the ops port gets its values, at each request. The closures must answer at once.
+/// The data sources of the ops port, called for each request. The closures must not block.
 #[derive(Clone)]
 pub struct Sources {
-    /// Whether the process can still make progress; the text says why not.
+    /// Whether the process can still make progress. The error says why not.
     pub alive: Arc<dyn Fn() -> Result<(), String> + Send + Sync>,
-    /// What readiness is judged by.
+    /// The inputs of the readiness check.
     pub facts: Arc<dyn Fn() -> Facts + Send + Sync>,
-    /// What the node knows of other nodes, of versions and of its disk.
+    /// The state of the other nodes, the versions and the disk.
     pub overview: Arc<dyn Fn() -> Overview + Send + Sync>,
     /// Remembers whether the node has been ready before.
     pub readiness: Arc<Readiness>,
-    /// How far a drain is.
+    /// The progress of a drain.
     pub state: Arc<dyn Fn() -> NodeState + Send + Sync>,
     /// Counters and histograms of sessions and tunnels.
     pub metrics: Arc<Metrics>,
-    /// Writes those of clients, and of questions of DNS.
+    /// Renders the metrics of clients and DNS queries.
     pub clients: Arc<dyn Fn(&mut String) + Send + Sync>,
-    /// The certificates in use, and when each ends, in seconds since 1970; none without TLS.
+    /// The certificates in use, with their expiry in Unix seconds. Empty without TLS.
     pub certificates: Arc<dyn Fn() -> Vec<(&'static str, u64)> + Send + Sync>,
-    /// With which the port speaks TLS, too.
+    /// The certificate with which the port also serves TLS.
     pub tls: Option<Certificate>,
-    /// What people see; none while the node has no cluster yet.
+    /// The web console. `None` until the node has joined a cluster.
     pub console: Option<Arc<Console>>,
 }
 
-/// What HTTP is spoken over.
+/// A plaintext or TLS stream.
 trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 
-/// Serves for ever; returns when the listener can't be used any more. Connections from `proxies` may begin with a PROXY
-/// header.
+/// Serves the ops port indefinitely. Connections from `proxies` may begin with a PROXY header.
 pub async fn serve(listener: TcpListener, proxies: Proxies, sources: Sources) {
     let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let said = Arc::new(RepeatFilter::default());
@@ -114,7 +112,7 @@ async fn connection(
     sources: Sources,
     places: &Semaphore,
 ) -> Result<(), probe::Refused> {
-    // One that reads nothing must not keep its permit.
+    // A client that never reads must not keep its permit.
     socket::notice_vanished(&stream, VANISHED);
     let beginning = probe::skip_header(&mut stream, trusted);
     let Ok(beginning) = tokio::time::timeout(HEAD_WITHIN, beginning).await else {
@@ -209,14 +207,14 @@ fn respond(method: &Method, path: &str, sources: &Sources) -> Response<Full<Byte
     }
 }
 
-/// Whether the node takes traffic, and what it waits for.
+/// Whether the node is ready for traffic, and if not, why.
 pub fn verdict(sources: &Sources) -> ready::Verdict {
     let mut verdict = sources.readiness.judge(&(sources.facts)());
     verdict.drain = ready::drain(&(sources.state)());
     verdict
 }
 
-/// What `/metrics` shows.
+/// Renders the body of `/metrics`.
 pub fn metrics_page(sources: &Sources) -> String {
     let mut text = sources.metrics.render(pontoon_net::clock::now());
     (sources.clients)(&mut text);
@@ -240,7 +238,7 @@ fn answer(status: StatusCode, kind: &'static str, body: String) -> Response<Full
     response
 }
 
-/// How long certificates are still good; below zero once they have expired.
+/// Renders the time until each certificate expires, which is negative afterwards.
 fn render_certificates(certificates: &[(&str, u64)], now: u64, out: &mut String) {
     if certificates.is_empty() {
         return;
@@ -254,7 +252,7 @@ fn render_certificates(certificates: &[(&str, u64)], now: u64, out: &mut String)
     }
 }
 
-/// What this node's replicas say, one series per group.
+/// Renders the state of this node's replicas, one series per group.
 fn render_groups(groups: &[GroupFacts], out: &mut String) {
     type Value = fn(&GroupFacts) -> f64;
     let gauges: [(&str, &str, Value); 8] = [

@@ -1,4 +1,4 @@
-//! What this node knows of the other nodes, of versions, of workers and of its disk, as `/metrics` shows it.
+//! The metrics of other nodes, functions, versions, workers and the disk, as this node sees them.
 
 use crate::admin::FunctionStatus;
 use pontoon_net::metrics::{Histogram, header, sample};
@@ -7,14 +7,13 @@ use pontoon_proxy::health::Problem;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Versions with series of their own; two of them are 300 bytes in each scrape, so a full table is 3 MB. Beyond it, the first
-/// in id order are shown.
+/// Maximum number of versions with their own series, in id order. Two series take 300 bytes per scrape, 3 MB in total.
 pub const VERSIONS_MAX: usize = 10_000;
 
-/// Workers with series of their own, at about 750 bytes each. Beyond it, the first by region and id are shown.
+/// Maximum number of workers with their own series, by region and id. Each takes about 750 bytes.
 pub const WORKERS_MAX: usize = 2_000;
 
-/// What a node knows beyond its groups.
+/// The values of these metrics.
 #[derive(Clone, Debug, Default)]
 pub struct Overview {
     /// All nodes of the cluster that were not removed, this one included.
@@ -29,7 +28,7 @@ pub struct Overview {
     pub syncs: Arc<Histogram>,
     /// The workers of all regions.
     pub workers: Vec<WorkerFacts>,
-    /// The file system of the data folder; none where it can't be asked.
+    /// The file system of the data directory. `None` if it can't be queried.
     pub disk: Option<DiskFacts>,
 }
 
@@ -39,7 +38,7 @@ pub struct Overview {
 pub struct NodeFacts {
     pub name: String,
     pub region: String,
-    /// Whether it answered its last ping.
+    /// Whether it responded to the last ping.
     pub reachable: bool,
 }
 
@@ -58,9 +57,9 @@ pub struct FunctionFacts {
 pub struct VersionFacts {
     pub function: FunctionId,
     pub version: VersionId,
-    /// New sessions, and calls without one, that wait for a slot.
+    /// Number of new sessions and stateless calls that wait for a slot.
     pub waiting: u64,
-    /// For how long somebody has waited without a break, as far as this node has looked.
+    /// How long the queue has been continuously non-empty, as sampled by this node.
     pub waited: Duration,
     /// Free slots of ready workers.
     pub slots_free: u64,
@@ -85,7 +84,7 @@ pub struct WorkerFacts {
 pub struct DiskFacts {
     /// Bytes that this process may still write.
     pub free: u64,
-    /// All of its bytes.
+    /// Total size in bytes.
     pub size: u64,
 }
 
@@ -203,7 +202,7 @@ impl Overview {
         self.syncs.render(out, name, &[]);
     }
 
-    /// Writes all of it in the text format.
+    /// Renders the metrics in the Prometheus text format.
     pub fn render(&self, out: &mut String) {
         let name = "pontoon_node_reachable";
         header(out, name, "Whether a peer responds to this node.", "gauge");

@@ -1,7 +1,7 @@
-//! What comes before a probe: the PROXY header of a load balancer.
+//! Strips the optional PROXY header from a connection to the ops port.
 //!
-//! AWS's network load balancers send one with their probes, too, where it is switched on for the target group. Nothing
-//! here depends on who calls, so what the header says is skipped.
+//! AWS network load balancers also send it with health checks, if it is enabled for the target group. The ops port
+//! doesn't use the client's address, so the header's content is ignored.
 
 use bytes::{Buf as _, BytesMut};
 use pontoon_proto::proxy_header::{self, Malformed, Parsed};
@@ -23,8 +23,7 @@ pub(super) enum Refused {
     NoCertificate,
 }
 
-/// Reads a PROXY header if there is one, and returns what has been read of what follows. Only a `trusted` peer may send
-/// one, and none has to.
+/// Skips a PROXY header if there is one, and returns the bytes read after it. Only a `trusted` peer may send one.
 pub(super) async fn skip_header(
     stream: &mut (impl AsyncRead + Unpin),
     trusted: bool,
@@ -41,7 +40,7 @@ pub(super) async fn skip_header(
             }
             Parsed::NeedsMore => {}
         }
-        // The end or a failure is met again by whoever reads on.
+        // The next read will see the EOF or the error again.
         if !matches!(stream.read_buf(&mut read).await, Ok(1..)) {
             return Ok(read);
         }

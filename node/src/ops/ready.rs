@@ -1,16 +1,16 @@
-//! Whether this node should take traffic, and why not.
+//! Decides whether this node is ready for traffic, for `/readyz`.
 //!
 //! ```text
 //! starting ──listening, every group connected once──▶ ready ──draining──▶ not ready
 //! ```
 //!
-//! A node becomes ready when it is connected to every group, and their leaders have reached it: before, it could reject valid
-//! calls. It waits for a region without a leader for 30 s only. Afterwards the loss of a quorum
-//! does not turn it red: it still carries what it carries, and taking it out of DNS would cut that.
-//! `opens_available` says that new sessions are rejected here (contract O-LIV-1). A node whose replicas are stale rejects
+//! A node becomes ready once it is connected to every group, and their leaders have reached it. Before that, it could
+//! reject valid calls. It waits at most 30 s for a region without a leader. Losing a quorum later doesn't make it
+//! unready: it still forwards the calls of existing sessions, which removing it from DNS would interrupt.
+//! `opens_available` then reports that new sessions are rejected (contract O-LIV-1). A node with stale replicas rejects
 //! all new calls, and is not ready.
 //!
-//! Pure but for one latch.
+//! The only state is a latch that records whether the node has joined its groups.
 
 use pontoon_proto::peer::NodeState;
 use pontoon_proto::peer::node_state::Stage;
@@ -18,10 +18,10 @@ use serde::Serialize;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// How long a node waits for every group, when it has heard the catalog and some region.
+/// How long a node waits for the remaining groups, if it is connected to the catalog and at least one directory.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// What readiness is judged by.
+/// The inputs of the readiness check.
 #[derive(Clone, Debug, Default)]
 pub struct Facts {
     /// Whether every listener is bound and accepts.
@@ -50,7 +50,7 @@ pub struct GroupFacts {
     pub name: String,
     /// The leader's name, if one is known.
     pub leader: Option<String>,
-    /// Whether this node's last quorum-confirmed beat is young enough.
+    /// Whether a quorum has recently acknowledged a heartbeat of this node.
     pub connected: bool,
     /// No leader has connected to this process yet.
     pub unreached: bool,
@@ -62,15 +62,15 @@ pub struct GroupFacts {
     pub committed: u64,
     /// The newest entry applied to this node's replica.
     pub applied: u64,
-    /// How many members vote.
+    /// Number of voters.
     pub voters: u32,
-    /// How many of them may fail without the loss of the quorum; below 0 while there is none.
+    /// Number of voters that may fail without losing the quorum. Negative while there is no quorum.
     pub failure_tolerance: i32,
-    /// What a directory counts; none for the catalog.
+    /// A directory's counts. `None` for the catalog.
     pub directory: Option<DirectoryFacts>,
 }
 
-/// What one region's directory counts.
+/// The counts of workers, slots and sessions in one region's directory.
 #[derive(Clone, Copy, Debug, Default)]
 #[expect(missing_docs, reason = "the names of the counts")]
 pub struct DirectoryFacts {
@@ -79,12 +79,12 @@ pub struct DirectoryFacts {
     pub slots_free: u64,
     pub sessions_bound: u64,
     pub sessions_held: u64,
-    /// Those that were left, and whose slots go to whoever waits.
+    /// Sessions that their clients have left, and whose slots a waiting session may take.
     pub sessions_left: u64,
     pub sessions_queued: u64,
 }
 
-/// The answer of `/readyz`.
+/// The response of `/readyz`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Verdict {
     /// Whether to send traffic here.
@@ -93,18 +93,18 @@ pub struct Verdict {
     pub opens_available: bool,
     /// Why it is not ready, or what is degraded; empty when all is well.
     pub why_not: Vec<String>,
-    /// How far a drain is; left out while there is none.
+    /// The progress of a drain. Omitted if there is none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub drain: Option<Drain>,
 }
 
-/// How far a drain is: what the node still has.
+/// The progress of a drain: the node's remaining work.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[expect(missing_docs, reason = "the names of the counts, as in the admin API")]
 pub struct Drain {
     /// `draining`, `drained`, or `drained (cut)` when the deadline came before all was done.
     pub stage: &'static str,
-    /// How long it may still take.
+    /// The time until the deadline.
     pub left_ms: u64,
     pub calls: u64,
     pub connections: u64,
@@ -116,7 +116,7 @@ pub struct Drain {
     pub sidecars_only_here: u64,
 }
 
-/// The same from a node's state; `None` while it serves.
+/// Extracts the drain's progress from a node's state. `None` if it is not draining.
 pub fn drain(state: &NodeState) -> Option<Drain> {
     let stage = match state.stage() {
         Stage::Unspecified | Stage::Serving => return None,
@@ -138,14 +138,14 @@ pub fn drain(state: &NodeState) -> Option<Drain> {
     })
 }
 
-/// Judges readiness, and remembers whether the node has been ready before.
+/// Evaluates readiness, and remembers whether the node has been ready before.
 #[derive(Debug, Default)]
 pub struct Readiness {
     joined: AtomicBool,
 }
 
 impl Readiness {
-    /// Judges; once all groups were connected, their loss only degrades.
+    /// Evaluates readiness. Once all groups have been connected, losing one only degrades the node.
     pub fn judge(&self, facts: &Facts) -> Verdict {
         let mut why_not = Vec::new();
         let catalog = facts.groups.first().filter(|group| group.name == "catalog");
@@ -174,7 +174,7 @@ impl Readiness {
         }
         let opens_available = catalog.is_some_and(|catalog| catalog.applied > 0)
             && facts.groups.iter().skip(1).any(|group| group.connected);
-        // What has a leader will be here soon.
+        // A group that has a leader will catch up soon, so it is worth waiting for.
         let catches_up = |group: &GroupFacts| {
             group.leader.is_some() && (group.applied == 0 || group.unreached && group.connected)
         };
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn o_liv_1_a_node_is_ready_once_it_listens_and_has_heard_every_group() {
+    fn o_liv_1_ready_once_listening_and_connected_to_every_group() {
         let readiness = Readiness::default();
         for (break_it, text) in [
             (
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn o_liv_1_a_region_that_is_lost_keeps_no_started_node_unready_for_ever() {
+    fn o_liv_1_lost_region_delays_readiness_only_temporarily() {
         let readiness = Readiness::default();
         let mut facts = healthy();
         facts.groups[2].connected = false;

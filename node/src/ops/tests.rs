@@ -1,4 +1,4 @@
-//! The ops port's answers, most of them without a socket.
+//! Tests the ops port's responses, mostly without a socket.
 
 use super::*;
 use http_body_util::BodyExt;
@@ -49,7 +49,7 @@ fn sources(alive: Result<(), String>, connected: bool) -> Sources {
 }
 
 #[tokio::test]
-async fn with_tls_metrics_say_how_long_the_certificates_are_good() {
+async fn metrics_show_certificate_expiry() {
     let mut sources = sources(Ok(()), true);
     let name = "pontoon_certificate_expiry_seconds";
     assert!(!get("/metrics", &sources).await.1.contains(name));
@@ -66,7 +66,7 @@ async fn with_tls_metrics_say_how_long_the_certificates_are_good() {
     assert!((999_900.0..=1_000_000.0).contains(&value("ca")));
 }
 
-/// The status line that somebody at 127.0.0.1 gets who says this; nothing where the connection is closed.
+/// Sends `says` from 127.0.0.1, and returns the status line. It is empty if the connection is closed.
 async fn said_to(proxies: &[&str], says: &[&[u8]]) -> String {
     let listener = socket::listen("a test", "127.0.0.1:0").await.unwrap();
     let mut client = TcpStream::connect(listener.local_addr().unwrap())
@@ -87,7 +87,7 @@ async fn said_to(proxies: &[&str], says: &[&[u8]]) -> String {
 async fn a_probe_may_begin_with_the_header_of_a_trusted_load_balancer() {
     let probe = b"GET /readyz HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n";
     let v1 = b"PROXY TCP4 192.0.2.7 198.51.100.1 56324 10083\r\n";
-    // A balancer that speaks for itself, with 3 bytes of TLVs.
+    // A LOCAL header, as in a load balancer's health check, with 3 bytes of TLVs.
     let v2 = b"\r\n\r\n\0\r\nQUIT\n\x20\x00\x00\x03\x04\x00\x00";
     for header in [&b""[..], v1, v2] {
         let answer = said_to(&["127.0.0.1"], &[header, probe]).await;
@@ -106,7 +106,7 @@ async fn a_probe_may_begin_with_the_header_of_a_trusted_load_balancer() {
 }
 
 #[tokio::test]
-async fn o_con_1_the_port_speaks_tls_and_clear_text() {
+async fn o_con_1_ops_port_supports_tls_and_plaintext() {
     let ca = pontoon_testing::Ca::new();
     let request = b"GET /livez HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n";
     for certificate in [None, Certificate::of(Some(ca.tls("a")), None)] {

@@ -1,26 +1,26 @@
-//! Who may see the console, by how and as what it was called.
+//! Access control for the console, by the request's `Host` and whether it uses TLS.
 //!
-//! | the node | called as localhost | called as anything else |
+//! | the node | `Host` is localhost | any other `Host` |
 //! | --- | --- | --- |
-//! | has all its ports on loopback, without TLS | enter | refused |
-//! | has TLS | a token | over TLS, and a token |
-//! | has neither, by `insecure = true` | a token | a token |
+//! | has all its ports on loopback, without TLS | allowed | rejected |
+//! | has TLS | token required | TLS and token required |
+//! | has neither, with `insecure = true` | token required | token required |
 //!
-//! The name counts because an address says nothing: a forwarder on the machine calls from loopback, and a website can
-//! give its own name a loopback address and then read what it is answered.
+//! The peer address proves nothing: a local forwarder connects from loopback, and a website can point its own name at
+//! loopback and read the responses (DNS rebinding).
 
 use std::net::IpAddr;
 
-/// What the node's configuration says of the console.
+/// The parts of the node's configuration that decide access to the console.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Door {
-    /// The port speaks TLS, too.
+    /// The ops port also supports TLS.
     pub(super) has_tls: bool,
-    /// Nothing of the node is beyond loopback, so that whoever comes is on its machine.
+    /// All of the node's ports are on loopback, so every client is on its machine.
     pub(super) is_open: bool,
 }
 
-/// What becomes of a request.
+/// The access decision for a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     Enter,
@@ -30,8 +30,8 @@ pub(super) enum Verdict {
 }
 
 impl Door {
-    /// Judges a request by its `Host`, and by whether it came over TLS.
-    pub(super) fn judge(self, host: &str, secure: bool) -> Verdict {
+    /// Decides access by the request's `Host`, and whether it came over TLS.
+    pub(super) fn decide(self, host: &str, secure: bool) -> Verdict {
         match (is_local(host), self.is_open) {
             (true, true) => Verdict::Enter,
             (false, true) => Verdict::Elsewhere,
@@ -41,7 +41,7 @@ impl Door {
     }
 }
 
-/// Whether a browser on the node's machine, or at the other end of a tunnel to it, calls it so.
+/// Whether `host` is localhost or a loopback address, as sent by a browser on this machine or through a port forward.
 fn is_local(host: &str) -> bool {
     let name = match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn o_con_1_names_of_this_machine_are_told_from_others() {
+    fn o_con_1_local_hosts_are_recognized() {
         for host in [
             "localhost",
             "LOCALHOST:10083",
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn o_con_1_beyond_loopback_there_is_a_token_and_tls_where_there_can_be() {
+    fn o_con_1_remote_access_needs_a_token_and_tls_if_available() {
         let door = |has_tls, is_open| Door { has_tls, is_open };
         for (door, host, secure, wanted) in [
             (door(false, true), "localhost:1", false, Verdict::Enter),
@@ -89,7 +89,7 @@ mod tests {
             (door(true, false), "10.0.0.1:1", true, Verdict::ShowToken),
             (door(false, false), "10.0.0.1:1", false, Verdict::ShowToken),
         ] {
-            assert_eq!(door.judge(host, secure), wanted, "{door:?} {host} {secure}");
+            assert_eq!(door.decide(host, secure), wanted, "{door:?} {host} {secure}");
         }
     }
 }

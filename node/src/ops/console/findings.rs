@@ -3,16 +3,16 @@
 use pontoon_ctl::findings::Problem;
 use serde::Serialize;
 
-/// The number of texts in one finding. One lost node may leave each worker with a problem.
+/// Maximum number of texts in one finding. One lost node may leave each worker with a problem.
 const NAMED: usize = 5;
 
-/// The problems that have one cure.
+/// The problems that have the same remedy.
 #[derive(Serialize)]
 pub(super) struct Finding {
     cure: String,
-    /// The first different texts.
+    /// The first distinct texts.
     what: Vec<String>,
-    /// Those, and the problems that did not fit.
+    /// The number of problems, including those omitted from `what`.
     total: usize,
     /// The page lists such findings first.
     affects_calls: bool,

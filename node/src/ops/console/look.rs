@@ -1,4 +1,4 @@
-//! The cluster as the page shows it: all of it in sums, and a bounded part of it in lists.
+//! The console's snapshot of the cluster: totals, and size-limited lists of functions, nodes, workers and sessions.
 
 use super::findings::{self, Finding};
 use super::verdict::{Facts, Verdict};
@@ -15,10 +15,10 @@ use std::sync::Arc;
 use tonic::Status;
 use uuid::Uuid;
 
-/// Number of rows of each list: 100 workers and 100 sessions are 60 KB, which a viewer gets every two seconds.
+/// Maximum number of rows per list. 100 workers and 100 sessions are 60 KB, which a viewer fetches every two seconds.
 const ROWS: usize = 100;
 
-/// One look at the whole cluster, from one node's replicas. With 1,000 workers it takes some milliseconds.
+/// A snapshot of the whole cluster, from this node's replicas. With 1,000 workers it takes a few milliseconds.
 pub(super) struct Look {
     cluster: pb::Cluster,
     unix_ms: u64,
@@ -50,15 +50,15 @@ pub(super) struct Searches<'a> {
     pub(super) sessions: &'a str,
 }
 
-/// A region in sums.
+/// A region's totals.
 #[derive(Serialize)]
 struct Region {
     name: String,
     survive: String,
     /// The loss that its directory tolerates now: `a region`, `a node` or `nothing`.
     tolerates: &'static str,
-    /// Round trip from the answering node to the nearest one there, microseconds; 0 where it is there itself, none where
-    /// nobody answers.
+    /// The round-trip time to the region's nearest node, in microseconds. 0 for this node's own region, and `None` if
+    /// no node there responds.
     rtt_us: Option<u64>,
     workers: usize,
     workers_ready: usize,
@@ -68,7 +68,7 @@ struct Region {
     waiting: u64,
 }
 
-/// What the page gets.
+/// The JSON response for the page.
 #[derive(Serialize)]
 pub(super) struct Page<'a> {
     cluster: &'a str,
@@ -92,9 +92,9 @@ pub(super) struct Page<'a> {
 /// A part of a list.
 #[derive(Serialize)]
 struct Rows<T> {
-    /// All there are.
+    /// The length of the whole list.
     total: usize,
-    /// Those that fit a search; none where they were not counted.
+    /// The number of search matches. `None` if they were not counted.
     found: Option<usize>,
     rows: Vec<T>,
 }
@@ -126,7 +126,7 @@ struct SessionRow {
 }
 
 impl Look {
-    /// Looks at the cluster now.
+    /// Takes a snapshot.
     pub(super) async fn at(admin: &admin::Context) -> Result<Look, Status> {
         let catalog = admin.catalog();
         let mut nodes = admin.list_nodes().nodes;
@@ -134,7 +134,7 @@ impl Look {
         let mut workers = admin
             .list_workers(&pb::ListWorkersRequest::default())?
             .workers;
-        // Those that somebody may have to look at come first, then the fullest.
+        // Workers that may need attention come first, then the fullest.
         workers.sort_by_key(|worker| {
             let free = worker.slots.saturating_sub(worker.slots_used);
             (
@@ -166,7 +166,7 @@ impl Look {
         })
     }
 
-    /// The page's part of it, with the workers and sessions that fit these searches.
+    /// The page's data, filtered by `searches`.
     pub(super) fn page(&self, admin: &admin::Context, searches: &Searches<'_>) -> Page<'_> {
         let catalog = admin.catalog();
         let directories: Vec<_> = admin.cluster.regions();
@@ -248,7 +248,8 @@ impl Look {
         }
     }
 
-    /// The sessions whose ids begin with the search, and those of workers with that name, id or function. Neither walks all sessions.
+    /// The sessions whose ids start with `search`, and those of workers that match it by name, id or function. Neither
+    /// scans all sessions.
     fn sessions(
         &self,
         catalog: &Catalog,
@@ -366,7 +367,7 @@ fn verdict(seen: &Seen, functions: &[FunctionRow], problems: usize) -> Verdict {
     facts.verdict()
 }
 
-/// The sessions whose ids begin with these digits, hyphens or not; all of them for none.
+/// The sessions whose ids start with `search`, ignoring hyphens. An empty search matches all.
 fn by_id<'a>(directory: &'a Directory, search: &str) -> impl Iterator<Item = &'a Session> {
     let digits: String = search.chars().filter(|c| *c != '-').collect();
     let is_id = digits.len() <= 32 && digits.bytes().all(|byte| byte.is_ascii_hexdigit());

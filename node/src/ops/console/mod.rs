@@ -1,8 +1,9 @@
-//! The console: one page that shows the cluster, live and read only (contract O-CON-1).
+//! The web console: a live, read-only page that shows the cluster (contract O-CON-1).
 //!
-//! The page, its style and its script are in the binary, beside this file. They ask for JSON: [`look`] has the cluster's
-//! state with its [`verdict`], [`graphs`] the calls of the last hour, [`lately`] what has happened, `explain` what became of one session. Each answer is bounded, whatever the cluster's
-//! size. [`door`] says who may see it.
+//! The page, its style and its scripts are beside this file, and embedded in the binary. They fetch JSON: [`look`] has
+//! the cluster's state with its [`verdict`], [`graphs`] the calls of the last hour, [`lately`] recent events, and
+//! `explain` the history of one session. Each response has a size limit, whatever the cluster's size. [`door`] controls
+//! access.
 
 mod door;
 mod findings;
@@ -29,7 +30,7 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
-/// What belongs to the page, by its path.
+/// The static files: path, content type and body.
 const FILES: [(&str, &str, &str); 5] = [
     ("/", "text/html; charset=utf-8", include_str!("page.html")),
     (
@@ -54,14 +55,14 @@ const FILES: [(&str, &str, &str); 5] = [
     ),
 ];
 
-/// Nothing comes from elsewhere, nothing inside the page's text is code, and no other page may frame it.
+/// The Content Security Policy: no external resources, no inline code, and no framing.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
-/// How old an answer may be that viewers share: however many look, the cluster is walked once in this time.
+/// How long a snapshot is cached. It is taken at most once in this time, however many viewers there are.
 const FRESH: Duration = Duration::from_secs(1);
 
-/// The same for what has happened, for which all nodes are asked.
+/// The same for recent events and graphs, which need a request to every node.
 const LATELY_FRESH: Duration = Duration::from_secs(5);
 
 /// The console of one node.
@@ -70,15 +71,16 @@ pub struct Console {
     door: Door,
     look: Shared<Look>,
     lately: Shared<Lately>,
-    /// With the search whose functions they have.
+    /// Cached with the search that selected their functions.
     graphs: Shared<(String, Graphs)>,
 }
 
-/// An answer that all viewers share while it is fresh. Who comes while it is made waits for it.
+/// A cached response that all viewers share. Concurrent requests wait while it is computed.
 type Shared<T> = Mutex<Option<(Instant, Arc<T>)>>;
 
 impl Console {
-    /// A console that shows what the admin API does. Without a token only where everything is `on_loopback`, in clear text.
+    /// Creates a console that shows the admin API's data. It requires a token unless the node is `on_loopback`, without
+    /// TLS.
     pub fn new(admin: admin::Context, on_loopback: bool) -> Self {
         let door = Door {
             has_tls: admin.peers.tls().is_some(),
@@ -98,7 +100,7 @@ impl Console {
         path == "/" || path.starts_with("/console/")
     }
 
-    /// Answers a request that came over TLS or in clear text.
+    /// Handles a request. `secure` is whether it came over TLS.
     pub(super) async fn respond(
         &self,
         head: &request::Parts,
@@ -114,7 +116,7 @@ impl Console {
         }
         let host = head.headers.get(header::HOST);
         let host = host.and_then(|host| host.to_str().ok()).unwrap_or_default();
-        match self.door.judge(host, secure) {
+        match self.door.decide(host, secure) {
             Verdict::Enter => {}
             Verdict::Elsewhere => {
                 return text(
@@ -194,8 +196,8 @@ impl Console {
         shared(&self.graphs, LATELY_FRESH, gather).await
     }
 
-    /// Takes a viewer's token: as the password of HTTP Basic, which browsers ask for and keep for this port alone, or as a
-    /// bearer, as the admin API does. A cookie would go to the other ports of the host, and so to workers.
+    /// Authenticates a viewer's token: a Bearer token, as in the admin API, or the password of HTTP Basic, which
+    /// browsers keep for this port only. A cookie would also be sent to the host's other ports, and so to workers.
     async fn admit(&self, headers: &HeaderMap) -> Result<(), Status> {
         let shown = headers.get(header::AUTHORIZATION);
         let shown = shown.and_then(|value| value.to_str().ok());
@@ -216,7 +218,7 @@ impl Console {
     }
 }
 
-/// The last answer while it is fresh, else a new one.
+/// Returns the cached value if it is younger than `fresh`, and otherwise computes a new one.
 async fn shared<T>(
     last: &Shared<T>,
     fresh: Duration,
@@ -240,7 +242,7 @@ fn query(uri: &Uri) -> HashMap<String, String> {
         .collect()
 }
 
-/// Asks for a token. The text is what people see who have none.
+/// The 401 response that asks for a token. Its body says how to get one.
 fn refusal(status: &Status) -> Response<Full<Bytes>> {
     if !matches!(
         status.code(),
@@ -304,7 +306,7 @@ fn answer(status: StatusCode, kind: &str, body: Bytes) -> Response<Full<Bytes>> 
     response
 }
 
-/// Sets a header, unless its value can't be one.
+/// Sets a header, unless the value is invalid.
 fn set(response: &mut Response<Full<Bytes>>, name: header::HeaderName, value: &str) {
     if let Ok(value) = HeaderValue::from_str(value) {
         response.headers_mut().insert(name, value);
