@@ -1,12 +1,11 @@
-//! The running processes: started and ended on request, and never restarted by themselves.
+//! Starts and stops the child processes of `pontoon dev`. They are never restarted automatically.
 //!
 //! ```text
 //! stopped ──start──▶ running ──stop (SIGTERM), kill (SIGKILL), or by itself──▶ stopped
 //! ```
 //!
-//! Each process is in a process group of its own, so that Ctrl-C reaches `pontoon dev` alone, which
-//! then ends the others in order; and each has a pipe as standard input, so that the kernel ends
-//! them when `pontoon dev` itself is killed.
+//! Each child has its own process group, so that Ctrl-C reaches only `pontoon dev`, which then stops them in order.
+//! Each has a pipe as standard input, and exits when that closes, so that none survives if `pontoon dev` is killed.
 
 use super::Error;
 use parking_lot::{Mutex, MutexGuard};
@@ -21,16 +20,15 @@ use std::time::Duration;
 use tokio::process::Command;
 use tokio::sync::{mpsc, watch};
 
-/// How long a stopped process may take: a node drains within its grace.
+/// The timeout for stopping a process. It exceeds a node's drain deadline.
 const STOP_WITHIN: Duration = Duration::from_secs(40);
 
-/// How long a start waits for a process that may be just ending: an end by SIGKILL takes
-/// milliseconds, and a mistaken start of a running process costs its user no more than this.
+/// How long a start waits for a process that may be exiting. SIGKILL takes milliseconds, and this is also the delay
+/// before starting a running process fails.
 const ENDING_WITHIN: Duration = Duration::from_secs(1);
 
-/// How everything is ended after Ctrl-C: asked, told a second time, which means at once, then killed.
-/// A process gets so long after each signal: clean ends take milliseconds, and nobody's calls are
-/// waited for, because their callers are the user's own.
+/// The signals sent after Ctrl-C, each with its timeout: SIGTERM, a second one that skips the drain, then SIGKILL.
+/// Clean exits take milliseconds, and calls are not waited for, because they are the user's own.
 const END_STEPS: [(Signal, Duration); 3] = [
     (Signal::TERM, Duration::from_secs(1)),
     (Signal::TERM, Duration::from_secs(4)),
@@ -40,7 +38,7 @@ const END_STEPS: [(Signal, Duration); 3] = [
 /// Maximum number of unread reports of exits: more than there are processes.
 const EXITS_MAX: usize = 1024;
 
-/// What a process is started with.
+/// The name, arguments and log file of a process.
 #[derive(Clone, Debug)]
 pub(super) struct Spec {
     pub(super) name: String,
@@ -49,7 +47,7 @@ pub(super) struct Spec {
     pub(super) log: PathBuf,
 }
 
-/// A process that ended without having been asked to.
+/// An unexpected exit.
 #[derive(Debug)]
 pub(super) struct Exit {
     pub(super) name: String,
@@ -81,7 +79,7 @@ struct Running {
 }
 
 impl Children {
-    /// No processes yet, all of one program; the receiver hears of unexpected exits.
+    /// Creates an empty set of children of `program`. The receiver gets their unexpected exits.
     pub(super) fn new(program: PathBuf) -> (Self, mpsc::Receiver<Exit>) {
         let (exits, heard) = mpsc::channel(EXITS_MAX);
         let children = Self {
@@ -105,17 +103,17 @@ impl Children {
         self.start(&name)
     }
 
-    /// Waits until a process that is just ending has ended, [`ENDING_WITHIN`] at most.
+    /// Waits up to [`ENDING_WITHIN`] for a process that may be exiting.
     ///
-    /// Whoever pastes `kill -9 PID` and then asks for a new start is faster than the kernel, which
-    /// first ends every thread of the process, and lets the ones go that wait for the disk.
+    /// A pasted `kill -9 PID` followed by a start is faster than the kernel, which first has to end every thread,
+    /// including those blocked on disk I/O.
     pub(super) async fn settle(&self, name: &str) {
         let running = find(&mut self.lock(), name)
             .ok()
             .and_then(|process| process.alive());
         if let Some(running) = running {
             let mut ended = running.ended;
-            // Either way the start that follows finds out how things are.
+            // After a timeout, the start reports that the process is still running.
             let _ = tokio::time::timeout(ENDING_WITHIN, ended.wait_for(Option::is_some)).await;
         }
     }
@@ -136,7 +134,7 @@ impl Children {
         Ok(pid)
     }
 
-    /// Sends a signal to a running process and waits for its end; says how it ended.
+    /// Signals a running process, waits for it to exit, and describes its exit status.
     pub(super) async fn end(&self, name: &str, signal: Signal) -> Result<String, Error> {
         let running = {
             let mut processes = self.lock();
@@ -170,7 +168,7 @@ impl Children {
         running.ended.borrow().clone()
     }
 
-    /// Ends everything: asks, waits, then kills. Returns when nothing is left.
+    /// Stops all processes, escalating to SIGKILL, and waits for them to exit.
     pub(super) async fn end_all(&self) {
         let alive: Vec<Running> = self.lock().values().filter_map(Process::alive).collect();
         for (signal, within) in END_STEPS {
@@ -265,14 +263,14 @@ fn spawn(program: &PathBuf, spec: &Spec, exits: mpsc::Sender<Exit>) -> Result<Ru
         let status = loop {
             tokio::select! {
                 status = child.wait() => break status,
-                // Not reaped yet, so the number is still this process's.
+                // The child is not reaped yet, so its pid can't have been reused.
                 Some(signal) = wanted.recv() => deliver(pid, signal),
             }
         };
         let how = describe(status);
         tell.send_replace(Some(how.clone()));
         if !asked.load(std::sync::atomic::Ordering::SeqCst) {
-            // Full or closed: nobody reads any more.
+            // If the channel is full or closed, it has no reader any more.
             let _ = exits.try_send(Exit {
                 name,
                 pid,
@@ -316,7 +314,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_unexpected_death_is_reported_and_not_undone() {
+    async fn unexpected_exit_is_reported_without_restart() {
         let folder = tempfile::tempdir().unwrap();
         let (children, mut exits) = Children::new("/bin/sh".into());
         let pid = children.add(shell(&folder, "a", "exit 3")).unwrap();
@@ -330,7 +328,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn stop_kill_and_start_act_on_one_process_and_a_wish_is_no_news() {
+    async fn stop_kill_start_work_and_requested_exits_are_not_reported() {
         let folder = tempfile::tempdir().unwrap();
         let (children, mut exits) = Children::new("/bin/sh".into());
         let first = children.add(shell(&folder, "a", "read line")).unwrap();
@@ -351,7 +349,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_process_that_ignores_the_wish_is_killed_at_the_end() {
+    async fn process_that_ignores_sigterm_is_killed() {
         let folder = tempfile::tempdir().unwrap();
         let (children, _deaths) = Children::new("/bin/sh".into());
         children

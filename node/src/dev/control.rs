@@ -1,7 +1,7 @@
-//! How `pontoon dev stop|start|kill|cut NAME` reaches the running `pontoon dev`.
+//! The control socket through which `pontoon dev stop|start|kill|cut NAME` reaches the running `pontoon dev`.
 //!
-//! One JSON object per line each way, over a unix socket that only its owner may open: a request is
-//! `{"verb": "stop", "name": "us-east-1"}`, an answer `{"ok": true, "text": "..."}`.
+//! It is a Unix socket that only its owner may open. Each message is one line of JSON: a request is
+//! `{"verb": "stop", "name": "us-east-1"}`, and a response is `{"ok": true, "text": "..."}`.
 
 use super::Error;
 use pontoon_net::socket::{UnixListener, UnixStream};
@@ -10,13 +10,13 @@ use std::path::Path;
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 
-/// The longest line either way.
+/// The size limit of a request or response.
 const LINE_MAX: u64 = 64 << 10;
 
 /// How long a request may take to arrive once its connection is open.
 const REQUEST_WITHIN: Duration = Duration::from_secs(5);
 
-/// How long an answer may take: more than stopping a process and starting it again.
+/// The response timeout. It is longer than stopping and restarting a process.
 const ANSWER_WITHIN: Duration = Duration::from_secs(90);
 
 /// What to do with a process.
@@ -43,7 +43,7 @@ struct Reply {
     text: String,
 }
 
-/// Binds the socket; nobody else may open it.
+/// Binds the socket, accessible only to its owner.
 pub(super) fn listen(path: &Path) -> Result<UnixListener, Error> {
     use std::os::unix::fs::PermissionsExt as _;
     let listener =
@@ -53,7 +53,7 @@ pub(super) fn listen(path: &Path) -> Result<UnixListener, Error> {
     Ok(listener)
 }
 
-/// Serves one connection: a request, what becomes of it, an answer.
+/// Serves one connection: reads a request, passes it to `act`, and writes the response.
 pub(super) async fn serve<F>(stream: UnixStream, act: impl FnOnce(Request) -> F)
 where
     F: Future<Output = Result<String, Error>>,
@@ -75,12 +75,12 @@ where
         },
     };
     if let Ok(line) = serde_json::to_string(&answer) {
-        // Whoever asked may be gone; what was asked is done.
+        // The client may have disconnected. The action is done regardless.
         let _ = write.write_all((line + "\n").as_bytes()).await;
     }
 }
 
-/// Asks the running `pontoon dev`; the answer's text, for people.
+/// Sends a request to the running `pontoon dev`, and returns the text to show to the user.
 pub(super) async fn ask(socket: &Path, request: &Request) -> Result<String, Error> {
     let gone = |error: std::io::Error| {
         Error::new(format!(
@@ -123,7 +123,7 @@ mod tests {
     use pontoon_net::tasks::{self, Kind};
 
     #[tokio::test]
-    async fn a_wish_is_carried_out_and_its_failure_is_told() {
+    async fn request_is_executed_and_its_error_returned() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("s");
         let listener = listen(&path).unwrap();

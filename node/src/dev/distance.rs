@@ -1,10 +1,11 @@
 //! The emulated network of a development cluster: `--rtt`, `--loss` and `pontoon dev cut`.
 //!
-//! Kernels delay packets only for those who may change the network. So a proxy of this process stands at the addresses
-//! that nodes and sidecars know of each node, and carries their bytes as late as the way would; the nodes listen at
-//! 127.0.0.2. A client is in the region whose node it calls.
+//! Delaying packets in the kernel needs privileges. So a proxy in this process listens on each node's advertised peer
+//! and worker addresses, and forwards with the emulated delay to the node on 127.0.0.2. A client counts as being in the
+//! region of the node that it calls.
 //!
-//! Without distance, only the cluster's own sidecars pass through the emulator, as their HTTP proxy, so that they can be cut.
+//! Without `--rtt` or `--loss`, only the cluster's own sidecars use the emulator, as their HTTP proxy, so that they can
+//! be disconnected.
 
 use super::Error;
 use super::plan::{self, Node, REGIONS, Worker};
@@ -18,12 +19,12 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
 
-/// What lies between two regions.
+/// The emulated network conditions between two regions.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Way {
-    /// The round trip.
+    /// The round-trip time.
     pub(super) rtt: Duration,
-    /// The share of packets that are lost, so that all behind them wait.
+    /// The fraction of packets that are lost, which delays all data behind them.
     pub(super) loss: f64,
 }
 
@@ -42,23 +43,23 @@ pub(super) fn percent(text: &str) -> Result<f64, String> {
 pub(super) struct Distance {
     emulator: Emulator,
     sites: BTreeMap<String, Site>,
-    /// Whether it stands at the addresses of the nodes.
+    /// Whether the proxy listens on the nodes' advertised addresses.
     is_apart: bool,
     /// The number of cuts in progress, by sidecar.
     cuts: Arc<Mutex<BTreeMap<Site, u32>>>,
-    // Carries for as long as this lives.
+    // The forwarding tasks, which stop when this is dropped.
     carrying: JoinSet<()>,
 }
 
 impl Distance {
-    /// With a `way`, stands at the addresses of all nodes.
+    /// Starts the emulator. With a `way`, it listens on the advertised addresses of all nodes.
     pub(super) async fn begin(
         way: Option<Way>,
         nodes: &[Node],
         workers: &[Worker],
     ) -> Result<Self, Error> {
         let (is_apart, way) = (way.is_some(), way.unwrap_or_default());
-        // Each connection takes two.
+        // Each proxied connection takes two descriptors.
         pontoon_net::descriptors::raise();
         let place = |region: &str| REGIONS.iter().position(|name| *name == region);
         let nodes_at = nodes.iter().enumerate();
@@ -81,7 +82,7 @@ impl Distance {
             }
         }
         let emulator = Emulator::new(links, Seed::new(u64::from_le_bytes(random::bytes())));
-        // Sidecars that the user starts.
+        // Also accept sidecars that the user starts.
         emulator.take_strangers();
         let mut carrying = JoinSet::new();
         for (number, node) in nodes.iter().enumerate().filter(|_| is_apart) {
@@ -141,7 +142,7 @@ impl Distance {
         });
     }
 
-    /// A process has started: connections that it makes come from its region.
+    /// Registers a started process, so that its connections count as coming from its region.
     pub(super) fn started(&self, name: &str, pid: u32) {
         if let Some(site) = self.sites.get(name) {
             self.emulator.assign_process(pid, *site);

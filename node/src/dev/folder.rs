@@ -1,5 +1,5 @@
-//! The data folder: made, locked, found again by `pontoon dev stop|start|kill`, and removed when it
-//! was a temporary one.
+//! The data directory of `pontoon dev`: creates and locks it, lets `pontoon dev stop|start|kill` find it, and removes
+//! it if it is temporary.
 
 use super::Error;
 use super::plan::Layout;
@@ -9,11 +9,10 @@ use std::fs::{self, DirBuilder, File, TryLockError};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
-/// The longest path that a unix socket may have, in bytes, its closing zero included: 108 on Linux,
-/// 104 on macOS.
+/// The size limit of a Unix socket path, including the terminating zero: 108 bytes on Linux, 104 on macOS.
 const SOCKET_PATH_MAX: usize = 104;
 
-/// An open data folder; while this lives, no other `pontoon dev` uses it.
+/// A locked data directory. No other `pontoon dev` can use it until this is dropped.
 #[derive(Debug)]
 pub(super) struct Folder {
     pub(super) layout: Layout,
@@ -22,7 +21,7 @@ pub(super) struct Folder {
 }
 
 impl Drop for Folder {
-    /// Unlocks at once: a process that is being started has a copy of the file until it runs.
+    /// Unlocks explicitly, because a child that is being spawned holds a copy of the descriptor until it execs.
     fn drop(&mut self) {
         // Best effort: the lock ends with the last copy in any case.
         let _ = self.lock.unlock();
@@ -30,7 +29,7 @@ impl Drop for Folder {
 }
 
 impl Folder {
-    /// Opens the folder, or makes a temporary one.
+    /// Opens and locks the data directory, or creates a temporary one.
     pub(super) fn open(wanted: Option<&Path>) -> Result<Self, Error> {
         let root = match wanted {
             Some(path) => {
@@ -75,8 +74,8 @@ impl Folder {
         })
     }
 
-    /// Where the control socket goes: into the folder, or beside the pointer when that path would be
-    /// too long for a socket. Whatever a killed process left there is removed.
+    /// The control socket's path: in the data directory, or in the runtime directory if that path would be too long.
+    /// Removes a socket left by a killed process.
     pub(super) fn socket(&self) -> Result<PathBuf, Error> {
         let mut path = self.layout.root.join("control.sock");
         if path.as_os_str().len() >= SOCKET_PATH_MAX {
@@ -97,9 +96,9 @@ impl Folder {
         write_private(&runtime_folder()?.join("current"), &root)
     }
 
-    /// Removes what this run has left, and the folder itself when it was a temporary one.
+    /// Removes this run's socket and pointer files, and the data directory if it is temporary.
     pub(super) fn leave(&self, socket: &Path) {
-        // Best effort: the processes are gone, and a leftover hurts nobody.
+        // Best effort: the processes have exited, and leftover files are harmless.
         let _ = fs::remove_file(socket);
         let _ = fs::remove_file(self.layout.control());
         if let Ok(current) = runtime_folder().map(|folder| folder.join("current"))
@@ -113,7 +112,7 @@ impl Folder {
     }
 }
 
-/// The socket of the cluster that runs on this folder, or of the one that was started last.
+/// The socket of the cluster that runs on `data_dir`, or of the most recently started one.
 pub(super) fn find_socket(data_dir: Option<&Path>) -> Result<PathBuf, Error> {
     let none = || Error::new("no running `pontoon dev` found: start one, or pass its --data-dir");
     let root = match data_dir {
@@ -134,8 +133,7 @@ pub(super) fn find_socket(data_dir: Option<&Path>) -> Result<PathBuf, Error> {
     Ok(PathBuf::from(socket))
 }
 
-/// A folder of this user's own for what belongs to the running session, as the XDG base directory
-/// specification has it; without one, a folder in the temporary one that must be ours alone.
+/// This user's runtime directory, under `XDG_RUNTIME_DIR` or else `/tmp`. Only this user may be able to write to it.
 fn runtime_folder() -> Result<PathBuf, Error> {
     let user = rustix::process::getuid().as_raw();
     let path = match std::env::var_os("XDG_RUNTIME_DIR").filter(|path| Path::new(path).is_dir()) {
@@ -167,7 +165,7 @@ mod tests {
     use std::process::Command;
 
     #[test]
-    fn a_folder_in_use_is_refused_and_free_again_afterwards() {
+    fn data_directory_is_locked_while_in_use() {
         let parent = tempfile::tempdir().unwrap();
         let path = parent.path().join("a/b");
         let folder = Folder::open(Some(&path)).unwrap();
@@ -181,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_is_free_while_a_process_is_being_started() {
+    fn lock_is_released_even_while_a_child_is_spawned() {
         let parent = tempfile::tempdir().unwrap();
         let starts = std::thread::spawn(|| {
             for _ in 0..100 {
@@ -195,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn a_temporary_folder_goes_away() {
+    fn temporary_data_directory_is_removed() {
         let folder = Folder::open(None).unwrap();
         let socket = folder.socket().unwrap();
         assert!(folder.layout.root.join("logs").is_dir());
@@ -204,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn a_running_cluster_is_found_by_its_folder() {
+    fn running_cluster_is_found_by_its_data_directory() {
         let parent = tempfile::tempdir().unwrap();
         let error = find_socket(Some(parent.path())).unwrap_err().to_string();
         assert!(error.contains("no `pontoon dev` is running on"), "{error}");

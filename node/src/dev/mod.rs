@@ -1,12 +1,11 @@
-//! A whole cluster on this machine, as real processes on loopback.
+//! `pontoon dev`: runs a whole cluster on this machine, as real processes on loopback.
 //!
-//! [`plan`] says which processes there are and what each is told; [`ports`] finds listeners for
-//! them; [`folder`] and [`saved`] are what stays on disk; [`children`] starts and ends processes;
-//! [`setup`] makes the demo's tenant, function and keys and knows when the first call will succeed;
-//! [`distance`] puts an ocean between the regions; [`ready`] and [`screen`] tell the user; [`control`] takes `pontoon dev stop|start|kill NAME`.
+//! [`plan`] defines the processes and their configuration, and [`ports`] chooses their ports. [`folder`] and [`saved`]
+//! keep the state on disk. [`children`] starts and stops processes. [`setup`] creates the demo's tenant, function and
+//! keys, and waits until calls succeed. [`distance`] emulates latency between regions. [`ready`] and [`screen`] produce
+//! the output, and [`control`] serves `pontoon dev stop|start|kill NAME`.
 //!
-//! Nothing is restarted behind the user's back: a process that dies is reported, and stays dead
-//! until `pontoon dev start` is asked for.
+//! A process that exits is reported, but is only restarted by `pontoon dev start`.
 
 mod children;
 mod control;
@@ -121,8 +120,8 @@ impl Error {
     }
 }
 
-/// Runs a cluster until Ctrl-C, SIGTERM or (when asked for) the end of standard input; or acts on
-/// the one that runs.
+/// Runs a cluster until Ctrl-C, SIGTERM or, if requested, EOF on standard input. With a subcommand, controls a running
+/// one.
 pub async fn run(options: Options) -> Result<(), Error> {
     let (verb, target) = match options.action {
         None => return up(options).await,
@@ -159,7 +158,7 @@ async fn up(options: Options) -> Result<(), Error> {
     let outcome = run_in(&folder, &socket, options).await;
     match &outcome {
         Err(Failure::AfterStart(_)) if folder.temporary => {
-            // What happened is in there; the user is told where.
+            // Keep the logs, which explain the failure.
             let logs = folder.layout.root.join("logs");
             progress(&format!("the logs are kept in {}", logs.display()));
         }
@@ -242,7 +241,7 @@ async fn run_in(folder: &Folder, socket: &Path, options: Options) -> Result<(), 
     started.map(drop).map_err(Failure::AfterStart)
 }
 
-/// Everything that the processes read, before any of them starts.
+/// Writes all files that the processes read, before any of them starts.
 fn write_files(
     layout: &Layout,
     nodes: &[Node],
@@ -282,7 +281,7 @@ fn write_files(
 }
 
 impl Dev {
-    /// Brings everything up, in order, and returns when the very first call will succeed.
+    /// Starts all processes in order, and returns once the first call will succeed.
     async fn start(&mut self, folder: &Folder, socket: &Path) -> Result<(), Error> {
         let began = pontoon_net::clock::now();
         for node in &self.nodes {
@@ -352,7 +351,7 @@ impl Dev {
         Ok(())
     }
 
-    /// An error when some process has ended: while all come up, that is a failure of the start.
+    /// Fails if any process has exited, which aborts the startup.
     fn alive(&self) -> Result<(), Error> {
         let workers = self
             .workers
@@ -386,7 +385,7 @@ impl Dev {
         let Some(path) = &self.ready_file else {
             return Ok(());
         };
-        // Requests run side by side: one at a time here, so that the last one written is the newest.
+        // Requests run concurrently. The lock ensures that the last write has the newest state.
         let _turn = self.ready_turn.lock();
         let text = serde_json::to_string_pretty(&self.ready())
             .map_err(|error| Error::new(error.to_string()))?;
@@ -410,7 +409,7 @@ impl Dev {
         ))
     }
 
-    /// Does what was asked for by `pontoon dev stop|start|kill|cut`; the ready file follows.
+    /// Executes `pontoon dev stop|start|kill|cut`, and updates the ready file.
     async fn act(&self, request: Request) -> Result<String, Error> {
         let Request { verb, name } = request;
         let text = match verb {
@@ -458,7 +457,7 @@ impl Dev {
     }
 }
 
-/// Serves `pontoon dev stop|start|kill`, each on its own, for ever.
+/// Serves the control socket, with a task for each connection. Never returns.
 async fn answer(listener: UnixListener, dev: Arc<Dev>) {
     loop {
         match listener.accept().await {
@@ -475,7 +474,7 @@ async fn answer(listener: UnixListener, dev: Arc<Dev>) {
     }
 }
 
-/// Tells of each process that ended by itself, for ever.
+/// Prints each unexpected exit.
 async fn report(exits: &mut tokio::sync::mpsc::Receiver<children::Exit>, root: &Path) {
     while let Some(exit) = exits.recv().await {
         eprintln!(

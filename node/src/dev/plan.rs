@@ -1,7 +1,7 @@
-//! Which processes a development cluster has, what each is called, and what it is told.
+//! The layout of a development cluster: its processes, with their names, files, configuration and arguments.
 //!
-//! Everything here is a pure function of the options and of what an earlier start left behind: the
-//! same folder gives the same cluster again.
+//! Everything here is a pure function of the options and the saved state, so the same data directory yields the same
+//! cluster.
 
 use crate::config::raw::{
     Advertise, Clients, Cluster, DnsService, Limits, Listen, Member, Raw, TimingName, Tls,
@@ -18,10 +18,10 @@ pub(super) const REGIONS: [&str; 3] = ["us-east", "us-west", "eu-central"];
 /// The cluster's name.
 pub(super) const CLUSTER: &str = "dev";
 
-/// The zone that its nodes answer for; `test` is nobody's (RFC 6761 6.2).
+/// The DNS zone that the nodes serve. `test` is reserved (RFC 6761 6.2).
 pub(super) const ZONE: &str = "dev.pontoon.test";
 
-/// What processes a cluster has.
+/// The size of a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Size {
     pub(super) nodes_per_region: u32,
@@ -30,7 +30,7 @@ pub(super) struct Size {
     pub(super) slots: u32,
 }
 
-/// A node: its place and its listeners.
+/// A node, with its region and ports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Node {
     pub(super) name: String,
@@ -51,19 +51,19 @@ pub(super) struct Worker {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Ports {
     pub(super) client: u16,
-    /// Used with TLS only. A folder from before there was one has none, and gets one.
+    /// Used only with TLS. 0 in older saved state, in which case a port is assigned.
     #[serde(default)]
     pub(super) client_tls: u16,
     pub(super) worker: u16,
     pub(super) peer: u16,
     pub(super) admin: u16,
     pub(super) ops: u16,
-    /// By UDP, too. A folder from before there was one has none, and gets one.
+    /// For both TCP and UDP. 0 in older saved state, in which case a port is assigned.
     #[serde(default)]
     pub(super) dns: u16,
 }
 
-/// The ports that clients, sidecars and dashboards know.
+/// The well-known default ports.
 pub(super) const DEFAULT_PORTS: Ports = Ports {
     client: 10081,
     client_tls: 10443,
@@ -88,7 +88,7 @@ impl Ports {
         ]
     }
 
-    /// Ports out of a source of free ones.
+    /// Takes each port from `free`.
     pub(super) fn take<E>(mut free: impl FnMut() -> Result<u16, E>) -> Result<Self, E> {
         Ok(Self {
             client: free()?,
@@ -102,7 +102,7 @@ impl Ports {
     }
 }
 
-/// A port of this machine, as others find it.
+/// The address of `port` on 127.0.0.1.
 pub(super) fn local(port: u16) -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], port))
 }
@@ -134,13 +134,13 @@ pub(super) fn sidecar_name(worker: &str) -> String {
     worker.replace("-worker-", "-sidecar-")
 }
 
-/// The places in a data folder.
+/// The paths in a data directory.
 #[derive(Clone, Debug)]
 pub(super) struct Layout {
     pub(super) root: PathBuf,
     /// Whether this run uses TLS.
     pub(super) tls: bool,
-    /// Whether there is distance between its regions.
+    /// Whether latency or loss between regions is emulated.
     pub(super) apart: bool,
 }
 
@@ -173,7 +173,7 @@ impl Layout {
     pub(super) fn ca_file(&self) -> Option<PathBuf> {
         self.tls.then(|| self.certificates().join("ca.pem"))
     }
-    /// Names the socket of the running cluster.
+    /// The file that holds the path of the running cluster's control socket.
     pub(super) fn control(&self) -> PathBuf {
         self.root.join("control")
     }
@@ -195,7 +195,7 @@ pub(super) fn config(
     admin_token_sha256: &str,
 ) -> Result<String, toml::ser::Error> {
     let listen = node.listen;
-    // Others find a node where the way to it begins.
+    // With emulation, a node advertises the emulator's address, and listens behind it.
     let (behind, advertise) = match layout.apart {
         false => (local as fn(u16) -> SocketAddr, Advertise::default()),
         true => {
@@ -250,7 +250,7 @@ pub(super) fn config(
             ..Clients::default()
         },
         limits: Limits {
-            // Whoever stops a node here wants to see it stop.
+            // In development, a node should stop immediately.
             drain_notice_ms: Some(0),
             ..Limits::default()
         },
@@ -267,12 +267,12 @@ fn member(node: &Node) -> Member {
     }
 }
 
-/// A node's name as a server of the zone.
+/// A node's host name as a name server of the zone.
 fn server(node: &Node) -> String {
     format!("{}.client.{ZONE}", node.name)
 }
 
-/// What a node is started with.
+/// A node's command-line arguments.
 pub(super) fn node_arguments(layout: &Layout, node: &Node) -> Vec<String> {
     vec![
         "node".to_owned(),
@@ -281,7 +281,7 @@ pub(super) fn node_arguments(layout: &Layout, node: &Node) -> Vec<String> {
     ]
 }
 
-/// What a demo worker is started with.
+/// A demo worker's command-line arguments.
 pub(super) fn worker_arguments(worker: &Worker) -> Vec<String> {
     [
         "demo-worker",
@@ -294,7 +294,7 @@ pub(super) fn worker_arguments(worker: &Worker) -> Vec<String> {
     .to_vec()
 }
 
-/// What a sidecar is started with: it prefers nodes of its own region, so those come first.
+/// A sidecar's command-line arguments. It prefers nodes of its own region, so those come first.
 pub(super) fn sidecar_arguments(layout: &Layout, worker: &Worker, nodes: &[Node]) -> Vec<String> {
     let (own, others): (Vec<_>, Vec<_>) =
         nodes.iter().partition(|node| node.region == worker.region);
@@ -409,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sidecar_is_told_its_own_regions_nodes_first_and_no_secret() {
+    fn sidecar_arguments_list_local_nodes_first_and_no_secret() {
         let nodes = nodes();
         let arguments = sidecar_arguments(
             &Layout {

@@ -1,4 +1,4 @@
-//! Which ports the processes get: those of the last start where they are still free.
+//! Chooses the ports of a development cluster, reusing those of the last run if they are still free.
 
 use super::Error;
 use super::plan::{self, DEFAULT_PORTS, Node, Ports, Size, Worker};
@@ -10,18 +10,18 @@ use std::str::FromStr;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// How long a start waits for ports that are taken: processes that have just ended, or are just starting, may hold them for
-/// a moment more.
+/// How long to wait for ports that are in use. A process that has just exited or is being spawned may hold them
+/// briefly.
 const FREED_WITHIN: Duration = Duration::from_millis(250);
 
-/// The ports of a cluster that has none yet.
+/// How new ports are chosen: the value of `--ports`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Choice {
-    /// The first node has the well-known ones, all others have free ones.
+    /// The default ports for the first node, and any free ones for the rest.
     Default,
-    /// Free ones for all.
+    /// Any free ports.
     Auto,
-    /// The same, from this range.
+    /// Free ports from this range.
     From(RangeInclusive<u16>),
 }
 
@@ -54,7 +54,8 @@ pub(super) async fn choose(
         Choice::Auto => (true, RANGE),
         Choice::From(range) => (true, range.clone()),
     };
-    // A range is what a firewall lets through, for instance; 0 stands for a port that an older folder had none of.
+    // Saved ports must be within a given range, which a firewall may enforce. 0 is a port missing from older saved
+    // state.
     let fits = |port: u16| port == 0 || !matches!(choice, Choice::From(_)) || range.contains(&port);
     let until = clock::now() + FREED_WITHIN;
     let mut free = Free::within(range.clone());
@@ -76,7 +77,7 @@ pub(super) async fn choose(
         let listen = match wanted {
             Some(mut ports) => match check(&name, ports, until).await {
                 Ok(()) => {
-                    // What an older folder has none of.
+                    // Assign the ports that older saved state lacks.
                     for port in [&mut ports.client_tls, &mut ports.dns] {
                         if *port == 0 {
                             *port = take()?;
@@ -118,7 +119,7 @@ async fn check(name: &str, ports: Ports, until: Instant) -> Result<(), Error> {
     Ok(())
 }
 
-/// Whether nobody has a port, by TCP or UDP, or lets go of it until then.
+/// Succeeds if the port is free for both TCP and UDP, or becomes free before `until`.
 async fn is_free(what: &str, port: u16, until: Instant) -> Result<(), Error> {
     let address = plan::local(port).to_string();
     let bind = async || {
@@ -148,13 +149,13 @@ mod tests {
         slots: 1,
     };
 
-    /// A range for one test alone: others look at their ports in the same moment.
+    /// A separate range for each test, because tests run concurrently.
     fn own(number: u16) -> Choice {
         let from = 12_000 + 500 * number;
         Choice::From(from..=from + 499)
     }
 
-    /// Takes a port once it can be had: a process that another test starts has copies of all sockets until it runs.
+    /// Binds a port with retries: a child that another test spawns holds copies of all sockets until it execs.
     async fn listen(port: u16) -> socket::TcpListener {
         let address = plan::local(port).to_string();
         let mut taken = socket::listen("a test", &address).await;
@@ -197,7 +198,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_port_of_the_last_start_that_is_let_go_of_in_a_moment_is_kept() {
+    async fn saved_port_that_is_released_soon_is_kept() {
         let mut saved = Saved::new(SIZE);
         let choice = own(3);
         let (nodes, workers) = choose(SIZE, &choice, &saved).await.unwrap();
@@ -209,7 +210,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_folder_from_before_a_listener_gets_a_port_for_it_and_keeps_the_others() {
+    async fn older_saved_state_gets_only_its_missing_ports() {
         let mut saved = Saved::new(SIZE);
         let (nodes, workers) = choose(SIZE, &own(2), &saved).await.unwrap();
         saved.remember_ports(&nodes, &workers);
@@ -228,7 +229,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_taken_port_is_named_with_what_wants_it_and_what_to_do() {
+    async fn port_conflict_names_the_listener_and_the_fix() {
         let listener = socket::listen("a test", "127.0.0.1:0").await.unwrap();
         let ports = Ports {
             admin: listener.local_addr().unwrap().port(),

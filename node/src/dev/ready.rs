@@ -1,4 +1,5 @@
-//! The ready file: what a script needs to know of a running cluster.
+//! The JSON file of `pontoon dev --ready-file`: the addresses, process ids and credentials of a running cluster, for
+//! scripts.
 
 use super::plan::{self, Layout, Node, Worker};
 use super::saved::Saved;
@@ -44,7 +45,7 @@ pub(super) struct ReadyNode {
     pub(super) dns: String,
 }
 
-/// One sidecar and its worker; the process id 0 is as above.
+/// One sidecar and its worker. The process id is 0 if the process is not running.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(super) struct ReadySidecar {
     pub(super) pid: u32,
@@ -52,7 +53,7 @@ pub(super) struct ReadySidecar {
     pub(super) worker: String,
 }
 
-/// Puts it together; `id` and `pid` look up a node's number and any process's id.
+/// Builds the file's content. `id` looks up a node's id, and `pid` a process's.
 pub(super) fn ready(
     layout: &Layout,
     nodes: &[Node],

@@ -1,8 +1,8 @@
-//! What a data folder remembers from one start to the next: the cluster's size, its ports, the demo
-//! function's ids, and the secrets.
+//! The state that `pontoon dev` keeps between runs: the cluster's size, its ports, the demo function's ids, and the
+//! secrets.
 //!
-//! The file is readable by its owner only. The secrets of a real cluster are never kept like this;
-//! a development cluster's are, so that the lines that were pasted yesterday work today.
+//! Only its owner can read the file. Unlike a real cluster, a development cluster stores its secrets, so that pasted
+//! commands keep working after a restart.
 
 use super::Error;
 use super::plan::{Layout, Node, Ports, Size, Worker};
@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::Path;
 
-/// The remembered values.
+/// The saved state.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Saved {
@@ -25,13 +25,13 @@ pub(super) struct Saved {
     pub(super) version: VersionId,
     pub(super) join_token: String,
     pub(super) admin_token: String,
-    /// Minted by the cluster, so absent until the first start has come that far.
+    /// Issued by the cluster, so absent until the first run has created it.
     pub(super) client_key: Option<String>,
     pub(super) worker_key: Option<String>,
 }
 
 impl Saved {
-    /// A new cluster's: fresh ids and tokens.
+    /// The state of a new cluster, with fresh ids and tokens.
     pub(super) fn new(size: Size) -> Self {
         Self {
             size,
@@ -47,7 +47,7 @@ impl Saved {
         }
     }
 
-    /// What an earlier start left in this folder, if there was one.
+    /// Loads the state of an earlier run, if there was one.
     pub(super) fn load(layout: &Layout) -> Result<Option<Self>, Error> {
         let path = layout.saved();
         let text = match std::fs::read_to_string(&path) {
@@ -63,7 +63,7 @@ impl Saved {
         })
     }
 
-    /// Writes it, whole or not at all.
+    /// Writes the state atomically.
     pub(super) fn store(&self, layout: &Layout) -> Result<(), Error> {
         let text =
             serde_json::to_string_pretty(self).map_err(|error| Error::new(error.to_string()))?;
@@ -82,8 +82,8 @@ impl Saved {
             .collect();
     }
 
-    /// The size asked for, if this folder's cluster can have it: its members are its identity and
-    /// a version's slots never change, but workers may come and go.
+    /// Applies the requested size. Only the number of workers may change: the initial members are part of the cluster's
+    /// id, and a version's slots never change.
     pub(super) fn resized(
         &self,
         nodes_per_region: Option<u32>,
@@ -117,7 +117,7 @@ fn token() -> String {
     hex::encode(random::bytes::<16>())
 }
 
-/// Writes a file that only its owner may read: aside, then renamed, so that nobody ever sees half.
+/// Atomically writes a file that only its owner may read.
 pub(super) fn write_private(path: &Path, text: &str) -> Result<(), Error> {
     write(path, text, 0o600)
 }
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_keeps_its_nodes_and_slots_but_not_its_workers() {
+    fn only_the_number_of_workers_can_change() {
         let saved = Saved::new(SIZE);
         assert_eq!(saved.resized(None, None, None).unwrap(), SIZE);
         assert_eq!(

@@ -1,6 +1,6 @@
-//! What `pontoon dev` prints once everything answers: where things are, and lines to paste.
+//! The summary that `pontoon dev` prints once the cluster is ready: addresses, and commands to paste.
 //!
-//! Every line works as it stands in a fresh shell, in this order.
+//! The commands work unchanged in a fresh shell, in this order.
 
 use super::plan::{DEFAULT_PORTS, Layout, ZONE};
 use super::ready::{Ready, ReadyNode};
@@ -8,8 +8,7 @@ use pontoon_net::text::shell_word;
 use std::fmt::Write as _;
 use std::path::Path;
 
-/// The gateway's address as clients read it: the host alone where they put the well-known port
-/// behind it themselves.
+/// The value of `GRPC_GATEWAY_ADDR`. It omits the default port, which clients append themselves.
 fn gateway(node: &ReadyNode) -> String {
     match node.client.rsplit_once(':') {
         Some((host, port)) if port == DEFAULT_PORTS.client.to_string() => host.to_owned(),

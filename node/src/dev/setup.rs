@@ -1,7 +1,7 @@
-//! What a development cluster needs before its first call: a tenant, a function with a version, two
-//! keys; and how `pontoon dev` knows that every node is ready for that call.
+//! Prepares a development cluster for its first call: creates a tenant, a function with a version, and two keys, and
+//! waits until every node is ready.
 //!
-//! Nothing here waits for a time: each wait polls for a state, with a bound.
+//! There are no fixed delays. Each wait polls for a state, with a timeout.
 
 use super::Error;
 use super::plan::{self, Layout, Node};
@@ -22,20 +22,20 @@ use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::{Certificate, ClientTlsConfig, Endpoint};
 use tonic::{Code, Request, Status};
 
-/// How long any one state may take to come: a first election under wide-area timing takes 2 s, and
-/// a loaded machine of two cores may be ten times slower than that.
+/// The timeout of each wait. A first election with WAN timing takes 2 s, and a loaded two-core machine may be ten times
+/// slower.
 const WITHIN: Duration = Duration::from_secs(60);
 
 /// How often a state is checked.
 const CHECK_EVERY: Duration = Duration::from_millis(50);
 
-/// How long one question may take.
+/// The timeout of one request.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 
-/// How long a write may take: the cluster answers once every ready node has applied it.
+/// The timeout of a write, which the cluster acknowledges once every ready node has applied it.
 const WRITE_WITHIN: Duration = Duration::from_secs(20);
 
-/// The most that `/readyz` may say.
+/// The size limit of a `/readyz` response.
 const PAGE_MAX: usize = 64 << 10;
 
 type Client = AdminClient;
@@ -43,13 +43,13 @@ type Client = AdminClient;
 /// The admin APIs of all nodes.
 pub(super) struct Admins(Vec<(String, Client)>);
 
-/// The result of one check: the state is there, or what is missing.
+/// The result of one poll: done, or what is still missing.
 enum Check {
     Done,
     Missing(String),
 }
 
-/// Checks again and again until the state is there; the error says what was missing last.
+/// Polls until `check` is done. On a timeout, the error says what was still missing.
 async fn wait_for<F>(what: &str, mut check: impl FnMut() -> F) -> Result<(), Error>
 where
     F: Future<Output = Result<Check, Error>>,
@@ -68,7 +68,7 @@ where
     }
 }
 
-/// Waits until `/readyz` of a node is green. `gone` says so when its process has ended.
+/// Waits until a node's `/readyz` returns 200. `gone` fails if its process has exited.
 pub(super) async fn ready(node: &Node, gone: impl Fn() -> Result<(), Error>) -> Result<(), Error> {
     let address = plan::local(node.listen.ops).to_string();
     wait_for(&format!("the start of {}", node.name), async || {
@@ -82,7 +82,7 @@ pub(super) async fn ready(node: &Node, gone: impl Fn() -> Result<(), Error>) -> 
     .await
 }
 
-/// Waits until somebody accepts connections there.
+/// Waits until `address` accepts connections.
 pub(super) async fn listening(
     name: &str,
     address: &str,
@@ -142,8 +142,8 @@ impl Admins {
         Ok(first.1.clone())
     }
 
-    /// Creates what is missing. All of it may be repeated: ids are the folder's, and a key that was
-    /// minted but not remembered is a key that nobody has.
+    /// Creates whatever is missing. It is safe to repeat: the ids are saved, and a key that was issued but not saved is
+    /// unknown to anyone.
     pub(super) async fn prepare(&self, saved: &mut Saved) -> Result<(), Error> {
         let client = self.first()?;
         let (tenant, function, version) = (
@@ -243,8 +243,8 @@ impl Admins {
         Ok(ids)
     }
 
-    /// The workers that any node shows at present: those of an earlier start. Evicts the demo's `own` among them: they have
-    /// exited with that cluster, and their sessions would wait for them for the whole grace period.
+    /// Returns the workers that any node lists now, which are those of an earlier run. Evicts the demo's `own` among
+    /// them: they have exited, and their sessions would wait for them for the whole grace period.
     pub(super) async fn evict_earlier_workers(
         &self,
         saved: &Saved,
@@ -334,8 +334,8 @@ impl Admins {
         Ok(())
     }
 
-    /// Waits until every node shows so many new workers ready, each attached to at least two nodes
-    /// (or to the only one), and knows the version and both keys.
+    /// Waits until every node knows the version and both keys, and lists `workers` new workers as ready, each attached
+    /// to at least two nodes (or to the only one).
     pub(super) async fn all_know(
         &self,
         saved: &Saved,
@@ -398,10 +398,10 @@ impl Admins {
     }
 }
 
-/// Waits until a node's client port takes the demo's credential and function.
+/// Waits until a node's client port accepts the demo's credential and function.
 ///
-/// It asks for a session that cannot exist (a version 4 UUID is never one of ours), so that every
-/// check before the session is passed and nothing is opened.
+/// It requests a session that cannot exist (a version 4 UUID is never a session id), so the call passes all earlier
+/// checks but opens nothing.
 pub(super) async fn serves_calls(node: &Node, saved: &Saved, key: &str) -> Result<(), Error> {
     let address = plan::local(node.listen.client).to_string();
     let options = demo::call::CallSettings {
@@ -436,7 +436,7 @@ pub(super) async fn serves_calls(node: &Node, saved: &Saved, key: &str) -> Resul
     .await
 }
 
-/// Asks until it is answered: a cluster that has just come up may still be electing.
+/// Sends a request, and retries transient errors: a new cluster may still be electing leaders.
 async fn write<T>(
     what: &str,
     ask: impl AsyncFn() -> Result<tonic::Response<T>, Status>,
