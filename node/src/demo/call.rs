@@ -1,7 +1,7 @@
-//! `pontoon call`: calls the demo function the way any client would, and prints the answer.
+//! `pontoon call`: calls the demo function like any client, and prints the response.
 //!
-//! It reads the same four environment variables as other clients, so that one set of `export` lines serves all.
-//! The API key comes from the environment or a file, never from a flag: flags are visible to every user of the machine.
+//! It reads the same four environment variables as other clients, so that one set of `export` lines serves all. The API
+//! key comes from the environment or a file, never from a flag: flags are visible to every user of the machine.
 
 use super::inference::grpc_inference_service_client::GrpcInferenceServiceClient;
 use super::inference::model_infer_request::InferInputTensor;
@@ -23,19 +23,19 @@ use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
-/// The port of a gateway address that names none.
+/// The default port of a gateway address.
 const PORT: u16 = 10081;
 
 /// The same for `https://`.
 const TLS_PORT: u16 = 10443;
 
-/// How long a connection may take to come up.
+/// The connect timeout.
 const DIAL_WITHIN: Duration = Duration::from_secs(5);
 
 /// The interval of the messages of `--stream`.
 const STREAM_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How answers are printed.
+/// The output format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Output {
     /// One line of text per call
@@ -100,35 +100,35 @@ fn timeout(text: &str) -> Result<Duration, String> {
         .ok_or_else(|| "must be from 1s to 1d".to_owned())
 }
 
-/// Why a call failed, in words for the person who made it.
+/// The error of a call, with a message for the user.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// Something that the call needs is missing or malformed.
     #[error("{0}")]
     Usage(String),
-    /// No connection.
+    /// The connection failed.
     #[error("cannot connect to {endpoint}: {cause}")]
     Connect {
-        /// Where to.
+        /// The address that was dialed.
         endpoint: String,
         /// The innermost cause.
         cause: String,
     },
-    /// The call was answered with a status.
+    /// The call ended with an error status.
     #[error("{}: {}{}", code_name(.status.code()), .status.message(), .request_id.as_ref().map(|id| format!(" (request id {id})")).unwrap_or_default())]
     Status {
-        /// What it was answered with.
+        /// The gRPC status.
         status: Box<Status>,
-        /// The session, if the answer named one.
+        /// The session, if the response named one.
         request_id: Option<String>,
     },
-    /// The answer is not the demo function's.
+    /// The response is not from the demo function.
     #[error("the response has no output `{0}`: check that FUNCTION_ID is the demo function")]
     UnexpectedAnswer(&'static str),
 }
 
 impl Error {
-    /// The exit code: 64 for a wrong use, 1 for a failed call.
+    /// The exit code: 64 for a usage error, 1 for a failed call.
     pub fn exit_code(&self) -> u8 {
         match self {
             Self::Usage(_) => 64,
@@ -137,7 +137,7 @@ impl Error {
     }
 }
 
-/// The answer to one call.
+/// The response to one call.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Answer {
     /// The session's running sum.
@@ -152,7 +152,7 @@ pub struct Answer {
     pub latency_ms: f64,
 }
 
-/// Calls, and prints each answer as it comes.
+/// Makes the calls, and prints each response as it arrives.
 pub async fn run(options: Options) -> Result<(), Error> {
     let (x, times, output) = (options.x, options.times, options.output);
     let is_stream = options.stream;
@@ -176,10 +176,10 @@ pub async fn run(options: Options) -> Result<(), Error> {
     Ok(())
 }
 
-/// What each call sends, and where.
+/// The endpoint and metadata of the calls.
 #[derive(Clone)]
 pub struct CallSettings {
-    /// Where to call; without a port, 10081, or 10443 with `https://`.
+    /// The address to call. The default port is 10081, or 10443 with `https://`.
     pub endpoint: String,
     /// The CA file for `https://`.
     pub ca_file: Option<PathBuf>,
@@ -187,11 +187,11 @@ pub struct CallSettings {
     pub api_key: String,
     /// The function to call.
     pub function_id: String,
-    /// Its version; none: any active one.
+    /// The version. `None` selects any active one.
     pub function_version_id: Option<String>,
-    /// The session to resume; none: a new one.
+    /// The session to resume. `None` opens a new one.
     pub request_id: Option<String>,
-    /// The longest that one call may take.
+    /// The timeout of one call.
     pub timeout: Duration,
 }
 
@@ -220,7 +220,7 @@ fn settings(options: Options) -> Result<CallSettings, Error> {
     })
 }
 
-/// A connection with the metadata that each call carries.
+/// A connection, with the metadata to send with each call.
 pub struct Caller {
     client: GrpcInferenceServiceClient,
     metadata: MetadataMap,
@@ -310,7 +310,7 @@ fn trust(settings: &CallSettings) -> Result<Trust, Error> {
     Trust::open(file).map_err(|problem| Error::Usage(problem.0))
 }
 
-/// Connects, with TLS if there is a trust.
+/// Connects, over TLS if `trust` is set.
 async fn channel(address: &str, trust: Option<Trust>) -> Result<Channel, String> {
     let stream = socket::dial(address, DIAL_WITHIN).await;
     let stream = stream.map_err(|error| error.to_string())?;
@@ -348,7 +348,7 @@ fn metadata(settings: &CallSettings) -> Result<MetadataMap, Error> {
     Ok(map)
 }
 
-/// Puts the default port behind an address without one; brackets mark IPv6.
+/// Appends the default port to an address without one. IPv6 addresses are in brackets.
 fn address(endpoint: &str) -> Result<String, Error> {
     let (host, port) = match endpoint.strip_prefix("https://") {
         Some(host) => (host, TLS_PORT),

@@ -1,8 +1,8 @@
-//! The demo function: a worker that real clients exist for, and a client of our own.
+//! The demo function: an inference worker that standard clients can call, and our own client.
 //!
-//! The worker speaks the open inference protocol ([`inference`]) and knows nothing of Pontoon but
-//! the metadata `nvcf-reqid` that each call brings. Read [`tensor`] for what goes in and out,
-//! [`model`] for the two models, [`worker`] for the server, [`call`] for `pontoon call`.
+//! The worker implements the open inference protocol ([`inference`]), and depends on Pontoon only for each call's
+//! `nvcf-reqid` metadata. [`tensor`] handles inputs and outputs, [`model`] has the two models, [`worker`] is the
+//! server, and [`call`] is `pontoon call`.
 
 pub mod call;
 pub mod model;

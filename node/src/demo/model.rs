@@ -1,28 +1,28 @@
-//! The demo worker's two models: `identity`, and `sum`, whose memory shows where a session went.
+//! The demo worker's two models: `identity`, and `sum`, whose running total shows that a session stays on its worker.
 //!
-//! [`Memory`] is a plain value; the server keeps one behind a lock. Pure.
+//! Does no I/O. The server keeps one [`Memory`] behind a lock.
 
 use super::inference::model_metadata_response::TensorMetadata;
 use super::inference::{ModelInferRequest, ModelInferResponse, ModelMetadataResponse};
 use super::tensor::{self, Malformed, Tensor};
 use std::collections::BTreeMap;
 
-/// Maximum number of sessions that one worker remembers.
+/// Maximum number of sessions that one worker tracks.
 ///
-/// Four times the most slots that a worker may have (16,384), so that ends which arrive late never
-/// fill it; an entry is about 100 bytes, so a full memory is about 7 MB.
+/// It is four times a worker's slot limit (16,384), so that late end notifications never fill it. An entry is about 100
+/// bytes, 7 MB in total.
 pub const SESSIONS_MAX: usize = 65_536;
 
 /// The models' names.
 pub const MODELS: [&str; 2] = ["identity", "sum"];
 
-/// Why a request was refused.
+/// The reason why a request was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// No such model or version of it.
     #[error("this worker has no model `{0}`; it has `identity` and `sum`")]
     UnknownModel(String),
-    /// The request is not one for this model.
+    /// The request's tensors are invalid for this model.
     #[error("{0}")]
     Malformed(#[from] Malformed),
     /// The model needs a session and the call named none.
@@ -30,7 +30,7 @@ pub enum Refusal {
         "model `sum` keeps one sum for each session, and this call has no nvcf-reqid metadata that names one"
     )]
     NoSession,
-    /// The sum left the range of an INT64; it stays as it was.
+    /// The sum would overflow INT64, and is unchanged.
     #[error("the running sum would overflow INT64")]
     Overflow,
     /// Too many sessions.
@@ -38,14 +38,14 @@ pub enum Refusal {
     Full,
 }
 
-/// What one worker remembers: a running sum per session.
+/// A worker's state: a running sum per session.
 #[derive(Debug, Default)]
 pub struct Memory {
     sums: BTreeMap<String, i64>,
 }
 
 impl Memory {
-    /// Answers a request that came in the named session.
+    /// Runs an inference request in `session`.
     pub fn infer(
         &mut self,
         worker: &str,
@@ -93,7 +93,7 @@ impl Memory {
         self.sums.len()
     }
 
-    /// Whether none is.
+    /// Whether no session is remembered.
     pub fn is_empty(&self) -> bool {
         self.sums.is_empty()
     }
@@ -108,7 +108,7 @@ pub fn known(name: &str, version: &str) -> Result<(), Refusal> {
     }
 }
 
-/// What goes in and out of a model.
+/// A model's inputs and outputs.
 pub fn metadata(name: &str, version: &str) -> Result<ModelMetadataResponse, Refusal> {
     known(name, version)?;
     let tensor = |name: &str, datatype: &str| TensorMetadata {
@@ -116,7 +116,7 @@ pub fn metadata(name: &str, version: &str) -> Result<ModelMetadataResponse, Refu
         datatype: datatype.to_owned(),
         shape: vec![1],
     };
-    // `identity` takes any tensors, which the protocol has no words for: it lists none.
+    // `identity` accepts any tensors, which the protocol can't express, so it lists none.
     let (inputs, outputs) = if name == "sum" {
         (
             vec![tensor("x", "INT64")],

@@ -1,22 +1,20 @@
-//! Tensors as they cross the wire, in both of the protocol's forms, and what is wrong with them.
+//! Decodes, validates and encodes the tensors of the open inference protocol.
 //!
-//! A request carries its tensors either *raw* (`raw_input_contents`, little-endian bytes, one entry
-//! per input; a BYTES element is a 4-byte little-endian length and that many bytes) or *typed*
-//! (`contents`). Answers come in the form of the question, so that a client reads what it writes.
-//!
-//! Pure: bytes in, values out.
+//! A request's tensors are either *raw* (`raw_input_contents`, little-endian bytes, one entry per input; a BYTES
+//! element is a 4-byte little-endian length followed by the bytes) or *typed* (`contents`). A response uses the same
+//! form as its request.
 
 use super::inference::model_infer_request::InferInputTensor;
 use super::inference::model_infer_response::InferOutputTensor;
 use super::inference::{InferTensorContents, ModelInferRequest, ModelInferResponse};
 use bytes::Bytes;
 
-/// How a request carries its elements, and so its answer.
+/// The encoding of the tensors in a request and its response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Form {
-    /// Bytes beside the tensors.
+    /// Bytes in `raw_input_contents` or `raw_output_contents`.
     Raw,
-    /// Lists inside the tensors.
+    /// Typed lists in each tensor's `contents`.
     Typed,
 }
 
@@ -42,7 +40,7 @@ pub enum Data {
     Typed(InferTensorContents),
 }
 
-/// What is wrong with a tensor; the text names it and says what would be right.
+/// An invalid tensor. The message names it, and says what is expected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Malformed(pub String);
@@ -196,7 +194,7 @@ pub fn inputs(request: &mut ModelInferRequest) -> Result<(Form, Vec<Tensor>), Ma
     Ok((Form::Raw, raw))
 }
 
-/// Builds the answer, with the outputs that the request named, or all when it named none.
+/// Builds the response with the requested outputs, or all of them if the request names none.
 pub fn answer(
     request: &ModelInferRequest,
     mut outputs: Vec<Tensor>,
@@ -239,7 +237,7 @@ pub fn answer(
     Ok(response)
 }
 
-/// Takes an answer's tensors, for a client.
+/// Extracts a response's tensors, for a client.
 pub fn outputs(response: ModelInferResponse) -> Vec<Tensor> {
     let mut raw = response.raw_output_contents.into_iter();
     response

@@ -1,8 +1,8 @@
-//! The demo worker: an ordinary gRPC server, with its health and reflection.
+//! The demo worker: an ordinary gRPC server, with health checking and reflection.
 //!
-//! On the same port it answers two plain HTTP requests: `POST /session-ended` with the JSON
-//! `{"request_id": "...", "reason": "..."}`, by which its sidecar says that a session is over and its
-//! sum may be forgotten, and `GET /sessions`, which counts the sums it still keeps.
+//! The same port serves two plain HTTP requests. The sidecar sends `POST /session-ended` with the JSON
+//! `{"request_id": "...", "reason": "..."}` when a session ends, which drops its sum. `GET /sessions` counts the
+//! remaining sums.
 
 use super::inference::grpc_inference_service_server::{
     GrpcInferenceService, GrpcInferenceServiceServer,
@@ -30,10 +30,10 @@ use tonic::body::Body;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
 
-/// The largest message that the worker takes.
+/// The largest message that the worker accepts.
 ///
-/// The bridge in front of it has no limit (C-LSN-2); this is one test machine's memory: a message is
-/// held once in and once out, so one call costs at most 512 MiB.
+/// The proxy has no limit (C-LSN-2); this one protects a test machine's memory. Request and response are each held
+/// once, so one call costs at most 512 MiB.
 const MESSAGE_MAX: usize = 256 << 20;
 
 /// The largest `POST /session-ended`: an id and a short reason.
@@ -60,7 +60,7 @@ pub struct Options {
     pub exit_with_stdin: bool,
 }
 
-/// Serves until a signal comes or, when asked to, standard input closes.
+/// Serves until a signal arrives or, if requested, standard input closes.
 pub async fn run(options: Options) -> std::io::Result<()> {
     let listener = socket::listen("the demo worker", &options.listen).await?;
     let address = listener.local_addr()?;
@@ -84,7 +84,7 @@ pub struct Worker {
 }
 
 impl Worker {
-    /// A worker that remembers nothing.
+    /// Creates a worker without sessions.
     pub fn new(name: &str) -> Self {
         Self {
             name: name.into(),
@@ -92,7 +92,7 @@ impl Worker {
         }
     }
 
-    /// Accepts connections for ever; returns when the listener can't be used any more.
+    /// Accepts and serves connections indefinitely.
     pub async fn serve(self, listener: TcpListener) -> std::io::Result<()> {
         let routes = self.routes().await?;
         loop {
@@ -138,14 +138,14 @@ impl Worker {
         self.memory().infer(&self.name, session, request)
     }
 
-    /// The memory is whole after every step, so a panic in another call costs that call only.
+    /// The state is consistent after every step, so a panic in one call doesn't affect the others.
     fn memory(&self) -> parking_lot::MutexGuard<'_, Memory> {
         self.memory.lock()
     }
 }
 
 async fn connection(worker: Worker, routes: Routes, stream: TcpStream) {
-    // Small answers leave at once; without it the connection is only slower.
+    // Sends small responses immediately. A failure only adds latency.
     let _ = stream.set_nodelay(true);
     let service =
         hyper::service::service_fn(move |request: http::Request<hyper::body::Incoming>| {
@@ -220,7 +220,7 @@ fn plain(status: http::StatusCode, text: String) -> http::Response<Body> {
     response
 }
 
-/// The session that a call came in, as its metadata says.
+/// The session id in a call's metadata.
 fn session<T>(request: &Request<T>) -> Option<String> {
     let value = request.metadata().get("nvcf-reqid")?.to_str().ok()?;
     (!value.is_empty()).then(|| value.to_owned())
@@ -297,7 +297,8 @@ impl GrpcInferenceService for Worker {
         request: Request<Streaming<ModelInferRequest>>,
     ) -> Result<Response<Replies<ModelStreamInferResponse>>, Status> {
         let (worker, session) = (self.clone(), session(&request));
-        // One request is taken when one answer was: a client that does not read is not read either.
+        // The next request is read only after a response is sent, which applies backpressure to a client that doesn't
+        // read.
         let answers = request.into_inner().map(move |request| {
             Ok(match worker.infer(session.as_deref(), request?) {
                 Ok(answer) => ModelStreamInferResponse {
