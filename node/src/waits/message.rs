@@ -1,4 +1,4 @@
-//! What the webhook is told, signed as the Standard Webhooks specification 1.0 has it.
+//! The webhook's messages, signed according to the Standard Webhooks specification 1.0.
 
 use crate::ops::overview::VersionFacts;
 use base64::Engine as _;
@@ -10,21 +10,20 @@ use ring::hmac;
 use serde::Serialize;
 use std::path::Path;
 
-/// What a secret begins with, before its bytes in base64.
+/// The prefix of a secret, which is followed by its bytes in base64.
 const PREFIX: &str = "whsec_";
 
 /// The shortest secret that the specification allows, in bytes.
 const SECRET_MIN: usize = 24;
 
-/// The secrets that sign a message. While one replaces another, there are two.
+/// The secrets that sign a message. There are two during a rotation.
 pub struct Secrets(Vec<hmac::Key>);
 
 impl Secrets {
-    /// Reads a file with a secret on each line.
+    /// Reads a file with one secret per line.
     ///
     /// # Errors
-    ///
-    /// When there is none, or it can't be used; the text has nothing of it.
+    /// If the file is unreadable, empty or has an invalid secret. The error never includes its content.
     pub fn read(path: &Path) -> Result<Self, String> {
         let named = |why: &dyn std::fmt::Display| format!("{}: {why}", path.display());
         let text = text::read(path).map_err(|error| named(&error))?;
@@ -70,7 +69,7 @@ struct Data {
 }
 
 impl Message {
-    /// Says how things are at this second since 1970.
+    /// Creates a message for `facts` at `now`, in Unix seconds.
     pub(super) fn new(facts: &VersionFacts, now: u64) -> Self {
         Self {
             kind: "version.waiting",
@@ -86,7 +85,7 @@ impl Message {
         }
     }
 
-    /// The headers that prove where it comes from, and its body.
+    /// Returns the signature headers and the body.
     pub(super) fn signed(&self, secrets: &Secrets) -> (HeaderMap, Bytes) {
         let id = format!("msg_{:032x}", u128::from_be_bytes(random::bytes()));
         let body = serde_json::to_vec(self).unwrap_or_default();
@@ -116,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_secret_is_long_enough_and_an_error_tells_nothing_of_it() {
+    fn secrets_are_validated_and_never_appear_in_errors() {
         let good = format!("{PREFIX}{}", STANDARD.encode([7; 32]));
         assert_eq!(Secrets::parse(&good).unwrap().0.len(), 1);
         let both = format!("\u{20}{good}\r\n\n{good}\n");

@@ -1,7 +1,7 @@
-//! Who waits for a free slot. `/metrics` shows it, and a webhook tells it to whoever starts workers.
+//! Tracks calls that wait for a free slot, for `/metrics`, and notifies a webhook so that it can start workers.
 //!
-//! The webhook's messages come from the node that leads the catalog, so there is one sender. [`plan`] says when a message is
-//! due, [`message`] what it says.
+//! Only the catalog's leader sends, so there is one sender. [`plan`] decides when a message is due, and [`message`]
+//! builds it.
 
 mod message;
 mod plan;
@@ -25,21 +25,21 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How often the queues are looked at. No version has more messages than that.
+/// How often the queues are checked, and so the minimum interval between messages for one version.
 const EVERY: Duration = Duration::from_secs(1);
 
-/// How long a receiver may take. A slow one gets fewer messages.
+/// The timeout of a webhook request. A slow receiver gets fewer messages.
 const WITHIN: Duration = Duration::from_secs(10);
 
-/// Maximum number of messages under way. The versions beyond wait for the next look.
+/// Maximum number of messages in flight. Further versions wait for the next check.
 const SENT_AT_ONCE: usize = 32;
 
-/// Since when somebody waits for a version without a break, as far as this node has looked.
+/// The time since which each version's queue has been continuously non-empty, as sampled by this node.
 #[derive(Clone, Debug, Default)]
 pub struct Waits(Arc<Mutex<BTreeMap<VersionId, Instant>>>);
 
 impl Waits {
-    /// Notes who waits now, and writes into each version's facts for how long somebody has.
+    /// Records which versions have waiting calls, and sets their `waited`.
     pub fn note(&self, versions: &mut [VersionFacts]) {
         let now = clock::now();
         let mut known = self.0.lock();
@@ -54,30 +54,29 @@ impl Waits {
     }
 }
 
-/// Where the messages go.
+/// The webhook's settings.
 #[derive(Clone, Debug)]
 pub struct Webhook {
-    /// The URL. `{function_id}` and `{function_version_id}` in it stand for those of the message.
+    /// The URL. The placeholders `{function_id}` and `{function_version_id}` are replaced for each message.
     pub url: String,
-    /// The file with the secrets that sign them.
+    /// The file with the signing secrets.
     pub secret_file: PathBuf,
-    /// Whether the URL may be in clear text beyond loopback.
+    /// Whether the URL may use plaintext beyond loopback.
     pub clear_text: bool,
 }
 
 impl Webhook {
-    /// Where the messages of this version go.
+    /// The URL for this version's messages.
     ///
     /// # Errors
-    ///
-    /// When the URL can't be used.
+    /// If the URL is invalid or not allowed.
     pub fn receiver(&self, function: &str, version: &str) -> Result<Outside, String> {
         let url = self.url.replace("{function_id}", function);
         let url = url.replace("{function_version_id}", version);
         Outside::parse(&url, self.clear_text)
     }
 
-    /// Sends what is due, for as long as the process lives.
+    /// Sends messages as they become due. Never returns.
     pub async fn run(self, cluster: Cluster, versions: impl Fn() -> Vec<VersionFacts>) {
         let mut plan = Plan::default();
         let mut sent = FuturesUnordered::new();
@@ -124,7 +123,7 @@ mod tests {
     use pontoon_proto::id::FunctionId;
 
     #[tokio::test(start_paused = true)]
-    async fn a_wait_lasts_for_as_long_as_somebody_waits() {
+    async fn wait_time_resets_when_the_queue_empties() {
         let waits = Waits::default();
         let look = |waiting| {
             let mut versions = [VersionFacts {

@@ -1,4 +1,5 @@
-//! When the webhook is told of a version.
+//! Schedules webhook messages: on each change of a version's queue length, periodically while it is non-empty, and
+//! after failures.
 
 use crate::ops::overview::VersionFacts;
 use pontoon_proto::backoff::Backoff;
@@ -7,30 +8,30 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How often the same number is told again, for receivers that have forgotten it.
+/// How often an unchanged count is resent, in case the receiver has lost it.
 const AGAIN: Duration = Duration::from_secs(10);
 
 /// The delays after failures.
 const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
-/// How often it is tried to say that nobody waits any more.
+/// Maximum number of attempts to report that a queue is empty.
 const LAST_TRIES: u32 = 10;
 
-/// What the receiver knows of each version for which somebody waits, or has waited until now.
+/// The notification state of each version whose queue is non-empty, or was when it was last reported.
 #[derive(Debug, Default)]
-pub(super) struct Plan(BTreeMap<VersionId, Told>);
+pub(super) struct Plan(BTreeMap<VersionId, Notification>);
 
 #[derive(Debug)]
-struct Told {
+struct Notification {
     facts: VersionFacts,
-    /// Whether a message is under way.
+    /// Whether a message is in flight.
     sending: bool,
-    /// When the last one arrived or failed.
+    /// When the last message was delivered or failed.
     at: Instant,
     failures: u32,
 }
 
-impl Told {
+impl Notification {
     fn is_due(&self, waiting: u64, now: Instant) -> bool {
         let since = now.saturating_duration_since(self.at);
         match self.failures {
@@ -42,14 +43,14 @@ impl Told {
 }
 
 impl Plan {
-    /// The versions of which the receiver is to be told now, `room` at most. They count as under way.
+    /// Returns at most `room` versions that are due for a message, and marks them as in flight.
     pub(super) fn due(
         &mut self,
         versions: &[VersionFacts],
         now: Instant,
         room: usize,
     ) -> Vec<VersionFacts> {
-        // A version without workers is left out of the facts as soon as nobody waits for it.
+        // A version without workers disappears from `versions` as soon as its queue is empty.
         let told = self.0.values().map(|told| told.facts);
         let gone = told.filter(|told| versions.iter().all(|known| known.version != told.version));
         let gone: Vec<_> = gone
@@ -69,7 +70,7 @@ impl Plan {
             };
             if is_due && due.len() < room {
                 let failures = told.map_or(0, |told| told.failures);
-                let told = Told {
+                let told = Notification {
                     facts: *facts,
                     sending: true,
                     at: now,
@@ -82,12 +83,12 @@ impl Plan {
         due
     }
 
-    /// Whether the message before the last one for this version did arrive.
+    /// Whether the previous message for this version was delivered, so that a failure now is the first.
     pub(super) fn is_first_failure(&self, version: VersionId) -> bool {
         self.0.get(&version).is_none_or(|told| told.failures == 0)
     }
 
-    /// A message has arrived, or has not.
+    /// Records whether a message was delivered.
     pub(super) fn sent(&mut self, version: VersionId, arrived: bool, now: Instant) {
         let Some(told) = self.0.get_mut(&version) else {
             return;
@@ -119,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn a_receiver_hears_of_each_change_and_once_that_nobody_waits() {
+    fn each_change_is_sent_and_an_empty_queue_once() {
         let (mut plan, start) = (Plan::default(), clock::now());
         let version = facts(0)[0].version;
         let told = |plan: &mut Plan, second: u64, waiting: u64| {
@@ -147,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_message_is_repeated_with_growing_pauses_and_the_last_one_not_for_ever() {
+    fn failed_messages_back_off_and_the_final_one_has_limited_retries() {
         let (mut plan, start) = (Plan::default(), clock::now());
         let mut failed = Vec::new();
         for second in 0..400 {
@@ -162,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn one_message_is_under_way_for_a_version_and_no_more_than_there_is_room_for() {
+    fn messages_in_flight_are_limited_per_version_and_in_total() {
         let (mut plan, now) = (Plan::default(), clock::now());
         assert!(plan.due(&facts(1), now, 0).is_empty());
         assert_eq!(plan.due(&facts(1), now, 1).len(), 1);
