@@ -1,10 +1,10 @@
-//! One node of Pontoon, and everything that is started with the `pontoon` command.
+//! The `pontoon` binary: the node, and every other command.
 //!
-//! The way of a call is in the package `proxy`, the process beside a worker in `sidecar`, the operators' verbs in `ctl`;
-//! all of them stand on `net`. Here they become a program: [`cli`] reads the command;
-//! [`config`] is what a node is told, [`boot`] starts one. [`admin`] is what operators ask of it, [`ops`] what probes
-//! do, [`dns`] what resolvers do. [`waits`] tells whoever starts workers that they are missing. [`dev`] runs a whole cluster on
-//! one machine, with the function in [`demo`].
+//! The call path is in the package `proxy`, the process beside a worker in `sidecar`, and the admin commands in `ctl`.
+//! All of them build on `net`. This crate assembles them: [`cli`] parses the command line, [`config`] loads a node's
+//! configuration, and [`boot`] starts the node. [`admin`] serves the admin API, [`ops`] health checks and metrics, and
+//! [`dns`] DNS queries. [`waits`] notifies a webhook when calls wait for workers. [`dev`] runs a whole cluster on one
+//! machine, with the function in [`demo`].
 
 pub mod admin;
 pub mod boot;

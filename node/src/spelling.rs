@@ -1,16 +1,16 @@
-//! Misspelt names. A node that joins brings a new region with it, which must not happen by a slip.
+//! Detects misspelled names, so that a typo in a joining node's region doesn't create a new region.
 
-/// The shortest word in which a slip is told from another name: airports and countries differ by one letter.
+/// Shorter words are never treated as typos, because airport and country codes differ by one letter.
 const WORD_MIN: usize = 4;
 
-/// The name that was meant, if one that nothing has looks like a slip: one letter is wrong, missing, too many or has
-/// changed places in one longer word, or a hyphen is missing. Numbers and short words tell regions apart.
+/// Returns the known name of which `name` looks like a typo: a hyphen is missing, or one longer word has a wrong,
+/// missing, extra or transposed letter. Differences in numbers and short words distinguish real regions.
 pub(crate) fn meant<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     let mut known = known;
-    known.find(|known| *known != name && is_slip(name, known))
+    known.find(|known| *known != name && is_typo(name, known))
 }
 
-fn is_slip(name: &str, known: &str) -> bool {
+fn is_typo(name: &str, known: &str) -> bool {
     if name.replace('-', "") == known.replace('-', "") {
         return true;
     }
@@ -34,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slip_is_told_from_another_regions_name() {
+    fn typos_are_distinguished_from_other_region_names() {
         let known = ["us-east", "eu-central-1", "lax", "zone-a"];
         let meant = |name| meant(name, known.into_iter());
         for (slip, region) in [

@@ -1,4 +1,4 @@
-//! What shells and man(1) are told of the command line, made from its definition.
+//! Generates shell completions and the manual page from the clap definition.
 
 use clap::Command;
 use clap_complete::Shell;
@@ -7,7 +7,7 @@ use roff::{Roff, bold, roman};
 /// The program's name.
 const NAME: &str = "pontoon";
 
-/// The script with which a shell completes the command.
+/// The completion script for `shell`.
 pub(super) fn completion(shell: Shell, command: &Command) -> String {
     let mut shown = Command::new(NAME).subcommands(visible(command).cloned());
     let mut script = Vec::new();
@@ -15,7 +15,7 @@ pub(super) fn completion(shell: Shell, command: &Command) -> String {
     String::from_utf8(script).expect("it is made of text")
 }
 
-/// The manual page: each command with a line. Their options are many, and `pontoon help` has them.
+/// The manual page, with one line per command. The many options are left to `pontoon help`.
 pub(super) fn page(command: &Command) -> String {
     let mut page = Roff::new();
     page.control("TH", ["PONTOON", "1"])
@@ -44,7 +44,7 @@ fn list(page: &mut Roff, path: &str, command: &Command) {
     }
 }
 
-/// The commands that people are told of.
+/// The subcommands that are not hidden.
 pub(super) fn visible(command: &Command) -> impl Iterator<Item = &Command> {
     command.get_subcommands().filter(|one| !one.is_hide_set())
 }
@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn people_are_told_of_each_command_that_is_not_hidden() {
+    fn manual_and_completions_omit_hidden_commands() {
         let of = |name, about| Command::new(name).about(about);
         let node = of("node", "Runs a node").subcommand(of("drain", "Drains it"));
         let leashed = of("leashed", "Is for ourselves").hide(true);

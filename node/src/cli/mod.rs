@@ -118,7 +118,7 @@ pub fn main() -> ExitCode {
         ExitCode::from(code)
     };
     match &cli.command {
-        // Before there are threads: it becomes another program.
+        // It execs another program, so it runs before any threads start.
         Command::Leashed(child) => {
             return exit(sidecar::exec_with_parent(child.parent, &child.command));
         }
@@ -134,14 +134,14 @@ pub fn main() -> ExitCode {
         }
         _ => {}
     }
-    // A panic has printed its own message; its exit code is ours.
+    // A panic has already printed its message. This sets the exit code.
     let result = catch_unwind(AssertUnwindSafe(|| run(cli.command)))
         .unwrap_or_else(|_| Err(Failure::new(Code::Bug, "this is a bug; please report it")));
     pontoon_net::log::flush();
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
-            // Nobody reads them any more: the exit code still says it.
+            // If the output is closed, the exit code still reports the failure.
             let _ = std::io::stdout().write_all(failure.answer.as_bytes());
             let _ = writeln!(std::io::stderr(), "pontoon: {failure}");
             failure.code.into()
@@ -223,13 +223,13 @@ fn run(command: Command) -> Result<(), Failure> {
             Command::Noun(noun) => print(&verbs::run(noun).await?),
             Command::Completion { shell } => print(&manual::completion(shell, &Cli::command())),
             Command::Man => print(&manual::page(&Cli::command())),
-            // It has become another program.
+            // Handled in `main`.
             Command::Leashed(_) | Command::Supervise(_) => Ok(()),
         }
     })
 }
 
-/// Prints a result. A reader that has gone (`| head`) is no failure.
+/// Prints a result. A closed pipe (`| head`) is not an error.
 fn print(answer: &str) -> Result<(), Failure> {
     match std::io::stdout().write_all(answer.as_bytes()) {
         Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => Err(Failure::new(
@@ -240,9 +240,9 @@ fn print(answer: &str) -> Result<(), Failure> {
     }
 }
 
-/// Prints what clap has to say. Help and version are results, anything else is wrong usage.
+/// Prints clap's message. Help and version exit successfully, and anything else is a usage error.
 fn usage(error: &clap::Error) -> ExitCode {
-    // The terminal may be gone; there is nobody to tell then.
+    // If the terminal is closed, there is nowhere to report that.
     let _ = error.print();
     if error.use_stderr() {
         Code::Usage.into()
