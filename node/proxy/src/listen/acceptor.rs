@@ -1,5 +1,5 @@
-//! Makes a socket ready to be served: reads the PROXY header, completes the TLS handshake, and finds out which HTTP the
-//! client speaks.
+//! Prepares an accepted client socket: reads the PROXY header, completes the TLS handshake, and detects the HTTP
+//! version.
 
 use super::protocol::{DETECT_MAX, Protocol};
 use crate::call::Origin;
@@ -17,12 +17,12 @@ use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
-/// How many bytes are read at once while the protocol is unknown: enough for most heads of HTTP/1.1.
+/// The read size during protocol detection. It fits the headers of most HTTP/1.1 requests.
 const FIRST_READ: usize = 1024;
 
 /// A connection that can be served.
 pub(super) struct Accepted {
-    /// What HTTP is spoken over. Boxed, so that the HTTP stacks are compiled once for clear text, TLS and upgrades.
+    /// Boxed, so that the HTTP stacks are compiled once for plaintext, TLS and upgrades.
     pub(super) stream: Box<dyn ClientStream>,
     pub(super) origin: Origin,
     pub(super) protocol: Protocol,
@@ -30,7 +30,7 @@ pub(super) struct Accepted {
 
 /// The stream of a client connection.
 pub(super) trait ClientStream: ByteStream {
-    /// Lets its close be a reset.
+    /// Makes closing the stream send a TCP reset.
     fn reset_on_close(&self);
 }
 
@@ -50,7 +50,7 @@ impl ClientStream for Prefixed<TlsStream<Prefixed<TcpStream>>> {
 pub(super) struct Acceptor {
     tls: Option<FrontendTls>,
     proxies: Proxies,
-    /// The time limit of each step: a PROXY header, a handshake, the first bytes.
+    /// The timeout of each step: the PROXY header, the TLS handshake, and the first bytes.
     within: Duration,
     said: RepeatFilter,
 }
@@ -65,10 +65,9 @@ impl Acceptor {
         }
     }
 
-    /// Takes a new connection from this address.
+    /// Prepares a new connection from `peer`.
     ///
     /// # Errors
-    ///
     /// [`CloseReason::Mute`] or [`CloseReason::Header`].
     pub(super) async fn accept(
         &self,
@@ -120,8 +119,8 @@ impl Acceptor {
         })
     }
 
-    /// Reads the PROXY header that this peer must send, and returns the address of its client, and whether that speaks TLS
-    /// to the peer. What follows the header stays in `read`.
+    /// Reads the PROXY header that this peer must send. Returns the client's address, and whether the client uses TLS
+    /// to the peer. Bytes after the header stay in `read`.
     async fn read_proxy_header(
         &self,
         stream: &mut TcpStream,
@@ -153,12 +152,12 @@ impl Acceptor {
                 }
                 Err(CloseReason::Header)
             }
-            // A balancer's probe that only connects, or silence.
+            // A load balancer's TCP health check, or a timeout.
             Ok(_) | Err(_) => Err(CloseReason::Mute),
         }
     }
 
-    /// Reads the first bytes of HTTP, and finds out which version it is. They stay in `read`.
+    /// Detects the HTTP version from the first bytes, which stay in `read`.
     async fn detect<IO: AsyncRead + Unpin>(
         &self,
         io: &mut IO,
@@ -191,8 +190,8 @@ impl Acceptor {
     }
 }
 
-/// When a client that acknowledges nothing counts as vanished (C-LSN-4). Over HTTP/2 a PING finds most of them sooner, so
-/// that a reader may pause for longer.
+/// The timeout for a client that acknowledges no data (C-LSN-4). It is longer for HTTP/2, so that readers may pause:
+/// there a PING detects most dead clients sooner.
 fn vanished_within(protocol: Protocol) -> Duration {
     Duration::from_secs(if protocol == Protocol::Http2 { 120 } else { 25 })
 }
@@ -222,7 +221,7 @@ mod tests {
 
     const WITHIN: Duration = Duration::from_millis(200);
 
-    /// What becomes of a client that sends these bytes to a listener with these proxies.
+    /// Sends `says` to a listener that trusts `proxies`, and returns the result.
     async fn accepted(
         proxies: &[&str],
         says: &[u8],
@@ -245,7 +244,7 @@ mod tests {
     const HEADER: &[u8] = b"PROXY TCP4 192.0.2.7 198.51.100.1 56324 443\r\n";
 
     #[tokio::test]
-    async fn c_lsn_1_what_was_read_to_find_out_is_given_back() {
+    async fn c_lsn_1_bytes_read_for_detection_are_replayed() {
         let preface = pontoon_proto::connect::PREFACE;
         for (says, wanted) in [(REQUEST, Protocol::Http1), (preface, Protocol::Http2)] {
             let (origin, protocol, rest) = accepted(&[], says).await.unwrap();
@@ -259,7 +258,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn c_lsn_5_a_header_from_a_listed_address_says_who_calls() {
+    async fn c_lsn_5_proxy_header_from_listed_address_sets_client_address() {
         let says = [HEADER, REQUEST].concat();
         let (origin, protocol, rest) = accepted(&["127.0.0.0/8"], &says).await.unwrap();
         assert_eq!(origin.peer, "192.0.2.7:56324".parse().unwrap());
@@ -288,7 +287,7 @@ mod tests {
             let bad = accepted(proxies, &says).await.unwrap_err();
             assert_eq!(bad, CloseReason::Header);
         }
-        // Off by default, and nobody else needs one.
+        // Unlisted addresses need no header.
         assert!(accepted(&["127.0.0.2"], REQUEST).await.is_ok());
         let mute = accepted(&["127.0.0.1"], b"PROXY TCP4").await.unwrap_err();
         assert_eq!(mute, CloseReason::Mute);

@@ -1,25 +1,25 @@
-//! Makes an authority of what gRPC's core library (Python, C++, Ruby, PHP) sends in its place: the path of a Unix socket, or
-//! all addresses that it was given. The codec would refuse such a call.
+//! Repairs the invalid `:authority` that gRPC's core library (Python, C++, Ruby, PHP) can send: a Unix socket path, or
+//! a list of addresses. The HTTP/2 codec would reject such a call.
 //!
-//! The library writes this header as a literal with its name, uncompressed (RFC 7541 6.2), so it is found in the bytes as
-//! they pass. Its length stays, and with it the codec's table.
+//! The library encodes this header as an uncompressed literal with its name (RFC 7541 6.2), so it can be found and
+//! rewritten in the byte stream. Its length doesn't change, which keeps the HPACK table in sync.
 
-/// The name, behind its length. Nothing else in a header block has such bytes.
+/// The header name with its length prefix. Nothing else in a header block contains these bytes.
 const NAME: &[u8] = b"\x0a:authority";
 
-/// The most bytes that say how long a value is, behind the first one.
+/// Maximum number of continuation bytes in a value's length.
 const LENGTH_BYTES_MAX: u32 = 3;
 
-/// Where in a header block the walk is.
+/// The scanner's state within a header block.
 #[derive(Debug)]
 enum At {
-    /// So many bytes of [`NAME`] have passed.
+    /// The number of bytes of [`NAME`] matched so far.
     Name(usize),
-    /// The first byte of the value's length comes.
+    /// Expects the first byte of the value's length.
     Length,
-    /// More of its length comes: what is known of it, and how many bytes said so.
+    /// Inside a multi-byte length: its value so far, and the number of continuation bytes read.
     LongLength(usize, u32),
-    /// So much of the value is left; whether one address of it has passed.
+    /// Inside the value: the remaining bytes, and whether the first address has ended.
     Value(usize, bool),
 }
 
@@ -34,7 +34,7 @@ impl Default for AuthorityRepair {
 }
 
 impl AuthorityRepair {
-    /// Walks over more of a header block.
+    /// Scans the next part of a header block, and repairs it in place.
     pub(super) fn pass(&mut self, block: &mut [u8]) {
         let mut rest = block;
         while let Some(first) = rest.first().copied() {
@@ -50,7 +50,7 @@ impl AuthorityRepair {
                 At::Name(known) if first != NAME[known] => At::Name(usize::from(first == NAME[0])),
                 At::Name(known) if known + 1 < NAME.len() => At::Name(known + 1),
                 At::Name(_) => At::Length,
-                // Compressed: no work of that library's.
+                // Huffman-coded, so not from that library.
                 At::Length if first & 0x80 != 0 => At::Name(0),
                 At::Length if first == 0x7f => At::LongLength(0x7f, 0),
                 At::Length => value(usize::from(first), false),
@@ -65,7 +65,7 @@ impl AuthorityRepair {
                 At::Value(left, mut over) => {
                     over |= first == b',';
                     match first {
-                        // What follows the first address is cut off later, where lengths may change.
+                        // The commas after the first address are stripped later, when the length may change.
                         _ if over => rest[0] = b',',
                         b'%' => rest[0] = b'-',
                         _ => {}
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn c_lsn_1_what_is_no_authority_becomes_one_however_the_bytes_come() {
+    fn c_lsn_1_invalid_authority_is_repaired_for_any_chunking() {
         let path = format!("tmp%2F{}%2Fp.sock", "x".repeat(120));
         let repaired = path.replace('%', "-");
         for (said, passes) in [

@@ -1,12 +1,12 @@
-//! Counts the frames of an HTTP/2 connection, and weighs those that serve no call.
+//! Detects HTTP/2 frame floods: clients that send many frames that serve no call.
 //!
-//! [`Frames`] walks over bytes as they pass and reads frame headers only (RFC 9113 4.1). [`Balance`]
-//! is the account that both directions of a connection write to.
+//! [`Frames`] parses the frame headers in a byte stream (RFC 9113 4.1). [`Balance`] is a connection's budget for such
+//! frames, updated from both directions.
 
 use pontoon_proto::connect::PREFACE;
 use std::ops::Range;
 
-/// How far the account of a connection may be overdrawn (C-LSN-3), and how much it can save.
+/// The limit of a connection's balance, both negative (C-LSN-3) and positive.
 pub(super) const FRAMES_MAX: i64 = 10_000;
 
 /// The length of a frame header.
@@ -26,7 +26,7 @@ const ACK: u8 = 0x1;
 const END_HEADERS: u8 = 0x4;
 const PADDED: u8 = 0x8;
 
-/// One frame, by its header, and by its first byte where it is padded DATA.
+/// A frame header. For padded DATA, the first payload byte has been read too.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Frame {
     kind: u8,
@@ -41,7 +41,7 @@ impl Frame {
         self.flags & flag != 0
     }
 
-    /// How much more of a header block this is, beyond the frame that began it.
+    /// The length of a CONTINUATION frame's header block fragment; 0 for other frames.
     pub(super) fn fragment(&self) -> u32 {
         if self.kind == CONTINUATION {
             self.content
@@ -57,21 +57,21 @@ pub(super) struct Frames {
     /// Bytes of the preface that are still to come.
     preface: usize,
     header: [u8; HEADER],
-    /// How much of the header is there.
+    /// Number of header bytes read so far.
     filled: usize,
     /// Payload bytes that are still to come.
     payload: u32,
     /// A frame whose first payload byte says how long its padding is.
     padded: Option<Frame>,
-    /// Whether the frame that passes is a part of a header block, and whether it is the last one.
+    /// Set inside a header block: whether the current frame is its last.
     block: Option<Last>,
 }
 
-/// Whether a header block ends with its present frame.
+/// Whether a header block ends with the current frame.
 type Last = bool;
 
 impl Frames {
-    /// What a client sends.
+    /// A parser for the client's direction, which starts with the preface.
     pub(super) fn of_client() -> Self {
         Self {
             preface: PREFACE.len(),
@@ -79,7 +79,7 @@ impl Frames {
         }
     }
 
-    /// What a server sends.
+    /// A parser for the server's direction.
     pub(super) fn of_server() -> Self {
         Self {
             preface: 0,
@@ -91,12 +91,12 @@ impl Frames {
         }
     }
 
-    /// Walks over more bytes and gives each frame as soon as its header is complete.
+    /// Parses more bytes, and calls `each` for every frame as soon as its header is complete.
     pub(super) fn pass(&mut self, bytes: &[u8], each: impl FnMut(Frame)) {
         self.pass_heads(bytes, each, |_piece| {});
     }
 
-    /// The same, and tells where there are pieces of header blocks.
+    /// Like `pass`, and also calls `heads` with the range of each header block fragment.
     pub(super) fn pass_heads(
         &mut self,
         mut bytes: &[u8],
@@ -136,8 +136,7 @@ impl Frames {
         }
     }
 
-    /// Whether a header block has begun and has not come to its end: what a complete head is measured
-    /// by.
+    /// Whether a header block is incomplete. The header timeout runs while it is.
     pub(super) fn in_header_block(&self) -> bool {
         self.block.is_some()
     }
@@ -162,38 +161,34 @@ impl Frames {
     }
 }
 
-/// How many frames a client may still send that serve no call.
+/// A client's budget for frames that serve no call. Each such frame costs 1.
 ///
-/// Work that a connection does pays for the frames that go with it, so what clients really send never
-/// counts, however long a stream lasts:
+/// Useful work earns credit for the frames that accompany it, so real clients never run out, however long a stream
+/// lasts:
 ///
-/// * An answer that ends settles every debt.
-/// * DATA that we send pays for four: WINDOW_UPDATE of stream and connection, one PING by which gRPC
-///   clients measure the bandwidth-delay product (at most one is under way, and it is sent when data
-///   arrived), and SETTINGS with the window that follows from it. Each 2 KiB of it pay for one more: Go's client
-///   sends both updates for every 4 KiB that it reads.
-/// * A new stream pays for two: its trailers or its RST_STREAM, and a PRIORITY in front of it.
-/// * DATA with content from the client pays for one: grpc-core sends a PING with the first message
-///   after a pause.
-/// * A second pays for one, because keepalive PINGs come by time; gRPC's libraries refuse or warn of
-///   intervals below 10 s.
+/// * A completed response clears any debt.
+/// * DATA that we send earns 4: WINDOW_UPDATE for the stream and the connection, the PING with which gRPC clients
+///   measure the bandwidth-delay product (at most one is in flight, sent when data arrives), and SETTINGS with the
+///   resulting window. Each 2 KiB earns 1 more, because Go's client sends both updates for every 4 KiB that it reads.
+/// * A new stream earns 2: its trailers or RST_STREAM, and a preceding PRIORITY.
+/// * Non-empty DATA from the client earns 1, because grpc-core sends a PING with the first message after a pause.
+/// * Each second earns 1, for keepalive PINGs. gRPC libraries reject or warn about intervals below 10 s.
 ///
-/// A stream that we refuse costs 12: a client that opens more than it may has them all refused, and after a
-/// thousand it is told to go. One that we reset behind its answer costs nothing: its worker may have gone, with a
-/// thousand others.
+/// A stream that we reject costs 12, so a client that exceeds the stream limit gets GOAWAY after a thousand rejections.
+/// A reset after a completed response is free, because a failed worker can cause thousands of them.
 ///
-/// Everything else is overdrawn. A client that wants more than the limit has to make as many calls or
-/// take as much data, which have bounds of their own.
+/// To send more frames than the limit, a client must make as many calls or read as much data, which have their own
+/// limits.
 #[derive(Debug)]
 pub(super) struct Balance {
     left: i64,
     /// The highest stream that the client has opened.
     opened: u32,
-    /// PINGs of ours that are not answered yet.
+    /// Number of our PINGs that are not acknowledged yet.
     asked: u32,
-    /// The second up to which time was paid out.
+    /// The second up to which elapsed time has been credited.
     paid: u64,
-    /// Answers that have ended, and so resets that refuse nothing.
+    /// Number of completed responses. Each makes one reset free.
     answered: u16,
 }
 
@@ -208,7 +203,7 @@ impl Balance {
         }
     }
 
-    /// Time has passed; `seconds` count from the connection's beginning.
+    /// Credits elapsed time. `seconds` counts from the start of the connection.
     pub(super) fn at(&mut self, seconds: u64) {
         let more = seconds.saturating_sub(self.paid);
         self.paid += more;
@@ -224,15 +219,14 @@ impl Balance {
                 self.opened = frame.stream;
                 self.pay(2);
             }
-            // A fragment with content is bounded by the length of header lists.
+            // Non-empty fragments are limited by the header list size.
             CONTINUATION if frame.content > 0 => {}
             PING if frame.has(ACK) => match self.asked.checked_sub(1) {
                 Some(asked) => self.asked = asked,
-                // The library below ignores it and writes a line of log, which a flood of them would
-                // fill: each weighs as much as 100 others.
+                // h2 ignores an unsolicited ACK but logs it, so a flood would fill the log. Hence the high cost.
                 None => self.left -= 100,
             },
-            // An acknowledgement of settings that nobody sent is an error of its own.
+            // h2 already treats an unsolicited SETTINGS ACK as an error.
             SETTINGS if frame.has(ACK) => {}
             _ => self.left -= 1,
         }
@@ -279,7 +273,7 @@ pub(super) mod tests {
         bytes
     }
 
-    /// The account after a client has sent these.
+    /// The balance after a client has sent `frames` `times` times.
     fn after(frames: &[(u8, u8, u32, &[u8])], times: usize) -> Balance {
         let mut balance = Balance::new();
         let mut walk = Frames::of_client();
@@ -306,7 +300,7 @@ pub(super) mod tests {
     ];
 
     #[test]
-    fn c_lsn_3_ten_thousand_frames_of_any_kind_that_lead_nowhere_are_too_many() {
+    fn c_lsn_3_useless_frames_of_any_kind_are_limited_to_ten_thousand() {
         for one in EVERY_KIND {
             let balance = after(std::slice::from_ref(one), 10_000);
             assert!(!balance.is_overdrawn(), "{one:?}");
@@ -317,7 +311,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn c_lsn_3_answers_to_pings_that_we_sent_are_free_and_others_are_dear() {
+    fn c_lsn_3_only_unsolicited_ping_acks_are_charged() {
         let pong = (PING, ACK, 0, &[0; 8][..]);
         assert!(!after(&[pong], 100).is_overdrawn());
         assert!(after(&[pong], 101).is_overdrawn());
@@ -331,7 +325,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn c_lsn_3_what_goes_with_calls_and_data_never_counts() {
+    fn c_lsn_3_frames_that_accompany_calls_are_free() {
         let mut balance = Balance::new();
         let sends = |balance: &mut Balance, kind, flags, payload: &[u8]| {
             let bytes = frame(kind, flags, 1, payload);
@@ -341,7 +335,7 @@ pub(super) mod tests {
             let bytes = frame(kind, flags, stream, payload);
             Frames::of_server().pass(&bytes, |frame| balance.received(frame));
         };
-        // A stream of 100,000 messages to the client, with all that a client may say to it.
+        // A stream of 100,000 messages to the client, with every frame that a client may send in return.
         for _ in 0..100_000 {
             sends(&mut balance, DATA, 0, b"message");
             receives(&mut balance, 8, 0, 0, &[0, 0, 0, 7]);
@@ -366,7 +360,7 @@ pub(super) mod tests {
             receives(&mut balance, DATA, 0, 1, b"message");
         }
         assert!(balance.left >= 0);
-        // Calls that are opened and given up: others count those.
+        // Calls that are opened and cancelled are limited elsewhere.
         for stream in 0..100_000 {
             receives(&mut balance, HEADERS, END_HEADERS, 2 * stream + 1, b"head");
             receives(&mut balance, 3, 0, 2 * stream + 1, &[0; 4]);
@@ -382,7 +376,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn c_lsn_3_a_thousand_refused_calls_are_too_many_unless_others_are_answered() {
+    fn c_lsn_3_rejected_streams_are_limited_unless_others_complete() {
         let mut balance = Balance::new();
         let refuse = |balance: &mut Balance, call: u32| {
             let head = frame(HEADERS, END_HEADERS | END_STREAM, 2 * call + 1, b"head");
@@ -404,7 +398,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn c_lsn_3_a_worker_that_takes_thousands_of_calls_along_makes_no_flood() {
+    fn c_lsn_3_resets_after_worker_failure_are_not_a_flood() {
         let mut balance = Balance::new();
         let mut sends = |kind, flags, payload: &[u8]| {
             for call in 0..4_096 {
@@ -420,14 +414,14 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn c_lsn_3_the_end_of_an_answer_settles_what_was_overdrawn() {
+    fn c_lsn_3_completed_response_clears_debt() {
         for (kind, flags) in [(HEADERS, END_HEADERS | END_STREAM), (DATA, END_STREAM)] {
             let mut balance = after(&[EVERY_KIND[0]], 10_000);
             let end = frame(kind, flags, 1, b"");
             Frames::of_server().pass(&end, |frame| balance.sent(frame));
             assert_eq!(balance.left, 0);
         }
-        // What was saved has a bound, so that a flood after long work is one all the same.
+        // Credit is capped, so a flood is detected even after a long time of useful work.
         let mut balance = Balance::new();
         balance.at(1 << 40);
         assert_eq!(balance.left, FRAMES_MAX);
@@ -456,7 +450,7 @@ pub(super) mod tests {
 
     proptest! {
         #[test]
-        fn frames_are_the_same_however_their_bytes_are_cut(
+        fn frame_parsing_is_independent_of_chunking(
             all in proptest::collection::vec(
                 (0_u8..12, any::<u8>(), 0_u32..9, proptest::collection::vec(any::<u8>(), 0..40)),
                 1..20,

@@ -1,12 +1,11 @@
-//! Watches the frames of an HTTP/2 connection below the codec, and says when the connection must end.
+//! Protects an HTTP/2 connection against frame floods and slow headers. It wraps the socket below the codec, and raises
+//! an alarm if the connection must be closed.
 //!
-//! h2 bounds much by itself: the fragments and the bytes of a header block, resets of calls that
-//! nobody has seen, empty DATA and small ones that nobody takes, refused streams. It answers a
-//! PING or SETTINGS before it reads the next frame, and reads none while its 16 KiB of output are
-//! full, so a client that asks and doesn't read stops itself. What h2 doesn't count are frames that
-//! cost a little and serve no call; and it has no clock for a header block that never ends. This
-//! wrapper adds both. It looks at bytes as they pass and copies none but frame headers; it changes none but those of an
-//! authority that the codec would refuse.
+//! h2 itself limits the fragments and size of a header block, resets of unaccepted streams, empty or small unread DATA
+//! frames, and rejected streams. It acknowledges a PING or SETTINGS before it reads the next frame, and stops reading
+//! while its 16 KiB output buffer is full, so a client that doesn't read blocks itself. But h2 doesn't count cheap
+//! frames that serve no call, and has no timeout for a header block. This wrapper adds both. It copies only frame
+//! headers, and modifies only an `:authority` that the codec would reject.
 
 use super::authority::AuthorityRepair;
 use super::frames::{Balance, Frame, Frames};
@@ -30,13 +29,13 @@ use tokio::time::{Instant, Sleep};
 /// Why a connection must end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Violation {
-    /// More frames that serve no call than a client may send.
+    /// The client exceeded the limit on frames that serve no call.
     Flood,
-    /// A header block that was not complete in time.
+    /// A header block timed out.
     SlowHead,
 }
 
-/// Tells the owner of a guarded connection that it must end.
+/// Notifies the owner of a guarded connection that it must be closed.
 #[derive(Clone, Debug)]
 pub(super) struct Alarm(Arc<Raised>);
 
@@ -45,11 +44,11 @@ struct Raised {
     began: Instant,
     what: AtomicU8,
     notify: Notify,
-    /// When bytes last came, in milliseconds since the connection began.
+    /// The time of the last read, in milliseconds since the connection began.
     read: AtomicU64,
-    /// How many bytes came in, ...
+    /// Total bytes read.
     received: AtomicU64,
-    /// ... and how many went out.
+    /// Total bytes written.
     written: AtomicU64,
 }
 
@@ -88,7 +87,7 @@ impl Alarm {
     }
 }
 
-/// The wrapper. Once it has raised the alarm it gives nothing more to read.
+/// The socket wrapper. After it has raised the alarm, reads stay pending forever.
 pub(super) struct Guard<IO> {
     io: IO,
     burst: Burst,
@@ -98,13 +97,13 @@ pub(super) struct Guard<IO> {
     outbound: Frames,
     balance: Balance,
     throttle: Throttle,
-    /// Where in the bytes at hand there are heads.
+    /// The ranges of header block fragments in the current read.
     heads: Vec<Range<usize>>,
     repair: AuthorityRepair,
-    /// Nothing is read before it is over; then once, whatever is owed by then, if it was for what is owed.
+    /// A pause in reading. The flag marks a pause for throttle debt: one read follows it, even if there is new debt.
     rest: Option<(Pin<Box<Sleep>>, bool)>,
     began: Instant,
-    /// How long a header block may take.
+    /// The timeout of a header block.
     head_within: Duration,
     head_due: Option<Pin<Box<Sleep>>>,
     linger: Linger,
@@ -196,7 +195,7 @@ impl<IO: AsyncRead + Unpin> AsyncRead for Guard<IO> {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        // Whoever waits for the alarm is woken by it.
+        // No waker is needed: the alarm wakes the connection's owner.
         if this.raised {
             return Poll::Pending;
         }
@@ -292,7 +291,7 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    /// A server that answers nothing, and how it ended: the alarm, or h2's own reason.
+    /// Runs a server that never responds. Returns the alarm's violation, or h2's own error.
     async fn server(io: DuplexStream) -> Result<Violation, Option<Reason>> {
         let (io, alarm) = Guard::new(io, SECOND, Arc::default());
         let settings = http2::server_builder(16, 64 * 1024);
@@ -314,7 +313,7 @@ mod tests {
         }
     }
 
-    /// Sends these behind a preface and returns how the server ended, and what it said.
+    /// Sends a preface and `frames`. Returns how the server ended, and the bytes that it sent.
     async fn ends_with(frames: Vec<u8>) -> (Result<Violation, Option<Reason>>, Vec<u8>) {
         let (client, io) = tokio::io::duplex(64 * 1024);
         let server = tasks::spawn(Kind::Worker, "server", server(io));
@@ -326,7 +325,7 @@ mod tests {
                     break;
                 }
             }
-            // The client stays, so that only the server can end it.
+            // The client stays connected, so that only the server can close the connection.
             std::future::pending::<()>().await;
         };
         let mut said = Vec::new();
@@ -344,7 +343,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn c_lsn_3_floods_of_frames_that_lead_nowhere_end_the_connection_calmly() {
+    async fn c_lsn_3_frame_floods_get_enhance_your_calm() {
         let head = {
             // ":method: GET, :scheme: http, :path: /", by their numbers in HPACK's table.
             frame(1, 0x4, 1, &[0x82, 0x86, 0x84, 0x41, 1, b'x'])
@@ -393,7 +392,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn c_lsn_3_a_header_block_that_does_not_come_to_its_end_has_a_bound() {
+    async fn c_lsn_3_incomplete_header_block_times_out() {
         let whole = frame(1, 0x4, 1, &[0x82, 0x86, 0x84, 0x41, 1, b'x']);
         for frames in [
             frame(1, 0, 1, &[0x82]),

@@ -1,7 +1,7 @@
-//! One HTTP/1.1 client connection: its requests become calls, one after the other.
+//! Serves one HTTP/1.1 client connection, turning its requests into calls one at a time.
 //!
-//! The codec is hyper's. What is ours is when a connection goes: after a silence, when a head does not
-//! come to its end, when the node drains; and what it may become: a WebSocket, or HTTP/2.
+//! hyper is the codec. This file decides when the connection closes (idle timeout, header timeout, drain), and handles
+//! upgrades to WebSocket and HTTP/2.
 
 use super::acceptor::ClientStream;
 use super::h1_stream::{Signals, Stream};
@@ -35,16 +35,15 @@ use std::sync::atomic::Ordering;
 use std::task::Poll;
 use tokio::sync::oneshot;
 
-/// How many header lines a request may have; more are answered with 431. Each costs 32 bytes while
-/// the head is read.
+/// Maximum number of header lines in a request; more get a 431. Each costs 32 bytes while the headers are parsed.
 const HEADERS_MAX: usize = 512;
 
-/// The connection is cut: an answer that can't come to its end, or a worker's reset.
+/// Makes hyper abort the connection, because the response can't be completed or the worker has reset it.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 #[error("the request was aborted")]
 struct Cut;
 
-/// Serves a connection until it ends; returns how.
+/// Serves a connection, and returns why it closed.
 pub(super) async fn serve<J: SessionService>(
     cx: Arc<Context<J>>,
     connection: Arc<Connection<J::Handle>>,
@@ -68,7 +67,7 @@ pub(super) async fn serve<J: SessionService>(
     builder
         .max_header_size(limits.header_list as usize)
         .max_headers(HEADERS_MAX)
-        // Whether its end is the client's, we tell ourselves.
+        // `run` decides whether EOF means that the client has left.
         .half_close(true)
         .auto_date_header(false);
     let serving = builder.serve_connection(TokioIo::new(io), service);
@@ -84,7 +83,7 @@ pub(super) async fn serve<J: SessionService>(
         let io = h2c::injected(TokioIo::new(io), frames);
         return h2::serve(cx, connection, Box::new(io), draining).await;
     }
-    // What was upgraded is still a call of this connection.
+    // An upgraded connection still counts as a call in flight.
     tokio::select! {
         () = connection.wait_idle() => {}
         () = draining.reached(Stage::Stopped) => return CloseReason::Drained,
@@ -100,15 +99,15 @@ pub(super) async fn serve<J: SessionService>(
     reason
 }
 
-/// How a connection's HTTP/1.1 came to its end.
+/// How the HTTP/1.1 phase of a connection ended.
 enum Ran {
-    /// By itself, or because it was told to go for this reason.
+    /// hyper finished, by itself or after a graceful shutdown for this reason.
     Over(hyper::Result<()>, Option<CloseReason>),
-    /// By our hand.
+    /// We aborted the connection.
     Cut(CloseReason),
 }
 
-/// Runs the codec. It is gone when this returns, and with it every request that waits for an answer.
+/// Drives the codec. Returning drops it, along with any request that is waiting for a response.
 async fn run<J: SessionService>(
     mut serving: Pin<Box<http1::UpgradeableConnection<TokioIo<Stream>, Calls<J>>>>,
     connection: &Connection<J::Handle>,
@@ -118,7 +117,7 @@ async fn run<J: SessionService>(
 ) -> Ran {
     let heard = &signals.heard;
     let mut going = None;
-    // When it is cut although a call is open.
+    // The deadline at which the connection is aborted even with a call in flight.
     let mut ends = None;
     let mut head_since = None;
     let mut sweep = clock::now();
@@ -140,8 +139,8 @@ async fn run<J: SessionService>(
             signals.cut.store(calls > 0, Ordering::Relaxed);
             return Ran::Cut(CloseReason::Drained);
         }
-        // A client that has closed its sending half may wait for the answer, where it said that it asks for nothing more.
-        // All others have left.
+        // A client that has half-closed may still be waiting for the response, but only if it marked this request as
+        // its last. Otherwise it has left.
         let ended = signals.ended.load(Ordering::Relaxed);
         if ended && calls > 0 && !signals.last.load(Ordering::Relaxed) {
             return Ran::Cut(CloseReason::Broken);
@@ -159,7 +158,7 @@ async fn run<J: SessionService>(
         let due = match head_since {
             Some(since) => since + limits.handshake,
             None if idle => idle_since + patience,
-            // The end of a call wakes nobody.
+            // The end of a call doesn't wake this task, so it has to poll.
             None => ends.unwrap_or(now + limits.idle.min(patience)),
         };
         let other = OnWake::new(async move {
@@ -175,11 +174,11 @@ async fn run<J: SessionService>(
             if let Poll::Ready(result) = serving.as_mut().poll(task) {
                 return Poll::Ready(Some(result));
             }
-            // What comes while a call is open belongs to it.
+            // Bytes that arrive during a call belong to that call.
             if connection.idle().0 > 0 {
                 heard.store(false, Ordering::Relaxed);
             }
-            // A head has begun, or become a request: other times count from now on.
+            // Request headers have started or completed, so a different timeout applies now.
             let same = heard.load(Ordering::Relaxed) == expected
                 && signals.served.load(Ordering::Relaxed) == served;
             match same {
@@ -194,7 +193,7 @@ async fn run<J: SessionService>(
                     ends = Some(clock::now() + LAST_CALLS);
                     continue;
                 }
-                // Answers say `connection: close` from here on.
+                // Responses have `connection: close` from here on.
                 serving.as_mut().graceful_shutdown();
                 going = Some(CloseReason::Drained);
                 drained = draining.at(Stage::Stopped);
@@ -218,26 +217,26 @@ enum Wake {
     Sweep,
 }
 
-/// Makes calls of a connection's requests.
+/// The hyper service that turns a connection's requests into calls.
 struct Calls<J: SessionService> {
     cx: Arc<Context<J>>,
     connection: Arc<Connection<J::Handle>>,
     draining: Draining,
     signals: Arc<Signals>,
-    /// Whether it may go on in HTTP/2; over TLS that is agreed upon by ALPN.
+    /// Whether the connection is plaintext, and so may upgrade to HTTP/2. TLS negotiates that with ALPN.
     clear: bool,
     http2: Arc<Mutex<Option<Http2>>>,
     keep_alive: Option<HeaderValue>,
 }
 
-/// What the connection goes on as: HTTP/2, with these frames in place of the request that asked.
+/// A pending upgrade to HTTP/2. `frames` replace the request that asked for it.
 struct Http2 {
     upgrade: OnUpgrade,
     frames: Bytes,
 }
 
 impl<J: SessionService> Calls<J> {
-    /// Takes a request for `h2c` that can become stream 1; gives back others, to be served as they are.
+    /// Consumes an `h2c` upgrade request that can become stream 1. Returns any other request, to be served as HTTP/1.1.
     fn upgrade_to_http2(&self, request: Request<Incoming>) -> Option<Request<Incoming>> {
         if !self.clear || !asks_for_h2c(&request) {
             return Some(request);
@@ -255,7 +254,7 @@ impl<J: SessionService> Calls<J> {
     }
 }
 
-/// Whether `upgrade` offers `h2c` and no WebSocket, which wins.
+/// Whether `upgrade` offers `h2c` but not WebSocket, which takes precedence.
 fn asks_for_h2c(request: &Request<Incoming>) -> bool {
     let offers = |what| {
         headers::items(request.headers(), &UPGRADE).any(|one| one.eq_ignore_ascii_case(what))
@@ -263,7 +262,7 @@ fn asks_for_h2c(request: &Request<Incoming>) -> bool {
     offers(b"h2c") && !offers(b"websocket")
 }
 
-/// Agrees to go on in HTTP/2.
+/// The 101 response that accepts the upgrade to HTTP/2.
 fn switching() -> Response<Reader> {
     let mut response = Response::new(pipe::whole(Bytes::new()));
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;

@@ -1,5 +1,5 @@
-//! The byte stream of an HTTP/1.1 connection, with what the codec above it has no words for: interim answers, a client
-//! that has closed its sending half, and an answer that must not look whole.
+//! The socket wrapper below hyper's HTTP/1.1 codec. It adds what hyper lacks: writing interim responses, detecting a
+//! client's half-close, and resetting the connection so that an aborted response doesn't look complete.
 
 use super::acceptor::ClientStream;
 use crate::call::exchange::interim::Interim;
@@ -13,38 +13,39 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// What the owner of a connection, its calls and its stream tell each other.
+/// Flags shared by a connection's task, its calls and its stream.
 #[derive(Debug, Default)]
 pub(super) struct Signals {
-    /// Bytes have come that no request is made of yet.
+    /// Bytes have arrived that don't form a request yet.
     pub(super) heard: AtomicBool,
-    /// The client sends nothing more.
+    /// The client has closed its sending half.
     pub(super) ended: AtomicBool,
-    /// The present request said that no other one follows, so that its client may close its sending half.
+    /// The current request is marked as the last, so its client may half-close.
     pub(super) last: AtomicBool,
-    /// The client speaks HTTP/1.0, where an answer may end with its connection: only a reset shows that it was cut.
+    /// The client uses HTTP/1.0, where closing the connection can end a response. Only a reset shows that it was
+    /// aborted.
     pub(super) http10: AtomicBool,
-    /// An answer was cut.
+    /// A response was aborted.
     pub(super) cut: AtomicBool,
-    /// A request has come.
+    /// At least one request has arrived.
     pub(super) served: AtomicBool,
-    /// The connection becomes something else, which reads for itself.
+    /// The connection is being upgraded, so the new protocol does all reading.
     pub(super) switched: AtomicBool,
-    /// What goes out before the answer that the codec waits for.
+    /// Interim responses to write before the final one.
     pub(super) interim: Arc<Interim>,
 }
 
-/// The stream.
+/// The socket of an HTTP/1.1 connection.
 pub(super) struct Stream {
     /// The prefix holds the bytes that [`Self::look_ahead`] has read.
     io: Prefixed<Box<dyn ClientStream>>,
     signals: Arc<Signals>,
     linger: Linger,
-    /// The codec waits for bytes.
+    /// The codec has a read pending.
     reads: bool,
 }
 
-/// How much is read before the codec asks.
+/// Maximum number of bytes to read ahead of the codec.
 const AHEAD: usize = 1024;
 
 impl Stream {
@@ -57,7 +58,7 @@ impl Stream {
         }
     }
 
-    /// Writes interim answers. The codec flushes when it has written all of its own.
+    /// Writes interim responses. The codec flushes only once its own output is written, so they don't interleave.
     fn poll_interim(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut interim = self.signals.interim.bytes();
         while !interim.is_empty() {
@@ -72,7 +73,7 @@ impl Stream {
 }
 
 impl Stream {
-    /// Reads where the codec doesn't: while a request waits for its answer, it would not see that its client leaves.
+    /// Reads ahead to detect a disconnect, because the codec doesn't read while a request waits for its response.
     fn look_ahead(&mut self, cx: &mut Context<'_>) {
         let signals = &self.signals;
         if std::mem::take(&mut self.reads)
@@ -90,7 +91,7 @@ impl Stream {
                 self.io.unread(ahead.filled());
             }
             Poll::Ready(read) => {
-                // After a reset nobody waits for an answer, whatever was said before.
+                // After a reset the client is not waiting for a response, even to its last request.
                 if read.is_err() {
                     signals.last.store(false, Ordering::Relaxed);
                 }
@@ -166,7 +167,7 @@ impl AsyncWrite for Stream {
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         if this.signals.cut.load(Ordering::Relaxed) && this.signals.http10.load(Ordering::Relaxed) {
-            // A graceful end would say that the answer is whole.
+            // A graceful close would make the response look complete.
             return Poll::Ready(Ok(()));
         }
         this.linger.poll_shutdown(&mut this.io, cx)
@@ -181,7 +182,7 @@ mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     #[tokio::test]
-    async fn an_upload_that_was_looked_at_is_still_read_in_large_pieces() {
+    async fn look_ahead_does_not_shorten_later_reads() {
         const SENT: usize = 32 * 1024;
         let listener = pontoon_net::socket::listen("a test", "127.0.0.1:0")
             .await
@@ -191,7 +192,7 @@ mod tests {
         client.write_all(&[7; SENT]).await.unwrap();
         client.shutdown().await.unwrap();
         let (io, _) = listener.accept().await.unwrap();
-        // All of it is there.
+        // Wait until the whole upload has arrived.
         while io.peek(&mut [0; SENT]).await.unwrap() < SENT {}
         let io = Box::new(Prefixed::new(Bytes::new(), io));
         let mut stream = Stream::new(io, Arc::default());

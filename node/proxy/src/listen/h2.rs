@@ -1,7 +1,7 @@
-//! One HTTP/2 client connection: its streams become calls, its silence becomes GOAWAY.
+//! Serves one HTTP/2 client connection: turns its streams into calls, sends keepalive PINGs, and closes it with GOAWAY
+//! when it is idle or the node drains.
 //!
-//! One task polls the connection, and with it all of its streams' IO; each call runs in a task of
-//! its own.
+//! One task polls the connection, which does the I/O of all its streams. Each call runs in its own task.
 
 use super::guard::{Alarm, Guard, Violation};
 use crate::call::Limits;
@@ -27,42 +27,42 @@ use std::task::Poll;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long the last GOAWAY may take to leave a connection that is cut.
-const LAST_WORD: Duration = Duration::from_secs(1);
+/// The timeout for flushing the final GOAWAY of an aborted connection.
+const GOAWAY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long the calls that wait for a worker have to say that the node is draining, once its grace is
-/// over (C-ERR-12).
+/// How long calls that are waiting for a worker get to send their drain error after the grace period (C-ERR-12).
 pub(super) const LAST_CALLS: Duration = Duration::from_millis(250);
 
 /// The codec of a client connection.
 type Http2 = server::Connection<Gather<Guard<Box<dyn ByteStream>>>, Bytes>;
 
-/// What is due on a connection that nothing else moves.
+/// The timers of a connection.
 struct Timers {
-    /// When the next PING goes out, or its answer is overdue.
+    /// When the next PING is due, or the pending one times out.
     ping: Instant,
-    asked: Option<Asked>,
-    /// How many bytes the client has read for certain: it answered a PING that was behind them.
+    asked: Option<PendingPing>,
+    /// Number of bytes that the client has certainly read, because it acknowledged a PING sent after them.
     taken: u64,
-    /// When sessions that had no call are left.
+    /// When the connection next leaves its idle sessions.
     sweep: Instant,
-    /// When a connection that was told to go is cut.
+    /// When the connection is aborted after a graceful GOAWAY.
     cut: Option<Instant>,
-    /// When windows that have grown are looked at.
+    /// When enlarged flow-control windows are next checked.
     window: Option<Instant>,
 }
 
-/// A PING without an answer.
-struct Asked {
+/// An unacknowledged PING.
+struct PendingPing {
     at: Instant,
-    /// How many bytes went out before it.
+    /// Number of bytes written before it.
     behind: u64,
 }
 
-/// How much of what waits before a PING a client reads in a second, at least.
+/// The slowest read rate that is tolerated, in bytes per second. Data queued before a PING extends its timeout
+/// accordingly.
 const SLOWEST_READER: u64 = 8 << 10;
 
-/// Serves a connection until it ends; returns how. One that began in HTTP/1.1 brings its sessions along.
+/// Serves a connection, and returns why it closed. A connection upgraded from HTTP/1.1 keeps its sessions.
 pub(super) async fn serve<J: SessionService>(
     cx: Arc<Context<J>>,
     connection: Arc<Connection<J::Handle>>,
@@ -95,9 +95,9 @@ async fn run<J: SessionService>(
     limits: Limits,
 ) -> CloseReason {
     let mut pings = h2.ping_pong();
-    // Why the client was told to go, once it was.
+    // The reason for the graceful shutdown, once it has begun.
     let mut going = None;
-    // When it is cut although calls are open.
+    // The deadline at which the connection is aborted even with calls in flight.
     let mut ends = None;
     let now = clock::now();
     let mut timers = Timers {
@@ -186,7 +186,7 @@ async fn run<J: SessionService>(
                     cx.counters.calls_total.add();
                     let mut responder = Responder::H2(responder);
                     if responder.is_gone() {
-                        // Reset before it began: a flood of such calls costs no more than counting.
+                        // The stream was reset before it started. Only counting it keeps a flood of these cheap.
                         cx.counters.calls_cancelled.add();
                         connection.debt.grows();
                         connection.begin_call().end(true, limits.resets_max);
@@ -198,7 +198,7 @@ async fn run<J: SessionService>(
                     tasks::spawn_boxed(Kind::Worker, "call", call);
                 }
                 Some(Some(Err(error))) => return match error.reason() {
-                    // What h2 itself counts: fragments of a head, resets, small frames.
+                    // One of h2's own limits: header fragments, resets, or small frames.
                     Some(Reason::ENHANCE_YOUR_CALM) if error.is_library() => CloseReason::Flood,
                     _ => CloseReason::Broken,
                 },
@@ -252,11 +252,11 @@ impl Timers {
         limits: Limits,
     ) {
         if let Some(pings) = pings {
-            // It fails only when the connection is closed, of which `accept` tells.
+            // This fails only on a closed connection, which `accept` reports.
             let _closed = pings.send_ping(Ping::opaque());
         }
         let now = clock::now();
-        self.asked = Some(Asked {
+        self.asked = Some(PendingPing {
             at: now,
             behind: alarm.written(),
         });
@@ -265,14 +265,14 @@ impl Timers {
     }
 }
 
-/// Ends a connection with its open streams, trying for a moment to say so.
+/// Aborts a connection and its open streams, and briefly tries to flush the GOAWAY.
 async fn cut(mut h2: Box<Http2>, reason: Reason) {
     h2.abrupt_shutdown(reason);
     let flushed = poll_fn(|cx| h2.poll_closed(cx));
-    let _said_or_not = tokio::time::timeout(LAST_WORD, flushed).await;
+    let _said_or_not = tokio::time::timeout(GOAWAY_TIMEOUT, flushed).await;
 }
 
-/// Returns when the peer has answered our PING; never, when the connection is closed.
+/// Returns when the peer has acknowledged our PING. Never returns if the connection is closed.
 async fn answered(pings: &mut Option<PingPong>) {
     match pings {
         Some(pings) => {

@@ -1,10 +1,9 @@
-//! HTTP/2 by `Upgrade: h2c` (RFC 7540 3.2): the request that asked for it becomes stream 1.
+//! Upgrades an HTTP/1.1 connection to HTTP/2 on `Upgrade: h2c` (RFC 7540 3.2). The upgrade request becomes stream 1.
 //!
-//! Neither h2 nor hyper has the server's side of it, but h2 needs no more than a client's bytes. So
-//! [`injected`] gives it the client's preface and first SETTINGS, then a HEADERS frame of stream 1 made
-//! of the HTTP/1.1 request, then whatever follows. The settings of the header `HTTP2-Settings` are
-//! checked for their form and not used: the client sends the same in its first frame, and a SETTINGS
-//! frame that we made up would be acknowledged, which the client does not expect.
+//! Neither h2 nor hyper implements the server side, so [`injected`] rewrites the bytes that h2 reads: the client's
+//! preface and first SETTINGS, then a HEADERS frame for stream 1 built from the HTTP/1.1 request, then the rest. The
+//! `HTTP2-Settings` header is validated but not applied. The client repeats those settings in its first frame, and
+//! would not expect the acknowledgement of a synthetic SETTINGS frame.
 
 use crate::call::rewrite::headers::hop_by_hop;
 use bytes::{Buf as _, Bytes};
@@ -17,10 +16,10 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// The settings of the request that asks.
+/// The header with the client's settings.
 const HTTP2_SETTINGS: HeaderName = HeaderName::from_static("http2-settings");
 
-/// The largest frame that every HTTP/2 endpoint takes (RFC 9113 4.2).
+/// The largest frame that every HTTP/2 endpoint accepts (RFC 9113 4.2).
 const FRAME_MAX: usize = 16 * 1024;
 
 /// A frame header's length.
@@ -29,7 +28,7 @@ const HEADER: usize = 9;
 /// The preface and the header of the first frame.
 const BEGINNING: usize = PREFACE.len() + HEADER;
 
-/// Why a request can't become stream 1: it is answered in HTTP/1.1, as if it had not asked.
+/// The reason why a request can't become stream 1. It is then served as HTTP/1.1, ignoring the upgrade.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum BadUpgrade {
     /// Not exactly one `HTTP2-Settings`, or not the payload of a SETTINGS frame in base64url.
@@ -46,7 +45,7 @@ pub(super) enum BadUpgrade {
     Host,
 }
 
-/// The upgraded connection, with the frames of [`stream_1`] put in. Our 101 was sent before.
+/// Wraps an upgraded connection so that reads include the frames from [`stream_1`]. The 101 has already been sent.
 pub(super) fn injected<IO>(io: IO, frames: Bytes) -> Injected<IO> {
     Injected {
         io,
@@ -55,15 +54,15 @@ pub(super) fn injected<IO>(io: IO, frames: Bytes) -> Injected<IO> {
     }
 }
 
-/// What of the client's bytes comes next.
+/// The part of the input that is read next.
 enum Phase {
-    /// Its preface and the header of its first frame, of which so much is there.
+    /// The client's preface and first frame header, with the number of bytes read so far.
     Beginning([u8; BEGINNING], usize),
-    /// The rest of its first frame, so many bytes.
+    /// The payload of its first frame, with the number of bytes left.
     Settings(usize),
-    /// Our frames.
+    /// The injected frames.
     Ours,
-    /// All that follows.
+    /// The rest of the client's bytes.
     Rest,
 }
 
@@ -124,7 +123,7 @@ impl<IO: AsyncRead + Unpin> AsyncRead for Injected<IO> {
     }
 }
 
-/// Reads at most so many bytes; gives how many it were.
+/// Reads at most `most` bytes, and returns their number.
 fn take<IO: AsyncRead>(
     io: Pin<&mut IO>,
     cx: &mut Context<'_>,
@@ -139,7 +138,7 @@ fn take<IO: AsyncRead>(
     Poll::Ready(Ok(read))
 }
 
-/// The payload's length of a client's first frame; `None` where it is no SETTINGS.
+/// The payload length of the client's first frame. `None` unless it is a valid SETTINGS frame.
 fn first_frame(seen: &[u8; BEGINNING]) -> Option<usize> {
     let header = seen.strip_prefix(PREFACE)?;
     let [a, b, c, 4, flags, 0, 0, 0, 0] = *header.first_chunk::<HEADER>()? else {
@@ -179,7 +178,7 @@ impl<IO: AsyncWrite + Unpin> AsyncWrite for Injected<IO> {
     }
 }
 
-/// The frames of stream 1: HEADERS, and CONTINUATION where one is not enough.
+/// Encodes a request as the frames of stream 1: HEADERS, and CONTINUATION if necessary.
 pub(super) fn stream_1(head: &Parts) -> Result<Bytes, BadUpgrade> {
     let block = header_block(head)?;
     let mut frames = Vec::with_capacity(block.len() + 5 * HEADER);
@@ -196,10 +195,10 @@ pub(super) fn stream_1(head: &Parts) -> Result<Bytes, BadUpgrade> {
     Ok(frames.into())
 }
 
-/// The head as HPACK literals without indexing and without Huffman coding (RFC 7541 6.2.2): the
-/// decoder's table stays empty, so that the client's own first block meets it as it must.
+/// Encodes the headers as HPACK literals without indexing or Huffman coding (RFC 7541 6.2.2). The decoder's table stays
+/// empty, as the client's first header block expects.
 fn header_block(head: &Parts) -> Result<Vec<u8>, BadUpgrade> {
-    judge(head)?;
+    validate(head)?;
     let authority = authority(head)?;
     let path = match head.uri.path_and_query() {
         Some(path) if !path.as_str().is_empty() => path.as_str(),
@@ -225,7 +224,7 @@ fn header_block(head: &Parts) -> Result<Vec<u8>, BadUpgrade> {
     Ok(block)
 }
 
-fn judge(head: &Parts) -> Result<(), BadUpgrade> {
+fn validate(head: &Parts) -> Result<(), BadUpgrade> {
     let mut settings = head.headers.get_all(HTTP2_SETTINGS).iter();
     match (settings.next(), settings.next()) {
         (Some(one), None) if is_settings_payload(one.as_bytes()) => {}
@@ -243,13 +242,13 @@ fn judge(head: &Parts) -> Result<(), BadUpgrade> {
     Ok(())
 }
 
-/// Whether this is base64url without padding of settings, 6 bytes each: 8 digits for every one.
+/// Whether `text` is unpadded base64url of whole settings. Each has 6 bytes, which is 8 characters.
 fn is_settings_payload(text: &[u8]) -> bool {
     let digit = |byte: &u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
     text.len().is_multiple_of(8) && text.iter().all(digit)
 }
 
-/// The host that is called: of a target in absolute form, else of `Host` (RFC 9112 3.2.2).
+/// The request's authority: from an absolute-form target, or else from `Host` (RFC 9112 3.2.2).
 fn authority(head: &Parts) -> Result<&str, BadUpgrade> {
     let mut hosts = head.headers.get_all(header::HOST).iter();
     let host = match (hosts.next(), hosts.next()) {
@@ -295,7 +294,7 @@ mod tests {
     use pontoon_net::tasks::{self, Kind};
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-    /// A request that asks for the upgrade well.
+    /// A valid upgrade request.
     fn asking() -> http::request::Builder {
         Request::builder()
             .uri("/a/path?with=query")
@@ -309,7 +308,7 @@ mod tests {
         builder.body(()).unwrap().into_parts().0
     }
 
-    /// What the server's side sees of an upgraded client that sends `client`, and then calls by itself.
+    /// The requests that the server sees from a client that upgrades with `head`, and then sends one more request.
     async fn seen(head: &Parts, pieces: usize) -> Vec<Request<RecvStream>> {
         let (mut client, io) = tokio::io::duplex(256 * 1024);
         let io = injected(io, stream_1(head).unwrap());
@@ -372,7 +371,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn c_lsn_1_a_head_that_does_not_fit_one_frame_goes_on_in_others() {
+    async fn c_lsn_1_large_headers_use_continuation_frames() {
         let mut request = asking();
         for n in 0..60 {
             request = request.header(format!("x-{n}"), "x".repeat(1000));

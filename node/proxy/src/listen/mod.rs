@@ -1,9 +1,9 @@
 //! The client listeners: accept connections, limit their number, and serve HTTP on them.
 //!
-//! [`acceptor`] prepares each connection: a PROXY header where the listener expects one, TLS where it has it, then HTTP/2
-//! or HTTP/1.1 by ALPN or by the first bytes. [`h2`] and [`h1`] serve it; an HTTP/1.1 request that asks for `h2c` goes on
-//! in HTTP/2 by [`h2c`]. Both close in stages, by [`crate::io::linger`]. [`guard`] watches the frames of HTTP/2 connections, and [`throttle`] slows down clients that
-//! waste our work.
+//! [`acceptor`] prepares each connection: the PROXY header and TLS if configured, then the HTTP version by ALPN or by
+//! the first bytes. [`h2`] and [`h1`] serve it, and [`h2c`] upgrades from HTTP/1.1 to HTTP/2. Both use a lingering
+//! close ([`crate::io::linger`]). [`guard`] detects HTTP/2 frame floods, and [`throttle`] slows down connections that
+//! send many unauthenticated calls.
 
 mod acceptor;
 mod authority;
@@ -37,11 +37,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::Semaphore;
 
-/// The pause after a failed `accept`. The process is most likely out of file descriptors, and trying again at once would
+/// The delay after a failed `accept`. The process is most likely out of file descriptors, so an immediate retry would
 /// spin.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// How long a draining node waits for connections on which nothing was said yet.
+/// How long a draining node waits for connections that have sent nothing yet.
 const ACCEPT_DRAINING: Duration = Duration::from_secs(1);
 
 /// Numbers the connections of this process, for the log.
@@ -51,7 +51,7 @@ static NUMBER: Local<AtomicU64> = Local::new(|| AtomicU64::new(1));
 pub struct Listener {
     /// The socket.
     pub listener: TcpListener,
-    /// The certificates shown to clients; `None` for clear text.
+    /// The certificates presented to clients; `None` for plaintext.
     pub tls: Option<FrontendTls>,
     /// The load balancers whose connections must begin with a PROXY header.
     pub proxies: Proxies,
@@ -70,7 +70,7 @@ pub fn serve(
     serve_with(listeners, cores, cx, draining).boxed()
 }
 
-/// The same over any implementation of sessions.
+/// Like `serve`, but generic over the session service.
 pub(crate) async fn serve_with<J: SessionService>(
     listeners: Vec<Listener>,
     cores: Cores,
@@ -128,7 +128,7 @@ async fn accept<J: SessionService>(
             cx.counters.closed(CloseReason::TooMany);
             continue;
         };
-        // Without it small answers wait for the peer's delayed ACK; nothing breaks if it fails.
+        // Without it, small responses wait for the peer's delayed ACK. A failure is harmless.
         let _slower = stream.set_nodelay(true);
         let number = NUMBER.with(|next| next.fetch_add(1, Ordering::Relaxed));
         let (cx, draining, acceptor) = (cx.clone(), draining.clone(), acceptor.clone());
@@ -160,7 +160,7 @@ async fn connection<J: SessionService>(
     peer: SocketAddr,
     draining: Draining,
 ) -> CloseReason {
-    // Each stage is an allocation of its own, so that a connection keeps the memory of the one it is in.
+    // Each stage is boxed separately, so that a connection holds only the memory of its current stage.
     let accepted = match Box::pin(prepare(acceptor, stream, peer, draining.clone())).await {
         Ok(accepted) => accepted,
         Err(reason) => return reason,
@@ -177,7 +177,7 @@ async fn connection<J: SessionService>(
     }
 }
 
-/// Prepares a connection for HTTP. A draining node does not wait for one on which nothing was said yet.
+/// Prepares a connection for HTTP. A draining node waits only briefly for one that has sent nothing yet.
 async fn prepare(
     acceptor: &Acceptor,
     stream: TcpStream,

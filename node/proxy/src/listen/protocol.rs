@@ -1,24 +1,24 @@
-//! Which protocol a client speaks, by its first bytes.
+//! Detects a client's protocol from its first bytes.
 
 use pontoon_proto::connect::PREFACE;
 use pontoon_proto::proxy_header;
 
-/// How many bytes are enough to tell: those of HTTP/2's preface, the longest beginning that is looked for.
+/// Detection needs at most this many bytes: the length of the HTTP/2 preface, the longest signature.
 pub(super) const DETECT_MAX: usize = PREFACE.len();
 
-/// The first byte of a TLS handshake (RFC 8446 5.1), which is none of HTTP's.
+/// The first byte of a TLS handshake (RFC 8446 5.1). No HTTP request starts with it.
 const TLS_HANDSHAKE: u8 = 22;
 
-/// What a client speaks.
+/// The protocol that a client uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Protocol {
     /// HTTP/2 with prior knowledge.
     Http2,
-    /// HTTP/1.1, or something else: its codec finds out.
+    /// HTTP/1.1, or anything unrecognized, which its codec then rejects.
     Http1,
     /// A PROXY header on a connection that may not send one.
     Proxy,
-    /// TLS on a port for clear text.
+    /// TLS on a plaintext port.
     Tls,
 }
 
@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn c_lsn_1_as_many_bytes_as_the_preface_has_always_decide() {
+    fn c_lsn_1_preface_length_always_suffices_for_detection() {
         for first in 0..=255 {
             assert!(Protocol::detect(&[first; DETECT_MAX]).is_some());
         }

@@ -1,46 +1,46 @@
-//! Slows down the reading of connections whose clients waste our work.
+//! Throttles connections that send many unauthenticated or immediately cancelled calls.
 //!
-//! A call without a valid credential, or one that is given up before it began, costs its client a dozen bytes and us
-//! a whole call, and no tenant answers for it. A few are everybody's right, and each call that a tenant does answer
-//! for pays for ten of them, so a gateway with many clients is not slowed down by one. Beyond [`FREE`] the
-//! connection is read in small pieces, and only so often that [`RATE`] such calls come in a second: others' calls wait
-//! for a few of them at a time and never for hundreds (S-9).
+//! Such a wasted call costs the client a dozen bytes and the node a whole call, and no tenant is accountable for it.
+//! Each one adds to the connection's debt. Each authenticated call pays off ten, so one bad client behind a gateway
+//! doesn't slow down the others. Beyond a debt of [`FREE`], the connection is read in small pieces, paced to [`RATE`]
+//! wasted calls per second. Other clients' calls then wait behind a few of them, never hundreds (S-9).
 
 use crate::call::debt::Debt;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How many wasted calls a client may make before it is slowed down.
+/// Number of wasted calls allowed before throttling starts.
 const FREE: u32 = 100;
 
-/// How many more it may make in a second.
+/// Number of further wasted calls allowed per second.
 const RATE: u32 = 100;
 
-/// The longest rest. One read can hold more, but a client that was given a new key meanwhile must not wait for long.
+/// The longest pause. One read can incur more debt, but a client that has since obtained a valid key must not wait
+/// long.
 const REST_MAX: Duration = Duration::from_secs(1);
 
-/// The largest debt: a client that stops is forgiven within ten seconds.
+/// The debt limit. A client that stops wasting calls is unthrottled within ten seconds.
 const DEBT_MAX: u32 = 1_000;
 
-/// How much is read at once from a client that has to slow down: about 80 of the shortest calls.
+/// The read size for a throttled connection: about 80 of the shortest calls.
 pub(super) const PIECE: usize = 1024;
 
-/// The least rest after such a piece: its calls have been judged by then. The library above reads on until there is
-/// nothing to read, and only then begins what it has read.
+/// The minimum pause after such a read, in which its calls get authenticated. h2 reads until the socket is empty, and
+/// only then starts the calls.
 pub(super) const PIECE_REST: Duration = Duration::from_millis(2);
 
-/// So many bytes of a header block, beyond the frame that begins it, weigh as much as a call in vain. The longest
-/// head that we take is 64 KiB: a good call pays for its own.
+/// This many bytes of CONTINUATION frames count as one wasted call. Headers are limited to 64 KiB, so an authenticated
+/// call pays for its own.
 const FRAGMENT: u32 = 8 << 10;
 
 /// Decides how fast a connection is read.
 #[derive(Debug)]
 pub(super) struct Throttle {
     debt: Arc<Debt>,
-    /// Up to when time has paid, while anything is owed.
+    /// The time up to which elapsed time has paid off debt. `None` without debt.
     paid: Option<Instant>,
-    /// Bytes of fragments that have no weight yet.
+    /// CONTINUATION bytes that have not been charged yet.
     fragments: u32,
 }
 
@@ -53,7 +53,7 @@ impl Throttle {
         }
     }
 
-    /// A fragment of a header block came.
+    /// Charges for a header block fragment.
     pub(super) fn fragment(&mut self, bytes: u32) {
         self.fragments += bytes;
         if self.fragments >= FRAGMENT {
@@ -63,7 +63,7 @@ impl Throttle {
         }
     }
 
-    /// How long to wait before reading on.
+    /// The pause before the next read.
     pub(super) fn rest(&mut self, now: impl Fn() -> Instant) -> Duration {
         if self.debt.owed() == 0 {
             self.paid = None;
@@ -89,8 +89,8 @@ mod tests {
     use super::*;
     use pontoon_net::clock;
 
-    /// How many calls in vain a client gets through in ten seconds that makes so many whenever it is read, with so many
-    /// good ones among them.
+    /// The number of wasted calls that a client gets through in ten seconds, if each read has `vain` wasted and `good`
+    /// authenticated ones.
     fn in_ten_seconds(vain: u32, good: u32) -> u32 {
         let began = clock::now();
         let (mut now, mut count) = (began, 0);
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn s_9_calls_in_vain_come_at_a_bounded_rate_however_many_are_made() {
+    fn s_9_wasted_calls_are_rate_limited() {
         for each in [2, 10, 80] {
             let count = in_ten_seconds(each, 0);
             assert!((1_000..=1_200).contains(&count), "{each}: {count}");
@@ -114,13 +114,13 @@ mod tests {
     }
 
     #[test]
-    fn s_9_who_makes_a_few_or_has_good_clients_too_is_not_slowed_down() {
+    fn s_9_few_or_offset_wasted_calls_are_not_throttled() {
         assert_eq!(in_ten_seconds(1, 0), 1_000);
         assert_eq!(in_ten_seconds(50, 5), 50_000);
     }
 
     #[test]
-    fn s_9_the_longest_heads_slow_down_nobody_whose_calls_are_good() {
+    fn s_9_authenticated_calls_with_large_headers_are_not_throttled() {
         let debt = Arc::new(Debt::default());
         let mut throttle = Throttle::new(debt.clone());
         for _ in 0..1_000 {
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn s_9_who_stops_is_forgiven_soon() {
+    fn s_9_debt_expires_within_ten_seconds() {
         let debt = Arc::new(Debt::default());
         let mut throttle = Throttle::new(debt.clone());
         let began = clock::now();
