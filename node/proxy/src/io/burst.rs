@@ -1,20 +1,20 @@
-//! Bounds what a connection reads in one go. Its calls, which may be on the same thread, take what has come before more does: else
-//! small frames pile up in the codec, which ends a connection for that.
+//! Limits how much a connection reads without yielding, so that its calls, which may run on the same thread, can
+//! consume the data. Otherwise small frames pile up in the HTTP/2 codec, which then closes the connection.
 
 use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, ReadBuf};
 
-/// Number of bytes, of which 13,000 frames can be made.
+/// Maximum number of bytes read without yielding. That is at most 13,000 frames.
 const MOST: usize = 128 << 10;
 
-/// What was read since the connection had to wait.
+/// Number of bytes read since the connection last yielded.
 #[derive(Debug, Default)]
 pub(crate) struct Burst(usize);
 
 impl Burst {
-    /// Reads, or lets everybody else run first who is ready.
+    /// Reads, or yields to other ready tasks if the limit is reached.
     pub(crate) fn poll_read(
         &mut self,
         io: Pin<&mut (impl AsyncRead + ?Sized)>,
@@ -42,7 +42,7 @@ mod tests {
     use std::task::Waker;
 
     #[test]
-    fn a_source_without_an_end_gives_way_now_and_then() {
+    fn endless_source_yields_periodically() {
         let mut cx = Context::from_waker(Waker::noop());
         let (mut burst, mut zeros) = (Burst::default(), tokio::io::repeat(0));
         let mut space = vec![0; 40 << 10];

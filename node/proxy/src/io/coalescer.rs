@@ -1,20 +1,19 @@
 //! Coalesces writes: a connection writes once for all calls that have something to send, not once for each.
 //!
-//! Each call is a task of its own, and so is each connection. A call that has put a frame into a
-//! connection wakes it, and the runtime runs who was woken last next: a connection would write each
-//! frame by itself, a system call for some ten bytes, while other calls are ready to add theirs. So a
-//! connection that is woken goes to the end of the queue once before it is run.
+//! Calls and connections are separate tasks. A call that queues a frame wakes its connection, and Tokio runs the most
+//! recently woken task next. So each frame of some ten bytes would get its own system call, while other calls are ready
+//! to add theirs. To avoid that, a woken connection yields once before it runs.
 
 use std::task::{Context, Poll};
 
-/// Delays the polling of one connection until everybody who is ready has run.
+/// Delays polling a connection until all other ready tasks have run.
 #[derive(Debug, Default)]
 pub(crate) struct Coalescer {
     due: bool,
 }
 
 impl Coalescer {
-    /// Polls what drives a connection, behind everybody who is ready at present.
+    /// Calls `drive` after the tasks that are ready now have run.
     pub(crate) fn poll<T>(
         &mut self,
         cx: &mut Context<'_>,
@@ -26,7 +25,7 @@ impl Coalescer {
             return Poll::Pending;
         }
         let driven = drive(cx);
-        // What had something to give is asked for more at once.
+        // After a ready result, the next poll doesn't yield first.
         self.due = driven.is_ready();
         driven
     }
@@ -49,7 +48,7 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_goes_to_the_end_of_the_queue_once_for_each_time_that_it_is_woken() {
+    fn connection_yields_once_per_wakeup() {
         let wakes = Arc::new(Wakes::default());
         let waker = waker(wakes.clone());
         let mut cx = Context::from_waker(&waker);
@@ -64,7 +63,7 @@ mod tests {
         };
         assert_eq!(poll(Poll::Ready(())), (Poll::Pending, 0, 1));
         assert_eq!(poll(Poll::Ready(())), (Poll::Ready(()), 1, 1));
-        // It had something: it is asked again without another turn, until it has nothing.
+        // After a ready result, it is polled without yielding until it is pending.
         assert_eq!(poll(Poll::Pending), (Poll::Pending, 2, 1));
         assert_eq!(poll(Poll::Pending), (Poll::Pending, 2, 2));
         assert_eq!(poll(Poll::Pending), (Poll::Pending, 3, 2));

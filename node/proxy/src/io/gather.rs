@@ -1,10 +1,10 @@
-//! Gathers the DATA frames of one wake-up into one write.
+//! Buffers the HTTP/2 DATA frames of one wakeup, and sends them in one write.
 //!
-//! The HTTP/2 library collects small frames itself. Each payload of 256 bytes or more it writes and flushes alone, as a second
-//! slice behind what it has collected. A copy of some KiB costs a tenth of that system call, so such writes are kept until the
-//! library's next flush, with which it ends each of its turns.
+//! h2 batches small frames itself, but writes and flushes each payload of 256 bytes or more separately, as the second
+//! slice of a vectored write. Copying a few KiB costs a tenth of that system call, so such writes are buffered until
+//! the flush with which h2 ends each poll.
 //!
-//! A server's first SETTINGS are kept as well, and leave with its response to the client's.
+//! A server's first SETTINGS frame is buffered too, and sent with its acknowledgement of the client's.
 
 use bytes::{Buf as _, BytesMut};
 use pontoon_proto::connect::PREFACE;
@@ -13,15 +13,15 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// Maximum number of bytes that are kept. Larger blocks are not in the allocator's caches.
+/// Maximum number of buffered bytes. The allocator doesn't cache larger blocks.
 const KEPT_MAX: usize = 32 << 10;
 
 /// The byte stream of an HTTP/2 connection.
 pub(crate) struct Gather<IO> {
     io: IO,
-    /// Has no memory between turns.
+    /// The buffer. It holds no allocation between polls.
     kept: BytesMut,
-    /// The last write was kept, and its flush is still to come.
+    /// The last write was buffered, so the flush that follows it is skipped.
     skips_flush: bool,
     /// The number of bytes of the client's preface that a server has yet to read.
     preface_left: usize,
@@ -45,7 +45,7 @@ impl<IO: AsyncWrite + Unpin> Gather<IO> {
         }
     }
 
-    /// Writes all that is kept, and returns how much of `behind` went along.
+    /// Writes the whole buffer, and returns how many bytes of `behind` were written with it.
     fn poll_kept(
         &mut self,
         cx: &mut Context<'_>,
@@ -106,7 +106,7 @@ impl<IO: AsyncWrite + Unpin> AsyncWrite for Gather<IO> {
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         if std::mem::take(&mut this.skips_flush) {
-            // Should a version of the library end its turn here, it gets another one.
+            // In case a version of h2 stops polling here, this makes it flush again.
             cx.waker().wake_by_ref();
             return Poll::Ready(Ok(()));
         }
@@ -153,7 +153,7 @@ mod tests {
     use tokio_util::io::InspectWriter;
 
     #[tokio::test]
-    async fn the_messages_of_one_turn_are_one_write() {
+    async fn messages_of_one_poll_are_one_write() {
         let (near, _far) = duplex(1 << 20);
         let (read, write) = tokio::io::split(near);
         let longest = Arc::new(AtomicUsize::new(0));

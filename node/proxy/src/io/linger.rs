@@ -1,5 +1,6 @@
-//! Closing in stages (RFC 9112 9.6): what lies unread when a socket is closed turns the close into a reset, which can
-//! overtake our last answer. So we say that we are done, and take what the other side still sends for a while.
+//! Lingering close (RFC 9112 9.6). Closing a socket with unread data sends a reset, which can destroy the last response
+//! before the client reads it. So we shut down the sending half first, and discard the client's remaining data for a
+//! while.
 
 use pontoon_net::clock;
 use pontoon_net::host::Local;
@@ -12,29 +13,29 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Sleep;
 
-/// How long, and how much, a client whose connection we end may still send.
+/// The time and byte limits on discarding data from one connection.
 const LINGER: Duration = Duration::from_secs(1);
 const LINGER_MAX: usize = 1 << 20;
 
-/// How much of it is taken however many connections end: what their kernels had sent before they could know.
+/// Bytes per connection that are exempt from the rate limit: what the client's kernel sent before it saw the close.
 const LINGER_FREE: usize = 64 << 10;
 
-/// How much more of it is taken in a second, in KiB, from all connections of this process together: a flood costs
-/// what it is given, and a client that ends with thousands of others hears a reset at worst.
+/// The process-wide rate limit on discarding beyond that, in KiB per second. It caps the cost of a flood. At worst, a
+/// client that closes along with thousands of others gets a reset.
 const LINGER_RATE: u64 = 16 << 10;
 
 static LINGERED: Local<Rate> = Local::new(|| Rate(AtomicU64::new(0)));
 
-/// Whether this many more bytes may be thrown away, where so many were already.
+/// Whether a connection that has discarded `taken` bytes may discard `more`.
 pub(crate) fn takes(taken: usize, more: usize) -> bool {
     taken < LINGER_FREE || LINGERED.with(|rate| rate.takes(clock::unix_seconds(), more))
 }
 
-/// The last second in which anything was taken, and below it how much, in KiB.
+/// The current second in the high 32 bits, and the KiB discarded in it in the low 32.
 struct Rate(AtomicU64);
 
 impl Rate {
-    /// Whether this many more bytes may be taken in this second.
+    /// Whether `bytes` more may be discarded in this second.
     fn takes(&self, now: u64, bytes: usize) -> bool {
         let taken = self
             .0
@@ -47,18 +48,18 @@ impl Rate {
     }
 }
 
-/// The end of a connection, seen from our side.
+/// The state of a lingering close.
 #[derive(Default)]
 pub(crate) enum Linger {
     /// We may still write.
     #[default]
     NotYet,
-    /// We said our last word; the rest of the other side's is thrown away.
+    /// The sending half is shut down. Has the deadline, and the number of bytes discarded.
     Until(Pin<Box<Sleep>>, usize),
 }
 
 impl Linger {
-    /// Closes a stream in stages.
+    /// Shuts down the sending half, then discards input until EOF or the deadline.
     pub(crate) fn poll_shutdown(
         &mut self,
         io: &mut (impl AsyncRead + AsyncWrite + Unpin),
@@ -82,7 +83,7 @@ impl Linger {
                 _ => return Poll::Ready(Ok(())),
             }
         }
-        // Who can send no more has time to read.
+        // A limit is reached. The client can send no more, but has until the deadline to read.
         Poll::Pending
     }
 }
@@ -92,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn c_lsn_3_what_connections_send_beyond_their_end_is_bounded_for_all_together() {
+    fn c_lsn_3_lingering_reads_share_one_rate_limit() {
         let rate = Rate(AtomicU64::new(0));
         let now = clock::unix_seconds();
         for second in [now, now + 1] {

@@ -1,4 +1,4 @@
-//! Buffers, windows and wrappers of byte streams. They know nothing of calls or sessions.
+//! Buffers, flow-control windows and byte stream wrappers. They are independent of calls and sessions.
 
 pub(crate) mod burst;
 pub(crate) mod coalescer;

@@ -1,8 +1,8 @@
-//! A bounded pipe for the bytes of one HTTP/1.1 message or of an upgraded connection: the carrying
-//! task writes, and hyper or a copying task reads.
+//! A bounded pipe for the body of one HTTP/1.1 message, or the bytes of an upgraded connection. The forwarding task
+//! writes, and hyper or a copying task reads.
 //!
-//! One reader, one writer, one short lock between the two and nobody else. The bound is the window
-//! that an HTTP/2 stream has, so memory per stream is the same whatever the protocol (C-LSN-2).
+//! One reader and one writer share a briefly held lock. The capacity equals an HTTP/2 stream window, so a stream uses
+//! the same memory with either protocol (C-LSN-2).
 
 use bytes::Bytes;
 use http::HeaderMap;
@@ -14,18 +14,18 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
-/// How many bytes may wait for the reader.
+/// The pipe's capacity in bytes.
 const ROOM: usize = STREAM_WINDOW as usize;
 
-/// The end that is written to. Dropping it without an end aborts the message.
+/// The writing end. Dropping it before `finish` aborts the message.
 #[derive(Debug)]
 pub(crate) struct Writer(Arc<Shared>);
 
-/// The end that is read from. Dropping it tells the writer that nobody listens.
+/// The reading end. Dropping it notifies the writer.
 #[derive(Debug)]
 pub(crate) struct Reader(Arc<Shared>);
 
-/// The writer gave up before the end: the message must not look complete.
+/// The writer aborted the message, so it must not look complete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the message was aborted")]
 pub(crate) struct Aborted;
@@ -40,7 +40,7 @@ struct State {
     len: usize,
     trailers: Option<HeaderMap>,
     end: End,
-    /// The reader has had a turn since it read all that came before the cut.
+    /// The reader has yielded once since it read the last data before the abort.
     turned: bool,
     reader_gone: bool,
     reader: Option<Waker>,
@@ -61,7 +61,7 @@ pub(crate) fn pipe() -> (Writer, Reader) {
     (Writer(Arc::clone(&shared)), Reader(shared))
 }
 
-/// A pipe that is at its end from the start, or after these bytes.
+/// A finished pipe that contains only `bytes`, which may be empty.
 pub(crate) fn whole(bytes: Bytes) -> Reader {
     let (mut writer, reader) = pipe();
     writer.send(bytes);
@@ -101,7 +101,7 @@ impl Writer {
         ROOM.saturating_sub(self.0.lock().len)
     }
 
-    /// Ready when there is room, or when the reader is gone.
+    /// Ready when there is free capacity, or the reader is dropped.
     pub(crate) fn poll_room(&mut self, cx: &Context<'_>) -> Poll<()> {
         let mut state = self.0.lock();
         if state.reader_gone || state.len < ROOM {
@@ -111,7 +111,7 @@ impl Writer {
         Poll::Pending
     }
 
-    /// Ready when the reader is gone before it has read the end.
+    /// Ready when the reader is dropped.
     pub(crate) fn poll_gone(&mut self, cx: &Context<'_>) -> Poll<()> {
         let mut state = self.0.lock();
         if state.reader_gone {
@@ -121,7 +121,7 @@ impl Writer {
         Poll::Pending
     }
 
-    /// Adds bytes, of which there should be no more than [`Writer::room`]. False when nobody reads.
+    /// Appends bytes, which should not exceed [`Writer::room`]. Returns false if the reader is dropped.
     pub(crate) fn send(&mut self, bytes: Bytes) -> bool {
         let mut state = self.0.lock();
         if state.reader_gone {
@@ -137,7 +137,7 @@ impl Writer {
         true
     }
 
-    /// Ends the message. False when nobody reads.
+    /// Ends the message. Returns false if the reader is dropped.
     pub(crate) fn finish(&mut self, trailers: Option<HeaderMap>) -> bool {
         let mut state = self.0.lock();
         if state.end == End::Open {
@@ -151,7 +151,7 @@ impl Writer {
         read
     }
 
-    /// Cuts the message short: the reader has what was sent before, and then [`Aborted`].
+    /// Aborts the message. The reader gets the data sent so far, and then [`Aborted`].
     pub(crate) fn abort(&mut self) {
         let mut state = self.0.lock();
         if state.end != End::Open {
@@ -171,7 +171,7 @@ impl Drop for Writer {
 }
 
 impl Reader {
-    /// Returns when the message was cut short, however much of it is still to be read.
+    /// Returns when the message is aborted, even if unread data remains.
     pub(crate) async fn cut(&self) {
         std::future::poll_fn(|cx| {
             let mut state = self.0.lock();
@@ -207,7 +207,7 @@ impl Body for Reader {
     ) -> Poll<Option<Result<Frame<Bytes>, Aborted>>> {
         let mut state = self.0.lock();
         if let Some(chunk) = state.chunks.pop_front() {
-            // A writer that only watches for the reader's end is not woken for each chunk.
+            // A writer that is only waiting for the reader to be dropped is not woken for each chunk.
             let was_full = state.len >= ROOM;
             state.len -= chunk.len();
             let writer = state.writer.take_if(|_| was_full);
@@ -218,8 +218,8 @@ impl Body for Reader {
         match state.end {
             End::Whole => Poll::Ready(state.trailers.take().map(|all| Ok(Frame::trailers(all)))),
             End::Aborted if state.turned => Poll::Ready(Some(Err(Aborted))),
-            // A codec drops what it has not written when it meets an error, and writes when it has to
-            // wait: the head and what came behind it are the client's.
+            // On an error hyper discards its unwritten output, but it flushes when the body is pending. So yield once
+            // first, to deliver the headers and the data so far.
             End::Aborted => {
                 state.turned = true;
                 drop(state);
@@ -240,7 +240,7 @@ impl Body for Reader {
 
     fn size_hint(&self) -> SizeHint {
         let state = self.0.lock();
-        // Trailers need chunks, which a body of a known length goes without.
+        // Trailers require chunked encoding, which hyper doesn't use for a body of known length.
         if state.end == End::Whole && state.trailers.is_none() {
             return SizeHint::with_exact(state.len as u64);
         }
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn c_err_10_a_writer_that_vanishes_is_never_a_clean_end() {
+    async fn c_err_10_dropped_writer_aborts_the_message() {
         let (mut writer, reader) = pipe();
         writer.send(Bytes::from_static(b"half"));
         drop(writer);

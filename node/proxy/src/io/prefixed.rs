@@ -55,12 +55,12 @@ impl<T> Prefixed<T> {
         self.prefix = [bytes, &self.prefix[..]].concat().into();
     }
 
-    /// The stream itself.
+    /// The inner stream.
     pub(crate) fn get_ref(&self) -> &T {
         &self.inner
     }
 
-    /// The same, to change it.
+    /// The inner stream, mutably.
     pub(crate) fn get_mut(&mut self) -> &mut T {
         &mut self.inner
     }
@@ -137,7 +137,7 @@ mod tests {
     use tokio::io::AsyncReadExt as _;
 
     #[tokio::test]
-    async fn k_con_1_bytes_behind_the_head_come_first() {
+    async fn k_con_1_prefix_is_read_first() {
         let mut stream = Prefixed::new(Bytes::from_static(b"ahead, "), &b"behind"[..]);
         let mut buffer = [0; 64];
         let length = stream.read(&mut buffer).await.unwrap();

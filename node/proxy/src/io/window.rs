@@ -1,11 +1,11 @@
-//! HTTP/2 windows that fit the way.
+//! Sizes HTTP/2 flow-control windows to a connection's bandwidth-delay product.
 //!
-//! A stream carries one window per round trip. So the windows of a connection follow what it carries in one, up and
-//! down. Over a way that is [`NEAR`] the usual ones do.
+//! A stream transfers at most one window per round trip, so the windows grow and shrink with the bytes measured in one.
+//! If the round-trip time is below [`NEAR`], the default windows suffice.
 //!
-//! Credit can't be taken back. What is granted beyond the usual windows therefore counts against one budget of the
-//! whole process, and a connection may have half of what is free: when that gets less, the greediest are the first to
-//! get no new credit.
+//! Granted credit can't be revoked. So credit beyond the default windows counts against a process-wide budget, of which
+//! one connection may take half of the free part. As the budget runs low, the largest consumers are the first to get no
+//! new credit.
 
 use bytes::Buf;
 use h2::FlowControl;
@@ -20,59 +20,60 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 
-/// What of a round trip may be busy machines, and not distance: over so much the usual windows do, and a stream carries
-/// 50 MB/s.
+/// The part of a round-trip time that may be scheduling delay rather than distance. Up to it, the default windows
+/// suffice for 50 MB/s per stream.
 const NEAR: Duration = Duration::from_millis(5);
 
 /// The largest window of a stream: 1 GB/s over 100 ms.
 const STREAM_MAX: u32 = 128 << 20;
 
-/// A window is so many times what is carried in a round trip: credit is given back in halves of a window, and what is
-/// carried may grow.
+/// The window as a multiple of the bytes per round trip. It leaves room for credit being returned in half windows, and
+/// for throughput to grow.
 const ROOM: f64 = 3.0;
 
-/// What a stream over a long way may carry in a second as soon as it uses its whole window; what it does carry shows soon.
+/// The throughput assumed for a distant stream as soon as it fills its window, in bytes per second. Later measurements
+/// correct it.
 const BOLD: f64 = 200e6;
 
-/// The window that it gets then at least.
+/// The minimum window of such a stream.
 const BOLD_MIN: f64 = (8 << 20) as f64;
 
-/// After how many bytes the first round trip is measured: there is no queue yet that would make it longer.
+/// Number of bytes after which the first round trip is measured, before a queue can inflate it.
 const FIRST: u64 = 16 << 10;
 
-/// A round trip that is rarely so long because of a busy machine alone.
+/// A round-trip time that load alone rarely causes.
 const FAR: Duration = Duration::from_millis(15);
 
-/// How many of those are measured before a window grows, unless two agree: a busy machine may hold up one.
+/// Number of such round trips measured before a window grows, unless two agree. Load may delay a single one.
 const TRIPS: u32 = 3;
 
-/// The same for shorter ones, of which a busy machine may hold up several.
+/// The same for shorter round trips, of which load may delay several.
 const TRIPS_NEARBY: u32 = 10;
 
-/// How long no round trip is measured after one that found the windows right.
+/// The delay before the next measurement, if the windows did not need to grow.
 const PAUSE: Duration = Duration::from_millis(250);
 
-/// How long windows stay that are larger than what is carried needs.
+/// How long oversized windows are kept before they shrink.
 const KEPT: Duration = Duration::from_secs(2);
 
 /// A stream that has sent less has credit left, however far its window shrinks.
 const LARGE: usize = STREAM_WINDOW as usize / 4;
 
-/// How often windows that have grown are looked at.
+/// How often enlarged windows are checked.
 pub(crate) const LOOK: Duration = Duration::from_millis(500);
 
-/// What is known of the streams of one connection.
+/// The buffer accounting shared by the streams of one connection.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Held(Arc<Streams>);
 
 #[derive(Debug, Default)]
 struct Streams {
-    /// The bytes that have come and can't go on yet, of all together.
+    /// Total bytes that were received but can't be forwarded yet.
     bytes: AtomicUsize,
-    /// Those that have sent much. The codec gives credit where bytes are released, and not where a window has shrunk
-    /// below what was sent: they would wait for ever.
+    /// Streams that have sent more than `LARGE`. h2 grants credit only when bytes are released, so they would stall
+    /// forever once their window shrinks below what they have sent.
     large: Mutex<BTreeMap<usize, FlowControl>>,
-    /// Those that wait for memory which other streams of the connection may hold until they have been read.
+    /// Streams that wait for memory, which other streams of the connection may hold until they have been read.
     paused: Mutex<BTreeMap<usize, FlowControl>>,
     numbers: AtomicUsize,
 }
@@ -84,7 +85,7 @@ impl Streams {
 }
 
 impl Held {
-    /// The part of one more stream.
+    /// Creates the accounting handle of a new stream.
     pub(crate) fn share(&self) -> Share {
         Share {
             of: Some(self.clone()),
@@ -105,7 +106,7 @@ impl Held {
         self.0.paused.lock().values().map(unread).sum()
     }
 
-    /// How many streams share the way: those that have sent much.
+    /// Number of streams that share the bandwidth: those that have sent more than `LARGE`, and at least 1.
     fn busy(&self) -> usize {
         self.0.large().len().max(1)
     }
@@ -131,7 +132,7 @@ impl Drop for Paused {
     }
 }
 
-/// What one stream has of them; nothing where its connection has no windows.
+/// One stream's part of the connection's accounting. Does nothing if the connection has no flow-control windows.
 #[derive(Debug, Default)]
 pub(crate) struct Share {
     of: Option<Held>,
@@ -140,7 +141,7 @@ pub(crate) struct Share {
 }
 
 impl Share {
-    /// It has so many now.
+    /// Sets the number of bytes that the stream has buffered.
     pub(crate) fn set(&mut self, bytes: usize) {
         if let Some(Held(of)) = &self.of
             && bytes != self.bytes
@@ -151,7 +152,7 @@ impl Share {
         }
     }
 
-    /// The stream has sent so many bytes in all.
+    /// Records the total number of bytes that the stream has sent.
     pub(crate) fn sent(&mut self, bytes: usize, stream: impl FnOnce() -> Option<FlowControl>) {
         if bytes > LARGE
             && self.large.is_none()
@@ -174,11 +175,11 @@ impl Drop for Share {
     }
 }
 
-/// The codec of a connection, whichever side of it is ours.
+/// An HTTP/2 connection, client or server, whose windows can be set.
 pub(crate) trait Codec {
-    /// Sets the window of each stream; false while an earlier change has no answer.
+    /// Sets the window of each stream. Returns false while an earlier change is unacknowledged.
     fn set_streams(&mut self, bytes: u32) -> bool;
-    /// Sets the window of all streams together.
+    /// Sets the connection window.
     fn set_connection(&mut self, bytes: u32);
 }
 
@@ -202,33 +203,33 @@ impl<T: AsyncRead + AsyncWrite + Unpin, B: Buf> Codec for h2::server::Connection
     }
 }
 
-/// The windows of one connection. Its owner measures round trips with PINGs, and says what was received.
+/// The window controller of one connection. Its owner sends the PINGs, and reports the bytes received.
 pub(crate) struct Window {
     held: Held,
-    /// That of each stream.
+    /// The current stream window.
     stream: u32,
-    /// What the connection has of the budget.
+    /// The connection's part of the process-wide budget.
     booked: Booked,
-    /// The round trip that is being measured: when it began, and what had gone on by then.
+    /// The measurement in progress: its start, and the bytes forwarded by then.
     trip: Option<(Instant, u64)>,
-    /// When the next one is due: once so much was received, ...
+    /// The next measurement is due once this many bytes have been received.
     due_after: u64,
-    /// ... and not before.
+    /// The earliest time of the next measurement.
     due: Instant,
     nearest: Duration,
-    /// The last one, or what the way is known to take at least.
+    /// The last round-trip time, or initially a known lower bound.
     last: Duration,
     trips: u32,
-    /// The way is as long as it seems.
+    /// There are enough measurements to trust `nearest`.
     sure: bool,
     /// When the streams last needed their windows.
     needed: Instant,
-    /// The windows have shrunk since the last look.
+    /// The windows have shrunk since the last `look`.
     shrunk: bool,
 }
 
 impl Window {
-    /// `way` is what a part of the way is known to take.
+    /// `way` is the round-trip time of a part of the path, if known.
     pub(crate) fn new(held: Held, way: Option<Duration>) -> Self {
         let now = clock::now();
         Self {
@@ -257,17 +258,18 @@ impl Window {
         received >= self.due_after && self.trip.is_none() && clock::now() >= self.due
     }
 
-    /// A PING has left.
+    /// Records that a PING was sent.
     pub(crate) fn asks(&mut self, received: u64) {
         self.trip = Some((clock::now(), self.passed(received)));
     }
 
-    /// What has gone on of what was received. A reader that is slow needs no larger windows.
+    /// The received bytes that have been forwarded. Buffered ones don't count, because a slow reader needs no larger
+    /// windows.
     fn passed(&self, received: u64) -> u64 {
         received.saturating_sub(self.held.bytes() as u64)
     }
 
-    /// It was answered.
+    /// Records that the PING was acknowledged, and grows the windows if necessary.
     pub(crate) fn answered(&mut self, received: u64, codec: &mut impl Codec) {
         let Some((began, before)) = self.trip.take() else {
             return;
@@ -286,7 +288,7 @@ impl Window {
             self.due_after = received + FIRST;
             return;
         }
-        // A PING waits behind the data that was sent before it, so that it may take longer than the way.
+        // A PING queues behind earlier data, so it may take longer than the path's round-trip time.
         let way = self.nearest.saturating_sub(NEAR).as_secs_f64();
         let passed = self.passed(received).saturating_sub(before) as f64;
         let wanted = passed * way / took.as_secs_f64().max(1e-6) / self.held.busy() as f64 * ROOM;
@@ -311,12 +313,12 @@ impl Window {
         self.trip.is_some()
     }
 
-    /// Whether there are more than the usual windows, which somebody has to [`look`](Self::look) at from time to time.
+    /// Whether the windows differ from the defaults, so that the owner must call [`look`](Self::look) periodically.
     pub(crate) fn has_grown(&self) -> bool {
         self.booked.bytes() > 0 || self.shrunk || !self.held.0.paused.lock().is_empty()
     }
 
-    /// Makes room beside streams that stand still, and gives back what nobody needs any more.
+    /// Enlarges the connection window for stalled streams, and shrinks windows that are no longer needed.
     pub(crate) fn look(&mut self, codec: &mut impl Codec) {
         if std::mem::take(&mut self.shrunk) {
             self.held.give_credit();
@@ -329,7 +331,7 @@ impl Window {
 
     fn fit(&mut self, wanted: u32, codec: &mut impl Codec) {
         let held = self.held.bytes();
-        // The usual windows have room for what is held of them.
+        // The default connection window already covers these buffered bytes.
         let usual = wanted == STREAM_WINDOW && held <= CONNECTION_WINDOW as usize;
         let held = self.held.paused_bytes() + if usual { 0 } else { held };
         let busy = self.held.busy();
@@ -386,7 +388,7 @@ mod tests {
         }
     }
 
-    /// Reads so many bytes, and drives the connection meanwhile.
+    /// Reads `len` bytes while driving the connection.
     async fn read(
         h2: &mut server::Connection<DuplexStream, Bytes>,
         body: &mut RecvStream,
@@ -425,9 +427,9 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_busy_machine_is_not_taken_for_a_long_way() {
+    async fn load_is_not_mistaken_for_distance() {
         let mut window = Window::new(Held::default(), None);
-        // The same twice, and once in ten it is seen how near the client is.
+        // Consecutive samples may agree, and only one in ten shows the true round-trip time.
         for trip in [9, 9, 12, 14, 9, 9, 30, 12, 1, 9, 9, 9] {
             window.asks(0);
             advance(Duration::from_millis(trip)).await;
@@ -437,7 +439,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn windows_grow_with_the_way_and_a_stream_goes_on_when_they_have_shrunk() {
+    async fn windows_grow_with_latency_and_streams_survive_shrinking() {
         let (near, far) = tokio::io::duplex(MIB);
         let (order, mut orders) = mpsc::channel(1);
         tasks::spawn(Kind::Worker, "client", async move {
@@ -463,7 +465,7 @@ mod tests {
         share.sent(LARGE + 1, || Some(body.flow_control().clone()));
         let mut window = Window::new(held, None);
 
-        // A busy machine: they don't agree.
+        // These samples disagree, as on a loaded machine.
         for trip in [90, 50] {
             window.asks(0);
             advance(Duration::from_millis(trip)).await;
@@ -476,7 +478,7 @@ mod tests {
         advance(Duration::from_millis(50)).await;
         window.answered(4 * MIB as u64, &mut h2);
         assert_eq!(window.stream() as usize, 16 * MIB);
-        // The codec tells of no credit below half of a window, ...
+        // h2 sends no WINDOW_UPDATE for less than half a window, ...
         order.send(5 * MIB).await.unwrap();
         read(&mut h2, &mut body, 5 * MIB).await;
         while window.has_grown() {
