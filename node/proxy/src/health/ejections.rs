@@ -35,7 +35,7 @@ const TRIAL_PASSES_AFTER: Duration = Duration::from_secs(30);
 pub enum Standing {
     /// The next call should go there, to find out whether it has recovered.
     Trial,
-    /// It gets its share.
+    /// It gets its normal share of calls.
     #[default]
     Good,
     /// It gets work only if no other worker in its region has a free slot.
@@ -100,7 +100,7 @@ pub(super) struct Failures {
     pub(super) count: u32,
     pub(super) last: Failure,
     pub(super) at: Instant,
-    /// Then only output resets the count: a hung server still sends status 200.
+    /// If set, only output resets the count, because a hung server still sends status 200.
     include_stall: bool,
 }
 
@@ -327,8 +327,8 @@ impl Ejections {
         });
     }
 
-    /// Ends the ejections for failures that exceed half of the workers, those with the fewest failed trials first. A failing
-    /// `/health` is no client's doing, so it always ejects.
+    /// Lifts ejections for failures until at most half of the workers are ejected, starting with the fewest failed
+    /// trials. Clients can't cause a failing `/health`, so that always ejects.
     pub(super) fn limit(&mut self, policy: Policy) {
         let most = if policy.ejects { policy.ready / 2 } else { 0 };
         while self.ejected() > most {

@@ -1,4 +1,4 @@
-//! The facts about workers that come from the directories and the catalog.
+//! Looks up a worker's readiness and its version's ejection policy in the directories and the catalog.
 
 use pontoon_proto::id::{VersionId, WorkerId};
 use pontoon_raft::catalog::command::Api;

@@ -1,8 +1,10 @@
-//! The health of workers, as this node's calls show it: failing workers are ejected, and stalled ones are the last choice.
+//! Passive health checking of workers, from this node's calls: failing workers are ejected, and stalled ones are the
+//! last choice.
 //!
-//! Each attempt of a call has a [`Watch`], which reports its outcome and its [`output`] to its worker's [`WorkerHealth`].
-//! [`ejections`] decides, for all workers of a version, and [`Standing`] is the result that the choice of a worker uses. Once a
-//! second, [`sweep`] finds stalled calls, and exchanges [`reports`] with the other nodes. Nothing of it is replicated.
+//! Each attempt of a call has a [`Watch`], which reports its outcome and its [`output`] to its worker's
+//! [`WorkerHealth`]. [`ejections`] decides for all workers of a version, and worker selection uses the resulting
+//! [`Standing`]. Once a second, [`sweep`] finds stalled calls, and exchanges [`reports`] with the other nodes. None of
+//! this state is replicated.
 
 mod ejections;
 mod fleet;
@@ -28,7 +30,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use worker::{Shared, VersionHealth};
 
-/// The workers that this node's calls use. Clones share them.
+/// The health of the workers that this node's calls use. Clones share the state.
 #[derive(Clone)]
 pub struct Health {
     shared: Arc<Shared>,
@@ -36,7 +38,7 @@ pub struct Health {
     reports: Reports,
 }
 
-/// Those of one version.
+/// The workers of one version.
 #[derive(Clone)]
 struct Workers {
     version: Arc<VersionHealth>,

@@ -8,7 +8,7 @@ use pontoon_net::clock;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Data in this first part of a response is no output.
+/// Data in this initial period of a response doesn't count as output.
 const PREAMBLE: Duration = Duration::from_secs(1);
 
 /// The position within an event stream.

@@ -1,6 +1,7 @@
-//! The problems of workers at all nodes, which pings carry: for operators, and for the worker's sidecar.
+//! Exchanges worker problems between nodes in pings, and merges them for operators and for the worker's sidecar.
 //!
-//! Each node ejects by its own calls. From the others it takes only what sidecars have reported: a failing `/health`, and canaries.
+//! Each node ejects based on its own calls. From other nodes it applies only what sidecars have reported: a failing
+//! `/health`, and canaries.
 
 use super::ejections::{FAILURES, Record};
 use parking_lot::Mutex;
@@ -31,7 +32,7 @@ pub struct Problem {
     failures: Option<(u32, String)>,
     /// The number of calls that have stalled since its last output.
     pub stalled_calls: u32,
-    /// The last of them, and the start of the silence.
+    /// The time of the last stalled call, and when output stopped.
     stall: Option<(Instant, Instant)>,
     pub(super) output: Option<Instant>,
     pub(super) canary_passed: Option<Instant>,

@@ -128,7 +128,7 @@ impl Drop for Watch {
     fn drop(&mut self) {
         self.is_waiting = false;
         self.catch_up();
-        // The sweep judges a trial call that has stalled.
+        // The sweep handles a trial call that has stalled.
         if let (Outcome::Pending, Some(true), false) =
             (self.outcome, self.is_trial, self.has_stalled)
         {

@@ -122,7 +122,7 @@ impl WorkerHealth {
         self.sidecar.lock().canary_passed = clock::now().checked_sub(age);
     }
 
-    /// Its record, if that says more than a few failures.
+    /// The worker's record, unless it holds only a few failures.
     pub(super) fn record(&self) -> Option<Record> {
         let is_notable = |record: &&Record| {
             record.is_ejected()
