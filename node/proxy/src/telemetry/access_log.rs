@@ -1,7 +1,7 @@
-//! The access log: one event per call, with all that is known of it, and the counters that go with it. Calls that reached
-//! no session are logged up to a limit (see `log_limiter`).
+//! The access log: writes one event per call, and updates the call counters. Calls that reached no session are logged
+//! up to a limit (see `log_limiter`).
 //!
-//! It holds no secrets: no header but ids, no query, no cause that a peer wrote.
+//! It contains no secrets: no headers except ids, no query string, and no error text written by a peer.
 
 use super::counters::Counters;
 use super::log_limiter::LogLimiter;
@@ -20,10 +20,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How much of a path is logged: gRPC paths are shorter, and a log line has to stay one.
+/// Maximum logged length of a path. gRPC paths are shorter, and log lines must stay short.
 const PATH_MAX: usize = 256;
 
-/// How much of a method is logged: clients may make up their own.
+/// Maximum logged length of a method. Clients can invent their own.
 const METHOD_MAX: usize = 32;
 
 /// A client that leaves after waiting this long for a worker has probably timed out, so its call counts as failed.
@@ -34,7 +34,7 @@ pub(crate) struct AccessLog {
     connection: u64,
     started_at: Instant,
     response_at: Option<Instant>,
-    /// What the client says that the call is a part of.
+    /// The trace context that the client sent.
     pub(crate) trace: Option<Trace>,
     pub(crate) caller: Option<Caller>,
     pub(crate) function: Option<FunctionId>,
@@ -53,7 +53,7 @@ pub(crate) struct AccessLog {
     /// The `grpc-status` of the worker's response.
     pub(crate) grpc_status: Option<u8>,
     pub(crate) attempts: u32,
-    /// The number of the tunnel that the last attempt went over, as that tunnel's own line has it.
+    /// The number of the last attempt's tunnel, as in that tunnel's own log line.
     pub(crate) tunnel: Option<u64>,
     span: Span,
 }
@@ -61,15 +61,15 @@ pub(crate) struct AccessLog {
 /// How an attempt ended.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum End {
-    /// Both directions came to their ends.
+    /// Both directions completed.
     Whole(StatusCode),
     /// The client reset the stream or left.
     Cancelled,
-    /// The worker reset the stream; so did we.
+    /// The worker reset the stream, and the reset was forwarded.
     WorkerReset(Reason),
     /// The tunnel broke before any response; nothing was sent to the client.
     Failed {
-        /// The worker has surely not acted on it: another attempt is safe.
+        /// The worker has certainly not processed the call, so a retry is safe.
         again: bool,
     },
     /// The tunnel broke after the response had begun: the client's stream was reset (C-ERR-10).
@@ -80,18 +80,18 @@ pub(crate) enum End {
 
 /// How a call ended, for the log and the counters.
 pub(crate) enum Ending {
-    /// Answered here: health, info, an absorbed call.
+    /// The node responded itself: health, info, or an absorbed call.
     Here,
-    /// Carried to some end.
+    /// The call was forwarded to a worker.
     Carried(End),
-    /// A fault was reported.
+    /// The node responded with an error.
     Fault(Fault),
-    /// The client left before there was anything to carry.
+    /// The client left before the call was forwarded.
     LeftEarly,
 }
 
 impl AccessLog {
-    /// Starts the entry of a call whose head has arrived.
+    /// Starts the entry of a call whose headers have arrived.
     pub(crate) fn start(connection: u64, request: &request::Parts) -> Self {
         Self {
             connection,
@@ -114,12 +114,12 @@ impl AccessLog {
         }
     }
 
-    /// When the call's head arrived.
+    /// When the request headers arrived.
     pub(crate) fn started_at(&self) -> Instant {
         self.started_at
     }
 
-    /// Notes that the call goes to its worker by this tunnel, and makes what the worker does a part of the call's span.
+    /// Records an attempt over `tunnel`, and propagates the call's span to the worker in `headers`.
     pub(crate) fn sent(&mut self, tunnel: u64, headers: &mut HeaderMap) {
         self.attempts += 1;
         self.tunnel = Some(tunnel);
@@ -136,12 +136,12 @@ impl AccessLog {
         self.queued = self.queued.map(|before| before + time);
     }
 
-    /// Notes the beginning of the worker's answer.
+    /// Records the start of the worker's response.
     pub(crate) fn response_started(&mut self) {
         self.response_at = Some(clock::now());
     }
 
-    /// Counts and logs a call that is over. `bytes` went to the worker and to the client.
+    /// Counts and logs a finished call. `bytes` are those sent to the worker and to the client.
     pub(crate) fn finish(
         mut self,
         request: &request::Parts,
@@ -211,7 +211,7 @@ impl AccessLog {
         let problem = failed_at
             .as_ref()
             .and_then(|worker| Some(Box::new(worker.problem()?)));
-        // A copy: the head's own bytes would keep its connection's buffer.
+        // Copied, because the originals would keep the connection's read buffer allocated.
         let (both, between) = ([method, path].concat(), method.len());
         log::defer(move || {
             let (method, path) = both.split_at(between);
@@ -273,7 +273,7 @@ impl AccessLog {
         }
     }
 
-    /// Tells its span what the log says. The names outside `pontoon.` are those of OpenTelemetry's conventions.
+    /// Sets the span's attributes. Names outside `pontoon.` follow OpenTelemetry's conventions.
     fn describe(&mut self, method: &str, path: &str, outcome: &'static str, ending: &Ending) {
         let span = &mut self.span;
         span.show("http.request.method", Some(method));

@@ -1,13 +1,13 @@
-//! How client connections end: a closed list, for the log and the metrics.
+//! The reasons why a client connection closes, for logs and metrics.
 
-/// How a connection ended.
+/// The reason why a client connection closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CloseReason {
-    /// The node had as many as it may have, so it was closed as soon as it was accepted.
+    /// The node was at its connection limit, and closed it immediately.
     TooMany,
-    /// It never spoke HTTP, or not in time.
+    /// The client did not start HTTP, or not in time.
     Mute,
-    /// Its PROXY header was missing, malformed, or not its to send.
+    /// Its PROXY header was missing, malformed, or not allowed from its address.
     Header,
     /// The client closed it while no call was open.
     Clean,
@@ -15,18 +15,18 @@ pub enum CloseReason {
     Idle,
     /// It broke, or was closed with open calls.
     Broken,
-    /// It did not answer a PING in time.
+    /// The client did not acknowledge a PING in time.
     Silent,
-    /// Its client gave up too many calls too fast, or sent too many frames that serve no call.
+    /// The client cancelled too many calls too fast, or sent too many frames that serve no call.
     Flood,
-    /// A head was begun and not completed in time.
+    /// Request headers were not completed in time.
     SlowHead,
-    /// The node left.
+    /// The node was draining.
     Drained,
 }
 
 impl CloseReason {
-    /// All of them, in their order.
+    /// All variants, in declaration order.
     pub const ALL: [CloseReason; 10] = [
         CloseReason::TooMany,
         CloseReason::Mute,

@@ -1,5 +1,5 @@
-//! What this node counts of its client side, and how `/metrics` shows
-//! them. What each series means to an operator is in `docs/reference/metrics.md`.
+//! Counters of client connections and calls, and their rendering for `/metrics`. `docs/reference/metrics.md` explains
+//! each series.
 
 use super::close::CloseReason;
 use super::traffic::Traffic;
@@ -10,7 +10,7 @@ use pontoon_proto::fault::Fault;
 use pontoon_proto::head::Ignored;
 use std::sync::Arc;
 
-/// The counts of one node.
+/// The client-side counters of one node.
 #[derive(Debug, Default)]
 pub struct Counters {
     /// Client connections that are open (gauge).
@@ -28,19 +28,19 @@ pub struct Counters {
     pub calls_retried: Counter,
     /// Calls cancelled by their client.
     pub calls_cancelled: Counter,
-    /// Calls that broke after their answer had begun (C-ERR-10).
+    /// Calls that failed after their response had started (C-ERR-10).
     pub calls_broken: Counter,
     /// Calls without a session that were not logged one by one.
     pub calls_unlogged: Counter,
-    /// Request body bytes carried.
+    /// Request body bytes forwarded.
     pub bytes_up: Counter,
-    /// Response body bytes carried.
+    /// Response body bytes forwarded.
     pub bytes_down: Counter,
-    /// Request ids that are no UUIDs.
+    /// Request ids that were not UUIDs.
     pub malformed_request_ids: Counter,
     /// Reconnect windows, absorb values and timeouts that were malformed.
     pub malformed_options: Counter,
-    /// The keys that were used lately.
+    /// The recently used keys.
     pub key_uses: Arc<KeyUses>,
     faults: [Counter; Fault::ALL.len()],
     pub(crate) traffic: Traffic,
@@ -60,24 +60,24 @@ impl Counters {
         self.closed[reason as usize].add();
     }
 
-    /// How many client connections have ended so.
+    /// Number of client connections closed for `reason`.
     pub fn closes(&self, reason: CloseReason) -> u64 {
         self.closed[reason as usize].get()
     }
 
-    /// Counts a fault.
+    /// Counts an error response.
     pub fn fault(&self, fault: Fault) {
         self.faults[fault.place()].add();
     }
 
-    /// Every fault with its count, zeros included, so that every label exists from the start.
+    /// Every kind of error with its count, including zeros, so that every label exists from the start.
     pub fn faults(&self) -> impl Iterator<Item = (Fault, u64)> {
         Fault::ALL
             .into_iter()
             .map(|fault| (fault, self.faults[fault.place()].get()))
     }
 
-    /// Counts the values of a head that were ignored.
+    /// Counts the malformed header values that were ignored.
     pub fn ignored(&self, ignored: Ignored) {
         if ignored.request_id {
             self.malformed_request_ids.add();
@@ -90,14 +90,14 @@ impl Counters {
     }
 }
 
-/// What is written once for a family: its name, its type and its help.
+/// A metric family's name, type and help text.
 type Family = (&'static str, &'static str, &'static str);
 
-/// The names that existing dashboards read go without it; see [`PREFIX`].
+/// The prefix of all metrics except those that existing dashboards read; see [`PREFIX`].
 const OURS: &str = "pontoon_";
 
 impl Counters {
-    /// Writes all of it as metrics. Every label value is there from the start.
+    /// Renders the counters as Prometheus metrics, including series that are still zero.
     pub fn render(&self, out: &mut String) {
         let kept: [(Family, u64); 3] = [
             (

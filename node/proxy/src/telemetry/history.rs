@@ -417,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn k_cls_1_a_tunnel_that_broke_because_its_session_ended_says_so() {
+    fn k_cls_1_tunnel_broken_by_session_end_is_relabelled() {
         let history = History::default();
         let close = |number, reason| {
             let close = Close::from(reason);
@@ -495,7 +495,7 @@ mod tests {
     }
 
     #[test]
-    fn o_why_1_what_is_remembered_is_as_small_as_the_bound_says() {
+    fn o_why_1_entry_sizes_match_the_documented_limit() {
         let sizes = [
             size_of::<(Instant, Closed)>(),
             size_of::<(Instant, Visit)>(),
@@ -505,7 +505,7 @@ mod tests {
     }
 
     #[test]
-    fn o_why_1_all_that_is_known_of_a_session_is_told_and_nothing_of_others() {
+    fn o_why_1_query_returns_all_and_only_the_sessions_entries() {
         let history = History::default();
         for number in [1, 2] {
             let (id, client) = (session(number), IpAddr::from([192, 0, 2, number]));

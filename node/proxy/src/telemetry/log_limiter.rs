@@ -11,13 +11,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Lines of one kind in a [`SPAN`], not counting the one that says how many more there were.
+/// Maximum number of lines of one kind per [`SPAN`], excluding the summary.
 ///
-/// Enough to see who does it. A flood of one kind then writes 4 lines of about 400 bytes a second,
-/// 140 MB a day.
+/// That is enough to identify the sender. A flood of one kind then writes 4 lines of about 400 bytes a second, 140 MB a
+/// day.
 const LINES: u32 = 3;
 
-/// The time in which so many lines may be written, and after which the rest is summed up.
+/// The rate limit's interval, after which suppressed lines are summarized.
 const SPAN: Duration = Duration::from_secs(1);
 
 /// Limits the access log of a node.
@@ -25,9 +25,9 @@ const SPAN: Duration = Duration::from_secs(1);
 pub struct LogLimiter {
     /// Keyed by the way in which a call without a session ended.
     filter: RepeatFilter<&'static str>,
-    /// The share of calls that are logged, of those that came to their end.
+    /// The fraction of completed calls that are logged.
     share: f64,
-    /// How many these were.
+    /// Number of completed calls so far.
     whole: AtomicU64,
 }
 
@@ -38,7 +38,7 @@ impl Default for LogLimiter {
 }
 
 impl LogLimiter {
-    /// Logs this share of the calls that come to their end.
+    /// Logs the fraction `share` of completed calls.
     pub fn new(share: f64) -> Self {
         Self {
             filter: RepeatFilter::every(SPAN).with_burst(LINES),
@@ -47,7 +47,7 @@ impl LogLimiter {
         }
     }
 
-    /// Whether a call that came to its end is one of the share: every hundredth, for one of 0.01.
+    /// Whether to log this completed call. With a share of 0.01, every hundredth is logged.
     pub(crate) fn samples(&self) -> bool {
         if self.share >= 1.0 {
             return true;
@@ -56,7 +56,7 @@ impl LogLimiter {
         (before * self.share).floor() < ((before + 1.0) * self.share).floor()
     }
 
-    /// Whether a call that ended in this way gets its own line; if not, it is part of a sum that follows.
+    /// Whether a call with this ending gets its own line. If not, it is counted in a later summary.
     pub(crate) fn allows(self: &Arc<Self>, ending: &'static str, counters: &Counters) -> bool {
         let suppressed = self.filter.suppress(&ending, "");
         if suppressed == 0 {
@@ -69,7 +69,7 @@ impl LogLimiter {
                 tokio::time::sleep(SPAN).await;
                 let calls = log_limiter.filter.take_suppressed(&ending);
                 tracing::info!(
-                    // It completes what collectors count by the lines of single calls, so it stays.
+                    // This target must not change: log collectors add these summaries to their counts of call lines.
                     target: "pontoon::call::chatter",
                     ending,
                     calls,
@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_the_calls_that_came_to_their_end_a_share_is_logged() {
+    fn completed_calls_are_sampled() {
         for (share, logged) in [(1.0, 1000), (0.25, 250), (0.01, 10), (0.0, 0)] {
             let limiter = LogLimiter::new(share);
             let lines = (0..1000).filter(|_| limiter.samples()).count();
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn kinds_are_bounded_apart_and_what_has_no_line_is_counted() {
+    async fn kinds_are_limited_separately_and_suppressed_lines_counted() {
         let log_limiter = Arc::new(LogLimiter::default());
         let counters = Counters::default();
         let mut said = 0;

@@ -16,8 +16,8 @@ use tokio::time::Instant;
 /// A function's series is removed after this long without a new session.
 const SERIES_EXPIRE: Duration = Duration::from_secs(6 * 60 * 60);
 
-/// Functions with a series of their own at one time; a series is about 200 bytes here and in each
-/// scrape, so a full table is 2 MB. Beyond it, new functions are not counted one by one.
+/// Maximum number of functions with their own series. Each takes about 200 bytes in memory and per scrape, 2 MB in
+/// total. Further functions are not counted separately.
 const FUNCTIONS_MAX: usize = 10_000;
 
 /// The results of a CONNECT on the worker port (K-CON-2): the label between nodes, and the label on the metric.
