@@ -1,9 +1,9 @@
-//! What a group's leader does for its membership, its timing, and its own place.
+//! The autopilot: a group's leader adjusts the membership and the timing profile, and transfers leadership.
 //!
-//! [`plan`] decides ●, from what the leader sees; this file sees and does. Each step is conditional on
-//! the membership and the leadership that it was decided under, so that a leader that was paused in
-//! between changes nothing (H-30). Steps are lines in the log and in the catalog's audit trail.
-//! [`watch`] notices who is dead and how far apart the regions are.
+//! [`plan`] is the pure decision; this file collects its input and executes the step. Each step is conditional on the
+//! membership and leadership under which it was decided, so a leader that was paused in between changes nothing (H-30). Steps
+//! are logged, and recorded in the catalog's audit trail. [`watch`] detects dead nodes and measures the distances between
+//! regions.
 
 mod plan;
 mod quiet;
@@ -29,38 +29,37 @@ use std::time::Duration;
 /// Interval of the autopilot's steps.
 pub(crate) const EVERY: Duration = Duration::from_millis(500);
 
-/// Time after which a new leader acts: by then it has heard of everybody who lives, because nodes
-/// beat once a second.
+/// Delay before a new leader acts. Nodes send a heartbeat every second, so by then it has one from every live node.
 const SETTLED: Duration = Duration::from_secs(3);
 
-/// The longest round trip for the short timing. Its elections may follow each other after 150 ms, in which two rounds of votes
-/// must be over, with a sync each: 2 (25 + 10) < 150, on a machine that is twice as slow.
+/// Maximum round-trip time for switching to `lan` timing. Its elections may be 150 ms apart, and must fit two rounds of votes
+/// with a sync each, even on a machine that is twice as slow: 2 × 2 × (25 + 10) < 150.
 const LAN_MAX: Duration = Duration::from_millis(25);
 
-/// Beyond this the short timing is unsafe to keep; between the two it stays as it is.
+/// Round-trip time above which `lan` timing is unsafe. Between the two limits, the timing stays unchanged.
 const LAN_LIMIT: Duration = Duration::from_millis(30);
 
 /// How long a node must have led a group before it shortens the timing. After a switch to `wan`, [`Quiet`] applies too.
 const SHORTEN_AFTER: Duration = Duration::from_secs(10);
 
-/// Maximum time that a member takes to start again in its turn before it counts as lost: reading a
-/// million sessions takes 6 s on a busy machine.
+/// Maximum time for a member to restart in its turn before it counts as lost. Loading a million sessions takes 6 s on a busy
+/// machine.
 const TURN_MAX: Duration = Duration::from_secs(30);
 
-/// Timeout for a step's line in the audit trail, which is tried once.
+/// Timeout for recording a step in the audit trail, which is not retried.
 const NOTE: Duration = Duration::from_secs(5);
 
-/// What the autopilot needs to know besides the group.
+/// The autopilot's inputs besides the group.
 pub(crate) struct Context<'a> {
     pub(crate) catalog: &'a Group<Catalog>,
-    /// The nodes that the configuration names, with their regions; the catalog may not know all yet.
+    /// The initial members from the configuration, with their regions. The catalog may not list all of them yet.
     pub(crate) founders: &'a [NodeLocation],
     pub(crate) distance: &'a Distance,
     /// The timing is fixed by configuration.
     pub(crate) fixed: bool,
 }
 
-/// What is meant to be true of one group.
+/// The desired settings of one group.
 pub(crate) struct Target {
     pub(crate) home: Option<RegionId>,
     pub(crate) survive: Survive,
@@ -68,7 +67,7 @@ pub(crate) struct Target {
     pace: Pace,
 }
 
-/// Looks once, and takes at most one step, when this node leads the group.
+/// Takes at most one step, if this node leads the group.
 pub(crate) async fn step<M: Machine>(group: &Group<M>, context: &Context<'_>, quiet: &mut Quiet) {
     let core = group.core();
     let state = context.catalog.state();
@@ -89,7 +88,7 @@ pub(crate) async fn step<M: Machine>(group: &Group<M>, context: &Context<'_>, qu
     if fits_lan && (!is_quiet || led.is_some_and(|led| led < SHORTEN_AFTER)) {
         view.fitting = None;
     }
-    // A node that is told to leave does so while memberships may not change, too: this changes none.
+    // A leaving node transfers leadership even if the autopilot is off, since that changes no membership.
     let leaving = core.beats.leaving();
     let may =
         |step: &Step| state.settings().autopilot || leaving && matches!(step, Step::HandOver(_));
@@ -118,7 +117,7 @@ pub(crate) async fn step<M: Machine>(group: &Group<M>, context: &Context<'_>, qu
     }
 }
 
-/// A command with the time of day, for the audit trail.
+/// Adds the wall-clock time to a command, for the audit trail.
 pub(crate) fn dated(state: &Catalog, command: catalog::Command) -> catalog::Command {
     let origin = catalog::Origin {
         unix_ms: clock::unix_ms(),
@@ -242,7 +241,7 @@ fn pace(group: GroupId, state: &Catalog) -> Option<Pace> {
     }
 }
 
-/// What the catalog wants of a group; none once its region is gone.
+/// The catalog's settings for a group; `None` if its region was removed.
 pub(crate) fn target(group: GroupId, state: &Catalog) -> Option<Target> {
     match group {
         GroupId::Catalog => Some(Target {
@@ -263,8 +262,8 @@ pub(crate) fn target(group: GroupId, state: &Catalog) -> Option<Target> {
     }
 }
 
-/// The timing that fits the round trips from this node to those that vote or shall. A dead one among them has
-/// no round trip: nothing is shortened before it is back or replaced.
+/// The timing to switch to, given the round-trip times to the current and desired voters. A dead voter has no measurement, so
+/// the group does not switch to `lan` until it is back or replaced.
 fn fitting(
     voters: &BTreeSet<NodeId>,
     me: NodeId,
@@ -279,9 +278,9 @@ fn fitting(
     fits(&distances.collect::<Vec<_>>(), now)
 }
 
-/// Another timing than the present one, if these round trips want it. One that is long wants the long
-/// timing, whatever is not known yet; the short one wants to know all of them, and that it will fit the
-/// next leader too: between two others a round trip is no longer than both of theirs to this node together.
+/// The timing to switch to, if these round-trip times call for a change. One long round trip selects `wan`, even if others are
+/// unknown. `lan` requires all of them, and must also suit the next leader: the round trip between two other nodes is at most
+/// the sum of theirs to this node.
 fn fits(distances: &[Option<Duration>], now: Pace) -> Option<Pace> {
     let mut known: Vec<Duration> = distances.iter().flatten().copied().collect();
     known.sort_unstable_by(|one, other| other.cmp(one));
@@ -295,7 +294,7 @@ fn fits(distances: &[Option<Duration>], now: Pace) -> Option<Pace> {
     }
 }
 
-/// What a group is called.
+/// A group's display name.
 pub(crate) fn name_of(group: GroupId, state: &Catalog) -> String {
     match group {
         GroupId::Catalog => "catalog".to_owned(),
@@ -331,14 +330,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_long_way_wants_the_long_timing_while_others_are_not_known() {
+    fn one_long_round_trip_selects_wan_even_if_others_are_unknown() {
         let ms = |ms| Some(Duration::from_millis(ms));
         assert_eq!(fits(&[ms(70), None], Pace::Lan), Some(Pace::Wan));
         assert_eq!(fits(&[ms(1), None], Pace::Lan), None);
         assert_eq!(fits(&[ms(1), None], Pace::Wan), None);
         assert_eq!(fits(&[ms(1), ms(2)], Pace::Wan), Some(Pace::Lan));
         assert_eq!(fits(&[ms(20), ms(1)], Pace::Wan), Some(Pace::Lan));
-        // In the middle between two that are far from each other.
+        // This node is midway between two that are far apart.
         assert_eq!(fits(&[ms(20), ms(1), ms(20)], Pace::Wan), None);
         assert_eq!(fits(&[ms(28)], Pace::Lan), None);
         assert_eq!(fits(&[ms(28)], Pace::Wan), None);

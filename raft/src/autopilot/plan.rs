@@ -1,8 +1,8 @@
-//! What a group's leader does next for its membership: a pure function of what it sees.
+//! Chooses the autopilot's next step, as a pure function of the leader's view of its group.
 //!
-//! One step at a time, each from the membership as it is then. The order says what matters most:
-//! finish what was begun, make the timing safe, let go of who is gone, let in who is new, move voters,
-//! and last bring the leader home.
+//! Each step is computed from the current membership. In order of priority: finish a pending change of voters, make the timing
+//! safe, transfer leadership if this node is leaving, drop obsolete learners, add new ones, move voters, switch to `lan`
+//! timing, and move leadership to the home region.
 
 use crate::catalog::command::Standing;
 use crate::maps::SortedMap;
@@ -11,11 +11,10 @@ use crate::placement::{Placement, failure_tolerance};
 use pontoon_proto::id::{NodeId, RegionId};
 use std::collections::BTreeSet;
 
-/// A learner that lacks fewer entries is caught up: a second's worth at full load, which is sent in
-/// a few messages.
+/// A learner that lags by at most this many entries is caught up. That is one second at full load, and takes a few messages.
 const BEHIND_MAX: u64 = 2_000;
 
-/// What a leader sees.
+/// The leader's view of its group and the cluster.
 #[derive(Clone, Debug)]
 pub(crate) struct View {
     /// This member, which leads.
@@ -29,48 +28,47 @@ pub(crate) struct View {
     pub(crate) caught_up: BTreeSet<u64>,
     /// All nodes of the cluster, removed ones included.
     pub(crate) seats: SortedMap<NodeId, Seat>,
-    /// Who shall vote, dead nodes passed over.
+    /// The desired placement, without dead nodes.
     pub(crate) desired: Placement,
-    /// Who would vote if nobody were dead.
+    /// The placement if no node were dead.
     pub(crate) intended: Placement,
-    /// How patient the group is meant to be, by the catalog.
+    /// The group's timing according to the catalog.
     pub(crate) pace: Pace,
-    /// How patient it had better be, by the measured round trips; none when that can't be said, or is
-    /// fixed by configuration.
+    /// The timing that the measured round trips call for. `None` if it is unchanged, unknown, or fixed by configuration.
     pub(crate) fitting: Option<Pace>,
-    /// Nodes that were given their turn and never took it: nobody waits for them any more.
+    /// Nodes that did not restart in their turn, and are no longer waited for.
     pub(crate) overdue: Vec<NodeId>,
 }
 
-/// What a leader knows of one node.
+/// The leader's view of one node.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Seat {
     pub(crate) region: RegionId,
     pub(crate) standing: Standing,
-    /// Which member it is, and how patient, while it is heard of.
+    /// The member id and timing from its heartbeat, if that is recent.
     pub(crate) heard: Option<(u64, Pace)>,
-    /// It is about to leave, and leads only where nobody else can.
+    /// The node is about to leave, and leads only if no other voter can.
     pub(crate) leaving: bool,
-    /// Whether its round trip allows the short timing, while that is known.
+    /// Whether its round-trip time allows `lan` timing, if known.
     pub(crate) near: Option<bool>,
 }
 
-/// One step.
+/// An action of the autopilot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// A change of voters that was begun is finished.
+    /// Finish a pending change of voters.
     Settle,
-    /// A member listens from now on.
+    /// Add a learner.
     Add(u64),
-    /// A learner goes.
+    /// Remove a learner.
     Drop(u64),
-    /// Other voters.
+    /// Change the voter set.
     Vote(BTreeSet<u64>),
-    /// Another voter leads.
+    /// Transfer leadership to this voter.
     HandOver(u64),
-    /// Another timing is written down.
+    /// Record a new timing in the catalog.
     Pace(Pace),
-    /// It is this node's turn to start again with the timing that is written down.
+    /// Give this node its turn to restart its replica with the catalog's timing.
     Turn(NodeId),
 }
 
@@ -93,21 +91,20 @@ pub(crate) fn next(view: &View) -> Option<Step> {
         .or_else(|| view.go_home(voters))
 }
 
-/// Who may start again beside any other step: one that did not when it was its turn.
+/// A node that missed its turn, and may restart concurrently with any other step.
 pub(crate) fn spare_turn(view: &View) -> Option<NodeId> {
     let waits = view.voters.iter().any(|voters| view.waits_for_all(voters));
     view.overdue.first().copied().filter(|_| !waits)
 }
 
 impl View {
-    /// Whether nobody may start again now. The short timing is worth no moment without a quorum: it waits until
-    /// everybody is there.
+    /// Whether restarts must wait. Switching to `lan` is not worth losing the quorum, so it requires all voters to be live.
     fn waits_for_all(&self, voters: &BTreeSet<u64>) -> bool {
         self.pace == Pace::Lan && !voters.iter().all(|member| self.lives(*member))
     }
 
-    /// Lets the members that have another timing than the one written down start again, one at a
-    /// time, this one last. Voters don't move before all have it (H-28).
+    /// Restarts the members whose timing differs from the catalog's, one at a time, the leader last. Voters don't change until
+    /// all have it (H-28).
     fn turn(&self, voters: &BTreeSet<u64>) -> Option<Step> {
         if self.waits_for_all(voters) {
             return None;
@@ -134,7 +131,7 @@ impl View {
         late.first().map(|member| Step::Turn(node_of(*member)))
     }
 
-    /// A leader that is about to leave lets another voter lead that is not.
+    /// Transfers leadership from a leaving node to a voter that stays.
     fn leave(&self, voters: &BTreeSet<u64>) -> Option<Step> {
         if !self.is_leaving(self.me) {
             return None;
@@ -148,14 +145,14 @@ impl View {
         seat.is_some_and(|seat| seat.leaving)
     }
 
-    /// Those of which nobody knows that they are about to leave.
+    /// The members that are not known to be leaving.
     fn staying(&self, of: &BTreeSet<u64>) -> BTreeSet<u64> {
         let staying = of.iter().filter(|member| !self.is_leaving(**member));
         staying.copied().collect()
     }
 
-    /// A learner that has no business here: its node left, is dead, or came back as another member. The catalog keeps one that
-    /// was removed until it has ended, because it learns of that from the catalog's entries.
+    /// Drops a learner whose node was removed, is dead, or rejoined as a new member. The catalog keeps a removed node until it
+    /// has exited, because the node learns of its removal from the catalog's entries.
     fn drop_learner(&self) -> Option<Step> {
         let gone = |member: &&u64| match self.seats.get(&node_of(**member)) {
             None => true,
@@ -170,8 +167,8 @@ impl View {
         self.learners.iter().find(gone).copied().map(Step::Drop)
     }
 
-    /// A responsive node that the group does not have. The catalog also adds a removed one: it was down or still joining at its
-    /// removal, and exits only once it has applied that entry.
+    /// Adds a responsive node that is not in the group. The catalog also adds a removed one: it was down or still joining at
+    /// its removal, and exits only once it has applied that entry.
     fn add_learner(&self, voters: &BTreeSet<u64>) -> Option<Step> {
         self.seats
             .values()
@@ -186,7 +183,7 @@ impl View {
             .map(Step::Add)
     }
 
-    /// Moves the voters towards those that are wanted: by an exchange, else by more, else by fewer.
+    /// Moves the voter set towards the desired one. Prefers swapping voters, then adding, then removing.
     fn vote(&self, voters: &BTreeSet<u64>) -> Option<Step> {
         let wanted = self.wanted(voters);
         if wanted.is_empty() {
@@ -198,7 +195,7 @@ impl View {
             .filter(|member| self.learners.contains(member) && self.caught_up.contains(member))
             .collect();
         if self.pace == Pace::Lan {
-            // One vote that is far away, and elections may never end.
+            // With `lan` timing, one remote voter can keep elections from ever finishing.
             if more.iter().any(|member| self.near(*member) == Some(false)) {
                 return Some(Step::Pace(Pace::Wan));
             }
@@ -217,12 +214,12 @@ impl View {
             })
     }
 
-    /// Whether a member is near enough for the short timing, if that is known.
+    /// Whether a member is near enough for `lan` timing, if known.
     fn near(&self, member: u64) -> Option<bool> {
         self.seats.get(&node_of(member))?.near
     }
 
-    /// A leader that won't vote any more lets one of those that stay lead first.
+    /// Changes the voters to `next`. A leader that is not among them first transfers leadership to a remaining voter.
     fn leave_first(&self, voters: &BTreeSet<u64>, next: BTreeSet<u64>) -> Option<Step> {
         if next.contains(&self.me) {
             return Some(Step::Vote(next));
@@ -231,8 +228,7 @@ impl View {
         self.successor(&staying).map(Step::HandOver)
     }
 
-    /// The members that shall vote: each wanted node as the member that it is now. No voter goes before
-    /// the node that is to have its place is heard of.
+    /// The current member ids of the desired voters. A voter stays until the node that replaces it has sent a heartbeat.
     fn wanted(&self, voters: &BTreeSet<u64>) -> BTreeSet<u64> {
         let now: SortedMap<NodeId, u64> = voters.iter().map(|one| (node_of(*one), *one)).collect();
         let removed = |node: &NodeId| self.standing(node) == Standing::Removed;
@@ -249,11 +245,12 @@ impl View {
             member.is_none()
         });
         let region = |node: &NodeId| self.seats.get(node).map(|seat| seat.region);
-        // One of the same region first, also one that is silent for a moment, then one of the region with the
-        // fewest: as many regions as before may be lost. A dead one is better than none: with its log it may come back.
+        // Prefer a stand-in from the same region, even a briefly unresponsive one, then one from the region with the fewest
+        // voters, so that the group tolerates as many region failures as before. A dead voter is better than none: it may
+        // return with its log.
         let away = |member: u64| match self.seats.get(&node_of(member)) {
             _ if self.lives(member) => 0,
-            // Not one whose node came back as another member.
+            // Excludes a member whose node has rejoined under a new id.
             Some(seat) if seat.standing == Standing::Member && seat.heard.is_none() => 1,
             _ => 2,
         };
@@ -279,9 +276,9 @@ impl View {
         wanted
     }
 
-    /// Who votes while deaths alone would make the group smaller, because fewer copies are no repair: as many as
-    /// are meant to. Living voters stay. Then come those that are desired, then others, as long as no region gets
-    /// more than its share. Dead voters are left only for want of anybody else.
+    /// The voters to use if dead nodes alone would shrink the group. Keeps the intended size, because fewer copies repair
+    /// nothing. Live voters stay; then come the desired ones, then other nodes up to each region's share. Dead voters stay only
+    /// as a last resort.
     fn refilled(&self, voters: BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         let region = |node: &NodeId| self.seats.get(node).map(|seat| seat.region);
         let mut shares: SortedMap<_, usize> = SortedMap::default();
@@ -313,28 +310,28 @@ impl View {
         nodes
     }
 
-    /// What the catalog says of a node; removed is also who it does not know.
+    /// A node's standing in the catalog. Unknown nodes count as removed.
     fn standing(&self, node: &NodeId) -> Standing {
         let seat = self.seats.get(node);
         seat.map_or(Standing::Removed, |seat| seat.standing)
     }
 
-    /// Voters that are not wanted, those that help least first.
+    /// The voters to remove: unresponsive ones first, the leader last.
     fn leavers(&self, voters: &BTreeSet<u64>, wanted: &BTreeSet<u64>) -> Vec<u64> {
         let mut leavers: Vec<u64> = voters.difference(wanted).copied().collect();
         leavers.sort_by_key(|member| (self.lives(*member), *member == self.me, *member));
         leavers
     }
 
-    /// Whether a member is heard of.
+    /// Whether a member has sent a recent heartbeat.
     fn lives(&self, member: u64) -> bool {
         let seat = self.seats.get(&node_of(member));
         let heard = seat.and_then(|seat| seat.heard);
         heard.is_some_and(|(heard, _)| heard == member)
     }
 
-    /// No step may lower what the group outlives now, nor how many have a copy of what it
-    /// acknowledges, below what is wanted in the end.
+    /// Whether a change of voters is safe. It must not reduce the fault tolerance, or the number of copies of a committed
+    /// entry, below both the current and the final value.
     fn is_safe(&self, from: &BTreeSet<u64>, to: &BTreeSet<u64>, wanted: &BTreeSet<u64>) -> bool {
         let tolerance = |set: &BTreeSet<u64>| failure_tolerance(set, |member| self.lives(*member));
         let copies = |set: &BTreeSet<u64>| set.len() / 2 + 1;
@@ -357,7 +354,7 @@ impl View {
         held.values().all(|count| 2 * count < set.len())
     }
 
-    /// A shorter timing, once the voters are where they belong.
+    /// Switches to `lan` timing, once the desired voters are in place.
     fn shorten(&self, voters: &BTreeSet<u64>) -> Option<Step> {
         let there =
             *voters == self.wanted(voters) && voters.iter().all(|member| self.lives(*member));
@@ -365,7 +362,7 @@ impl View {
         (there && shorter).then_some(Step::Pace(Pace::Lan))
     }
 
-    /// Brings the leader home.
+    /// Transfers leadership to the home region.
     fn go_home(&self, voters: &BTreeSet<u64>) -> Option<Step> {
         let home = self.home?;
         let at_home = |member: u64| {
@@ -380,14 +377,15 @@ impl View {
         self.successor(&there).map(Step::HandOver)
     }
 
-    /// Whether a member is heard of with the timing that is written down.
+    /// Whether a member's recent heartbeat reports the catalog's timing.
     fn has_pace(&self, member: u64) -> bool {
         let seat = self.seats.get(&node_of(member));
         seat.is_some_and(|seat| seat.heard == Some((member, self.pace)))
     }
 
-    /// Who can lead next, of these: alive, caught up, with the timing that is written down or a longer one, whose
-    /// heartbeats are still soon enough for the others; if possible one that stays, with that timing, at home.
+    /// Picks the next leader from `of`. It must be live and caught up, and use the catalog's timing or `wan`, whose heartbeats
+    /// are still frequent enough for the others. Prefers one that is not leaving, then one with the catalog's timing, then one
+    /// at home.
     fn successor(&self, of: &BTreeSet<u64>) -> Option<u64> {
         let fit = |member: &&u64| {
             let Some(seat) = self.seats.get(&node_of(**member)) else {
@@ -415,11 +413,10 @@ impl View {
     }
 }
 
-/// The changes that may come next, those that are tried first in front: exchanges, then more voters,
-/// then fewer.
+/// The candidate changes as (added, removed) voters, in order of preference: swaps, additions, removals.
 ///
-/// An even number of voters outlives no more than one fewer does, so an odd one grows and shrinks by
-/// two; by one only where one is all that there is, and never while two more are wanted.
+/// An even number of voters tolerates no more failures than one fewer, so an odd set grows and shrinks by two. It changes by
+/// one only if there is a single candidate, and never grows by one while two more are wanted.
 fn steps(more: &[u64], fewer: &[u64], odd: bool, growing: bool) -> Vec<(Vec<u64>, Vec<u64>)> {
     let mut steps = Vec::new();
     for come in more {

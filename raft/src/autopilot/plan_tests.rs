@@ -1,11 +1,11 @@
-//! Situations of a leader, and the step that each calls for.
+//! Tests of the autopilot's planner: each builds a leader's view, and checks the steps that follow.
 
 use super::*;
 use crate::member::{Survive, member};
 use crate::placement::{NodeLocation, desired};
 use proptest::prelude::*;
 
-/// The member that a node is in its first life.
+/// A node's member id in its first life.
 fn m(node: u32) -> u64 {
     member(NodeId(node), 1, 0)
 }
@@ -14,7 +14,7 @@ fn set(nodes: &[u32]) -> BTreeSet<u64> {
     nodes.iter().map(|node| m(*node)).collect()
 }
 
-/// Three regions of three nodes: 1-3, 4-6, 7-9. Node 1 leads; everybody else listens and is well.
+/// Three regions of three healthy nodes: 1-3, 4-6, 7-9. Node 1 leads, and all nodes outside `voters` are learners.
 fn world(home: Option<u16>, survive: Survive, voters: &[u32]) -> View {
     let region = |node: u32| RegionId(((node - 1) / 3 + 1) as u16);
     let seats: SortedMap<NodeId, Seat> = (1..=9)
@@ -74,7 +74,7 @@ impl View {
         self.seats.get_mut(&NodeId(node)).unwrap()
     }
 
-    /// Takes steps until none is wanted; the voters after each.
+    /// Applies steps until there is none. Returns the voters after each change.
     fn settle(&mut self) -> Vec<Vec<u32>> {
         let mut history = Vec::new();
         for _ in 0..40 {
@@ -112,7 +112,7 @@ impl View {
 }
 
 #[test]
-fn a_group_where_it_belongs_is_left_alone() {
+fn correctly_placed_group_only_moves_its_leader_home() {
     let mut view = world(Some(1), Survive::Region, &[1, 2, 4, 5, 7]);
     assert_eq!(next(&view), None);
     view.me = m(4);
@@ -120,7 +120,7 @@ fn a_group_where_it_belongs_is_left_alone() {
 }
 
 #[test]
-fn a_group_that_was_born_with_one_voter_grows_by_odd_numbers() {
+fn single_voter_group_grows_by_odd_numbers() {
     let mut view = world(Some(1), Survive::Region, &[1]);
     assert_eq!(view.settle(), [vec![1, 2, 4], vec![1, 2, 4, 5, 7]]);
 }
@@ -135,7 +135,7 @@ fn a_learner_that_lags_is_waited_for() {
 }
 
 #[test]
-fn h_28_zone_to_region_spreads_voters_only_after_the_longer_timing_is_everywhere() {
+fn h_28_zone_to_region_spreads_voters_only_after_all_use_wan_timing() {
     let mut view = world(Some(1), Survive::Region, &[1, 2, 3]);
     view.pace = Pace::Lan;
     for node in 1..=9 {
@@ -153,7 +153,7 @@ fn h_28_zone_to_region_spreads_voters_only_after_the_longer_timing_is_everywhere
         seat.heard = seat.heard.map(|(member, _)| (member, Pace::Wan));
         assert!(node <= 9);
     }
-    // The leader lets another one lead before it starts again.
+    // The leader transfers leadership before it restarts.
     let Some(Step::HandOver(other)) = next(&view) else {
         panic!("{:?}", next(&view));
     };
@@ -169,7 +169,7 @@ fn h_28_zone_to_region_spreads_voters_only_after_the_longer_timing_is_everywhere
 }
 
 #[test]
-fn h_28_region_to_zone_shortens_the_timing_only_after_the_voters_have_gathered() {
+fn h_28_region_to_zone_switches_to_lan_only_after_voters_have_moved() {
     let mut view = world(Some(1), Survive::Zone, &[1, 2, 4, 5, 7]);
     view.fitting = Some(Pace::Lan);
     assert_eq!(next(&view), Some(Step::Vote(set(&[1, 2, 3, 5, 7]))));
@@ -188,14 +188,14 @@ fn a_dead_voter_is_replaced_and_a_region_never_gets_a_majority_by_it() {
 }
 
 #[test]
-fn silence_alone_moves_nobody() {
+fn unresponsive_voter_stays_until_it_is_marked_dead() {
     let mut view = world(Some(1), Survive::Region, &[1, 2, 4, 5, 7]);
     view.seat(5).heard = None;
     assert_eq!(next(&view), None);
 }
 
 #[test]
-fn h_30_a_voter_stays_until_the_node_that_is_to_replace_it_is_heard() {
+fn h_30_voter_stays_until_its_replacement_responds() {
     for (survive, voters, silent) in [
         (Survive::Region, &[1, 2, 4, 6, 7][..], 5),
         (Survive::Region, &[1, 4, 5, 7, 8][..], 2),
@@ -213,7 +213,7 @@ fn h_30_a_voter_stays_until_the_node_that_is_to_replace_it_is_heard() {
 }
 
 #[test]
-fn h_30_a_dead_voter_stays_until_the_node_that_is_to_replace_it_is_heard() {
+fn h_30_dead_voter_stays_until_its_replacement_responds() {
     for voters in [&[1, 4, 7][..], &[1, 2, 4, 5, 7]] {
         let mut view = world(None, Survive::Region, voters);
         view.seat(7).standing = Standing::Dead;
@@ -241,7 +241,7 @@ fn h_30_a_dead_voter_stays_until_the_node_that_is_to_replace_it_is_heard() {
 }
 
 #[test]
-fn deaths_without_a_replacement_leave_the_group_as_large_as_it_is() {
+fn dead_voters_without_replacement_do_not_shrink_the_group() {
     for voters in [&[1, 4, 7][..], &[1, 2, 4, 5, 7]] {
         let mut view = world(Some(1), Survive::Region, voters);
         view.seats.retain(|node, _| voters.contains(&node.0));
@@ -254,7 +254,7 @@ fn deaths_without_a_replacement_leave_the_group_as_large_as_it_is() {
 }
 
 #[test]
-fn a_lost_region_is_made_up_for_by_the_others_as_far_as_none_gets_too_many() {
+fn voters_of_a_lost_region_are_replaced_up_to_each_regions_share() {
     let mut view = world(Some(1), Survive::Region, &[1, 2, 4, 5, 7]);
     view.seats.retain(|node, _| ![3, 6, 9].contains(&node.0));
     view.learners = set(&[8]);
@@ -274,7 +274,7 @@ fn a_lost_region_is_made_up_for_by_the_others_as_far_as_none_gets_too_many() {
 }
 
 #[test]
-fn h_28_nobody_waits_for_ever_for_the_timing_of_one_that_can_not_learn_of_it() {
+fn h_28_node_that_misses_its_restart_turn_is_not_waited_for() {
     let mut view = world(Some(1), Survive::Region, &[1, 4, 7]);
     view.seats.retain(|node, _| [1, 4, 7, 8].contains(&node.0));
     view.learners = set(&[8]);
@@ -290,7 +290,7 @@ fn h_28_nobody_waits_for_ever_for_the_timing_of_one_that_can_not_learn_of_it() {
 }
 
 #[test]
-fn the_short_timing_waits_until_every_voter_is_there() {
+fn lan_timing_waits_until_every_voter_is_live() {
     let mut view = world(Some(1), Survive::Region, &[1, 4, 7]);
     view.seats.retain(|node, _| [1, 4, 7].contains(&node.0));
     view.learners.clear();
@@ -306,7 +306,7 @@ fn the_short_timing_waits_until_every_voter_is_there() {
     );
     view.overdue = vec![NodeId(4)];
     assert_eq!(spare_turn(&view), None);
-    // A leader that is about to leave needs nobody to start again first.
+    // A leaving leader does not wait for restarts.
     view.seat(1).leaving = true;
     assert_eq!(next(&view), Some(Step::HandOver(m(4))));
     view.seat(1).leaving = false;
@@ -316,7 +316,7 @@ fn the_short_timing_waits_until_every_voter_is_there() {
 }
 
 #[test]
-fn h_28_with_the_short_timing_nobody_gets_a_vote_whose_distance_is_unknown() {
+fn h_28_lan_group_promotes_no_node_of_unknown_distance() {
     let mut view = world(Some(1), Survive::Region, &[1]);
     view.seats.retain(|node, _| [1, 4, 7].contains(&node.0));
     view.learners = set(&[4, 7]);
@@ -335,7 +335,7 @@ fn h_28_with_the_short_timing_nobody_gets_a_vote_whose_distance_is_unknown() {
 }
 
 #[test]
-fn h_30_a_group_that_can_lose_nobody_is_still_repaired() {
+fn h_30_group_without_fault_tolerance_is_still_repaired() {
     let mut view = world(None, Survive::Region, &[1, 4, 7]);
     view.seats.retain(|node, _| [1, 2, 4, 7].contains(&node.0));
     view.learners = set(&[2]);
@@ -364,7 +364,7 @@ fn a_node_that_lost_its_log_votes_again_as_another_member() {
 }
 
 #[test]
-fn a_node_that_was_removed_hands_over_and_goes() {
+fn removed_leader_transfers_leadership_and_is_dropped() {
     let mut view = world(Some(1), Survive::Region, &[1, 2, 4, 5, 7]);
     view.seat(1).standing = Standing::Removed;
     view.place(Survive::Region);
@@ -376,7 +376,7 @@ fn a_node_that_was_removed_hands_over_and_goes() {
 }
 
 #[test]
-fn a_removed_node_listens_to_the_catalog_until_it_has_ended() {
+fn removed_node_stays_a_catalog_learner_until_it_exits() {
     let mut view = world(None, Survive::Region, &[1, 2, 4, 5, 7]);
     view.seat(9).standing = Standing::Removed;
     view.place(Survive::Region);
@@ -399,7 +399,7 @@ fn only_the_catalog_adds_a_removed_node_that_still_runs() {
 }
 
 #[test]
-fn h_23_a_recovered_group_goes_home_without_a_moment_on_one_voter_elsewhere() {
+fn h_23_recovered_group_grows_before_it_moves_home() {
     let mut view = world(Some(1), Survive::Zone, &[4]);
     view.me = m(4);
     for node in 1..=3 {
@@ -416,17 +416,17 @@ fn h_23_a_recovered_group_goes_home_without_a_moment_on_one_voter_elsewhere() {
 }
 
 #[test]
-fn what_a_leader_before_began_is_finished_first() {
+fn pending_voter_change_is_finished_first() {
     let mut view = world(Some(1), Survive::Region, &[1, 2, 4]);
     view.voters.push(set(&[1, 2, 5]));
     assert_eq!(next(&view), Some(Step::Settle));
 }
 
 proptest! {
-    /// From anywhere, with anybody dead: it comes to rest, and no step on the way makes the group
-    /// weaker than it was and is meant to be.
+    /// From any voters and dead nodes the plan converges, and no step lowers the fault tolerance below both the previous and
+    /// the final one.
     #[test]
-    fn h_30_no_step_lowers_what_the_group_outlives(
+    fn h_30_no_step_lowers_fault_tolerance(
         voters in proptest::sample::subsequence((1u32..=9).collect::<Vec<_>>(), 1..=5),
         dead in proptest::sample::subsequence(vec![4u32, 5, 6], 0..=3),
         silent in proptest::sample::subsequence(vec![3u32, 7, 8], 0..=2),
@@ -439,7 +439,7 @@ proptest! {
             view.seat(*node).standing = Standing::Dead;
             view.seat(*node).heard = None;
         }
-        // Back, or new, and not heard of in this group yet.
+        // These nodes are back or new, and have sent no heartbeat to this group yet.
         for node in &silent {
             view.seat(*node).heard = None;
             view.learners.remove(&m(*node));
@@ -473,7 +473,7 @@ proptest! {
 }
 
 #[test]
-fn o_drn_1_a_leader_that_leaves_hands_over_at_home_and_not_to_one_that_leaves_too() {
+fn o_drn_1_leaving_leader_prefers_a_home_voter_that_stays() {
     let mut view = world(Some(1), Survive::Region, &[1, 2, 4, 5, 7]);
     assert_eq!(next(&view), None);
     view.seat(1).leaving = true;
@@ -487,7 +487,7 @@ fn o_drn_1_a_leader_that_leaves_hands_over_at_home_and_not_to_one_that_leaves_to
 }
 
 #[test]
-fn o_drn_1_a_leader_away_from_home_does_not_go_where_everybody_leaves() {
+fn o_drn_1_leadership_does_not_move_home_to_leaving_nodes() {
     let mut view = world(Some(2), Survive::Region, &[1, 2, 4, 5, 7]);
     assert_eq!(next(&view), Some(Step::HandOver(m(4))));
     view.seat(4).leaving = true;

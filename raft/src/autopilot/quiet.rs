@@ -9,7 +9,7 @@ use std::time::Duration;
 /// How long the round trips must fit `lan` before the group returns to it.
 const QUIET_FOR: Duration = Duration::from_secs(600);
 
-/// One node's memory of one group's timing.
+/// Tracks one group's timing on one node.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Quiet {
     pace: Option<Pace>,

@@ -1,4 +1,4 @@
-//! What the catalog is told about the network: who is dead, and how far apart the regions are.
+//! Reports network observations to the catalog: dead nodes, and the distances between regions.
 
 use super::{Context, dated};
 use crate::catalog::Catalog;
@@ -13,15 +13,15 @@ use pontoon_proto::id::{NodeId, RegionId};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Timeout of a proposal, which is then made again.
+/// Timeout of a proposal, after which it is retried.
 const WITHIN: Duration = Duration::from_secs(5);
 
-/// Another order of regions must have been measured so often in a row, a second apart, before it is
-/// written down: half a minute outlasts a congested link.
+/// Number of consecutive measurements, a second apart, that must agree before a new order of regions is recorded. Half a minute
+/// outlasts transient congestion.
 const STEADY: u32 = 30;
 
-/// At the catalog's leader: marks nodes that have been silent for long as dead, and those that are
-/// heard again as alive, and raises the entry format when every build knows a newer one.
+/// Runs on the catalog's leader. Marks nodes as dead after `dead_after` without a heartbeat, and as alive when they respond
+/// again. Also raises the entry format once every node supports a newer one.
 pub(crate) async fn mark(catalog: &Group<Catalog>, dead_after: Duration) {
     if !catalog.leads() || !catalog.connected() {
         return;
@@ -33,14 +33,14 @@ pub(crate) async fn mark(catalog: &Group<Catalog>, dead_after: Duration) {
         };
         let dead = match node.standing {
             Standing::Member => silent >= dead_after,
-            // Two beats in a row: the same bound as elsewhere for being connected.
+            // Two consecutive heartbeats: the same limit that defines "connected" elsewhere.
             Standing::Dead => silent >= CONNECTED,
             Standing::Removed => continue,
         };
         if dead == (node.standing == Standing::Dead) {
             continue;
         }
-        // The catalog refuses a second region: no entry is spent on that.
+        // The catalog rejects dead nodes in a second region, so don't waste an entry.
         let elsewhere =
             |other: &NodeId| state.node(*other).is_some_and(|o| o.region != node.region);
         if dead && state.dead().iter().any(elsewhere) {
@@ -68,7 +68,7 @@ pub(crate) async fn mark(catalog: &Group<Catalog>, dead_after: Duration) {
             }
         }
     }
-    // One that was removed still votes until others have its places.
+    // A removed node still votes until it has been replaced.
     let reads = |node: &&Arc<Node>| {
         let silent = catalog.silent_for(node.at.node);
         node.standing != Standing::Removed || silent.is_some_and(|silent| silent < CONNECTED)
@@ -83,15 +83,15 @@ pub(crate) async fn mark(catalog: &Group<Catalog>, dead_after: Duration) {
     }
 }
 
-/// The order of regions from one group's home, as it settles.
+/// Debounces the measured order of regions by distance from one group's home.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Order {
-    /// The last order that was measured, and how often in a row.
+    /// The last measured order, and the number of consecutive times it was measured.
     seen: (Vec<RegionId>, u32),
 }
 
 impl Order {
-    /// At a group's leader at home: measures once, and writes another order down once it is steady.
+    /// Measures once, and records a changed order when it is stable. Acts only on a leader in the home region.
     pub(crate) async fn look(&mut self, group: &Group<Directory>, context: &Context<'_>) {
         let state = context.catalog.state();
         let home = group.id();
@@ -130,7 +130,7 @@ impl Order {
     }
 }
 
-/// The round trip to the nearest answering node of each other region.
+/// The round-trip time to the nearest responsive node of each other region.
 fn measure(state: &Catalog, home: RegionId, distance: &Distance) -> SortedMap<RegionId, Duration> {
     let mut measured = SortedMap::default();
     for node in state.members().filter(|node| node.region != home) {
