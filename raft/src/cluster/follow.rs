@@ -1,5 +1,5 @@
-//! Keeps this node's replicas as the catalog wants them: started, of the right incarnation, with the
-//! right timing, and gone when their region is.
+//! Reconciles this node's replicas with the catalog. Starts those of new regions, restarts them for a new generation or timing,
+//! and wipes those of removed regions.
 
 use super::replica::Wanted;
 use super::{Inner, presence, watch_nodes};
@@ -16,7 +16,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-/// Interval at which turns are checked and what failed is tried again, while anything is not as it should be.
+/// Interval for checking restart turns and retrying failures, while any replica is not settled.
 const LOOK: Duration = Duration::from_millis(200);
 
 /// Follows the catalog for as long as the node runs.
@@ -28,7 +28,7 @@ pub(super) async fn follow(inner: Weak<Inner>) {
         changed.mark_unchanged();
         let mut later = inner.later_catalog.subscribe();
         let state = inner.catalog.state();
-        // A catalog that catches up shows its earlier formats once more.
+        // A catalog that is catching up replays older formats.
         let format = &inner.keeper.format;
         format.fetch_max(state.format(), Ordering::AcqRel);
         let known_nodes: Vec<NodeId> = inner.wanted_peers().into_iter().collect();
@@ -55,12 +55,12 @@ pub(super) async fn follow(inner: Weak<Inner>) {
     }
 }
 
-/// Whether a replica runs, counts, and waits for no turn to take another timing.
+/// Whether a replica is running, is connected, and already has the given timing.
 fn is_settled<M: Machine>(group: &Group<M>, pace: Pace) -> bool {
     *group.connection().borrow() && !group.ended() && group.pace() == pace
 }
 
-/// Says once what is wrong with a region's replica, and once that it is well again.
+/// Logs a region's error when it changes, and logs once when the replica has recovered.
 fn report(
     failing: &mut SortedMap<RegionId, String>,
     region: &Region,
@@ -83,7 +83,7 @@ fn report(
 }
 
 impl Inner {
-    /// Whether there is nothing to do until the catalog changes or a group falls silent.
+    /// Whether there is nothing to do until the catalog changes or a group disconnects.
     fn is_settled(&self) -> bool {
         let state = self.catalog.state();
         let regions = self.regions.load();
@@ -120,7 +120,7 @@ impl Inner {
         Ok(())
     }
 
-    /// The region was removed: so is all that this node has of it.
+    /// Stops the group of a removed region, and deletes its local data.
     async fn end(
         self: &Arc<Self>,
         region: &Region,
@@ -135,8 +135,8 @@ impl Inner {
         self.keeper.wipe(group.id()).await
     }
 
-    /// Starts a region's group again where its incarnation or, when it is this node's turn, its
-    /// timing is another one.
+    /// Restarts a region's replica if it has stopped, if there is a new generation, or if its timing is outdated and it is this
+    /// node's turn.
     async fn keep(&self, region: &Region, group: &Group<Directory>) -> Result<(), GroupError> {
         let reborn = group.generation() < region.generation;
         let paced = region.pace != group.pace() && group.has_turn();
@@ -151,18 +151,19 @@ impl Inner {
             "restarting the region's group on this node"
         );
         if reborn {
-            // What the old incarnation still says is not heard any more.
+            // Reject further messages of the old generation.
             self.registry.remove(group.id());
         }
         self.restart(&wanted, group).await
     }
 
-    /// Whether a replica died alone: when the log engine fails all do, and only another process can go on.
+    /// Whether only this replica has failed. If the store fails, all replicas do, and only a new process can continue.
     fn is_to_be_revived<M: Machine>(&self, group: &Group<M>) -> bool {
         self.keeper.store.failure().is_none() && group.is_to_be_revived()
     }
 
-    /// The catalog's own group, when it is this node's turn, or when it has gone on elsewhere.
+    /// Restarts the catalog's replica if it has failed, if it is this node's turn to change timing, or if there is a new
+    /// generation.
     async fn catalog_turn(&self) {
         let pace = self.catalog.state().settings().pace;
         let paced = self.catalog.pace() != pace && self.catalog.has_turn();
@@ -184,7 +185,7 @@ impl Inner {
             "restarting the catalog's group on this node"
         );
         if later.is_some() {
-            // What the old incarnation still says is not heard any more.
+            // Reject further messages of the old generation.
             self.registry.remove(GroupId::Catalog);
         }
         let wanted = Wanted {
@@ -219,7 +220,7 @@ impl Inner {
         }
     }
 
-    /// Who stands for election first in a new group: the lowest voter at home, else the lowest.
+    /// The first candidate in a new group: the lowest voter at home, or else the lowest voter.
     fn first_candidate(&self, region: &Region) -> Option<NodeId> {
         let state = self.catalog.state();
         let at_home = |node: &NodeId| {

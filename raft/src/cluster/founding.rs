@@ -1,4 +1,4 @@
-//! The list of first members, and the regions that its cluster is born with.
+//! Cluster bootstrap: derives the catalog's initial voters and the initial regions from the list of initial members.
 
 use super::replica::Wanted;
 use super::{Inner, Member, StartError};
@@ -12,13 +12,13 @@ use std::collections::BTreeSet;
 use std::sync::Weak;
 use std::time::Duration;
 
-/// Timeout of a proposal, which is then made again.
+/// Timeout of a proposal, after which it is retried.
 const WITHIN: Duration = Duration::from_secs(5);
 
 /// Interval at which a node checks whether it leads.
 const LOOK: Duration = Duration::from_millis(200);
 
-/// Where the first members are.
+/// The locations of the initial members.
 pub(super) fn places(members: &[Member]) -> Result<Vec<NodeLocation>, StartError> {
     let mut numbers: Vec<&str> = Vec::new();
     let mut places = Vec::new();
@@ -45,7 +45,7 @@ pub(super) fn places(members: &[Member]) -> Result<Vec<NodeLocation>, StartError
     Ok(places)
 }
 
-/// The catalog's group: as its first voters give birth to it, or in a later generation, which has been born already.
+/// The desired catalog group. Only the first generation has initial voters: a recovery has already initialized a later one.
 pub(super) fn catalog(founders: &[NodeLocation], survive: Survive, generation: u64) -> Wanted {
     let placement = placement::desired(None, survive, founders, &BTreeSet::new(), &[]);
     let born = generation > FOUNDED;
@@ -63,13 +63,13 @@ pub(super) fn catalog(founders: &[NodeLocation], survive: Survive, generation: u
     }
 }
 
-/// The first voters are all in their first life: a node that lost its folder is no first voter.
+/// Initial voters are always in their first life: a node that lost its data directory is not one.
 fn first_life(placement: placement::Placement) -> Vec<FirstVoter> {
     let first = |node| FirstVoter { node, life: 1 };
     placement.voters.into_iter().map(first).collect()
 }
 
-/// The regions of the first list, with their groups' first voters.
+/// The regions of the initial members, with their groups' initial voters.
 fn first_regions(members: &[Member], survive: Survive) -> Vec<Region> {
     let places = places(members).unwrap_or_default();
     let mut regions = SortedMap::default();
@@ -83,11 +83,11 @@ fn first_regions(members: &[Member], survive: Survive) -> Vec<Region> {
     regions.values().cloned().collect()
 }
 
-/// Pause after the catalog has refused a region: only an operator can change that.
+/// Retry delay after the catalog has rejected a region. Only an operator can fix that.
 const REFUSED: Duration = Duration::from_secs(30);
 
-/// Writes the first regions into the catalog, while this node leads it, until all are there. What the
-/// catalog refuses is said once, and proposed again now and then.
+/// Adds the initial regions to the catalog while this node leads it, until all exist. A rejection is logged once, and retried
+/// periodically.
 pub(super) async fn found(inner: Weak<Inner>) {
     let mut refused: SortedMap<RegionId, Reply> = SortedMap::default();
     loop {
@@ -123,11 +123,11 @@ pub(super) async fn found(inner: Weak<Inner>) {
         let mut changed = inner.catalog.changed();
         drop(inner);
         if was_refused {
-            // Each refusal is an entry, and with it a change of its own.
+            // A rejected proposal is an entry too, so waiting for a change would spin.
             tokio::time::sleep(REFUSED).await;
             continue;
         }
-        // Also without a change: this node may come to lead.
+        // Poll as well: this node may become the leader without a change.
         tokio::time::timeout(LOOK, changed.changed()).await.ok();
     }
 }

@@ -1,13 +1,11 @@
-//! The groups of one node: the catalog, and one directory per region.
+//! The Raft groups of one node: the catalog, and one directory per region.
 //!
-//! First boot: the first members are a list of names. The catalog is born by the voters that
-//! placement names for that list; its leader writes the list's regions into it; a node starts a
-//! region's group when it sees the region in its catalog, and that region's first voters, written
-//! there too, give birth to it. So no group can be born twice with different members (H-2, H-3).
+//! Bootstrap starts from the configured list of initial members. The voters that placement picks from it initialize the
+//! catalog, whose leader adds the list's regions. A node starts a region's group when the region appears in its catalog, and
+//! the initial voters recorded there initialize it. So no group can be initialized twice with different members (H-2, H-3).
 //!
-//! `founding` has the list of first members, `replica` starts one group's replica as the member that
-//! it may be, `follow` keeps the replicas as the catalog wants them, [`recovery`] lets the catalog go on from one
-//! node's folder.
+//! `founding` handles the initial members, `replica` starts a replica under the right member id, `follow` reconciles the
+//! replicas with the catalog, and [`recovery`] restores the catalog from one node's data directory.
 
 mod follow;
 mod founding;
@@ -44,10 +42,10 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// One of the first members.
+/// An initial member of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
-    /// Its number: its place in the list, from 1.
+    /// Its node number: its position in the list, from 1.
     pub node: NodeId,
     /// Its name.
     pub name: String,
@@ -55,42 +53,42 @@ pub struct Member {
     pub region: String,
 }
 
-/// What a node's groups need to know.
+/// The configuration of a node's groups.
 pub struct Options {
-    /// The folder that the identity has locked.
+    /// The data directory, which the identity has locked.
     pub data_dir: PathBuf,
-    /// The first members; regions are numbered by first appearance, from 1.
+    /// The initial members. Regions are numbered by first appearance, from 1.
     pub members: Vec<Member>,
-    /// How fast groups notice things, the same on all nodes; none: by measured round trips.
+    /// Fixed Raft timeouts, the same on all nodes. `None` selects them by measured round-trip times.
     pub timing: Option<Timing>,
-    /// What the groups of the first regions outlive.
+    /// The failure that the groups of the initial regions must tolerate.
     pub survive: Survive,
-    /// Silence after which a node's boot is given up.
+    /// Time without a heartbeat after which a node's boot epoch is declared lost.
     pub node_lost_after: Duration,
-    /// Silence after which a node's places are given to others.
+    /// Time without a heartbeat after which a node is marked dead, and replaced in its groups.
     pub node_dead_after: Duration,
-    /// The way to other nodes.
+    /// The transport to other nodes.
     pub transport: Arc<dyn Transport>,
-    /// The measured round trips to them.
+    /// The measured round-trip times to other nodes.
     pub distance: Distance,
 }
 
-/// Why a node's groups did not start.
+/// An error from starting a node's groups.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The log engine.
+    /// The log store failed.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The catalog's group.
+    /// The catalog's group failed to start.
     #[error(transparent)]
     Group(#[from] GroupError),
-    /// The data folder.
+    /// The data directory is unusable.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// The list of first members.
+    /// The list of initial members is invalid.
     #[error("the list of initial members {0}")]
     Members(String),
-    /// The folder belongs to nobody yet.
+    /// The data directory has no node number yet.
     #[error("the data directory has no node number yet")]
     Unsettled,
     /// There is nothing to recover from.
@@ -98,19 +96,19 @@ pub enum StartError {
         "the data directory has no complete replica of the catalog: recover from the data directory of another former member"
     )]
     NoCatalog,
-    /// The catalog did not go on.
+    /// The catalog's recovery failed.
     #[error(
         "cannot recover the catalog from this data directory ({0}): run the same command again"
     )]
     NotRecovered(String),
 }
 
-/// A generation of the catalog that was begun elsewhere.
+/// A newer generation of the catalog, which a recovery on another node has started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LaterCatalog {
-    /// Which one.
+    /// The generation's number.
     pub generation: u64,
-    /// How far it is: until this node has as much of it, readers see what they have seen before.
+    /// Its applied index. Readers see the old state until this node has caught up to it.
     pub applied: u64,
 }
 
@@ -122,9 +120,9 @@ struct Inner {
     registry: Registry,
     catalog: Group<Catalog>,
     regions: ArcSwap<SortedMap<RegionId, Group<Directory>>>,
-    /// Changes when a region's group has begun.
+    /// Notified when a region's group starts.
     region_begun: watch::Sender<()>,
-    /// Where the catalog has gone on, if this node has to follow.
+    /// A newer generation of the catalog that this node must join.
     later_catalog: watch::Sender<Option<LaterCatalog>>,
     /// See [`Cluster::set_contacts`].
     contacts: ArcSwap<Vec<NodeId>>,
@@ -133,14 +131,13 @@ struct Inner {
 
 /// The groups of one node. Clones share them; they end with [`Cluster::stop`] or the last clone.
 ///
-/// What takes long is boxed here: an `async fn` is compiled once more in each package that awaits it,
-/// and under these lies all of consensus.
+/// The futures are boxed, because an `async fn` is compiled again in each package that awaits it, and these contain the whole
+/// consensus layer.
 #[derive(Clone)]
 pub struct Cluster(Arc<Inner>);
 
 impl Cluster {
-    /// Opens the log and starts the catalog's group; those of the regions follow as the catalog
-    /// names them.
+    /// Opens the log and starts the catalog's group. A region's group starts when the region appears in the catalog.
     pub fn start(
         identity: Arc<Identity>,
         options: Options,
@@ -155,7 +152,7 @@ impl Cluster {
         .boxed()
     }
 
-    /// The same over a log that is open, with another number of entries between two snapshots.
+    /// Like `start`, with an open store and a custom number of entries between snapshots.
     pub fn start_over(
         identity: Arc<Identity>,
         options: Options,
@@ -221,20 +218,19 @@ impl Cluster {
         &self.0.catalog
     }
 
-    /// The generations that the catalog has gone through, the present one last; none while this node's replica has not
-    /// caught up with that.
+    /// The catalog's generations, the current one last. Empty until this node's replica has caught up with that one.
     pub fn catalog_generations(&self) -> Vec<u64> {
         let all = self.0.catalog.state().generations();
         let known = all.last() == Some(&self.0.catalog.generation());
         if known { all } else { Vec::new() }
     }
 
-    /// The catalog has gone on from another node's replica: this node's one begins anew there, as another member.
+    /// Joins a catalog that was recovered from another node's replica. The local replica is wiped, and rejoins as a new member.
     pub fn follow_catalog(&self, later: LaterCatalog) {
         self.0.later_catalog.send_replace(Some(later));
     }
 
-    /// A region's group; none when the catalog of this node does not name the region yet.
+    /// A region's group; `None` if this node's catalog does not list the region yet.
     pub fn region(&self, region: RegionId) -> Option<Group<Directory>> {
         self.0.regions.load().get(&region).cloned()
     }
@@ -248,22 +244,22 @@ impl Cluster {
             .collect()
     }
 
-    /// Changes when [`Self::regions`] has another one.
+    /// Notifies when a group is added to [`Self::regions`].
     pub fn region_begun(&self) -> watch::Receiver<()> {
         self.0.region_begun.subscribe()
     }
 
-    /// This node's present boot. It rises when the node reads of its own loss.
+    /// This node's current boot epoch. It is incremented when the node learns that it was declared lost.
     pub fn at(&self) -> NodeBoot {
         self.0.boots.at()
     }
 
-    /// The present boot as it rises: whoever carries something re-enters and re-attaches it then.
+    /// Subscribes to the boot epoch. When it changes, subscribers must re-enter their sessions and re-attach their workers.
     pub fn boots(&self) -> watch::Receiver<NodeBoot> {
         self.0.boots.watch()
     }
 
-    /// This node's data folder.
+    /// The identity of this node's data directory.
     pub fn identity(&self) -> &Arc<Identity> {
         &self.0.keeper.identity
     }
@@ -277,13 +273,12 @@ impl Cluster {
         }
     }
 
-    /// The nodes that this one may have to reach; removed ones are among them while a group that may
-    /// need them can't be seen to have let go of them.
+    /// The nodes that this one may need to reach. Includes removed nodes until all groups are known to have dropped them.
     pub fn wanted_peers(&self) -> BTreeSet<NodeId> {
         self.0.wanted_peers()
     }
 
-    /// The numbers that the first members have, with their regions.
+    /// The node numbers and regions of the initial members.
     pub fn founders(&self) -> &[NodeLocation] {
         &self.0.founders
     }
@@ -293,24 +288,24 @@ impl Cluster {
         self.0.keeper.store.written().syncs
     }
 
-    /// Why nothing more is written to this node's disk, if so: the process must be started again.
+    /// The error that has stopped writes to this node's disk, if any. The process must then be restarted.
     pub fn storage_failure(&self) -> Option<String> {
         self.0.keeper.store.failure()
     }
 
-    /// Returns when nothing more is written to this node's disk, with why: only another process may try again.
+    /// Waits until writes to this node's disk have stopped, and returns the error. Only a new process may retry.
     pub async fn storage_fails(&self) -> String {
         let mut failures = self.0.keeper.store.failures();
         let why = failures.wait_for(Option::is_some).await;
         match why.ok().and_then(|why| why.clone()) {
             Some(why) => why,
-            // It was closed: the process is on its way out.
+            // The store was closed: the process is shutting down.
             None => std::future::pending().await,
         }
     }
 
-    /// Says to all groups whether this node is about to leave: others lead them instead, while there
-    /// are others. It stays a member. A group that starts later has to be told again.
+    /// Sets whether this node is about to leave, so that its groups prefer other leaders. It stays a member. A group that
+    /// starts later needs another call.
     pub fn set_leaving(&self, leaving: bool) {
         self.0.catalog.set_leaving(leaving);
         for group in self.0.regions.load().values() {
@@ -318,11 +313,11 @@ impl Cluster {
         }
     }
 
-    /// Asks another voter of a group that this node leads to lead it.
+    /// Transfers the leadership of a group that this node leads to another voter.
     ///
     /// # Errors
     ///
-    /// Why nobody was asked, for people.
+    /// A human-readable reason if the transfer was not requested.
     pub fn hand_over(&self, group: GroupId, to: NodeId) -> BoxFuture<'_, Result<(), String>> {
         async move {
             match group {
@@ -336,14 +331,14 @@ impl Cluster {
         .boxed()
     }
 
-    /// Number of groups that this node believes to lead.
+    /// Number of groups in which this node considers itself the leader.
     pub fn groups_led(&self) -> usize {
         let regions = self.0.regions.load();
         let led = regions.values().filter(|group| group.leads()).count();
         led + usize::from(self.0.catalog.leads())
     }
 
-    /// Ends the groups, and writes what is still to be written.
+    /// Stops the groups, and flushes pending writes.
     pub fn stop(&self) -> BoxFuture<'_, ()> {
         async {
             self.0.loops.stop();
@@ -357,7 +352,7 @@ impl Cluster {
         .boxed()
     }
 
-    /// A vote or a pre-vote of another node.
+    /// Serves a vote or pre-vote request.
     pub fn serve_vote(
         &self,
         request: pb::VoteRequest,
@@ -365,7 +360,7 @@ impl Cluster {
         self.0.registry.serve_vote(request).boxed()
     }
 
-    /// Another node's replication stream.
+    /// Serves a leader's replication stream.
     pub fn serve_append(
         &self,
         requests: BoxStream<'static, pb::AppendRequest>,
@@ -373,7 +368,7 @@ impl Cluster {
         self.0.registry.serve_append(requests).boxed()
     }
 
-    /// A snapshot from a leader.
+    /// Installs a snapshot from a leader.
     pub fn serve_install_snapshot(
         &self,
         chunks: BoxStream<'static, pb::SnapshotChunk>,
@@ -381,7 +376,7 @@ impl Cluster {
         self.0.registry.serve_install_snapshot(chunks).boxed()
     }
 
-    /// A leader's wish that this node lead.
+    /// Serves a request to take over leadership.
     pub fn serve_transfer_leader(
         &self,
         request: pb::TransferLeaderRequest,
@@ -389,12 +384,12 @@ impl Cluster {
         self.0.registry.serve_transfer_leader(request).boxed()
     }
 
-    /// Commands of a node that does not lead.
+    /// Serves commands that another node has forwarded.
     pub fn serve_propose(&self, request: pb::ProposeRequest) -> BoxFuture<'_, pb::ProposeReply> {
         self.0.registry.serve_propose(request).boxed()
     }
 
-    /// Another node's linearizable read.
+    /// Serves the read index for another node's linearizable read.
     pub fn serve_read_index(
         &self,
         request: pb::ReadIndexRequest,
@@ -402,16 +397,15 @@ impl Cluster {
         self.0.registry.serve_read_index(request).boxed()
     }
 
-    /// Another node's sign of life.
+    /// Serves another node's heartbeat.
     pub fn serve_beat(&self, request: pb::BeatRequest) -> BoxFuture<'_, pb::BeatReply> {
         self.0.registry.serve_beat(request).boxed()
     }
 }
 
 impl Inner {
-    /// Whom this node may have to reach: the nodes of the cluster, and removed ones while a group has
-    /// them. A group that has not taken this node in does not show it who its members are, and the
-    /// one that leads it may be any of those that were removed.
+    /// The nodes that this one may need to reach: the cluster's nodes, and removed ones that are still in a group. Until a
+    /// group has added this node, its membership is unknown here, and any removed node may be its leader.
     fn wanted_peers(&self) -> BTreeSet<NodeId> {
         let state = self.catalog.state();
         let regions = self.regions.load();
@@ -433,7 +427,7 @@ impl Inner {
         known.filter(wanted).collect()
     }
 
-    /// Whoever may have something in a directory: a node that was removed leaves it behind.
+    /// All nodes that may have state in a directory. That includes removed ones, whose state stays behind.
     fn ever_known(&self) -> BTreeSet<NodeId> {
         let state = self.catalog.state();
         let founders = self.founders.iter().map(|place| place.node);
@@ -479,7 +473,7 @@ async fn pilot(inner: Weak<Inner>) {
     }
 }
 
-/// Gives up silent nodes of one directory.
+/// Periodically declares unresponsive nodes lost in one directory.
 async fn watch_nodes(inner: Weak<Inner>, group: Group<Directory>) {
     let mut watch = presence::Watch::new();
     loop {

@@ -1,8 +1,8 @@
-//! Lets the catalog go on from one stopped node's folder, after most of its voters were lost for good.
+//! Recovers the catalog from a stopped node's data directory, after a majority of its voters was permanently lost.
 //!
-//! As in the recovery of a region's group, a replica becomes the only voter of the next generation, with all that is in its
-//! log. No catalog is left that could say so: the folder's identity does, at each later start. A process that ends in between
-//! leaves a mark, and no node starts with the folder before the recovery was done again.
+//! As in the recovery of a region's group, one replica becomes the only voter of the next generation, and keeps its whole log.
+//! No catalog is left to record that, so the data directory's identity record does. An interrupted recovery leaves a marker
+//! file, and no node starts with the data directory until the recovery has been repeated.
 
 use super::StartError;
 use super::replica::{Found, Keeper, SNAPSHOT_EVERY, Wanted};
@@ -26,17 +26,17 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU16;
 use std::time::Duration;
 
-/// How long the replica may take to lead itself and write its first entry: the disk may be slow.
+/// Timeout for the replica to elect itself and write its first entry. The disk may be slow.
 const WITHIN: Duration = Duration::from_secs(30);
 
-/// What the folder of a stopped node has of the catalog. The folder is locked while this lives.
+/// The catalog replica in a stopped node's data directory, which stays locked while this exists.
 pub struct Survivor {
     keeper: Keeper,
     found: Stored<Catalog>,
 }
 
 impl Survivor {
-    /// Reads it, and changes nothing. `transport` leads to nobody.
+    /// Reads the replica without modifying it. `transport` must reach no node.
     pub fn open(
         identity: Identity,
         transport: Arc<dyn Transport>,
@@ -78,7 +78,7 @@ impl Survivor {
         }
     }
 
-    /// The catalog as it would go on.
+    /// The catalog that a recovery would continue from.
     pub fn catalog(&self) -> &Catalog {
         &self.found.state
     }
@@ -88,12 +88,12 @@ impl Survivor {
         self.keeper.me
     }
 
-    /// The last entry of its log.
+    /// The index of its last log entry.
     pub fn last(&self) -> u64 {
         self.found.last
     }
 
-    /// Whether a recovery was begun here, and cut short.
+    /// Whether an earlier recovery from this data directory was interrupted.
     pub fn is_recovering(&self) -> bool {
         self.keeper.identity.is_recovering()
     }
@@ -116,7 +116,7 @@ impl Survivor {
         known.map(AsRef::as_ref).collect()
     }
 
-    /// Whether this node would have a quorum with the ones that live.
+    /// Whether this node and the live nodes together form a quorum.
     pub fn has_quorum(&self, lives: impl Fn(&Node) -> bool) -> bool {
         let (me, life) = (self.keeper.me, self.keeper.life);
         let known = self.keeper.identity.replica(GroupId::Catalog);
@@ -130,8 +130,8 @@ impl Survivor {
         spare(&self.found.voters, votes) >= 0
     }
 
-    /// Lets the catalog go on from here; its generation. `held` and `generations` are what other nodes have, where they can be
-    /// asked.
+    /// Recovers the catalog from this replica, and returns the new generation. `held` and `generations` come from the other
+    /// nodes that could be reached.
     pub fn recover<'a>(
         self,
         held: Held,

@@ -1,8 +1,8 @@
-//! One group's replica, as the member that this node may be in it.
+//! Starts a group's local replica, and decides which member id it may use.
 //!
-//! What a folder has of a group decides: nothing yet, a log of this incarnation, one of an earlier
-//! incarnation, or a damaged one. A log that can't be trusted is wiped and the replica comes back as
-//! another member, which listens until it is promoted: a damaged log never votes (H-33).
+//! That depends on what the data directory holds: no log, a log of this generation, one of an earlier generation, or a damaged
+//! one. An untrustworthy log is wiped, and the replica rejoins as a new member, which is a learner until it is promoted. So a
+//! damaged log never votes (H-33).
 
 use crate::boots::Boots;
 use crate::catalog::command::FirstVoter;
@@ -24,22 +24,22 @@ use std::sync::atomic::AtomicU16;
 /// Entries between two snapshots: a replay of as many takes well under a second.
 pub(super) const SNAPSHOT_EVERY: u64 = 20_000;
 
-/// Maximum number of times that one life of a node may begin a group's log anew: the member number has no room for
-/// more. A disk that damages that many logs is to be replaced.
+/// Maximum number of times that a group's log may be wiped in one life of a node: the member id has no room for more. A disk
+/// that damages that many logs should be replaced.
 const DAMAGES_MAX: u32 = 255;
 
-/// A group as the catalog wants it.
+/// A group's desired configuration, according to the catalog.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Wanted {
     pub(super) id: GroupId,
     pub(super) generation: u64,
     pub(super) voters: Vec<FirstVoter>,
-    /// It goes on from its first voter's replica.
+    /// The group continues from the replica of its first voter, the *seed*.
     pub(super) seeded: bool,
-    /// Who stands for election first, when it is born.
+    /// The node that stands for election first in a new group.
     pub(super) stands_first: Option<NodeId>,
     pub(super) pace: Pace,
-    /// The entry from which on readers see this incarnation, where another one runs.
+    /// The log index from which readers see this generation instead of the previous one.
     pub(super) shown_from: u64,
 }
 
@@ -60,7 +60,7 @@ pub(super) struct Keeper {
     pub(super) format: Arc<AtomicU16>,
 }
 
-/// What is found of a group's log before it is started.
+/// The state of a group's log before the replica starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Found {
     Nothing,
@@ -92,7 +92,7 @@ impl Keeper {
         Ok(group)
     }
 
-    /// Stops a group's replica and starts it again, as the catalog wants it now.
+    /// Restarts a group's replica with the desired configuration.
     pub(super) async fn restart<M: Machine>(
         &self,
         wanted: &Wanted,
@@ -105,9 +105,8 @@ impl Keeper {
         self.started(wanted, group.clone(), seed).await
     }
 
-    /// Writes down that this folder has something of the group, once it has: from then on an empty
-    /// log is a lost one. A seed goes no further before that: at its next start it would take the group for
-    /// itself once more, when others vote in it.
+    /// Records in the identity that the replica holds data, once it does. From then on, an empty log means data loss. A seed
+    /// waits for that write: otherwise its next start would make it the only voter again, although others have joined.
     async fn started<M: Machine>(
         &self,
         wanted: &Wanted,
@@ -141,7 +140,7 @@ impl Keeper {
         Ok(())
     }
 
-    /// The generation of the catalog that this folder has.
+    /// The catalog generation in this data directory.
     pub(super) fn catalog_generation(&self) -> u64 {
         let known = self.identity.replica(GroupId::Catalog);
         known.map_or(FOUNDED, |known| known.generation)
@@ -154,7 +153,7 @@ impl Keeper {
         if let Some(known) = known
             && known.generation > wanted.generation
         {
-            // The catalog replayed to before the recovery; it will say so again.
+            // The catalog has only replayed to before the recovery. It will reach the newer generation again.
             return Err(GroupError::Superseded { group: id });
         }
         let older = known.is_some_and(|known| known.generation < wanted.generation);
@@ -185,9 +184,9 @@ impl Keeper {
                 damages,
                 holds: false,
             };
-            // A crash in between must be seen again. A damaged log still is after the record, and might
-            // look like no log at all before it; one of an earlier incarnation would look like one of
-            // this, and is told by the record of before.
+            // The order makes a crash in between detectable. A damaged log is still damaged after the record is written, but
+            // would look like a new replica if wiped first. A log of an earlier generation is recognized only by the old
+            // record.
             if older {
                 self.wipe(id).await?;
                 self.write(id, replica).await?;
@@ -234,7 +233,7 @@ impl Keeper {
         }
     }
 
-    /// Looks at a group's log and snapshot without starting anything.
+    /// Inspects a group's log and snapshot without starting the replica.
     pub(super) async fn look(&self, id: GroupId) -> Result<Found, GroupError> {
         let recovered = match self.store.log(id).await {
             Ok((_, recovered)) => recovered,
@@ -248,7 +247,7 @@ impl Keeper {
             recovered.count == 0 && recovered.vote.is_none() && recovered.purged.is_none();
         let data_dir = self.data_dir.clone();
         if nothing {
-            // A snapshot without a log is what a crash has left of a wipe.
+            // A snapshot without a log is left over from an interrupted wipe.
             let removed = blocking_io(move || Snapshots::open(&data_dir, id)?.remove()).await;
             removed.map_err(|source| GroupError::Files { group: id, source })?;
             return Ok(Found::Nothing);
@@ -269,8 +268,8 @@ impl Keeper {
         }
     }
 
-    /// Removes all that this folder has of a group: the log first, so that a snapshot without a log
-    /// is the worst that a crash leaves, which is no promise to anybody.
+    /// Deletes a group's local data. The log goes first, so that a crash leaves at worst a snapshot without a log, which no
+    /// other node relies on.
     pub(super) async fn wipe(&self, id: GroupId) -> Result<(), GroupError> {
         self.store.wipe(id).await?;
         let data_dir = self.data_dir.clone();
