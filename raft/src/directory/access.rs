@@ -16,7 +16,7 @@ use imbl::OrdMap;
 use pontoon_proto::id::{KeyId, RequestId, WorkerId};
 use serde::{Deserialize, Serialize};
 
-/// The part of a directory that came with [`ACCESS_FORMAT`](crate::machine::ACCESS_FORMAT).
+/// The part of a directory that was added in [`ACCESS_FORMAT`](crate::machine::ACCESS_FORMAT).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Access {
     /// Only sessions of private versions have one.
@@ -35,10 +35,10 @@ pub(super) struct Access {
     /// The credential that has opened each session.
     #[serde(with = "super::records")]
     pub(super) credentials: OrdMap<RequestId, Credential>,
-    /// Only private sessions with a session header have one. They came with format 8, so [`super::image`] writes them last.
+    /// Only private sessions with a session header have one. Added in format 8, so [`super::image`] writes them last.
     #[serde(skip)]
     pub(super) envelope_keys: OrdMap<RequestId, EnvelopeKey>,
-    /// They came with format 8 too.
+    /// Added in format 8.
     #[serde(skip)]
     pub(super) users: Users,
     /// The machine of each worker's sidecar, also from format 8 on.

@@ -1,4 +1,4 @@
-//! The invariants of a directory, and its indexes against a full scan.
+//! Checks a directory's invariants, and compares its indexes with ones rebuilt from the records.
 
 use super::Directory;
 use super::image::Image;
@@ -52,8 +52,7 @@ fn ensure(holds: bool, broken: impl FnOnce() -> String) -> Result<(), String> {
     if holds { Ok(()) } else { Err(broken()) }
 }
 
-/// One session per slot, one slot per session, none beyond what the worker has, and binding
-/// indices that are all different.
+/// Sessions and slots map one to one, slots are within the worker's capacity, and binding indices are unique.
 fn slots(state: &Directory) -> Result<(), String> {
     let mut taken: BTreeMap<(WorkerId, u32), RequestId> = BTreeMap::new();
     let mut indices = BTreeSet::new();
@@ -96,8 +95,8 @@ fn slots(state: &Directory) -> Result<(), String> {
     Ok(())
 }
 
-/// Queued opens hold no slot; places in a queue and turns are given once; and only the first open of a
-/// tenant has a turn, which is no earlier than its own place.
+/// Queued opens hold no slot, and queue positions and turns are unique. Only a tenant's first open has a turn, which is later
+/// than its own position.
 fn queues(state: &Directory) -> Result<(), String> {
     let mut places: BTreeSet<(VersionId, u64)> = BTreeSet::new();
     for session in state.sessions.values() {
@@ -125,7 +124,7 @@ fn queues(state: &Directory) -> Result<(), String> {
     Ok(())
 }
 
-/// Bound means entered, held means not, and one entry per node.
+/// A bound session has a node inside, a held one has none, and each node has at most one entry.
 fn entries(state: &Directory) -> Result<(), String> {
     for session in state.sessions.values() {
         let inside = session.entries.iter().any(|entry| entry.inside);
@@ -179,7 +178,7 @@ fn indexes(kept: &Indexes, fresh: &Indexes) -> Result<(), String> {
     same("ends", &kept.ends, &fresh.ends)?;
     same("tombs", &kept.tombs, &fresh.tombs)?;
     let loads = |of: &Indexes| -> OrdMap<WorkerId, Load> {
-        // How high a worker's slots ever went depends on the past; what is free does not.
+        // A worker's highest used slot depends on history; the set of free slots does not.
         of.loads
             .iter()
             .map(|(id, load)| (*id, load.without_past()))

@@ -1,8 +1,8 @@
-//! What can be said to a region's directory, and what it answers.
+//! The commands, replies and effects of a region's directory.
 //!
-//! The order of variants is part of the log format: append, never insert (a test pins the indices).
-//! Every command is idempotent by its own ids, so that a retry after an unknown outcome is safe:
-//! `Open` by its request id, `Enter` and `Leave` by (node, boot, sequence), the rest by nature.
+//! The order of variants is part of the log format: append, never insert (a test pins the indices). Every command is
+//! idempotent, so that a retry after an unknown outcome is safe: `Open` by its request id, `Enter` and `Leave` by (node, boot
+//! epoch, sequence number), the rest inherently.
 
 use super::released;
 use crate::machine::{Clock, ISOLATION_FORMAT};
@@ -17,68 +17,66 @@ use std::sync::Arc;
 pub enum Command {
     /// A sidecar's control stream is open at a node.
     AttachWorker {
-        /// Whose sidecar.
+        /// The sidecar's worker.
         worker: WorkerId,
-        /// For display; at most 128 bytes, cut by the proposer.
+        /// For display. The proposer truncates it to 128 bytes.
         name: String,
-        /// What the worker runs.
+        /// The worker's function.
         function: FunctionId,
-        /// What the worker runs.
+        /// The worker's version.
         version: VersionId,
-        /// min(the version's, the sidecar's), 1..=16384. Only `Admit` and `ResizeWorker` change it.
+        /// The lower of the version's and the sidecar's slot counts, 1..=16384. Only `Admit` and `ResizeWorker` change it.
         slots: u32,
-        /// Where, and in which life of that node.
+        /// The node and its boot epoch.
         at: NodeBoot,
-        /// Rises with each control stream of that node's life: a late detach of an older stream
-        /// does not undo a newer attach.
+        /// Increases with each control stream in that boot epoch, so that a late detach of an older stream can't undo a newer
+        /// attach.
         stream: u64,
     },
     /// The control stream ended.
     DetachWorker {
-        /// Whose sidecar.
+        /// The sidecar's worker.
         worker: WorkerId,
-        /// Where it was attached.
+        /// The node at which it was attached.
         at: NodeBoot,
-        /// Which of the streams.
+        /// The number of the stream.
         stream: u64,
     },
     /// Adds or removes one reason for not giving this worker new sessions.
     DrainWorker {
-        /// Which worker.
+        /// The worker.
         worker: WorkerId,
-        /// Who wants it.
+        /// The reason to add or remove.
         reason: DrainReason,
-        /// Whether the reason holds.
+        /// True adds the reason, false removes it.
         on: bool,
     },
-    /// The worker is gone for good; its sessions end.
+    /// The worker is permanently dead. Ends its sessions.
     WorkerDead {
-        /// Which worker.
+        /// The worker.
         worker: WorkerId,
     },
     /// An open without options.
     Open(Open),
-    /// The proposer gave the open up. Leaves a tombstone also for an id never seen; ends a session
-    /// that was bound in the meantime.
+    /// Cancels an open, and ends its session if it was bound in the meantime. Leaves a tombstone even for an unknown id.
     CancelOpen {
-        /// Which open.
+        /// The open's id.
         id: RequestId,
     },
     /// A node's count of connections in a session went from 0 to 1.
     Enter {
-        /// Which session.
+        /// The session.
         id: RequestId,
-        /// The node, in its present life.
+        /// The node and its current boot epoch.
         at: NodeBoot,
-        /// Older numbers of the same (node, boot) are ignored; a retry repeats its own.
+        /// The sequence number. Older ones from the same node and boot epoch are ignored; a retry reuses its number.
         seq: u64,
-        /// A window that the client asked for, milliseconds, capped by the proposer; the largest
-        /// one counts.
+        /// The reconnect window that the client requested, in milliseconds, capped by the proposer. The largest one applies.
         window_ms: Option<u64>,
     },
     /// A node's count of connections in a session went from 1 to 0.
     Leave {
-        /// Which session.
+        /// The session.
         id: RequestId,
         /// The node.
         at: NodeBoot,
@@ -89,40 +87,40 @@ pub enum Command {
     },
     /// Ends a session.
     End {
-        /// Which session.
+        /// The session.
         id: RequestId,
-        /// Why.
+        /// The reason.
         reason: EndReason,
     },
-    /// A node lives in this boot; entries, attachments and queued opens of older boots go.
+    /// Announces a node's boot epoch. Removes the entries, attachments and queued opens of its older epochs.
     NodeUp {
-        /// The node and its present boot.
+        /// The node and its current boot epoch.
         at: NodeBoot,
     },
-    /// A node was silent for too long; what it did in this boot and before goes.
+    /// Declares an unresponsive node lost. Removes the entries, attachments and queued opens of this and older boot epochs.
     NodeLost {
-        /// The node and the boot that was lost.
+        /// The node and the boot epoch that was lost.
         at: NodeBoot,
     },
-    /// Lets time act: expiry of holds, tombstones, queued opens, detached workers.
+    /// Expires holds, tombstones, queued opens and detached workers that are due.
     Tick,
-    /// A tunnel to this worker came up; it clears the count of failed links.
+    /// A tunnel to this worker was established. Resets its count of failed links.
     LinkUp {
-        /// Which worker.
+        /// The worker.
         worker: WorkerId,
     },
-    /// As `Leave`, and says how; from format [`LEFT_FORMAT`](super::session::LEFT_FORMAT) on.
+    /// Like `Leave`, with details of how the client left. From format [`LEFT_FORMAT`](super::session::LEFT_FORMAT) on.
     Depart {
-        /// Which session.
+        /// The session.
         id: RequestId,
         /// The node.
         at: NodeBoot,
         /// As in `Enter`.
         seq: u64,
-        /// How.
+        /// How the client left.
         leaving: Leaving,
     },
-    /// These, one after the other, in one entry; the answer is that to the last one. From format
+    /// Applies several commands in order, in one entry, and returns the last one's reply. From format
     /// [`LEFT_FORMAT`](super::session::LEFT_FORMAT) on.
     All(Vec<Command>),
     /// See [`released`].
@@ -231,27 +229,27 @@ impl Command {
 /// The request for a new session. It is also the session's first `Enter`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Open {
-    /// Minted by the proposer, with this group's region in it.
+    /// Generated by the proposer. It encodes this group's region.
     pub id: RequestId,
-    /// Who calls.
+    /// The caller's tenant.
     pub tenant: TenantId,
-    /// What is called.
+    /// The function called.
     pub function: FunctionId,
-    /// Which revision.
+    /// The function's version.
     pub version: VersionId,
     /// The entry node.
     pub at: NodeBoot,
     /// The first sequence number of (entry node, session).
     pub seq: u64,
-    /// The state clock that the proposer saw: an `Open` older than the tombstones is rejected.
+    /// The state clock that the proposer saw. An `Open` older than the lifetime of tombstones is rejected.
     pub asked: Clock,
     /// Maximum time in the queue, in milliseconds. 0: reply with `NoSlot` instead of queueing.
     pub wait_ms: u64,
     /// The reconnect window, milliseconds, capped by the proposer.
     pub window_ms: u64,
-    /// Starts held and unentered; never preempted.
+    /// The call was absorbed: the session starts held, with no node inside, and is never preempted.
     pub absorbed: bool,
-    /// The client asked for this window itself: never preempted.
+    /// The client requested this window, so the session is never preempted.
     pub window_asked: bool,
 }
 
@@ -357,7 +355,7 @@ pub struct NameClaim {
 /// The sidecar of an attaching worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SidecarInfo {
-    /// Tells it from other sidecars under the same worker id. A later one has a higher number.
+    /// Distinguishes sidecars under the same worker id. A later one has a higher number.
     pub instance: u64,
     /// The worker's process, if the sidecar can identify it.
     pub process: Option<ProcessId>,
@@ -377,14 +375,14 @@ pub struct ProcessId(pub [u8; 32]);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Owner(pub [u8; 16]);
 
-/// Why a worker gets no new sessions. A set of these: one never undoes another.
+/// A reason why a worker gets no new sessions. A worker has a set of them, so removing one does not affect another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum DrainReason {
-    /// It answers `not serving`.
+    /// Its health check reports `not serving`.
     Health,
     /// Its sidecar got SIGTERM.
     Sidecar,
-    /// An operator said so.
+    /// An operator drained it.
     Operator,
     /// Three opens in a row got no tunnel.
     NoLink,
@@ -397,13 +395,13 @@ pub enum DrainReason {
 /// How a session ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum EndReason {
-    /// A client or operator was done with it.
+    /// A client or operator released it.
     Released,
     /// Its reconnect window passed.
     Expired,
     /// Its worker died or was lost.
     WorkerLost,
-    /// Its open was given up.
+    /// Its open was cancelled.
     Cancelled,
     /// No tunnel came up for its open.
     NoLink,
@@ -411,7 +409,7 @@ pub enum EndReason {
     Preempted,
     /// It waited for a slot until its deadline.
     TimedOut,
-    /// The node that waited for it is gone.
+    /// The entry node of its queued open was lost.
     NodeLost,
     /// An operator ended it.
     Operator,
@@ -419,7 +417,7 @@ pub enum EndReason {
     QueueFull,
 }
 
-/// Where a session lives: written once, never changed.
+/// A session's worker and slot. Immutable once assigned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Binding {
     /// The worker.
@@ -428,36 +426,35 @@ pub struct Binding {
     pub slot: u32,
     /// Higher is newer, for fencing by slot; no two bindings of a directory share one.
     ///
-    /// It is `max(last + 1, log index << 16)`. One entry may bind several sessions, and may end one
-    /// and bind another to the same slot, so the log index alone would not tell them apart. The
-    /// shift leaves 65,536 numbers per entry, where one command binds at most 1,000, and 2^48
-    /// entries; `index >> 16` still names the entry for people who read logs.
+    /// It is `max(last + 1, log index << 16)`. The log index alone is not unique: one entry may bind several sessions, or end
+    /// one and bind another to the same slot. The shift leaves 65,536 numbers per entry (one command binds at most 1,000) and
+    /// 2^48 entries. `index >> 16` still identifies the entry when reading logs.
     pub index: u64,
 }
 
-/// What the directory answers.
+/// The directory's reply to a command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
-    /// Done, or already so.
+    /// The command was applied, or had been already.
     Done,
-    /// `AttachWorker`: the attach stands.
+    /// `AttachWorker`: the worker is attached.
     Attached,
-    /// `AttachWorker`: not under this id.
+    /// `AttachWorker`: the attach was rejected.
     AttachRefused(AttachRefusal),
     /// `Open` and `Enter`: the session is bound.
     Bound(Binding),
-    /// `Open` and `Enter`: it waits; watch the replica.
+    /// `Open` and `Enter`: the session is queued. Watch the replica for its binding.
     Queued,
     /// `Open` with no wait: no worker of the version has a free slot here.
     NoSlot,
     /// `Open`: the queue of the version or tenant is full, or the whole directory.
     QueueFull,
-    /// `Open`: too old by the state clock, or another region's id. `Open`, `Enter`, `Leave`,
-    /// `NodeUp`: from a boot that is over. Nothing was done.
+    /// Nothing was changed. `Open`: too old by the state clock, or another region's id. `Open`, `Enter`, `Leave`, `NodeUp`:
+    /// from a boot epoch that has ended.
     Stale,
-    /// `Open`, `Enter`, `End`: the session has ended so (a tombstone), ...
+    /// `Open`, `Enter`, `End`: the session has ended for this reason, and has a tombstone.
     Ended(EndReason),
-    /// ... or is not known at all.
+    /// The session or worker is unknown.
     NotFound,
     /// An open that shares or has a name: this session exists already.
     Shared(RequestId),
@@ -465,14 +462,14 @@ pub enum Reply {
     InUse,
 }
 
-/// Why an attach was refused.
+/// The reason why an attach was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AttachRefusal {
-    /// This worker id was declared lost or dead: mint a new one.
+    /// This worker id was declared lost or dead. The sidecar must generate a new one.
     Lost,
-    /// Slots, function or version differ from what the id stands for, or slots are not 1..=16384.
+    /// The slots, function or version differ from those recorded for the id, or slots are not 1..=16384.
     Changed,
-    /// The attaching boot of the node is not its present one.
+    /// The attaching node's boot epoch has ended.
     StaleNode,
     /// The key is invalid, and the worker is unknown or has another one.
     Key,
@@ -487,20 +484,20 @@ pub enum AttachRefusal {
 pub enum Effect {
     /// A queued session got its slot.
     Bound {
-        /// Which.
+        /// The session.
         id: RequestId,
-        /// Where it lives now.
+        /// Its worker and slot.
         binding: Binding,
     },
-    /// A session ended; tunnels close, the sidecar lets go.
+    /// A session ended. Its tunnels are closed, and the sidecar releases the slot.
     Ended {
-        /// Which.
+        /// The session.
         id: RequestId,
-        /// Why.
+        /// The reason.
         reason: EndReason,
-        /// Where it lived; none when it was never bound.
+        /// Its worker and slot; `None` if it was never bound.
         binding: Option<Binding>,
-        /// How long there was a session, in milliseconds during which the group had a leader.
+        /// The session's duration in milliseconds, excluding periods in which the group had no leader.
         lasted_ms: u64,
         /// Its name, if it had one.
         name: Option<Arc<Name>>,
@@ -509,24 +506,24 @@ pub enum Effect {
     },
     /// A worker was lost.
     WorkerLost {
-        /// Which.
+        /// The worker.
         worker: WorkerId,
     },
     /// An operator evicted a worker.
     WorkerEvicted {
-        /// Which.
+        /// The worker.
         worker: WorkerId,
     },
-    /// A node's boot, and those before it, were declared over; it may be the reader's own.
+    /// A node's boot epoch and all earlier ones have ended. It may be the reader's own.
     BootOver {
-        /// The newest that is over.
+        /// The newest epoch that has ended.
         at: NodeBoot,
     },
     /// There is a new session, bound or queued.
     Opened {
-        /// Whose.
+        /// The caller's tenant.
         tenant: TenantId,
-        /// On what.
+        /// The version called.
         version: VersionId,
         /// Its entry node.
         at: NodeBoot,
@@ -536,10 +533,10 @@ pub enum Effect {
 /// How the last connection of a node left a session.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Leaving {
-    /// How long ago a connection broke there, in milliseconds, if one did: a call was cut, or its client vanished.
+    /// Milliseconds since a connection at that node broke, if one did: a call was aborted, or its client vanished.
     pub broken_ms: Option<u64>,
-    /// Somebody came back to the session there.
+    /// A client resumed the session at that node.
     pub returned: bool,
-    /// How long its version protects a session that was left in good order, in milliseconds.
+    /// How long its version protects the slot after a clean close, in milliseconds.
     pub protect_ms: u64,
 }

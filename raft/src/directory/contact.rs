@@ -1,7 +1,7 @@
 //! The contact with a worker's sidecar: the grace period of an unreachable worker, and the takeover by a restarted sidecar.
 //!
-//! Only the sidecar's own report is a death. After any other end of its last control stream a worker is unreachable, and keeps
-//! its sessions for the grace period. That value comes with the attach, so the directory never reads the catalog.
+//! A worker is dead only if its sidecar reports that. If its last control stream ends in any other way, it is unreachable, and
+//! keeps its sessions for the grace period. That value comes with the attach, so the directory never reads the catalog.
 //!
 //! Workers that attached before [`ACCESS_FORMAT`](crate::machine::ACCESS_FORMAT) have no contact until a node attaches them again.
 
@@ -64,7 +64,7 @@ pub fn grace_after_close(grace: Duration) -> Duration {
     DETACH_GRACE.min(grace / 3)
 }
 
-/// The meaning of an attach for a worker's contact.
+/// The effect of an attach on a worker's contact.
 #[derive(Clone, Copy)]
 pub(super) struct Arrival {
     /// The outage that it ends.
@@ -88,7 +88,7 @@ impl Arrival {
 }
 
 impl Directory {
-    /// A worker without the attachments of boots that are over; `None` if it has none.
+    /// A copy of the worker without the attachments of ended boot epochs; `None` if it has no such attachment.
     pub(super) fn settled(&self, worker: &Worker) -> Option<Worker> {
         let grace = self.contact(worker.id).map_or(NODE_GRACE, Contact::grace);
         worker.settled(&self.lives, grace)

@@ -1,41 +1,41 @@
-//! The keys of the index by time, and the record of the boots that are over. `expiry` acts on them.
+//! The keys of the deadline index, and the record of each node's ended boot epochs. `expiry` acts on them.
 
 use crate::machine::Clock;
 use pontoon_proto::id::{NodeBoot, NodeId, RequestId, VersionId, WorkerId};
 use serde::{Deserialize, Serialize};
 
-/// What is due. At one clock, in this order: queues are served before sweeps go on.
+/// Work that has a deadline. Equal deadlines are processed in this order, so queues are served before sweeps continue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Due {
     /// A version has waiting opens, and a slot for the first of them.
     Queue(VersionId),
-    /// A node's retired boots are to be swept.
+    /// A node's ended boot epochs must be swept.
     Node(NodeId),
     /// A worker is lost now, or is being swept.
     Worker(WorkerId),
-    /// A hold or a wait is over.
+    /// A session's hold or queue wait expires.
     Session(RequestId),
-    /// An ended id may be forgotten.
+    /// A tombstone expires.
     Tomb(RequestId),
-    /// A lost worker's id may be forgotten.
+    /// The record of a lost worker's id expires.
     Lost(WorkerId),
-    /// A worker that leaves for good has sessions that nobody uses and that need not be kept.
+    /// A worker that is draining permanently has preemptible sessions, which can be ended.
     Leaving(WorkerId),
 }
 
-/// What is known of a node's lives.
+/// A node's ended boot epochs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Life {
-    /// This boot and all before it are over.
+    /// This boot epoch and all earlier ones have ended.
     pub over: u64,
-    /// When the newest of them was declared so.
+    /// The time at which the newest of them ended.
     pub over_at: Clock,
-    /// They may have left something that is still to be swept.
+    /// They may have left records that must still be swept.
     pub sweeping: bool,
 }
 
 impl Life {
-    /// Whether this boot of the node is over.
+    /// Whether this boot epoch has ended.
     pub(super) fn ended(&self, at: NodeBoot) -> bool {
         at.boot <= self.over
     }

@@ -1,9 +1,7 @@
-//! What time and the loss of nodes bring about, a bounded piece at a time.
+//! Processes expired deadlines and cleans up after lost nodes, a limited amount per tick.
 //!
-//! Everything that will happen by itself stands in one index by the clock at which it is due. What
-//! is due at once but too much for one step (a lost node with 100,000 sessions) stands there at
-//! clock 0 and is taken up again by each following tick, at most [`super::TOUCHES_MAX`] sessions at
-//! a time.
+//! All pending work is in one index, ordered by deadline. Work that is too large for one step (a lost node with 100,000
+//! sessions) has deadline 0, so each following tick continues it, at most [`super::TOUCHES_MAX`] sessions at a time.
 
 use super::command::Account;
 use super::command::{Binding, Effect, EndReason, Reply};
@@ -17,7 +15,7 @@ use std::sync::Arc;
 use pontoon_proto::id::{NodeBoot, NodeId, RequestId, WorkerId};
 
 impl Step<'_> {
-    /// Does what is due, earliest first, as far as one step may.
+    /// Processes due work, earliest first, up to the step's touch limit.
     pub(super) fn tick(&mut self) -> Reply {
         while let Some(due) = self.state.indexes.first_due(self.now()) {
             if !self.spend() {
@@ -68,7 +66,7 @@ impl Step<'_> {
         self.serve(version);
     }
 
-    /// Ends what was left on a worker that gets no more sessions, so that it can go.
+    /// Ends the preemptible sessions of a draining worker, so that it can exit.
     fn end_takeable(&mut self, worker: WorkerId) {
         while let Some((place, id)) = self.state.indexes.first_yielding(worker)
             && place.is_takeable()
@@ -80,7 +78,7 @@ impl Step<'_> {
         }
     }
 
-    /// A node says that it lives in this boot.
+    /// Handles a node's announcement of its boot epoch.
     pub(super) fn node_up(&mut self, at: NodeBoot) -> Reply {
         if self.state.boot_over(at) {
             return Reply::Stale;
@@ -89,7 +87,7 @@ impl Step<'_> {
         Reply::Done
     }
 
-    /// A node that speaks in one boot has no earlier one, said so or not.
+    /// Ends all earlier boot epochs of a node. Any command from a newer epoch implies that, even without `NodeUp`.
     pub(super) fn retire_before(&mut self, at: NodeBoot) {
         self.retire(NodeBoot {
             boot: at.boot.saturating_sub(1),
@@ -97,7 +95,7 @@ impl Step<'_> {
         });
     }
 
-    /// Ends a boot and those before it. What they left counts no more from here on; ticks sweep it.
+    /// Ends a boot epoch and all earlier ones. Their records are ignored from now on, and ticks sweep them.
     pub(super) fn retire(&mut self, at: NodeBoot) {
         let life = self.state.lives.get(&at.node).copied().unwrap_or_default();
         if life.ended(at) {
@@ -157,7 +155,7 @@ impl Step<'_> {
         );
     }
 
-    /// Ends a session: its slot is free, its id is buried. Whoever waits is served by the caller.
+    /// Ends a session, frees its slot and leaves a tombstone. The caller must serve the queue.
     pub(super) fn finish(&mut self, id: RequestId, reason: EndReason) {
         let name = self.state.name_of(id).cloned();
         let credential = self.state.access.credentials.get(&id).cloned();
@@ -185,7 +183,7 @@ impl Step<'_> {
         }
     }
 
-    /// Remembers that an id has ended.
+    /// Writes a tombstone for an id.
     pub(super) fn bury(&mut self, id: RequestId, reason: EndReason, binding: Option<Binding>) {
         let until = self.now().after(TOMBSTONE);
         self.state.put_tomb(
@@ -200,7 +198,7 @@ impl Step<'_> {
 }
 
 impl Directory {
-    /// Refuses a lost worker's id for a while.
+    /// Rejects a lost worker's id for `LOST_MEMORY`.
     pub(super) fn remember_lost(&mut self, id: WorkerId) {
         let until = self.clock.after(LOST_MEMORY);
         self.put_lost(id, until);

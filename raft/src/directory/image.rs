@@ -1,8 +1,8 @@
-//! The records alone, in key order: what snapshots and the state hash are made of.
+//! The serialized form of a directory, for snapshots and the state hash: its records in key order, without indexes.
 //!
-//! Each map is written as a sequence, and a record that knows its own key is not written with it again:
-//! a bound session takes 183 bytes. Reading inserts record by record, so that no copy of the whole is
-//! ever made, and refuses keys that don't rise: there is one way to write a state.
+//! Each map is written as a sequence, and keys that a record already contains are not repeated: a bound session takes 183
+//! bytes. Reading inserts one record at a time, so the state is never copied as a whole. It rejects keys that are not
+//! ascending, so each state has exactly one encoding.
 
 use super::access::Access;
 use super::command::{Credential, EnvelopeKey, Owner, SidecarHost};
@@ -221,7 +221,7 @@ impl Item<WorkerId> for Arc<Worker> {
     }
 }
 
-/// Values that don't know their keys are written with them.
+/// Values that don't contain their keys are written as (key, value) pairs.
 macro_rules! pairs {
     ($($key:ty => $value:ty),*) => {$(
         impl Item<$key> for $value {

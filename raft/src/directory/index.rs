@@ -1,8 +1,8 @@
-//! What is derived from the records, so that nothing scans everything.
+//! The directory's secondary indexes, which spare commands and reads a full scan.
 //!
-//! All of it follows from sessions, workers, lives and tombstones: a snapshot carries only those, and
-//! [`Indexes`] is built again from them. Every change of a record passes through one of the
-//! `*_changed` functions here, which compare the index keys of the record before and after.
+//! They are derived from sessions, workers, boot epochs and tombstones. A snapshot contains only those records, and [`Indexes`]
+//! is rebuilt from them. Every change of a record passes through one of the `*_changed` functions here, which compare its index
+//! keys before and after.
 //!
 //! Read next: [`slots`] and [`mod@stakes`], which have one item per session, and `bulk`, which builds all
 //! of this from a snapshot's records.
@@ -29,14 +29,13 @@ use uuid::Uuid;
 /// The indexes of a directory.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Indexes {
-    /// Which session has which slot.
+    /// The session in each slot.
     pub(super) slots: Slots,
-    /// Sessions whose slot is free to be taken, by tenant and version.
+    /// Preemptible sessions, by tenant and version.
     pub(super) left_by: OrdSet<(CallerId, Precedence, RequestId)>,
-    /// What each node's lives have here.
+    /// The records that depend on each node's boot epochs.
     pub(super) stakes: Stakes,
-    /// Waiting opens by version, tenant and arrival, with the turn that a tenant has whose first one
-    /// it is.
+    /// Waiting opens by version, tenant and arrival. Each has the turn that its tenant gets when it is the first.
     pub(super) queue: OrdMap<(VersionId, TenantId, u64), (RequestId, u64)>,
     /// Tenants with waiting opens by version, in the order of their turns.
     pub(super) turns: ByOwner<VersionId, u64, TenantId>,
@@ -44,29 +43,29 @@ pub(super) struct Indexes {
     pub(super) queued_by: OrdMap<(VersionId, TenantId), u32>,
     /// Ready workers with a free slot, least loaded first.
     pub(super) free: ByOwner<VersionId, u32, WorkerId>,
-    /// Ready workers with a session that gives way, by the first of each.
+    /// Ready workers with a preemptible session, ordered by the first such session of each.
     pub(super) yielding_workers: ByOwner<VersionId, Precedence, WorkerId>,
-    /// Number of sessions of each tenant and version, without those whose slot is free to be taken.
+    /// Number of sessions of each tenant and version, without preemptible ones.
     pub(super) tally: Tally,
     /// Sums per version.
     pub(super) pools: OrdMap<VersionId, Pool>,
-    /// What the above know of each worker.
+    /// The indexed state of each worker.
     pub(super) loads: OrdMap<WorkerId, Load>,
     /// Lost workers that are being swept, by the UUIDs of their ids.
     pub(super) lost: OrdSet<Uuid>,
-    /// What is due, and when, apart from the next two, of which there may be a million: an item
-    /// here takes 32 bytes, one of theirs 24.
+    /// All deadlines except those in the next two sets, which may have a million items: an item takes 32 bytes here, and 24
+    /// there.
     pub(super) due: OrdSet<(Clock, Due)>,
-    /// When holds and waits are over.
+    /// The deadlines of holds and queue waits.
     pub(super) ends: OrdSet<(Clock, RequestId)>,
-    /// When ended ids may be forgotten.
+    /// The expiry times of tombstones.
     pub(super) tombs: OrdSet<(Clock, RequestId)>,
 }
 
-/// An odd number of random bits: multiplied by it, neighbours end far from each other.
+/// A random odd multiplier that scatters adjacent values.
 pub(super) const MIXER: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
 
-/// A tenant and a version in one number. Two pairs may share one, so whoever asks by it compares the version.
+/// A hash of a tenant and a version. It may collide, so lookups must compare the version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct CallerId(u64);
 
@@ -92,16 +91,16 @@ impl Rank for Precedence {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Pool {
     pub(super) ready: u32,
-    /// Those of left sessions included, where they are free to be taken.
+    /// Includes the slots of preemptible sessions.
     pub(super) free_slots: u32,
-    /// Those of left sessions among them.
+    /// The number of preemptible sessions' slots in `free_slots`.
     pub(super) takeable: u32,
     pub(super) queued: u32,
-    /// When the first of the queue can be served, as it stands in `due`.
+    /// The time at which the head of the queue can be served, as recorded in `due`.
     wake: Option<Clock>,
 }
 
-/// What the indexes know of a worker.
+/// The indexed state of one worker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Load {
     version: VersionId,
@@ -110,30 +109,30 @@ pub(super) struct Load {
     /// It gets no more sessions.
     leaving: bool,
     pub(super) used: u32,
-    /// Those of them whose session was left, and which are free to be taken.
+    /// The number of used slots whose session is preemptible.
     takeable: u32,
-    /// Its sessions that give way to waiting opens, the first to go first.
+    /// Its preemptible sessions, in order of preemption.
     yielding: OrdSet<(Precedence, RequestId)>,
-    /// One more than the highest slot that was ever used here; what is above is free.
+    /// One more than the highest slot ever used. All slots from here on are free.
     pub(super) top: u32,
-    /// Free slots below that.
+    /// Free slots below `top`.
     pub(super) holes: OrdSet<u32>,
-    /// How the worker stands in `free`, `yielding_workers` and `pools`; none when it is not ready.
+    /// The worker's current items in `free`, `yielding_workers` and `pools`; `None` if it is not ready.
     shown: Option<Shown>,
 }
 
 impl Load {
-    /// Number of slots whose sessions keep them.
+    /// Number of slots held by sessions that are not preemptible.
     pub(super) fn in_use(&self) -> u32 {
         self.used - self.takeable
     }
 
-    /// Whether its slots were lowered so far that ending a left session makes no room.
+    /// Whether its slot count was lowered so far that preempting a session frees no slot.
     fn is_overfull(&self) -> bool {
         self.used > self.slots && self.in_use() >= self.slots
     }
 
-    /// The load without what depends on how it came about.
+    /// The load without the fields that depend on history.
     pub(super) fn without_past(&self) -> Load {
         Load {
             top: 0,
@@ -143,7 +142,7 @@ impl Load {
     }
 }
 
-/// How a worker stands in the indexes of its version.
+/// A worker's contribution to the indexes of its version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Shown {
     has_free: bool,
@@ -163,7 +162,7 @@ struct Keys {
     due: Option<Clock>,
 }
 
-/// Where a waiting open stands.
+/// The position of a waiting open.
 #[derive(Clone, Copy, PartialEq)]
 struct QueuePosition {
     version: VersionId,
@@ -209,7 +208,7 @@ impl Keys {
     }
 }
 
-/// The lives in which a session has something at stake.
+/// The boot epochs that a session depends on.
 fn stakes(session: Option<&Session>) -> impl Iterator<Item = (NodeBoot, Stake)> + '_ {
     let waiting = session.and_then(|session| {
         let waiting = session.waiting()?;
@@ -239,7 +238,7 @@ fn worker_due(worker: Option<&Worker>) -> Option<Clock> {
 }
 
 impl Indexes {
-    /// A session came, changed or went.
+    /// Updates the indexes after a session was added, changed or removed.
     pub(super) fn session_changed(&mut self, before: Option<&Session>, after: Option<&Session>) {
         let Some(id) = after.or(before).map(|session| session.id) else {
             return;
@@ -356,7 +355,7 @@ impl Indexes {
         }
     }
 
-    /// A worker came, changed or went. One that goes has no session left.
+    /// Updates the indexes after a worker was added, changed or removed. A removed one has no sessions left.
     pub(super) fn worker_changed(&mut self, before: Option<&Worker>, after: Option<&Worker>) {
         let Some(id) = after.or(before).map(|worker| worker.id) else {
             return;
@@ -399,12 +398,12 @@ impl Indexes {
         }
         self.reindex_worker(id);
         if after.is_none() {
-            // Its holes go at once: a worker may have had 16,384 (H-34).
+            // Drops all its holes in one operation: a worker may have 16,384 (H-34).
             self.loads.remove(&id);
         }
     }
 
-    /// A node's boot ended, or its sweep did.
+    /// Updates the indexes after a node's boot epoch has ended, or its sweep has finished.
     pub(super) fn life_changed(&mut self, node: NodeId, life: Life) {
         let due = (Clock(0), Due::Node(node));
         if life.sweeping {
@@ -414,7 +413,7 @@ impl Indexes {
         }
     }
 
-    /// Something is due at another time, or not any more.
+    /// Adds, moves or removes a deadline.
     pub(super) fn moved(&mut self, what: Due, old: Option<Clock>, new: Option<Clock>) {
         if old == new {
             return;
@@ -439,7 +438,7 @@ impl Indexes {
         self.put_pool(version, pool);
     }
 
-    /// Brings `free`, `yielding_workers`, `pools` and what is due up to date with one worker.
+    /// Updates `free`, `yielding_workers`, `pools` and the deadlines for one worker.
     fn reindex_worker(&mut self, worker: WorkerId) {
         let yields = self.first_yielding(worker).map(|(place, _)| place);
         let Some(load) = self.loads.get(&worker) else {
@@ -489,7 +488,7 @@ impl Indexes {
         self.put_pool(version, pool);
     }
 
-    /// Stores a version's sums, and when its queue is to be looked at again.
+    /// Stores a version's sums, and schedules the next check of its queue.
     fn put_pool(&mut self, version: VersionId, mut pool: Pool) {
         let wake = if pool.queued == 0 {
             None
@@ -554,7 +553,7 @@ impl Indexes {
         self.free.of(version).map(|(_, worker)| worker)
     }
 
-    /// The ready workers of a version with a session that gives way, by the first of each.
+    /// The ready workers of a version that have a preemptible session, ordered by the first such session of each.
     pub(super) fn yielding_workers(
         &self,
         version: VersionId,
@@ -563,13 +562,13 @@ impl Indexes {
         workers.map(|(_, worker)| worker)
     }
 
-    /// The session of a worker that gives way first.
+    /// The session of a worker that is preempted first.
     pub(super) fn first_yielding(&self, worker: WorkerId) -> Option<(Precedence, RequestId)> {
         self.loads.get(&worker)?.yielding.get_min().copied()
     }
 
-    /// A tenant's sessions of a version whose slots are free to be taken, the first to go first; rarely also another
-    /// tenant's of another version.
+    /// A tenant's preemptible sessions of a version, in order of preemption. A hash collision can add those of another tenant
+    /// and version.
     pub(super) fn left_by(
         &self,
         version: VersionId,
@@ -615,7 +614,7 @@ impl Indexes {
         !self.lost.is_empty() && self.lost.contains(&worker.0)
     }
 
-    /// What is due first, and when: at one clock in the order of [`Due`].
+    /// The next deadline and its work. Ties follow the order of [`Due`].
     pub(super) fn next_due(&self) -> Option<(Clock, Due)> {
         let session = |&(at, id): &(Clock, RequestId)| (at, Due::Session(id));
         let tomb = |&(at, id): &(Clock, RequestId)| (at, Due::Tomb(id));
@@ -625,7 +624,7 @@ impl Indexes {
         [ends, tombs, others].into_iter().flatten().min()
     }
 
-    /// The earliest of what is due by now.
+    /// The earliest work that is due at `now`.
     pub(super) fn first_due(&self, now: Clock) -> Option<Due> {
         self.next_due()
             .filter(|(at, _)| *at <= now)

@@ -1,12 +1,12 @@
-//! A region's directory: workers, sessions and the queue.
+//! The directory: a region's replicated state machine of workers, sessions and queued opens.
 //!
-//! Records ([`session`], [`worker`], lives of nodes, tombstones) and what follows from them
-//! (`index`). One command is one [`Step`]: it changes records through the `put_*` functions here,
-//! which keep the indexes, and touches at most [`TOUCHES_MAX`] sessions; the rest is left to ticks
-//! (`expiry`). Everything is in persistent maps, so that a clone is a dozen reference counts.
+//! The state consists of records ([`session`], [`worker`], nodes' boot epochs, tombstones) and indexes derived from them
+//! (`index`). Each command runs as one [`Step`], which changes records through the `put_*` functions here, so that the indexes
+//! stay in sync. It touches at most [`TOUCHES_MAX`] sessions, and leaves the rest to ticks (`expiry`). All maps are persistent,
+//! so a clone only increments a dozen reference counts.
 //!
-//! Read next: [`command`], then [`session`]. Left out on purpose: who acts on all this. Replicas
-//! compute; nodes compare the directory with what they hold, and act on the difference.
+//! Read next: [`command`], then [`session`]. The directory does no I/O: nodes compare it with their local state, and act on the
+//! difference.
 
 mod access;
 mod check;
@@ -50,24 +50,24 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Maximum number of sessions and workers that the commands of one entry touch, give or take a few.
+/// Approximate limit on the number of sessions and workers that the commands of one entry touch.
 ///
-/// A touch is a few map updates, 5-10 µs, so an entry stays under 10 ms, far below the 50 ms that
-/// would be felt by heartbeats and by calls that wait for their `Enter`.
+/// A touch is a few map updates, 5-10 µs, so an entry stays under 10 ms. That is far below the 50 ms that would affect
+/// heartbeats, and calls that wait for their `Enter`.
 pub const TOUCHES_MAX: u32 = 1_000;
 
-/// What a command may always touch, whatever came before it in its entry: an open needs one for each worker that
-/// it finds without a node. An entry has at most 256 commands.
+/// Touches that every command gets, regardless of earlier commands in its entry: an open needs one for each worker that it
+/// finds without a node. An entry has at most 256 commands.
 const TOUCHES_MIN: u32 = 4;
 
-/// The entry format from which on the commands of an entry share that bound. Before, each had it alone, and
-/// fifty workers that died at once stopped everything for half a second (hazard H-34).
+/// The first entry format in which the commands of an entry share the touch limit. With a limit per command, fifty workers that
+/// die together stall the group for half a second (hazard H-34).
 pub const SHARED_FORMAT: u16 = 5;
 
 /// Maximum number of sessions in one region's directory, queued ones included.
 ///
-/// A session takes about half a kilobyte with its index entries, so a full directory is about
-/// 500 MB on each node; further opens are answered `QueueFull`.
+/// A session takes about half a kilobyte with its index entries, so a full directory is about 500 MB on each node. Further
+/// opens get `QueueFull`.
 pub const SESSIONS_MAX: usize = 1_000_000;
 
 /// A region's directory.
@@ -76,25 +76,25 @@ pub const SESSIONS_MAX: usize = 1_000_000;
 pub struct Directory {
     region: RegionId,
     clock: Clock,
-    /// The last binding index given.
+    /// The last binding index assigned.
     bindings: u64,
-    /// The last place in a queue, or turn, given.
+    /// The last queue position or turn assigned.
     arrivals: u64,
     sessions: OrdMap<RequestId, Arc<Session>>,
     workers: OrdMap<WorkerId, Arc<Worker>>,
     lives: SortedMap<NodeId, Life>,
     tombs: OrdMap<RequestId, Tomb>,
-    /// Workers that are gone for good, until when that is remembered.
+    /// Permanently lost workers, with the expiry time of each record.
     lost: OrdMap<WorkerId, Clock>,
     access: access::Access,
     indexes: Indexes,
-    /// The format of the entry that is being applied; it comes with each and is in no snapshot.
+    /// The format of the entry that is being applied. Not part of snapshots.
     format: u16,
-    /// The entry that is being applied, and what its commands have touched so far; in no snapshot either.
+    /// The index of the entry that is being applied, and the touches that it has used. Not part of snapshots.
     entry: (u64, u32),
 }
 
-/// What is kept of an ended session.
+/// The tombstone of an ended session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Tomb {
     reason: EndReason,
@@ -104,13 +104,13 @@ struct Tomb {
     binding: Option<command::Binding>,
 }
 
-/// What is known of a request id.
+/// The result of looking up a request id.
 pub(crate) enum Found<'a> {
-    /// It lives.
+    /// The session is live.
     Live(&'a Arc<Session>),
     /// It has ended, whether or not that has been swept yet.
     Ended(EndReason),
-    /// It never was, or was forgotten.
+    /// The session never existed, or its tombstone has expired.
     Unknown,
 }
 
@@ -132,7 +132,7 @@ impl Step<'_> {
         self.state.clock
     }
 
-    /// Accounts for one touch; false when the rest is to be left to the next tick.
+    /// Uses up one touch. Returns false if the remaining work must wait for the next tick.
     fn spend(&mut self) -> bool {
         let left = self.touches.checked_sub(1);
         self.touches = left.unwrap_or(0);
@@ -281,7 +281,7 @@ impl Machine for Directory {
 }
 
 impl Directory {
-    /// The directory of a region that was just born.
+    /// Creates a region's empty directory.
     pub fn new(region: RegionId) -> Directory {
         Directory::from(Image {
             access: access::Access::default(),

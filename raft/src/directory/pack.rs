@@ -1,7 +1,7 @@
 //! Placement `pack`: a new session goes to the busiest worker that has a slot for it, so that other workers become empty.
 //!
-//! A left session counts as a free slot here, although another worker may have an unused one. Otherwise left sessions would fill
-//! every worker in turn.
+//! The slot of a preemptible session counts as free here, even if another worker has an unused one. Otherwise such sessions
+//! would fill every worker in turn.
 
 use super::Step;
 use super::command::EndReason;
@@ -10,12 +10,12 @@ use pontoon_proto::id::{RequestId, TenantId, VersionId, WorkerId};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-/// The number of workers with unused slots, and of workers with left sessions, that one open compares.
+/// The number of workers with unused slots, and of workers with preemptible sessions, that one open compares.
 const COMPARED_MAX: usize = 64;
 
 impl Step<'_> {
-    /// The busiest worker with a slot for this tenant. Ends a left session there if it has no unused slot. `None` leaves the choice
-    /// to the default placement.
+    /// The busiest worker with a slot for this tenant. Preempts a session there if it has no unused slot. `None` leaves the
+    /// choice to the default placement.
     pub(super) fn make_room_packed(
         &mut self,
         version: VersionId,
@@ -38,7 +38,7 @@ impl Step<'_> {
         }
     }
 
-    /// The worker, and whether it has an unused slot.
+    /// The busiest usable worker, and whether it has an unused slot.
     fn busiest(
         &self,
         version: VersionId,
@@ -72,7 +72,7 @@ impl Step<'_> {
         })
     }
 
-    /// The left session to end at a worker: one of this tenant, if there is one.
+    /// The session to preempt at a worker, preferably one of this tenant.
     fn first_left(
         &self,
         version: VersionId,

@@ -3,14 +3,14 @@
 use crate::machine::Clock;
 use std::time::Duration;
 
-/// How long a session is safe after a clean close in entries before `LEFT_FORMAT`: a client that means to go on has
-/// dialed again by then.
+/// How long a slot is protected after a clean close, in entries before `LEFT_FORMAT`. A client that intends to continue has
+/// reconnected by then.
 pub(super) const PREEMPT_AFTER: Duration = Duration::from_secs(5);
 
-/// A left session's place among those that give way to waiting opens: the lowest goes first.
+/// The sort key of a preemptible session: the lowest is preempted first.
 ///
-/// Those that nobody ever came back to come before others, and last those that were held before `LEFT_FORMAT`. Within
-/// each of these, it goes by how long ago they were left.
+/// Sessions that were never resumed come first, then resumed ones, then those that were held before `LEFT_FORMAT`. Within each
+/// class, the one that was left longest ago comes first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Precedence(pub(super) u64);
 
@@ -19,13 +19,13 @@ impl Precedence {
     const HELD: u64 = 1 << 63;
     const CLASS: u64 = Self::RETURNED | Self::HELD;
 
-    /// Of a session whose slot may be taken.
+    /// The key of a session whose slot may be taken now.
     pub(super) fn takeable(returned: bool, since: Clock) -> Self {
         let class = if returned { Self::RETURNED } else { 0 };
         Self(since.0 & !Self::CLASS | class)
     }
 
-    /// Of a session that is held since then, after a clean close.
+    /// The key of a session that has been held since a clean close at `since`.
     pub(super) fn held(since: Clock) -> Self {
         Self(since.0 & !Self::CLASS | Self::HELD)
     }
@@ -34,7 +34,7 @@ impl Precedence {
         self.0 & Self::HELD == 0
     }
 
-    /// What it has in common with those of equal standing.
+    /// The key's class, without its time.
     pub(super) fn class(self) -> u64 {
         self.0 & Self::CLASS
     }
@@ -44,7 +44,7 @@ impl Precedence {
         if self.is_takeable() {
             return Clock(0);
         }
-        // Later than 5 s.
+        // Strictly after `PREEMPT_AFTER`.
         Clock(self.0 & !Self::CLASS).after(PREEMPT_AFTER + Duration::from_millis(1))
     }
 }

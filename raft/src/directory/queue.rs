@@ -1,15 +1,13 @@
-//! Who gets the next slot.
+//! Slot assignment: the fair queue of waiting opens, the choice of a worker, and preemption.
 //!
-//! Per version, tenants take turns, and within a tenant its [users](super::users) do. A tenant's turn is the
-//! arrival of its first waiting open, or a number drawn when it was last served, where that is later:
-//! arrivals and turns are counted together, so who comes anew stands behind everybody who has not been
-//! served since, and nobody waits for more than one open of each other tenant. The drawn number is
-//! kept in the record of the tenant's first open ([`State::Next`]).
+//! For each version, tenants take turns, and within a tenant its [users](super::users) do. A tenant's turn is the arrival
+//! number of its first waiting open, or the number drawn when it was last served, whichever is later. Both come from one
+//! counter, so a newcomer queues behind all tenants that are already waiting, and a tenant waits for at most one open of each
+//! other tenant. The drawn number is stored in the tenant's first open ([`State::Next`]).
 //!
-//! The slot is the lowest free one of the least loaded ready worker; where there is none, that of a session which was
-//! left in good order ([`Precedence`]): one of the waiting tenant's own, else of another one's, so that one client's loop
-//! doesn't push out everybody else's pauses. A waiting open whose node's life is over is passed over and ended; it never
-//! costs a slot.
+//! An open gets the lowest free slot of the least loaded ready worker. If there is none, it preempts a session that was closed
+//! cleanly ([`Precedence`]), preferably of its own tenant, so that one looping client doesn't evict the idle sessions of all
+//! others. A waiting open whose node's boot epoch has ended is ended too, and never takes a slot.
 
 use super::command::{Binding, Effect, EndReason};
 use super::precedence::Precedence;
@@ -21,33 +19,31 @@ use std::time::Duration;
 
 /// Maximum number of opens that wait for one version.
 ///
-/// At a slot a millisecond the last of them waits 10 s; more would mostly wait for their own
-/// deadlines (30 s by default).
+/// At one slot per millisecond the last of them waits 10 s. Any more would mostly time out (after 30 s by default).
 pub const QUEUE_MAX: u32 = 10_000;
 
-/// Maximum number of them that one tenant may have, so that its flood leaves room for the others.
+/// Maximum number of waiting opens per tenant and version, so that one tenant's flood leaves room for the others.
 pub const QUEUE_TENANT_MAX: u32 = 1_000;
 
-/// The entry format from which on tenants take turns. Entries of older ones are applied as builds that
-/// know no turns apply them, so that replicas agree while a cluster is upgraded.
+/// The first entry format in which tenants take turns. Older entries are applied without turns, so that replicas agree during
+/// an upgrade.
 pub const TURNS_FORMAT: u16 = 3;
 
-/// The entry format from which on a worker whose last open got no tunnel is chosen last.
+/// The first entry format in which a worker whose last open got no tunnel is chosen last.
 pub const WARY_FORMAT: u16 = 4;
 
-/// Maximum number of least loaded workers among which one is sought whose last open got its tunnel.
+/// Maximum number of least loaded workers that are searched for one whose last open got a tunnel.
 const WARY_MAX: usize = 16;
 
-/// Maximum number of left sessions among which the one on the least busy worker gives way.
+/// Maximum number of preemptible sessions that are compared to find the one on the least busy worker.
 const LONGEST_LEFT: usize = 16;
 
-/// Maximum number of a tenant's left sessions that are looked at: those whose worker has no node at the moment are
-/// passed over.
+/// Maximum number of a tenant's own preemptible sessions that are checked. Those whose worker is not attached are skipped.
 pub(super) const OWN_MAX: usize = 64;
 
 impl Step<'_> {
-    /// Gives slots to the waiting opens of a version until either runs out, or the step has touched
-    /// enough; the next tick goes on then.
+    /// Binds the waiting opens of a version until opens, slots or the step's touches run out. In the last case the next tick
+    /// continues.
     pub(super) fn serve(&mut self, version: VersionId) {
         while let Some(oldest) = self.state.indexes.first_queued(version) {
             let id = self.state.access.users.next(oldest);
@@ -91,7 +87,7 @@ impl Step<'_> {
         }
     }
 
-    /// A tenant was served: whoever waits beside it comes first now.
+    /// Moves a tenant that was just served behind the other waiting tenants.
     fn served(&mut self, version: VersionId, tenant: TenantId) {
         if self.state.format >= TURNS_FORMAT {
             self.state.arrivals += 1;
@@ -99,7 +95,7 @@ impl Step<'_> {
         }
     }
 
-    /// The first of a tenant's waiting opens, if there is one, has this turn, unless it came later.
+    /// Gives this turn to the tenant's first waiting open, unless that arrived later.
     pub(super) fn pass_turn(&mut self, version: VersionId, tenant: TenantId, turn: u64) {
         let first = self.state.indexes.first_of(version, tenant);
         let first = first.and_then(|(id, _)| self.state.sessions.get(&id));
@@ -115,8 +111,8 @@ impl Step<'_> {
         }
     }
 
-    /// A ready worker of a version with a free slot for one more session of this tenant. From [`LEFT_FORMAT`] on, a
-    /// session that was left gives way where there is none, or only at workers whose last open got no tunnel.
+    /// Finds a ready worker with a free slot for a session of this tenant. From [`LEFT_FORMAT`] on, it preempts a session if
+    /// there is no free slot, or only at workers whose last open got no tunnel.
     pub(super) fn make_room(
         &mut self,
         version: VersionId,
@@ -143,7 +139,7 @@ impl Step<'_> {
         Some(worker)
     }
 
-    /// The left session that gives way to one of this tenant's, and its worker.
+    /// The session to preempt for this tenant, and its worker.
     fn yielding(
         &mut self,
         version: VersionId,
@@ -185,8 +181,8 @@ impl Step<'_> {
         }
     }
 
-    /// Of the first ones of equal standing, the one on the least busy worker; one whose last open got no tunnel comes
-    /// last.
+    /// Among the first sessions of the same class, picks the one on the least busy worker. Workers whose last open got no
+    /// tunnel come last.
     fn least_busy(
         &self,
         sessions: impl Iterator<Item = (Precedence, RequestId, WorkerId)>,
@@ -214,9 +210,8 @@ impl Step<'_> {
         worker.is_some_and(|worker| worker.failed_links > 0)
     }
 
-    /// The least loaded ready worker of a version that has a free slot; ties go to the lower id. One
-    /// whose last open got no tunnel has room because of that, and comes after the others, of which
-    /// [`WARY_MAX`] are looked at (hazard H-27).
+    /// The least loaded ready worker of a version that has a free slot; ties go to the lower id. A worker whose last open got
+    /// no tunnel looks idle for that reason, so it comes after the others, of which [`WARY_MAX`] are checked (hazard H-27).
     pub(super) fn pick(
         &mut self,
         version: VersionId,
@@ -260,7 +255,7 @@ impl Step<'_> {
         }
     }
 
-    /// Removes what lost nodes left in a worker's record; false when there was nothing.
+    /// Removes the attachments of ended boot epochs from a worker. Returns whether there were any.
     pub(super) fn settle_worker(&mut self, id: WorkerId) -> bool {
         let settled = self
             .state
@@ -272,7 +267,7 @@ impl Step<'_> {
         true
     }
 
-    /// Binds a session to the lowest free slot of a worker that has one, for ever.
+    /// Permanently binds a session to the lowest free slot of a worker, which must have one.
     pub(super) fn bind(
         &mut self,
         session: Session,

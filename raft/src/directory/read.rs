@@ -1,7 +1,6 @@
-//! What a node may ask its replica. No locks, no scans; nothing here waits.
+//! Read-only queries of a directory's local replica. None of them takes a lock or waits.
 //!
-//! Boots that are over and lost workers read as gone at once, although their records are swept over
-//! the following ticks.
+//! Ended boot epochs and lost workers are hidden immediately, although their records are swept over the following ticks.
 
 use super::command::{Binding, EndReason};
 use super::index::{Load, MIXER, Stake};
@@ -16,14 +15,15 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// For how long the same tenant comes first among those who may go elsewhere, milliseconds.
+/// How long one tenant stays first among those whose opens may move to another region, in milliseconds.
 const ROUND_MS: u64 = 2_000;
 
-/// The maximum number of a queue's tenants, or of a tenant's users, that are compared to find the opens that may go elsewhere.
+/// The maximum number of a queue's tenants, or of a tenant's users, that are compared to find the opens that may move to
+/// another region.
 const COMPARED_MAX: usize = 256;
 
-/// The position of an open among those of all `parties`, if they are served in an order that each round draws anew, and each has
-/// enough opens. `before` of its own party's opens precede it. `None` if that party is not among the compared ones.
+/// The position of an open if all `parties` have enough opens, and are served round-robin in an order that is reshuffled each
+/// round. `before` opens of its own party precede it. `None` if that party is not among the compared ones.
 fn rotated_position(
     round: u64,
     parties: impl Iterator<Item = u128>,
@@ -55,7 +55,7 @@ pub struct RecentEnd {
 }
 
 impl Directory {
-    /// Another live session of a tenant on one of these versions whose id begins as this one does.
+    /// Another live session of a tenant on one of these versions whose id has the same prefix.
     pub fn alike(
         &self,
         id: RequestId,
@@ -71,12 +71,12 @@ impl Directory {
         })
     }
 
-    /// The highest binding index that was given.
+    /// The highest binding index assigned so far.
     pub fn last_binding_index(&self) -> u64 {
         self.bindings
     }
 
-    /// Whose directory this is.
+    /// The directory's region.
     pub fn region(&self) -> RegionId {
         self.region
     }
@@ -115,7 +115,7 @@ impl Directory {
             .filter(|worker| !worker.lost)
     }
 
-    /// Whether a worker's id is refused, because it was lost or declared dead.
+    /// Whether a worker's id is rejected, because it was lost or declared dead.
     pub fn worker_lost(&self, id: WorkerId) -> bool {
         self.lost.contains_key(&id) || self.indexes.is_lost(id)
     }
@@ -136,7 +136,7 @@ impl Directory {
             .filter(|session| self.overtaken(session).is_none())
     }
 
-    /// The live sessions after `id` in id order, for lists that go page by page.
+    /// The live sessions after `id` in id order, for pagination.
     pub fn sessions_after(&self, id: Option<RequestId>) -> impl Iterator<Item = &Session> {
         let from = id.map_or(std::ops::Bound::Unbounded, std::ops::Bound::Excluded);
         self.sessions
@@ -150,7 +150,7 @@ impl Directory {
         self.sessions.len()
     }
 
-    /// Number of a tenant's sessions, counted as in [`Self::sessions_len`] but for those whose slot is free to be taken.
+    /// Number of a tenant's sessions, counted as in [`Self::sessions_len`] but without preemptible ones.
     pub fn sessions_of_tenant(&self, tenant: TenantId) -> u64 {
         self.indexes.tally.of_tenant(tenant)
     }
@@ -170,25 +170,25 @@ impl Directory {
             .filter_map(|id| self.session(id))
     }
 
-    /// Number of a worker's slots that are in use, without those that left sessions give up.
+    /// Number of a worker's slots that are in use, without those of preemptible sessions.
     pub fn slots_used(&self, worker: WorkerId) -> u32 {
         self.indexes.loads.get(&worker).map_or(0, Load::in_use)
     }
 
-    /// Number of free slots of a version's ready workers, those included that left sessions give up. A hint: workers
-    /// whose only node was just lost count until they are swept.
+    /// Number of free slots of a version's ready workers, including those of preemptible sessions. A hint: workers whose only
+    /// node was just lost count until they are swept.
     pub fn free_slots(&self, version: VersionId) -> u32 {
         self.indexes.pool(version).free_slots
     }
 
-    /// The same without those of sessions that would have to end for it.
+    /// Number of free slots, without those of preemptible sessions.
     pub fn unused_slots(&self, version: VersionId) -> u32 {
         let pool = self.indexes.pool(version);
         pool.free_slots - pool.takeable
     }
 
-    /// Whether an open waits here, and this number of free slots elsewhere is enough for it and those before it.
-    /// A tenant whose open goes elsewhere keeps its turn here, so there the first place goes round by time.
+    /// Whether an open is queued here, and `slots` free slots in other regions suffice for it and the opens before it. A tenant
+    /// keeps its local turn when its open moves, so the order used here rotates with time.
     pub fn is_among_first(&self, id: RequestId, slots: usize) -> bool {
         let session = self.session(id);
         let waiting = session.and_then(|session| Some((session, session.waiting()?)));
@@ -240,7 +240,7 @@ impl Directory {
         self.indexes.pools.keys().copied()
     }
 
-    /// Whether a version has a ready worker here, be it full. A hint as above.
+    /// Whether a version has a ready worker here, even a full one. A hint, like `free_slots`.
     pub fn has_worker(&self, version: VersionId) -> bool {
         self.indexes.pool(version).ready > 0
     }
@@ -261,7 +261,7 @@ impl Directory {
             || first_left().is_some_and(|(place, _)| place.free_from() <= self.clock)
     }
 
-    /// When a worker that is attached nowhere will be lost, whichever sweeps have come by.
+    /// The time at which an unattached worker will be declared lost, regardless of the progress of sweeps.
     pub fn lost_at(&self, worker: &Worker) -> Option<Clock> {
         match self.settled(worker) {
             Some(settled) => settled.lost_at,
@@ -269,7 +269,7 @@ impl Directory {
         }
     }
 
-    /// The nodes at which a worker's control stream is open, in their present lives.
+    /// The nodes at which a worker's control stream is open, in their current boot epochs.
     pub fn attached<'a>(&'a self, worker: &'a Worker) -> impl Iterator<Item = NodeBoot> + 'a {
         worker
             .attachments
@@ -278,12 +278,12 @@ impl Directory {
             .map(|one| one.at)
     }
 
-    /// Whether a node's life was declared over: it restarted, or was silent for too long.
+    /// Whether a boot epoch has ended, because the node restarted or was declared lost.
     pub fn boot_over(&self, at: NodeBoot) -> bool {
         self.lives.get(&at.node).is_some_and(|life| life.ended(at))
     }
 
-    /// The sessions that are entered at a node in its present life, for reconciliation.
+    /// The sessions that are entered at a node in its current boot epoch, for reconciliation.
     pub fn entered_at(&self, node: NodeId) -> impl Iterator<Item = RequestId> {
         self.stakes_of(node).filter_map(|stake| match stake {
             Stake::Inside(id) => Some(id),
@@ -291,7 +291,7 @@ impl Directory {
         })
     }
 
-    /// The opens that wait for a node in its present life, for reconciliation.
+    /// The queued opens of a node in its current boot epoch, for reconciliation.
     pub fn waiting_at(&self, node: NodeId) -> impl Iterator<Item = RequestId> {
         self.stakes_of(node).filter_map(|stake| match stake {
             Stake::Waiting(id) => Some(id),
@@ -299,7 +299,7 @@ impl Directory {
         })
     }
 
-    /// The workers that are attached at a node in its present life, for reconciliation.
+    /// The workers that are attached at a node in its current boot epoch, for reconciliation.
     pub fn attached_at(&self, node: NodeId) -> impl Iterator<Item = WorkerId> {
         self.stakes_of(node).filter_map(|stake| match stake {
             Stake::Attached(id) => Some(id),
@@ -312,7 +312,7 @@ impl Directory {
         self.indexes.stakes.after(NodeBoot { node, boot })
     }
 
-    /// What is known of an id.
+    /// Looks up an id among the sessions and tombstones.
     pub(super) fn find(&self, id: RequestId) -> Found<'_> {
         if let Some(session) = self.sessions.get(&id) {
             return match self.overtaken(session) {
@@ -326,8 +326,7 @@ impl Directory {
         }
     }
 
-    /// Why a session whose record is still here has ended all the same: its worker was lost, or
-    /// nobody waits for it any more.
+    /// The end reason of a session that has not been swept yet: its worker was lost, or the node of its queued open was.
     fn overtaken(&self, session: &Session) -> Option<EndReason> {
         match &session.state {
             State::Queued(waiting) | State::Next(waiting, _) => {

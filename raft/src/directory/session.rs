@@ -1,4 +1,4 @@
-//! A session's record, and the commands that one session's life is made of.
+//! A session's record and states, and the commands that open, enter, leave and end it.
 //!
 //! ```text
 //!            Open, no slot            slot frees              Leave of the last node
@@ -12,15 +12,14 @@
 //!                           Ended(reason): a tombstone for 60 s, then nothing
 //! ```
 //!
-//! Queued has a second form, Next, which is that of a tenant's first open after its tenant was served.
+//! Queued has a second form, Next, for a tenant's first open after that tenant was served.
 //!
-//! From [`LEFT_FORMAT`] on a session that was left is Left and not Held: its slot is safe for a while, then it goes to
-//! whoever waits, and where nobody does the session lives on for [`KEPT`]. Bound has a second form for it, Again, with
-//! what counts of the past when the session is left the next time.
+//! From [`LEFT_FORMAT`] on, a session without connections is Left instead of Held. Its slot is protected for a while, and then
+//! becomes preemptible (*takeable*). Unless it is preempted, the session then lives for [`KEPT`]. Bound has a second form,
+//! Again, with the history that matters when the session is next left.
 //!
-//! A binding is written once, in the step to Bound or Held, and never changes. Entries of a boot that
-//! is over don't count; they are removed when the session is next touched or swept
-//! ([`Session::settled`]), and readers see through them
+//! A binding is written once, in the step to Bound or Held, and never changes. Entries of an ended boot epoch are ignored. They
+//! are removed when the session is next touched or swept ([`Session::settled`]), and reads skip them
 //! ([`Directory::hold`](super::Directory::hold)).
 
 pub use super::command::Leaving;
@@ -36,9 +35,9 @@ use std::time::Duration;
 
 /// How much longer than its window a held session lives.
 ///
-/// A node answers a resume from its own replica while its last quorum-confirmed beat is younger
-/// than half of this, and proposes the `Enter` beside it; the other half is for that `Enter` to be
-/// committed, elections included, before a `Tick` may end the session.
+/// While a node's last quorum-confirmed heartbeat is younger than half of this, it serves a resume from its own replica, and
+/// proposes the `Enter` concurrently. The other half lets that `Enter` commit, elections included, before a `Tick` may end the
+/// session.
 pub const ENTER_MARGIN: Duration = Duration::from_secs(5);
 
 /// Minimum duration of a hold that began with the loss of a node.
@@ -49,83 +48,81 @@ pub const LOST_HOLD_MIN: Duration = Duration::from_secs(10);
 
 /// Time for which an ended or cancelled id is remembered, and the maximum age of an `Open`.
 ///
-/// The two are one number: while an `Open` is young enough to be applied, the tombstone of its
-/// cancel still stands.
+/// One value serves both, so that the tombstone of a cancel exists for as long as its `Open` could still be applied.
 pub const TOMBSTONE: Duration = Duration::from_secs(60);
 
-/// The entry format from which on the slot of a left session is free to be taken, and its session lives on until then.
-/// Entries of older ones are applied as older builds apply them.
+/// The first entry format in which a left session becomes preemptible, and lives until its slot is taken. Older entries are
+/// applied as older builds apply them.
 pub const LEFT_FORMAT: u16 = 6;
 
-/// How long a session whose slot nobody needs can be resumed after its window.
+/// How long a session can still be resumed after its window, if no open needs its slot.
 pub const KEPT: Duration = Duration::from_secs(600);
 
-/// How long a session is safe after each leave once somebody has come back to it: its client goes on in several
-/// connections, one after the other.
+/// Minimum protection of the slot after each leave, once a session has been resumed. Its client evidently uses several
+/// connections in sequence.
 pub const RETURNS_WITHIN: Duration = Duration::from_secs(5);
 
 /// A live session, or one that waits for its slot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Session {
-    /// Its public name and key.
+    /// Its public id.
     pub id: RequestId,
-    /// Who called.
+    /// The caller's tenant.
     pub tenant: TenantId,
-    /// What was called.
+    /// The function called.
     pub function: FunctionId,
-    /// Which revision.
+    /// The function's version.
     pub version: VersionId,
     /// The state clock at which its `Open` was applied.
     pub opened: Clock,
-    /// Time for which it is held without connections, in milliseconds; the largest that was asked for.
+    /// The reconnect window: how long it is held without connections, in milliseconds. The largest that was requested.
     pub window_ms: u64,
-    /// A client asked for a window: never preempted.
+    /// A client requested the window, so the session is not preempted within it.
     pub window_asked: bool,
     /// It was opened by an absorbed call: never preempted.
     pub absorbed: bool,
-    /// Where it is in its life.
+    /// Its lifecycle state.
     pub state: State,
-    /// What each node last said, one per node, in node order. The ones that left stay, so that an
-    /// older message of the same life is recognised. Those of a boot that is over don't count.
+    /// The latest report of each node, in node order. Entries stay after a leave, so that older messages of the same boot epoch
+    /// are recognized. Those of ended epochs are ignored.
     pub entries: Box<[Entry]>,
 }
 
-/// Where a session is in its life; see the drawing above.
+/// A session's lifecycle state; see the module's diagram.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum State {
     /// It waits for a slot.
     Queued(Waiting),
-    /// It has a worker, and some node carries a connection of it.
+    /// It has a worker, and a connection at some node.
     Bound(Binding),
     /// It has a worker and no connection.
     Held(Binding, Hold),
-    /// It waits for a slot and is the first of its tenant, which was served before: this is its
-    /// tenant's turn, by the count of [`Waiting::arrival`]. Only from
-    /// [`TURNS_FORMAT`](super::queue::TURNS_FORMAT) on.
+    /// It waits for a slot as the first open of a tenant that was served before. The number is the tenant's turn, from the same
+    /// counter as [`Waiting::arrival`]. Only from [`TURNS_FORMAT`](super::queue::TURNS_FORMAT) on.
     Next(Waiting, u64),
-    /// As `Bound`, with a past that counts when it is left. Only from [`LEFT_FORMAT`] on.
+    /// Like `Bound`, with history that matters when it is left. Only from [`LEFT_FORMAT`] on.
     Again(Binding, Past),
     /// It has a worker and no connection. Only from [`LEFT_FORMAT`] on.
     Left(Binding, Left),
 }
 
-/// What counts of a session's past when it is left.
+/// The history that determines how long a session's slot is protected when it is left.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Past {
-    /// Somebody came back to it by its id or cookie.
+    /// A client has resumed it by its id or cookie.
     pub returned: bool,
-    /// The end of its window after a connection broke: until then its slot is safe, whoever leaves later.
+    /// The end of the window that a broken connection started. The slot is protected until then, regardless of later leaves.
     pub safe: Clock,
 }
 
 /// A session without connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Left {
-    /// Since when.
+    /// The time at which the last connection ended.
     pub since: Clock,
-    /// Whether its slot goes to whoever waits.
+    /// Whether a waiting open may preempt it.
     pub takeable: bool,
-    /// When a safe one becomes takeable, or a takeable one ends.
+    /// The time at which a protected session becomes takeable, or a takeable one ends.
     pub until: Clock,
     /// As in [`Past`].
     pub returned: bool,
@@ -134,49 +131,49 @@ pub struct Left {
 /// A queued open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Waiting {
-    /// The entry node; when this boot is over, nobody waits any more.
+    /// The entry node. The open is dropped when this boot epoch ends.
     pub at: NodeBoot,
     /// The sequence of the first `Enter`.
     pub seq: u64,
-    /// Its place among its tenant's: lower is earlier.
+    /// Its position among its tenant's opens: lower is earlier.
     pub arrival: u64,
-    /// When it has waited for too long.
+    /// The time at which it times out.
     pub deadline: Clock,
 }
 
-/// A wait for somebody to come back.
+/// The period in which a session without connections waits for a client to resume it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hold {
-    /// Since when.
+    /// The start of the hold.
     pub since: Clock,
-    /// The end of the window. The session lives [`ENTER_MARGIN`] longer, for `Enter`s on their way.
+    /// The end of the window. The session lives [`ENTER_MARGIN`] longer, for `Enter`s in flight.
     pub until: Clock,
     /// The last connection closed cleanly, so that the slot may be taken early.
     pub clean: bool,
 }
 
 impl Hold {
-    /// When the session ends if nobody comes.
+    /// The time at which the session ends unless it is resumed.
     pub fn ends(&self) -> Clock {
         self.until.after(ENTER_MARGIN)
     }
 }
 
-/// What one node last said about its connections in a session; 24 bytes.
+/// One node's latest report on its connections in a session; 24 bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// The node, ...
+    /// The node.
     pub node: NodeId,
-    /// ... and its life.
+    /// Its boot epoch.
     pub boot: u64,
     /// The newest sequence number seen from it.
     pub seq: u64,
-    /// Whether it carries a connection.
+    /// Whether it has a connection in the session.
     pub inside: bool,
 }
 
 impl Entry {
-    /// The node in the life in which it said this.
+    /// The node and boot epoch that made this report.
     pub fn at(&self) -> NodeBoot {
         NodeBoot {
             node: self.node,
@@ -186,7 +183,7 @@ impl Entry {
 }
 
 impl Session {
-    /// Where it lives; none while it is queued.
+    /// Its worker and slot; `None` while it is queued.
     pub fn binding(&self) -> Option<Binding> {
         match self.state {
             State::Queued(_) | State::Next(..) => None,
@@ -197,17 +194,17 @@ impl Session {
         }
     }
 
-    /// Whether a node carries a connection of it, as far as its record knows: lives that are over still count here.
+    /// Whether its record shows a connection at some node. Ended boot epochs still count here.
     pub(super) fn is_entered(&self) -> bool {
         matches!(self.state, State::Bound(_) | State::Again(..))
     }
 
-    /// Whether its slot goes to whoever waits, so that it counts as free.
+    /// Whether it is preemptible, so that its slot counts as free.
     pub(super) fn is_takeable(&self) -> bool {
         matches!(&self.state, State::Left(_, left) if left.takeable)
     }
 
-    /// How it waits; none once it has a worker.
+    /// Its queue state; `None` once it has a worker.
     pub fn waiting(&self) -> Option<&Waiting> {
         match &self.state {
             State::Queued(waiting) | State::Next(waiting, _) => Some(waiting),
@@ -215,7 +212,7 @@ impl Session {
         }
     }
 
-    /// The turn that its tenant has through it.
+    /// Its tenant's turn, if this open stores it.
     pub(super) fn turn(&self) -> Option<u64> {
         match &self.state {
             State::Next(_, turn) => Some(*turn),
@@ -223,17 +220,17 @@ impl Session {
         }
     }
 
-    /// What `Open` and `Enter` answer for it.
+    /// The reply to an `Open` or `Enter` for it.
     fn answer(&self) -> Reply {
         self.binding().map_or(Reply::Queued, Reply::Bound)
     }
 
-    /// Whether nobody asked for it to be kept, so that a long clean hold may be ended early.
+    /// Whether a hold after a clean close may be preempted: the session was not absorbed, and no client requested a window.
     fn yields(&self) -> bool {
         !self.absorbed && !self.window_asked
     }
 
-    /// Its place among those that give way to waiting opens, if it does.
+    /// Its position in the preemption order; `None` if it is not preemptible.
     pub(super) fn precedence(&self) -> Option<Precedence> {
         match &self.state {
             State::Left(_, left) if left.takeable => {
@@ -250,7 +247,7 @@ impl Session {
         Duration::from_millis(self.window_ms)
     }
 
-    /// How long it keeps its slot after a leave in good order.
+    /// How long its slot is protected after a clean close.
     fn safe_for(&self, returned: bool, protect: Duration) -> Duration {
         match self.yields() {
             false => self.window(),
@@ -259,7 +256,7 @@ impl Session {
         }
     }
 
-    /// What counts of the past, once it is entered again.
+    /// The history to keep when it is entered again.
     fn past(&self) -> Past {
         let returned = |safe| Past {
             returned: true,
@@ -289,8 +286,8 @@ impl Session {
         }
     }
 
-    /// The hold that began with the loss of the nodes in whose lives it was entered; `None` when
-    /// some entry still counts, or the session is not bound.
+    /// The hold that began when the last boot epoch in which it was entered ended. `None` if an entry is still valid, or the
+    /// session is not bound.
     pub(super) fn lost_hold(&self, lives: &SortedMap<NodeId, Life>) -> Option<Hold> {
         if !self.is_entered() {
             return None;
@@ -309,7 +306,7 @@ impl Session {
         })
     }
 
-    /// The same session without the entries of boots that are over; `None` when it has none.
+    /// A copy of the session without the entries of ended boot epochs; `None` if it has no such entry.
     pub(super) fn settled(&self, lives: &SortedMap<NodeId, Life>, format: u16) -> Option<Session> {
         let over = |at: NodeBoot| lives.get(&at.node).is_some_and(|life| life.ended(at));
         if !self.entries.iter().any(|entry| over(entry.at())) {
@@ -342,7 +339,7 @@ impl Session {
         Some(next)
     }
 
-    /// The end of the window that began with the loss of a node which carried it.
+    /// The end of the window that began with the loss of a node at which it was entered.
     fn lost_until(&self, lives: &SortedMap<NodeId, Life>) -> Clock {
         let inside = self.entries.iter().filter(|entry| entry.inside);
         let lost = inside.filter_map(|entry| {
@@ -354,7 +351,7 @@ impl Session {
         lost.max().unwrap_or_default()
     }
 
-    /// The session without connections, left at this time.
+    /// The state of the session if its last connection ends at `now`.
     fn left(&self, now: Clock, past: Past, protect: Duration) -> Left {
         let safe = now.after(self.safe_for(past.returned, protect));
         let until = safe.max(past.safe);
@@ -367,7 +364,7 @@ impl Session {
         }
     }
 
-    /// Records what a node says. False when it said so before, or something newer.
+    /// Records a node's report. Returns false if it is a duplicate or outdated.
     fn note(&mut self, at: NodeBoot, seq: u64, inside: bool) -> bool {
         let entry = Entry {
             node: at.node,
@@ -392,7 +389,7 @@ impl Session {
         }
     }
 
-    /// The session at its slot, as its queue or its `Open` gives it.
+    /// The session once it is bound to a slot, from the queue or directly by its `Open`.
     pub(super) fn bound(mut self, binding: Binding, at: NodeBoot, seq: u64, now: Clock) -> Session {
         self.note(at, seq, !self.absorbed);
         self.state = if self.absorbed {
@@ -405,7 +402,7 @@ impl Session {
 }
 
 impl Past {
-    /// The same after a connection broke whose window ends then.
+    /// Adds a broken connection whose window ends at `until`.
     fn broke(self, until: Clock) -> Past {
         Past {
             safe: self.safe.max(until),
@@ -428,11 +425,11 @@ enum HoldCause {
     Clean,
     /// Any other close, or no connection yet.
     Unclean,
-    /// The node went.
+    /// The node was lost.
     NodeLost,
 }
 
-/// What `Open` says; the fields are those of the command.
+/// The arguments of an `Open`; the fields are those of the command.
 pub(super) struct Opening {
     pub(super) session: Session,
     pub(super) at: NodeBoot,
@@ -443,7 +440,7 @@ pub(super) struct Opening {
 }
 
 impl Step<'_> {
-    /// Opens a session, or repeats the answer of an earlier copy of the same `Open`.
+    /// Opens a session, or repeats the reply to an earlier copy of the same `Open`.
     pub(super) fn open(&mut self, opening: Opening) -> Reply {
         let Opening {
             session,
@@ -467,7 +464,7 @@ impl Step<'_> {
         if self.state.sessions.len() >= SESSIONS_MAX {
             return Reply::QueueFull;
         }
-        // Who waits already comes first, also when slots have just come.
+        // Queued opens come first, even if slots have only just become free.
         self.serve(version);
         let limit = user.and_then(|user| user.limit);
         let user = user.map(|user| (version, session.tenant, user.owner));
@@ -516,7 +513,7 @@ impl Step<'_> {
         });
     }
 
-    /// The proposer gave up: whatever became of its open ends, and no late copy revives it.
+    /// Cancels an open: ends the session that it may have created, and leaves a tombstone so that no late copy revives it.
     pub(super) fn cancel(&mut self, id: RequestId) -> Reply {
         match self.state.find(id) {
             // Other callers may have found it by its name.
@@ -533,7 +530,7 @@ impl Step<'_> {
         Reply::Done
     }
 
-    /// A node carries a connection of the session again.
+    /// Records that a node has a connection in the session again.
     pub(super) fn enter(
         &mut self,
         id: RequestId,
@@ -560,7 +557,7 @@ impl Step<'_> {
                 false => past.entered(binding),
             };
             if let Some(window_ms) = window_ms {
-                // What its version says counts no more where a client asks.
+                // A window that a client requests replaces the version's.
                 let asked = session.window_asked || self.state.format < LEFT_FORMAT;
                 let before = if asked { session.window_ms } else { 0 };
                 session.window_ms = before.max(window_ms);
@@ -571,7 +568,7 @@ impl Step<'_> {
         Reply::Bound(binding)
     }
 
-    /// A node carries no connection of the session any more.
+    /// Records that a node has no more connections in the session.
     pub(super) fn leave(&mut self, id: RequestId, at: NodeBoot, seq: u64, clean: bool) -> Reply {
         let mut session = match self.present(id, at) {
             Ok(session) => session,
@@ -595,8 +592,8 @@ impl Step<'_> {
         Reply::Done
     }
 
-    /// The same from [`LEFT_FORMAT`] on: how the client left decides what becomes of the slot, and whoever waits for it
-    /// has it at once.
+    /// Like `leave`, from [`LEFT_FORMAT`] on. How the client left decides how long the slot is protected. A waiting open gets
+    /// an unprotected slot immediately.
     pub(super) fn depart(
         &mut self,
         id: RequestId,
@@ -638,8 +635,8 @@ impl Step<'_> {
         Reply::Done
     }
 
-    /// The time of a left session is over. A safe one becomes takeable, unless its worker leaves for good; false when
-    /// it ends.
+    /// Handles the deadline of a left session. A protected one becomes takeable, unless its worker is draining permanently.
+    /// Returns false if the session must end.
     pub(super) fn keep(&mut self, id: RequestId) -> bool {
         let Some(session) = self.state.sessions.get(&id) else {
             return false;
@@ -670,7 +667,7 @@ impl Step<'_> {
         true
     }
 
-    /// Ends a session and gives its slot to whoever waits.
+    /// Ends a session and serves the queue.
     pub(super) fn end(&mut self, id: RequestId, reason: EndReason) -> Reply {
         let (version, binding) = match self.state.find(id) {
             Found::Live(session) => (session.version, session.binding()),
@@ -685,7 +682,7 @@ impl Step<'_> {
         Reply::Done
     }
 
-    /// The live session as a node in this life may change it, settled.
+    /// A settled copy of the live session, for a command from boot epoch `at`. The error is the reply.
     fn present(&mut self, id: RequestId, at: NodeBoot) -> Result<Session, Reply> {
         match self.state.find(id) {
             Found::Ended(reason) => return Err(Reply::Ended(reason)),
@@ -696,7 +693,7 @@ impl Step<'_> {
             return Err(Reply::Stale);
         }
         self.retire_before(at);
-        // This boot may have ended the one in which this open was queued.
+        // This boot epoch may have ended the one in which the open was queued.
         match self.state.find(id) {
             Found::Live(session) => Ok(session
                 .settled(&self.state.lives, self.state.format)
@@ -708,8 +705,8 @@ impl Step<'_> {
 }
 
 impl Directory {
-    /// The session's hold as of now: its own, or the one that began when the last node in which
-    /// it was entered was lost, whether or not that has been swept yet.
+    /// The session's current hold: its own, or the one that began when the last node at which it was entered was lost, whether
+    /// or not that has been swept yet.
     pub fn hold(&self, session: &Session) -> Option<Hold> {
         match &session.state {
             State::Held(_, hold) => Some(*hold),
@@ -723,8 +720,8 @@ impl Directory {
         }
     }
 
-    /// Whether a session surely has its slot until this time, whatever is said meanwhile of its connections. `protect`
-    /// is how long its version protects what was left in good order.
+    /// Whether a session is certain to keep its slot until `until`, regardless of later reports on its connections. `protect`
+    /// is how long its version protects a slot after a clean close.
     pub fn is_safe(&self, session: &Session, protect: Duration, until: Clock) -> bool {
         if session.is_takeable() {
             return false;
@@ -742,20 +739,20 @@ impl Directory {
         until < self.clock.after(safe).max(past.safe)
     }
 
-    /// Since when all nodes that ever carried a connection of the session have been gone, whichever
-    /// sweeps have come by; none when one of them lives, or the session is not bound.
+    /// The start of the hold, if the boot epochs of all nodes that ever entered the session have ended, regardless of the
+    /// progress of sweeps. `None` if one of them is live, or the session is not bound.
     pub fn deserted(&self, session: &Session) -> Option<Clock> {
         let gone = |entry: &Entry| self.boot_over(entry.at());
         let hold = self.hold(session)?;
         session.entries.iter().all(gone).then_some(hold.since)
     }
 
-    /// When a node's life was last declared over; no session was deserted later.
+    /// The last time that any boot epoch ended. No session was deserted later.
     pub fn last_loss(&self) -> Option<Clock> {
         self.lives.values().map(|life| life.over_at).max()
     }
 
-    /// The nodes that carry a connection of the session, in their present lives.
+    /// The nodes that have a connection in the session, in their current boot epochs.
     pub fn entered<'a>(&'a self, session: &'a Session) -> impl Iterator<Item = NodeBoot> + 'a {
         session
             .entries

@@ -78,7 +78,7 @@ impl Users {
         self.put_line(user, turn, length + 1);
     }
 
-    /// Removes an open from its user's line. With `next_turn` it was served, and the user goes behind the others.
+    /// Removes an open from its user's line. `next_turn` is set if it was served, which moves the user behind the others.
     pub(super) fn dequeue(&mut self, id: RequestId, next_turn: Option<u64>) {
         let Some(place @ (user, _)) = self.records.places.remove(&id) else {
             return;
@@ -191,7 +191,8 @@ impl Directory {
 }
 
 impl Step<'_> {
-    /// Whether a user may have one more session. Its preemptible sessions count, because a resume never waits, so they yield.
+    /// Whether a user may have one more session. Its preemptible sessions count, because a resume never waits, so they are
+    /// ended to make room.
     pub(super) fn fits_limit(&mut self, user: UserId, limit: u32) -> bool {
         let (mut held, mut preemptible) = (0, Vec::new());
         for session in self.state.limited(user) {

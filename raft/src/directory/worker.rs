@@ -1,4 +1,4 @@
-//! A worker's record, and what happens to it.
+//! A worker's record and states, and the commands that attach, detach, drain and remove it.
 //!
 //! ```text
 //!            AttachWorker            last attachment goes               grace period, WorkerDead
@@ -8,8 +8,8 @@
 //!                                                                     remembered for 10 min, then nothing
 //! ```
 //!
-//! Only an attached worker without a drain reason is *ready* and gets new sessions. A lost one reads
-//! as gone at once, its sessions as ended, while ticks sweep them. [`super::contact`] has the grace period.
+//! Only an attached worker without a drain reason is *ready* and gets new sessions. Reads hide a lost worker and its sessions
+//! immediately, while ticks sweep them. [`super::contact`] has the grace period.
 
 use super::command::{AttachRefusal, Command, DrainReason, Effect, EndReason, Reply};
 use super::{Life, Step};
@@ -21,47 +21,47 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Maximum length of a worker's name, in bytes; the rest is cut.
+/// Maximum length of a worker's name, in bytes. Longer ones are truncated.
 pub const NAME_MAX: usize = 128;
 
 /// Time without any control stream after which a worker without a `Contact` is lost, as before format 7.
 ///
-/// A node proposes the detach when the stream has ended, and later when it fell silent, so this is only for the race
-/// of a detach here with an attach there: one commit, elections included.
+/// A node proposes the detach only once the stream has ended or timed out, so this only covers the race with an attach at
+/// another node: one commit, elections included.
 pub const DETACH_GRACE: Duration = Duration::from_secs(3);
 
-/// The same when the last control stream went with its node: the sidecar has to notice and to
-/// find another node first, with backoff.
+/// The same grace if the last control stream was lost with its node. The sidecar must first notice that, and find another node,
+/// with backoff.
 pub const NODE_GRACE: Duration = Duration::from_secs(10);
 
-/// Time for which a lost worker's id is refused. A sidecar that still holds tunnels under it hears of the
-/// loss, or is gone, long before.
+/// How long a lost worker's id is rejected. A sidecar that still has tunnels under it learns of the loss, or exits, long
+/// before.
 pub const LOST_MEMORY: Duration = Duration::from_secs(600);
 
-/// Number of opens in a row without a tunnel after which a worker is set aside.
+/// Number of consecutive opens without a tunnel after which a worker is drained.
 pub const FAILED_LINKS_MAX: u32 = 3;
 
-/// A worker, as its control streams and sessions make it.
+/// A worker's record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Worker {
-    /// One life of a worker process.
+    /// Identifies one worker incarnation.
     pub id: WorkerId,
     /// For display.
     pub name: Arc<str>,
-    /// What it runs.
+    /// The worker's function.
     pub function: FunctionId,
-    /// What it runs.
+    /// The worker's version.
     pub version: VersionId,
     /// Maximum number of its sessions, 1..=16384. It may have more after this was lowered.
     pub slots: u32,
-    /// The newest control stream at each node, in node order. Those of a boot that is over don't
-    /// count; closed ones stay, so that an older message is recognised.
+    /// The newest control stream at each node, in node order. Those of ended boot epochs are ignored. Closed ones stay, so that
+    /// older messages are recognized.
     pub attachments: Vec<Attachment>,
     /// Why it gets no new sessions.
     pub draining: BTreeSet<DrainReason>,
     /// Number of opens in a row that got no tunnel.
     pub failed_links: u32,
-    /// It has no control stream, and is lost then.
+    /// The end of its grace period, while it has no control stream.
     pub lost_at: Option<Clock>,
     /// It is lost; its sessions are being swept.
     pub lost: bool,
@@ -70,28 +70,28 @@ pub struct Worker {
 /// The newest control stream of a worker at one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attachment {
-    /// Where, and in which life of that node.
+    /// The node and its boot epoch.
     pub at: NodeBoot,
-    /// Which stream of that life.
+    /// The stream's number within that boot epoch.
     pub stream: u64,
     /// Whether it is open.
     pub open: bool,
 }
 
 impl Worker {
-    /// Whether it takes new sessions, as far as its record knows: attachments of boots that are
-    /// over still count here, until it is settled.
+    /// Whether its record shows that it takes new sessions. Attachments of ended boot epochs still count here, until it is
+    /// settled.
     pub(super) fn is_ready(&self) -> bool {
         !self.lost && self.draining.is_empty() && self.attachments.iter().any(|one| one.open)
     }
 
-    /// Whether it gets no more sessions, ever or until an operator says so: what nobody uses there need not be kept.
+    /// Whether it is draining permanently or by an operator's request, so that its preemptible sessions need not be kept.
     pub(super) fn is_leaving(&self) -> bool {
         let ends = [DrainReason::Sidecar, DrainReason::Operator];
         ends.iter().any(|reason| self.draining.contains(reason))
     }
 
-    /// The same worker without the attachments of boots that are over; `None` when it has none.
+    /// A copy of the worker without the attachments of ended boot epochs; `None` if it has no such attachment.
     pub(super) fn settled(
         &self,
         lives: &SortedMap<NodeId, Life>,
@@ -122,7 +122,7 @@ impl Worker {
         }
     }
 
-    /// Records a stream's opening or end. False when that is known, or newer is.
+    /// Records that a stream opened or closed. Returns false if the report is a duplicate or outdated.
     fn note(&mut self, at: NodeBoot, stream: u64, open: bool) -> bool {
         let attachment = Attachment { at, stream, open };
         match self
@@ -146,7 +146,7 @@ impl Worker {
     }
 }
 
-/// The first `NAME_MAX` bytes, cut between characters.
+/// Truncates a name to `NAME_MAX` bytes, at a character boundary.
 fn cut(name: &str) -> &str {
     let mut end = name.len().min(NAME_MAX);
     while !name.is_char_boundary(end) {
@@ -155,7 +155,7 @@ fn cut(name: &str) -> &str {
     &name[..end]
 }
 
-/// What `AttachWorker` says.
+/// The arguments of an `AttachWorker`.
 pub(super) struct Attaching {
     pub(super) worker: WorkerId,
     pub(super) name: String,
@@ -244,7 +244,7 @@ impl Step<'_> {
         Reply::Attached
     }
 
-    /// A control stream ended. One that has a successor, or whose node's life is over, is no news.
+    /// Records the end of a control stream. Ignored if a newer stream has replaced it, or its node's boot epoch has ended.
     pub(super) fn detach(
         &mut self,
         id: WorkerId,
@@ -270,7 +270,7 @@ impl Step<'_> {
         Reply::Done
     }
 
-    /// Adds or removes a reason; when none is left, serves who waits.
+    /// Adds or removes a drain reason, and serves the queue.
     pub(super) fn drain(&mut self, id: WorkerId, reason: DrainReason, on: bool) -> Reply {
         let Some(mut worker) = self.settled_worker(id) else {
             return Reply::NotFound;
@@ -301,7 +301,7 @@ impl Step<'_> {
         Reply::Done
     }
 
-    /// The worker is gone: from now on its sessions read as ended.
+    /// Marks a worker as lost. From now on its sessions read as ended.
     pub(super) fn dead(&mut self, id: WorkerId) -> Reply {
         match self.state.workers.get(&id) {
             Some(worker) if !worker.lost => {
@@ -314,13 +314,13 @@ impl Step<'_> {
                 self.sweep_worker(id);
             }
             Some(_) => {}
-            // Its attach may still be on its way: it must not find the id free.
+            // Its attach may still be in flight, and must be rejected.
             None => self.state.remember_lost(id),
         }
         Reply::Done
     }
 
-    /// A tunnel came up: whatever kept the worker's links from working has passed.
+    /// A tunnel was established: resets the count of failed links, and ends a drain for them.
     pub(super) fn link_up(&mut self, id: WorkerId) -> Reply {
         let failed = self.state.worker(id).is_some_and(|worker| {
             worker.failed_links > 0 || worker.draining.contains(&DrainReason::NoLink)
@@ -332,7 +332,7 @@ impl Step<'_> {
         }
     }
 
-    /// An open got no tunnel; three in a row set the worker aside.
+    /// An open got no tunnel. Three in a row drain the worker.
     pub(super) fn link_failed(&mut self, id: WorkerId) {
         if let Some(mut worker) = self.settled_worker(id) {
             worker.failed_links += 1;
@@ -343,7 +343,7 @@ impl Step<'_> {
         }
     }
 
-    /// A worker that has had no control stream for its grace, or is being swept, is due.
+    /// Handles a worker's deadline: its grace period has expired, or its sweep must continue.
     pub(super) fn worker_due(&mut self, id: WorkerId) {
         if self
             .state
@@ -369,7 +369,7 @@ impl Step<'_> {
         self.state.remember_lost(id);
     }
 
-    /// The live worker without the attachments of boots that are over.
+    /// A copy of the live worker without the attachments of ended boot epochs.
     fn settled_worker(&self, id: WorkerId) -> Option<Worker> {
         let worker = self.state.worker(id)?;
         Some(

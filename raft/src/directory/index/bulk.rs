@@ -1,8 +1,8 @@
-//! The indexes of records that were read from a snapshot.
+//! Builds a directory's indexes in bulk from the records of a snapshot.
 //!
-//! One index after the other: its items are gathered, sorted, and built into full nodes. That is several
-//! times as fast as a million single changes, and takes at most 40 MB beside the million sessions
-//! (the largest item of an index has 40 bytes). Tests compare the outcome with that of the changes.
+//! For each index in turn, the items are collected, sorted, and built into full tree nodes. That is several times as fast as a
+//! million single updates, and takes at most 40 MB extra for a million sessions (the largest item has 40 bytes). Tests compare
+//! the result with that of incremental updates.
 
 use super::{CallerId, Due, Indexes, Keys, QueuePosition, Slots, Stake, stakes};
 use crate::directory::image::Image;
@@ -11,7 +11,7 @@ use crate::maps::{SortedMap, dense};
 use pontoon_proto::id::{NodeBoot, RequestId, WorkerId};
 use uuid::Uuid;
 
-/// What one session gives to each index.
+/// The index keys of each session.
 fn keys(image: &Image) -> impl Iterator<Item = (RequestId, Keys)> + '_ {
     sessions(image).map(|session| (session.id, Keys::of(Some(session))))
 }
@@ -20,7 +20,7 @@ fn sessions(image: &Image) -> impl Iterator<Item = &Session> {
     image.sessions.values().map(AsRef::as_ref)
 }
 
-/// A session under its key in an index of its worker.
+/// An item of a per-worker index: the key and the session.
 type Item<K> = ((WorkerId, K), RequestId);
 
 /// The items of one such index, in order.
@@ -31,7 +31,7 @@ fn sorted<K: Ord>(image: &Image, key: impl Fn(Keys) -> Option<(WorkerId, K)>) ->
     items
 }
 
-/// Each worker with its part of sorted items.
+/// Groups sorted items by worker.
 fn by_worker<K>(items: &[Item<K>]) -> impl Iterator<Item = (WorkerId, &[Item<K>])> {
     let worker = |((worker, _), _): &Item<K>| *worker;
     let parts = items.chunk_by(move |one, other| worker(one) == worker(other));
@@ -67,7 +67,7 @@ impl Indexes {
         indexes
     }
 
-    /// Workers have put theirs there already.
+    /// Adds the stakes of sessions. Those of workers are already indexed.
     fn fill_stakes(&mut self, image: &Image) {
         let mut lives: SortedMap<NodeBoot, (Vec<Uuid>, Vec<Uuid>)> = SortedMap::default();
         for (at, stake) in sessions(image).flat_map(|session| stakes(Some(session))) {

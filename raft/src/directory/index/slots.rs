@@ -1,8 +1,7 @@
-//! Which session has which slot of which worker.
+//! An index from a worker's slots to the sessions in them.
 //!
-//! Slots are kept in blocks of up to 16, so that a slot costs 16 bytes and its share of a block, about
-//! 22 in all, where a map from (worker, slot) would cost 72: slots are taken in rising order, which
-//! leaves the nodes of such a map half empty.
+//! Slots are stored in blocks of up to 16, so a slot costs 16 bytes plus its share of a block, about 22 in all. A map keyed by
+//! (worker, slot) would cost 72: slots are taken in ascending order, which leaves the nodes of such a map half empty.
 
 use crate::maps::dense;
 use imbl::OrdMap;
@@ -13,18 +12,17 @@ use uuid::Uuid;
 /// The slots of a block. A bind copies the block: 256 bytes at most.
 const BLOCK: u32 = 16;
 
-/// Stands in a free slot. It is no id of any region, so no session has it.
+/// Marks a free slot. The id belongs to no region, so no session has it.
 const FREE: RequestId = RequestId(Uuid::nil());
 
-/// Sessions by worker and slot. Equal ones have equal blocks: the last slot of a block is taken, and no
-/// block is empty.
+/// Sessions by worker and slot. The form is canonical: the last slot of a block is taken, and no block is empty.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(in crate::directory) struct Slots {
     blocks: OrdMap<(WorkerId, u32), Arc<[RequestId]>>,
 }
 
 impl Slots {
-    /// From sorted items.
+    /// Builds the index from sorted items.
     pub(super) fn of(items: impl Iterator<Item = ((WorkerId, u32), RequestId)>) -> Slots {
         let mut blocks = dense::Builder::new();
         let mut block: Option<((WorkerId, u32), Vec<RequestId>)> = None;

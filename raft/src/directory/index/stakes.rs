@@ -1,14 +1,15 @@
-//! What each life of a node has in a directory, so that its end is found without a scan.
+//! An index from each node's boot epochs to the records that depend on them (*stakes*), so that cleaning up after an epoch
+//! needs no scan.
 //!
-//! One set per life and kind: an entered session costs its 16 bytes and a share of a tree's node. There
-//! are as many lives as nodes, and a few that are being swept.
+//! There is one set per epoch and kind, so an entered session costs its 16 bytes and a share of a tree node. There is one epoch
+//! per node, plus a few that are being swept.
 
 use crate::maps::dense;
 use imbl::{OrdMap, OrdSet};
 use pontoon_proto::id::{NodeBoot, NodeId, RequestId, WorkerId};
 use uuid::Uuid;
 
-/// Something that a life has here. Workers are swept first, then waiting opens, then sessions.
+/// A record that depends on a boot epoch. Workers are swept first, then waiting opens, then sessions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::directory) enum Stake {
     /// A worker is attached.
@@ -19,13 +20,13 @@ pub(in crate::directory) enum Stake {
     Inside(RequestId),
 }
 
-/// Stakes by life.
+/// Stakes by node and boot epoch.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(in crate::directory) struct Stakes {
     lives: OrdMap<(NodeId, u64), Staked>,
 }
 
-/// The stakes of one life, by the UUIDs of their ids; never without any.
+/// The stakes of one boot epoch, by the UUIDs of their ids. Never empty.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Staked {
     attached: OrdSet<Uuid>,
@@ -34,7 +35,7 @@ struct Staked {
 }
 
 impl Staked {
-    /// The set in which a stake is, and how it stands there.
+    /// The set that a stake belongs in, and its key there.
     fn set_of(&mut self, stake: Stake) -> (&mut OrdSet<Uuid>, Uuid) {
         match stake {
             Stake::Attached(id) => (&mut self.attached, id.0),
@@ -59,7 +60,7 @@ impl Staked {
 }
 
 impl Stakes {
-    /// Adds the opens that wait for a life, and the sessions that are entered in it.
+    /// Sets the waiting opens and the entered sessions of a boot epoch.
     pub(super) fn fill(&mut self, at: NodeBoot, waiting: Vec<Uuid>, inside: Vec<Uuid>) {
         let staked = self.lives.entry((at.node, at.boot)).or_default();
         staked.waiting = dense::set(waiting);
@@ -84,13 +85,13 @@ impl Stakes {
         }
     }
 
-    /// Something that this boot of a node, or one before it, has here: of the oldest boot first.
+    /// The first stake of this or an earlier boot epoch of a node, oldest epoch first.
     pub(in crate::directory) fn first(&self, at: NodeBoot) -> Option<Stake> {
         let mut lives = self.lives.range((at.node, 0)..=(at.node, at.boot));
         lives.find_map(|(_, staked)| staked.iter().next())
     }
 
-    /// What a node has here in boots later than this one.
+    /// A node's stakes in boot epochs after `over`.
     pub(in crate::directory) fn after(&self, over: NodeBoot) -> impl Iterator<Item = Stake> + '_ {
         let boot = over.boot.saturating_add(1);
         let lives = self.lives.range((over.node, boot)..=(over.node, u64::MAX));

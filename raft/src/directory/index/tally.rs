@@ -4,7 +4,7 @@ use imbl::OrdMap;
 use pontoon_proto::id::{TenantId, VersionId};
 use uuid::Uuid;
 
-/// Sessions by the UUIDs of tenants and of versions, waiting ones included; nobody is here with none.
+/// Session counts by tenant and version UUID, including queued sessions. Zero counts are removed.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(in crate::directory) struct Tally {
     tenants: OrdMap<Uuid, u64>,

@@ -1,4 +1,4 @@
-//! Owners of private sessions, and keys of workers.
+//! Tests of access control in a directory: the owners of private sessions, and the keys of workers.
 
 use super::script::{Ask, REFUSED_LOST, World, at, session, version, worker};
 use crate::codec;

@@ -1,4 +1,4 @@
-//! Opens that avoid workers.
+//! Tests of opens that must avoid certain workers.
 
 use super::script::{Ask, World, at, session, version, worker};
 use crate::directory::command::{Command, Leaving, OpenOptions, Reply};

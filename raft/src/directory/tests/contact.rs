@@ -1,4 +1,4 @@
-//! Unreachable workers, and the takeover by a restarted sidecar.
+//! Tests of the grace period of unreachable workers, and of the takeover by a restarted sidecar.
 
 use super::access::{OLD, SIDECAR};
 use super::script::{Ask, REFUSED_LOST, World, at, session, version, worker};

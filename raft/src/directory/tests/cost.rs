@@ -1,7 +1,7 @@
-//! What sessions cost: memory, lookups, snapshots.
+//! Measures the cost of sessions in a directory: memory, lookup time, and snapshot time.
 //!
-//! Memory is that of a process of its own, which a test starts: the test's binary, asked for one of the
-//! ignored tests here. Times are CPU time of the thread, so that a busy machine changes little.
+//! Memory is measured in a child process: the test binary, running one of the ignored tests here. Times are the thread's CPU
+//! time, so that a busy machine has little effect.
 
 use super::measure::{busy, filled, longest, scattered};
 use super::script::{World, at, session};
@@ -14,11 +14,10 @@ use crate::store::snapshot::Snapshots;
 use pontoon_proto::id::GroupId;
 use std::time::Duration;
 
-/// The environment variable that says how many sessions a test makes in its own process. Without it
-/// those tests do nothing.
+/// The environment variable with the number of sessions for a child process. Without it, those tests do nothing.
 const SESSIONS: &str = "PONTOON_SESSIONS";
 
-/// The most memory that a session may take, whatever state it is in: bytes.
+/// Maximum memory per session in any state, in bytes.
 const MEMORY_MAX: u64 = 500;
 
 /// The longest that a lookup may take.
@@ -29,21 +28,21 @@ fn sessions() -> Option<u64> {
     Some(said.parse().unwrap())
 }
 
-/// Bytes of this process in memory, without those of its program: more of that is read in as it runs.
+/// The resident bytes of this process, without file-backed pages: the program is paged in as it runs.
 fn resident() -> u64 {
     let statm = std::fs::read_to_string("/proc/self/statm").unwrap();
     let pages: Vec<u64> = statm.split(' ').flat_map(str::parse).collect();
     (pages[1] - pages[2]) * 4096
 }
 
-/// Prints what one session takes, and refuses too much.
+/// Prints the memory per session, and asserts that it is within the limit.
 fn weigh(what: &str, before: u64, count: u64) {
     let bytes = resident().saturating_sub(before) / count;
     println!("{count} sessions, {what}: {bytes} bytes each");
     assert!(bytes <= MEMORY_MAX, "{what}: {bytes} bytes");
 }
 
-/// A stride that is prime to any count here, so that neighbours are not touched in a row.
+/// The sessions' numbers in a stride that is coprime to every count here, so that neighbors are not touched consecutively.
 fn strided(count: u64) -> impl Iterator<Item = u64> {
     (0..count).map(move |step| scattered(step * 611_953 % count))
 }
@@ -116,7 +115,7 @@ fn sessions_that_came_by_a_snapshot() {
     assert_eq!(state.digest(), hash);
 }
 
-/// How long a lookup of one of so many bound sessions takes, in no order.
+/// The mean time of a lookup among `count` bound sessions, in scattered order.
 fn lookup(world: &World, count: u64) -> Duration {
     let ids: Vec<_> = strided(count).map(session).collect();
     let rounds = 1 + 100_000 / count;
@@ -153,7 +152,7 @@ fn p_8_a_lookup_takes_less_than_2_us_up_to_a_million_sessions() {
     lookups(&[1_000, 10_000, 100_000, 1_000_000]);
 }
 
-/// Runs one of the ignored tests above in a process of its own, and repeats what it prints.
+/// Runs one of the ignored tests above in a child process, and prints its output.
 fn alone(test: &str, sessions: u64) {
     let name = format!("directory::tests::cost::{test}");
     let child = std::process::Command::new(std::env::current_exe().unwrap())

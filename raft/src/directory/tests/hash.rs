@@ -1,4 +1,4 @@
-//! The state hash: it covers every bit of every record, and nothing else.
+//! Tests that the state hash covers every bit of every record, and nothing else.
 
 use super::script::{Ask, World, at, session, worker};
 use crate::directory::Directory;
@@ -25,7 +25,7 @@ fn varied() -> Directory {
     world.pass(1_700);
     world.bind(3, at(2, 4));
     world.leave(3, at(2, 4), 2, true);
-    // Queued, ended, and the life of a node that is over.
+    // A queued session, an ended one, and an ended boot epoch.
     let ask = Ask {
         at: at(2, 4),
         ..Ask::default()
@@ -55,7 +55,7 @@ fn varied() -> Directory {
     state
 }
 
-/// Plants each of these records in the place of the right one.
+/// Asserts that substituting each of the `wrong` records changes the hash.
 fn planted<T>(state: &Directory, what: &str, wrong: Vec<T>, plant: impl Fn(&mut Directory, T)) {
     let hash = state.digest();
     assert!(wrong.len() > 8, "{what}: hardly anything can be read");
@@ -132,7 +132,7 @@ fn a_bit_in_any_record_changes_the_state_hash() {
 }
 
 #[test]
-fn a_record_more_or_less_or_under_another_key_changes_the_state_hash() {
+fn removed_or_rekeyed_record_changes_the_state_hash() {
     let state = varied();
     let hash = state.digest();
     let changes: [fn(&mut Directory); 6] = [
@@ -164,12 +164,12 @@ fn a_record_more_or_less_or_under_another_key_changes_the_state_hash() {
 }
 
 #[test]
-fn the_state_hash_does_not_depend_on_how_the_state_came_about() {
+fn state_hash_is_independent_of_history() {
     let state = varied();
     let copy = reborn(&state);
     assert_eq!(copy.digest(), state.digest());
     copy.check().unwrap();
-    // From here on the two have the same life over trees with different pasts.
+    // Both get the same further commands, on trees that were built differently.
     let worlds = [state, copy].map(|state| {
         let mut world = World::new();
         world.state = state;
@@ -182,7 +182,7 @@ fn the_state_hash_does_not_depend_on_how_the_state_came_about() {
 }
 
 #[test]
-fn a_snapshot_whose_records_are_out_of_order_is_refused() {
+fn snapshot_with_unsorted_records_is_rejected() {
     let mut bytes = Vec::new();
     crate::codec::write_state(&varied(), &mut bytes).unwrap();
     // The first two sessions exchange their ids.

@@ -1,4 +1,4 @@
-//! One script per hazard that the state machine answers.
+//! A scripted test for each hazard that the directory guards against.
 
 use super::script::{Ask, REFUSED_LOST, World, at, session, version, worker};
 use crate::directory::TOUCHES_MAX;
@@ -24,7 +24,7 @@ fn h_1_a_worker_with_one_slot_attached_twice_carries_one_session() {
 }
 
 #[test]
-fn h_4_a_slot_that_changes_hands_in_one_entry_does_so_under_a_higher_binding_index() {
+fn h_4_slot_reassigned_within_one_entry_gets_a_higher_binding_index() {
     let mut world = World::with_worker(2);
     let first = world.bind(1, at(1, 1));
     world.bind(2, at(1, 1));
@@ -79,7 +79,7 @@ fn h_4_sessions_bound_by_one_entry_have_different_binding_indices() {
 }
 
 #[test]
-fn h_8_a_node_that_came_back_before_it_was_missed_left_no_entry() {
+fn h_8_quick_restart_removes_the_old_boot_epochs_entries() {
     let mut world = World::with_worker(1);
     world.attach(1, 1, at(2, 1), 1);
     world.bind(1, at(1, 1));
@@ -95,7 +95,7 @@ fn h_8_a_node_that_came_back_before_it_was_missed_left_no_entry() {
 }
 
 #[test]
-fn h_9_a_retried_enter_counts_once_and_a_late_loss_spares_the_new_life() {
+fn h_9_retried_enter_counts_once_and_late_loss_spares_the_new_boot_epoch() {
     let mut world = World::with_worker(1);
     world.attach(1, 1, at(3, 1), 1);
     let binding = world.bind(1, at(1, 1));
@@ -128,7 +128,7 @@ fn h_9_an_enter_that_is_overtaken_by_its_leave_does_not_count() {
 }
 
 #[test]
-fn h_10_a_node_that_reads_of_its_own_loss_enters_again_under_a_new_boot() {
+fn h_10_node_declared_lost_reenters_with_a_new_boot_epoch() {
     let mut world = World::with_worker(1);
     world.attach(1, 1, at(2, 1), 1);
     let ask = Ask {
@@ -142,7 +142,7 @@ fn h_10_a_node_that_reads_of_its_own_loss_enters_again_under_a_new_boot() {
     world.lost(at(1, 1));
     assert!(world.effects.contains(&Effect::BootOver { at: at(1, 1) }));
     assert!(world.state.boot_over(at(1, 1)));
-    // The hold lasts 10 s although the window is 0; within it the node finds out and returns.
+    // The hold lasts 10 s although the window is 0, so the node has time to notice and re-enter.
     world.pass(9_000);
     assert_eq!(world.enter(1, at(1, 1), 2), Reply::Stale);
     assert_eq!(world.enter(1, at(1, 2), 1), Reply::Bound(binding));
@@ -151,12 +151,12 @@ fn h_10_a_node_that_reads_of_its_own_loss_enters_again_under_a_new_boot() {
 }
 
 #[test]
-fn h_11_an_enter_that_is_ordered_after_the_tick_of_the_windows_end_still_finds_the_session() {
+fn h_11_enter_within_the_margin_after_the_window_succeeds() {
     let mut world = World::with_worker(1);
     let binding = world.bind(1, at(1, 1));
     world.leave(1, at(1, 1), 2, true);
     world.pass(29_900);
-    // Answered here from a replica; the enter comes 5 s of state clock later.
+    // A replica serves the resume now; its `Enter` commits 5 s later by the state clock.
     world.pass(5_000);
     assert_eq!(world.enter(1, at(2, 1), 1), Reply::Bound(binding));
     assert_eq!(world.place(1), "bound 1/0");
@@ -177,7 +177,7 @@ fn h_12_a_late_copy_of_a_cancelled_open_binds_nothing() {
         world.apply(open.clone()),
         Reply::Ended(EndReason::Cancelled)
     );
-    // The tombstone goes after 60 s; by then the open is too old by itself.
+    // The tombstone expires after 60 s, when the open is too old anyway.
     world.pass(59_000);
     assert_eq!(
         world.apply(open.clone()),
@@ -190,7 +190,7 @@ fn h_12_a_late_copy_of_a_cancelled_open_binds_nothing() {
 }
 
 #[test]
-fn h_13_a_confirmed_cancel_ends_the_open_wherever_it_got() {
+fn h_13_cancel_ends_a_queued_or_bound_open() {
     let mut world = World::with_worker(1);
     world.bind(1, at(1, 1));
     assert_eq!(world.open(2, Ask::default()), Reply::Queued);
@@ -271,7 +271,7 @@ fn h_16_a_jump_of_the_leaders_clock_moves_the_state_clock_two_seconds_at_most() 
     world.apply_at(Clock(before.0 + 600_000), Command::Tick);
     assert_eq!(world.state.clock().since(before), Clock::STEP_MAX);
     assert_eq!(world.place(1), "held 1/0");
-    // And back: time stands for this entry, and goes on with the next stamp.
+    // After a backward jump, the clock stops for this entry and continues with the next timestamp.
     world.apply_at(Clock(0), Command::Tick);
     assert_eq!(world.state.clock().since(before), Clock::STEP_MAX);
     world.pass(33_001);
@@ -279,7 +279,7 @@ fn h_16_a_jump_of_the_leaders_clock_moves_the_state_clock_two_seconds_at_most() 
 }
 
 #[test]
-fn h_19_an_ended_session_is_refused_by_the_machine_from_the_entry_on_that_ended_it() {
+fn h_19_ended_session_is_rejected_immediately() {
     let mut world = World::with_worker(1);
     world.bind(1, at(1, 1));
     assert_eq!(world.end(1, EndReason::Released), Reply::Done);
@@ -331,7 +331,7 @@ fn h_21_a_worker_that_attaches_again_within_the_grace_keeps_its_sessions() {
             .count(),
         1
     );
-    // So does an attach that was overtaken by its own detach.
+    // An attach that its own detach has overtaken is ignored too.
     world.attach(1, 1, at(2, 1), 1);
     world.detach(1, at(2, 1), 3);
     world.attach(1, 1, at(2, 1), 2);
@@ -340,7 +340,7 @@ fn h_21_a_worker_that_attaches_again_within_the_grace_keeps_its_sessions() {
 }
 
 #[test]
-fn h_21_another_worker_under_a_known_id_is_refused() {
+fn h_21_different_worker_under_a_known_id_is_rejected() {
     let mut world = World::with_worker(1);
     let changed = Reply::AttachRefused(AttachRefusal::Changed);
     assert_eq!(world.attach(1, 2, at(2, 1), 1), changed);
@@ -353,14 +353,14 @@ fn h_21_another_worker_under_a_known_id_is_refused() {
 }
 
 #[test]
-fn h_21_an_attach_that_comes_after_the_word_of_death_is_refused() {
+fn h_21_attach_after_worker_dead_is_rejected() {
     let mut world = World::new();
     assert_eq!(world.dead(1), Reply::Done);
     assert_eq!(world.attach(1, 1, at(1, 1), 1), REFUSED_LOST);
 }
 
 #[test]
-fn h_24_an_id_of_another_region_is_not_taken_in() {
+fn h_24_open_with_another_regions_id_is_rejected() {
     let mut world = World::with_worker(1);
     let Command::Open(Open { at, .. }) = world.opening(1, Ask::default()) else {
         panic!()
@@ -374,12 +374,12 @@ fn h_24_an_id_of_another_region_is_not_taken_in() {
 }
 
 #[test]
-fn h_27_a_worker_that_no_tunnel_reaches_comes_last_and_is_set_aside_until_one_does() {
+fn h_27_worker_without_tunnels_is_picked_last_and_drained_until_one_succeeds() {
     let mut world = World::with_worker(2);
     world.attach(2, 3, at(1, 1), 1);
     assert_eq!(world.bind(1, at(1, 1)).worker, worker(1));
     world.end(1, EndReason::NoLink);
-    // It is the emptiest, and yet nobody has it again while another one has room.
+    // It is the least loaded worker, but gets no session while another one has a free slot.
     for number in 2..=4 {
         assert_eq!(world.bind(number, at(1, 1)).worker, worker(2));
     }
@@ -430,7 +430,7 @@ fn h_32_absorbed_sessions_whose_users_vanish_give_their_slots_back() {
 }
 
 #[test]
-fn h_34_workers_that_die_at_once_share_what_one_entry_may_touch() {
+fn h_34_commands_of_one_entry_share_the_touch_limit() {
     let mut world = World::new();
     world.quick = true;
     let each = u64::from(TOUCHES_MAX);
@@ -454,7 +454,7 @@ fn h_34_workers_that_die_at_once_share_what_one_entry_may_touch() {
     for number in 1..=3 {
         world.dead(number);
         touched += ended(&world);
-        // The next one is of the same entry.
+        // The next command is in the same entry.
         world.index -= 1;
     }
     assert!((each..each + 10).contains(&touched), "{touched}");
@@ -472,7 +472,7 @@ fn h_34_workers_that_die_at_once_share_what_one_entry_may_touch() {
 }
 
 #[test]
-fn h_34_queues_refuse_beyond_their_bounds() {
+fn h_34_full_queues_reject_opens() {
     let mut world = World::new();
     world.quick = true;
     let mut number = 0;

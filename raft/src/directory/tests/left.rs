@@ -1,4 +1,4 @@
-//! What becomes of a slot when its client leaves, from [`LEFT_FORMAT`] on.
+//! Tests of slot protection and preemption after a client leaves, from [`LEFT_FORMAT`] on.
 
 use super::script::{Ask, World, at, session, tenant, version};
 use crate::directory::command::{Command, DrainReason, Effect, EndReason, OpenOptions, Reply};
@@ -6,14 +6,14 @@ use crate::directory::session::{LEFT_FORMAT, Leaving};
 use crate::machine::{Clock, Machine};
 use std::time::Duration;
 
-/// Every call was answered, and the version protects nothing.
+/// A clean close: every call has completed, and the version sets no protection.
 const DONE: Leaving = Leaving {
     broken_ms: None,
     returned: false,
     protect_ms: 0,
 };
 
-/// A call was cut.
+/// A call was aborted.
 const BROKEN: Leaving = Leaving {
     broken_ms: Some(0),
     ..DONE
@@ -25,7 +25,7 @@ fn with_worker(slots: u32) -> World {
     world
 }
 
-/// An open of a tenant that doesn't wait.
+/// A tenant's open that does not queue.
 fn hurried(tenant: u64) -> Ask {
     Ask {
         tenant,
@@ -35,12 +35,12 @@ fn hurried(tenant: u64) -> Ask {
 }
 
 #[test]
-fn a_slot_that_was_left_goes_to_the_next_one_at_once_and_its_session_lives_until_then() {
+fn left_session_is_resumable_until_an_open_preempts_it() {
     let mut world = with_worker(1);
     let binding = world.bind(1, at(1, 1));
     world.depart(1, at(1, 1), 2, DONE);
     world.pass(75_000);
-    // Nobody waits, nobody loses.
+    // No open is waiting, so the session can still be resumed.
     assert_eq!(world.enter(1, at(2, 1), 1), Reply::Bound(binding));
     world.depart(1, at(2, 1), 2, DONE);
     world.pass(5_000);
@@ -52,7 +52,7 @@ fn a_slot_that_was_left_goes_to_the_next_one_at_once_and_its_session_lives_until
 }
 
 #[test]
-fn a_late_leave_serves_whoever_waits_in_its_own_entry() {
+fn leave_serves_the_queue_in_the_same_entry() {
     let mut world = with_worker(1);
     world.bind(1, at(1, 1));
     assert_eq!(world.open(2, Ask::default()), Reply::Queued);
@@ -63,7 +63,7 @@ fn a_late_leave_serves_whoever_waits_in_its_own_entry() {
 }
 
 #[test]
-fn a_broken_leave_keeps_the_slot_for_its_window_whoever_leaves_later() {
+fn broken_connection_protects_the_slot_despite_later_clean_leaves() {
     let mut world = with_worker(1);
     world.bind(1, at(1, 1));
     world.enter(1, at(2, 1), 1);
@@ -78,7 +78,7 @@ fn a_broken_leave_keeps_the_slot_for_its_window_whoever_leaves_later() {
 }
 
 #[test]
-fn the_loss_of_one_of_its_nodes_keeps_the_slot_as_a_broken_leave_does() {
+fn node_loss_protects_the_slot_like_a_broken_connection() {
     let mut world = with_worker(1);
     world.attach(1, 1, at(3, 1), 1);
     world.bind(1, at(1, 1));
@@ -92,7 +92,7 @@ fn the_loss_of_one_of_its_nodes_keeps_the_slot_as_a_broken_leave_does() {
 }
 
 #[test]
-fn who_came_back_once_has_five_seconds_to_come_back_again() {
+fn resumed_session_is_protected_for_five_seconds() {
     let mut world = with_worker(1);
     world.bind(1, at(1, 1));
     world.depart(1, at(1, 1), 2, DONE);
@@ -105,7 +105,7 @@ fn who_came_back_once_has_five_seconds_to_come_back_again() {
 }
 
 #[test]
-fn c_rsm_3_a_window_that_was_asked_for_is_kept_and_none_means_none() {
+fn c_rsm_3_requested_window_is_honored_even_if_zero() {
     let mut world = with_worker(2);
     for (number, window_ms) in [(1, 20_000), (2, 0)] {
         let ask = Ask {
@@ -128,7 +128,7 @@ fn c_rsm_3_a_window_that_was_asked_for_is_kept_and_none_means_none() {
 }
 
 #[test]
-fn a_loop_spares_the_pauses_of_other_tenants() {
+fn looping_tenant_preempts_only_its_own_sessions() {
     let mut world = with_worker(3);
     for (number, tenant) in [(1, 1), (2, 2), (3, 1)] {
         let ask = Ask {
@@ -145,7 +145,7 @@ fn a_loop_spares_the_pauses_of_other_tenants() {
     }
     let others = [1, 3].map(|number| world.place(number));
     assert_eq!(others, ["held 1/0", "held 1/2"]);
-    // Somebody new takes the one that nobody came back to.
+    // A new tenant preempts the session that was never resumed.
     world.enter(1, at(1, 1), 3);
     world.depart(1, at(1, 1), 4, DONE);
     world.pass(60_000);
@@ -154,7 +154,7 @@ fn a_loop_spares_the_pauses_of_other_tenants() {
 }
 
 #[test]
-fn of_those_left_longest_the_one_on_the_least_busy_worker_goes_and_a_sick_worker_comes_last() {
+fn preemption_prefers_the_least_busy_worker_and_avoids_failing_ones() {
     let mut world = with_worker(3);
     world.attach(2, 2, at(1, 1), 1);
     for number in 1..=5 {
@@ -167,7 +167,7 @@ fn of_those_left_longest_the_one_on_the_least_busy_worker_goes_and_a_sick_worker
     world.depart(2, at(1, 1), 2, DONE);
     assert!(matches!(world.open(6, hurried(1)), Reply::Bound(_)));
     assert_eq!(world.place(2), "ended Preempted");
-    // The second worker has a free slot because its tunnels fail: the left session of the first one goes before.
+    // The second worker has a free slot only because its tunnels fail, so the first one's left session is preempted instead.
     world.end(6, EndReason::NoLink);
     assert!(matches!(world.open(7, hurried(1)), Reply::Bound(_)));
     assert_eq!(world.place(7), "bound 1/0");
@@ -176,7 +176,7 @@ fn of_those_left_longest_the_one_on_the_least_busy_worker_goes_and_a_sick_worker
 }
 
 #[test]
-fn slots_that_were_left_are_free_for_other_regions_and_for_limits() {
+fn preemptible_slots_count_as_free() {
     let mut world = with_worker(2);
     world.bind(1, at(1, 1));
     world.bind(2, at(1, 1));
@@ -199,7 +199,7 @@ fn slots_that_were_left_are_free_for_other_regions_and_for_limits() {
 }
 
 #[test]
-fn a_worker_that_leaves_for_good_keeps_nobody_waiting_for_what_was_left() {
+fn permanent_drain_ends_preemptible_sessions() {
     for (reason, ends) in [
         (DrainReason::Operator, true),
         (DrainReason::Sidecar, true),
@@ -222,7 +222,7 @@ fn a_worker_that_leaves_for_good_keeps_nobody_waiting_for_what_was_left() {
 }
 
 #[test]
-fn a_replica_answers_alone_only_for_who_surely_has_its_slot() {
+fn is_safe_only_while_the_slot_is_protected() {
     const SOON: u64 = 3_000;
     let mut world = with_worker(1);
     world.bind(1, at(1, 1));
@@ -232,7 +232,7 @@ fn a_replica_answers_alone_only_for_who_surely_has_its_slot() {
         let protect = Duration::from_millis(protect);
         world.state.is_safe(known, protect, Clock(now.0 + SOON))
     };
-    // Its connection elsewhere may leave any moment.
+    // Its connection at another node may close at any moment.
     assert!(!safe(&world, 0) && safe(&world, 5_000));
     world.enter(1, at(2, 1), 1);
     assert!(safe(&world, 0));
@@ -266,7 +266,7 @@ fn a_leave_and_the_next_open_share_an_entry() {
 #[test]
 fn opens_that_share_are_one_session_until_it_ends() {
     let mut world = with_worker(2);
-    // The ids of these tests begin alike.
+    // The ids of these tests have the same prefix.
     let share = |world: &mut World, number: u64, ask: Ask| {
         let options = OpenOptions {
             share: Some(vec![version(1)]),

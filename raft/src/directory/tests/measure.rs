@@ -1,4 +1,4 @@
-//! How long a step may take.
+//! Tests that no step of the directory exceeds its time limit, even with very many sessions.
 
 use super::script::{Ask, World, at, version, worker};
 use crate::directory::command::{Command, Effect, Reply};
@@ -31,25 +31,25 @@ pub(super) fn filled(count: u64, others: &[u32]) -> World {
     world
 }
 
-/// Numbers of 48 bits in no order, as minted ids are: trees fill differently when keys rise.
+/// Scattered 48-bit numbers, like real ids. Trees fill differently with ascending keys.
 pub(super) fn scattered(number: u64) -> u64 {
     number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 16
 }
 
-/// CPU time of this thread so far, nanoseconds: what other processes of the machine do is not in it.
-/// The kernel counts it up at ticks of 4 ms or less, so a difference may be off by one.
+/// This thread's CPU time in nanoseconds, which excludes other processes. The kernel updates it at ticks of 4 ms or less, so a
+/// difference may be off by one tick.
 pub(super) fn busy() -> u64 {
     let stat = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap();
     stat.split(' ').next().unwrap().parse().unwrap()
 }
 
-/// Applies a command and then ticks until nothing is due; the longest step, and how many there were.
+/// Applies a command, and then ticks until nothing is due. Returns the longest step and the number of steps.
 pub(super) fn longest(world: &mut World, command: Command) -> (Duration, u32) {
     let mut longest = Duration::ZERO;
     let mut steps = 0;
     let mut next = Some(command);
     while let Some(command) = next.take() {
-        // As if the state of before had just been published: every node is shared.
+        // As if the previous state had just been published, so that every tree node is shared.
         let published = world.state.clone();
         let mut effects: Vec<Effect> = Vec::new();
         world.index += 1;
@@ -82,7 +82,7 @@ fn h_34_no_step_takes_50_ms_when_a_node_with_100_000_sessions_is_lost() {
     world.state.check().unwrap();
     assert_eq!(world.place(scattered(99_999)), "held 99/999");
 
-    // The slots of all can be taken at once, and later all of them expire at once.
+    // All sessions become preemptible at the same time, and later all expire at the same time.
     let ends = KEPT.as_millis() as u64;
     for (what, clock) in [("slots set free", 35_000), ("expiry", 35_000 + ends)] {
         world.state.clock = Clock(clock);

@@ -1,4 +1,4 @@
-//! Tests of the directory: scripts per hazard and per rule, a model, and measures.
+//! Tests of the directory: scripted scenarios for each hazard and rule, a model-based test, and performance measurements.
 
 mod access;
 mod avoid;

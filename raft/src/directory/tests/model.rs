@@ -1,4 +1,4 @@
-//! Random lives of a directory: against the oracle, and of two replicas against each other.
+//! Property tests with random command sequences: the directory must match the oracle, and two replicas must match each other.
 
 use super::oracle::{Oracle, clock};
 use super::script::{World, at, session, tenant, version, worker};
@@ -15,7 +15,7 @@ const WORKERS: u64 = 5;
 const NODES: u32 = 3;
 
 fn boots() -> impl Strategy<Value = NodeBoot> {
-    // Mostly the first lives, so that later ones don't end everything at once.
+    // Mostly the first boot epoch, so that later ones don't end all sessions.
     let boot = prop_oneof![12 => 1u64..2, 3 => 2u64..4, 1 => 4u64..7];
     (1..=NODES, boot).prop_map(|(node, boot)| at(node, boot))
 }
@@ -36,7 +36,7 @@ fn drains() -> impl Strategy<Value = DrainReason> {
     ]
 }
 
-/// The command as it is said at this clock: `asked` was drawn as an age.
+/// The command as proposed at `now`: converts `asked`, which was generated as an age.
 fn spoken(mut command: Command, now: Clock) -> Command {
     if let Command::Open(Open { asked, .. }) = &mut command {
         *asked = Clock(now.0.saturating_sub(asked.0));
@@ -146,7 +146,7 @@ fn commands() -> impl Strategy<Value = Command> {
     ]
 }
 
-/// Commands, each with how much later it is said.
+/// Commands, each with its delay in milliseconds.
 fn lives() -> impl Strategy<Value = Vec<(u64, Command)>> {
     let later =
         prop_oneof![4 => Just(0u64), 4 => 0..700u64, 2 => Just(2_000u64), 1 => Just(90_000u64)];
@@ -193,12 +193,12 @@ fn compare(state: &Directory, oracle: &Oracle) -> Result<(), TestCaseError> {
     Ok(())
 }
 
-/// The last format in which a slot was held for its session, or the first in which it is not.
+/// The formats just before and at the introduction of `Left` sessions.
 fn formats() -> impl Strategy<Value = u16> {
     prop_oneof![1 => Just(LEFT_FORMAT - 1), 3 => Just(LEFT_FORMAT)]
 }
 
-/// The command as nodes say it while the cluster writes this format.
+/// The command as nodes propose it in this format.
 fn in_format(command: Command, format: u16) -> Command {
     match command {
         Command::Depart {
@@ -216,7 +216,8 @@ fn in_format(command: Command, format: u16) -> Command {
     }
 }
 
-/// A command said so much later: ticks first, where one entry may not move the clock that far.
+/// The entries for a command that comes `later` ms after `from`. Ticks precede it if one entry may not advance the clock that
+/// far.
 fn steps(from: Clock, later: u64, command: Command) -> Vec<(Clock, Command)> {
     let end = Clock(from.0 + later);
     let ticks = (from.0 + 2_000..end.0)
@@ -225,7 +226,7 @@ fn steps(from: Clock, later: u64, command: Command) -> Vec<(Clock, Command)> {
     ticks.chain([(end, spoken(command, end))]).collect()
 }
 
-/// The reply as the oracle gives it.
+/// The reply without its binding index, which the oracle does not model.
 fn unindexed(reply: Reply) -> Reply {
     match reply {
         Reply::Bound(binding) => Reply::Bound(Binding {
@@ -240,7 +241,7 @@ proptest! {
     #![proptest_config(ProptestConfig::default())]
 
     #[test]
-    fn any_life_is_what_the_oracle_says(format in formats(), life in lives()) {
+    fn directory_matches_the_oracle(format in formats(), life in lives()) {
         let mut world = World::of(format);
         let mut oracle = Oracle::default();
         oracle.format = format;
@@ -258,7 +259,7 @@ proptest! {
     }
 
     #[test]
-    fn replicas_agree_hash_for_hash_also_when_one_came_by_snapshots(
+    fn replicas_have_equal_hashes_even_after_snapshots(
         format in formats(),
         life in lives(),
         snapshots in proptest::collection::vec(0..160usize, 0..6),

@@ -1,4 +1,4 @@
-//! Names of sessions.
+//! Tests of named sessions.
 
 use super::access::{ALICE, OLD, admit};
 use super::script::{Ask, World, session};

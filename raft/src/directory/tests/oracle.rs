@@ -1,8 +1,7 @@
-//! The directory again, as naively as it can be said: lists, full scans, everything at once.
+//! The oracle: a naive reference implementation of the directory, which uses full scans and does all work immediately.
 //!
-//! It has no indexes, no sweeps and no bounds, so it can't have their mistakes. It is compared with
-//! the real one after each command and the ticks that follow it; binding indices are not modelled,
-//! they are 0 here.
+//! It has no indexes, sweeps or limits, so it can't have their bugs. It is compared with the real directory after each command
+//! and the ticks that follow. Binding indices are not modelled, and are always 0.
 
 use super::script::REGION;
 use crate::directory::command::{
@@ -40,9 +39,9 @@ pub(super) struct Session {
     entries: BTreeMap<NodeId, (u64, u64, bool)>,
     /// (since, until, clean); once its slot may be taken the last one is true.
     pub(super) hold: Option<(u64, u64, bool)>,
-    /// Whether the hold is one of the new format, ...
+    /// Whether the hold is a `Left` state of the new format.
     left: bool,
-    /// ... and what it knows of the past.
+    /// With `safe`, the session's `Past`.
     returned: bool,
     safe: u64,
 }
@@ -52,7 +51,7 @@ impl Session {
         self.left && self.hold.is_some_and(|hold| hold.2)
     }
 
-    /// (class, since): who gives way first.
+    /// The preemption order: (class, since).
     fn place(&self) -> Option<(u8, u64)> {
         let (since, _, clean) = self.hold?;
         match self.left {
@@ -72,10 +71,10 @@ pub(super) struct Worker {
     lost_at: Option<u64>,
 }
 
-/// Place, deadline, owner and its sequence.
+/// (arrival, deadline, entry node, sequence number)
 type Queued = (u64, u64, NodeBoot, u64);
 
-/// What happens by itself, in this order at one clock.
+/// Work that has a deadline. Equal deadlines are processed in this order.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Due {
     Queue(VersionId),
@@ -96,7 +95,7 @@ impl Oracle {
         self.run(command)
     }
 
-    /// What time has brought about by now, earliest first.
+    /// Processes all due work, earliest first.
     pub(super) fn settle(&mut self) {
         while let Some((_, due)) = self.due().filter(|(at, _)| *at <= self.now) {
             match due {
@@ -637,7 +636,7 @@ impl Oracle {
         }
     }
 
-    /// Whoever waits of the tenant that has come first, or was served, longest ago.
+    /// The first open of the tenant whose arrival or last service is longest ago.
     fn next(&self, version: VersionId) -> Option<(RequestId, Queued)> {
         let of = self.sessions.iter().filter(|one| one.1.version == version);
         let mut firsts: BTreeMap<TenantId, (RequestId, Queued)> = BTreeMap::new();
@@ -669,7 +668,7 @@ impl Oracle {
         self.yielding(version).min()
     }
 
-    /// Whoever may give way on a ready worker.
+    /// The preemptible sessions on ready workers.
     fn yielding(&self, version: VersionId) -> impl Iterator<Item = Yielding> + '_ {
         let of = self.sessions.iter();
         let of = of.filter(move |(_, one)| one.version == version);
@@ -720,10 +719,10 @@ impl Oracle {
     }
 }
 
-/// Its place, its worker, and which it is.
+/// (preemption order, worker, session)
 type Yielding = ((u8, u64), WorkerId, RequestId);
 
-/// A clock as the oracle counts it.
+/// Converts the oracle's hold to clocks.
 pub(super) fn clock(hold: (u64, u64, bool)) -> (Clock, Clock, bool) {
     (Clock(hold.0), Clock(hold.1), hold.2)
 }

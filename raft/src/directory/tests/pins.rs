@@ -1,4 +1,4 @@
-//! What a directory writes, byte for byte: append variants, never insert, and add each one here.
+//! Golden-file tests of the directory's commands, replies and snapshots. Append variants, never insert, and add each one here.
 
 use super::access::{ALICE, OLD, admit, open_as, set_key};
 use super::script::{Ask, World, at, session, version, worker};
@@ -196,8 +196,8 @@ fn replies() -> Vec<Reply> {
     ]
 }
 
-/// A state with something of everything: sessions that are bound, held and queued, a tomb, a worker
-/// that is detached and one that was lost, a node's life.
+/// A state with every kind of record: bound, held and queued sessions, a tombstone, a detached and a lost worker, and an ended
+/// boot epoch.
 fn state() -> Directory {
     let mut world = World::with_worker(2);
     world.attach(2, 1, at(2, 3), 11);
@@ -219,7 +219,7 @@ fn state() -> Directory {
     world.state
 }
 
-/// The same with a tenant that was served from the queue and waits for its next turn.
+/// A state with a tenant that was served from the queue and waits for its next turn.
 fn state_with_turns() -> Directory {
     let mut world = World::with_worker(1);
     for number in 1..=4 {
@@ -239,7 +239,7 @@ fn state_with_turns() -> Directory {
     world.state
 }
 
-/// Sessions that were left, are safe or not, and one that somebody came back to.
+/// A state with a preemptible, a protected and a resumed session.
 fn state_with_left() -> Directory {
     let mut world = World::of(LEFT_FORMAT);
     world.attach(1, 4, at(1, 1), 1);
@@ -302,7 +302,7 @@ fn open_of_format_7_has_all_options_but_the_envelope_key_and_the_user() {
 }
 
 #[test]
-fn what_a_directory_writes_keeps_its_bytes() {
+fn directory_records_match_golden_files() {
     let mut golden = Golden::of("directory-");
     golden.variants("command", Role::Command, Directory::KIND, &commands());
     golden.variants("reply", Role::Reply, Directory::KIND, &replies());
@@ -325,7 +325,7 @@ fn what_a_directory_writes_keeps_its_bytes() {
 }
 
 #[test]
-fn reasons_keep_their_places_in_the_log() {
+fn reason_variants_keep_their_indices() {
     assert_variant_order(&ENDS);
     assert_variant_order(&DRAINS);
     assert_variant_order(&REFUSALS);

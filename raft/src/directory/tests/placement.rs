@@ -1,4 +1,4 @@
-//! Placement `pack`, and workers whose number of slots changes.
+//! Tests of placement `pack`, and of workers whose number of slots changes.
 
 use super::access::{OLD, SIDECAR};
 use super::script::{Ask, World, at, session, version, worker};

@@ -1,4 +1,4 @@
-//! Scripts of the rules that are no hazards: queues, preemption, drains, graces, bounds per step.
+//! Scripted tests of the directory's ordinary rules: queues, preemption, drains, grace periods, and limits per step.
 
 use super::script::{Ask, World, at, session, version, worker};
 use crate::directory::command::{Command, DrainReason, Effect, EndReason, Reply};
@@ -29,7 +29,7 @@ fn the_least_loaded_ready_worker_gives_its_lowest_free_slot() {
 }
 
 #[test]
-fn an_open_repeats_its_present_answer() {
+fn retried_open_returns_the_current_state() {
     let mut world = World::with_worker(1);
     let binding = world.bind(1, at(1, 1));
     assert_eq!(world.open(1, Ask::default()), Reply::Bound(binding));
@@ -72,7 +72,7 @@ fn an_open_without_a_wait_leaves_nothing_behind() {
 }
 
 #[test]
-fn slots_go_to_the_waiting_in_the_order_of_their_arrival() {
+fn queued_opens_are_served_in_arrival_order() {
     let mut world = World::new();
     for number in [5, 3, 9, 1] {
         assert_eq!(world.open(number, Ask::default()), Reply::Queued);
@@ -80,7 +80,7 @@ fn slots_go_to_the_waiting_in_the_order_of_their_arrival() {
     world.attach(1, 2, at(1, 1), 1);
     let places: Vec<_> = [5, 3, 9, 1].map(|number| world.place(number)).to_vec();
     assert_eq!(places, ["bound 1/0", "bound 1/1", "queued", "queued"]);
-    // A newcomer stays behind them, also when it would not wait.
+    // A new open does not overtake them, even if it would not wait.
     world.end(5, EndReason::Released);
     assert_eq!(
         world.open(
@@ -133,7 +133,7 @@ fn a_waiting_open_ends_at_its_deadline() {
 }
 
 #[test]
-fn c_rsm_6_the_longest_clean_hold_gives_way_after_five_seconds_and_no_other() {
+fn c_rsm_6_only_clean_holds_are_preempted_oldest_first_after_five_seconds() {
     let mut world = World::with_worker(5);
     world.bind(1, at(1, 1));
     world.bind(2, at(1, 1));
@@ -185,7 +185,7 @@ fn c_rsm_6_the_longest_clean_hold_gives_way_after_five_seconds_and_no_other() {
 }
 
 #[test]
-fn c_rsm_6_a_hold_on_a_draining_worker_is_not_ended_for_a_slot_that_nobody_would_get() {
+fn c_rsm_6_hold_on_a_draining_worker_is_not_preempted() {
     let mut world = World::with_worker(1);
     world.bind(1, at(1, 1));
     world.leave(1, at(1, 1), 2, true);
@@ -346,7 +346,7 @@ fn a_long_queue_is_served_a_piece_at_a_time_and_a_newcomer_does_not_pass_it() {
     world.attach(1, 5_000, at(1, 1), 1);
     assert_eq!(world.state.queued(version(1)), 2_000);
     world.state.check().unwrap();
-    // A newcomer does not pass the ones who wait for the next tick.
+    // A new open does not overtake those that wait for the next tick.
     assert_eq!(
         world.open(
             9_999,
@@ -365,7 +365,7 @@ fn a_long_queue_is_served_a_piece_at_a_time_and_a_newcomer_does_not_pass_it() {
 }
 
 #[test]
-fn a_later_boot_ends_the_earlier_ones_whoever_says_so_first() {
+fn any_command_of_a_new_boot_epoch_ends_the_earlier_ones() {
     for word in 0..4 {
         let mut world = World::with_worker(2);
         world.attach(1, 2, at(2, 1), 1);
@@ -385,7 +385,7 @@ fn a_later_boot_ends_the_earlier_ones_whoever_says_so_first() {
 }
 
 #[test]
-fn reconciliation_finds_what_a_node_has_here() {
+fn reconciliation_lists_a_nodes_sessions_opens_and_workers() {
     let mut world = World::with_worker(1);
     world.bind(1, at(2, 1));
     world.open(
@@ -416,7 +416,7 @@ fn reconciliation_finds_what_a_node_has_here() {
 }
 
 #[test]
-fn one_tenants_queue_is_counted_back_when_it_is_served() {
+fn cancel_decrements_the_queue_length() {
     let mut world = World::new();
     world.open(
         1,

@@ -1,4 +1,5 @@
-//! A small language for scripts: worlds that say what they did, numbers instead of ids.
+//! Helpers for scripted directory tests: a `World` that applies commands and checks invariants, and small numbers in place of
+//! ids.
 
 use crate::directory::Directory;
 use crate::directory::command::{
@@ -39,7 +40,7 @@ pub(super) fn at(node: u32, boot: u64) -> NodeBoot {
     }
 }
 
-/// What an `Open` of a script says where it says nothing else.
+/// The parameters of a scripted `Open`, with defaults.
 #[derive(Clone, Copy)]
 pub(super) struct Ask {
     pub(super) version: u64,
@@ -67,19 +68,19 @@ impl Default for Ask {
     }
 }
 
-/// One replica, its log index, and the effects of the last command. Every command is followed by
-/// a check of all invariants, unless the world is told to be quick.
+/// One replica, its log index, and the effects of the last command. All invariants are checked after every command, unless
+/// `quick` is set.
 pub(super) struct World {
     pub(super) state: Directory,
     pub(super) index: u64,
     pub(super) effects: Vec<Effect>,
     pub(super) quick: bool,
-    /// Of its entries.
+    /// The entry format.
     pub(super) format: u16,
 }
 
 impl World {
-    /// A world whose entries have the last format in which a slot was held for its session.
+    /// A world with the last entry format before `Left` sessions.
     pub(super) fn new() -> World {
         World::of(LEFT_FORMAT - 1)
     }
@@ -121,7 +122,7 @@ impl World {
         reply
     }
 
-    /// Lets time pass as a leader does: at most 2 s per entry, and no tick before something is due.
+    /// Advances time like a leader, by at most 2 s per entry, and then processes all due work.
     pub(super) fn pass(&mut self, ms: u64) {
         let end = Clock(self.state.clock().0 + ms);
         while self.state.clock() < end {
@@ -220,7 +221,7 @@ impl World {
         self.apply(Command::open(open, options, self.format))
     }
 
-    /// Opens a session that must be bound at once.
+    /// Opens a session that must be bound immediately.
     pub(super) fn bind(&mut self, number: u64, at: NodeBoot) -> Binding {
         match self.open(
             number,
@@ -288,7 +289,7 @@ impl World {
         self.apply(Command::NodeLost { at })
     }
 
-    /// Where a live session is: `queued`, `bound worker/slot`, `held worker/slot`, or how it ended.
+    /// Describes a session's state: `queued`, `bound worker/slot`, `held worker/slot`, or how it ended.
     pub(super) fn place(&self, number: u64) -> String {
         let id = session(number);
         if let Some(reason) = self.state.ended(id) {

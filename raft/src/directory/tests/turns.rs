@@ -1,4 +1,4 @@
-//! Tenants take turns in a version's queue, whatever happens to those who wait.
+//! Tests that tenants take turns in a version's queue, also after cancels, node losses and snapshots.
 
 use super::script::{Ask, World, at, session, version, worker};
 use crate::directory::command::{Command, EndReason, Reply};
@@ -24,14 +24,14 @@ fn queue(world: &mut World, tenant: u64, numbers: std::ops::Range<u64>) {
     queue_at(world, tenant, numbers, at(1, 1));
 }
 
-/// A worker of one slot, which session 0 has, so that whoever opens waits.
+/// A worker whose only slot is taken by session 0, so that every open queues.
 fn world() -> World {
     let mut world = World::with_worker(1);
     world.bind(0, at(1, 1));
     world
 }
 
-/// Ends the session that has the slot, and says who has it then.
+/// Ends the session in the slot, and returns the one that gets it next.
 fn next(world: &mut World) -> u64 {
     let held = world.state.sessions_of(worker(1)).next().unwrap().id;
     world.apply(Command::End {
@@ -63,14 +63,14 @@ fn tenants_take_turns_and_each_is_served_in_the_order_of_its_arrivals() {
     queue(&mut world, 2, 20..22);
     queue(&mut world, 3, 30..33);
     assert_eq!(order(&mut world, 4), [10, 20, 30, 11]);
-    // Who comes anew stands behind those who wait for their turn.
+    // A new tenant queues behind those that are waiting for their turn.
     queue(&mut world, 4, 40..42);
     assert_eq!(order(&mut world, 7), [21, 31, 12, 40, 32, 13, 41]);
     assert_eq!(world.state.queued(version(1)), 0);
 }
 
 #[test]
-fn c_err_7_as_many_as_there_are_slots_elsewhere_are_the_first_of_a_queue_and_tenants_take_turns() {
+fn c_err_7_first_opens_may_move_to_remote_slots_and_tenants_rotate() {
     let mut world = world();
     let first = |world: &World, slots: usize| {
         let all = [10, 11, 12, 20].into_iter();
@@ -103,7 +103,7 @@ fn a_tenant_gains_no_turn_by_cancelling_nor_by_emptying_its_queue() {
     queue(&mut world, 1, 10..15);
     queue(&mut world, 2, 20..22);
     assert_eq!(next(&mut world), 10);
-    // Its next one, 12, arrived before 20, and still it is the other's turn.
+    // Its next open, 12, arrived before 20, but it is still the other tenant's turn.
     world.cancel(11);
     assert_eq!(order(&mut world, 2), [20, 12]);
     world.cancel(13);
@@ -137,13 +137,13 @@ fn turns_survive_a_snapshot() {
 }
 
 #[test]
-fn entries_of_an_older_format_mean_what_they_meant_to_older_builds() {
+fn older_format_serves_tenants_without_turns() {
     let mut world = world();
     world.format = TURNS_FORMAT - 1;
     queue(&mut world, 1, 10..15);
     queue(&mut world, 2, 20..22);
     assert_eq!(order(&mut world, 2), [10, 11]);
-    // From the first entry of the new format on, the one who was served goes behind.
+    // From the first entry of the new format on, a served tenant moves to the back.
     world.format = TURNS_FORMAT;
     assert_eq!(order(&mut world, 5), [12, 20, 13, 21, 14]);
 }

@@ -1,4 +1,4 @@
-//! Users take turns within their tenant, and may be limited.
+//! Tests that users take turns within their tenant, and of per-user limits.
 
 use super::script::{Ask, World, at, session, tenant, version, worker};
 use crate::directory::command::{Command, EndReason, Leaving, OpenOptions, Owner, Reply, User};
