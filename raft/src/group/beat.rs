@@ -1,9 +1,8 @@
-//! Beats: how a node knows that it counts, and how a leader knows who lives.
+//! Node heartbeats: they show a node that it is connected to a quorum, and the leader which nodes are alive.
 //!
-//! Each node tells each group's leader once a second that it lives; the leader answers only after a
-//! quorum has confirmed it. So a node that got an answer was connected to the majority when it
-//! asked, which hearing heartbeats doesn't prove (H-6, H-29). The leader's list of who was heard
-//! starts anew with its leadership.
+//! Each node sends each group's leader a heartbeat once a second, and the leader responds only after a quorum has confirmed its
+//! leadership. So a response proves that the node was connected to the majority when it sent the request, which receiving
+//! Raft's own heartbeats does not (H-6, H-29). The leader's record of heartbeats is reset with each leadership.
 
 use super::core::{Core, Refused, node_number};
 use super::liveness::{CONNECTED, Heartbeat, State};
@@ -18,16 +17,16 @@ use pontoon_proto::peer as pb;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-/// Interval of beats, up to the next common moment.
+/// Interval of heartbeats, rounded up to the next shared wake-up.
 const BEAT: Duration = Duration::from_millis(900);
 
-/// The pause after a beat that was not answered: a failover is noticed within a few of these.
+/// Retry delay after a failed heartbeat. A failover is noticed within a few retries.
 const RETRY: Duration = Duration::from_millis(200);
 
-/// What a leader answers to a beat.
+/// The leader's response to a heartbeat.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct BeatAnswer {
-    /// It is the sender's turn to start again.
+    /// It is the sender's turn to restart its replica.
     pub(crate) restart: bool,
     /// The sender has no vote, by a committed membership.
     pub(crate) no_vote: bool,
@@ -38,7 +37,7 @@ pub(crate) struct BeatAnswer {
 }
 
 impl Core {
-    /// Serves a beat, also this node's own.
+    /// Serves a heartbeat, including this node's own.
     pub(crate) async fn serve_beat(
         &self,
         member: u64,
@@ -46,12 +45,12 @@ impl Core {
         leaving: bool,
     ) -> Result<BeatAnswer, Refused> {
         if self.leading().is_none() {
-            // This node is no news to whoever asked it, itself included.
+            // Redirecting the sender to this node would not help.
             let other = self.leader().filter(|leader| *leader != self.me);
             return Err(Refused::NotLeader(other));
         }
         self.beats.receive(member, pace, leaving);
-        // Before the confirmation, which then stands for it too.
+        // Read before the confirmation, so that the confirmation covers it.
         let members = self.members();
         self.confirmed().await?;
         let no_vote = members.as_ref().is_some_and(|members| {
@@ -88,7 +87,7 @@ impl Core {
         Some(self.beats.lock().received.clone())
     }
 
-    /// Gives a node its turn to start again, or nobody.
+    /// Sets the node whose turn it is to restart, if any.
     pub(crate) fn give_turn(&self, node: Option<NodeId>) {
         self.beats.lock().turns.give(node, clock::now());
     }
@@ -106,20 +105,20 @@ impl Core {
         turns.overdue(clock::now(), at_most, late)
     }
 
-    /// Whether the node that has its turn is starting again: silent, and for less than this. Another one
-    /// that stopped meanwhile might cost the quorum.
+    /// Whether the node that has the turn is restarting: it has been unresponsive, for less than `at_most`. Stopping another
+    /// one now might lose the quorum.
     pub(crate) fn waits_for_turn(&self, at_most: Duration) -> bool {
         let turn = self.beats.lock().turns.now();
         let silent = turn.and_then(|node| self.silent_for(node));
         silent.is_some_and(|silent| (CONNECTED..at_most).contains(&silent))
     }
 
-    /// Starts the list of who was heard anew, after a pause in which nobody could be.
+    /// Resets the record of heartbeats, after a pause in which none could be received.
     pub(crate) fn forget_heard(&self) {
         self.beats.lock().leading = None;
     }
 
-    /// Since when this leader has not heard of a node; none when this node does not lead.
+    /// The time since this leader's last heartbeat from a node; `None` if this node does not lead.
     pub(crate) fn silent_for(&self, node: NodeId) -> Option<Duration> {
         let since = self.leading()?;
         let state = self.beats.lock();
@@ -130,7 +129,7 @@ impl Core {
         Some(clock::now().saturating_duration_since(last))
     }
 
-    /// When this leadership was first noticed here; none when this node does not lead.
+    /// The time at which this node first noticed its current leadership; `None` if it does not lead.
     pub(crate) fn leading(&self) -> Option<Instant> {
         let leader = self.raft.as_leader().ok().filter(|_| self.leads());
         let mut state = self.beats.lock();
@@ -151,7 +150,7 @@ impl Core {
         }
     }
 
-    /// Whether the replica has stopped for good, as it does when its storage fails.
+    /// Whether the replica has stopped permanently, for example after a storage error.
     pub(crate) fn stopped(&self) -> bool {
         let metrics = self.raft.metrics();
         metrics.borrow_watched().running_state.is_err()
@@ -186,7 +185,7 @@ impl Core {
     }
 }
 
-/// A pace on the wire.
+/// The wire form of a pace.
 fn pace_number(pace: Pace) -> i32 {
     match pace {
         Pace::Lan => pb::Pace::Lan.into(),
@@ -194,16 +193,16 @@ fn pace_number(pace: Pace) -> i32 {
     }
 }
 
-/// Beats for as long as the core lives.
+/// Sends heartbeats until the core is dropped.
 pub(crate) async fn run(core: Weak<Core>) {
     let mut guess = 0;
-    // Whoever is said to lead may be gone, and then only others can say who leads now.
+    // After a failure, ask other nodes: the presumed leader may be dead.
     let mut failed = false;
     loop {
         let Some(core) = core.upgrade() else { return };
         if core.stopped() {
-            // It applies nothing any more, so whatever others confirm, this node must not count: who waits
-            // for it would wait for ever.
+            // The replica applies nothing any more, so this node must report itself disconnected. Otherwise reads would wait
+            // forever.
             core.beats.forget();
             drop(core);
             tokio::time::sleep(RETRY).await;
@@ -216,7 +215,8 @@ pub(crate) async fn run(core: Weak<Core>) {
             Some(node) => core.beat(node).await,
             None => Err(Refused::Unavailable),
         };
-        // Also before an answer counts: it may end a silence that nobody has heard of, as after a pause.
+        // Publish before recording the response too: it may end a disconnection that watchers haven't seen yet, as after a
+        // pause.
         core.beats.publish();
         let again = match answered {
             Ok(answer) => {
@@ -261,7 +261,7 @@ pub(crate) async fn run(core: Weak<Core>) {
     }
 }
 
-/// Who else may know the leader, in turn.
+/// The next node to ask for the leader, round-robin.
 fn next_guess(core: &Arc<Core>, guess: &mut usize) -> Option<NodeId> {
     let known_nodes = core.known_nodes.load();
     let others: Vec<NodeId> = known_nodes

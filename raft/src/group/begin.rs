@@ -1,7 +1,6 @@
-//! How a replica starts: its log, its snapshot, consensus, and the loops around it.
+//! Starts a replica: opens its log and snapshot, creates the Raft instance, and spawns its background tasks.
 //!
-//! Nothing here is generic, and the whole is boxed, so that it is compiled once, in this package: under it
-//! lies the whole consensus library.
+//! This code is not generic and its future is boxed, so that the consensus library is compiled once, in this package.
 
 use super::core::Core;
 use super::error::GroupError;
@@ -28,7 +27,7 @@ use pontoon_host::tasks::Loops;
 use std::sync::Arc;
 use tokio::sync::{mpsc, watch};
 
-/// What a replica needs of its state machine.
+/// A type-erased state machine.
 pub(crate) struct Untyped {
     applier: Box<dyn Applier>,
     pulse: Arc<Pulse>,
@@ -36,7 +35,7 @@ pub(crate) struct Untyped {
 }
 
 impl Untyped {
-    /// Of an empty machine, and of where its states are published.
+    /// Wraps an empty machine, whose states are published to `published`.
     pub(crate) fn new<M: Machine>(
         machine: M,
         published: &Arc<Published<M>>,
@@ -49,7 +48,7 @@ impl Untyped {
     }
 }
 
-/// Recovers a replica and lets it take part.
+/// Recovers a replica from disk and starts it.
 pub(crate) fn begin(
     setup: Setup,
     machine: Untyped,
@@ -122,7 +121,7 @@ async fn recover(
     } = birth
         && pristine
     {
-        // Another voter's message may have come first; then it is born already.
+        // Another voter's message may have initialized the replica first.
         if let Err(error) = core.raft.initialize(voters).await {
             tracing::info!(%group, %error, "the group was already initialized by another node");
         }
@@ -141,7 +140,7 @@ async fn recover(
     Ok(core)
 }
 
-/// Starts the loops around a replica.
+/// Builds the core, and spawns its background tasks.
 fn assemble(
     setup: Setup,
     raft: Raft<TypeConfig, Replica>,

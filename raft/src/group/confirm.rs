@@ -11,10 +11,10 @@ use openraft::raft::ReadPolicy;
 use openraft::raft::linearizable_read::LinearizerOption;
 use std::sync::Weak;
 
-/// One of a core's shared questions, and the loop that asks it.
+/// A request that concurrent callers share, and the task that executes it.
 type Question = (Shared<Result<u64, Refused>>, BoxFuture<'static, ()>);
 
-/// `confirm` and `reads` of a core that is being made.
+/// Creates `confirm` and `reads` for a core under construction.
 pub(crate) fn questions(core: Weak<Core>) -> (Question, Question) {
     let leader = core.clone();
     let confirm = Shared::new(move || confirm(leader.clone()).boxed());

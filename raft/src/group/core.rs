@@ -1,7 +1,6 @@
-//! One group on one node, untyped: its state, finding the leader, and reading.
+//! The type-erased replica of one group on one node: its state, leader discovery, and read indices.
 //!
-//! [`Core`] is what the typed handle and the serving side share. Everything here deals in encoded
-//! commands and answers.
+//! The typed handle and the RPC handlers share one [`Core`]. It deals only in encoded commands and replies.
 
 use super::lanes::Forwards;
 use super::liveness::Beats;
@@ -33,20 +32,20 @@ use tokio::sync::{mpsc, watch};
 pub(super) const RETRY: Backoff =
     Backoff::new(Duration::from_millis(10), Duration::from_millis(200));
 
-/// Why a question to the leader has no answer.
+/// The reason why a request to the leader failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Refused {
-    /// Perhaps that node leads.
+    /// The node does not lead. It may name the one that does.
     NotLeader(Option<NodeId>),
-    /// No leader, no quorum, or out of reach.
+    /// There is no leader or no quorum, or the leader is unreachable.
     Unavailable,
 }
 
-/// Who is said to lead, by somebody who should know.
+/// The leader that another node has reported.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Hint {
     leader: NodeId,
-    /// Whom this replica saw when it was told: once it sees another one, that is newer.
+    /// The leader that this replica saw when it got the hint. The hint expires when that changes.
     instead_of: Option<NodeId>,
 }
 
@@ -65,29 +64,29 @@ pub(crate) struct Core {
     pub(crate) pace: Pace,
     pub(crate) queue: mpsc::Sender<Proposal>,
     pub(crate) forwards: Forwards,
-    /// Who may know the leader, for a replica that nobody talks to yet.
+    /// Nodes to ask for the leader while no leader contacts this replica.
     pub(crate) known_nodes: Arc<ArcSwap<Vec<NodeId>>>,
     pub(crate) hint: Mutex<Option<Hint>>,
     pub(crate) beats: Arc<Beats>,
     pub(crate) log: GroupLog,
-    /// Number of proposals' attempts that no leader answered.
+    /// Number of proposal attempts that got no response from a leader.
     pub(crate) misses: watch::Sender<u64>,
-    /// "Do I lead, as a quorum sees it, and how far?" Only asked while this node leads.
+    /// Confirms this node's leadership with a quorum, and returns the read index. Only used while this node leads.
     pub(crate) confirm: Shared<Result<u64, Refused>>,
-    /// "How far must a replica be to answer a linearizable read?"
+    /// Gets the read index from the current leader, for linearizable reads.
     pub(crate) reads: Shared<Result<u64, Refused>>,
     pub(crate) loops: Loops,
     /// When this replica was started.
     pub(crate) began: Instant,
     /// Whether this replica was stopped.
     pub(crate) ended: watch::Sender<bool>,
-    /// Whether the leader has given this node its turn to start again with another timing.
+    /// Whether the leader has given this node its turn to restart with another timing.
     pub(crate) turn: watch::Sender<bool>,
 }
 
 impl Core {
-    /// The leader as this replica sees it, unless somebody has told it better since: a replica that is
-    /// no member at present hears of no election, and sees for ever who led before.
+    /// The leader as this replica sees it, unless there is a newer hint. A replica that is currently no member learns of no
+    /// elections, and would otherwise keep the old leader forever.
     pub(crate) fn leader(&self) -> Option<NodeId> {
         let seen = self.seen_leader();
         match *self.hint() {
@@ -101,7 +100,7 @@ impl Core {
         metrics.borrow_watched().current_leader.map(node_of)
     }
 
-    /// Whether this replica believes that it leads. Only a confirmation makes sure.
+    /// Whether this replica considers itself the leader. Only a quorum's confirmation proves it.
     pub(crate) fn leads(&self) -> bool {
         self.raft.server_metrics().borrow_watched().state == ServerState::Leader
     }
@@ -110,7 +109,7 @@ impl Core {
         self.hint.lock()
     }
 
-    /// Remembers who is said to lead, unless it is this node, which would know.
+    /// Stores or clears the leader hint. A hint that names this node is dropped: it would know.
     pub(crate) fn learn(&self, leader: Option<NodeId>) {
         let hint = leader
             .filter(|leader| *leader != self.me)
@@ -121,7 +120,7 @@ impl Core {
         *self.hint() = hint;
     }
 
-    /// The index that a replica must have applied to answer a read that starts now.
+    /// The index that a replica must have applied to serve a read that starts now.
     pub(crate) async fn read_index(&self, within: Duration) -> Option<u64> {
         let deadline = clock::now() + within;
         let mut backoff = RETRY;
@@ -139,7 +138,7 @@ impl Core {
         }
     }
 
-    /// One attempt at a read index, by whoever leads.
+    /// Makes one attempt to get a read index from the leader.
     pub(super) async fn ask_index(&self) -> Result<u64, Refused> {
         match self.leader() {
             Some(node) if node == self.me => self.confirmed().await,
@@ -197,7 +196,7 @@ impl Core {
     /// Waits for `wait`, or until the leader, the vote, the role or the membership changes. Returns whether one has changed.
     pub(super) async fn pause(&self, wait: Duration) -> bool {
         let mut metrics = self.raft.server_metrics();
-        // A receiver is given out as if what it shows were news; without this nobody would ever wait.
+        // A new receiver reports its current value as a change, so consume that first.
         metrics.changed().now_or_never();
         let changed = async {
             if metrics.changed().await.is_err() {
@@ -213,7 +212,7 @@ impl Core {
         self.ended.subscribe().wait_for(|ended| *ended).await.ok();
     }
 
-    /// Ends the replica: its loops, then consensus. The log stays consistent at any point.
+    /// Stops the background tasks, then Raft. The log stays consistent at any point.
     pub(crate) async fn stop(&self) {
         self.ended.send_replace(true);
         self.loops.stop();
@@ -221,7 +220,7 @@ impl Core {
     }
 }
 
-/// A node number from the wire; 0 is none.
+/// Decodes a node number from the wire, where 0 means none.
 pub(crate) fn node_number(number: u64) -> Option<NodeId> {
     u32::try_from(number)
         .ok()

@@ -1,4 +1,4 @@
-//! The replica that a group has at present, and calls that go on with the next one when it is exchanged.
+//! Holds a group's current replica, and retries proposals and reads on the next one if the replica is restarted.
 //!
 //! Nothing here is generic, and the calls are boxed, so that they are compiled once, in this package.
 
@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::watch;
 
-/// A group's present replica.
+/// A group's current replica.
 pub(super) struct Current {
     core: watch::Sender<Arc<Core>>,
     stopped: AtomicBool,
@@ -31,17 +31,17 @@ impl Current {
         self.core.borrow().clone()
     }
 
-    /// Puts another replica in the place of one that was stopped.
+    /// Replaces a stopped replica with a new one.
     pub(super) fn exchange(&self, core: Arc<Core>) {
         self.core.send_replace(core);
     }
 
-    /// Whether there won't be another replica.
+    /// Whether the group has stopped permanently.
     pub(super) fn is_stopped(&self) -> bool {
         self.stopped.load(Ordering::Acquire)
     }
 
-    /// Stops the replica for good.
+    /// Stops the group permanently.
     pub(super) fn stop(&self) -> BoxFuture<'_, ()> {
         async {
             self.stopped.store(true, Ordering::Release);
@@ -64,7 +64,7 @@ impl Current {
                 let outcome = tokio::select! {
                     outcome = core.propose(command.clone(), rest) => outcome,
                     () = core.ended() => {
-                        // It may have been on its way; commands are idempotent, so it goes again.
+                        // The command may have been in flight. Commands are idempotent, so retry it.
                         unknown = true;
                         if self.exchanged(&core, deadline).await {
                             continue;
@@ -84,7 +84,7 @@ impl Current {
         .boxed()
     }
 
-    /// The index that a replica must have applied to answer a read that starts now.
+    /// The index that a replica must have applied to serve a read that starts now.
     pub(super) fn read_index(&self, deadline: Instant) -> BoxFuture<'_, Result<u64, Unavailable>> {
         async move {
             loop {
@@ -103,7 +103,7 @@ impl Current {
         .boxed()
     }
 
-    /// Waits for another replica than this one; false when there is none in time, or never.
+    /// Waits until `old` is replaced. Returns false on timeout, or if the group has stopped.
     async fn exchanged(&self, old: &Arc<Core>, deadline: Instant) -> bool {
         if self.is_stopped() {
             return false;

@@ -9,10 +9,10 @@ use std::io;
 #[error("the group is unavailable")]
 pub struct Unavailable;
 
-/// Why a proposal has no answer.
+/// The reason why a proposal got no reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// Surely nothing was proposed.
+    /// The command was definitely not proposed.
     #[error("the group is unavailable")]
     Unavailable,
     /// It may have been applied, or may yet be.
@@ -20,26 +20,26 @@ pub enum ProposeError {
     Unknown,
 }
 
-/// Why a group did not start.
+/// An error from starting a group.
 #[derive(Debug, thiserror::Error)]
 pub enum GroupError {
-    /// Its log.
+    /// The log store failed.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// Its files.
+    /// An operation on its files failed.
     #[error("{group} can't start: {source}")]
     Files {
-        /// Which group.
+        /// The group.
         group: GroupId,
-        /// What went wrong.
+        /// The I/O error.
         source: io::Error,
     },
-    /// The catalog speaks of an incarnation before the one that this folder has.
+    /// The catalog has an older generation of the group than this data directory.
     #[error(
         "{group} is waiting for the catalog to catch up: this data directory has a newer generation of the group"
     )]
     Superseded {
-        /// Which group.
+        /// The group.
         group: GroupId,
     },
     /// Its log was damaged too often.
@@ -48,15 +48,15 @@ pub enum GroupError {
          data directory"
     )]
     WornOut {
-        /// Which group.
+        /// The group.
         group: GroupId,
     },
-    /// Consensus.
+    /// The Raft library failed to start.
     #[error("{group} can't start: {why}")]
     Consensus {
-        /// Which group.
+        /// The group.
         group: GroupId,
-        /// What the library said.
+        /// The library's error message.
         why: String,
     },
 }

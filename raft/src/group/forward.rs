@@ -1,9 +1,8 @@
-//! Commands on their way to the node that leads: those that wait together travel together.
+//! Forwards proposals to the leader, in batches under load, and retries them.
 //!
-//! While fewer than `lanes::PIPELINE` messages are on their way, a command leaves at once, from its caller's
-//! own task; while that many are, commands gather, so the busier a node is the more of them share a
-//! message. A message has one answer: when some of its commands were applied and some were not, all of
-//! them are unknown, and their callers repeat them.
+//! While fewer than `lanes::PIPELINE` messages are in flight, a command is sent immediately from its caller's task. Otherwise
+//! commands queue up, so batches grow with load. A message has one response: if only some of its commands were applied, all
+//! have an unknown outcome, and their callers retry.
 
 use super::core::{Core, RETRY, node_number};
 use super::lanes::Addressed;
@@ -22,12 +21,12 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 /// The timeout of a message. Its callers normally stop waiting earlier, see [`Core::retry_due`], and that cancels it.
 const WITHIN: Duration = Duration::from_secs(5);
 
-/// Hints that are followed at once; more would be two nodes that point at each other.
+/// Number of leader redirects that are followed without a delay. More would mean that two nodes point at each other.
 const HOPS: u32 = 2;
 
 impl Core {
-    /// Proposes a command wherever the leader is, again and again while that is safe and time
-    /// remains: commands are idempotent by their own ids.
+    /// Proposes a command at the leader, and retries until `within` has passed. Retries are safe because commands are
+    /// idempotent.
     pub(crate) async fn propose(&self, command: Bytes, within: Duration) -> Outcome {
         let deadline = clock::now() + within;
         let mut told = None;
@@ -38,8 +37,8 @@ impl Core {
             let leader = told.take().or_else(|| self.leader());
             let mine = leader.is_none_or(|leader| leader == self.me);
             let outcome = match leader {
-                // If another process leads under this number, it is where the catalog has it, and
-                // alone can say so; else this node refuses itself.
+                // Another process may lead under this node's number. The transport reaches it at the catalog's address for that
+                // number; if that is this node, it rejects its own request.
                 _ if mine && self.beats.claimed() && !self.leads() => {
                     self.forward(self.me, command.clone(), deadline).await
                 }
@@ -74,7 +73,7 @@ impl Core {
         }
     }
 
-    /// One attempt at another node.
+    /// Makes one attempt at another node.
     async fn forward(&self, to: NodeId, command: Bytes, deadline: Instant) -> Outcome {
         let (proposal, pending) = Proposal::new(command);
         let sending = async {
@@ -94,7 +93,7 @@ impl Core {
     }
 }
 
-/// Sends what waits, for as long as the core lives.
+/// Sends queued commands in batches, until the core is dropped.
 pub(crate) async fn run(core: Weak<Core>, mut queue: mpsc::Receiver<Addressed>) {
     while let Some((mut to, first)) = queue.recv().await {
         let mut batch = vec![first];
@@ -106,13 +105,13 @@ pub(crate) async fn run(core: Weak<Core>, mut queue: mpsc::Receiver<Addressed>) 
             let bytes: usize = batch.iter().map(|proposal| proposal.command.len()).sum();
             let room = batch.len() < COMMANDS_MAX && bytes < BYTES_MAX;
             tokio::select! {
-                // What waits goes along.
+                // Drain the queue into the batch first.
                 biased;
                 more = queue.recv(), if room => match more {
                     None => return,
                     Some((node, proposal)) if node == to => batch.push(proposal),
                     Some((node, proposal)) => {
-                        // Once per change of the leader a message leaves without a permit.
+                        // Each change of the leader sends one message without a permit.
                         spawn(&core, to, std::mem::take(&mut batch), None);
                         (to, batch) = (node, vec![proposal]);
                     }
@@ -139,7 +138,7 @@ fn spawn(
     tasks::detach(async move { send(&core, to, batch, permit).await });
 }
 
-/// One message, and its answer to all who wait for it.
+/// Sends one batch, and delivers the outcome to its callers.
 async fn send(
     core: &Core,
     to: NodeId,
@@ -150,7 +149,7 @@ async fn send(
     let frame = |proposal: &Proposal| codec::frame(Role::Command, core.kind, 0, &proposal.command);
     let commands: Result<Vec<Bytes>, _> = batch.iter().map(frame).collect();
     let (false, Ok(commands)) = (batch.is_empty(), commands) else {
-        // Only a single command beyond every limit can't be framed.
+        // Framing fails only for a single oversized command.
         return answer_all(batch, &Outcome::Unavailable);
     };
 
@@ -186,7 +185,7 @@ async fn send(
     }
 }
 
-/// Tells each caller what the answer says of its command.
+/// Delivers each command's outcome from the leader's response.
 fn settle(core: &Core, batch: Vec<Proposal>, reply: pb::ProposeReply) {
     let outcome = match reply.refusal() {
         pb::Refusal::Unspecified if reply.replies.len() == batch.len() => {

@@ -1,4 +1,4 @@
-//! The records of consensus.
+//! Golden-file test of the consensus records: votes, marks, entries, batches and snapshot metadata.
 
 use super::machine::Batch;
 use super::types::{self, Entry, LeaderId, Membership, Payload, Record, Vote, log_id};
@@ -13,7 +13,7 @@ use serde_bytes::ByteBuf;
 use std::collections::BTreeSet;
 
 #[test]
-fn the_records_of_consensus_keep_their_bytes() {
+fn consensus_records_match_golden_files() {
     let mut golden = Golden::of("group-");
     let id = log_id(3, 7 << 20 | 2, 19);
     for (committed, name) in [(false, "vote"), (true, "vote-committed")] {

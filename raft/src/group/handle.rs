@@ -1,4 +1,4 @@
-//! The typed face of a group.
+//! `Group`, the typed handle of a Raft group: proposals, linearizable and local reads, effects, and status.
 
 use super::begin::{self, Untyped};
 use super::core::Core;
@@ -21,22 +21,22 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{broadcast, watch};
 
-/// Minimum time between two starts of a replica that dies.
+/// Minimum time between two starts of a replica that keeps failing.
 const REVIVED_AFTER: Duration = Duration::from_secs(30);
 
-/// The answer to a proposal.
+/// The result of a successful proposal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proposed<R> {
-    /// What the state machine said.
+    /// The state machine's reply.
     pub reply: R,
-    /// The entry that holds the command.
+    /// The index of the entry that holds the command.
     pub index: u64,
 }
 
-/// One replicated group, as one node takes part in it.
+/// One node's handle to a replicated group.
 ///
-/// The replica behind the handle can be exchanged ([`Group::restart`]): what readers see only moves
-/// forward meanwhile, and callers that wait go on with the new one.
+/// The replica behind the handle can be replaced ([`Group::restart`]). Meanwhile the state that readers see only moves forward,
+/// and waiting callers continue with the new replica.
 pub struct Group<M: Machine>(Arc<Inner<M>>);
 
 struct Inner<M: Machine> {
@@ -55,7 +55,7 @@ impl<M: Machine> Clone for Group<M> {
 }
 
 impl<M: Machine> Group<M> {
-    /// Recovers the replica from snapshot and log, and takes part. `machine` is the empty state.
+    /// Recovers the replica from its snapshot and log, and starts it. `machine` is the empty state.
     pub async fn start(setup: Setup, machine: M) -> Result<Self, GroupError> {
         let published = Arc::new(Published::new(&machine));
         let beats = Arc::<Beats>::default();
@@ -71,8 +71,8 @@ impl<M: Machine> Group<M> {
         })))
     }
 
-    /// Exchanges the replica: another timing, or another incarnation, whose state may be older than
-    /// what was seen of the one before. The old one must have been stopped by [`Self::pause`].
+    /// Replaces the replica, for another timing or a new generation. The state of a new generation may be older than what
+    /// readers saw of the previous one. The old replica must have been stopped by [`Self::pause`].
     pub async fn restart(&self, setup: Setup) -> Result<(), GroupError> {
         if setup.generation != self.generation() {
             match setup.shown_from {
@@ -92,50 +92,49 @@ impl<M: Machine> Group<M> {
         self.core().stop().await;
     }
 
-    /// Which group.
+    /// The group's id.
     pub fn id(&self) -> GroupId {
         self.0.id
     }
 
-    /// Its incarnation.
+    /// The group's generation, which each recovery increases.
     pub fn generation(&self) -> u64 {
         self.core().generation
     }
 
-    /// How patient this replica is.
+    /// This replica's timing profile.
     pub fn pace(&self) -> Pace {
         self.core().pace
     }
 
-    /// Which member this replica is.
+    /// This replica's member id.
     pub fn member(&self) -> u64 {
         self.core().member
     }
 
-    /// Whether the leader has given this node its turn to start the replica again.
+    /// Whether the leader has given this node its turn to restart the replica.
     pub(crate) fn has_turn(&self) -> bool {
         *self.core().turn.borrow()
     }
 
-    /// Whether the group was stopped for good.
+    /// Whether the group was stopped permanently.
     pub(crate) fn is_stopped(&self) -> bool {
         self.0.current.is_stopped()
     }
 
-    /// Whether the replica was paused and not started again.
+    /// Whether the replica was paused and not restarted.
     pub(crate) fn ended(&self) -> bool {
         *self.core().ended.borrow()
     }
 
-    /// Whether the replica has died by itself and may be started again: a snapshot could not be written or read, for
-    /// instance. What it died of may still be there, so it is not tried at once.
+    /// Whether the replica has failed and may be restarted, for example after a snapshot could not be written or read. The
+    /// cause may persist, so restarts are rate-limited.
     pub(crate) fn is_to_be_revived(&self) -> bool {
         let core = self.core();
         core.stopped() && core.began.elapsed() >= REVIVED_AFTER
     }
 
-    /// Returns true once something of the group is on this node's disk, false when the replica ends
-    /// before.
+    /// Waits until the group has data on this node's disk. Returns false if the replica stops first.
     pub(crate) async fn holds_data(&self) -> bool {
         let core = self.core();
         let mut data = core.raft.metrics();
@@ -159,14 +158,14 @@ impl<M: Machine> Group<M> {
         self.0.published.state.load_full()
     }
 
-    /// Proposes a command and waits until it is applied here or at the leader, whichever answers.
+    /// Proposes a command, and waits until the leader has applied it. This node's replica may not have yet.
     ///
-    /// It is batched with others at the leader, forwarded from elsewhere, and repeated while that is
-    /// safe: commands are idempotent by their own ids.
+    /// Followers forward the command, and the leader batches it with others. Failed attempts are retried, which is safe because
+    /// commands are idempotent.
     ///
     /// # Errors
-    /// [`ProposeError::Unavailable`]: surely nothing was proposed. [`ProposeError::Unknown`]: some
-    /// attempt may have been applied, or may yet be.
+    /// [`ProposeError::Unavailable`]: definitely nothing was proposed. [`ProposeError::Unknown`]: some attempt may have been
+    /// applied, or may yet be.
     pub async fn propose(
         &self,
         command: M::Command,
@@ -187,7 +186,7 @@ impl<M: Machine> Group<M> {
         Arc::clone(&self.0.commits)
     }
 
-    /// The state as of now or later: whatever was answered before this call is in it.
+    /// A linearizable read: the state includes every command that completed before this call.
     ///
     /// One ReadIndex at the leader serves all callers that wait for it to start.
     pub async fn read(&self, within: Duration) -> Result<Arc<M>, Unavailable> {
@@ -211,45 +210,45 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// Hints that something changed: entries that were not in the log when this node started. A
-    /// snapshot emits none. Whoever lags or comes late must reconcile from [`Self::state`].
+    /// Subscribes to the effects of entries that were not in the log when this node started. A snapshot emits none. Effects are
+    /// hints: a subscriber that lags or starts late must reconcile from [`Self::state`].
     pub fn effects(&self) -> broadcast::Receiver<M::Effect> {
         self.0.published.effects.subscribe()
     }
 
-    /// Changes whenever the state has moved without effects: by a snapshot, by the replay of a start,
-    /// by another incarnation. Whoever acts on effects reconciles then.
+    /// Notifies when the state has changed without effects: by a snapshot, the replay at startup, or a new generation.
+    /// Subscribers to effects must then reconcile.
     pub fn restored(&self) -> watch::Receiver<u64> {
         self.0.published.restored.subscribe()
     }
 
-    /// The index of the last applied entry, as it changes.
+    /// Subscribes to the index of the last applied entry.
     pub fn changed(&self) -> watch::Receiver<u64> {
         self.0.published.applied.subscribe()
     }
 
-    /// Since this node's last beat that a quorum confirmed was sent.
+    /// The time since this node sent its last heartbeat that a quorum confirmed.
     pub fn beat_age(&self) -> Option<Duration> {
         self.0.beats.age()
     }
 
-    /// Changes when a proposal of this node got no answer from a leader, and is about to be repeated.
+    /// Notifies when a proposal of this node got no response from a leader, and is about to be retried.
     pub fn misses(&self) -> watch::Receiver<u64> {
         self.core().misses.subscribe()
     }
 
-    /// How long that beat was on its way, to the leader, its quorum and back.
+    /// The round-trip time of the last confirmed heartbeat: to the leader, its quorum and back.
     pub fn beat_took(&self) -> Option<Duration> {
         self.0.beats.took()
     }
 
-    /// Since when no quorum has confirmed a word of this node; counted from the start of its replica at most.
+    /// The time since a quorum last confirmed a heartbeat of this node or, if none has, since its replica started.
     pub fn silence(&self) -> Duration {
         let age = self.beat_age();
         age.unwrap_or_else(|| self.core().began.elapsed())
     }
 
-    /// Whether this node counts: its last confirmed beat is younger than 3 s.
+    /// Whether this node is connected to a quorum: its last confirmed heartbeat is younger than 3 s.
     pub fn connected(&self) -> bool {
         self.0.beats.is_connected()
     }
@@ -264,25 +263,24 @@ impl<M: Machine> Group<M> {
         self.0.beats.was_reached()
     }
 
-    /// [`Self::connected`] as it changes. A silence shows once a beat has failed or is answered late.
+    /// Subscribes to [`Self::connected`]. A disconnection shows once a heartbeat has failed or its response is late.
     pub fn connection(&self) -> watch::Receiver<bool> {
         self.0.beats.connection()
     }
 
-    /// Number of voters that may fail without losing the quorum, as the leader said within the last 3 s; a voter whose
-    /// log was lost has failed, whether its node lives or not.
+    /// Number of voters that may fail without losing the quorum, as the leader reported within the last 3 s. A voter whose log
+    /// was lost counts as failed, even if its node is alive.
     pub fn failure_tolerance(&self) -> Option<i32> {
         self.0.beats.tolerance()
     }
 
-    /// Whether the group counts on this node's vote: by its own replica, unless the leader knows
-    /// better. A replica that was dropped from the group gets no entries, and believes for ever that
-    /// it votes.
+    /// Whether this node is a voter according to its replica, unless the leader reports otherwise. A replica that was dropped
+    /// from the group gets no entries, so it would consider itself a voter forever.
     pub fn needs_me(&self) -> bool {
         self.status().votes && !self.0.beats.no_vote()
     }
 
-    /// For people.
+    /// This replica's status, for display.
     pub fn status(&self) -> Status {
         let core = self.core();
         let metrics = core.raft.metrics();
@@ -309,31 +307,30 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// Takes a snapshot now and forgets what it makes superfluous, at the next policy point.
+    /// Triggers a snapshot. The log entries that it covers are purged later, according to the purge policy.
     pub async fn snapshot(&self) {
         self.core().raft.trigger().snapshot().await.ok();
     }
 
-    /// Says whether this node is about to leave: then others lead the group instead, while there are
-    /// others.
+    /// Sets whether this node is about to leave, so that the group prefers other leaders.
     pub fn set_leaving(&self, leaving: bool) {
         self.0.beats.set_leaving(leaving);
     }
 
-    /// Who leads, as far as this replica knows.
+    /// The leader, as far as this replica knows.
     pub fn leader(&self) -> Option<NodeId> {
         self.core().leader()
     }
 
-    /// Whether this replica believes that it leads; only a read or a beat makes sure.
+    /// Whether this replica considers itself the leader. Only a read or a heartbeat confirms it.
     pub fn leads(&self) -> bool {
         self.core().leads()
     }
 
-    /// Asks another voter to lead instead of this node, which leads now; done when it was asked.
+    /// Asks another voter to take over this node's leadership. Does not wait for the transfer to complete.
     ///
     /// # Errors
-    /// Why nobody was asked, for people.
+    /// A human-readable reason if the transfer was not requested.
     pub(crate) async fn hand_over(&self, to: NodeId) -> Result<(), String> {
         let core = self.core();
         let members = core.members();
@@ -345,7 +342,7 @@ impl<M: Machine> Group<M> {
         Ok(())
     }
 
-    /// Since when this leader has not heard of a node; none when it does not lead.
+    /// The time since this leader's last heartbeat from a node; `None` if this node does not lead.
     pub fn silent_for(&self, node: NodeId) -> Option<Duration> {
         self.core().silent_for(node)
     }
@@ -354,7 +351,7 @@ impl<M: Machine> Group<M> {
         self.0.current.core()
     }
 
-    /// Ends this node's part for good.
+    /// Stops this node's replica permanently.
     pub async fn stop(&self) {
         self.0.current.stop().await;
     }
@@ -374,20 +371,20 @@ async fn begin<M: Machine>(
     begin::begin(setup, machine, beats.clone()).await
 }
 
-/// How a group is doing, as one replica sees it.
+/// The status of a group, as one replica sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
-    /// Who leads, as far as this replica knows.
+    /// The leader, as far as this replica knows.
     pub leader: Option<NodeId>,
-    /// Who votes.
+    /// The nodes that vote.
     pub voters: Vec<NodeId>,
-    /// Who only listens.
+    /// The nodes that replicate without voting.
     pub learners: Vec<NodeId>,
-    /// Whether this replica votes; a node may vote by an earlier member only, whose data is gone.
+    /// Whether this replica votes. Its node may be in `voters` only as an earlier member, whose data is lost.
     pub votes: bool,
-    /// The entry that holds the membership.
+    /// The index of the entry that holds the membership.
     pub membership: u64,
-    /// The present term.
+    /// The current term.
     pub term: u64,
     /// The last entry in this replica's log.
     pub last_log: u64,
@@ -397,7 +394,7 @@ pub struct Status {
     pub applied: u64,
     /// The last entry in its snapshot.
     pub snapshot: u64,
-    /// The last entry that it has forgotten.
+    /// The last entry that it has purged.
     pub purged: u64,
     /// Why this replica has stopped, if it has.
     pub failed: Option<String>,

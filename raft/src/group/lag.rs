@@ -1,6 +1,6 @@
 //! Detects a replica that stays behind a leader which it can reach, for example because the leader can't dial it.
 //!
-//! Pure. Each confirmed beat reports how far the leader has applied.
+//! The logic is pure. Its input is the leader's applied index, which comes with each confirmed heartbeat.
 
 use std::time::Duration;
 
@@ -16,7 +16,8 @@ pub(super) struct Lag {
 }
 
 impl Lag {
-    /// Records a confirmed beat. `elapsed` is the time since the previous one, or zero if the connection was lost in between.
+    /// Records a confirmed heartbeat. `elapsed` is the time since the previous one, or zero if the connection was lost in
+    /// between.
     pub(super) fn observe(&mut self, leader_applied: u64, applied: u64, elapsed: Duration) {
         self.missing = match self.missing {
             Some((index, since)) if applied < index => Some((index, since + elapsed)),

@@ -162,7 +162,7 @@ impl Beats {
         self.state.lock()
     }
 
-    /// Resets the state for a new incarnation of the group.
+    /// Resets the state for a new generation of the group.
     pub(crate) fn forget(&self) {
         *self.lock() = State::default();
         self.publish();
@@ -186,7 +186,7 @@ impl Beats {
             leaving,
         };
         let mut state = self.lock();
-        // A late heartbeat of an earlier incarnation is ignored.
+        // Ignore a late heartbeat of the node's previous member.
         let known = state
             .received
             .get_or_insert_with(node_of(member), || heartbeat);

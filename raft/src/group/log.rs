@@ -1,7 +1,7 @@
-//! The consensus library's view of one group's log: entries in a cache, and in the store.
+//! openraft's log storage for one group: the store's log, with an in-memory cache of its tail.
 //!
-//! What was appended lately is read from memory, so that replication and apply never wait for the
-//! storage thread; a laggard's reads go there, behind the writes that were given before.
+//! Recent entries are read from the cache, so that replication and apply never wait for the storage thread. Reads for a lagging
+//! follower go to that thread, and queue behind earlier writes.
 
 use super::types::{self, Entry, LogId, TypeConfig, Vote};
 use crate::store::log::{COMMITTED, VOTE};
@@ -20,13 +20,13 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 
-/// Size of the cache of the log's end: at 300 bytes per command, the last 50,000 commands.
+/// Size of the tail cache: at 300 bytes per command, the last 50,000 commands.
 const CACHE_BYTES: usize = 16 * 1024 * 1024;
 
-/// Maximum size of what one read returns; the network sends at most one message of it at a time.
+/// Maximum size of one read. The network sends at most one message of it at a time.
 const READ_BYTES: usize = 4 * 1024 * 1024;
 
-/// One group's log. Clones share it; one of them writes, the library's core.
+/// One group's log. Clones share it, and only the one in openraft's core writes.
 #[derive(Clone)]
 pub(crate) struct GroupLog {
     log: Log,
@@ -46,7 +46,7 @@ struct Shared {
     purged: Option<LogId>,
     committed: Option<LogId>,
     last: Option<LogId>,
-    /// The end of the log, without holes.
+    /// The tail of the log, without gaps.
     cache: VecDeque<Entry>,
     cache_bytes: usize,
     /// The number of appends that are not durable yet.
@@ -57,8 +57,7 @@ struct Shared {
 
 impl Shared {
     fn push(&mut self, entry: Entry) {
-        // The library truncates before it overwrites and never leaves holes; should it ever, the
-        // cache must not serve one.
+        // openraft truncates before it overwrites, and leaves no gaps. If it ever does, the cache must not serve one.
         let follows = |last: &Entry| last.log_id().index + 1 == entry.log_id().index;
         if !self.cache.back().is_none_or(follows) {
             self.cache.clear();
@@ -98,7 +97,7 @@ impl Shared {
         }
     }
 
-    /// Entries from `from` to before `to` if all of them are here; else from where to read.
+    /// The entries in `from..to` if all are cached. Otherwise the error is the range to read from the store.
     fn cached(&self, from: u64, to: u64) -> Result<Vec<Entry>, (u64, u64)> {
         let next = |id: Option<LogId>| id.map_or(0, |id| id.index + 1);
         let from = from.max(next(self.purged));
@@ -126,7 +125,7 @@ fn weight(entry: &Entry) -> usize {
 }
 
 impl GroupLog {
-    /// The log as it was recovered.
+    /// Wraps a recovered log.
     pub(crate) fn new(log: Log, found: Recovered) -> io::Result<Self> {
         let mark = |record: &Option<bytes::Bytes>| {
             record
@@ -171,20 +170,19 @@ impl GroupLog {
         shared.unsynced > 0 && shared.progressed_at.elapsed() >= limit
     }
 
-    /// The last entry's index; none when there was never one.
+    /// The last entry's log id; `None` if there has never been one.
     pub(crate) fn last(&self) -> Option<LogId> {
         self.lock().last
     }
 
-    /// Whether nothing was ever stored here: only then may a group be born on this node.
+    /// Whether nothing was ever stored here. Only then may this node initialize the group.
     pub(crate) fn is_pristine(&self) -> bool {
         let shared = self.lock();
         shared.vote.is_none() && shared.last.is_none()
     }
 
-    /// Goes on from the end of the snapshot where that is later than the log, in another term's log too: the
-    /// process, or the power, went between the snapshot and the log's giving way to it. What a snapshot
-    /// holds is committed, so nothing of such a log was, beyond what the snapshot has.
+    /// Discards the log if the snapshot is newer, even from another term. This follows a crash between installing a snapshot
+    /// and purging the log. The snapshot is committed, so such a log has no committed entry that the snapshot lacks.
     pub(crate) async fn give_way(&mut self, snapshot: Option<LogId>) -> io::Result<()> {
         let (purged, last) = {
             let shared = self.lock();
@@ -202,9 +200,8 @@ impl GroupLog {
         self.purge(upto).await
     }
 
-    /// Makes one member the only voter, from the end of this log on, and everything in the log its
-    /// own: whatever of it was committed stays, and what was not may become so. The old voters are
-    /// told apart by the group's generation, not by this.
+    /// For a recovery: appends a membership in which `member` is the only voter. Committed entries stay, and uncommitted ones
+    /// may become committed. The old voters are fenced by the group's generation, not by this.
     pub(crate) async fn seize(&self, member: u64) -> io::Result<()> {
         let (last, vote) = {
             let shared = self.lock();
@@ -239,7 +236,7 @@ impl GroupLog {
         Ok(())
     }
 
-    /// Some entries from this one on; none at the end.
+    /// A batch of entries from `index` on; empty at the end of the log.
     pub(crate) async fn read_from(&self, index: u64) -> io::Result<Vec<Entry>> {
         self.entries(index, u64::MAX, READ_BYTES).await
     }

@@ -1,8 +1,8 @@
-//! A state machine under the consensus library: apply, publish, snapshot, restore.
+//! Adapts a state machine to openraft: applies entries, publishes the state, and builds and restores snapshots.
 //!
-//! State lives in memory only; a start rebuilds it from the last snapshot and the log. A clone is
-//! published after every applied batch, before anybody is answered, so that whoever has an answer
-//! finds its effect in the local replica. What is published is in [`published`].
+//! The state is only in memory, and is rebuilt at startup from the last snapshot and the log. A clone is published after every
+//! applied batch and before any reply is sent, so a proposer that has a reply from this replica also sees its effect there. See
+//! [`published`].
 
 mod published;
 #[cfg(test)]
@@ -26,13 +26,13 @@ use serde_bytes::ByteBuf;
 use std::io;
 use std::sync::Arc;
 
-/// Maximum number of entries that are applied before their state is published and their proposers are answered.
+/// Maximum number of entries that are applied before the state is published and their replies are sent.
 const PUBLISH_EVERY: usize = 64;
 
-/// What one entry carries.
+/// The payload of one log entry.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Batch {
-    /// The meaning of commands; see [`FORMAT`].
+    /// The entry format, which defines the meaning of the commands; see [`FORMAT`].
     pub(crate) format: u16,
     /// The leader's state clock.
     pub(crate) stamp: Clock,
@@ -40,12 +40,12 @@ pub(crate) struct Batch {
     pub(crate) commands: Vec<ByteBuf>,
 }
 
-/// Writes a view of a state; seconds for a large one, so it is called where that hurts nobody.
+/// Serializes a captured state. That takes seconds for a large one, so it runs on a blocking thread.
 type WriteState = Box<dyn FnOnce(&mut SnapshotWriter) -> io::Result<()> + Send + Sync>;
 
-/// A typed state machine behind an untyped face, so that the library is built once for all of them.
+/// A type-erased state machine, so that openraft is compiled once for all of them.
 pub(crate) trait Applier: Send + Sync + 'static {
-    /// Applies one entry. `fresh`: its effects may be acted on. Answers only when asked to.
+    /// Applies one entry. `fresh`: its effects may be acted on. `answer`: encode and return the replies.
     fn apply(
         &mut self,
         index: u64,
@@ -53,25 +53,25 @@ pub(crate) trait Applier: Send + Sync + 'static {
         fresh: bool,
         answer: bool,
     ) -> Result<Replies, Corrupt>;
-    /// Shows the state to readers, unless they have seen a newer one. `replaying`: more entries
-    /// follow that were in the log at the start.
+    /// Publishes the state to readers, unless they have seen a newer one. `replaying`: more entries follow that were in the log
+    /// at startup.
     fn publish(&mut self, index: u64, replaying: bool);
     /// The first byte of this machine's records.
     fn kind(&self) -> u8;
-    /// Takes a view of the present state, to be encoded elsewhere.
+    /// Captures the current state, to be serialized on another thread.
     fn view(&self) -> WriteState;
-    /// Replaces the state by one that is read from a file, if all of it is right.
+    /// Replaces the state with a snapshot's, if the whole snapshot is valid.
     fn restore(&mut self, state: SnapshotReader) -> io::Result<()>;
 }
 
-/// The one [`Applier`].
+/// The only implementation of [`Applier`].
 pub(crate) struct Typed<M: Machine> {
     machine: M,
     effects: Vec<M::Effect>,
     fresh: Vec<M::Effect>,
-    /// Something changed that readers have not seen, and of which no effect tells.
+    /// The state has unpublished changes that no effect reports.
     silent: bool,
-    /// Which incarnation of the group this is, by [`Published`]'s count.
+    /// The group's generation, as [`Published`] counts them.
     incarnation: u64,
     published: Arc<Published<M>>,
 }
@@ -124,7 +124,7 @@ impl<M: Machine> Applier for Typed<M> {
 
     fn publish(&mut self, index: u64, replaying: bool) {
         let published = &self.published;
-        // A replica that was stopped still works off what it was given.
+        // A stopped replica still applies its queued entries, but must not publish them into a newer generation.
         let incarnation = published.incarnation();
         if *incarnation != self.incarnation || published.is_old(index) {
             return;
@@ -161,15 +161,15 @@ impl<M: Machine> Applier for Typed<M> {
     }
 }
 
-/// What the consensus library drives.
+/// The state machine that openraft drives.
 pub(crate) struct Replica {
-    /// None while a state is being read elsewhere, and after that has failed.
+    /// `None` while a snapshot is being loaded on another thread, and after that has failed.
     applier: Option<Box<dyn Applier>>,
     snapshots: Snapshots,
     last: Option<LogId>,
     membership: StoredMembership,
-    /// Effects of entries that were in the log at the start are old news (H-18), however late
-    /// they turn out to be committed.
+    /// The last index that was in the log at startup. Effects up to it are suppressed (H-18), however late those entries are
+    /// committed.
     replayed_upto: Option<u64>,
 }
 
@@ -196,7 +196,7 @@ impl Replica {
     }
 }
 
-/// Whether entries follow this one that were in the log at the start.
+/// Whether entries that were in the log at startup follow this one.
 fn replaying(upto: Option<u64>, index: u64) -> bool {
     upto.is_some_and(|upto| index < upto)
 }
@@ -265,8 +265,8 @@ impl RaftStateMachine<TypeConfig> for Replica {
         }
     }
 
-    /// A snapshot that does not fit on the disk would stop the replica; the log can wait for room. One that is
-    /// needed for another replica is tried.
+    /// Postpones the snapshot if the disk lacks space: a failed one would stop the replica, while the log can wait. A snapshot
+    /// that another replica needs (`force`) is always attempted.
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Builder> {
         match force || self.snapshots.has_room() {
             true => Some(self.get_snapshot_builder().await),
@@ -283,8 +283,7 @@ impl RaftStateMachine<TypeConfig> for Replica {
         let index = meta.last_log_id.map_or(0, |id| id.index);
         let replaying = replaying(self.replayed_upto, index);
         let mut applier = self.applier.take().ok_or_else(gone)?;
-        // Reading a million sessions takes seconds, and letting go of those of the state before does
-        // too: nothing for a thread of the runtime.
+        // Loading a million sessions takes seconds, and so does dropping the old state, so don't block a runtime thread.
         let reading = blocking_io(move || {
             let (_, state) = snapshot.open()?;
             applier.restore(state)?;
@@ -322,7 +321,7 @@ impl RaftStateMachine<TypeConfig> for Replica {
 
 type Snapshot1 = openraft::alias::SnapshotOf<TypeConfig, SnapshotFile>;
 
-/// Writes a view of a state to disk.
+/// Writes a captured state to a snapshot file.
 pub(crate) struct Builder {
     meta: SnapshotMeta,
     view: Option<(u8, WriteState)>,

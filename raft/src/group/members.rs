@@ -1,4 +1,4 @@
-//! Who is in a group, as its leader sees it, and how the leader changes that.
+//! Reads and changes a group's membership at its leader.
 
 use super::core::Core;
 use super::types::{LeaderId, LogId, TypeConfig};
@@ -10,26 +10,26 @@ use openraft::{ChangeMembers, EmptyNode};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// Timeout of a change; the next step decides anew.
+/// Timeout of a change. After it, the autopilot's next step decides again.
 const WITHIN: Duration = Duration::from_secs(5);
 
-/// A membership, and how far its members are, as their leader sees them.
+/// A membership and its replication progress, as the leader sees them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Members {
-    /// One set; two while voters change, and then a majority of both is needed.
+    /// One set of voters, or two during a change (joint consensus), when a majority of each is needed.
     pub(crate) voters: Vec<BTreeSet<u64>>,
-    /// Who only listens.
+    /// The members that replicate without voting.
     pub(crate) learners: BTreeSet<u64>,
     /// The last entry that each member is known to have.
     pub(crate) matched: SortedMap<u64, u64>,
     /// The leader's last entry.
     pub(crate) last: u64,
-    /// Whether this membership is committed: until then no other may follow it.
+    /// Whether this membership is committed. The next change must wait for that.
     pub(crate) committed: bool,
     guard: Guard,
 }
 
-/// What a change is conditional on: this membership, under this leader.
+/// The precondition of a change: the same membership, under the same leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Guard {
     leader: LeaderId,
@@ -39,18 +39,18 @@ struct Guard {
 /// One change of a membership.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Change {
-    /// Another set of voters; who votes no more goes on listening.
+    /// Replaces the voters. Former voters become learners.
     Voters(BTreeSet<u64>),
-    /// A member that listens.
+    /// Adds a learner.
     Learner(u64),
-    /// A learner goes.
+    /// Removes a learner.
     Drop(u64),
-    /// Finishes a change of voters that a leader before had begun.
+    /// Finishes a change of voters that a previous leader began.
     Settle,
 }
 
 impl Core {
-    /// The membership; none when this node does not lead.
+    /// The membership; `None` if this node does not lead.
     pub(crate) fn members(&self) -> Option<Members> {
         let leader = *self.raft.as_leader().ok()?.leader_id();
         let metrics = self.raft.metrics();
@@ -80,8 +80,7 @@ impl Core {
         })
     }
 
-    /// Makes a change, if this node still leads and the membership is still the one it was made for
-    /// (H-30).
+    /// Applies a change, if this node still leads and the membership still equals `members` (H-30).
     pub(crate) async fn change(&self, members: &Members, change: Change) -> Result<(), String> {
         let conditions: [Precondition<TypeConfig>; 2] = [
             Precondition::CommittedLeaderId {
@@ -108,7 +107,7 @@ impl Core {
         }
     }
 
-    /// Asks a voter to lead instead of this node.
+    /// Asks a voter to take over this node's leadership.
     pub(crate) async fn hand_over(&self, to: u64) {
         self.raft.trigger().transfer_leader(to).await.ok();
     }

@@ -1,11 +1,11 @@
-//! One Raft group: a typed interface over openraft, whose types do not leave this directory.
+//! One Raft group: a typed interface over openraft, whose types do not leave this module.
 //!
-//! Start with [`handle`] for what a group offers, and with `setup` and [`network`] for what it needs.
+//! Start with [`handle`] for a group's API, and with `setup` and [`network`] for its dependencies.
 //!
 //! | module | job |
 //! | --- | --- |
 //! | `core`, `current`, `begin` | one untyped replica, the group's current one, and its start |
-//! | `propose`, `forward`, `lanes` | the leader's batches, and commands on their way to it |
+//! | `propose`, `forward`, `lanes` | batching commands at the leader, and forwarding them to it |
 //! | `read`, `confirm` | linearizable reads |
 //! | `beat`, `liveness` | which nodes are connected to a quorum |
 //! | `succession`, `election_hold` | elections after a crash, and on slow disks |

@@ -1,8 +1,7 @@
-//! The seam between a group and the wire.
+//! The network interface of a Raft group.
 //!
-//! [`Transport`] is what a group needs of a network: the real one is gRPC between nodes, the
-//! simulated one lives in the chaos package. Messages are the protobuf types of
-//! `pontoon.peer.v1`; openraft's types do not cross this file's outer face.
+//! [`Transport`] is implemented by gRPC between nodes, and by simulated networks in tests. Its messages are the protobuf types
+//! of `pontoon.peer.v1`, so implementations never see openraft's types.
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
@@ -11,16 +10,15 @@ use pontoon_proto::id::NodeId;
 use pontoon_proto::peer as pb;
 use std::time::Duration;
 
-/// Maximum bytes of entries in one message, unless a single entry is longer; an entry
-/// holds at most 512 KiB of commands, so no message comes near the 4 MiB that gRPC refuses.
+/// Maximum bytes of entries in one message, unless a single entry is longer. An entry holds at most 512 KiB of commands, so no
+/// message comes near gRPC's limit of 4 MiB.
 pub const MESSAGE_MAX: usize = 768 * 1024;
 
-/// Sends Raft traffic, forwarded proposals, reads and beats to other nodes.
+/// Sends Raft traffic, forwarded proposals, reads and heartbeats to other nodes.
 ///
-/// Every method gives up after the span it is given. Nothing is retried here: an error means that
-/// the message may or may not have arrived.
+/// Every method times out after `within`. Nothing is retried here: after an error, the message may or may not have arrived.
 pub trait Transport: Send + Sync + 'static {
-    /// Asks for a vote or a pre-vote.
+    /// Requests a vote or a pre-vote.
     fn vote(
         &self,
         to: NodeId,
@@ -28,8 +26,8 @@ pub trait Transport: Send + Sync + 'static {
         within: Duration,
     ) -> BoxFuture<'static, Result<pb::VoteReply, Unreachable>>;
 
-    /// Opens a pipelined append stream; replies come in the order of the requests. `within` bounds
-    /// the opening only. The first request carries the envelope.
+    /// Opens a pipelined append stream; replies come in the order of the requests. `within` limits only the opening. The first
+    /// request carries the envelope.
     fn append(
         &self,
         to: NodeId,
@@ -48,7 +46,7 @@ pub trait Transport: Send + Sync + 'static {
         within: Duration,
     ) -> BoxFuture<'static, Result<pb::SnapshotReply, Unreachable>>;
 
-    /// Hands leadership over.
+    /// Transfers leadership.
     fn transfer_leader(
         &self,
         to: NodeId,
@@ -72,7 +70,7 @@ pub trait Transport: Send + Sync + 'static {
         within: Duration,
     ) -> BoxFuture<'static, Result<pb::ReadIndexReply, Unreachable>>;
 
-    /// Tells the leader that this node lives.
+    /// Sends this node's heartbeat to the leader.
     fn beat(
         &self,
         to: NodeId,
@@ -80,20 +78,21 @@ pub trait Transport: Send + Sync + 'static {
         within: Duration,
     ) -> BoxFuture<'static, Result<pb::BeatReply, Unreachable>>;
 
-    /// Returns when a node's machine refuses connections, because its process has ended. Not every network says so.
+    /// Resolves when a node's machine refuses connections, which means that its process has exited. Not every network reports
+    /// that.
     fn refused(&self, _node: NodeId) -> BoxFuture<'static, ()> {
         futures::future::pending().boxed()
     }
 }
 
-/// A message got no answer: the peer is down, cut off, slow, or refused it.
+/// A request got no response: the peer is down, partitioned or slow, or it rejected the request.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("node {node} did not respond: {cause}")]
 pub struct Unreachable {
-    /// Who.
+    /// The peer.
     pub node: NodeId,
-    /// What the transport saw.
+    /// The transport's error.
     pub cause: String,
-    /// Whether the message surely never left this node (then a retry elsewhere is always safe).
+    /// Whether the message definitely never left this node, so that a retry elsewhere is always safe.
     pub unsent: bool,
 }

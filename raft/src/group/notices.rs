@@ -1,7 +1,7 @@
-//! What a leader tells its members without an entry: how much of the log is committed.
+//! Coalesces commit notices: append requests that have no entries, and only advance a member's commit index.
 //!
-//! The next entry says it too. Under load one comes at once, so most of these messages need not be sent; and the answer to
-//! whoever proposed the entry goes out before them.
+//! The next entry carries the commit index too. Under load one follows immediately, so most notices can be dropped. The delay
+//! also lets the proposer's reply go out first.
 
 use super::types::TypeConfig;
 use futures::stream::BoxStream;
@@ -10,13 +10,13 @@ use openraft::raft::AppendEntriesRequest;
 use pontoon_host::clock;
 use std::time::Duration;
 
-/// How long such a message waits for the next one: as long as the first call of a new session takes, which it would slow down.
-/// A member applies that much later what is committed.
+/// How long a notice waits for the next request: as long as the first call of a new session takes, which it would slow down.
+/// Members apply committed entries that much later.
 const WAITS: Duration = Duration::from_millis(2);
 
 type Request = AppendEntriesRequest<TypeConfig>;
 
-/// Leaves out each message without entries behind which another one comes in time.
+/// Drops each request without entries that another request follows in time.
 pub(super) fn gather(requests: BoxStream<'static, Request>) -> BoxStream<'static, Request> {
     let gathered = futures::stream::unfold(requests.fuse(), |mut requests| async move {
         let mut next = requests.next().await?;
@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_message_without_entries_is_left_out_only_if_another_one_comes_in_time() {
+    async fn notice_is_dropped_only_if_another_request_follows_in_time() {
         let (sender, receiver) = mpsc::channel(8);
         let requests = futures::stream::unfold(receiver, |mut receiver| async move {
             Some((receiver.recv().await?, receiver))
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_member_that_gets_no_entries_yet_hears_from_its_leader_while_others_are_busy() {
+    async fn continuous_notices_are_not_delayed_forever() {
         let requests = futures::stream::unfold(0, |committed| async move {
             tokio::time::sleep(WAITS).await;
             Some((request(committed, 0), committed + 1))

@@ -1,4 +1,4 @@
-//! The consensus library's messages to one other member, over the [`Transport`].
+//! The client side of Raft RPCs: sends openraft's messages to one other member over the [`Transport`].
 
 use super::log::invalid;
 use super::machine::Replica;
@@ -30,8 +30,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 
-/// How long a replication stream may make no progress while something is on its way: long enough
-/// for a slow disk, short enough that a black hole is noticed.
+/// How long a replication stream may make no progress with requests in flight: long enough for a slow disk, short enough to
+/// detect a black hole.
 pub(super) const STALLED: Duration = Duration::from_secs(3);
 
 /// Timeout for opening a replication stream, its connection included.
@@ -41,12 +41,12 @@ const OPENING: Duration = Duration::from_secs(2);
 /// still counts.
 const VOTE: Duration = Duration::from_secs(5);
 
-/// What a [`Peer`] sends.
+/// The kind of traffic that a [`Peer`] sends.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Sends {
-    /// Entries, in a stream as long as the leadership.
+    /// Entries, in one stream that lasts as long as the leadership.
     Entries,
-    /// One message at a time, each with an answer in time or none.
+    /// Heartbeats, one at a time, each with its own timeout.
     Heartbeats,
 }
 
@@ -55,7 +55,7 @@ type Error = RPCError<TypeConfig>;
 type Appended = openraft::raft::AppendResult<TypeConfig>;
 type AppendResult = Result<Appended, Error>;
 
-/// What every message of a group says about its sender.
+/// The sender's identity, which goes into the envelope of every message.
 #[derive(Clone)]
 pub(crate) struct Origin {
     pub(crate) cluster: [u8; 16],
@@ -66,7 +66,7 @@ pub(crate) struct Origin {
 }
 
 impl Origin {
-    /// An envelope for a member, or for anybody (0).
+    /// An envelope for one member, or for any (0).
     pub(crate) fn envelope(&self, to_member: u64) -> pb::Envelope {
         let at = *self.at.borrow();
         pb::Envelope {
@@ -112,14 +112,14 @@ impl RaftNetworkFactory<TypeConfig> for Peers {
     }
 }
 
-/// One other member.
+/// The client for one other member.
 pub(crate) struct Peer {
     peers: Peers,
     node: NodeId,
     member: u64,
     sends: Sends,
-    /// Stays open between heartbeats: a call for each costs both nodes several times as much. Nobody waits for the lock; it
-    /// makes this a type that threads can share.
+    /// Stays open between heartbeats: a new call for each would cost both nodes several times as much. The mutex is never
+    /// contended; it only makes the type `Sync`.
     heartbeats: Mutex<Option<Heartbeats>>,
 }
 
@@ -134,7 +134,7 @@ impl Peer {
         Some(self.peers.origin.envelope(self.member))
     }
 
-    /// Begins a stream of append messages.
+    /// Opens a stream of append requests.
     async fn open(
         &self,
         input: BoxStream<'static, AppendEntriesRequest<TypeConfig>>,
@@ -166,14 +166,14 @@ impl Peer {
         Ok(results.boxed())
     }
 
-    /// Sends one heartbeat. Whoever gives up the wait for its answer ends the stream: a late one must not count for the
-    /// next heartbeat.
+    /// Sends one heartbeat. Cancelling the future closes the stream, so that a late response can't count for the next
+    /// heartbeat.
     async fn heartbeat(
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         within: Duration,
     ) -> Option<AppendResult> {
-        // The member may have started again since the last one. Then it is asked by a new stream.
+        // If the open stream fails, the member may have restarted, so retry on a new one.
         if let Some(heartbeats) = self.standing().take()
             && heartbeats.requests.try_send(rpc.clone()).is_ok()
             && let Some(Ok(answer)) = self.answer(heartbeats).await
@@ -195,7 +195,7 @@ impl Peer {
         self.heartbeats.get_mut()
     }
 
-    /// The answer to the heartbeat that was sent last. The stream stays unless it has ended with it.
+    /// Waits for the response to the last heartbeat, and keeps the stream if that succeeded.
     async fn answer(&mut self, mut heartbeats: Heartbeats) -> Option<AppendResult> {
         let answer = heartbeats.replies.next().await;
         if matches!(answer, Some(Ok(Ok(_)))) {
@@ -254,7 +254,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
         async move {
-            // The pause after a failure is in the input: nobody is dialed before there is something to send.
+            // The input delays its first request after a failure, so don't dial before it has arrived.
             let Some(first) = input.next().await else {
                 return Ok(futures::stream::empty().boxed());
             };
@@ -311,7 +311,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
             Ok((file, bytes))
         });
         let (file, bytes) = opened.await.map_err(network)?;
-        // What is to be read and written on the other side takes its time, too: 1 MiB/s is asked for.
+        // The receiver must read and write the data too. Allow for 1 MiB/s.
         let within = option.soft_ttl() + Duration::from_secs(bytes >> 20);
         let first = pb::SnapshotChunk {
             envelope: self.envelope(),
@@ -326,7 +326,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
                 data.truncate(len);
                 Ok((data, file))
             });
-            // A file that can't be read ends early, and the receiver notices that its end is missing.
+            // A read error ends the stream early, and the receiver detects the missing end record.
             let (data, file) = reading.await.ok().filter(|(data, _)| !data.is_empty())?;
             let chunk = pb::SnapshotChunk {
                 data: data.into(),
@@ -379,7 +379,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
     }
 }
 
-/// The replies of one append stream, watched for standstill.
+/// The replies of one append stream, with stall detection.
 struct Progress {
     replies: BoxStream<'static, Result<pb::AppendReply, Unreachable>>,
     sent: Arc<AtomicU64>,
@@ -388,7 +388,7 @@ struct Progress {
 
 impl Progress {
     async fn next(&mut self) -> Option<AppendResult> {
-        // What has been on its way since the wait began.
+        // The number of requests that had been sent when the wait began.
         let mut owed = self.sent.load(Ordering::Relaxed);
         loop {
             match tokio::time::timeout(STALLED, self.replies.next()).await {
@@ -427,7 +427,7 @@ fn pb_append(
     })
 }
 
-/// Reads an append message; the other half of what [`Peer`] sends.
+/// Decodes and validates an append request that a [`Peer`] has sent.
 pub(crate) fn from_pb_request(
     request: pb::AppendRequest,
 ) -> Result<AppendEntriesRequest<TypeConfig>, types::Malformed> {
@@ -452,7 +452,7 @@ pub(crate) fn from_pb_request(
     Ok(rpc)
 }
 
-/// The reply to an append message.
+/// Encodes the reply to an append request.
 pub(crate) fn pb_append_reply(result: Appended) -> pb::AppendReply {
     use pb::append_reply::Result as R;
     let result = match result {
@@ -501,7 +501,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_peer_is_late_only_after_a_whole_wait() {
+    async fn stall_timeout_counts_from_the_request() {
         for (takes, late) in [(STALLED / 2, false), (STALLED * 3, true)] {
             let sent = Arc::new(AtomicU64::new(0));
             let sending = sent.clone();

@@ -1,10 +1,9 @@
-//! The leader's proposer: commands that wait become one entry, one sync, one round of messages.
+//! The leader's proposer: batches waiting commands into one log entry, so that they share a sync and a round of replication.
 //!
-//! Commands come through a bounded queue. They are batched for up to [`BATCH_DELAY`] while an entry is in
-//! flight, and for longer while [`PIPELINE`] are, so the busier a group is the more of them share an
-//! entry. Each entry is stamped here, in order, and bound to the leadership in which it was stamped:
-//! once that is over, a command that was proposed in it has an unknown outcome, and one that was not
-//! surely has none. The same loop proposes ticks while time has something to do.
+//! Commands arrive through a bounded queue. They are batched for up to [`BATCH_DELAY`] while an entry is in flight, and for
+//! longer while [`PIPELINE`] are, so batches grow with load. Each entry is timestamped here, in order, and tied to the current
+//! leadership. If that ends, commands that were already proposed have an unknown outcome, and the others definitely had no
+//! effect. The same loop proposes ticks while the state machine has deadlines.
 
 use super::machine::{Batch, Pulse, Replica};
 use super::types::{LeaderId, Record, Replies, TypeConfig};
@@ -27,7 +26,7 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU16, Ordering};
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
-/// Commands that may wait at the leader: 16 full entries. Beyond, they are refused unproposed.
+/// Maximum number of commands queued at the leader: 16 full entries. Further ones are rejected without being proposed.
 pub(crate) const QUEUE: usize = 4096;
 
 /// Commands per entry: no entry may hold up apply for long.
@@ -36,42 +35,42 @@ pub(super) const COMMANDS_MAX: usize = 256;
 /// Bytes of commands per entry.
 pub(super) const BYTES_MAX: usize = 512 * 1024;
 
-/// Entries of this loop in flight. One would leave the disk idle during a round trip; many would
-/// make entries of single commands out of a burst.
+/// Maximum number of entries in flight. One would leave the disk idle during a round trip; many would split a burst into
+/// single-command entries.
 const PIPELINE: usize = 4;
 
 /// The number of those that are proposed without a delay.
 const IMMEDIATE: usize = 1;
 
-/// How long commands wait for an entry in flight before they get one beside it. A commit within a region usually takes less, and
-/// an entry costs every member more CPU than a command does.
+/// How long commands wait for the entry in flight before they get a concurrent one. A commit within a region usually takes
+/// less, and an entry costs every member more CPU than a command does.
 const BATCH_DELAY: Duration = Duration::from_millis(2);
 
 /// Additional entries in flight while commits are slow, one per [`LOOK`]: enough for two syncs of 1.6 s. Without them a command
 /// would wait for two syncs before it is even appended.
 const OVERFLOW: usize = 32;
 
-/// Interval of ticks while something will be due: each entry takes the clock on by at most [`Clock::STEP_MAX`], and one may come
+/// Interval of ticks while there is a deadline. Each entry advances the clock by at most [`Clock::STEP_MAX`], and a tick may be
 /// late.
 const TICK: Duration = Duration::from_millis(1_500);
 
-/// Minimum interval of ticks, for a state that has more to do than one tick may.
+/// Minimum interval of ticks, if more work is due than one tick may do.
 const TICK_MIN: Duration = Duration::from_millis(20);
 
-/// Interval at which a leader checks whether a tick is due, while something will be. Also the longest that commands gather.
+/// Interval at which a leader with a deadline checks whether a tick is due. Also the longest wait for a permit.
 pub(super) const LOOK: Duration = Duration::from_millis(100);
 
-/// What became of one command at this node.
+/// The outcome of one command at this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
     /// It was applied.
     Done {
-        /// The encoded answer.
+        /// The encoded reply.
         reply: Vec<u8>,
-        /// The entry.
+        /// The index of its entry.
         index: u64,
     },
-    /// Nothing was proposed; perhaps that node leads.
+    /// Nothing was proposed, because this node does not lead. It may name the one that does.
     NotLeader(Option<NodeId>),
     /// Nothing was proposed.
     Unavailable,
@@ -79,14 +78,14 @@ pub(crate) enum Outcome {
     Unknown,
 }
 
-/// One command on its way.
+/// A queued command.
 pub(crate) struct Proposal {
     pub(super) command: Bytes,
     ticket: Arc<Ticket>,
     answer: oneshot::Sender<Outcome>,
 }
 
-/// Whoever waits for the outcome of a [`Proposal`].
+/// The caller's side of a [`Proposal`].
 pub(crate) struct Pending {
     ticket: Arc<Ticket>,
     outcome: oneshot::Receiver<Outcome>,
@@ -108,7 +107,7 @@ impl Proposal {
         (proposal, pending)
     }
 
-    /// False when it was given up before. From here on its outcome is unknown until it is answered.
+    /// Marks the command as sent; its outcome is then unknown until it gets a reply. Returns false if it was already cancelled.
     pub(super) fn sets_out(&self) -> bool {
         self.ticket.settle(Ticket::PROPOSED)
     }
@@ -119,13 +118,13 @@ impl Proposal {
     }
 
     pub(super) fn answer(self, outcome: Outcome) {
-        // Nobody may wait any more.
+        // The caller may have stopped waiting.
         self.answer.send(outcome).ok();
     }
 }
 
 impl Pending {
-    /// The outcome, or what can be said of it when `expired` returns.
+    /// Waits for the outcome. If `expired` resolves first, it is `Unavailable` for an unsent command, and otherwise `Unknown`.
     pub(super) async fn outcome(self, expired: impl Future) -> Outcome {
         tokio::select! {
             biased;
@@ -142,7 +141,7 @@ impl Pending {
     }
 }
 
-/// Whether a command was proposed or given up first; one of the two happens, never both.
+/// Decides the race between proposing and cancelling a command: exactly one of them wins.
 #[derive(Debug, Default)]
 struct Ticket(AtomicU8);
 
@@ -172,9 +171,9 @@ pub(crate) async fn propose(
 
 /// Stamps entries with the state clock.
 ///
-/// Time goes on from where this leader found it, by the monotonic clock, at most
-/// [`Clock::STEP_MAX`] per entry. A longer gap between two entries is not made up for: then nothing
-/// expires early, and what was promised for a span lasts at least that long.
+/// The clock continues from the value that this leader found, follows the monotonic clock, and advances by at most
+/// [`Clock::STEP_MAX`] per entry. The rest of a longer gap is dropped. So nothing expires early, and every guaranteed period
+/// lasts at least its length.
 #[derive(Debug)]
 pub(crate) struct Stamper {
     leader: Option<LeaderId>,
@@ -191,7 +190,7 @@ impl Stamper {
         }
     }
 
-    /// The stamp of the next entry.
+    /// The timestamp of the next entry. `found` is the clock of the last applied one.
     pub(crate) fn stamp(&mut self, leader: LeaderId, found: Clock, now: Instant) -> Clock {
         if self.leader != Some(leader) {
             *self = Self {
@@ -207,7 +206,7 @@ impl Stamper {
             self.last = self.last.after(Clock::STEP_MAX);
             self.at = now;
         } else {
-            // What is less than a millisecond stays, so that many entries don't slow time down.
+            // Keep the fraction of a millisecond, so that frequent entries don't slow the clock down.
             let step = Duration::from_millis(elapsed.as_millis() as u64);
             self.last = self.last.after(step);
             self.at += step;
@@ -216,21 +215,20 @@ impl Stamper {
         self.last
     }
 
-    /// An entry that was stamped did not come into the log: the next stamp goes on from where the clock is found
-    /// then. Else the clock would run as fast as entries come until it has made up for all that was refused,
-    /// and cut short what is promised meanwhile.
+    /// Restarts from the applied clock, after a stamped entry was rejected. Otherwise the clock would race ahead to make up for
+    /// the rejected entries, and shorten guaranteed periods.
     pub(crate) fn forget(&mut self) {
         self.leader = None;
     }
 
-    /// What the clock would be now.
+    /// The timestamp that an entry would get now.
     fn peek(&self, now: Instant) -> Clock {
         self.last
             .after(now.saturating_duration_since(self.at).min(Clock::STEP_MAX))
     }
 }
 
-/// The loop.
+/// The proposer's task.
 pub(crate) struct Proposer {
     pub(crate) raft: Raft<TypeConfig, Replica>,
     pub(crate) queue: mpsc::Receiver<Proposal>,
@@ -245,9 +243,9 @@ pub(crate) struct Proposer {
     delayed: Arc<Semaphore>,
     overflow: Arc<Semaphore>,
     stamper: Stamper,
-    /// An entry was refused since the last stamp.
+    /// An entry was rejected since the last stamp.
     refused: Arc<AtomicBool>,
-    /// When the last tick was proposed, and by whom it is being awaited.
+    /// The time of the last tick. `ticking` receives its outcome.
     ticked: Instant,
     ticking: Option<oneshot::Receiver<Outcome>>,
 }
@@ -322,7 +320,7 @@ impl Proposer {
         })
     }
 
-    /// Makes an entry of these and of what else waits by the time it can go out.
+    /// Proposes one entry with `batch`, plus the commands that arrive while it waits for a permit.
     async fn send(&mut self, mut batch: Vec<Proposal>) {
         let (leader, permit) = loop {
             let leader = match self.raft.as_leader() {
@@ -386,7 +384,7 @@ impl Proposer {
         let record =
             codec::encode(&body).and_then(|body| codec::frame(Role::Batch, self.kind, 0, &body));
         let Ok(record) = record else {
-            // Only a single command beyond every limit gets here.
+            // Encoding fails only for a single oversized command.
             answer_all(batch, &Outcome::Unavailable);
             return;
         };
@@ -416,7 +414,7 @@ impl Proposer {
     }
 }
 
-/// Returns when a tick may be due. A follower, and a leader whose state waits for nothing, sleep until that changes.
+/// Returns when a tick may be due. A follower, or a leader without deadlines, waits until that changes.
 async fn time_to_look(raft: &Raft<TypeConfig, Replica>, pulse: &Pulse) {
     pulse.has_due().await;
     let mut server = raft.server_metrics();
@@ -428,7 +426,7 @@ async fn time_to_look(raft: &Raft<TypeConfig, Replica>, pulse: &Pulse) {
     wakes::pause(LOOK).await;
 }
 
-/// Tells each proposer of an entry what became of its command.
+/// Delivers the outcome of each command of an entry.
 fn settle(
     batch: Vec<Proposal>,
     result: Option<ClientWriteResult<TypeConfig>>,
@@ -469,7 +467,7 @@ mod tests {
     }
 
     #[test]
-    fn h_16_a_new_leader_goes_on_from_the_clock_it_finds() {
+    fn h_16_new_leader_continues_from_the_applied_clock() {
         let start = clock::now();
         let mut stamper = Stamper::new(start);
         assert_eq!(
@@ -506,7 +504,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gap_is_not_made_up_for() {
+    fn clock_does_not_catch_up_after_a_gap() {
         let start = clock::now();
         let mut stamper = Stamper::new(start);
         stamper.stamp(leader(1), Clock(0), start);
@@ -520,7 +518,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_refused_is_not_made_up_for_either() {
+    fn clock_does_not_catch_up_after_rejected_entries() {
         let start = clock::now();
         let mut stamper = Stamper::new(start);
         let found = Clock(10_000);
@@ -555,7 +553,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_is_either_proposed_or_given_up() {
+    fn command_is_either_proposed_or_cancelled() {
         let ticket = Ticket::default();
         assert!(ticket.settle(Ticket::PROPOSED));
         assert!(!ticket.settle(Ticket::GIVEN_UP));

@@ -1,29 +1,28 @@
-//! Questions to a quorum, shared by all who ask at about the same time.
+//! Request coalescing: concurrent callers share one request to the quorum, such as a read index.
 //!
-//! A caller only ever joins a question that is asked after it came: an answer that was on its way
-//! already may be older than what the caller must see. So callers wait in a queue; each question
-//! takes all of them along at its start. A few questions may be in flight, so that nobody waits for
-//! a slow one.
+//! A caller only joins a request that starts after it arrived, because the response to one in flight may be too old for it. So
+//! callers queue up, and each new request serves all that are waiting. A few requests may be in flight, so that a slow one does
+//! not block later callers.
 
 use futures::future::BoxFuture;
 use pontoon_host::tasks;
 use std::sync::Arc;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
-/// Callers that may wait. Beyond, they are told that there is no answer.
+/// Maximum number of waiting callers. Further ones get `None`.
 const QUEUE: usize = 65_536;
 
-/// Questions in flight.
+/// Maximum number of requests in flight.
 const PIPELINE: usize = 4;
 
-/// One kind of question.
+/// A handle to one kind of coalesced request.
 #[derive(Debug)]
 pub(crate) struct Shared<T> {
     queue: mpsc::Sender<oneshot::Sender<T>>,
 }
 
 impl<T: Clone + Send + Sync + 'static> Shared<T> {
-    /// The handle, and the loop that must run for it to be answered; it ends with the handle.
+    /// Returns the handle, and the task that serves it. The task ends when the handle is dropped.
     pub(crate) fn new(
         ask: impl Fn() -> BoxFuture<'static, T> + Send + 'static,
     ) -> (Self, impl Future<Output = ()> + Send + 'static) {
@@ -51,7 +50,7 @@ impl<T: Clone + Send + Sync + 'static> Shared<T> {
         (Self { queue }, run)
     }
 
-    /// The answer to a question asked from now on; none when too many wait or the loop is gone.
+    /// The response to a request that starts after this call. `None` if the queue is full or the task has ended.
     pub(crate) async fn ask(&self) -> Option<T> {
         let (caller, answer) = oneshot::channel();
         self.queue.try_send(caller).ok()?;
@@ -66,7 +65,7 @@ mod tests {
     use std::sync::atomic::{AtomicU64, Ordering};
 
     #[tokio::test]
-    async fn a_caller_joins_only_a_question_that_starts_after_it_came() {
+    async fn caller_joins_only_a_request_that_starts_later() {
         let asked = Arc::new(AtomicU64::new(0));
         let gate = Arc::new(Semaphore::new(0));
         let (shared, run) = {
@@ -105,7 +104,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn callers_that_wait_together_share_one_question() {
+    async fn waiting_callers_share_one_request() {
         let asked = Arc::new(AtomicU64::new(0));
         let (shared, run) = {
             let asked = asked.clone();

@@ -1,4 +1,5 @@
-//! What the consensus library runs on: tokio, with tasks and randomness from [`pontoon_host`].
+//! The async runtime for openraft: tokio, with tasks and randomness from [`pontoon_host`], so that simulations are
+//! deterministic.
 
 use crate::wakes;
 use openraft::{AsyncRuntime, Instant as _, OptionalSend, TokioRuntime};

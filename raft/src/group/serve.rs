@@ -1,4 +1,4 @@
-//! What other nodes ask of this one: the serving side of [`super::network::Transport`].
+//! The server side of [`super::network::Transport`]: routes other nodes' requests to this node's replicas.
 
 use super::core::{Core, Refused as Unanswered};
 use super::machine::Replica;
@@ -23,20 +23,19 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// The longest that a forwarded proposal may wait here, whatever its sender says.
+/// Maximum time that a forwarded proposal may wait here, regardless of its sender's timeout.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
-/// Why this node does not take a message. The sender treats it like a node out of reach.
+/// The reason why this node rejects a message. The sender treats it like an unreachable node.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refused {
-    /// It is of another cluster, an older incarnation of the group, or for another life of this
-    /// replica.
+    /// It is from another cluster or an older generation of the group, or for another member id of this node.
     #[error("the message is not for this node: {0}")]
     Foreign(&'static str),
     /// This node does not run that group, or not yet.
     #[error("this node does not run the group")]
     NotHere,
-    /// It makes no sense.
+    /// It is malformed.
     #[error("the message is malformed: {0}")]
     Malformed(&'static str),
     /// The replica has stopped.
@@ -57,7 +56,7 @@ pub struct Registry {
 }
 
 impl Registry {
-    /// Without any group yet.
+    /// Creates an empty registry.
     pub fn new(cluster: [u8; 16]) -> Self {
         Self {
             cluster,
@@ -65,20 +64,20 @@ impl Registry {
         }
     }
 
-    /// From now on messages for this group are taken, by this replica of it.
+    /// Routes a group's messages to its current replica.
     pub fn add<M: crate::machine::Machine>(&self, group: &super::Group<M>) {
         let number = u32::from(group.id().number());
         let mut groups = self.groups.write();
         groups.insert(number, group.core());
     }
 
-    /// Messages for a group are refused from now on.
+    /// Rejects a group's messages from now on.
     pub fn remove(&self, group: pontoon_proto::id::GroupId) {
         let mut groups = self.groups.write();
         groups.remove(&u32::from(group.number()));
     }
 
-    /// Ends all groups; messages are refused from now on.
+    /// Stops all groups, and rejects their messages from now on.
     pub async fn stop(&self) {
         let groups = std::mem::take(&mut *self.groups.write());
         for core in groups.values() {
@@ -107,7 +106,7 @@ impl Registry {
         Ok(core.clone())
     }
 
-    /// A vote or a pre-vote.
+    /// Serves a vote or pre-vote request.
     pub async fn serve_vote(&self, request: pb::VoteRequest) -> Result<pb::VoteReply, Refused> {
         let core = self.core(request.envelope.as_ref())?;
         let vote = types::from_pb_vote(request.vote)?;
@@ -131,7 +130,7 @@ impl Registry {
         })
     }
 
-    /// A replication stream. It ends at the first message that makes no sense.
+    /// Serves a replication stream. It ends at the first malformed message.
     pub async fn serve_append(
         &self,
         mut requests: BoxStream<'static, pb::AppendRequest>,
@@ -155,8 +154,8 @@ impl Registry {
         Ok(results.map(peer::pb_append_reply).boxed())
     }
 
-    /// A snapshot, in pieces. What was begun goes on when the sender gives up: it may have come whole, and its
-    /// file must not stay.
+    /// Receives and installs a snapshot. The work continues if the sender cancels: the snapshot may be complete, and its
+    /// temporary file must be removed.
     pub async fn serve_install_snapshot(
         &self,
         mut chunks: BoxStream<'static, pb::SnapshotChunk>,
@@ -170,15 +169,15 @@ impl Registry {
         pontoon_host::tasks::detach(async move {
             let file = core.snapshots.aside();
             let installed = install(&core, &file, first, chunks).await;
-            // One that was installed has another name by now.
+            // An installed snapshot has already been renamed.
             std::fs::remove_file(file.path()).ok();
-            // The sender may have given up.
+            // The sender may have cancelled.
             answer.send(installed).ok();
         });
         answered.await.unwrap_or(Err(Refused::NotHere))
     }
 
-    /// The leader wants this node to lead.
+    /// Serves a request to take over leadership.
     pub async fn serve_transfer_leader(
         &self,
         request: pb::TransferLeaderRequest,
@@ -205,8 +204,8 @@ impl Registry {
         Ok(reply)
     }
 
-    /// Commands of a node that does not lead: they are proposed here or nowhere. Those of a caller
-    /// that is no node (`forward`) are proposed wherever the leader is.
+    /// Serves forwarded commands. A node's are proposed only if this node leads. With `forward`, which callers that are no
+    /// nodes set, they are passed on to the leader.
     pub async fn serve_propose(&self, request: pb::ProposeRequest) -> pb::ProposeReply {
         let refuse = |refusal: pb::Refusal, leader: Option<NodeId>| pb::ProposeReply {
             refusal: refusal.into(),
@@ -264,7 +263,7 @@ impl Registry {
         }
     }
 
-    /// How far a replica must be to answer a linearizable read.
+    /// Returns the index that a replica must have applied to serve a linearizable read.
     pub async fn serve_read_index(&self, request: pb::ReadIndexRequest) -> pb::ReadIndexReply {
         let answer = match self.core(request.envelope.as_ref()) {
             Ok(core) if core.leads() => core.confirmed().await,
@@ -281,7 +280,7 @@ impl Registry {
         }
     }
 
-    /// A node lives.
+    /// Serves another node's heartbeat.
     pub async fn serve_beat(&self, request: pb::BeatRequest) -> pb::BeatReply {
         let from = request
             .envelope

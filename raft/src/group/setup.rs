@@ -13,57 +13,55 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU16;
 use tokio::sync::watch;
 
-/// What a group's replica needs to start.
+/// The parameters of one replica.
 pub struct Setup {
-    /// Which group.
+    /// The group.
     pub id: GroupId,
-    /// Its incarnation.
+    /// The group's generation.
     pub generation: u64,
-    /// The cluster.
+    /// The cluster's id.
     pub cluster: [u8; 16],
-    /// What this node shows to be one of its nodes.
+    /// The tokens that prove this node's membership in the cluster.
     pub join_tokens: JoinTokens,
-    /// This node and its present boot.
+    /// This node and its current boot epoch.
     pub at: watch::Receiver<NodeBoot>,
-    /// Which member this node is, see [`crate::member`].
+    /// This node's member id; see [`crate::member`].
     pub member: u64,
-    /// The way to other nodes.
+    /// The transport to other nodes.
     pub transport: Arc<dyn Transport>,
-    /// How fast it notices things; the same on all voters.
+    /// The Raft timeouts, which must be the same on all voters.
     pub timing: Timing,
-    /// What others are told about the timing.
+    /// The timing profile that heartbeats report.
     pub pace: Pace,
     /// The newest entry format that the cluster allows.
     pub format: Arc<AtomicU16>,
     /// Entries between two snapshots.
     pub snapshot_every: u64,
-    /// Where snapshots go.
+    /// The data directory, for snapshots.
     pub data_dir: PathBuf,
-    /// Where the log goes.
+    /// The store for the log.
     pub store: Store,
-    /// This node's part in the group's birth.
+    /// This node's role in initializing the group.
     pub birth: Birth,
-    /// The entry from which on readers see another incarnation in place of the one before; 0: they see it at once.
+    /// The log index from which readers see this generation instead of the previous one; 0 for immediately.
     pub shown_from: u64,
     /// Nodes that may know the leader.
     pub known_nodes: Arc<ArcSwap<Vec<NodeId>>>,
 }
 
-/// A node's part in a group's birth.
+/// A node's role in initializing a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Birth {
-    /// It is one of the first voters: while it has no data of the group, it gives birth to it with
-    /// exactly this set.
+    /// An initial voter. If it has no data of the group yet, it initializes the group with exactly these voters.
     First {
-        /// The members that vote first, this one included.
+        /// The initial voters, including this member.
         voters: BTreeSet<u64>,
-        /// Whether this node stands for election at once, so that a new group has its leader where
-        /// it belongs, and need not wait for a timeout.
+        /// Whether this node starts an election immediately, so that a new group gets the preferred leader without waiting for
+        /// a timeout.
         stands_first: bool,
     },
-    /// The group goes on from this node's log, whatever of it was committed, and this node is its
-    /// only voter.
+    /// The seed of a recovery: the group continues from this node's whole log, with this node as its only voter.
     Seed,
-    /// It comes later: the leader adds it.
+    /// It joins when the leader adds it.
     Later,
 }

@@ -1,4 +1,4 @@
-//! What a data folder has of a group, read without taking part in it.
+//! Reads a group's state from a data directory offline, without starting a replica.
 
 use super::GroupError;
 use super::log::{GroupLog, invalid};
@@ -13,12 +13,12 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 
-/// A replica as it would go on alone: with all that is in its log, whatever of that was committed.
+/// A replica's state with its whole log applied, including uncommitted entries.
 pub(crate) struct Stored<M> {
     pub(crate) state: Arc<M>,
-    /// The last entry.
+    /// The index of the last entry.
     pub(crate) last: u64,
-    /// The members that vote: one set, or two where they were being changed.
+    /// The voters: one set, or two during a change.
     pub(crate) voters: Vec<BTreeSet<u64>>,
 }
 

@@ -1,9 +1,8 @@
-//! The succession: who leads after a leader whose process has ended.
+//! Fast failover: elects a new leader as soon as the old one's process has exited.
 //!
-//! Otherwise a group notices by silence that its leader is gone, after the lease that the leader had and the patience of a voter.
-//! A machine that refuses connections says so at once. Each voter that hears it forgets the lease by itself, and one after the
-//! other stands for election, because two at a time would take each other's votes. They ask for a pre-vote: where the leader
-//! lives and only some can't reach it, the others still keep to its lease, and nothing changes.
+//! Normally a group detects a dead leader only after its lease and an election timeout. A refused connection reveals it
+//! immediately. Each voter that sees one drops the lease, and they campaign one after another, to avoid split votes. They use
+//! pre-votes: if the leader is alive and only some can't reach it, the others still honor its lease, and nothing changes.
 
 use super::liveness::Beats;
 use super::machine::Replica;
@@ -19,13 +18,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Until all voters have noticed the end, which they do at about the same time.
+/// Time for all voters to notice the exit, which they do almost simultaneously.
 const NOTICED: Duration = Duration::from_millis(2);
 
 /// Pre-votes per turn. The last starts after 7/16 of the turn, so that its election ends before the next voter's begins.
 const ATTEMPTS: u32 = 4;
 
-/// One voter, as a successor.
+/// One voter's fast-failover task.
 pub(super) struct Successor {
     pub(super) group: GroupId,
     pub(super) raft: Raft<TypeConfig, Replica>,
@@ -57,7 +56,7 @@ impl Successor {
         }
     }
 
-    /// The leader that this voter may follow, and its turn.
+    /// The leader that this voter could succeed, and this voter's turn.
     fn leader(&self) -> Option<(u64, u32)> {
         let state = self.raft.server_metrics();
         let state = state.borrow_watched();
@@ -68,7 +67,7 @@ impl Successor {
 
     async fn succeed(&self, leader: u64, turn: u32) {
         let vote = self.raft.server_metrics().borrow_watched().vote;
-        // To the library this is a leader that hands over: its lease is over.
+        // Simulate a leadership transfer, which makes openraft drop the leader's lease.
         let hands_over = TransferLeaderRequest::new(vote, leader, None);
         if self.raft.handle_transfer_leader(hands_over).await.is_err() {
             return;
@@ -91,7 +90,8 @@ impl Successor {
     }
 }
 
-/// How many voters come before this one: they follow the leader by number, and after the last one comes the first.
+/// The number of voters that campaign before this one. They go in order of member id, starting after the leader and wrapping
+/// around.
 fn turn(voters: &BTreeSet<u64>, leader: u64, member: u64) -> Option<u32> {
     if member == leader || !voters.contains(&member) {
         return None;
@@ -115,7 +115,7 @@ mod tests {
         assert_eq!(turns(1), [None, Some(0), Some(1), None]);
         assert_eq!(turns(2), [Some(1), None, Some(0), None]);
         assert_eq!(turns(5), [Some(0), Some(1), None, None]);
-        // It has lost its vote meanwhile.
+        // The leader is no longer a voter.
         assert_eq!(turns(3), [Some(1), Some(2), Some(0), None]);
     }
 }

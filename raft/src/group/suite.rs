@@ -1,4 +1,4 @@
-//! The consensus library's own checks of a store, on ours.
+//! Runs openraft's storage test suite against our log and state machine, with both engines.
 
 use super::log::GroupLog;
 use super::machine::{Published, Replica, Typed};
@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tempfile::TempDir;
 
-/// A state machine without state: the suite brings only blank and membership entries.
+/// A state machine without state: the suite only uses blank and membership entries.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Nothing;
 
@@ -67,10 +67,10 @@ impl Disk {
     }
 }
 
-/// How long the engine may keep its folder after it was closed; its threads end soon after that.
+/// How long a closed engine may keep its lock. Its threads exit soon after the close.
 const LOCKED_MAX: Duration = Duration::from_secs(20);
 
-/// The store, once the engine that had the folder before has let go of it.
+/// Opens the store once the previous engine has released its lock.
 async fn unlocked(path: &Path) -> Store {
     loop {
         match Store::open(path) {
@@ -93,8 +93,8 @@ fn replica(dir: &Path) -> Replica {
 
 /// A log that stays open, or is closed and opened again after every write.
 ///
-/// The suite's logs begin at index 1 and higher, as no real one does: ours would rightly be refused.
-/// So what is missing in front is filled, and hidden from the suite.
+/// The suite's logs start at index 1 or higher, which our store correctly rejects. So the missing entries are filled in, and
+/// hidden from the suite.
 struct Reopened {
     reopens: bool,
     disk: Disk,
@@ -278,10 +278,10 @@ async fn the_storage_suite_passes_when_the_simulated_engine_is_reopened_after_ev
     passes(true, memory).await;
 }
 
-/// A snapshot came, and the power went before the log had made room for it: the log of an older term is still
-/// there, longer than the snapshot.
+/// Simulates a power cut between installing a snapshot and purging the log: the log of an older term remains, and is longer
+/// than the snapshot.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_log_of_an_older_term_gives_way_to_the_snapshot_that_superseded_it() {
+async fn log_of_an_older_term_is_discarded_for_a_newer_snapshot() {
     for disk in [sled(), memory()] {
         let dir = tempfile::tempdir().unwrap();
         let store = disk.open(dir.path()).await;
@@ -291,7 +291,7 @@ async fn a_log_of_an_older_term_gives_way_to_the_snapshot_that_superseded_it() {
         log.append(entries.collect::<Vec<_>>(), IOFlushed::noop())
             .await
             .unwrap();
-        // What the log has gone past is no reason.
+        // A snapshot that is older than the log changes nothing.
         log.give_way(None).await.unwrap();
         log.give_way(Some(log_id(2, 1, 19))).await.unwrap();
         assert_eq!(log.last(), Some(log_id(2, 1, 25)));

@@ -1,41 +1,39 @@
-//! Whose turn it is to start again with another timing.
+//! The rolling restart of a group's replicas after a change of timing.
 //!
-//! One node at a time, so that no group misses two voters (H-28). One that doesn't take its turn reaches this
-//! group, but not the catalog that has the timing: nobody waits for it any more, and it gets another turn when
-//! nobody else wants one.
+//! One node restarts at a time, so that no group loses two voters (H-28). A node that misses its turn can reach this group, but
+//! not the catalog that has the new timing. It is no longer waited for, and gets another turn when no other node needs one.
 
 use pontoon_host::clock::Instant;
 use pontoon_proto::id::NodeId;
 use std::time::Duration;
 
-/// Pause after a turn that was not taken: its node may hear of it until its next beat is
-/// answered.
+/// Pause after a missed turn: its node may still act on it until the response to its next heartbeat.
 const GAP: Duration = Duration::from_secs(3);
 
 /// The turns of one leadership.
 #[derive(Debug, Default)]
 pub(super) struct Turns {
     now: Option<(NodeId, Instant)>,
-    /// Those that did not take theirs, whoever had one last at the end.
+    /// The nodes that missed their turn, the most recent last.
     overdue: Vec<NodeId>,
-    /// When the last of them lost it.
+    /// The time at which the last missed turn expired.
     lapsed: Option<Instant>,
 }
 
 impl Turns {
-    /// Whose turn it is.
+    /// The node whose turn it is.
     pub(super) fn now(&self) -> Option<NodeId> {
         self.now.map(|(node, _)| node)
     }
 
-    /// Gives a node its turn, or nobody.
+    /// Gives the turn to a node, or clears it.
     pub(super) fn give(&mut self, node: Option<NodeId>, at: Instant) {
         let before = self.now.filter(|(before, _)| Some(*before) == node);
         let node = node.filter(|_| self.lapsed.is_none_or(|lapsed| at >= lapsed + GAP));
         self.now = before.or(node.map(|node| (node, at)));
     }
 
-    /// Those that had their turn for longer than `at_most`, and are still `late`.
+    /// The nodes that had their turn for longer than `at_most`, and are still `late`.
     pub(super) fn overdue(
         &mut self,
         at: Instant,
@@ -58,14 +56,14 @@ mod tests {
     use pontoon_host::clock;
 
     #[test]
-    fn h_28_two_nodes_that_never_start_again_hold_up_nobody_and_each_gets_further_turns() {
+    fn h_28_nodes_that_miss_their_turns_block_no_others_and_get_new_turns() {
         const MOST: Duration = Duration::from_secs(30);
         let [one, two, well] = [1, 2, 3].map(NodeId);
         let mut turns = Turns::default();
         let began = clock::now();
         let mut late = vec![one, two, well];
         let (mut had, mut waited) = (Vec::new(), 0);
-        // A leader looks twice a second; `well` takes its turn within 2 s.
+        // A leader checks twice a second; `well` takes its turn within 2 s.
         for look in 0..600 {
             let at = began + Duration::from_millis(500 * look);
             let overdue = turns.overdue(at, MOST, |node| late.contains(&node));

@@ -1,4 +1,4 @@
-//! How the consensus library is set up, and how its types look on disk and on the wire.
+//! openraft's type configuration and timeouts, and the encoding of its types on disk and on the wire.
 
 use crate::codec::{self, Corrupt, Role};
 use crate::member::Pace;
@@ -13,8 +13,8 @@ use std::fmt;
 use std::time::Duration;
 
 openraft::declare_raft_types!(
-    /// Entries and answers are opaque bytes, so that one instance of the library serves all
-    /// state machines. Members have no addresses: the transport finds nodes by number.
+    /// Entries and replies are opaque bytes, so that one instantiation of openraft serves all state machines. Members have no
+    /// addresses: the transport finds nodes by number.
     pub TypeConfig:
         D = Record,
         R = Replies,
@@ -48,7 +48,7 @@ impl fmt::Display for Record {
     }
 }
 
-/// The library asks for this; our own formats never use it.
+/// Required by openraft. Our own formats never use it.
 impl Serialize for Record {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         self.0[..].serialize(serializer)
@@ -62,16 +62,14 @@ impl<'de> Deserialize<'de> for Record {
     }
 }
 
-/// The encoded answers to one entry's commands, in order. Empty on followers and for entries that
-/// carry no commands.
+/// The encoded replies to one entry's commands, in order. Empty on followers and for entries without commands.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replies(pub Vec<Vec<u8>>);
 
-/// How fast a group notices that its leader is gone.
+/// The Raft timeouts, which determine how fast a group detects a dead leader.
 ///
-/// The heartbeat must be at least the longest round trip between voters; a failover takes
-/// `election_max` + rand(min, max) + 1 to 2 round trips. Where the leader's machine refuses connections, only the round trips
-/// are left.
+/// The heartbeat interval must be at least the longest round trip between voters. A failover takes `election_max` + rand(min,
+/// max) + 1 to 2 round trips. If the leader's machine refuses connections, it takes only the round trips.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
     /// Interval of a leader's heartbeats.
@@ -105,8 +103,7 @@ impl Timing {
         }
     }
 
-    /// How long one attempt to reach a leader may take before another is worth trying: a failover
-    /// may have happened meanwhile.
+    /// Timeout of one attempt to reach the leader. After it, a failover may have happened.
     pub(crate) fn attempt(&self) -> Duration {
         2 * self.election_max
     }
@@ -122,9 +119,8 @@ impl Timing {
             max_in_snapshot_log_to_keep: snapshot_every / 4,
             replication_lag_threshold: snapshot_every.saturating_add(snapshot_every / 2),
             purge_batch_size: 256.min(snapshot_every),
-            // 64 entries of at most 512 KiB would be far too much for one message, but entries are
-            // that large only when hundreds of commands wait; see MESSAGE_MAX in network.rs, which
-            // cuts by bytes.
+            // 64 entries of 512 KiB would be far too much for one message, but entries are that large only when hundreds of
+            // commands wait. MESSAGE_MAX in network.rs adds a limit in bytes.
             max_payload_entries: 64,
             quorum_loss_probe_interval: Some(3 * self.election_max.as_millis() as u64),
             enable_pre_vote: Some(true),
@@ -135,7 +131,7 @@ impl Timing {
     }
 }
 
-/// An entry as it lies in the log and crosses the wire. Variants are only ever appended.
+/// An entry's form in the log and on the wire. Variants are only ever appended.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 struct StoredEntry {
     term: u64,
@@ -300,7 +296,7 @@ pub(crate) fn from_pb_log_id(id: pb::LogId) -> LogId {
     log_id(id.term, id.member, id.index)
 }
 
-/// A peer's message lacks a part or holds a damaged one.
+/// A peer's message has a missing or corrupt field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Malformed(pub &'static str);
@@ -310,7 +306,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn entries_of_every_kind_come_back() {
+    fn entries_of_every_kind_round_trip() {
         let nodes: BTreeSet<u64> = [1, 2, 3].into();
         let membership = Membership::new_with_defaults(vec![[1, 2].into(), [2, 3].into()], nodes);
         for payload in [
@@ -324,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_is_byte_for_byte_what_it_was() {
+    fn entry_matches_golden_bytes() {
         let entry = Entry::new(
             log_id(3, 4, 19),
             Payload::Normal(Record(Bytes::from_static(b"ab"))),
@@ -338,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn marks_votes_and_metadata_come_back() {
+    fn marks_votes_and_metadata_round_trip() {
         let id = log_id(3, 4, 19);
         assert_eq!(read_mark(&mark_record(&id).unwrap()).unwrap(), id);
         let vote = Vote {

@@ -1,4 +1,4 @@
-//! What readers see of a replica, and how they learn that it changed.
+//! Publishes a replica's state to lock-free readers, and notifies them of changes.
 
 use crate::machine::{Clock, Machine};
 use crate::wakes;
@@ -8,16 +8,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::{broadcast, watch};
 
-/// Effects that a subscriber may lag behind; a directory's largest entry ends 1,000 sessions, and
-/// whoever lags reconciles from the state.
+/// Number of effects that a subscriber may lag behind before it must reconcile from the state. A directory's largest entry ends
+/// 1,000 sessions.
 const EFFECTS: usize = 8192;
 
-/// What the stamper and the ticker need to know of a state, without its type.
+/// The state's clock and next deadline, which the untyped proposer needs for timestamps and ticks.
 #[derive(Debug)]
 pub(crate) struct Pulse {
     clock: AtomicU64,
     due: AtomicU64,
-    /// Whether anything will be due.
+    /// Whether there is a deadline.
     has_due: watch::Sender<bool>,
 }
 
@@ -27,33 +27,33 @@ impl Pulse {
         Clock(self.clock.load(Ordering::Acquire))
     }
 
-    /// When time alone will change something.
+    /// The next deadline.
     pub(crate) fn due(&self) -> Option<Clock> {
         let due = self.due.load(Ordering::Acquire);
         (due != u64::MAX).then_some(Clock(due))
     }
 
-    /// Returns once time alone will change something.
+    /// Waits until there is a deadline.
     pub(crate) async fn has_due(&self) {
         let mut has_due = self.has_due.subscribe();
         let _never_closed = has_due.wait_for(|has| *has).await;
     }
 }
 
-/// What readers see of a replica. It outlives the replica: one that is started again in the same
-/// process replays unseen until it has caught up with what was published before.
+/// The state that readers see. It outlives the replica: one that is restarted in the same process replays its log unpublished
+/// until it has caught up.
 #[derive(Debug)]
 pub(crate) struct Published<M: Machine> {
     pub(crate) state: ArcSwap<M>,
     pub(crate) effects: broadcast::Sender<M::Effect>,
     pub(crate) applied: Arc<watch::Sender<u64>>,
     pub(crate) pulse: Arc<Pulse>,
-    /// Counts how often the state moved on without effects: by a snapshot, or by the replay of a
-    /// start. Whoever acts on effects reconciles when it changes.
+    /// Counts state changes without effects: by a snapshot, or by the replay at startup. Subscribers to effects must reconcile
+    /// when it changes.
     pub(crate) restored: watch::Sender<u64>,
-    /// Counts the incarnations of the group; held by whoever shows something.
+    /// Counts the group's generations in this process. Locked while publishing.
     incarnation: Mutex<u64>,
-    /// No state before this entry is shown.
+    /// States before this index are not published.
     from: AtomicU64,
 }
 
@@ -75,13 +75,13 @@ impl<M: Machine> Published<M> {
         }
     }
 
-    /// Which incarnation is shown. Nobody else shows anything while this is held.
+    /// Locks the number of the published generation, which excludes other publishers.
     pub(super) fn incarnation(&self) -> MutexGuard<'_, u64> {
         self.incarnation.lock()
     }
 
-    /// Begins again from this state, for a new incarnation of the group: its indices have nothing
-    /// to do with those published so far. What the replica that published them still has to say is not shown.
+    /// Publishes this state for a new generation, whose indices are unrelated to the previous one's. Later updates from the old
+    /// replica are ignored.
     pub(crate) fn reset(&self, machine: &M) {
         let mut incarnation = self.incarnation();
         *incarnation += 1;
@@ -91,8 +91,8 @@ impl<M: Machine> Published<M> {
         self.restored.send_modify(|count| *count += 1);
     }
 
-    /// Begins again for a new incarnation that went on from the one before. Readers see that one until the new one has
-    /// applied this entry.
+    /// Switches to a generation that continues the previous one. Readers see the old state until the new replica has applied
+    /// `from`.
     pub(crate) fn go_on(&self, from: u64) {
         let mut incarnation = self.incarnation();
         *incarnation += 1;
@@ -100,7 +100,7 @@ impl<M: Machine> Published<M> {
         self.applied.send_replace(0);
     }
 
-    /// The last entry whose effect readers see.
+    /// The index of the last published entry.
     pub(super) fn seen(&self) -> u64 {
         *self.applied.borrow()
     }
@@ -110,7 +110,7 @@ impl<M: Machine> Published<M> {
         index < self.seen().max(self.from.load(Ordering::Acquire))
     }
 
-    /// State before index: whoever has waited for an index finds at least that state.
+    /// Publishes a state. The index is updated last, so a reader that has waited for it sees at least that state.
     pub(super) fn show(&self, machine: &M, index: u64) {
         self.state.store(Arc::new(machine.clone()));
         let pulse = &self.pulse;

@@ -1,4 +1,4 @@
-//! What is published, and when: a machine that adds numbers, without consensus around it.
+//! Tests of when states and effects are published, and of snapshot installation, without consensus.
 
 use super::*;
 use crate::directory::Directory;
@@ -71,7 +71,7 @@ fn heard<E: Clone>(effects: &mut Receiver<E>) -> Vec<E> {
 }
 
 #[test]
-fn a_replica_that_starts_again_shows_nothing_older_than_was_seen() {
+fn restarted_replica_publishes_no_older_state() {
     let published = Arc::new(Published::new(&Sum(0)));
     let mut effects = published.effects.subscribe();
     let mut first = Typed::new(Sum(0), published.clone());
@@ -89,7 +89,7 @@ fn a_replica_that_starts_again_shows_nothing_older_than_was_seen() {
         assert_eq!(published.pulse.clock(), Clock(10));
         assert_eq!(published.pulse.due(), Some(Clock(11)));
     }
-    // One batch leads over what was seen: only what is new has effects.
+    // This batch passes the published index: only the new entries emit effects.
     apply(&mut second, 4..=6, true);
     second.publish(6, false);
     assert_eq!(published.state.load().0, 21);
@@ -103,7 +103,7 @@ fn a_replica_that_starts_again_shows_nothing_older_than_was_seen() {
 }
 
 #[test]
-fn readers_learn_once_that_a_replay_has_brought_what_no_effect_told() {
+fn replay_notifies_restored_once() {
     let published = Arc::new(Published::new(&Sum(0)));
     let mut effects = published.effects.subscribe();
     let mut typed = Typed::new(Sum(0), published.clone());
@@ -120,7 +120,7 @@ fn readers_learn_once_that_a_replay_has_brought_what_no_effect_told() {
 }
 
 #[test]
-fn an_incarnation_is_seen_until_the_one_that_went_on_from_it_has_caught_up() {
+fn old_generation_is_visible_until_its_successor_catches_up() {
     let published = Arc::new(Published::new(&Sum(0)));
     let mut first = Typed::new(Sum(0), published.clone());
     apply(&mut first, 1..=4, true);
@@ -143,14 +143,14 @@ fn an_incarnation_is_seen_until_the_one_that_went_on_from_it_has_caught_up() {
 }
 
 #[test]
-fn a_new_incarnation_begins_at_zero() {
+fn reset_starts_a_new_generation_at_zero() {
     let published = Arc::new(Published::new(&Sum(0)));
     let mut old = Typed::new(Sum(0), published.clone());
     apply(&mut old, 1..=9, true);
     old.publish(9, false);
     published.reset(&Sum(0));
     let mut new = Typed::new(Sum(0), published.clone());
-    // Its replica was told to stop, and is still at it.
+    // The old replica is stopping, but still applies entries.
     apply(&mut old, 10..=12, true);
     old.publish(12, false);
     assert_eq!(published.state.load().0, 0);
@@ -244,7 +244,7 @@ async fn a_snapshot_that_was_damaged_on_disk_is_written_again_before_it_is_sent(
 }
 
 #[tokio::test]
-async fn h_17_a_replica_that_gets_a_snapshot_shows_what_no_effect_told_and_says_so() {
+async fn h_17_installed_snapshot_notifies_restored_and_emits_no_effects() {
     let (here, there) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let log = log();
     let (mut leader, ahead) = replica(here.path());
@@ -280,7 +280,7 @@ async fn h_17_a_replica_that_gets_a_snapshot_shows_what_no_effect_told_and_says_
     assert!(after.session(request(b'S')).unwrap().binding().is_some());
     assert_eq!(after.digest(), ahead.state.load().digest());
 
-    // From here on it has effects again, and is what the leader is.
+    // From here on it emits effects again, and matches the leader.
     let end = Command::End {
         id: request(b'S'),
         reason: EndReason::Operator,
@@ -299,7 +299,7 @@ async fn h_17_a_replica_that_gets_a_snapshot_shows_what_no_effect_told_and_says_
 }
 
 #[tokio::test]
-async fn a_snapshot_of_another_kind_of_machine_is_refused() {
+async fn snapshot_of_another_machine_kind_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let (mut replica, _) = replica(dir.path());
     let file = Snapshots::open(dir.path(), GroupId::Region(RegionId(1)))
