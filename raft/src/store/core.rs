@@ -1,13 +1,12 @@
-//! The storage thread's work, without the thread: jobs go in, a commit makes them durable and only
-//! then answers.
+//! The logic of the storage thread: executes jobs, makes them durable in a group commit, and only then acknowledges them.
 //!
 //! ```text
-//! take, take, take ... | commit: apply to the engine, sync it and the slot before | answer | next slot
+//! take, take, take ... | commit: apply to the engine, sync it and the slot before | acknowledge | next slot
 //! ```
 //!
-//! What is no longer needed is removed little by little while nobody asks for anything.
+//! Purged entries and wiped logs are deleted incrementally while no jobs are waiting.
 //!
-//! It blocks and it answers, but it owns no thread and no clock, so a simulation can step it.
+//! This code blocks, but has no thread or timers of its own, so a simulation can step it.
 
 use super::durable::{self, Durable, Found, Known};
 use super::engine::{Engine, Tree, Unreadable, Write};
@@ -27,37 +26,37 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::{oneshot, watch};
 
-/// Keys removed in one step: it holds up the next append by about 2 ms.
+/// Keys deleted in one cleanup step, which delays the next append by about 2 ms.
 const STEP_KEYS: usize = 256;
 
-/// Bytes removed in one step.
+/// Bytes deleted in one cleanup step.
 const STEP_BYTES: usize = 128 * 1024;
 
-/// Bytes that are stored or removed before the engine settles them once callers have their answers, ...
+/// Bytes stored or deleted after which the engine is settled, once the callers have been acknowledged.
 const UNSETTLED: usize = 128 * 1024;
 
-/// ... and before it does so at once.
+/// Bytes stored or deleted after which the engine is settled immediately.
 ///
-/// Sled writes over a segment of 1 MiB once all that it had was written anew at least a segment ago, synced or not. So a
-/// power cut would take the only copy of what was durable long ago, if a segment or more were written without a sync. To
-/// store or remove something writes up to twice its length, and sled's cleaner as much again.
+/// Sled reuses a 1 MiB segment once all its contents were rewritten at least a segment ago, whether or not that was synced. So
+/// if a segment or more were written without a sync, a power cut could destroy the only copy of old, durable data. Storing or
+/// deleting a value writes up to twice its length, and sled's cleaner as much again.
 const UNSETTLED_MAX: usize = 256 * 1024;
 
-/// What is to be removed.
+/// A pending cleanup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Chore {
     /// A group's entries up to the index.
     Purge(GroupId, u64),
-    /// A tree of before a wipe.
+    /// A tree that a wipe has replaced.
     Drop(Tree),
 }
 
-/// A number that rises with what is written, and never falls behind what it was, as long as the log is whole.
+/// The store's write progress: a counter that never decreases, even across restarts, while the log is intact.
 #[derive(Clone, Debug, Default)]
 pub struct Written {
-    /// As it was found; none where the log was lost.
+    /// The counter when the store was opened; `None` if the log was lost.
     pub at_open: Option<u64>,
-    /// As it is now: so much is on the disk for certain.
+    /// The current counter, which covers only durable writes.
     pub now: Arc<AtomicU64>,
     /// The durations of syncs that a caller waited for.
     pub syncs: Arc<Histogram>,
@@ -67,21 +66,21 @@ pub struct Written {
 pub(super) struct Core {
     engine: Box<dyn Engine>,
     durable: Durable,
-    /// Why nothing in the engine can be trusted, not even that it is empty.
+    /// Set if the engine's contents can't be trusted, not even that it is empty.
     distrust: Option<String>,
     open: BTreeMap<GroupId, OpenLog>,
     chores: VecDeque<Chore>,
     /// Bytes that were stored or removed since the engine was settled.
     unsettled: usize,
-    /// Who waits for this round's sync.
+    /// The callbacks that wait for the next sync.
     waiting: Vec<Done>,
     written: Written,
-    /// After a failed write or sync nothing is acknowledged any more.
+    /// The first failed write or sync. Nothing is acknowledged after it.
     failure: watch::Sender<Option<String>>,
 }
 
 impl Core {
-    /// Reads the slots.
+    /// Reads the slots, and decides whether the engine can be trusted.
     pub(super) fn new(
         mut engine: Box<dyn Engine>,
         failure: watch::Sender<Option<String>>,
@@ -130,7 +129,7 @@ impl Core {
         Ok(core)
     }
 
-    /// Does a job, or lets it wait for the next commit. Hands back who waits for the end.
+    /// Executes a job, or stages it for the next commit. For `Close`, returns the channel to notify once the store has closed.
     pub(super) fn take(&mut self, job: Job) -> Option<oneshot::Sender<()>> {
         match job {
             Job::Open { group, reply } => {
@@ -191,13 +190,13 @@ impl Core {
         None
     }
 
-    /// Why nothing is acknowledged any more.
+    /// The error that has stopped the store.
     #[cfg(test)]
     pub(super) fn failure(&self) -> Option<String> {
         self.failure.borrow().clone()
     }
 
-    /// How much is on the disk.
+    /// The store's write progress.
     pub(super) fn written(&self) -> Written {
         self.written.clone()
     }
@@ -207,12 +206,12 @@ impl Core {
         self.written.now.store(now, Ordering::Release);
     }
 
-    /// Whether somebody waits for a commit.
+    /// Whether a job waits for a commit.
     pub(super) fn is_waited_for(&self) -> bool {
         !self.waiting.is_empty()
     }
 
-    /// Makes durable what was taken, and answers.
+    /// Makes the staged jobs durable, and acknowledges them.
     pub(super) fn commit(&mut self) {
         let began = pontoon_host::clock::now();
         let result = self.sync();
@@ -235,7 +234,7 @@ impl Core {
         }
     }
 
-    /// The last commit: afterwards the slots are not behind.
+    /// The final commit, which also brings the slots up to date.
     pub(super) fn close(&mut self) {
         self.commit();
         if self.usable().is_ok() {
@@ -244,12 +243,12 @@ impl Core {
         }
     }
 
-    /// Whether there is something to do while nobody asks for anything.
+    /// Whether there is cleanup to do while idle.
     pub(super) fn has_chores(&self) -> bool {
         !self.chores.is_empty() && self.usable().is_ok()
     }
 
-    /// Does a little of it.
+    /// Runs one cleanup step.
     pub(super) fn chore(&mut self) {
         let result = match self.chores.pop_front() {
             Some(Chore::Purge(group, upto)) => self.purge_step(group, upto),
@@ -282,7 +281,7 @@ impl Core {
         Ok(())
     }
 
-    /// So many bytes were stored or removed; makes them durable and settles them when they are many.
+    /// Counts bytes that were stored or deleted. Syncs and settles the engine when they reach the limit.
     fn count(&mut self, bytes: usize) -> io::Result<()> {
         self.unsettled += bytes;
         if self.unsettled < UNSETTLED_MAX {
@@ -293,7 +292,7 @@ impl Core {
         self.settle()
     }
 
-    /// Notes in the next slot how far each log is durable now.
+    /// Writes each log's durable position to the next slot.
     fn note_durable(&mut self) -> io::Result<()> {
         let mut changed = false;
         for (group, log) in &self.open {
@@ -312,7 +311,7 @@ impl Core {
         Ok(())
     }
 
-    /// Makes what is known durable in both slots, so that no torn one brings back what was before.
+    /// Writes and syncs both slots, so that a torn write can't bring back an older record.
     fn persist(&mut self) -> io::Result<()> {
         for _ in 0..2 {
             let (slot, record) = self.durable.next_slot()?;
@@ -339,10 +338,10 @@ impl Core {
             _ => "check its disk, then restart this process",
         };
         if Unreadable::is(&error) {
-            // Else each further process meets it again, some time after it has begun.
+            // Mark the engine as damaged. Otherwise every later process would hit the same error some time after its start.
             self.durable.lost = true;
             self.durable.groups = SortedMap::default();
-            // The first slot is written even where the engine can't sync any more.
+            // The first slot is written even if the engine can no longer sync.
             if let Err(error) = self.persist() {
                 tracing::warn!(%error, "cannot persist the damage marker");
             }
@@ -361,8 +360,8 @@ impl Core {
         log.ok_or_else(|| io::Error::other(format!("the log of {group} is not open")))
     }
 
-    /// Gives the engine what is pending for one group. What it does not take is lost to this process, so that
-    /// nothing may be acknowledged any more, whoever asked.
+    /// Applies one group's pending writes to the engine. If that fails they are lost, so the store stops acknowledging for all
+    /// groups.
     fn apply(&mut self, group: GroupId) -> io::Result<()> {
         self.usable()?;
         let log = self.of(group)?;
@@ -441,18 +440,18 @@ impl Core {
     }
 
     fn purge_step(&mut self, group: GroupId, upto: u64) -> io::Result<()> {
-        // The mark goes first: entries without it would look like a hole.
+        // The purge mark goes first: without it, the deleted entries would look like a gap.
         self.apply(group)?;
         let tree = self.of(group)?.tree;
         let end = layout::entry_key(upto.saturating_add(1), 0);
-        // Nothing that the tip covers changes, so it need not go along.
+        // The tip covers nothing that changes here, so it need not be rewritten.
         if self.remove_some(tree, &layout::ENTRIES, &end)? {
             self.later(Chore::Purge(group, upto));
         }
         Ok(())
     }
 
-    /// What can't be read of it only takes room.
+    /// Deletes a part of a wiped tree. Unreadable data is ignored: it only wastes space.
     fn drop_step(&mut self, tree: Tree) -> io::Result<()> {
         match self.remove_some(tree, &[], &layout::BEYOND) {
             Ok(true) => {
@@ -468,7 +467,7 @@ impl Core {
         Ok(())
     }
 
-    /// Removes the first keys from `from` to `to`; answers whether there may be more.
+    /// Deletes the first keys in `from..to`. Returns whether there may be more.
     fn remove_some(&mut self, tree: Tree, from: &[u8], to: &[u8]) -> io::Result<bool> {
         let (mut writes, mut bytes, mut more) = (Vec::new(), 0, false);
         let mut each = |key: &[u8], value: &[u8]| {
@@ -524,7 +523,7 @@ impl Core {
         Ok(recovered)
     }
 
-    /// Begins a group. From here on an empty tree is what was durable.
+    /// Starts a new epoch of a group, whose durable state is an empty tree.
     fn begin(&mut self, group: GroupId, epoch: u32) -> io::Result<Known> {
         let known = Known {
             epoch,
@@ -535,8 +534,8 @@ impl Core {
         Ok(known)
     }
 
-    /// Makes a group's log empty, whatever it was. Until the slots are written it is what it was, and
-    /// afterwards it is empty; what remains of the old tree is removed here or at the next start.
+    /// Empties a group's log, even a damaged one. Writing the slots is the commit point. The old tree is deleted afterwards, or
+    /// after the next start.
     fn wipe(&mut self, group: GroupId) -> Result<(), StoreError> {
         self.commit();
         self.usable().map_err(StoreError::Engine)?;
@@ -576,7 +575,7 @@ impl Core {
         Ok(trees)
     }
 
-    /// Has a group's trees of before this epoch removed.
+    /// Schedules the deletion of a group's trees from before `epoch`.
     fn drop_trees(&mut self, trees: &[Tree], epoch: u32) {
         for tree in trees.iter().filter(|tree| tree.epoch < epoch) {
             self.later(Chore::Drop(*tree));

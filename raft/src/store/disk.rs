@@ -1,17 +1,17 @@
-//! The real disk: sled with a journal before it, and the file with the slots.
+//! The on-disk engine: sled, a write-ahead journal in front of it, and the slot file.
 //!
 //! ```text
-//! log/            sled's folder
-//! log.journal     what sled does not have yet
+//! log/            sled's files
+//! log.journal     batches that sled does not have yet
 //! log.durable     the slots
-//! log.damaged/    sled's folder as it was when it could not be read and a group was wiped
+//! log.damaged/    sled's files, moved aside when they were unreadable and a group was wiped
 //! ```
 //!
-//! A batch is durable once it is in the journal. It waits in memory until sled gets it with all others, and after a crash
-//! it comes from the journal. Sled may have it by then, or later ones: then what the journal has of that tree is old.
+//! A batch is durable once it is in the journal. It stays in memory until it is applied to sled together with others, and is
+//! replayed from the journal after a crash. If sled has later batches of a tree by then, the journal's are skipped.
 //!
-//! Sled's types do not leave this file. It panics on some damage, so every call into it is guarded: a
-//! panic counts as damage.
+//! Sled's types do not leave this file. Sled panics on some corruption, so every call catches panics and reports them as
+//! damage.
 
 use super::durable::{self, Durable, Tip};
 use super::engine::{Engine, Tree, Unreadable, Write};
@@ -27,7 +27,7 @@ use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 
-/// The real engine.
+/// The on-disk engine.
 pub struct SledEngine {
     path: PathBuf,
     slots: SlotFile,
@@ -38,28 +38,27 @@ struct Sled {
     db: sled::Db,
     file: File,
     journal: Journal,
-    /// What sled does not have yet.
+    /// Writes that have not been applied to sled yet.
     pending: BTreeMap<Tree, Pending>,
 }
 
-/// The last write of each key: its value, or none where it is removed.
+/// The last write of each key: its value, or `None` for a deletion.
 type Pending = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
 
 impl SledEngine {
-    /// Sled refuses to change this after creation. See [`super::engine::VALUE_MAX`].
+    /// Sled's segment size, which can't change after creation. See [`super::engine::VALUE_MAX`].
     const SEGMENT: usize = 1024 * 1024;
 
-    /// What sled may take of the disk for all that waits for it.
+    /// The free disk space that sled may need for the pending writes.
     const ROOM: u64 = Self::SEGMENT as u64;
 
-    /// Recent pages; recent entries are cached above this, so it only serves laggards.
+    /// The size of sled's page cache. Recent entries are cached in a higher layer, so it only serves lagging followers.
     const CACHE: u64 = 32 * 1024 * 1024;
 
-    /// Opens or creates the engine in a folder of its own, with the slots beside it.
+    /// Opens or creates the engine in its own filesystem directory, with the slot file next to it.
     ///
-    /// Sled changes a damaged folder when it opens it, and takes anything for a log. So it is only
-    /// let near a folder whose slots are there and whole; else the engine is broken, and nothing is
-    /// touched until a group is wiped.
+    /// Sled modifies damaged files when it opens them, and accepts any content as a log. So it is opened only if the slots are
+    /// intact. Otherwise the engine is marked broken, and nothing is touched until a group is wiped.
     pub fn open(path: &Path) -> Result<Self, StoreError> {
         let beside = path.with_extension("durable");
         let mut slots = SlotFile::open(&beside).map_err(StoreError::Engine)?;
@@ -97,7 +96,7 @@ fn journal(path: &Path) -> PathBuf {
     path.with_extension("journal")
 }
 
-/// A journal belongs to one sled; without that it means nothing.
+/// Removes the journal, which is meaningless without its sled database.
 fn remove_journal(path: &Path) -> io::Result<()> {
     match fs::remove_file(journal(path)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
@@ -105,7 +104,7 @@ fn remove_journal(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Whether there is anything in sled's folder.
+/// Whether sled's filesystem directory has any files.
 fn is_used(path: &Path) -> io::Result<bool> {
     match fs::read_dir(path) {
         Ok(mut entries) => Ok(entries.next().is_some()),
@@ -114,8 +113,8 @@ fn is_used(path: &Path) -> io::Result<bool> {
     }
 }
 
-/// Writes the first slots. They are durable before sled makes its first file, so that a crash in
-/// between is not taken for a loss.
+/// Writes the initial slots. They are durable before sled creates its first file, so that a crash in between does not look like
+/// data loss.
 fn begin(path: &Path, slots: &mut SlotFile) -> io::Result<()> {
     if let Some(parent) = path.parent() {
         fs::create_dir_all(parent)?;
@@ -143,8 +142,7 @@ impl Sled {
     fn open(path: &Path) -> io::Result<Self> {
         fs::create_dir_all(path)?;
         remove_unfinished(path)?;
-        // What a killed process left in the page cache must be durable before sled writes a
-        // checkpoint of it, which it does sync.
+        // Data that a killed process left in the page cache must be durable before sled writes and syncs a checkpoint of it.
         if let Ok(file) = File::open(path.join("db")) {
             file.sync_all()?;
         }
@@ -205,7 +203,7 @@ impl Sled {
         Ok(stored.and_then(|tip| sequence(&tip)) > written)
     }
 
-    /// Gives sled what it does not have yet, and makes that durable there.
+    /// Applies the pending writes to sled, syncs it, and resets the journal.
     fn settle(&mut self) -> io::Result<()> {
         if self.pending.is_empty() {
             return Ok(());
@@ -221,7 +219,7 @@ impl Sled {
             }
             guard(|| open.apply_batch(batch))?;
         }
-        // On Linux sled's flush only starts the write-out (sync_file_range), so the sync is ours.
+        // On Linux sled's flush only starts the write-out (sync_file_range), so sync the file as well.
         guard(|| self.db.flush())?;
         self.file.sync_data()?;
         self.pending.clear();
@@ -229,7 +227,7 @@ impl Sled {
         Ok(())
     }
 
-    /// Lets sled have a tree as it is, to be read there.
+    /// Opens a tree for reading, after applying its pending writes.
     fn whole(&mut self, tree: Tree) -> io::Result<sled::Tree> {
         if self.pending.contains_key(&tree) {
             self.settle()?;
@@ -276,9 +274,9 @@ impl Engine for SledEngine {
         let Ok(sled) = &mut self.sled else {
             return self.slots.sync();
         };
-        // The slot first: the sync that follows is its own as well.
+        // Finish the slot's write first, so that the following sync covers it.
         self.slots.settle()?;
-        // The journal has its room; what is durable there must also fit where it belongs.
+        // The journal is preallocated, but its contents must also fit into sled.
         if free(&self.path).is_ok_and(|free| free < Self::ROOM) {
             return Err(io::ErrorKind::StorageFull.into());
         }
@@ -373,7 +371,7 @@ fn plain(error: sled::Error) -> io::Error {
     }
 }
 
-/// The free room on a folder's disk, bytes.
+/// The free space on a path's file system, in bytes.
 pub(crate) fn free(dir: &Path) -> io::Result<u64> {
     let space = rustix::fs::statvfs(dir)?;
     Ok(space.f_bavail.saturating_mul(space.f_frsize))

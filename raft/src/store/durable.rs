@@ -1,19 +1,17 @@
-//! How far each group's log is known to be durable (H-33).
+//! Detects lost writes, by recording how far each group's log is durable (H-33).
 //!
-//! Sled cuts its own log at the first bad record, so a damaged end looks merely short, and a replica
-//! that forgot a vote or an acknowledged entry must not vote again. Two records tell:
+//! Sled truncates its own log at the first bad record, so a damaged log merely looks short. But a replica that has lost a vote
+//! or an acknowledged entry must not vote again. Two records reveal the loss:
 //!
-//! * the **tip** lies in the group's tree and changes with every batch, in the same atomic write: a
-//!   sequence number and checksums over all entries and marks. It pins the state of the tree, so a
-//!   stale or lost page is seen;
-//! * [`Durable`] lies in a slot beside the engine and repeats the tips as of the last sync. An engine
-//!   whose tip is behind has lost a batch that may have been acknowledged, votes included.
+//! * The **tip** is in the group's tree, and is updated atomically with every batch. It has a sequence number and checksums
+//!   over all entries and marks, so it reveals a stale or lost page.
+//! * [`Durable`] is in a slot outside the engine, and has the tips as of the last sync. An engine whose tip is behind it has
+//!   lost a batch that may have been acknowledged, votes included.
 //!
-//! A slot is written after its batch was synced, so it is never ahead, and is durable before the next
-//! batch is acknowledged, so it is at most one batch behind. The last batch before a crash therefore
-//! stays undecidable: when it is damaged and its slot did not get to the disk, it was perhaps never
-//! whole. The two slots alternate, so that a torn write leaves the one before it; it is one more
-//! batch behind.
+//! A slot is written after its batch was synced, so it is never ahead. It is durable before the next batch is acknowledged, so
+//! it is at most one batch behind. The last batch before a crash is therefore undecidable: if it is damaged and its slot did
+//! not reach the disk, it may never have been complete. The two slots alternate, so a torn write leaves the previous one, which
+//! is one more batch behind.
 
 use super::error::StoreError;
 use crate::codec::{self, Corrupt, HEADER, MAGIC, Role, VERSION};
@@ -24,10 +22,10 @@ use std::collections::VecDeque;
 use std::io;
 use std::path::Path;
 
-/// How far a group's log is.
+/// The position and checksums of a group's log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Tip {
-    /// Batches that were applied to the tree.
+    /// Number of batches that were applied to the tree.
     pub(crate) sequence: u64,
     /// Index of the first entry that is not purged.
     pub(crate) first: u64,
@@ -52,32 +50,32 @@ impl std::fmt::Display for Tip {
 }
 
 impl Tip {
-    /// Frames it, as it lies in the tree.
+    /// Encodes the tip as a framed record.
     pub(crate) fn record(&self) -> Result<Bytes, Corrupt> {
         codec::frame(Role::Tip, 0, self.sequence, &codec::encode(self)?)
     }
 
-    /// Reads a framed one.
+    /// Decodes a framed tip.
     pub(crate) fn read(record: &Bytes) -> Result<Tip, Corrupt> {
         codec::decode(&codec::unframe(Role::Tip, 0, record)?.1)
     }
 }
 
-/// What is known of one group.
+/// The durable position of one group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Known {
-    /// Which of its trees is the present one.
+    /// The epoch of its current tree.
     pub(crate) epoch: u32,
-    /// How far that was durable.
+    /// That tree's tip as of the last sync.
     pub(crate) tip: Tip,
 }
 
 /// The content of a slot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Durable {
-    /// Rises with every slot that is written; the slot is its lowest bit.
+    /// Incremented for every slot write. Its lowest bit selects the slot.
     generation: u64,
-    /// Whether what was known was once lost: then a group that is not named here is lost too.
+    /// Whether this record was ever lost. If so, a group that it does not list counts as lost too.
     pub(crate) lost: bool,
     /// By group number.
     pub(crate) groups: SortedMap<u16, Known>,
@@ -95,7 +93,7 @@ impl Durable {
         self.generation
     }
 
-    /// The record to be written next, and into which slot.
+    /// Returns the next slot to write, and its record.
     pub(crate) fn next_slot(&mut self) -> io::Result<(usize, Bytes)> {
         self.generation += 1;
         let body = codec::encode(&(self.lost, &self.groups)).map_err(io::Error::other)?;
@@ -107,18 +105,18 @@ impl Durable {
     }
 }
 
-/// What the slots hold.
+/// The result of reading the slots.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Found {
     /// Nothing was ever written.
     Nothing,
     /// The newest record.
     Whole(Durable),
-    /// Neither slot has a whole record: why not.
+    /// Neither slot has a valid record.
     Damaged(Corrupt),
 }
 
-/// Why the slots must be left alone.
+/// The reason why the slot file must not be modified.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Alien {
     /// See [`StoreError::Future`].
@@ -128,7 +126,7 @@ pub(crate) enum Alien {
 }
 
 impl Alien {
-    /// As an error about that file.
+    /// Converts this to an error about the file at `path`.
     pub(crate) fn of_file(self, path: &Path) -> StoreError {
         let path = path.display().to_string();
         match self {
@@ -167,7 +165,7 @@ pub(crate) fn read(slots: &[Bytes; 2]) -> Result<Found, Alien> {
     })
 }
 
-/// Reads one slot; what lies behind the record is of an older, longer one.
+/// Reads one slot. Bytes after the record are left over from an older, longer one.
 fn read_one(slot: &Bytes) -> Result<Durable, Corrupt> {
     let header = codec::Header::read(slot)?;
     let end = (HEADER + header.len).min(slot.len());
@@ -202,7 +200,7 @@ impl Chain {
         }
     }
 
-    /// Index of the first entry, or of the next one when there is none.
+    /// Index of the first entry, or of the next one if the log is empty.
     pub(crate) fn first(&self) -> u64 {
         self.first
     }
@@ -212,7 +210,7 @@ impl Chain {
         self.first + self.values.len() as u64
     }
 
-    /// Adds the next entry, framed: its header has its index and the checksum of its body.
+    /// Adds the next framed entry. Only its header is hashed, which has its index and the checksum of its body.
     pub(crate) fn push(&mut self, record: &[u8]) {
         let header = &record[..HEADER.min(record.len())];
         self.values
@@ -225,7 +223,7 @@ impl Chain {
             .truncate(from.saturating_sub(self.first) as usize);
     }
 
-    /// Forgets the entries up to this index. Answers whether that changed anything.
+    /// Removes the entries up to this index. Returns whether that changed anything.
     pub(crate) fn purge(&mut self, upto: u64) -> bool {
         if upto < self.first {
             return false;
@@ -243,7 +241,7 @@ impl Chain {
         self.values.back().copied().unwrap_or(self.base)
     }
 
-    /// The tip, but for its sequence and marks.
+    /// The tip, without its sequence and marks.
     pub(crate) fn tip(&self) -> Tip {
         Tip {
             first: self.first,

@@ -1,24 +1,23 @@
-//! The log engine: an ordered map of keys to values that survives a crash once synced.
+//! The `Engine` trait: an ordered key-value map that survives a crash once synced.
 //!
-//! Two sides implement [`Engine`]: the real disk in [`super::disk`], and the simulated one in
-//! [`super::memory`], which forgets what was not synced.
+//! [`Engine`] has two implementations: the real disk in [`super::disk`], and the simulated one in [`super::memory`], which
+//! loses unsynced writes.
 //!
-//! Beside the map lie two slots of a few bytes each, outside of whatever the map is kept in. The
-//! storage thread notes in them how far each group was durable, so that a map that comes back short
-//! is noticed; see [`super::durable`].
+//! An engine also has two small slots, stored outside the map. The storage thread records each group's durable position in
+//! them, to detect a map that has lost writes; see [`super::durable`].
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::io;
 
-/// What an engine met can't be read, and neither can the next process read it.
+/// Persistent corruption in an engine: the next process could not read the data either.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(super) struct Unreadable(pub(super) String);
 
 impl Unreadable {
-    /// Whether an engine's error says so.
+    /// Whether an engine's error is of this type.
     pub(super) fn is(error: &io::Error) -> bool {
         error.get_ref().is_some_and(|inner| inner.is::<Self>())
     }
@@ -30,12 +29,11 @@ impl From<Unreadable> for io::Error {
     }
 }
 
-/// The longest value that an engine must take. Sled moves an item that takes a quarter of a segment
-/// into a file of its own, which it never syncs; a leaf holds up to 17 values before it splits, and
-/// 17 * 8 KiB < 1 MiB / 4.
+/// The longest value that an engine must accept. Sled moves an item that takes a quarter of a segment into a file of its own,
+/// which it never syncs. A leaf holds up to 17 values before it splits, and 17 * 8 KiB < 1 MiB / 4.
 pub const VALUE_MAX: usize = 8 * 1024;
 
-/// One change.
+/// A change of one key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Write {
     /// Sets a key.
@@ -43,17 +41,17 @@ pub enum Write {
         #[serde(with = "serde_bytes")] Vec<u8>,
         #[serde(with = "serde_bytes")] Vec<u8>,
     ),
-    /// Removes one.
+    /// Deletes a key.
     Delete(#[serde(with = "serde_bytes")] Vec<u8>),
 }
 
-/// Where one group's keys are. A wipe gives the group another tree, so that nothing of the old one,
-/// however stale a page the disk brings back, can be taken for the new one's.
+/// The keyspace of one group. A wipe gives the group a new tree, so that even a stale page of the old one can't be mistaken for
+/// its data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Tree {
     /// The group's number.
     pub group: u16,
-    /// How often the group was begun on this node, from 1.
+    /// Starts at 1, and increases with each wipe of the group on this node.
     pub epoch: u32,
 }
 
@@ -76,10 +74,10 @@ impl Tree {
 
 /// An ordered map per tree. It has one owner, the storage thread, and may block.
 ///
-/// Errors of the kinds [`io::ErrorKind::InvalidData`] and [`io::ErrorKind::UnexpectedEof`] mean that
-/// what is stored is damaged; all others, that the disk can't be used now.
+/// Errors of the kinds [`io::ErrorKind::InvalidData`] and [`io::ErrorKind::UnexpectedEof`] mean that the stored data is
+/// damaged. All others mean that the disk is currently unusable.
 pub trait Engine: Send + 'static {
-    /// Shows all pairs with `from <= key < to`, in order, until `each` answers false.
+    /// Visits all pairs with `from <= key < to` in order, until `each` returns false.
     fn scan(
         &mut self,
         tree: Tree,
@@ -88,39 +86,39 @@ pub trait Engine: Send + 'static {
         each: &mut dyn FnMut(&[u8], &[u8]) -> bool,
     ) -> io::Result<()>;
 
-    /// One value.
+    /// Reads one value.
     fn get(&mut self, tree: Tree, key: &[u8]) -> io::Result<Option<Vec<u8>>>;
 
-    /// Applies writes in order, all or none of them. They are readable at once, durable after the
-    /// next [`Engine::sync`]. What a crash leaves of the batches after the last sync is a prefix.
+    /// Applies writes atomically and in order. They are readable immediately, and durable after the next [`Engine::sync`]. A
+    /// crash keeps a prefix of the unsynced batches.
     fn apply(&mut self, tree: Tree, writes: Vec<Write>) -> io::Result<()>;
 
-    /// Makes durable all that was applied, and the slots. After an error nothing more may be
-    /// acknowledged: the kernel may have dropped the pages that it could not write.
+    /// Makes all applied writes and the slots durable. After an error nothing more may be acknowledged: the kernel may have
+    /// dropped the pages that it could not write.
     fn sync(&mut self) -> io::Result<()>;
 
-    /// Moves to its place what is durable and lies elsewhere. It takes longer than a sync, so it is called when callers have
-    /// their answers.
+    /// Moves durable writes from the journal to their final place. It is slower than a sync, so it runs after callers have been
+    /// acknowledged.
     fn settle(&mut self) -> io::Result<()> {
         Ok(())
     }
 
-    /// All trees that something was ever applied to, dropped ones excepted.
+    /// All trees that were ever written to and have not been dropped.
     fn trees(&mut self) -> io::Result<Vec<Tree>>;
 
     /// Removes a tree. It may come back after a crash, until the next sync.
     fn drop_tree(&mut self, tree: Tree) -> io::Result<()>;
 
-    /// What is in the two slots; empty when nothing was ever written there.
+    /// Reads both slots. They are empty if they were never written.
     fn slots(&mut self) -> io::Result<[Bytes; 2]>;
 
     /// Replaces the content of one slot. A crash before the next [`Engine::sync`] may leave the old
     /// content, the new one, or neither; the other slot is not touched.
     fn write_slot(&mut self, slot: usize, record: &[u8]) -> io::Result<()>;
 
-    /// Why nothing of the map can be read; none when it can. The slots can be used either way.
+    /// The reason why the map is unreadable, if it is. The slots are usable either way.
     fn broken(&self) -> Option<String>;
 
-    /// Puts the map aside, whatever it is, and begins with an empty one.
+    /// Moves the map aside, even a damaged one, and starts with an empty one.
     fn restart(&mut self) -> io::Result<()>;
 }

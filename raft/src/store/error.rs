@@ -1,40 +1,40 @@
-//! Why a log can't be used, and who should do what about it.
+//! The errors of the store, with their remedies.
 
 use crate::codec::{Corrupt, VERSION};
 use pontoon_proto::id::GroupId;
 use std::io;
 
-/// Why a log can't be used.
+/// The reason why a log can't be used.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// The engine refused.
+    /// The engine failed.
     #[error("the log engine failed: {0}")]
     Engine(#[source] io::Error),
-    /// The log lacks something that was durable, or has a bad record: this replica must not vote.
+    /// The log has lost durable data, or has a corrupt record. This replica must not vote.
     #[error(
         "the log of {group} is damaged at index {index}: {why}; this replica does not vote until it \
          has been wiped and has joined again as a new member"
     )]
     Damaged {
-        /// Whose log.
+        /// The log's group.
         group: GroupId,
-        /// Where.
+        /// The index of the damage.
         index: u64,
-        /// What is wrong there.
+        /// A description of the damage.
         why: String,
     },
-    /// The records are whole, and of a newer format. Nothing was changed, and nothing may be wiped.
+    /// The records are intact, but in a newer format. Nothing was changed, and nothing may be wiped.
     #[error(
         "{what} was written by a newer build (record format {version}, this build knows \
          {VERSION}): start that build or a newer one; nothing was changed"
     )]
     Future {
-        /// Which log or file.
+        /// The log or file.
         what: String,
         /// Its format.
         version: u8,
     },
-    /// A file of somebody else lies where one of ours should be.
+    /// One of the store's files was not written by this program.
     #[error(
         "{path} was not written by this program: move it elsewhere, or give this node another data directory; nothing \
          was changed"
@@ -43,13 +43,13 @@ pub enum StoreError {
         /// The file.
         path: String,
     },
-    /// The storage thread is gone.
+    /// The storage thread has stopped.
     #[error("the storage thread has stopped")]
     Stopped,
 }
 
 impl StoreError {
-    /// A bad record at an index.
+    /// The error for an invalid record at an index.
     pub(super) fn of_record(group: GroupId, index: u64, what: &str, why: Corrupt) -> StoreError {
         match why {
             Corrupt::Version(version) if version > VERSION => StoreError::Future {
@@ -64,7 +64,7 @@ impl StoreError {
         }
     }
 
-    /// An engine's error while a log was being read.
+    /// Classifies an engine's error from reading a log.
     pub(super) fn of_engine(group: GroupId, index: u64, error: io::Error) -> StoreError {
         if is_damage(&error) {
             StoreError::Damaged {
@@ -78,7 +78,7 @@ impl StoreError {
     }
 }
 
-/// Whether an engine's error means that what is stored is damaged.
+/// Whether an engine's error means that the stored data is damaged.
 pub(super) fn is_damage(error: &io::Error) -> bool {
     matches!(
         error.kind(),

@@ -1,4 +1,4 @@
-//! What the storage thread is asked to do, and the queue to it.
+//! The jobs of the storage thread, and their queue.
 
 use super::error::StoreError;
 use bytes::Bytes;
@@ -9,10 +9,10 @@ use std::io;
 use std::sync::Arc;
 use tokio::sync::{mpsc, oneshot};
 
-/// Called once what it stands for is durable, or surely will not be.
+/// Called once a write is durable or has failed.
 pub(super) type Done = Box<dyn FnOnce(io::Result<()>) + Send>;
 
-/// What the storage thread is asked to do.
+/// A request to the storage thread.
 pub(super) enum Job {
     Open {
         group: GroupId,
@@ -59,33 +59,33 @@ pub(super) enum Job {
     },
 }
 
-/// What was found at the start.
+/// The contents of a log when it was opened.
 #[derive(Debug, Default)]
 pub struct Recovered {
-    /// The marks, framed, as they were given.
+    /// The framed vote. Like the other marks, it is returned as it was written.
     pub vote: Option<Bytes>,
     /// See [`PURGED`](super::log::PURGED).
     pub purged: Option<Bytes>,
     /// See [`COMMITTED`](super::log::COMMITTED).
     pub committed: Option<Bytes>,
-    /// Index of the first entry, or of the next one when there is none.
+    /// Index of the first entry, or of the next one if the log is empty.
     pub first: u64,
     /// Number of entries.
     pub count: u64,
-    /// The last of them, framed.
+    /// The last entries, framed.
     pub tail: Vec<Bytes>,
 }
 
-/// Marks that nobody waits for, by group and name.
+/// Marks that no caller waits for, by group and name.
 type LazyMarks = BTreeMap<(GroupId, u8), Bytes>;
 
-/// A job, behind the lazy marks that were set since the job before it.
+/// A job, preceded by the lazy marks that were set since the previous job.
 pub(super) type Queued = (LazyMarks, Job);
 
 /// The sending side of the queue.
 ///
-/// A lazy mark waits here for the next job, so that it wakes no thread. It keeps its place in the order: one that overtook a
-/// truncation would call entries committed that never were.
+/// A lazy mark waits here for the next job, so that it wakes no thread. It keeps its order: if it overtook a truncation, it
+/// would declare uncommitted entries committed.
 #[derive(Clone)]
 pub(super) struct Jobs {
     queue: mpsc::Sender<Queued>,
@@ -93,7 +93,7 @@ pub(super) struct Jobs {
 }
 
 impl Jobs {
-    /// A queue with room for so many jobs, and its receiving side.
+    /// Creates a queue for `room` jobs, and its receiver.
     pub(super) fn new(room: usize) -> (Self, mpsc::Receiver<Queued>) {
         let (queue, receiver) = mpsc::channel(room);
         let lazy = Arc::default();

@@ -1,8 +1,8 @@
-//! The journal before sled: what was written lately, made durable by one write and one sync.
+//! A write-ahead journal in front of sled, which makes a batch durable with one write and one sync.
 //!
-//! Sled writes whole pages, and wakes seven threads for each flush. So a batch goes into this file first, and sled gets it
-//! together with many others. Then the journal begins again at the start of the file, over what it had. Its records are
-//! numbered without a gap, which tells them from what is left behind them.
+//! Sled writes whole pages, and wakes seven threads for each flush. So a batch goes into this file first, and is applied to
+//! sled later with many others. The journal then overwrites the file from its start. Records are numbered consecutively, which
+//! distinguishes them from stale ones after them.
 
 use super::engine::{Tree, Write};
 use crate::codec::{self, Corrupt, HEADER, Header, Role};
@@ -12,7 +12,7 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-/// Length of the file. It is written once at its creation, so that a sync never has to make anything else durable.
+/// Length of the file. It is preallocated, so that a sync never has to write metadata.
 const LEN: usize = 512 * 1024;
 
 /// The file is created in writes of this size. One large write gets one large folio in the page cache, and ext4 then walks all of
@@ -22,7 +22,7 @@ const PAGE: usize = 4096;
 /// The open journal.
 pub(super) struct Journal {
     file: File,
-    /// Where the next record goes.
+    /// The offset of the next record.
     at: usize,
     number: u64,
     /// Records that are not in the file yet.
@@ -30,7 +30,7 @@ pub(super) struct Journal {
 }
 
 impl Journal {
-    /// Makes an empty one beside that at this path.
+    /// Creates an empty journal in a temporary file next to `path`.
     pub(super) fn create(path: &Path) -> io::Result<Self> {
         let mut file = File::create(aside(path))?;
         for _ in 0..LEN / PAGE {
@@ -45,7 +45,7 @@ impl Journal {
         })
     }
 
-    /// Takes the place of the one before, whose batches are durable elsewhere.
+    /// Replaces the previous journal, whose batches must be durable in sled.
     pub(super) fn begin(&self, path: &Path) -> io::Result<()> {
         fs::rename(aside(path), path)?;
         match path.parent() {
@@ -54,7 +54,8 @@ impl Journal {
         }
     }
 
-    /// The batches in the journal at this path, in order. None where there is no file: older builds had none.
+    /// Reads the batches of the journal at `path`, in order. A missing file counts as empty, because older builds had no
+    /// journal.
     pub(super) fn read(path: &Path) -> io::Result<Vec<(Tree, Vec<Write>)>> {
         let mut rest = match fs::read(path) {
             Ok(bytes) => Bytes::from(bytes),
@@ -73,7 +74,7 @@ impl Journal {
                     let why = format!("{}: {newer}", path.display());
                     return Err(io::Error::new(io::ErrorKind::Unsupported, why));
                 }
-                // A write that was cut short; nobody was told that it is durable.
+                // A torn write, which was never acknowledged.
                 Err(_) => break,
             };
             if last.is_some_and(|last| number != last + 1) {
@@ -85,8 +86,8 @@ impl Journal {
         Ok(batches)
     }
 
-    /// Adds a batch, which is durable after the next [`Journal::sync`]. One that is longer than the file is left out, and
-    /// takes the rest of the room.
+    /// Adds a batch, which is durable after the next [`Journal::sync`]. One that does not fit is dropped, and makes the journal
+    /// incomplete.
     pub(super) fn push(&mut self, tree: Tree, writes: &[Write]) {
         self.number += 1;
         let record = codec::encode(&(tree, writes))
@@ -99,7 +100,7 @@ impl Journal {
         }
     }
 
-    /// Whether it has all that it was given.
+    /// Whether every batch since the last restart has fit.
     pub(super) fn is_complete(&self) -> bool {
         self.at <= LEN
     }
@@ -111,7 +112,7 @@ impl Journal {
         self.file.sync_data()
     }
 
-    /// Begins again at the start: all that it was given is durable elsewhere.
+    /// Restarts at the beginning of the file. All batches must be durable in sled.
     pub(super) fn restart(&mut self) {
         self.at = 0;
         self.waiting.clear();
@@ -143,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn batches_come_back_up_to_the_first_that_is_damaged() {
+    fn batches_are_read_up_to_the_first_damaged_one() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log.journal");
         assert!(Journal::read(&path).unwrap().is_empty());
@@ -163,12 +164,12 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_behind_the_last_batch_does_not_count() {
+    fn stale_records_after_the_last_batch_are_ignored() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log.journal");
         let mut journal = Journal::create(&path).unwrap();
         journal.begin(&path).unwrap();
-        // Batches of one length, so that an old one begins where the new one ends.
+        // Batches of equal length, so that a stale one begins exactly where the new one ends.
         for _ in 0..4 {
             pushed(&mut journal, 3..4);
         }
@@ -178,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_that_does_not_fit_makes_it_incomplete_until_it_begins_again() {
+    fn oversized_batch_makes_the_journal_incomplete_until_restart() {
         let dir = tempfile::tempdir().unwrap();
         let mut journal = Journal::create(&dir.path().join("log.journal")).unwrap();
         journal.push(TREE, &batch(1));

@@ -1,24 +1,24 @@
-//! How one group's log lies in its tree.
+//! The key layout of one group's log in its tree.
 //!
 //! ```text
 //! 0 name                 a mark: vote, purged, committed, tip
 //! 1 index(8) part(2)     a piece of the framed record of that entry, big endian
 //! ```
 //!
-//! Records are cut into pieces because the engine moves long values into files that it never syncs.
+//! Records are split into pieces, because the engine moves long values into files that it never syncs.
 
 use super::engine::{Engine, Tree, VALUE_MAX, Write};
 use crate::codec::{self, Corrupt, HEADER, Header, Role};
 use bytes::Bytes;
 use std::io;
 
-/// Where entries begin, and marks end.
+/// The lower bound of entry keys, and the upper bound of mark keys.
 pub(super) const ENTRIES: [u8; 1] = [1];
 
-/// Where entries end.
+/// The upper bound of entry keys.
 pub(super) const END: [u8; 1] = [2];
 
-/// Behind every key that there could be.
+/// Greater than any possible key.
 pub(super) const BEYOND: [u8; 16] = [0xff; 16];
 
 pub(super) fn mark_key(name: u8) -> Vec<u8> {
@@ -47,45 +47,44 @@ pub(super) fn begins(key: &[u8]) -> Option<u64> {
     index_of(key).and_then(|(index, part)| (part == 0).then_some(index))
 }
 
-/// Adds the writes of one record. A record that replaces a longer one is always preceded by a
-/// truncation, so no piece of an old one can stay behind it.
+/// Adds the writes of one record. A truncation always precedes an overwrite, so no piece of a longer old record can remain.
 pub(super) fn put(writes: &mut Vec<Write>, index: u64, record: &Bytes) {
     for (part, piece) in record.chunks(VALUE_MAX).enumerate() {
         writes.push(Write::Put(entry_key(index, part as u16), piece.to_vec()));
     }
 }
 
-/// Why a log can't be read.
+/// An error from reading a log's entries.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Flaw {
-    /// A record is bad.
+    /// A record is invalid.
     #[error("entry {index} is invalid: {why}")]
     Record {
-        /// Whose.
+        /// The entry's index.
         index: u64,
-        /// What is wrong with it.
+        /// The decoding error.
         why: Corrupt,
     },
-    /// Something is missing, or too much.
+    /// A key is missing or unexpected.
     #[error("entry {index}: {why}")]
     Order {
-        /// Where.
+        /// The entry's index.
         index: u64,
-        /// What is wrong there.
+        /// A description of the problem.
         why: String,
     },
     /// The engine failed.
     #[error("{error}")]
     Engine {
-        /// How far the log was good.
+        /// The index of the first entry that was not read.
         index: u64,
-        /// What it said.
+        /// The engine's error.
         error: io::Error,
     },
 }
 
-/// Shows the entries with `from <= index < to`, which must be there without a hole, until `each`
-/// answers false. Returns the index behind the last one.
+/// Visits the entries with `from <= index < to`, which must have no gap, until `each` returns false. Returns the index after
+/// the last one.
 pub(super) fn entries(
     engine: &mut dyn Engine,
     tree: Tree,
@@ -128,7 +127,7 @@ pub(super) fn entries(
     Ok(next)
 }
 
-/// Puts the pieces of records together again, in order.
+/// Reassembles records from their pieces, in order.
 #[derive(Default)]
 struct Joiner {
     index: u64,

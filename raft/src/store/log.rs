@@ -1,4 +1,5 @@
-//! One group's log: its handle.
+//! The async handle of one group's log, which sends jobs to the storage thread. A *mark* is a small named record, such as the
+//! vote.
 
 use super::job::{Done, Job, Jobs};
 use bytes::Bytes;
@@ -8,14 +9,14 @@ use tokio::sync::oneshot;
 
 /// The last vote.
 pub const VOTE: u8 = 1;
-/// The last log id that a snapshot made superfluous.
+/// The last purged log id, which a snapshot covers.
 pub const PURGED: u8 = 2;
-/// The last log id known to be committed; a hint, written along with other things.
+/// The last log id known to be committed. Only a hint: it is written lazily.
 pub const COMMITTED: u8 = 3;
-/// How far the log is; the storage thread's own, see [`super::durable::Tip`].
+/// The log's position and checksums, written by the storage thread itself; see [`super::durable::Tip`].
 pub(super) const TIP: u8 = 5;
 
-/// The handle of one group's log. Writes keep the order in which they are given.
+/// The handle of one group's log. Writes are executed in the order of submission.
 #[derive(Clone)]
 pub struct Log {
     group: GroupId,
@@ -27,13 +28,13 @@ impl Log {
         Self { group, jobs }
     }
 
-    /// Whose log.
+    /// The log's group.
     pub fn group(&self) -> GroupId {
         self.group
     }
 
-    /// Appends framed records; `done` is called when they are durable. Returns once they are in the
-    /// queue: a read that is given later sees them.
+    /// Appends framed records; `done` is called when they are durable. Returns once they are queued, and any later read sees
+    /// them.
     pub async fn append(
         &self,
         records: Vec<(u64, Bytes)>,
@@ -47,7 +48,7 @@ impl Log {
         .await
     }
 
-    /// Sets a mark; returns when it is durable, and with it all that was given before.
+    /// Sets a mark. Returns when it and all earlier writes are durable.
     pub async fn mark(&self, name: u8, record: Bytes) -> io::Result<()> {
         let (sender, answer) = oneshot::channel();
         let done: Done = Box::new(move |result| {
@@ -63,7 +64,7 @@ impl Log {
         answer.await.map_err(|_| stopped())?
     }
 
-    /// Sets a mark that becomes durable with the next thing that does.
+    /// Sets a mark that becomes durable with the next sync.
     pub fn mark_lazily(&self, name: u8, record: Bytes) {
         self.jobs.mark_lazily(self.group, name, record);
     }
@@ -77,7 +78,7 @@ impl Log {
         .await
     }
 
-    /// Forgets the entries up to this index: the mark at once, the entries when there is time.
+    /// Purges the entries up to this index. The mark is set immediately, and the entries are deleted when the store is idle.
     pub async fn purge(&self, upto: u64, mark: Bytes) -> io::Result<()> {
         self.give(Job::Purge {
             group: self.group,

@@ -1,9 +1,8 @@
-//! The simulated disk: it keeps what was synced, and of the rest what a seed says.
+//! A simulated disk for tests, with fault injection. It keeps synced writes, and a random part of the others.
 //!
-//! A [`SimulatedDisk`] is what stays when the machine goes; engines come and go over it, one at a time.
-//! Whatever goes wrong is asked for: power cuts, lost and flipped data, a full disk, syncs that fail,
-//! lie or are slow. Randomness is handed in as a function that draws a number below its argument, and
-//! nothing here reads a clock or sleeps, so a seed replays everything.
+//! A [`SimulatedDisk`] survives simulated crashes, and has one engine open at a time. Faults are injected explicitly: power
+//! cuts, lost and flipped data, a full disk, and syncs that fail, lie or are slow. The caller supplies the randomness, and
+//! nothing here reads a clock or waits, so a seed reproduces a run.
 
 use super::durable::Tip;
 use super::engine::{Engine, Tree, Unreadable, Write};
@@ -17,8 +16,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Bytes that may be written without a sync before the disk writes over what was durable; see `UNSYNCED_MAX` in
-/// [`super::core`].
+/// Bytes that may be written without a sync before the disk overwrites durable data; see `UNSETTLED_MAX` in [`super::core`].
 const SEGMENT: usize = 1024 * 1024;
 
 /// Number of syncs that [`SimulatedDisk::forget`] can undo.
@@ -27,13 +25,13 @@ const HISTORY: usize = 64;
 /// Draws a number below its argument, which is not 0.
 pub type Draw<'a> = &'a mut dyn FnMut(usize) -> usize;
 
-/// A key, and whose it is.
+/// A key with its tree.
 type MapKey = (Tree, Vec<u8>);
 
-/// All trees; a clone costs nothing.
+/// All trees. Clones are cheap.
 type Map = OrdMap<MapKey, Vec<u8>>;
 
-/// What stays when the machine goes. Clones share it.
+/// The storage that survives a simulated crash. Clones share it.
 #[derive(Clone, Debug, Default)]
 pub struct SimulatedDisk(Arc<Mutex<State>>);
 
@@ -43,11 +41,11 @@ struct State {
     slots: [Bytes; 2],
     /// The map as of earlier syncs, the newest last.
     history: VecDeque<Map>,
-    /// What came after the last sync, in order.
+    /// The changes since the last sync, in order.
     unsynced: Vec<Change>,
-    /// Bytes that it has stored and removed.
+    /// Bytes that those changes have stored and deleted.
     written: usize,
-    /// The engine over it; those before it are gone.
+    /// The number of the current engine. Older ones fail.
     life: u64,
     failing: bool,
     spoiled: bool,
@@ -64,7 +62,7 @@ enum Change {
     Slot(usize, Bytes),
 }
 
-/// What would be left of one entry if the power went now.
+/// The durable state of one entry: what a power cut would leave of it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Held {
     /// Nothing.
@@ -76,8 +74,8 @@ pub enum Held {
 }
 
 impl SimulatedDisk {
-    /// An engine over what is durable now. An older one, if there is, is cut off; what it did not
-    /// sync is lost, unless [`SimulatedDisk::cut`] was called before.
+    /// Opens an engine on the durable state. Any older engine fails from now on. Its unsynced writes are lost, unless
+    /// [`SimulatedDisk::cut`] was called first.
     pub fn engine(&self) -> MemoryEngine {
         let mut state = self.state();
         state.life += 1;
@@ -90,7 +88,7 @@ impl SimulatedDisk {
         }
     }
 
-    /// Another disk, with what would be found on this one if the power went now.
+    /// An independent disk with this one's durable state.
     pub fn copy(&self) -> SimulatedDisk {
         let state = self.state();
         SimulatedDisk(Arc::new(Mutex::new(State {
@@ -101,15 +99,15 @@ impl SimulatedDisk {
         })))
     }
 
-    /// The power goes. Of the batches after the last sync a prefix stays, as with sled; of a slot
-    /// that was being written, the old content, the new one, or a mixture. Where too much was written without a sync,
-    /// nothing stays. Answers whether anything was lost.
+    /// Simulates a power cut. A prefix of the unsynced batches survives, as with sled. A slot that was being written has its
+    /// old content, the new one, or a mixture. If too much was written without a sync, the whole map is lost. Returns whether
+    /// anything was lost.
     pub fn cut(&self, draw: Draw<'_>) -> bool {
         self.cut_with(draw, false)
     }
 
-    /// A worse power cut: the first batch that is lost leaves some of its writes behind. Sled's
-    /// batches don't tear, so this stands for a defect in it.
+    /// A power cut that also keeps some writes of the first lost batch. Sled's batches are atomic, so this simulates a bug in
+    /// it.
     pub fn cut_and_tear(&self, draw: Draw<'_>) -> bool {
         self.cut_with(draw, true)
     }
@@ -145,7 +143,7 @@ impl SimulatedDisk {
         lost
     }
 
-    /// What would be left of an entry of a group if the power went now.
+    /// The durable state of one entry of a group.
     pub fn holds(&self, group: u16, index: u64) -> Held {
         let state = self.state();
         let beyond = Tree {
@@ -170,9 +168,8 @@ impl SimulatedDisk {
         }
     }
 
-    /// Brings back the map as it was that many syncs before the last one, as a disk does that
-    /// acknowledges before it writes, or sled when the end of its log is damaged. The slots stay.
-    /// Answers whether it changed.
+    /// Rolls the map back by `syncs` syncs, like a disk that acknowledges before it writes, or sled with a damaged log tail.
+    /// The slots are unchanged. Returns whether the map changed.
     pub fn forget(&self, syncs: usize) -> bool {
         let mut state = self.state();
         let at = state.history.len().checked_sub(syncs);
@@ -184,7 +181,7 @@ impl SimulatedDisk {
         changed
     }
 
-    /// Flips one bit of one durable value of a group. Answers whether there was one.
+    /// Flips one bit of one durable value of a group. Returns whether the value exists.
     pub fn flip(&self, group: u16, nth: usize, draw: Draw<'_>) -> bool {
         let mut state = self.state();
         let Some((key, mut value)) = nth_of(&state.durable, group, nth) else {
@@ -199,7 +196,7 @@ impl SimulatedDisk {
         true
     }
 
-    /// Flips one bit of one key of a group. Answers whether there was one.
+    /// Flips one bit of one key of a group. Returns whether the key exists.
     pub fn flip_key(&self, group: u16, nth: usize, draw: Draw<'_>) -> bool {
         let mut state = self.state();
         let Some(((tree, mut key), value)) = nth_of(&state.durable, group, nth) else {
@@ -212,7 +209,7 @@ impl SimulatedDisk {
         true
     }
 
-    /// Forgets one durable value of a group. Answers whether there was one.
+    /// Deletes one durable value of a group. Returns whether it existed.
     pub fn lose(&self, group: u16, nth: usize) -> bool {
         let mut state = self.state();
         match nth_of(&state.durable, group, nth) {
@@ -231,39 +228,38 @@ impl SimulatedDisk {
             .count()
     }
 
-    /// What is in the slots.
+    /// The contents of the slots.
     pub fn slots(&self) -> [Bytes; 2] {
         self.state().slots.clone()
     }
 
-    /// Replaces what is in the slots.
+    /// Replaces the contents of the slots.
     pub fn set_slots(&self, slots: [Bytes; 2]) {
         self.state().slots = slots;
     }
 
-    /// From now on every sync fails, or no longer does.
+    /// Sets whether every sync fails.
     pub fn fail(&self, failing: bool) {
         self.state().failing = failing;
     }
 
-    /// From now on something that is stored can't be read, and is met by each write, until the engine begins
-    /// anew.
+    /// Makes every write fail with persistent corruption, until the engine is restarted empty.
     pub fn spoil(&self) {
         self.state().spoiled = true;
     }
 
-    /// From now on every sync says that it is done, and keeps nothing.
+    /// Sets whether every sync reports success without persisting anything.
     pub fn lie(&self, lying: bool) {
         self.state().lying = lying;
     }
 
-    /// Limits the bytes that still fit; none: no limit.
+    /// Sets the free space in bytes; `None` is unlimited.
     pub fn limit(&self, room: Option<usize>) {
         self.state().room = room;
     }
 
-    /// Sets the time that a sync takes. Nothing here waits: whoever steps the store asks
-    /// [`SimulatedDisk::pace`], and steps it that much later.
+    /// Sets the duration of a sync. Nothing here waits: the caller reads [`SimulatedDisk::pace`], and steps the store that much
+    /// later.
     pub fn slow(&self, pace: Duration) {
         self.state().pace = pace;
     }
@@ -278,7 +274,7 @@ impl SimulatedDisk {
     }
 }
 
-/// The beginning of a new content over an old one.
+/// A torn write: a prefix of the new content over the old one.
 fn mixture(old: &Bytes, new: &Bytes, draw: Draw<'_>) -> Bytes {
     let len = draw(new.len() + 1);
     let mut mixed = new[..len].to_vec();
@@ -327,7 +323,7 @@ pub struct MemoryEngine {
 }
 
 impl MemoryEngine {
-    /// The disk, as long as this engine is the one over it.
+    /// Locks the disk. Fails if this engine is no longer the current one.
     fn state(&self) -> io::Result<MutexGuard<'_, State>> {
         let state = self.disk.state();
         if state.life == self.life {

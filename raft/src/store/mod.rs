@@ -1,17 +1,15 @@
-//! Durable state: logs, votes and marks in one engine, snapshots in files beside it.
+//! Durable storage for all groups: logs, votes and marks in one key-value engine, and snapshots in files.
 //!
-//! [`log`] is the handle of one group's log, [`Store`] that of the one thread (`writer`) that owns
-//! the engine: it takes jobs in order, of all groups, and makes them durable together with one sync.
-//! Its work is in `core`, a log's layout in `layout`, what is known of an open one in `open`, reading
-//! it at the start in `recover`, and what makes a lost end noticed in [`durable`].
+//! [`log`] has the handle of one group's log. [`Store`] is the handle of the storage thread (`writer`), which owns the engine,
+//! takes the jobs of all groups in order, and makes them durable with one shared sync. `core` has its logic, `layout` a log's
+//! keys, `open` the state of an open log, `recover` the verification at startup, and [`durable`] the detection of lost writes.
 //!
-//! [`engine`] is what it writes to: [`disk`] is the real one (with `journal` and `slots`), [`memory`] the simulated
-//! one. [`snapshot`] has the files. Nothing here knows the consensus library: entries are framed
-//! records with an index.
+//! [`engine`] has the engine's trait: [`disk`] implements it for real (with `journal` and `slots`), and [`memory`] for
+//! simulations. [`snapshot`] has the snapshot files. Nothing here depends on openraft: entries are framed records with an
+//! index.
 //!
-//! Damage is found when a log is opened: it is refused as a whole, and never repaired. What can't be
-//! decided on one node is whether the last batch before a crash was acknowledged, when it is the one
-//! that is damaged; see [`durable`].
+//! Damage is detected when a log is opened. A damaged log is rejected as a whole, and never repaired. If the last batch before
+//! a crash is the damaged one, a single node can't tell whether it was acknowledged; see [`durable`].
 
 mod core;
 pub mod disk;

@@ -1,4 +1,4 @@
-//! One group's log while it is open: what waits for the engine, and the tip that goes with it.
+//! The storage thread's state of one open log: its pending writes and its tip.
 
 use super::durable::{Chain, Tip};
 use super::engine::{Tree, Write};
@@ -8,20 +8,20 @@ use crate::maps::SortedMap;
 use bytes::Bytes;
 use std::io;
 
-/// What the storage thread knows of one open log.
+/// One open log.
 pub(super) struct OpenLog {
     pub(super) tree: Tree,
     sequence: u64,
     chain: Chain,
     marks: SortedMap<u8, Bytes>,
-    /// Writes that the engine does not have yet.
+    /// Writes that have not been applied to the engine yet.
     pending: Vec<Write>,
-    /// Marks that ride along with the next sync.
+    /// Marks that are written with the next sync.
     lazy: SortedMap<u8, Bytes>,
 }
 
 impl OpenLog {
-    /// The log as it was recovered.
+    /// Creates the state of a recovered log.
     pub(super) fn new(
         tree: Tree,
         sequence: u64,
@@ -38,7 +38,7 @@ impl OpenLog {
         }
     }
 
-    /// How far the log is, with what is pending.
+    /// The log's tip, including pending writes.
     pub(super) fn tip(&self) -> Tip {
         let mut marks = 0;
         for (name, record) in self.marks.iter() {
@@ -51,7 +51,7 @@ impl OpenLog {
         }
     }
 
-    /// Batches that the engine was given.
+    /// Number of batches that were applied to the engine.
     pub(super) fn sequence(&self) -> u64 {
         self.sequence
     }
@@ -66,7 +66,7 @@ impl OpenLog {
         self.chain.next()
     }
 
-    /// Adds the next entry. Fails when it would leave a hole or replace one.
+    /// Adds the next entry. Fails if it would leave a gap or replace an entry.
     pub(super) fn append(&mut self, index: u64, record: &Bytes) -> io::Result<()> {
         if index != self.chain.next() {
             let next = self.chain.next();
@@ -81,7 +81,7 @@ impl OpenLog {
     }
 
     pub(super) fn mark(&mut self, name: u8, record: Bytes) {
-        // A lazy one that was given before must not come after it.
+        // An earlier lazy mark must not overwrite this one.
         self.lazy.remove(&name);
         let write = Write::Put(layout::mark_key(name), record.to_vec());
         self.pending.push(write);
@@ -92,14 +92,14 @@ impl OpenLog {
         self.lazy.insert(name, record);
     }
 
-    /// Lets the lazy marks become pending.
+    /// Moves the lazy marks into the pending writes.
     pub(super) fn fold(&mut self) {
         for (name, record) in std::mem::take(&mut self.lazy) {
             self.mark(name, record);
         }
     }
 
-    /// Sets the purge mark. Answers whether it is news.
+    /// Sets the purge mark. Returns whether it has advanced.
     pub(super) fn purge(&mut self, upto: u64, mark: Bytes) -> bool {
         let is_news = self.chain.purge(upto);
         if is_news {
@@ -114,7 +114,7 @@ impl OpenLog {
         self.pending.extend(deletes);
     }
 
-    /// All that is pending and the tip that goes with it, to be applied at once.
+    /// Takes the pending writes and the new tip, which must be applied atomically.
     pub(super) fn seal(&mut self) -> io::Result<Option<Vec<Write>>> {
         if self.pending.is_empty() {
             return Ok(None);

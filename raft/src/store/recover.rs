@@ -1,5 +1,5 @@
-//! Reading one group's log at the start: every record is verified, none may be missing, and together
-//! they must be what the tips say.
+//! Reads and verifies a group's log at startup: every record must be valid, none may be missing, and the result must match the
+//! tips.
 
 use super::durable::{Chain, Known, Tip};
 use super::engine::{Engine, Tree};
@@ -14,7 +14,7 @@ use bytes::Bytes;
 use pontoon_proto::id::GroupId;
 use std::collections::VecDeque;
 
-/// Size of the log's end that is returned at the start, to be cached.
+/// Size of the log's tail that is returned for the cache.
 const TAIL_BYTES: usize = 8 * 1024 * 1024;
 
 /// Reads and verifies a whole log.
@@ -65,7 +65,7 @@ pub(super) fn recover(
     Ok((recovered, open))
 }
 
-/// The end of a log.
+/// The last entries of a log.
 #[derive(Default)]
 struct Tail {
     records: VecDeque<Bytes>,
@@ -82,7 +82,7 @@ impl Tail {
     }
 }
 
-/// All marks; each must be a whole record of its kind.
+/// Reads all marks. Each must be a valid record of its type.
 fn read_marks(
     engine: &mut dyn Engine,
     group: GroupId,
@@ -126,7 +126,7 @@ fn kind_of(name: u8) -> Option<(Role, &'static str)> {
     })
 }
 
-/// A key that this build never writes: a newer build's if its record says so, else damage.
+/// The error for an unknown key: a newer format if its record has a newer version, and otherwise damage.
 fn unknown(group: GroupId, key: &[u8], record: &Bytes) -> StoreError {
     let header = codec::Header::read(record);
     let checked = header.and_then(|header| header.check(&record[codec::HEADER..]));
@@ -174,7 +174,7 @@ fn of(group: GroupId, flaw: Flaw) -> StoreError {
     }
 }
 
-/// Compares what was read with the tip in the tree, and that with the one beside the engine.
+/// Compares the log with the tip in its tree, and with the tip in the slots.
 fn compare(
     group: GroupId,
     tip: Option<&Bytes>,

@@ -1,11 +1,11 @@
-//! The file with the two slots beside the engine.
+//! The file with the two slots that record each log's durable position outside the engine.
 //!
-//! A slot is written in place after its batch was acknowledged, and is durable before the next one
-//! is. A second `fdatasync` would cost as much as the engine's: the device flushes one after the other,
-//! even for two threads. So where that is enough the slot is written past the page cache, in some
-//! 60 us while callers prepare what comes next, and the engine's next sync flushes the device for
-//! both: the blocks are written once at the creation and never move, so there is nothing else to be
-//! made durable. On other file systems a thread syncs it, beside the work on the next batch.
+//! A slot is written in place after its batch was acknowledged, and is durable before the next one is. A second `fdatasync`
+//! would cost as much as the engine's, because the device serializes flushes even across threads.
+//!
+//! So on suitable file systems the slot is written with direct I/O, in about 60 µs while callers prepare the next batch, and
+//! the engine's next sync flushes the device for both. That suffices because the blocks are preallocated and never move. On
+//! other file systems a thread syncs the slot, concurrently with the next batch.
 
 use bytes::Bytes;
 use rustix::fs::OFlags;
@@ -36,21 +36,21 @@ struct Open {
     way: Way,
 }
 
-/// How a slot gets to the device.
+/// The method by which a slot is written.
 enum Way {
-    /// At once, past the page cache.
+    /// Direct I/O, which bypasses the page cache.
     Direct(File),
-    /// By a thread that syncs.
+    /// A thread writes and syncs it.
     Synced {
         writes: SyncSender<(usize, Bytes)>,
         done: Receiver<io::Result<()>>,
-        /// Whether a write was started whose outcome nobody has taken yet.
+        /// Whether a write was started whose result has not been collected yet.
         under_way: bool,
     },
 }
 
 impl SlotFile {
-    /// Opens the file. A missing one is made by the first [`SlotFile::write`].
+    /// Opens the file. A missing one is created by the first [`SlotFile::write`].
     pub(crate) fn open(path: &Path) -> io::Result<Self> {
         let open = match Open::new(path) {
             Ok(open) => Some(open),
@@ -68,7 +68,7 @@ impl SlotFile {
         self.open.is_some()
     }
 
-    /// What is in the slots. A file that was cut short has shorter ones.
+    /// Reads both slots. They are shorter if the file was truncated.
     pub(crate) fn read(&self) -> io::Result<[Bytes; 2]> {
         let Some(open) = &self.open else {
             return Ok([Bytes::new(), Bytes::new()]);
@@ -115,8 +115,8 @@ impl SlotFile {
         }
     }
 
-    /// Waits until what was written is with the device, so that the next flush of it, or
-    /// [`SlotFile::sync`], makes it durable.
+    /// Waits until the last write has reached the device, so that the next device flush, or [`SlotFile::sync`], makes it
+    /// durable.
     pub(crate) fn settle(&mut self) -> io::Result<()> {
         let way = self.open.as_mut().map(|open| &mut open.way);
         let Some(Way::Synced {
@@ -132,7 +132,7 @@ impl SlotFile {
         }
     }
 
-    /// Makes durable what was written, without the engine.
+    /// Makes the slots durable without the engine's sync.
     pub(crate) fn sync(&mut self) -> io::Result<()> {
         self.settle()?;
         match &self.open {
@@ -153,7 +153,7 @@ impl Open {
     }
 }
 
-/// Starts the thread that syncs. It ends with the sender.
+/// Starts the sync thread, which ends when the sender is dropped.
 fn synced(file: File) -> io::Result<Way> {
     let (writes, queue) = sync_channel::<(usize, Bytes)>(1);
     let (finish, done) = sync_channel(1);
@@ -177,7 +177,7 @@ fn synced(file: File) -> io::Result<Way> {
     })
 }
 
-/// The file once more, past the page cache; none where that would not be enough.
+/// Reopens the file for direct I/O; `None` if that would not suffice for durability.
 fn direct(path: &Path, file: &File) -> Option<File> {
     let system = rustix::fs::fstatfs(file).ok()?;
     if !IN_PLACE.contains(&(system.f_type as u64)) || is_buffered(file) {
@@ -191,8 +191,8 @@ fn direct(path: &Path, file: &File) -> Option<File> {
         .ok()
 }
 
-/// Whether the kernel says that it would put even direct writes into the page cache, as it does for
-/// encrypted files and journaled data. Before Linux 6.1 it does not say.
+/// Whether the kernel reports that even direct writes go through the page cache, as for encrypted files and journaled data.
+/// Kernels before Linux 6.1 don't report it.
 fn is_buffered(file: &File) -> bool {
     use rustix::fs::{AtFlags, StatxFlags, statx};
     let asked = StatxFlags::DIOALIGN;
@@ -215,8 +215,8 @@ fn write_at(file: &File, slot: usize, record: &[u8]) -> io::Result<()> {
     file.write_all_at(&buffer[start..start + len], (slot * SLOT) as u64)
 }
 
-/// Makes the file at its full length, so that no later write needs room on the disk. It is written
-/// aside and renamed: a file that is there is whole.
+/// Creates the file at its full length, so that later writes need no disk space. It is renamed into place, so an existing file
+/// is always complete.
 fn create(path: &Path) -> io::Result<()> {
     let aside = path.with_extension("durable.tmp");
     let mut file = File::create(&aside)?;
@@ -238,7 +238,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slots_come_back_and_a_cut_file_has_less_of_them() {
+    fn slots_round_trip_and_truncated_file_yields_short_slots() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log.durable");
         let mut slots = SlotFile::open(&path).unwrap();

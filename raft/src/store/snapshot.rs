@@ -1,13 +1,13 @@
-//! Snapshots: one file per group, checksummed piece by piece, written aside, synced, then renamed.
+//! Snapshot files. Each group keeps one, which is checksummed per chunk, written to a temporary file, synced, and then renamed.
 //!
 //! ```text
 //! meta frame, body: format, metadata | chunk frames, numbered from 0
 //! | end frame, numbered with the count, body: total bytes
 //! ```
 //!
-//! A state is never in memory as a whole: it is encoded into and decoded from one chunk at a time
-//! ([`SnapshotWriter`], [`SnapshotReader`]). A transfer sends the file as it is, so the receiver checks
-//! the same sums. All of this blocks: callers run it on a blocking thread.
+//! The encoded state is never in memory as a whole: it is streamed one chunk at a time ([`SnapshotWriter`],
+//! [`SnapshotReader`]). A transfer sends the file unchanged, so the receiver verifies the same checksums. All functions block,
+//! so callers run them on a blocking thread.
 
 mod stream;
 #[cfg(test)]
@@ -26,25 +26,23 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 /// The bytes of state in one frame, and of file in one transferred message.
 pub const CHUNK: usize = 512 * 1024;
 
-/// How states are written. A build reads no other format: a node that gets a newer one stays behind
-/// until it is upgraded.
+/// The snapshot format. A build reads no other: a node that receives a newer one stays behind until it is upgraded.
 pub const FORMAT: u16 = 1;
 
-/// Room beside the next snapshot, for the logs that grow while it is written.
+/// Free space to leave for the logs, which grow while a snapshot is written.
 const ROOM: u64 = 16 * 1024 * 1024;
 
-/// Numbers files that are not finished. One count for the process: a replica that was stopped may still write
-/// when the next one of its group begins.
+/// Numbers the temporary files. It is process-wide, because a stopped replica may still be writing when its successor starts.
 static ASIDE: AtomicU64 = AtomicU64::new(0);
 
-/// The folder of one group's snapshots.
+/// The filesystem directory with one group's snapshots.
 #[derive(Clone, Debug)]
 pub struct Snapshots {
     dir: PathBuf,
     damaged: Damaged,
 }
 
-/// Whether a snapshot was found damaged when it was to be sent, and nobody has asked since.
+/// Set if the check before a transfer finds the snapshot damaged, until `take_damage` resets it.
 type Damaged = Arc<AtomicBool>;
 
 /// One snapshot, finished or not.
@@ -55,7 +53,7 @@ pub struct SnapshotFile {
 }
 
 impl Snapshots {
-    /// Opens the folder, and removes what a crash left unfinished.
+    /// Opens the group's snapshots, and removes temporary files that a crash has left.
     pub fn open(data_dir: &Path, group: GroupId) -> io::Result<Self> {
         let dir = data_dir
             .join("snapshots")
@@ -73,18 +71,16 @@ impl Snapshots {
         })
     }
 
-    /// Whether the disk has room for another snapshot beside the present one, which it may exceed by an eighth.
-    /// Blocks for microseconds.
+    /// Whether the disk has space for another snapshot that is an eighth larger than the current one. Blocks for microseconds.
     pub fn has_room(&self) -> bool {
         let size = |path: &PathBuf| fs::metadata(path).map_or(0, |file| file.len());
         let last = self.finished().unwrap_or_default().iter().map(size).max();
-        // What can't be asked is for the next write to report.
+        // If the query fails, the next write reports the error.
         let free = super::disk::free(&self.dir).unwrap_or(u64::MAX);
         free >= last.unwrap_or(0) / 8 * 9 + ROOM
     }
 
-    /// Writes a machine's snapshot up to `index`, as `fill` brings the state; it is the current one
-    /// when this returns.
+    /// Writes a snapshot up to `index`, and makes it the current one. `fill` serializes the state.
     pub fn write(
         &self,
         index: u64,
@@ -102,7 +98,7 @@ impl Snapshots {
         self.place(index, aside)
     }
 
-    /// A new file for a snapshot that is being received.
+    /// A new temporary file, for a snapshot that is being written or received.
     pub fn aside(&self) -> SnapshotFile {
         let number = ASIDE.fetch_add(1, Ordering::Relaxed);
         self.file(self.dir.join(format!("{number}.tmp")))
@@ -124,7 +120,7 @@ impl Snapshots {
         Ok(self.file(path))
     }
 
-    /// Whether the newest snapshot was found damaged, since this was asked last.
+    /// Whether the newest snapshot was found damaged since the last call.
     pub fn take_damage(&self) -> bool {
         self.damaged.swap(false, Ordering::Relaxed)
     }
@@ -138,15 +134,15 @@ impl Snapshots {
             let file = self.file(path);
             match file.open() {
                 Ok((meta, _)) => return Ok(Some((meta, file))),
-                // A newer one has taken its place since.
+                // A newer snapshot has replaced it.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(error) => return Err(error),
             }
         }
     }
 
-    /// Whether the newest snapshot is whole and holds what the log has forgotten: all before `first`.
-    /// An error of the kind `InvalidData` says that it is damaged.
+    /// Whether the newest snapshot is intact and covers all purged entries, which are those before `first`. An `InvalidData`
+    /// error means that it is damaged.
     pub fn reaches(&self, first: Option<u64>) -> io::Result<bool> {
         let Some(first) = first else { return Ok(true) };
         let Some(path) = self.finished()?.into_iter().max() else {
@@ -190,18 +186,18 @@ impl Snapshots {
 }
 
 impl SnapshotFile {
-    /// Reads it through and verifies all sums; returns the metadata.
+    /// Reads the whole file and verifies all checksums. Returns the metadata.
     pub fn read(&self) -> io::Result<Bytes> {
         let (meta, mut reader) = self.open()?;
         reader.skip().map_err(|error| self.damaged(error))?;
         Ok(meta)
     }
 
-    /// Reads it through before it is sent: a damaged one would be refused by whoever gets it, again and again.
-    /// Whoever asks for the newest one next gets another.
+    /// Verifies the file before a transfer, since the receiver would reject a damaged one on every retry. Damage is recorded,
+    /// so that the next request for the snapshot rebuilds it.
     pub fn check(&self) -> io::Result<()> {
         let checked = self.read().map(drop);
-        // One that is gone has made room for a newer one.
+        // A missing file was replaced by a newer snapshot.
         let damaged = |error: &io::Error| {
             !matches!(
                 error.kind(),
@@ -214,13 +210,13 @@ impl SnapshotFile {
         checked
     }
 
-    /// The metadata, and the state to be read piece by piece.
+    /// Returns the metadata, and a reader for the state.
     pub fn open(&self) -> io::Result<(Bytes, SnapshotReader)> {
         SnapshotReader::open(&self.path).map_err(|error| self.damaged(error))
     }
 
-    /// Writes more of one that is being received. Logs share its disk, and one that can't grow stops its node: the
-    /// last room is theirs.
+    /// Appends to a snapshot that is being received. Fails before the disk is full: the logs share it, and a log that can't
+    /// grow stops its node.
     pub fn extend(&self, out: &mut File, data: &[u8]) -> io::Result<()> {
         let free = super::disk::free(&self.path).unwrap_or(u64::MAX);
         if free < ROOM + data.len() as u64 {
@@ -232,7 +228,7 @@ impl SnapshotFile {
         out.write_all(data)
     }
 
-    /// The bytes of the file, to be sent or received.
+    /// The file's path, for sending or receiving it.
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -245,7 +241,7 @@ impl SnapshotFile {
     }
 }
 
-/// Removes a file that another one may remove at the same time: a build and an installation each clear up.
+/// Removes a file, and tolerates its absence: a build and an installation may clean up concurrently.
 fn remove(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),

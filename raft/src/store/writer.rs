@@ -1,9 +1,7 @@
-//! The one storage thread, and the handle of it.
+//! The storage thread, and its handle `Store`.
 //!
-//! Jobs of all groups come through one bounded queue, in the order in which they were given; the
-//! thread drains what is there, applies it, syncs once, and only then tells each caller. So a sync is
-//! shared by everything that waited for the one before it. Deleting what a snapshot made superfluous
-//! happens in small steps while the queue is empty.
+//! The jobs of all groups arrive in order through one bounded queue. The thread drains it, applies the jobs, syncs once, and
+//! only then acknowledges them (group commit). Purged entries are deleted in small steps while the queue is empty.
 
 use super::core::{Core, Written};
 use super::disk::SledEngine;
@@ -15,11 +13,11 @@ use pontoon_proto::id::GroupId;
 use std::path::Path;
 use tokio::sync::{mpsc, oneshot, watch};
 
-/// Jobs that may wait: each group has a few appends and reads in flight, so thousands mean that the
-/// disk stands still; then callers wait, and with them consensus.
+/// Capacity of the job queue. Each group has only a few appends and reads in flight, so a full queue means a stalled disk.
+/// Callers then wait, and with them consensus.
 const QUEUE: usize = 4096;
 
-/// What one sync may cover. More would only make the first in the batch wait longer.
+/// Maximum number of jobs per sync. More would only delay the first one in the batch.
 const BATCH_JOBS: usize = 1024;
 
 /// The handle of the storage thread. The thread ends with the last handle, or at [`Store::close`].
@@ -33,7 +31,7 @@ pub struct Store {
 impl Store {
     /// Opens the engine in `path` and starts the thread. Blocks while the engine recovers.
     ///
-    /// A damaged engine opens too: then each group's [`Store::log`] says so.
+    /// A damaged engine opens too: each group's [`Store::log`] then reports the damage.
     pub fn open(path: &Path) -> Result<Store, StoreError> {
         Self::over(Box::new(SledEngine::open(path)?))
     }
@@ -48,7 +46,7 @@ impl Store {
         Ok(store)
     }
 
-    /// The same without a thread: nothing happens but in [`Steps::step`].
+    /// Creates a store without a thread, which only makes progress in [`Steps::step`].
     pub fn stepped(engine: Box<dyn Engine>) -> Result<(Store, Steps), StoreError> {
         let (jobs, queue) = Jobs::new(QUEUE);
         let (sender, failure) = watch::channel(None);
@@ -67,7 +65,7 @@ impl Store {
         Ok((store, steps))
     }
 
-    /// Verifies one group's log, all of it, and hands it out. Handles of the same log are equal.
+    /// Verifies a group's whole log, and returns its handle. Handles of the same log are interchangeable.
     pub async fn log(&self, group: GroupId) -> Result<(log::Log, Recovered), StoreError> {
         let (reply, answer) = oneshot::channel();
         self.jobs.give(Job::Open { group, reply }).await?;
@@ -76,34 +74,32 @@ impl Store {
         Ok((log, recovered))
     }
 
-    /// Forgets one group's log, votes and marks, whole or damaged, for good. Handles of it that were
-    /// handed out before must not be used any more. A crash on the way leaves the log as it was or
-    /// empty, never short.
+    /// Permanently deletes a group's log, votes and marks, even if they are damaged. Earlier handles must no longer be used. A
+    /// crash leaves the log either unchanged or empty, never truncated.
     ///
-    /// The replica has forgotten what it voted: it must come back as another member.
+    /// The replica has then lost its votes, so it must rejoin as a new member.
     pub async fn wipe(&self, group: GroupId) -> Result<(), StoreError> {
         let (reply, answer) = oneshot::channel();
         self.jobs.give(Job::Wipe { group, reply }).await?;
         answer.await.map_err(|_| StoreError::Stopped)?
     }
 
-    /// How much is on the disk.
+    /// The store's write progress.
     pub fn written(&self) -> Written {
         self.written.clone()
     }
 
-    /// Why nothing is acknowledged any more, and what to do; none while all is well. Only another
-    /// process may try again.
+    /// The error that has stopped the store, with its remedy. Only a new process may retry.
     pub fn failure(&self) -> Option<String> {
         self.failure.borrow().clone()
     }
 
-    /// The same, to wait for.
+    /// Subscribes to the error that stops the store.
     pub fn failures(&self) -> watch::Receiver<Option<String>> {
         self.failure.clone()
     }
 
-    /// Writes all that was given and ends the thread.
+    /// Flushes all queued jobs and stops the thread.
     pub async fn close(&self) {
         let (reply, answer) = oneshot::channel();
         if self.jobs.give(Job::Close { reply }).await.is_ok() {
@@ -112,7 +108,7 @@ impl Store {
     }
 }
 
-/// A store's work, to be done step by step by whoever holds this.
+/// The executing side of a store, which its owner drives step by step.
 pub struct Steps {
     core: Core,
     queue: mpsc::Receiver<Queued>,
@@ -155,7 +151,7 @@ impl Steps {
         while let Some(job) = self.next() {
             if let Some(reply) = self.round(job, |queue| queue.try_recv().ok()) {
                 self.core.close();
-                // Whoever waits for the end may open the engine again at once.
+                // Drop the engine before replying: the caller may reopen it immediately.
                 drop(self);
                 reply.send(()).ok();
                 return;
@@ -175,7 +171,7 @@ impl Steps {
         self.core.take(job)
     }
 
-    /// Takes this job and those behind it, and commits if somebody waits for it.
+    /// Executes this job and those queued behind it, and commits if any of them waits for that.
     fn round(
         &mut self,
         job: Queued,

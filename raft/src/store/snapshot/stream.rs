@@ -1,4 +1,4 @@
-//! A snapshot's state as a stream: into a file chunk by chunk, and out of it.
+//! Streams a state into and out of a snapshot file, one checksummed chunk at a time.
 
 use super::{CHUNK, FORMAT};
 use crate::codec::{self, Corrupt, HEADER, Header, Role, STATE_MAX};
@@ -7,13 +7,13 @@ use std::fs::File;
 use std::io::{self, Read, Write};
 use std::path::Path;
 
-/// After how many bytes what was written so far is synced.
+/// Number of bytes between syncs while a snapshot is written.
 ///
 /// Otherwise the kernel gathers hundreds of megabytes and writes them in one go, and the log's own
 /// sync on the same disk waits behind them. 4 MiB take 40 ms at 100 MB/s.
 const SYNC_EVERY: u64 = 4 * 1024 * 1024;
 
-/// Writes a state into a file; what is in memory is one chunk.
+/// Writes a state into a file, buffering one chunk.
 pub struct SnapshotWriter {
     file: File,
     machine: u8,
@@ -40,7 +40,7 @@ impl SnapshotWriter {
         Ok(writer)
     }
 
-    /// Writes what is left, and the end; all of it is on disk when this returns.
+    /// Writes the last chunk and the end record, and syncs the file.
     pub(super) fn finish(mut self) -> io::Result<()> {
         if !self.chunk.is_empty() {
             self.flush_chunk()?;
@@ -84,26 +84,26 @@ impl Write for SnapshotWriter {
         Ok(fits)
     }
 
-    /// Does nothing: chunks are full but for the last.
+    /// Does nothing: only the last chunk may be partial.
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }
 }
 
-/// Reads a state out of a file, and checks the sum of each chunk before it hands any of it out.
+/// Reads a state from a file. Verifies each chunk's checksum before returning any of its bytes.
 pub struct SnapshotReader {
     file: File,
     machine: u8,
     chunk: Bytes,
     /// Chunks read.
     count: u64,
-    /// Bytes of state read, the present chunk included.
+    /// Bytes of state read, including the current chunk.
     total: u64,
     ended: bool,
 }
 
 impl SnapshotReader {
-    /// The metadata, and the state to come.
+    /// Returns the metadata, and a reader for the state.
     pub(super) fn open(path: &Path) -> io::Result<(Bytes, Self)> {
         let mut file = File::open(path)?;
         let (header, mut meta) = next_frame(&mut file)?;
@@ -140,7 +140,7 @@ impl SnapshotReader {
         }
     }
 
-    /// Reads and checks the rest without looking at it.
+    /// Verifies and discards the rest.
     pub(super) fn skip(&mut self) -> io::Result<()> {
         while self.fill()? {
             self.chunk.clear();
@@ -148,7 +148,7 @@ impl SnapshotReader {
         Ok(())
     }
 
-    /// Sees to it that there is something to hand out; false at the end.
+    /// Reads the next chunk if the buffer is empty. Returns false at the end.
     fn fill(&mut self) -> io::Result<bool> {
         while self.chunk.is_empty() && !self.ended {
             let (header, body) = next_frame(&mut self.file)?;
@@ -192,7 +192,7 @@ impl Read for SnapshotReader {
 }
 
 fn next_frame(file: &mut File) -> io::Result<(Header, Bytes)> {
-    // A file that was cut is as damaged as one with other bytes in it.
+    // A truncated file counts as damaged.
     let cut = |error: io::Error| match error.kind() {
         io::ErrorKind::UnexpectedEof => invalid("it is truncated"),
         _ => error,
@@ -209,7 +209,7 @@ fn next_frame(file: &mut File) -> io::Result<(Header, Bytes)> {
     Ok((header, body.into()))
 }
 
-/// It is whole, but another build's: nothing may be wiped for it.
+/// The error for an intact snapshot in another format, which must not cause a wipe.
 fn newer(why: impl ToString) -> io::Error {
     io::Error::new(io::ErrorKind::Unsupported, why.to_string())
 }

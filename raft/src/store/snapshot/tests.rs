@@ -1,4 +1,4 @@
-//! Snapshots that are whole, and such that are not.
+//! Tests of writing and reading snapshot files, and of rejecting damaged ones.
 
 use super::*;
 use crate::codec::{self, HEADER, Role};
@@ -16,7 +16,7 @@ fn write(snapshots: &Snapshots, index: u64, meta: &[u8], state: &[u8]) -> Snapsh
         .unwrap()
 }
 
-/// Metadata and state, read in pieces that fit no chunk.
+/// Reads the metadata and the state, in pieces that are not aligned with chunks.
 fn read(file: &SnapshotFile) -> io::Result<(Bytes, Vec<u8>)> {
     let (meta, mut reader) = file.open()?;
     let (mut state, mut piece) = (Vec::new(), [0; 1000]);
@@ -52,7 +52,7 @@ fn the_newest_snapshot_is_the_current_one_and_the_only_one() {
 }
 
 #[test]
-fn a_damaged_or_cut_snapshot_is_refused() {
+fn corrupt_or_truncated_snapshot_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let file = write(&open(dir.path()), 7, b"seven", &[1; 100]);
     let whole = fs::read(file.path()).unwrap();
@@ -75,7 +75,7 @@ fn a_damaged_or_cut_snapshot_is_refused() {
 }
 
 #[test]
-fn a_snapshot_without_one_of_its_chunks_is_refused() {
+fn snapshot_with_a_missing_chunk_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let file = write(&open(dir.path()), 7, b"", &vec![1; 3 * CHUNK]);
     let whole = fs::read(file.path()).unwrap();
@@ -89,7 +89,7 @@ fn a_snapshot_without_one_of_its_chunks_is_refused() {
 }
 
 #[test]
-fn a_state_that_is_not_read_to_its_end_is_not_taken_as_read() {
+fn finish_fails_if_state_is_left_unread() {
     let dir = tempfile::tempdir().unwrap();
     let file = write(&open(dir.path()), 7, b"", &vec![1; CHUNK + 1]);
     let (_, mut reader) = file.open().unwrap();
@@ -98,7 +98,7 @@ fn a_state_that_is_not_read_to_its_end_is_not_taken_as_read() {
 }
 
 #[test]
-fn a_snapshot_of_another_format_is_refused_by_its_number() {
+fn unknown_snapshot_format_is_reported_as_unsupported() {
     let dir = tempfile::tempdir().unwrap();
     let snapshots = open(dir.path());
     let file = write(&snapshots, 7, b"", b"state");
@@ -118,7 +118,7 @@ fn a_snapshot_of_another_format_is_refused_by_its_number() {
 }
 
 #[test]
-fn what_could_not_be_written_leaves_nothing_behind() {
+fn failed_write_leaves_no_temporary_file() {
     let dir = tempfile::tempdir().unwrap();
     let snapshots = open(dir.path());
     write(&snapshots, 7, b"seven", b"state");

@@ -1,9 +1,9 @@
-//! Damage is noticed when a log is opened, and a wipe makes it empty and nothing else.
+//! Tests that damage is detected when a log is opened, and that a wipe empties only that log.
 
 use super::*;
 use crate::store::durable::{Durable, Known, Tip};
 
-/// The syncs of a close, after which nothing is behind.
+/// The number of syncs in a close, after which the slots are up to date.
 const CLOSE: usize = 2;
 
 async fn five(platter: &SimulatedDisk) -> (Store, Log) {
@@ -24,7 +24,7 @@ async fn is_damaged(platter: &SimulatedDisk) -> bool {
 }
 
 #[tokio::test]
-async fn h_33_a_hole_or_a_flipped_bit_is_damage_and_the_log_is_refused() {
+async fn h_33_log_with_a_gap_or_a_flipped_bit_is_rejected() {
     // The tip is the first value, the entries follow it.
     for nth in 0..6 {
         let platter = SimulatedDisk::default();
@@ -76,7 +76,7 @@ async fn h_33_a_lost_vote_is_damage_though_no_entry_is_missing() {
 async fn an_unclean_end_hides_at_most_the_last_batch() {
     let platter = SimulatedDisk::default();
     let (_store, _log) = five(&platter).await;
-    // The slot of the last batch was not synced, so without that batch all looks well.
+    // The last batch's slot was not synced, so the loss of that batch goes undetected.
     assert!(platter.forget(1));
     assert_eq!(found(&platter).await.unwrap().count, 4);
     let platter = SimulatedDisk::default();
@@ -86,7 +86,7 @@ async fn an_unclean_end_hides_at_most_the_last_batch() {
 }
 
 #[tokio::test]
-async fn h_33_damage_that_is_met_in_use_costs_one_more_start_and_no_further_one() {
+async fn h_33_damage_found_at_runtime_is_reported_at_the_next_start() {
     let platter = SimulatedDisk::default();
     let (store, log) = five(&platter).await;
     platter.spoil();
@@ -171,14 +171,14 @@ async fn a_damaged_group_stops_no_other_and_a_wipe_makes_it_empty() {
 }
 
 #[tokio::test]
-async fn a_wiped_log_does_not_come_back_with_an_old_map() {
+async fn rollback_to_before_a_wipe_is_detected() {
     let platter = SimulatedDisk::default();
     let (store, _log) = five(&platter).await;
     store.wipe(GROUP).await.unwrap();
     let (log, _) = store.log(GROUP).await.unwrap();
     append(&log, vec![record(0, 10)]).await.unwrap();
     store.close().await;
-    // Before the wipe: five entries, and more batches than were made since.
+    // Roll back to before the wipe: five entries, and more batches than were written since.
     assert!(platter.forget(6));
     assert!(is_damaged(&platter).await);
 }
@@ -235,7 +235,7 @@ async fn an_unknown_mark_or_key_is_damage() {
 }
 
 #[test]
-fn slots_of_somebody_else_are_left_alone() {
+fn foreign_slots_are_rejected() {
     let platter = SimulatedDisk::default();
     platter.set_slots([Bytes::from_static(b"#!/bin/sh"), Bytes::new()]);
     let refused = Store::over(Box::new(platter.engine())).map(|_| ());
@@ -246,7 +246,7 @@ fn slots_of_somebody_else_are_left_alone() {
 }
 
 #[test]
-fn a_full_slot_fits_into_its_place() {
+fn record_with_all_groups_fits_in_a_slot() {
     let known = Known {
         epoch: u32::MAX,
         tip: Tip::default(),

@@ -1,4 +1,4 @@
-//! After a failed write or sync nothing is acknowledged, everybody is told, and nothing is lost.
+//! Tests that after a failed write or sync the store acknowledges nothing, reports the error, and loses no acknowledged data.
 
 use super::*;
 
@@ -23,7 +23,7 @@ async fn a_failed_sync_acknowledges_nothing_ever_after() {
 }
 
 #[tokio::test]
-async fn a_full_disk_stops_the_store_and_says_what_to_do() {
+async fn full_disk_stops_the_store_and_names_the_remedy() {
     let platter = SimulatedDisk::default();
     let store = over(&platter);
     let (log, _) = store.log(GROUP).await.unwrap();
@@ -40,7 +40,7 @@ async fn a_full_disk_stops_the_store_and_says_what_to_do() {
 }
 
 #[tokio::test]
-async fn an_append_that_would_leave_a_hole_is_refused() {
+async fn append_that_would_leave_a_gap_is_rejected() {
     let platter = SimulatedDisk::default();
     let store = over(&platter);
     let (log, _) = store.log(GROUP).await.unwrap();

@@ -1,6 +1,6 @@
-//! A disk that is really full: the real engine in a small file system of its own.
+//! Tests the on-disk engine on a full disk, using a small tmpfs.
 //!
-//! Needs root, for a mount in a namespace of its own; elsewhere it says that it was skipped.
+//! Needs root, to mount it in a separate namespace. Otherwise the test reports that it was skipped.
 
 use super::*;
 use std::path::{Path, PathBuf};
@@ -9,7 +9,7 @@ use std::time::Duration;
 
 const FOLDER: &str = "PONTOON_FULL_FOLDER";
 
-/// What the engine may take, besides the ballast that makes room later.
+/// The size of the file system, including a ballast file that is deleted later to free space.
 const ROOM: &str = "12m";
 const BALLAST: usize = 4 * 1024 * 1024;
 
@@ -58,7 +58,7 @@ async fn the_side_with_the_full_disk() {
     std::fs::write(&ballast, vec![1; BALLAST]).unwrap();
     let acknowledged = fill(&folder).await;
     assert!(acknowledged > 10, "{acknowledged}");
-    // While the disk is full it fails again, in whatever way, but says so and loses nothing.
+    // While the disk is full, any step may fail again, but no data may be lost.
     if let Ok(store) = Store::open(&folder.join("log")) {
         if let Ok((log, found)) = store.log(GROUP).await {
             assert!(found.count >= acknowledged);
@@ -89,7 +89,7 @@ async fn the_side_with_the_full_disk() {
 
 const SIZE: usize = 20_000;
 
-/// Opens the log again once sled's own threads have let go of it: after a failure they may still be at work.
+/// Reopens the log once sled's threads have released the lock. They may still be running after a failure.
 pub(super) async fn open(folder: &Path) -> Store {
     for _ in 0..1_000 {
         match Store::open(&folder.join("log")) {

@@ -1,4 +1,4 @@
-//! The store's own records.
+//! Golden-file tests of the store's records, and of the numbers of roles and marks.
 
 use crate::codec::{Corrupt, Role, frame, unframe};
 use crate::golden::Golden;
@@ -19,7 +19,7 @@ const TIP: Tip = Tip {
 };
 
 #[test]
-fn the_stores_own_records_keep_their_bytes() {
+fn store_records_match_golden_files() {
     let mut golden = Golden::of("store-");
     golden.value(
         "tip",
@@ -65,7 +65,7 @@ fn roles_and_marks_keep_their_numbers() {
         Role::JoinTokens,
         Role::Journal,
     ];
-    // 11 has no meaning any more.
+    // 11 is no longer used.
     let numbers = (1..=10).chain(12..=15);
     for (number, role) in numbers.zip(roles) {
         assert_eq!(role as usize, number);

@@ -1,5 +1,5 @@
-//! What the store promises: order and durability here, that damage is noticed in [`damage`], that
-//! failures end it cleanly in [`failure`], and all of it at random in [`simulated`].
+//! Tests of the store: ordering and durability here, damage detection in [`damage`], I/O errors in [`failure`], and randomized
+//! runs in [`simulated`].
 
 mod damage;
 mod failure;
@@ -39,19 +39,19 @@ fn over(platter: &SimulatedDisk) -> Store {
     Store::over(Box::new(platter.engine())).unwrap()
 }
 
-/// A draw for tests that need no randomness.
+/// A `Draw` that always picks the highest number, for tests that need no randomness.
 fn last(below: usize) -> usize {
     below - 1
 }
 
-/// What another process would find if the power went now.
+/// The log that a new process would recover after a power cut now.
 async fn found(platter: &SimulatedDisk) -> Result<Recovered, StoreError> {
     let store = over(&platter.copy());
     store.log(GROUP).await.map(|(_, found)| found)
 }
 
 #[tokio::test]
-async fn what_was_acknowledged_is_there_after_a_power_cut_and_the_rest_is_not() {
+async fn power_cut_keeps_only_acknowledged_writes() {
     let platter = SimulatedDisk::default();
     let store = over(&platter);
     let (log, _) = store.log(GROUP).await.unwrap();
@@ -67,7 +67,7 @@ async fn what_was_acknowledged_is_there_after_a_power_cut_and_the_rest_is_not() 
 }
 
 #[tokio::test]
-async fn long_records_come_back_whole_from_the_real_engine() {
+async fn long_records_round_trip_through_sled() {
     let dir = tempfile::tempdir().unwrap();
     let lens = [0, 1, VALUE_MAX - 24, VALUE_MAX, 100_000, 600_000];
     let records: Vec<_> = (0..)
@@ -106,7 +106,7 @@ async fn long_records_come_back_whole_from_the_real_engine() {
 }
 
 #[tokio::test]
-async fn a_purged_log_begins_behind_its_mark_even_if_the_entries_are_still_there() {
+async fn purged_log_starts_after_its_mark_before_entries_are_deleted() {
     let platter = SimulatedDisk::default();
     let store = over(&platter);
     let (log, _) = store.log(GROUP).await.unwrap();
@@ -170,7 +170,7 @@ async fn a_lazy_mark_overtakes_no_truncation() {
     let (store, mut steps) = Store::stepped(Box::new(platter.engine())).unwrap();
     let (opened, _) = tokio::join!(biased; store.log(GROUP), async { steps.step() });
     let (log, _) = opened.unwrap();
-    // So long that it is synced by itself, before the next job.
+    // Large enough to be synced by itself, before the next job.
     let long = vec![record(0, 300_000)];
     log.append(long, Box::new(drop)).await.unwrap();
     log.truncate(0).await.unwrap();

@@ -1,5 +1,5 @@
-//! A log under random use, and what may be found of it after a crash: the state after one of its
-//! operations, none before the last that was acknowledged.
+//! A model for crash tests. It applies random operations to a log and records each state. After a crash, the log must be in one
+//! of those states, and not before the last acknowledged one.
 
 use crate::codec::{Role, frame};
 use crate::store::core::Core;
@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::sync::{oneshot, watch};
 
-/// Random numbers from a seed (splitmix64), and the line that replays it when a test fails.
+/// A seeded random generator (splitmix64), which prints the replay command if a test fails.
 pub(super) struct Seed {
     seed: u64,
     state: u64,
@@ -36,7 +36,7 @@ impl Seed {
         }
     }
 
-    /// A number below this one.
+    /// A random number below `bound`.
     pub(super) fn below(&mut self, bound: usize) -> usize {
         self.state = self.state.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.state;
@@ -45,7 +45,7 @@ impl Seed {
         ((mixed ^ (mixed >> 31)) % bound as u64) as usize
     }
 
-    /// The same as a function.
+    /// `below` as a closure.
     pub(super) fn draw(&mut self) -> impl FnMut(usize) -> usize {
         |bound| self.below(bound)
     }
@@ -63,7 +63,7 @@ impl Drop for Seed {
     }
 }
 
-/// What a log holds.
+/// The contents of a log.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct State {
     vote: Option<Bytes>,
@@ -92,14 +92,14 @@ impl State {
     }
 }
 
-/// What became of a log.
+/// The result of recovering a log after a crash.
 #[derive(Debug)]
 pub(super) enum Verdict {
-    /// All that was acknowledged is there.
+    /// All acknowledged writes are present.
     Intact,
-    /// The log was refused.
+    /// The store rejected the log.
     Refused(StoreError),
-    /// Something that was acknowledged is missing, or something is there that never was.
+    /// An acknowledged write is missing, or the log is in a state that it never had.
     Lost,
 }
 
@@ -107,7 +107,7 @@ pub(super) enum Verdict {
 pub(super) struct Run {
     group: GroupId,
     core: Core,
-    /// After each operation; the first one is what it was opened with.
+    /// The initial state, followed by the state after each operation.
     states: Vec<State>,
     /// The last operation that is known to be durable.
     acknowledged: Arc<AtomicUsize>,
@@ -151,31 +151,31 @@ impl Run {
         answer.try_recv().unwrap()
     }
 
-    /// The state that it was opened with, or that it is in now.
+    /// The latest state.
     pub(super) fn now(&self) -> &State {
         self.states.last().unwrap()
     }
 
-    /// Does some random operations, the last ones perhaps not acknowledged.
+    /// Runs random operations. The last ones may stay unacknowledged.
     pub(super) fn work(&mut self, seed: &mut Seed, count: usize) {
         for _ in 0..count {
             self.operate(seed);
         }
     }
 
-    /// Makes all durable.
+    /// Makes all operations durable.
     pub(super) fn commit(&mut self) {
         self.core.commit();
     }
 
-    /// Does what is done while nobody asks for anything.
+    /// Runs all pending cleanup.
     pub(super) fn idle(&mut self) {
         while self.core.has_chores() {
             self.core.chore();
         }
     }
 
-    /// Ends cleanly.
+    /// Closes the store cleanly.
     pub(super) fn close(&mut self) {
         self.core.close();
     }
@@ -257,14 +257,14 @@ impl Run {
     pub(super) fn truncate_to(&mut self, from: u64) {
         let mut state = self.now().clone();
         self.take(|group| Job::Truncate { group, from });
-        // A long one is done in steps, from the end.
+        // A long truncation is done in steps, from the end.
         while state.next() > from {
             state.entries.pop_back();
             self.states.push(state.clone());
         }
     }
 
-    /// Purges a part, all, or, as an installed snapshot does, more than there is.
+    /// Purges some entries, all of them, or beyond the end as an installed snapshot does.
     fn purge(&mut self, seed: &mut Seed) {
         let state = self.now();
         let upto = state.first + seed.below(state.entries.len() + 3) as u64;
@@ -307,7 +307,7 @@ impl Run {
         self.core.take(job(self.group));
     }
 
-    /// Notes that the operation which is being made, with so many states, is durable.
+    /// A callback that marks the next operation, which adds `states` states, as durable.
     fn done(&self, states: usize) -> Box<dyn FnOnce(std::io::Result<()>) + Send> {
         let operation = self.states.len() + states - 1;
         let acknowledged = self.acknowledged.clone();
@@ -318,7 +318,7 @@ impl Run {
         })
     }
 
-    /// What it means that this is found after a crash.
+    /// Classifies the log that was recovered after a crash.
     pub(super) fn judge(&self, found: &Result<Run, StoreError>) -> Verdict {
         let found = match found {
             Ok(found) => found.now(),
@@ -333,7 +333,7 @@ impl Run {
     }
 }
 
-/// The same error, to be kept.
+/// Clones an error.
 fn again(error: &StoreError) -> StoreError {
     match error {
         StoreError::Damaged { group, index, why } => StoreError::Damaged {

@@ -1,7 +1,7 @@
-//! The real engine's files after a power loss, and damaged in every part.
+//! Tests the on-disk engine with simulated power losses, and with corruption in each of its files.
 //!
-//! A wrapper keeps the bytes of all files as of the last completed sync: what the worst disk would
-//! keep. What was written since then is in the page cache, and a power loss keeps any blocks of it.
+//! A wrapper records all files as of the last completed sync, which is the least that a disk keeps. Later writes are in the
+//! page cache, and a power loss may keep any of their blocks.
 
 use super::GROUP;
 use super::model::{Run, Seed, Verdict};
@@ -15,13 +15,13 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use tempfile::TempDir;
 
-/// What the page cache writes at once.
+/// The unit in which the page cache writes back.
 const BLOCK: usize = 4096;
 
-/// All files below a folder, by relative path.
+/// The contents of all files below a root, by relative path.
 type Image = BTreeMap<PathBuf, Vec<u8>>;
 
-/// A folder in memory, where there is one: these tests copy and open hundreds of them.
+/// A temporary filesystem directory, in memory if possible: these tests copy and open hundreds of them.
 fn folder() -> TempDir {
     tempfile::tempdir_in("/dev/shm").unwrap_or_else(|_| tempfile::tempdir().unwrap())
 }
@@ -53,7 +53,7 @@ fn write(image: &Image) -> TempDir {
     dir
 }
 
-/// What opens on these files.
+/// Opens a log on a copy of these files.
 fn open(image: &Image) -> (TempDir, Result<Run, StoreError>) {
     let dir = write(image);
     let engine = engine(dir.path());
@@ -61,8 +61,7 @@ fn open(image: &Image) -> (TempDir, Result<Run, StoreError>) {
     (dir, run)
 }
 
-/// The engine in a folder, once the one before has let go of it: a thread of sled's may still hold
-/// the lock for a moment.
+/// Opens the engine once the previous one has released its lock, which a thread of sled may hold for a moment.
 fn engine(dir: &Path) -> Result<SledEngine, StoreError> {
     for _ in 0..100_000 {
         match SledEngine::open(&dir.join("log")) {
@@ -83,13 +82,13 @@ struct Recorder {
     syncs: Arc<Mutex<Syncs>>,
 }
 
-/// What becomes of a sync.
+/// The behavior of syncs.
 #[derive(Clone, Copy)]
 enum Syncs {
     Honest,
-    /// Claimed, not done.
+    /// Reports success without persisting anything.
     Lying,
-    /// The power goes before it is done: all is in the page cache, and nobody is answered.
+    /// The power fails during the sync: all writes are in the page cache, and none is acknowledged.
     Dying,
 }
 
@@ -103,7 +102,7 @@ impl Recorder {
         }
     }
 
-    /// Does what the engine does by itself before it is read, and keeps the files as they are then.
+    /// Settles the engine, as it would itself before a read, and records the files.
     fn settle_first(&mut self) -> io::Result<()> {
         self.inner.settle()?;
         if !matches!(*self.syncs.lock().unwrap(), Syncs::Lying) {
@@ -112,7 +111,7 @@ impl Recorder {
         Ok(())
     }
 
-    /// Keeps the files as they are, after a sync.
+    /// Records the files after a sync.
     fn keep(&self) -> io::Result<()> {
         match *self.syncs.lock().unwrap() {
             Syncs::Honest => *self.synced.lock().unwrap() = read(&self.dir),
@@ -181,7 +180,7 @@ impl Engine for Recorder {
     }
 }
 
-/// Works on a log, at last with syncs of that kind. Says what was synced and what was in the page
+/// Runs random operations, the final ones with `last` syncs. Returns the run, the synced files, and the files in the page
 /// cache.
 fn used(seed: &mut Seed, count: usize, last: Syncs) -> (Run, Image, Image) {
     // On a disk, where slots are written as they are in production.
@@ -198,7 +197,7 @@ fn used(seed: &mut Seed, count: usize, last: Syncs) -> (Run, Image, Image) {
     (run, synced, cached)
 }
 
-/// What a power loss may leave: of each file the synced bytes, and any of the blocks that changed.
+/// The files after a power loss: the synced bytes of each, plus a random subset of its changed blocks.
 fn lost_power(synced: &Image, cached: &Image, seed: &mut Seed) -> Image {
     let names: BTreeSet<&PathBuf> = synced.keys().chain(cached.keys()).collect();
     let mut left = Image::new();
@@ -207,8 +206,7 @@ fn lost_power(synced: &Image, cached: &Image, seed: &mut Seed) -> Image {
             (Some(old), Some(new)) => {
                 left.insert(name.clone(), mixed(old, new, seed));
             }
-            // A file that came or went: its name may have been durable or not. Sled syncs what it
-            // renames.
+            // The creation or removal of a file may or may not be durable. Sled syncs files before it renames them.
             (Some(whole), None) | (None, Some(whole)) => {
                 if seed.below(2) == 0 {
                     left.insert(name.clone(), whole.clone());
@@ -235,9 +233,8 @@ fn mixed(old: &[u8], new: &[u8], seed: &mut Seed) -> Vec<u8> {
     left
 }
 
-/// Flips a bit of what was written since the last sync: a disk that dies with the power. Bytes that
-/// were synced stay, though they share a block with new ones: were the last batch damaged there, and
-/// its slot not written, nobody could tell.
+/// Flips a bit in the data written since the last sync, like a disk that fails with the power. Synced bytes stay intact even in
+/// a shared block: damage to the last batch whose slot was not written is undetectable.
 fn flipped(synced: &Image, mut left: Image, seed: &mut Seed) -> Image {
     for (name, bytes) in &mut left {
         let old = synced.get(name).map_or(&[][..], Vec::as_slice);
@@ -288,8 +285,8 @@ fn a_power_loss_keeps_it_also_when_sled_uses_segments_again() {
     after_a_power_loss("a_power_loss_keeps_it_also", 200, 2_000);
 }
 
-/// Fills a log with so many entries of this length and purges nearly all of it, or removes its end, or wipes it; the
-/// power goes once nothing is left to do.
+/// Fills a log with `count` entries of `len` bytes, then purges or truncates nearly all of it. The power fails after the
+/// cleanup.
 fn after_a_removal(test: &'static str, seeds: u64, count: usize, len: usize) {
     Seed::each(test, seeds, |seed| {
         let dir = folder();
@@ -340,8 +337,7 @@ fn skipping_the_sync_turns_the_power_loss_test_red() {
     assert!(losses > 5, "{losses}");
 }
 
-/// A log that was closed cleanly twice, so that sled has a checkpoint and a log behind it. What is in
-/// its files was all durable.
+/// A log that was closed cleanly twice, so that sled has a checkpoint followed by a log. All its data was durable.
 fn closed(seed: &mut Seed, count: usize) -> (Run, Image) {
     let dir = folder();
     let open = || {
@@ -360,7 +356,7 @@ fn closed(seed: &mut Seed, count: usize) -> (Run, Image) {
     (run, image)
 }
 
-/// Opens damaged files; answers whether they were refused. Silent loss fails.
+/// Opens damaged files, and returns whether they were rejected. Panics on silent data loss.
 fn is_refused(run: &Run, image: &Image, what: &str) -> bool {
     let (_dir, found) = open(image);
     match found {
@@ -371,13 +367,13 @@ fn is_refused(run: &Run, image: &Image, what: &str) -> bool {
         Err(
             StoreError::Damaged { .. } | StoreError::Future { .. } | StoreError::Foreign { .. },
         ) => true,
-        // Sled's settings say that another version of it wrote them. Nothing is touched.
+        // Sled's settings name another version of sled. Nothing is modified.
         Err(StoreError::Engine(error)) if error.kind() == io::ErrorKind::Unsupported => true,
         Err(error) => panic!("{what}: {error}"),
     }
 }
 
-/// Wipes what was refused, uses it, and opens it once more.
+/// Wipes a rejected log, uses it, and checks that it reopens.
 fn comes_back(image: &Image, seed: &mut Seed, what: &str) {
     let dir = write(image);
     let wiped = engine(dir.path()).and_then(|engine| Run::wiped(Box::new(engine), GROUP));
@@ -458,7 +454,7 @@ fn what_sled_can_no_longer_open_is_put_aside_by_a_wipe() {
 }
 
 #[test]
-fn a_foreign_file_where_the_slots_should_be_is_left_alone() {
+fn foreign_slot_file_is_not_modified() {
     let mut image = Image::new();
     image.insert("log.durable".into(), b"#!/bin/sh\nexit 0\n".to_vec());
     let (dir, found) = open(&image);

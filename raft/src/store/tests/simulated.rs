@@ -1,4 +1,4 @@
-//! The simulated disk, seed by seed.
+//! Seeded random tests of the store on the simulated disk: power cuts, torn batches, corruption and lying syncs.
 
 use super::GROUP;
 use super::model::{Run, Seed, Verdict};
@@ -29,7 +29,7 @@ fn a_power_cut_keeps_what_was_acknowledged() {
     });
 }
 
-/// Fills a log, purges nearly all of it, and cuts the power once nothing is left to do.
+/// Fills a log, purges nearly all of it, and cuts the power after the cleanup.
 fn cut_after_a_purge(syncs: bool) -> Verdict {
     let platter = SimulatedDisk::default();
     let mut run = open(&platter).unwrap();
@@ -91,7 +91,7 @@ fn h_33_a_disk_that_forgets_what_it_synced_is_noticed() {
         let count = seed.below(80);
         run.work(seed, count);
         run.close();
-        // Whatever comes back is either what was there last or refused, however far it goes back.
+        // However far the disk rolls back, the log is either current or rejected.
         platter.forget(1 + seed.below(20));
         match open(&platter) {
             Ok(found) => assert_eq!(found.now(), run.now()),
@@ -149,7 +149,7 @@ fn a_crash_in_the_middle_of_a_wipe_leaves_the_log_as_it_was_or_empty() {
         run.work(seed, count);
         run.commit();
         let before = run.now().clone();
-        // The engine takes so many more calls that change something, then the power goes.
+        // The power fails after this many more modifying calls.
         let calls = seed.below(8);
         let inner = platter.engine();
         let wiped = Run::wiped(Box::new(Dying { inner, calls }), GROUP);
@@ -166,7 +166,7 @@ fn a_crash_in_the_middle_of_a_wipe_leaves_the_log_as_it_was_or_empty() {
     assert!(refused > 0 && empty > 0, "{refused} {empty}");
 }
 
-/// An engine that dies after so many changes.
+/// An engine that fails after `calls` modifying calls.
 struct Dying {
     inner: MemoryEngine,
     calls: usize,
@@ -184,7 +184,7 @@ impl Dying {
     }
 }
 
-/// Answers before it syncs: each sync is owed until the next batch.
+/// An engine that acknowledges before it syncs: each sync is deferred until the next batch.
 struct Hasty {
     inner: MemoryEngine,
     owes: bool,
@@ -203,7 +203,7 @@ impl Hasty {
     }
 }
 
-/// Passes everything on; what changes something asks `live` first.
+/// Delegates to `inner`. Modifying calls run `live` first.
 macro_rules! pass_on {
     ($engine:ty, $sync:item) => {
         impl Engine for $engine {
@@ -265,7 +265,7 @@ pass_on!(
     }
 );
 
-/// How many of so many seeds end in a loss that nobody notices.
+/// The number of seeds, out of 100, that end in an undetected loss.
 fn losses(test: &'static str, cut: impl Fn(&SimulatedDisk, &mut Seed) -> Run) -> usize {
     let mut losses = 0;
     Seed::each(test, 100, |seed| {
