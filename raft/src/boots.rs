@@ -1,4 +1,4 @@
-//! The present boot of a running node, which its loops share.
+//! The current boot epoch of a running node, shared by its background tasks.
 
 use crate::identity::{Identity, IdentityError};
 use pontoon_host::tasks::blocking_io;
@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// This node's boots: the present one, and how another begins.
+/// Publishes and increments this node's boot epoch.
 pub(crate) struct Boots {
     identity: Arc<Identity>,
     present: watch::Sender<NodeBoot>,
@@ -15,7 +15,7 @@ pub(crate) struct Boots {
 }
 
 impl Boots {
-    /// The boots of the node that a settled folder belongs to.
+    /// Starts from the boot epoch in `identity`, which must be settled.
     pub(crate) fn new(identity: Arc<Identity>) -> Boots {
         Boots {
             present: watch::channel(identity.at()).0,
@@ -24,17 +24,17 @@ impl Boots {
         }
     }
 
-    /// The present boot.
+    /// The current boot epoch.
     pub(crate) fn at(&self) -> NodeBoot {
         *self.present.borrow()
     }
 
-    /// The present boot, as it rises.
+    /// Subscribes to changes of the boot epoch.
     pub(crate) fn watch(&self) -> watch::Receiver<NodeBoot> {
         self.present.subscribe()
     }
 
-    /// Begins another life, once, when `over` is the present one. It is durable before it is shown.
+    /// Increments the boot epoch if `over` is still the current one. The new epoch is persisted before it is published.
     pub(crate) async fn raise(&self, over: NodeBoot) {
         let _alone = self.raising.lock().await;
         if self.at() != over {
@@ -53,7 +53,7 @@ impl Boots {
 
     async fn raise_failed(&self, error: &IdentityError) {
         tracing::error!(%error, "cannot persist the next boot epoch");
-        // The caller tries again; a full disk must not make it spin.
+        // The caller retries; a full disk must not make it spin.
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
 }

@@ -1,17 +1,17 @@
-//! How records look on disk and inside forwarded proposals: framed, versioned, checksummed.
+//! The format of records on disk and in forwarded proposals: framed, versioned and checksummed.
 //!
-//! A frame is a fixed header and a body. The header says what the record is, so that a vote never
-//! decodes as an entry nor a directory's command as a catalog's; the checksum covers header and
-//! body, so that a flipped bit anywhere is noticed. Bodies of our own types are bincode with fixed
-//! integers, a limit, and no trailing bytes; bincode is positional, so types that go through here
-//! only ever grow at their end, under a new frame version. Every version keeps the header as it is,
-//! so that an older build tells a newer record, whose checksum is right, from a damaged one.
+//! A frame is a fixed header and a body. The header identifies the record type, so that a vote never decodes as an entry, nor a
+//! directory's command as a catalog's. The checksum covers header and body.
+//!
+//! Bodies of our own types are bincode with fixed-width integers, a size limit, and no trailing bytes. Bincode is positional,
+//! so these types may only grow at their end, under a new frame version. The header is the same in all versions, so that an
+//! older build can distinguish a newer record, whose checksum is valid, from a corrupt one.
 //!
 //! ```text
 //! 0   magic "PTN"        3
 //! 3   version            1
-//! 4   role               1   what the record is
-//! 5   machine            1   whose it is; 0 when it belongs to no state machine
+//! 4   role               1   the record type
+//! 5   machine            1   the state machine; 0 if the record belongs to none
 //! 6   zero               2
 //! 8   index              8   log index or chunk number, little endian as all that follow
 //! 16  length of the body 4
@@ -25,7 +25,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::io::{self, Read, Write};
 
-/// The bytes before a body.
+/// Length of a frame header, in bytes.
 pub const HEADER: usize = 24;
 
 /// The largest body: an entry holds at most 512 KiB of commands, a snapshot chunk 512 KiB.
@@ -40,11 +40,11 @@ pub const MAGIC: [u8; 3] = *b"PTN";
 /// The newest format that this build writes and reads.
 pub const VERSION: u8 = 1;
 
-/// What a record is. The numbers are part of the disk format: add, never change.
+/// The type of a record. The numbers are part of the disk format: add, never change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Role {
-    /// The data folder's owner.
+    /// The owner of the data directory.
     Identity = 1,
     /// The last vote of a group.
     Vote = 2,
@@ -52,29 +52,29 @@ pub enum Role {
     Mark = 3,
     /// One log entry.
     Entry = 4,
-    /// The commands of one entry, with their stamp.
+    /// The commands of one entry, with their timestamp.
     Batch = 5,
     /// One forwarded command.
     Command = 6,
-    /// The answer to one command.
+    /// The reply to one command.
     Reply = 7,
-    /// What a snapshot holds.
+    /// A snapshot's metadata.
     SnapshotMeta = 8,
-    /// A piece of a snapshot.
+    /// A chunk of a snapshot.
     SnapshotChunk = 9,
-    /// The end of a snapshot: how many bytes the pieces must have.
+    /// The end of a snapshot, with the total length of its chunks.
     SnapshotEnd = 10,
-    /// How far a group's log is, and the checksum over it.
+    /// The end position of a group's log, and the checksum over the log.
     Tip = 12,
-    /// The tips of all groups, as they lie beside the engine.
+    /// The tips of all groups, stored outside the storage engine.
     Durable = 13,
-    /// The join tokens with which a data folder was opened last.
+    /// The join tokens with which a data directory was last opened.
     JoinTokens = 14,
     /// A batch of writes, in the journal of the log.
     Journal = 15,
 }
 
-/// Why bytes are not the record that was expected.
+/// An error from validating or decoding a record.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Corrupt {
     /// The bytes end before the record does.
@@ -83,13 +83,13 @@ pub enum Corrupt {
     /// More bytes than the record.
     #[error("it has {0} trailing bytes")]
     Trailing(usize),
-    /// Not a record of ours.
+    /// The magic bytes are missing.
     #[error("it has no record header")]
     Magic,
-    /// Whole, but written by a newer build.
+    /// The record is intact, but was written by a newer build.
     #[error("its format version {0} is unknown to this build")]
     Version(u8),
-    /// A record of something else.
+    /// The record has another role or state machine.
     #[error("it is a record of kind {}/{}, expected {}/{}", .found.0, .found.1, .wanted.0, .wanted.1)]
     Kind {
         /// (role, machine) as read.
@@ -97,7 +97,7 @@ pub enum Corrupt {
         /// (role, machine) as expected.
         wanted: (u8, u8),
     },
-    /// A record of another place in the log.
+    /// The record has another index.
     #[error("it has index {found}, expected {wanted}")]
     Index {
         /// As read.
@@ -105,13 +105,13 @@ pub enum Corrupt {
         /// As expected.
         wanted: u64,
     },
-    /// Bits changed since it was written.
+    /// The checksum does not match.
     #[error("its checksum does not match")]
     Checksum,
-    /// Longer than anything that is ever written.
+    /// The body exceeds the size limit.
     #[error("its length of {0} bytes exceeds the limit")]
     TooLong(usize),
-    /// The checksum is right, the body is not.
+    /// The checksum matches, but the body can't be decoded.
     #[error("cannot decode its body: {0}")]
     Body(String),
 }
@@ -132,16 +132,16 @@ pub fn frame(role: Role, machine: u8, index: u64, body: &[u8]) -> Result<Bytes, 
     Ok(out.into())
 }
 
-/// A frame's header, checked as far as it goes without the body.
+/// A parsed frame header. Its checksum has not been verified yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
-    /// What the record says it is.
+    /// The record type.
     pub role: u8,
-    /// Whose it says it is.
+    /// The state machine that the record belongs to.
     pub machine: u8,
     /// Log index or chunk number.
     pub index: u64,
-    /// Bytes of the body.
+    /// Length of the body, in bytes.
     pub len: usize,
     version: u8,
     sum: u32,
@@ -175,7 +175,7 @@ impl Header {
         })
     }
 
-    /// The checksum of the whole record, as the header has it.
+    /// The checksum of the whole record, as stored in the header.
     pub fn sum(&self) -> u32 {
         self.sum
     }
@@ -207,7 +207,7 @@ impl Header {
     }
 }
 
-/// Reads a frame that must be exactly this record; returns its index and body.
+/// Validates a frame with the given role and machine, and returns its index and body.
 pub fn unframe(role: Role, machine: u8, record: &Bytes) -> Result<(u64, Bytes), Corrupt> {
     let header = Header::read(record)?;
     header.check(&record[HEADER..])?;
@@ -228,7 +228,7 @@ pub fn unframe_at(role: Role, machine: u8, index: u64, record: &Bytes) -> Result
     }
 }
 
-/// Encodes a value of ours. Fails when it is longer than [`BODY_MAX`].
+/// Encodes a value. Fails if the result is longer than [`BODY_MAX`].
 pub fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, Corrupt> {
     let mut body = Vec::with_capacity(BODY_USUAL);
     write(value, &mut body).map_err(|error| Corrupt::Body(error.to_string()))?;
@@ -239,13 +239,13 @@ pub fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, Corrupt> {
     Ok(body)
 }
 
-/// Writes a value in one go: the library's own functions walk it once more before, to know its length.
+/// Serializes a value in one pass. Bincode's own functions make an extra pass to compute its length.
 fn write<T: Serialize>(value: &T, to: impl Write) -> bincode::Result<()> {
     let options = bincode::DefaultOptions::new().with_fixint_encoding();
     value.serialize(&mut bincode::Serializer::new(to, options))
 }
 
-/// Decodes what [`encode`] wrote, and nothing more.
+/// Decodes what [`encode`] wrote. Rejects trailing bytes.
 pub fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, Corrupt> {
     options(BODY_MAX as u64)
         .deserialize(body)
@@ -258,11 +258,11 @@ pub(crate) fn decode_start<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     bincode::deserialize(bytes).ok()
 }
 
-/// The longest state. At 250 bytes for each of a million sessions, a directory has 250 MB; the limit is
-/// four times that.
+/// Maximum size of an encoded state. At 250 bytes for each of a million sessions, a directory has 250 MB; the limit is four
+/// times that.
 pub const STATE_MAX: u64 = 1024 * 1024 * 1024;
 
-/// Writes a whole state, piece by piece as it is encoded; the writer sees to [`STATE_MAX`].
+/// Streams a whole state into a writer, which must enforce [`STATE_MAX`].
 pub fn write_state<T: Serialize>(state: &T, to: impl Write) -> io::Result<()> {
     write(state, to).map_err(|error| state_error(*error))
 }
@@ -306,7 +306,7 @@ mod tests {
     ];
 
     #[test]
-    fn a_frame_is_byte_for_byte_what_it_was() {
+    fn frame_matches_golden_bytes() {
         let record = frame(Role::Command, 2, 7, b"ninebytes").unwrap();
         assert_eq!(record[..], GOLDEN, "{record:02x?}");
         assert_eq!(
@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_record_is_told_from_a_damaged_one() {
+    fn newer_version_is_distinguished_from_corruption() {
         let mut newer = GOLDEN.to_vec();
         newer[3] = 2;
         let damaged = unframe(Role::Command, 2, &newer.clone().into());
@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn every_shorter_and_longer_record_is_refused() {
+    fn truncated_or_extended_record_is_rejected() {
         for len in 0..GOLDEN.len() {
             let cut = Bytes::copy_from_slice(&GOLDEN[..len]);
             assert!(matches!(
@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_of_another_kind_machine_or_place_is_refused() {
+    fn wrong_role_machine_or_index_is_rejected() {
         let record = Bytes::from_static(&GOLDEN);
         assert!(matches!(
             unframe(Role::Reply, 2, &record),
@@ -389,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn a_length_that_lies_does_not_allocate() {
+    fn forged_length_does_not_allocate() {
         let mut body = encode(&Sample {
             number: 7,
             text: "seven".into(),

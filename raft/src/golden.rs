@@ -1,10 +1,10 @@
-//! Golden files: every kind of record that we store or send, byte for byte as some build wrote it.
+//! Golden-file tests that pin the bytes of every kind of record that is stored or sent.
 //!
-//! Each record lies in `raft/tests/golden/`, and every build must write these very bytes and read
-//! them back. A new one is added by running the tests with `BLESS=1`; that never changes one that is
-//! there. Whoever changes a format on purpose gives it a new version, and keeps reading the old file.
+//! The files are in `raft/tests/golden/`. Every build must write exactly these bytes and read them back. Running the tests with
+//! `BLESS=1` adds missing files, and never changes an existing one. A deliberate format change needs a new version, and must
+//! keep reading the old file.
 //!
-//! A test makes one [`Golden`] for the names with its prefix, shows it all its records, and ends it.
+//! A test creates one [`Golden`] for its file name prefix, checks all its records with it, and calls `end`.
 
 use crate::codec::{self, Role};
 use bytes::Bytes;
@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::path::PathBuf;
 
-/// All prefixes; a file with none of them belongs to nobody.
+/// The known prefixes. No test would check a file with another one.
 const PREFIXES: [&str; 5] = ["catalog-", "directory-", "group-", "identity-", "store-"];
 
 /// The records of one prefix.
@@ -61,7 +61,7 @@ impl Golden {
         golden.into()
     }
 
-    /// A value that is written and read by these functions.
+    /// Checks that a value encodes to its file, and that the file decodes to the value.
     pub(crate) fn value<T: PartialEq + Debug>(
         &mut self,
         name: &str,
@@ -104,8 +104,7 @@ impl Golden {
     }
 }
 
-/// Checks that these are all variants of an enum, each at its place: the index that the codec writes
-/// first.
+/// Checks that `values` has all variants of an enum in declaration order. The codec writes a variant's index first.
 pub(crate) fn assert_variant_order<T: Debug + Serialize + DeserializeOwned>(values: &[T]) {
     for (place, value) in values.iter().enumerate() {
         let bytes = codec::encode(value).unwrap();
@@ -122,14 +121,14 @@ pub(crate) fn assert_variant_order<T: Debug + Serialize + DeserializeOwned>(valu
 }
 
 #[test]
-fn every_golden_file_belongs_to_somebody() {
+fn every_golden_file_has_a_known_prefix() {
     let is_known = |name: &str| PREFIXES.iter().any(|prefix| name.starts_with(prefix));
     let strange: Vec<_> = files().into_iter().filter(|name| !is_known(name)).collect();
     assert!(strange.is_empty(), "{strange:?}");
 }
 
 #[test]
-fn a_data_folder_names_its_owner_in_the_same_bytes() {
+fn identity_record_matches_golden_files() {
     use crate::identity::Identity;
     use pontoon_proto::cluster::JoinTokens;
     use pontoon_proto::id::NodeId;

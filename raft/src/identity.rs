@@ -1,22 +1,23 @@
-//! Whose data folder this is: one process, one node, one cluster.
+//! Ties a data directory to one process, one node and one cluster.
 //!
-//! The folder holds a lock that lives as long as the process, and a record with the cluster, the
-//! node's name, number, life and boot. The boot is raised and synced at every open, before anything
-//! is said to anybody, so that what an earlier boot did can be told from what this one does.
+//! The data directory has a lock file, held for the lifetime of the process, and an identity record with the cluster id and the
+//! node's name, number, life and boot epoch. The *life* counts the data directories that the node has had. Every open
+//! increments and syncs the boot epoch before any message is sent, so that the actions of an earlier process can be
+//! distinguished from this one's.
 //!
 //! ```text
-//!            fresh ────────── founded by the first members ─────────▶ settled, life 1
+//!            fresh ────────── bootstrapped by initial members ──────▶ settled, life 1
 //!              └── admitted by the catalog: a new node, or one ─────▶ settled, life 1, 2, ...
-//!                  that lost its folder
+//!                  that lost its data directory
 //! ```
 //!
-//! A fresh folder must not take the place of one that was lost: as a voter, that one had promised
-//! things. So each first member remembers, on its disk, which folder it met under which name
-//! ([`Identity::greet`]), and a folder is founded only when enough of them vouch that they met no
-//! other: see [`founded`].
+//! A fresh data directory must not replace a lost one, whose votes and acknowledgements other nodes rely on. So each initial
+//! member persists the first data directory id that it sees for each node ([`Identity::greet`]), and a node bootstraps only if
+//! enough of them confirm that they have seen no other: see [`founded`].
 //!
-//! The cluster's id comes from its first join token, and stays when that is replaced. So a folder knows the tokens with which
-//! it was opened last, and refuses a start without any of them: that is another cluster's, or one with a token of the past.
+//! The cluster id is derived from the first join token, and survives token rotation. So a data directory stores the tokens with
+//! which it was last opened, and rejects a start with none of them: that node is configured for another cluster, or has an
+//! outdated token.
 
 mod record;
 
@@ -42,38 +43,38 @@ use std::sync::atomic::Ordering;
 /// Minimum free space for a start: the engine begins with a few MiB and grows by segments of 1 MiB.
 const SPACE_MIN: u64 = 64 * 1024 * 1024;
 
-/// Why a folder can't be used. Each says what to do.
+/// The reason why a data directory can't be used. Each message names the remedy.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    /// Another process has it.
+    /// Another process holds the lock.
     #[error(
         "data directory {dir} is in use by another process: stop that node first, or give this one its own directory"
     )]
     InUse {
-        /// The folder.
+        /// The data directory.
         dir: PathBuf,
     },
-    /// It is another cluster's.
+    /// It belongs to another cluster.
     #[error(
         "data directory {dir} belongs to another cluster: give this node an empty directory, or correct its join \
          token and initial members. If the token was rotated while this node was down, set \
          cluster.old_join_token_file to the previous one"
     )]
     OtherCluster {
-        /// The folder.
+        /// The data directory.
         dir: PathBuf,
     },
-    /// It is another node's.
+    /// It belongs to another node.
     #[error(
         "data directory {dir} belongs to node {found}, not to {wanted}: start that node with it, or give this one its \
          own directory"
     )]
     OtherNode {
-        /// The folder.
+        /// The data directory.
         dir: PathBuf,
-        /// Whose it is.
+        /// The node that owns it.
         found: String,
-        /// Who wants it.
+        /// The node that tried to open it.
         wanted: String,
     },
     /// The disk is full.
@@ -81,35 +82,35 @@ pub enum IdentityError {
         "the disk of data directory {dir} is full ({free} MiB free, 64 MiB needed): free up disk space"
     )]
     NoSpace {
-        /// The folder.
+        /// The data directory.
         dir: PathBuf,
-        /// What is left.
+        /// Free space, in MiB.
         free: u64,
     },
-    /// The record is damaged.
+    /// The identity record is corrupt.
     #[error(
         "data directory {dir} has a damaged identity record ({why}): start this node with an empty directory, and it \
          will replicate from the other nodes"
     )]
     Damaged {
-        /// The folder.
+        /// The data directory.
         dir: PathBuf,
-        /// What is wrong with it.
+        /// The decoding error.
         why: codec::Corrupt,
     },
-    /// It is an older copy of itself.
+    /// It is an outdated copy, for example from a backup.
     #[error(
         "data directory {dir} is an old copy, for example from a backup: node {name} has run with a newer one. Start \
          it with an empty directory, and it will replicate from the other nodes. If they are lost and this is the \
          best remaining copy, remove the file {OLDER_COPY} from it"
     )]
     OlderCopy {
-        /// The folder.
+        /// The data directory.
         dir: PathBuf,
-        /// Whose it is.
+        /// The node's name.
         name: String,
     },
-    /// It has founded a second cluster.
+    /// It has bootstrapped a second cluster.
     #[error(
         "data directory {dir} has bootstrapped a second cluster: node {name} already belongs to an older one, with another \
          data directory. This node's catalog is saved in {dir}/{SECOND_CLUSTER_EXPORT}. Move the directory aside, \
@@ -118,76 +119,75 @@ pub enum IdentityError {
          {SECOND_CLUSTER} from the directory"
     )]
     SecondCluster {
-        /// The directory.
+        /// The data directory.
         dir: PathBuf,
         /// The node's name.
         name: String,
     },
-    /// Nothing is in it that a cluster knows.
+    /// It contains no cluster state.
     #[error(
         "data directory {dir} contains no cluster state: recover from the data directory of a former member. Nodes \
          with an empty directory will replicate from that node"
     )]
     Empty {
-        /// The folder.
+        /// The data directory.
         dir: PathBuf,
     },
-    /// A recovery of the catalog was begun from it, and did not finish.
+    /// A catalog recovery from it was interrupted.
     #[error(
         "a recovery of the catalog from data directory {dir} was interrupted: run `pontoon node recover-catalog` \
          again, with the same arguments"
     )]
     HalfRecovered {
-        /// The folder.
+        /// The data directory.
         dir: PathBuf,
     },
-    /// The folder can't be read or written.
+    /// It can't be read or written.
     #[error("data directory {dir} can't be used: {source}")]
     Files {
-        /// The folder.
+        /// The data directory.
         dir: PathBuf,
-        /// What the system said.
+        /// The I/O error.
         source: io::Error,
     },
 }
 
-/// The file that marks a folder as an older copy of itself.
+/// The file that marks a data directory as an outdated copy.
 const OLDER_COPY: &str = "older-copy";
 
-/// The file that marks a data directory which has founded a second cluster.
+/// The file that marks a data directory which has bootstrapped a second cluster.
 const SECOND_CLUSTER: &str = "second-cluster";
 
-/// The file in such a directory with an export of its catalog.
+/// The file in such a data directory with an export of its catalog.
 pub const SECOND_CLUSTER_EXPORT: &str = "second-cluster.json";
 
-/// The file that marks a folder from which the catalog is being recovered.
+/// The file that marks a data directory from which the catalog is being recovered.
 const RECOVERING: &str = "recovering-catalog";
 
-/// A folder whose log is open.
+/// The state of a data directory whose log is open.
 #[derive(Debug)]
 struct Opened {
-    /// The boot that it began with.
+    /// The boot epoch when the log was opened.
     boot: u64,
     written: Written,
 }
 
-/// What one first member says about the folder of another.
+/// An initial member's verdict on the data directory of another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// It is the first one that it met under that name.
+    /// It is the first data directory that the member has seen for that node.
     Founder,
-    /// It met another one before.
+    /// The member has seen a different one before.
     Other,
-    /// It lost its own memory, or was no first member: it can't say.
+    /// The member can't know: it lost its own data directory, or is no initial member.
     Unsure,
 }
 
-/// Whether a fresh folder of one of `members` first members may take the place that the list of first
-/// members has for it; none while more must be asked.
+/// Whether a fresh data directory may bootstrap as one of `members` initial members. `None` if more verdicts are needed.
 ///
-/// It takes more than half of the other members to vouch for it. Any two such sets have a member in
-/// common, so a second folder of the same name meets at least one that remembers the first. Then,
-/// and when too many can't say, the catalog has to decide: there must be one.
+/// More than half of the other members must confirm it. Any two such sets intersect, so a second data directory of the same
+/// node reaches at least one member that remembers the first. In that case, or if too many are unsure, a catalog must already
+/// exist, and it decides.
 pub fn founded(members: usize, verdicts: &[Verdict]) -> Option<bool> {
     let others = members.saturating_sub(1);
     let needed = if others == 0 { 0 } else { others / 2 + 1 };
@@ -198,7 +198,7 @@ pub fn founded(members: usize, verdicts: &[Verdict]) -> Option<bool> {
     (count(Verdict::Founder) >= needed).then_some(true)
 }
 
-/// A locked data folder. Dropping it lets go of the folder.
+/// A locked data directory. Dropping this releases the lock.
 #[derive(Debug)]
 pub struct Identity {
     dir: PathBuf,
@@ -209,7 +209,7 @@ pub struct Identity {
 }
 
 impl Drop for Identity {
-    /// Unlocks at once: a process that is being started has a copy of the file until it runs.
+    /// Unlocks explicitly, because a child process that is being spawned holds a copy of the descriptor until it execs.
     fn drop(&mut self) {
         // Best effort: the lock ends with the last copy in any case.
         let _ = self.lock_file.unlock();
@@ -217,9 +217,8 @@ impl Drop for Identity {
 }
 
 impl Identity {
-    /// Locks the folder, checks whose it is, and raises the boot if it is settled. A missing or empty
-    /// folder becomes this node's, named `fresh`. `number` is the node's place among the first
-    /// members, if it has one.
+    /// Locks the data directory, validates its owner, and increments the boot epoch if it is settled. A missing or empty one
+    /// becomes this node's, with the id `fresh`. `number` is the node's position among the initial members, if it is one.
     pub fn open(
         dir: &Path,
         tokens: JoinTokens,
@@ -250,7 +249,7 @@ impl Identity {
         Ok(Self::of(dir, tokens, stored, lock))
     }
 
-    /// Locks the folder of a node that was stopped, and changes nothing in it.
+    /// Locks the data directory of a stopped node without modifying it.
     pub fn open_stopped(
         dir: &Path,
         tokens: JoinTokens,
@@ -277,7 +276,7 @@ impl Identity {
         }
     }
 
-    /// Locks the folder, and checks whose it is; without a record it is nobody's.
+    /// Locks the data directory and validates its owner. Returns its identity record, if it has one.
     fn look(
         dir: &Path,
         tokens: &JoinTokens,
@@ -314,7 +313,7 @@ impl Identity {
             Err(error) => return Err(files(error)),
         };
         if stored.life == 0 {
-            // Nobody has taken it in: its join token or list of first members was corrected.
+            // It has joined no cluster yet, so its join token or initial members may still be corrected.
             stored.cluster = tokens.first();
         } else if !stored.knows(tokens) {
             return Err(IdentityError::OtherCluster { dir: dir.into() });
@@ -334,26 +333,26 @@ impl Identity {
         Ok((lock, Some(stored)))
     }
 
-    /// Whether the disk has the room that a start needs. Blocks.
+    /// Whether the disk has enough free space for a start. Blocks.
     pub fn has_room(&self) -> bool {
-        // What can't be asked is for the next start to report.
+        // If the query fails, the next start reports the error.
         free(&self.dir).map_or(true, |free| free >= SPACE_MIN)
     }
 
-    /// The number and the life of this node; none while its folder is fresh.
+    /// This node's number and life; `None` while its data directory is fresh.
     pub fn settled(&self) -> Option<(NodeId, u32)> {
         let stored = self.lock();
         (stored.life > 0).then_some((stored.node, stored.life))
     }
 
-    /// The log is open, and nothing was written to it yet.
+    /// Records that the log is open. Call before the first write to it.
     pub(crate) fn set_opened(&self, written: Written) {
         let boot = self.at().boot;
         // A process opens it once.
         let _ = self.opened.set(Opened { boot, written });
     }
 
-    /// How far the folder is, without the number of its process; none until its log is open.
+    /// The progress of this data directory, with `process` left at 0. `None` until its log is open.
     pub fn age(&self) -> Option<FolderAge> {
         let batches = self.opened.get()?.written.now.load(Ordering::Acquire);
         let stored = self.lock();
@@ -365,19 +364,19 @@ impl Identity {
         })
     }
 
-    /// Whether an earlier process had a later copy of this folder, by how far that was. A log that was lost is no older
-    /// copy: it begins anew, as another member.
+    /// Whether this data directory is behind `before`, the progress that an earlier process reported. A lost log does not count
+    /// as an outdated copy: its replica rejoins as a new member.
     pub fn is_older_than(&self, before: FolderAge) -> bool {
         let (Some(opened), life) = (self.opened.get(), self.lock().life) else {
             return false;
         };
         let lacks = |batches: u64| before.batches > batches;
-        // Another folder's is not compared: the catalog says whose the node's place is.
+        // Different lives are not comparable: the catalog decides which data directory is the node's.
         before.life == life
             && (before.boot >= opened.boot || opened.written.at_open.is_some_and(lacks))
     }
 
-    /// Marks the folder as an older copy of itself: no process starts with it any more. Blocks.
+    /// Marks the data directory as an outdated copy, so that no process starts with it again. Blocks.
     pub fn set_older_copy(&self) -> IdentityError {
         match self.mark(OLDER_COPY) {
             Ok(()) => IdentityError::OlderCopy {
@@ -388,7 +387,7 @@ impl Identity {
         }
     }
 
-    /// Marks the directory as the founder of a second cluster: no process starts with it any more. Blocks.
+    /// Marks the data directory as having bootstrapped a second cluster, so that no process starts with it again. Blocks.
     pub fn set_second_cluster(&self) -> IdentityError {
         let marked = self.mark(SECOND_CLUSTER).err();
         marked.unwrap_or_else(|| IdentityError::SecondCluster {
@@ -397,12 +396,12 @@ impl Identity {
         })
     }
 
-    /// Whether a recovery of the catalog was begun from this folder, and did not finish.
+    /// Whether a catalog recovery from this data directory was started and has not finished.
     pub fn is_recovering(&self) -> bool {
         self.dir.join(RECOVERING).exists()
     }
 
-    /// Says whether the catalog is being recovered from this folder: no node starts with it meanwhile. Blocks.
+    /// Sets or clears the marker for a catalog recovery. No node starts with the data directory while it is set. Blocks.
     pub(crate) fn set_recovering(&self, recovering: bool) -> Result<(), IdentityError> {
         if recovering {
             return self.mark(RECOVERING);
@@ -428,12 +427,12 @@ impl Identity {
         self.join_tokens
     }
 
-    /// The folder's own name.
+    /// The data directory's random id.
     pub fn folder(&self) -> FolderId {
         self.lock().folder
     }
 
-    /// A fresh folder learns the id of the cluster that admits it, which was founded with an earlier join token. Blocks.
+    /// Gives a fresh data directory the id of the cluster that admits it, which was created with an earlier join token. Blocks.
     pub fn set_cluster(&self, cluster: [u8; 16]) -> Result<(), IdentityError> {
         self.change(|stored| {
             stored.cluster = cluster;
@@ -441,8 +440,7 @@ impl Identity {
         })
     }
 
-    /// A fresh folder becomes this number's, in this life, and begins its first boot. It is on the
-    /// disk when this returns. Blocks.
+    /// Assigns a node number and life to a fresh data directory, and starts its first boot epoch. Blocks until that is durable.
     pub fn settle(&self, node: NodeId, life: u32) -> Result<NodeBoot, IdentityError> {
         self.change(|stored| {
             stored.node = node;
@@ -452,10 +450,9 @@ impl Identity {
         Ok(self.at())
     }
 
-    /// Another first member shows its folder. What is answered is remembered: it is on the disk when
-    /// this returns. Blocks.
+    /// Returns the verdict on another initial member's data directory. Blocks until a first sighting is durable.
     pub fn greet(&self, from: NodeId, folder: FolderId) -> Result<Verdict, IdentityError> {
-        // Under one lock: two folders that greet at the same moment must not both be the first.
+        // One lock covers check and insert: of two concurrent requests, only one may be the first.
         let mut stored = self.lock();
         if stored.life > 1 {
             return Ok(Verdict::Unsure);
@@ -472,12 +469,12 @@ impl Identity {
         }
     }
 
-    /// What this folder has of a group.
+    /// The record of this data directory's replica of a group.
     pub fn replica(&self, group: GroupId) -> Option<Replica> {
         self.lock().groups.get(&group.number()).copied()
     }
 
-    /// Writes down what this folder has of a group from now on. Blocks.
+    /// Persists the record of this data directory's replica of a group. Blocks.
     pub fn set_replica(&self, group: GroupId, replica: Replica) -> Result<(), IdentityError> {
         if self.replica(group) == Some(replica) {
             return Ok(());
@@ -487,7 +484,7 @@ impl Identity {
         })
     }
 
-    /// This node and its present boot.
+    /// This node and its current boot epoch.
     pub fn at(&self) -> NodeBoot {
         let stored = self.lock();
         NodeBoot {
@@ -501,12 +498,12 @@ impl Identity {
         self.lock().name.clone()
     }
 
-    /// Where it is.
+    /// The path of the data directory.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// Begins another boot. It is on the disk when this returns. Blocks.
+    /// Increments the boot epoch. Blocks until that is durable.
     pub fn raise_boot(&self) -> Result<NodeBoot, IdentityError> {
         self.change(|stored| stored.boot += 1)?;
         Ok(self.at())
@@ -584,7 +581,7 @@ mod tests {
     }
 
     #[test]
-    fn every_open_is_another_boot() {
+    fn every_open_increments_the_boot_epoch() {
         let dir = tempfile::tempdir().unwrap();
         for boot in [1, 2] {
             assert_eq!(settled(dir.path()).at().boot, boot);
@@ -596,7 +593,7 @@ mod tests {
     }
 
     #[test]
-    fn h_8_a_later_life_begins_above_every_boot_of_the_lives_before() {
+    fn h_8_boot_epochs_of_a_new_life_exceed_all_earlier_ones() {
         let dir = tempfile::tempdir().unwrap();
         let identity = open(dir.path(), A, "us-east-1", 1).unwrap();
         assert_eq!(identity.settled(), None);
@@ -606,7 +603,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_has_one_process_one_cluster_one_node() {
+    fn data_directory_rejects_other_process_cluster_or_node() {
         let dir = tempfile::tempdir().unwrap();
         let open = |cluster, name, node| open(dir.path(), cluster, name, node);
         let first = settled(dir.path());
@@ -639,7 +636,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fresh_folder_takes_a_corrected_cluster_and_remembers_whom_it_met() {
+    fn fresh_data_directory_accepts_corrected_token_and_keeps_greetings() {
         let dir = tempfile::tempdir().unwrap();
         let first = open(dir.path(), [2; 16], "us-east-1", 1).unwrap();
         first.greet(NodeId(2), [1; 16]).unwrap();
@@ -657,7 +654,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_follows_its_cluster_from_one_join_token_to_the_next() {
+    fn data_directory_survives_join_token_rotation() {
         let dir = tempfile::tempdir().unwrap();
         let open = |present, old| {
             let tokens = JoinTokens { present, old };
@@ -680,7 +677,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fresh_folder_learns_the_id_of_a_cluster_with_a_later_join_token() {
+    fn fresh_data_directory_adopts_cluster_id_after_token_rotation() {
         let dir = tempfile::tempdir().unwrap();
         let later = [2; 16];
         let identity = open(dir.path(), later, "us-east-1", 1).unwrap();
@@ -696,7 +693,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_record_is_refused() {
+    fn corrupt_identity_record_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         drop(settled(dir.path()));
         let path = dir.path().join("identity");
@@ -708,7 +705,7 @@ mod tests {
     }
 
     #[test]
-    fn h_2_a_second_folder_of_a_name_is_told_from_the_first_also_after_a_restart() {
+    fn h_2_second_data_directory_of_a_node_is_detected_across_restarts() {
         let dir = tempfile::tempdir().unwrap();
         for _ in 0..2 {
             let identity = settled(dir.path());
@@ -721,7 +718,7 @@ mod tests {
     }
 
     #[test]
-    fn who_lost_its_memory_does_not_vouch() {
+    fn member_that_lost_its_data_directory_is_unsure() {
         let dir = tempfile::tempdir().unwrap();
         let identity = open(dir.path(), A, "us-east-1", 1).unwrap();
         identity.settle(NodeId(1), 2).unwrap();
@@ -729,7 +726,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_folder_has_of_a_group_is_remembered() {
+    fn replica_record_is_persisted() {
         let dir = tempfile::tempdir().unwrap();
         let replica = Replica {
             generation: 2,
@@ -744,7 +741,7 @@ mod tests {
     }
 
     #[test]
-    fn a_founder_needs_more_than_half_of_the_others_and_nobody_against_it() {
+    fn bootstrap_needs_a_majority_of_the_others_and_no_objection() {
         use Verdict::{Founder, Other, Unsure};
         assert_eq!(founded(1, &[]), Some(true));
         assert_eq!(founded(2, &[]), None);

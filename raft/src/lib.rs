@@ -1,12 +1,13 @@
-//! Replicated state: what Pontoon remembers, and how it stays remembered.
+//! Pontoon's replicated state: the Raft state machines, their storage, and the consensus layer that replicates them.
 //!
-//! Pure: [`machine`] (what a state machine is), [`directory`] and [`catalog`] (the two that we have), `maps` (what
-//! they are made of), [`placement`] (who shall vote), [`member`] (replicas by number), [`codec`] (how records look
-//! on disk). With IO: [`store`] (the one storage thread over sled), [`group`] (all of the consensus glue),
-//! [`identity`] (whose data folder it is), `boots` (the present boot), [`cluster`] (the groups of one node),
-//! `autopilot` (walks memberships towards the placement). [`wakes`] lets an idle process sleep.
+//! Without I/O: [`machine`] (the state machine trait), [`directory`] and [`catalog`] (its two implementations), `maps` (their
+//! collections), [`placement`] (voter selection), [`member`] (Raft member ids), [`codec`] (the record format).
 //!
-//! A module uses only those that don't use it.
+//! With I/O: [`store`] (the storage thread over sled), [`group`] (the openraft integration), [`identity`] (ownership of the
+//! data directory), `boots` (the current boot epoch), [`cluster`] (the groups of one node), `autopilot` (moves each membership
+//! towards its placement). [`wakes`] aligns timers, so that an idle process wakes less often.
+//!
+//! Dependencies between the modules have no cycles.
 
 mod autopilot;
 mod boots;

@@ -1,9 +1,8 @@
-//! What a replicated state machine is.
+//! The `Machine` trait for replicated state machines, their clock, and the versions of the entry format.
 //!
-//! Two implement it: [`crate::directory::Directory`], one per region, and
-//! [`crate::catalog::Catalog`], one per cluster. The consensus glue in [`crate::group`] knows only
-//! this trait. `apply` is pure: the same commands at the same stamps give the same state and
-//! replies on every replica, hash for hash.
+//! The trait has two implementations: [`crate::directory::Directory`], one per region, and [`crate::catalog::Catalog`], one per
+//! cluster. The consensus layer in [`crate::group`] depends only on the trait. `apply` is deterministic: the same commands with
+//! the same timestamps give the same state and replies on every replica.
 
 use crate::codec;
 use serde::Serialize;
@@ -14,16 +13,16 @@ use std::time::Duration;
 
 /// The newest entry format that this build applies.
 ///
-/// What leaders write is a setting of the catalog, which rises only when every node's build knows it. Since format
+/// The format that leaders write is a catalog setting, which is raised only when every node's build supports it. Since format
 ///
 /// * 2 the catalog has limits;
-/// * 3 it has the routes of versions, its audit trail has what operators did to processes, and tenants take
-///   turns in a directory's queues;
-/// * 4 the catalog has functions that several tenants call, a worker whose last open got no tunnel comes last, and
-///   first members that were removed come back in a further life;
-/// * 5 the commands of one entry share a directory's bound on what they may touch;
-/// * 6 the slot of a session that was left is free to be taken, and the session lives on until then; versions say how long
-///   they protect it;
+/// * 3 it has the routes of versions, its audit trail records operators' actions on processes, and tenants take turns in a
+///   directory's queues;
+/// * 4 the catalog has functions that several tenants call, a worker whose last open got no tunnel is picked last, and initial
+///   members that were removed can rejoin with a new life;
+/// * 5 the commands of one entry share a directory's limit on touched records;
+/// * 6 the slot of a session whose client has left may be reassigned, and the session lives until then; versions set how long
+///   the slot is protected;
 /// * 7 trusts have restrictions and signing keys, sessions of private versions have owners, workers have keys, the
 ///   cluster has an incarnation, versions have a grace period and an interface, a restarted sidecar takes over its worker,
 ///   functions have aliases, sessions have names, and there are session tokens;
@@ -38,8 +37,8 @@ pub const ISOLATION_FORMAT: u16 = 8;
 /// The first entry format with the access control that is listed for 7 above.
 pub const ACCESS_FORMAT: u16 = 7;
 
-/// Maximum number of a worker's slots (contract K-SLOT-1): the catalog refuses versions with more, the directories
-/// refuse such workers.
+/// Maximum number of slots per worker (contract K-SLOT-1). The catalog rejects versions with more, and directories reject such
+/// workers.
 pub const SLOTS_MAX: u32 = 16_384;
 
 pub use pontoon_proto::connect::GRACE_DEFAULT;
@@ -50,11 +49,11 @@ pub const GRACE_MIN: Duration = Duration::from_secs(5);
 /// The longest grace period. A dead machine's sessions, and the buffers of its streams, are kept that long.
 pub const GRACE_MAX: Duration = Duration::from_secs(3_600);
 
-/// The replicated state clock, in milliseconds since the group was born.
+/// The replicated state clock, in milliseconds since the group was created.
 ///
-/// It is data, not a wall clock: a leader stamps each entry with the clock as it found it at its
-/// election plus the monotonic time it has led since, and no entry moves it by more than
-/// [`Clock::STEP_MAX`]. So it stands still while nobody leads, and a clock jump means nothing.
+/// It is not a wall clock. A leader stamps each entry with the clock's value at its election plus the monotonic time since, and
+/// no entry advances it by more than [`Clock::STEP_MAX`]. So it stops while there is no leader, and jumps of the system clock
+/// don't affect it.
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, serde::Deserialize,
 )]
@@ -65,17 +64,17 @@ impl Clock {
     /// The furthest that one entry may move the clock.
     pub const STEP_MAX: Duration = Duration::from_secs(2);
 
-    /// The clock this much later.
+    /// This time plus `span`.
     pub fn after(self, span: Duration) -> Clock {
         Clock(self.0.saturating_add(span.as_millis() as u64))
     }
 
-    /// How long ago `earlier` was; zero when it is still to come.
+    /// The time elapsed since `earlier`; zero if that is in the future.
     pub fn since(self, earlier: Clock) -> Duration {
         Duration::from_millis(self.0.saturating_sub(earlier.0))
     }
 
-    /// The clock that an entry with this stamp leaves behind: never back, never too far ahead.
+    /// The clock after applying an entry with this timestamp. It never goes back, and advances by one step at most.
     pub fn advanced_to(self, stamp: Clock) -> Clock {
         Clock(stamp.0.clamp(self.0, self.after(Self::STEP_MAX).0))
     }
@@ -88,9 +87,9 @@ impl Clock {
 pub trait Machine: Clone + Debug + Send + Sync + Serialize + DeserializeOwned + 'static {
     /// What is proposed. Variants are only ever appended: the codec is positional.
     type Command: Clone + Debug + Send + Sync + Serialize + DeserializeOwned + 'static;
-    /// What the proposer is told.
+    /// The result that is returned to the proposer.
     type Reply: Clone + Debug + Send + Sync + Serialize + DeserializeOwned + 'static;
-    /// A hint for nodes that something changed. Replay emits none that are acted on.
+    /// A hint to nodes that something changed. Effects of replayed entries are not acted on.
     type Effect: Clone + Debug + Send + Sync + 'static;
 
     /// The first byte of this machine's records, so that a directory's never decodes as a catalog's.
@@ -99,8 +98,8 @@ pub trait Machine: Clone + Debug + Send + Sync + Serialize + DeserializeOwned + 
     /// The state clock as of the last applied entry.
     fn clock(&self) -> Clock;
 
-    /// Says the format of the entry whose commands are applied next: where a newer build means
-    /// something else by the same command, it goes by this.
+    /// Sets the format of the entry that is applied next. It selects the behavior of commands whose meaning changed between
+    /// formats.
     fn set_format(&mut self, _format: u16) {}
 
     /// Applies one command of the entry at `index`, after the clock has moved to `now`.
@@ -114,21 +113,21 @@ pub trait Machine: Clone + Debug + Send + Sync + Serialize + DeserializeOwned + 
         effects: &mut Vec<Self::Effect>,
     ) -> Self::Reply;
 
-    /// When time alone will next change something; the leader proposes [`Machine::tick`] then.
+    /// The next deadline, at which the leader proposes [`Machine::tick`].
     fn next_due(&self) -> Option<Clock>;
 
-    /// The command that lets time act.
+    /// The command that processes expired deadlines.
     fn tick() -> Self::Command;
 
-    /// Checks every invariant; the error names the broken one. Used by tests after each step, and
-    /// by operators through the state hash's verb.
+    /// Checks every invariant; the error names the broken one. Used by tests after each step, and by operators when they
+    /// request the state hash.
     fn check(&self) -> Result<(), String>;
 
     /// The state hash: SHA-256 over the logical records in key order.
     ///
-    /// Two replicas that applied the same log have the same one, whatever their memory layout and
-    /// whether they came by the log or by a snapshot. It walks the whole state (about a second for a
-    /// million sessions), so it is for tests and for operators, not for the apply path.
+    /// Replicas that applied the same log have the same hash, regardless of memory layout and of whether they were restored
+    /// from a snapshot. It walks the whole state (about a second for a million sessions), so it is for tests and operators, not
+    /// for the apply path.
     fn digest(&self) -> [u8; 32] {
         let mut hasher = Sha256::new();
         // Writing into a hasher can't fail, and the records have no unserializable part; should
@@ -138,7 +137,7 @@ pub trait Machine: Clone + Debug + Send + Sync + Serialize + DeserializeOwned + 
     }
 }
 
-/// The value as it comes out of a snapshot.
+/// Round-trips a value through the snapshot encoding.
 #[cfg(test)]
 pub(crate) fn reborn<T: Serialize + DeserializeOwned>(value: &T) -> T {
     let mut bytes = Vec::new();
@@ -146,8 +145,7 @@ pub(crate) fn reborn<T: Serialize + DeserializeOwned>(value: &T) -> T {
     codec::read_state(&bytes[..]).expect("decodes")
 }
 
-/// Every record that differs from this one in one bit of its written form, as far as such a form can
-/// be read.
+/// All decodable records whose encoding differs from this one's in one bit.
 #[cfg(test)]
 pub(crate) fn flipped<T>(record: &T) -> Vec<T>
 where

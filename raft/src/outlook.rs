@@ -1,4 +1,4 @@
-//! What groups outlive once a node was removed, by the places that their voters will have.
+//! Predicts how removing a node changes the fault tolerance of each group.
 
 use crate::autopilot::target;
 use crate::catalog::Catalog;
@@ -6,18 +6,18 @@ use crate::placement::{self, NodeLocation};
 use pontoon_proto::id::{GroupId, NodeId};
 use std::collections::BTreeSet;
 
-/// What the removal of a node does to one group.
+/// The effect of a node's removal on one group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Outlook {
-    /// Which group.
+    /// The group.
     pub group: GroupId,
-    /// How many nodes it can lose while that node is there.
+    /// Number of node failures that the group tolerates before the removal.
     pub before: usize,
-    /// How many it can lose afterwards.
+    /// Number of node failures that it tolerates afterwards.
     pub after: usize,
 }
 
-/// The groups for which a node votes, or would if it were alive, with what they outlive without it.
+/// The outlook of each group in which the node is placed as a voter, or would be if it were alive.
 pub fn without(node: NodeId, catalog: &Catalog) -> Vec<Outlook> {
     let places: Vec<NodeLocation> = catalog
         .members()
@@ -54,7 +54,7 @@ pub fn without(node: NodeId, catalog: &Catalog) -> Vec<Outlook> {
     outlooks
 }
 
-/// How many of so many voters may be lost.
+/// Number of failures that this voter set tolerates.
 fn losses(voters: &BTreeSet<NodeId>) -> usize {
     usize::try_from(placement::failure_tolerance(voters, |_| true)).unwrap_or(0)
 }

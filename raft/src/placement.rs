@@ -1,7 +1,7 @@
-//! Which nodes vote in a group.
+//! Voter placement: chooses the nodes that vote in a Raft group.
 //!
-//! A pure function of what the catalog knows; the autopilot of a group walks towards its answer one
-//! step at a time. Everybody who computes it from the same catalog gets the same answer.
+//! Placement is a pure function of the catalog, so all nodes compute the same result from the same catalog. A group's autopilot
+//! moves the membership towards it one step at a time.
 
 use crate::maps::SortedMap;
 use crate::member::Survive;
@@ -17,33 +17,32 @@ pub const VOTERS_MAX: usize = 5;
 /// A node and its region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct NodeLocation {
-    /// Its number.
+    /// The node's number.
     pub node: NodeId,
-    /// Where it is.
+    /// The node's region.
     pub region: RegionId,
 }
 
-/// The measured round trip to a node; none while it does not answer.
+/// Returns the measured round-trip time to a node; `None` while it is unresponsive.
 pub type Distance = Arc<dyn Fn(NodeId) -> Option<Duration> + Send + Sync>;
 
-/// Who votes and who only learns; both in id order.
+/// The voters and learners of a group, in id order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Placement {
-    /// They vote.
+    /// The nodes that vote.
     pub voters: BTreeSet<NodeId>,
-    /// They keep a replica.
+    /// The nodes that replicate without voting.
     pub learners: BTreeSet<NodeId>,
 }
 
-/// Who should vote in a group.
+/// Computes the desired voters and learners of a group.
 ///
-/// `home` is the region of the group, none for the catalog. `dead` nodes are passed over, as voters
-/// and as learners. `nearest` is the order of the other regions by distance from home; those that it
-/// does not name come last, by number. Within a region the lower ids come first.
+/// `home` is the group's region, `None` for the catalog. `dead` nodes become neither voters nor learners. `nearest` orders the
+/// other regions by distance from home; unlisted ones come last, by number. Within a region, lower ids come first.
 ///
-/// * [`Survive::Zone`]: the largest odd number, at most five, of home nodes. Losing
-///   `(voters - 1) / 2` of them is outlived. With no home node alive nobody is named: the group stays
-///   as it is until its region is back. A catalog has no home, and is placed as below.
+/// * [`Survive::Zone`]: the largest odd number, at most five, of home nodes. This tolerates `(voters - 1) / 2` failures. If no
+///   home node is alive there are no voters, and the group stays unchanged until its region is back. The catalog has no home,
+///   and is placed as below.
 /// * [`Survive::Region`]: the largest odd number `n`, at most five, such that no region holds a
 ///   majority. A region may hold `(n - 1) / 2` voters, so that the others, `(n + 1) / 2`, are a
 ///   majority without it: of 5 at most 2, of 3 at most 1. `n` is possible when the sum over the
@@ -52,7 +51,7 @@ pub struct Placement {
 ///   the rule is that of `Zone` over all nodes, home first. The places are filled home first, then
 ///   region by region in the order of distance.
 ///
-/// An even number of voters outlives no more than one fewer does, and commits more slowly; hence odd.
+/// The count is odd, because an even number of voters tolerates no more failures than one fewer, and commits more slowly.
 pub fn desired(
     home: Option<RegionId>,
     survive: Survive,
@@ -88,22 +87,19 @@ pub fn desired(
     Placement { voters, learners }
 }
 
-/// How many losses a group outlives now: voters may be lost until the living ones are no
-/// majority any more. 0: the next loss stops it; below 0: it has stopped.
+/// Number of further voter failures that a group tolerates. At 0 the next failure loses the quorum; below 0 it is lost.
 ///
-/// A majority of `n` is `n / 2 + 1`, so the answer is `living - (n / 2 + 1)`; for no voters at all
-/// it is -1.
+/// A majority of `n` is `n / 2 + 1`, so the result is `living - (n / 2 + 1)`, and -1 without voters.
 pub fn failure_tolerance<V>(voters: &BTreeSet<V>, lives: impl Fn(&V) -> bool) -> i32 {
     let living = voters.iter().filter(|voter| lives(voter)).count() as i32;
     living - (voters.len() as i32 / 2 + 1)
 }
 
-/// Another order of regions by distance, if the present one is clearly wrong.
+/// Returns a new order of regions by distance, if the current one is clearly wrong.
 ///
-/// `measured` has the round trips of the regions that answer. Two regions change places only when the
-/// one that comes later is nearer by more than a fifth and by more than 2 ms: what is nearly equal
-/// would flip with every measurement, and each flip would move voters (H-30). Regions that don't
-/// answer keep their places; new ones come where their distance puts them.
+/// `measured` has the round-trip times of the reachable regions. Two regions swap only if the later one is nearer by more than
+/// 20% and by more than 2 ms. Otherwise nearly equal distances would flip with every measurement, and each flip would move
+/// voters (H-30). Unreachable regions keep their positions; new ones are inserted by distance.
 pub(crate) fn reorder(
     present: &[RegionId],
     measured: &SortedMap<RegionId, Duration>,
@@ -114,7 +110,7 @@ pub(crate) fn reorder(
     };
     let mut order: Vec<RegionId> = present.to_vec();
     order.extend(measured.keys().filter(|region| !present.contains(region)));
-    // Insertion by clear wins only: stable, and the same from the same measurements.
+    // An insertion sort that swaps only on clear differences, so it is stable and deterministic.
     for end in 1..order.len() {
         let mut at = end;
         while at > 0 && clearly(order[at], order[at - 1]) {
@@ -127,7 +123,7 @@ pub(crate) fn reorder(
     (moved || order.len() > present.len() && !sorted).then_some(order)
 }
 
-/// Home is 0, the others as `nearest` has them, unknown ones last.
+/// A region's sort key: home is 0, then the order of `nearest`, then unlisted regions.
 fn rank(home: Option<RegionId>, nearest: &[RegionId], region: RegionId) -> usize {
     if home == Some(region) {
         return 0;
@@ -136,7 +132,7 @@ fn rank(home: Option<RegionId>, nearest: &[RegionId], region: RegionId) -> usize
     known.map_or(usize::MAX, |place| place + 1)
 }
 
-/// The largest odd number that is neither above this nor above five; 0 for none.
+/// The largest odd number up to `available` and up to five; 0 if there is none.
 fn odd(available: usize) -> usize {
     match available.min(VOTERS_MAX) {
         even if even % 2 == 0 => even.saturating_sub(1),
@@ -144,7 +140,7 @@ fn odd(available: usize) -> usize {
     }
 }
 
-/// Voters from regions in this order, no region with a majority when that is possible.
+/// Picks voters from the regions in order, giving no region a majority if possible.
 fn across(regions: &[Vec<NodeId>]) -> BTreeSet<NodeId> {
     let all: usize = regions.iter().map(Vec::len).sum();
     let holds = |n: &usize| {
@@ -212,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn five_voters_are_spread_two_two_one_with_home_first_and_the_near_before_the_far() {
+    fn five_voters_are_spread_two_two_one_by_distance_from_home() {
         let regions = [(1, 3), (2, 3), (3, 3)];
         assert_eq!(
             voters(Some(2), Survive::Region, &regions, &[3, 1]),
@@ -242,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn two_regions_cannot_outlive_either_so_all_nodes_count_alike() {
+    fn two_regions_are_placed_as_one_pool() {
         assert_eq!(
             voters(Some(2), Survive::Region, &[(1, 2), (2, 2)], &[1]),
             [1, 3, 4]
@@ -250,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn tolerance_counts_the_losses_that_are_left() {
+    fn failure_tolerance_counts_remaining_failures() {
         let left = |voters: u32, living: u32| {
             failure_tolerance(&(1..=voters).collect(), |voter| *voter <= living)
         };
@@ -286,7 +282,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn placements_keep_their_promises(
+        fn placement_invariants_hold(
             counts in proptest::collection::vec(0u32..6, 0..6),
             home in proptest::option::of(1u16..7),
             zone in any::<bool>(),

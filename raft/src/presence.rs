@@ -1,5 +1,5 @@
-//! A node's part in one directory: saying that it lives, noticing that it was given up, and, at the
-//! leader, giving up those that are silent.
+//! Node liveness in a directory. Each node announces its boot epoch, and starts a new one if it was declared lost. The leader
+//! declares unresponsive nodes lost.
 
 use crate::boots::Boots;
 use crate::directory::Directory;
@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Timeout of a proposal, which is then made again.
+/// Timeout of a proposal, after which it is retried.
 const WITHIN: Duration = Duration::from_secs(5);
 
 /// Pause after a proposal that failed.
@@ -21,13 +21,13 @@ const RETRY: Duration = Duration::from_millis(200);
 /// Interval at which a node checks whether the region was removed.
 const GONE_LOOK: Duration = Duration::from_secs(10);
 
-/// Interval at which the leader looks for silent nodes.
+/// Interval at which the leader checks for unresponsive nodes.
 pub(crate) const LOOK: Duration = Duration::from_millis(500);
 
-/// A leader that did not run for this long hears only now what it missed: its list of who was heard starts anew.
+/// If the leader was paused for this long, its heartbeat times are stale and are reset.
 const PAUSED: Duration = Duration::from_secs(2);
 
-/// Keeps this node's present boot alive in a directory, for as long as the process lives.
+/// Keeps this node's current boot epoch registered in a directory, until the group stops.
 pub(crate) async fn announce_boots(group: Group<Directory>, boots: Arc<Boots>) {
     let mut changed = group.changed();
     let mut present = boots.watch();
@@ -42,7 +42,7 @@ pub(crate) async fn announce_boots(group: Group<Directory>, boots: Arc<Boots>) {
             continue;
         }
         loop {
-            // Another incarnation may not know of this boot.
+            // A new generation of the group may not know this boot epoch.
             if group.generation() != generation {
                 break;
             }
@@ -64,7 +64,7 @@ pub(crate) async fn announce_boots(group: Group<Directory>, boots: Arc<Boots>) {
     }
 }
 
-/// Proposes `NodeUp` until it stands; false when another boot must be announced.
+/// Proposes `NodeUp` until it is accepted. Returns false if the boot epoch changes or the group stops first.
 async fn announce(group: &Group<Directory>, boots: &Boots, at: NodeBoot) -> bool {
     while boots.at() == at && !group.is_stopped() {
         match group
@@ -80,11 +80,11 @@ async fn announce(group: &Group<Directory>, boots: &Boots, at: NodeBoot) -> bool
     false
 }
 
-/// Gives up silent nodes, while this node leads.
+/// Declares unresponsive nodes lost while this node is the leader.
 pub(crate) struct Watch {
     looked: Instant,
-    /// Nodes that were given up and have not been heard of since; with the life in which each came back, and since
-    /// when that is known.
+    /// Nodes that were declared lost and have sent no heartbeat since. If one has returned, the value is its new boot epoch and
+    /// the time when that was first seen.
     lost: SortedMap<NodeId, Option<(NodeBoot, Instant)>>,
 }
 
@@ -96,7 +96,7 @@ impl Watch {
         }
     }
 
-    /// Looks once.
+    /// Runs one check.
     pub(crate) async fn look(
         &mut self,
         group: &Group<Directory>,
@@ -108,7 +108,7 @@ impl Watch {
             group.core().forget_heard();
         }
         self.looked = now;
-        // Without a quorum nobody can be told from a node that is merely on the other side.
+        // Without a quorum, a dead node is indistinguishable from one on the other side of a partition.
         if !group.leads() || !group.connected() {
             return;
         }
@@ -130,8 +130,8 @@ impl Watch {
         }
     }
 
-    /// Whether a silent node that was given up has only just begun this life: what it proposes can be here before its
-    /// beat is, and its silence was that of the life before.
+    /// Whether a node that was declared lost has only just returned with boot epoch `at`. Its proposals can arrive before its
+    /// first heartbeat, and the missed heartbeats were those of the previous epoch.
     fn is_back(&mut self, at: NodeBoot, now: Instant, lost_after: Duration) -> bool {
         let Some(back) = self.lost.get_mut(&at.node) else {
             return false;
@@ -142,7 +142,7 @@ impl Watch {
     }
 }
 
-/// A life of a node in which it still has something in a directory.
+/// A live boot epoch of the node that still has an attached worker, an entered session or a queued open in the directory.
 fn stake(directory: &Directory, node: NodeId) -> Option<NodeBoot> {
     let attached = directory.attached_at(node).find_map(|worker| {
         let worker = directory.worker(worker)?;
@@ -179,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn h_10_a_node_that_was_given_up_and_is_back_is_not_given_up_for_its_old_silence() {
+    fn h_10_returned_node_is_not_declared_lost_for_old_missed_heartbeats() {
         const AFTER: Duration = Duration::from_secs(5);
         let life = |boot| NodeBoot {
             node: NodeId(4),

@@ -1,4 +1,4 @@
-//! Common moments at which an idle process wakes, for loops that only look around: a wake costs more than what most of them do.
+//! Aligns the timers of polling loops to shared wake-up times. In an idle process, waking up costs more than most loops' work.
 
 use pontoon_host::clock::{self, Instant};
 use std::sync::OnceLock;
@@ -6,19 +6,19 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Interval, MissedTickBehavior};
 
-/// Milliseconds between two moments at which an idle process wakes. Tokio keeps timers in slots of 64 ms: it wakes when the slot
-/// of one begins, and again when that one is due. At a multiple of 64 ms, both are one wake.
+/// Milliseconds between shared wake-ups. Tokio keeps timers in slots of 64 ms, and wakes both when a timer's slot begins and
+/// when the timer is due. At a multiple of 64 ms, the two coincide.
 const APART: u64 = 128;
 
-/// The first of the moments.
+/// The origin of the shared wake-up times.
 static FIRST: OnceLock<Instant> = OnceLock::new();
 
-/// Makes this the first common moment. Called just before tokio's runtime starts, whose timers count from there.
+/// Sets the origin of the wake-up times. Call just before tokio's runtime starts, since its timers count from then.
 pub fn begin() {
     FIRST.get_or_init(clock::now);
 }
 
-/// The first common moment once this time is over; in a simulated process, the moment in which it is.
+/// The first shared wake-up that is at least `after` from now. A simulated process gets exactly `after`.
 pub fn next(after: Duration) -> Instant {
     let at = clock::now() + after;
     if pontoon_host::is_simulated() {
@@ -28,19 +28,20 @@ pub fn next(after: Duration) -> Instant {
     at + until_next(since, APART)
 }
 
-/// How long it is from this time until the next multiple of so many milliseconds.
+/// The time from `since` to the next multiple of `apart` milliseconds.
 fn until_next(since: Duration, apart: u64) -> Duration {
     let apart = u128::from(apart) * 1_000_000;
     let after = since.as_nanos() % apart;
     Duration::from_nanos(((apart - after) % apart) as u64)
 }
 
-/// Waits for this long, and then until the next common moment.
+/// Waits for `span`, and then until the next shared wake-up.
 pub async fn pause(span: Duration) {
     tokio::time::sleep_until(next(span)).await;
 }
 
-/// Ticks at common moments, at least this far apart, for a loop that has other things to wait for. The first one comes at once.
+/// An interval that ticks at shared wake-ups, at least `every` apart, for loops that also wait for other events. The first tick
+/// is at the next wake-up.
 pub fn ticks(every: Duration) -> Interval {
     let every = every + until_next(every, APART);
     let mut ticks = tokio::time::interval_at(next(Duration::ZERO), every);
@@ -48,7 +49,7 @@ pub fn ticks(every: Duration) -> Interval {
     ticks
 }
 
-/// Sets a flag, and wakes those who watch it only if it changes.
+/// Sets a flag, and notifies its watchers only if it changes.
 pub(crate) fn set(flag: &watch::Sender<bool>, value: bool) {
     flag.send_if_modified(|now| std::mem::replace(now, value) != value);
 }
@@ -72,7 +73,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn ticks_stay_at_common_moments() {
+    async fn tick_period_is_rounded_up_to_shared_wakeups() {
         let ticks = ticks(Duration::from_millis(100));
         assert_eq!(ticks.period(), Duration::from_millis(128));
     }

@@ -1,4 +1,4 @@
-//! The record of a data folder's owner, as it lies in the file `identity`.
+//! The format of the file `identity`, which records the owner of a data directory.
 
 use crate::codec::{self, Role};
 use crate::maps::SortedMap;
@@ -11,7 +11,7 @@ use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::Path;
 
-/// Whose it is, and what it has.
+/// The identity record: the data directory's owner and its replicas.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Stored {
     pub(super) cluster: [u8; 16],
@@ -22,18 +22,18 @@ pub(super) struct Stored {
     /// 0 while fresh.
     pub(super) life: u32,
     pub(super) boot: u64,
-    /// The folders that were met under the first members' names.
+    /// The first data directory id that was seen for each initial member.
     pub(super) greeted: SortedMap<NodeId, FolderId>,
-    /// What this folder has of each group, by number.
+    /// The replica of each group, by group number.
     pub(super) groups: SortedMap<u16, Replica>,
-    /// The join tokens with which it was opened last, hashed: where nodes have no TLS, whoever can show one is taken for a
-    /// node. None while that is the one that gave the cluster its id. They are a record of their own behind this one.
+    /// Hashes of the join tokens with which it was last opened. They are hashed because, without TLS, a token is enough to pass
+    /// for a node. Empty while the token is the one that gave the cluster its id. Stored as a second record after this one.
     #[serde(skip)]
     pub(super) join_tokens: Vec<[u8; 16]>,
 }
 
 impl Stored {
-    /// Whether one of these join tokens is of this folder's cluster.
+    /// Whether one of these join tokens belongs to this data directory's cluster.
     pub(super) fn knows(&self, tokens: &JoinTokens) -> bool {
         tokens.iter().any(|token| match &self.join_tokens[..] {
             [] => token == self.cluster,
@@ -41,7 +41,7 @@ impl Stored {
         })
     }
 
-    /// From now on the folder knows these, and no others.
+    /// Replaces the known join tokens.
     pub(super) fn learn(&mut self, tokens: &JoinTokens) {
         self.join_tokens = match *tokens == self.cluster.into() {
             true => Vec::new(),
@@ -50,18 +50,18 @@ impl Stored {
     }
 }
 
-/// What a folder has of one group.
+/// The record of a data directory's replica of one group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replica {
-    /// The incarnation that its log is of.
+    /// The generation that its log belongs to.
     pub generation: u64,
-    /// How often the log was found damaged or missing and begun anew.
+    /// Number of times that the log was wiped or found missing.
     pub damages: u32,
-    /// Whether anything was ever in it: then an empty log is a lost one.
+    /// Whether the log ever had data. If so, an empty log means data loss.
     pub holds: bool,
 }
 
-/// Reads the file's bytes.
+/// Decodes the contents of the file.
 pub(super) fn read(file: &Bytes) -> Result<Stored, codec::Corrupt> {
     let len = codec::HEADER + codec::Header::read(file)?.len;
     let (mut record, mut tokens) = (file.clone(), Bytes::new());

@@ -1,4 +1,4 @@
-//! Sets of ids, by owner and rank.
+//! A persistent set of ids, grouped by owner and ordered by rank.
 
 use super::dense;
 use crate::machine::Clock;
@@ -8,7 +8,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::marker::PhantomData;
 use uuid::Uuid;
 
-/// Items of type `I` by their owners, those of an owner in the order of their ranks. A clone costs nothing.
+/// Items of type `I`, sorted by owner and then by rank. Clones are cheap.
 ///
 /// Inside, ids are UUIDs and ranks are numbers, whatever their types, so that all such sets share their code.
 #[derive(Clone, Debug, PartialEq)]
@@ -39,7 +39,7 @@ macro_rules! ids {
 
 ids!(FunctionId, RequestId, TenantId, VersionId, WorkerId);
 
-/// What orders the items of an owner; `()` leaves that to their ids.
+/// The sort key of an owner's items. With `()` they are sorted by id.
 pub(crate) trait Rank: Copy {
     fn of(number: u64) -> Self;
     fn number(self) -> u64;
@@ -138,7 +138,7 @@ impl<O: Id, R: Rank, I: Id> FromIterator<(O, R, I)> for ByOwner<O, R, I> {
     }
 }
 
-/// As pairs of ids, in order.
+/// Serializes as (owner, item) pairs, in order.
 impl<O, I> Serialize for ByOwner<O, (), I> {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         to.collect_seq(self.items.iter().map(|(owner, _, item)| (owner, item)))

@@ -1,11 +1,10 @@
-//! Persistent maps from sorted items, with full nodes.
+//! Builds persistent maps from sorted items, with densely filled tree nodes.
 //!
-//! A node of the trees has room for 16 items, and a full one splits in halves. Keys that rise, as they
-//! do when a snapshot is read or an index is built, therefore leave every node but the last half
-//! empty. Here five of eight items are inserted first, and make nodes of 8; the other three fall
-//! between them and fill the nodes to 13. That is 80 %: a node takes another 3 items before it splits,
-//! so that the memory of a restored directory does not jump with the first opens. Trees that grow
-//! in no order are 69 % full in the long run (ln 2).
+//! A tree node has room for 16 items, and a full one splits in halves. Ascending keys, as in a snapshot or a rebuilt index,
+//! therefore leave every node but the last half empty. Here five of every eight items are inserted first, which gives nodes of
+//! 8 items. The other three fall between them, and fill the nodes to 13 items (about 80%). Each node then takes another 3 items
+//! before it splits, so the memory of a restored directory does not jump with the first opens. For comparison, trees with
+//! random inserts tend to be 69% full (ln 2).
 
 use imbl::{OrdMap, OrdSet};
 
@@ -13,12 +12,12 @@ use imbl::{OrdMap, OrdSet};
 /// a window are filled unevenly, one in three hundred.
 const WINDOW: usize = 4096;
 
-/// Whether the item at this place is inserted in the first pass.
+/// Whether the item at this position is inserted in the first pass.
 fn first(place: usize) -> bool {
     matches!(place % 8, 0 | 2 | 4 | 5 | 7)
 }
 
-/// Takes items one by one, in key order.
+/// Builds a map from items that are pushed in key order.
 pub(crate) struct Builder<K: Ord + Clone, V: Clone> {
     map: OrdMap<K, V>,
     window: Vec<Option<(K, V)>>,
@@ -58,7 +57,7 @@ impl<K: Ord + Clone, V: Clone> Builder<K, V> {
     }
 }
 
-/// The set of these items, in whatever order they come.
+/// Builds a set from items in any order.
 pub(crate) fn set<K: Ord + Clone>(mut items: Vec<K>) -> OrdSet<K> {
     items.sort_unstable();
     let mut set = OrdSet::new();
@@ -79,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_built_is_what_inserting_gives() {
+    fn bulk_build_equals_plain_inserts() {
         for count in [0, 1, 15, 16, 17, 4095, 4096, 4097, 20_000u32] {
             let items: Vec<(u32, u32)> = (0..count).map(|key| (key * 3, key)).collect();
             let mut builder = Builder::new();

@@ -6,8 +6,8 @@ use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Arc;
 
-/// A map for some hundred items, or for more that seldom change: clones share the items, and the next change
-/// after a clone copies all of them.
+/// A copy-on-write map for a few hundred items, or for more that seldom change. The first change after a clone copies all
+/// items.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct SortedMap<K, V>(Arc<Vec<(K, V)>>);
 
@@ -32,7 +32,7 @@ impl<K: Ord + Clone, V: Clone> SortedMap<K, V> {
         Some(&mut self.items()[place].1)
     }
 
-    /// The value of a key, which is put there if it is missing.
+    /// The value of a key, which is inserted if it is missing.
     pub(crate) fn get_or_insert_with(&mut self, key: K, value: impl FnOnce() -> V) -> &mut V {
         let place = match self.find(&key) {
             Ok(place) => place,
@@ -101,7 +101,7 @@ impl<K, V> Default for SortedMap<K, V> {
     }
 }
 
-/// Of two items with one key the later one stays.
+/// A later item replaces an earlier one with the same key.
 impl<K: Ord + Clone, V: Clone> Extend<(K, V)> for SortedMap<K, V> {
     fn extend<T: IntoIterator<Item = (K, V)>>(&mut self, items: T) {
         for (key, value) in items {
@@ -133,7 +133,7 @@ impl<K: Serialize, V: Serialize> Serialize for SortedMap<K, V> {
     }
 }
 
-/// Refuses keys that don't rise: there is one way to write a map.
+/// Rejects keys that are not ascending, so that each map has exactly one encoding.
 impl<'de, K, V> Deserialize<'de> for SortedMap<K, V>
 where
     K: Ord + Deserialize<'de>,
@@ -176,7 +176,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     #[test]
-    fn it_does_and_is_written_as_a_tree_does() {
+    fn behaves_and_serializes_like_a_btree_map() {
         let (mut map, mut tree) = (SortedMap::default(), BTreeMap::new());
         for step in 0..200u32 {
             let key = step * 37 % 64;
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clone_keeps_what_it_has() {
+    fn clone_is_unaffected_by_later_changes() {
         let mut map: SortedMap<u8, u8> = [(2, 0), (1, 0)].into_iter().collect();
         let clone = map.clone();
         map.insert(1, 1);
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_that_do_not_rise_are_refused() {
+    fn unsorted_or_duplicate_keys_are_rejected() {
         for wrong in [[(2u8, 0u8), (1, 0)], [(1, 0), (1, 0)]] {
             let bytes = codec::encode(&wrong.to_vec()).unwrap();
             assert!(codec::decode::<SortedMap<u8, u8>>(&bytes).is_err());
