@@ -1,4 +1,4 @@
-//! A whole cluster's groups in one process: birth, regions, identities, losses.
+//! Tests of all groups of a cluster in one process: bootstrap, regions, identities, and node losses.
 
 use crate::world::nodes::{Nodes, request};
 use crate::world::{LONG, eventually, simulated};
@@ -6,7 +6,7 @@ use pontoon_proto::id::{GroupId, NodeBoot, NodeId, RegionId};
 use pontoon_raft::directory::command::{Command, Open, Reply};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_regions_are_born_and_come_back_from_disk() {
+async fn three_regions_bootstrap_and_recover_from_disk() {
     let mut nodes = Nodes::new(&["us-east", "us-west", "eu-central"]);
     for node in 1..=3 {
         nodes.up(node).await;
@@ -51,7 +51,7 @@ async fn three_regions_are_born_and_come_back_from_disk() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nodes_beyond_the_voters_listen_and_write() {
+async fn learners_can_read_and_propose() {
     simulated(async {
         let mut nodes = Nodes::new(&["a", "a", "b", "b", "c", "c", "c"]);
         for node in 1..=7 {
@@ -74,7 +74,7 @@ async fn nodes_beyond_the_voters_listen_and_write() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn h_8_a_node_that_is_silent_is_given_up_and_comes_back_in_another_boot() {
+async fn h_8_unresponsive_node_is_declared_lost_and_returns_with_a_new_boot_epoch() {
     simulated(async {
         let mut nodes = Nodes::new(&["a", "b", "c"]);
         for node in 1..=3 {
@@ -87,7 +87,7 @@ async fn h_8_a_node_that_is_silent_is_given_up_and_comes_back_in_another_boot() 
         let victim = (1..=3).find(|node| NodeId(*node) != leader).unwrap();
         let at = nodes.running[&victim].at();
         let cluster = nodes.running[&victim].clone();
-        // Something of the victim's to lose: an open that waits for a worker that never comes.
+        // Gives the victim state to lose: a queued open for which there is no worker.
         let group = cluster.region(region).unwrap();
         let open = Command::Open(Open {
             id: request(1, 9),
@@ -131,7 +131,7 @@ async fn h_8_a_node_that_is_silent_is_given_up_and_comes_back_in_another_boot() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn h_2_messages_of_another_cluster_are_refused() {
+async fn h_2_messages_of_another_cluster_are_rejected() {
     let mut nodes = Nodes::new(&["a"]);
     nodes.up(1).await;
     nodes.ready(1).await;

@@ -1,5 +1,4 @@
-//! Checks that the checks work: each planted bug must be caught by the same question that finds
-//! nothing wrong with the real thing.
+//! Tests of the checks themselves: each must pass on the real implementation, and catch a planted bug.
 
 #![expect(
     clippy::unwrap_used,
@@ -19,7 +18,7 @@ fn lost(acknowledged: &[u64], state: &Ledger) -> Vec<u64> {
     acknowledged.iter().filter(lacks).copied().collect()
 }
 
-/// The real thing: acknowledged when the group has answered.
+/// The correct behavior: a write is acknowledged when the group has replied.
 async fn when_answered(group: &Group<Ledger>, id: u64) -> bool {
     let within = Duration::from_millis(500);
     group.propose(write(id), within).await.is_ok()
@@ -32,8 +31,8 @@ async fn when_appended(group: &Group<Ledger>, id: u64) -> bool {
     group.status().last_log > before
 }
 
-/// Writes through a leader that has just been cut off, heals, and returns what is lost. In simulated time: on a busy
-/// machine the leader could give up before it has taken anything.
+/// Writes through a leader that was just partitioned, heals the partition, and returns the lost writes. Uses simulated time: on
+/// a busy machine the leader could step down before it has accepted anything.
 async fn lost_through_an_isolated_leader(eager: bool) -> Vec<u64> {
     World::play(move |world| isolated_leader(eager, world)).await
 }
@@ -57,7 +56,7 @@ async fn isolated_leader(eager: bool, world: World) -> Vec<u64> {
         }
     }
     let other = (1..=3).find(|node| *node != leader).unwrap();
-    // The majority goes on, so that what the old leader has alone can't win.
+    // The majority commits a write, so that the old leader's uncommitted entries can't win.
     assert!(world.group(other).propose(write(100), LONG).await.is_ok());
     world.isolate(leader, false);
     let state = world.group(leader).read(LONG).await.unwrap();
@@ -65,7 +64,7 @@ async fn isolated_leader(eager: bool, world: World) -> Vec<u64> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nothing_that_was_answered_is_lost_by_the_isolation_of_a_leader() {
+async fn leader_isolation_loses_no_acknowledged_write() {
     assert_eq!(lost_through_an_isolated_leader(false).await, []);
 }
 
@@ -74,8 +73,8 @@ async fn a_leader_that_acknowledges_before_commit_is_caught() {
     assert!(!lost_through_an_isolated_leader(true).await.is_empty());
 }
 
-/// Asks a lagging replica for a note that was acknowledged elsewhere, and says whether its answer was a wrong "not found". In
-/// simulated time: on a busy machine another node could lead by then, and reach it.
+/// Reads an acknowledged note from a lagging replica, and returns whether it was wrongly reported missing. Uses simulated time:
+/// on a busy machine another node could become the leader, and reach the replica.
 async fn wrong_absence(stale: bool) -> bool {
     World::play(move |world| lagging_replica(stale, world)).await
 }
@@ -83,7 +82,7 @@ async fn wrong_absence(stale: bool) -> bool {
 async fn lagging_replica(stale: bool, world: World) -> bool {
     let leader = world.leader().await;
     let laggard = (1..=3).find(|node| *node != leader).unwrap();
-    // What the leader sends does not arrive there; what it is asked does.
+    // The laggard receives nothing from the leader, but can still send to it.
     world.net.cut(
         pontoon_proto::id::NodeId(leader),
         pontoon_proto::id::NodeId(laggard),
@@ -110,8 +109,7 @@ async fn a_not_found_from_a_stale_replica_is_caught() {
     assert!(wrong_absence(true).await);
 }
 
-/// Two replicas that applied different things don't have the same hash; the question that operators
-/// and tests ask would see it.
+/// Replicas with different states have different hashes, so operators and tests would see a divergence.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replicas_that_differ_by_one_note_are_caught() {
     use pontoon_raft::machine::Machine;

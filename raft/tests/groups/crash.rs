@@ -1,7 +1,6 @@
-//! A process that is killed without warning, again and again, keeps what it has answered.
+//! Tests that a group keeps its acknowledged writes when its process is repeatedly killed.
 //!
-//! SIGKILL leaves the page cache alone, so this shows the order of things, not the syncs; those are
-//! shown on the simulated disk.
+//! SIGKILL keeps the page cache, so this tests the order of writes, not the syncs. Those are tested on the simulated disk.
 
 use crate::world::ledger::write;
 use crate::world::{LONG, World};
@@ -13,7 +12,7 @@ const FOLDER: &str = "PONTOON_CRASH_FOLDER";
 const FIRST: &str = "PONTOON_CRASH_FIRST";
 
 #[test]
-fn a_group_that_is_killed_again_and_again_keeps_what_it_has_answered() {
+fn repeatedly_killed_group_keeps_acknowledged_writes() {
     let dir = tempfile::tempdir().unwrap();
     let mut answered = Vec::new();
     for round in 0..8 {
@@ -33,7 +32,7 @@ fn a_group_that_is_killed_again_and_again_keeps_what_it_has_answered() {
         let lines = BufReader::new(child.stdout.take().unwrap()).lines();
         let mut seen = 0;
         for line in lines.map_while(Result::ok) {
-            // The harness writes its own words before the first number, on the same line.
+            // The test harness prints its own text before the first number, on the same line.
             let Some(id) = line
                 .rsplit(' ')
                 .next()

@@ -1,7 +1,6 @@
-//! A store that is killed without warning, again and again, keeps the votes and entries that it has
-//! acknowledged, and never takes its own end for damage.
+//! Tests that a repeatedly killed store keeps its acknowledged votes and entries, and never mistakes the crash for damage.
 //!
-//! SIGKILL leaves the page cache alone; what a power loss leaves is in the store's own tests.
+//! SIGKILL keeps the page cache. Power losses are covered by the store's own tests.
 #![expect(
     clippy::unwrap_used,
     reason = "what fails here fails the test, also outside of its own function"
@@ -22,7 +21,7 @@ const FOLDER: &str = "PONTOON_KILL_FOLDER";
 /// How often it is killed.
 const ROUNDS: u64 = 20;
 
-/// Where the child stops by itself: nobody gets there.
+/// A safety limit for the child process, which is killed long before.
 const STEPS_MAX: u64 = 100_000;
 
 fn entry(index: u64, term: u64) -> (u64, Bytes) {
@@ -32,7 +31,7 @@ fn entry(index: u64, term: u64) -> (u64, Bytes) {
     )
 }
 
-/// Of many lengths: some records are cut into several pieces.
+/// A body whose length varies, so that some records are split into several pieces.
 fn body(index: u64, term: u64) -> Vec<u8> {
     let len = if index.is_multiple_of(17) {
         30_000
@@ -100,7 +99,7 @@ async fn a_store_that_is_killed_again_and_again_keeps_its_votes_and_entries() {
         let lines = BufReader::new(child.stdout.take().unwrap()).lines();
         let mut seen = 0;
         for line in lines.map_while(Result::ok) {
-            // The harness writes its own words before the first of ours, on the same line.
+            // The test harness prints its own text before our first output, on the same line.
             let words: Vec<&str> = line.rsplit(' ').take(3).collect();
             let [number, what, "did"] = words[..] else {
                 continue;

@@ -1,4 +1,4 @@
-//! A group with a large directory: whether a snapshot stalls it, and how long it takes to start again.
+//! Measures a group with a large directory: whether a snapshot stalls it, and how long a restart takes.
 //!
 //! `cargo test --release -p pontoon-raft --test groups large -- --ignored --nocapture` does it with a million
 //! sessions.
@@ -27,20 +27,20 @@ const AT: NodeBoot = NodeBoot {
     boot: 1,
 };
 
-/// How many proposals are under way at once.
+/// Number of concurrent proposals.
 const LANES: u64 = 32;
 
-/// The longest that apply may be busy with one command (P-9), CPU time of its thread.
+/// Maximum CPU time for applying one command (P-9).
 const APPLY_MAX: Duration = Duration::from_millis(50);
 
-/// The longest that a node may take until it serves again (P-9).
+/// Maximum time from a restart until the node serves again (P-9).
 const READY_MAX: Duration = Duration::from_secs(10);
 
-/// How much the writing of a snapshot may add to the memory, however large the state: a chunk and its
-/// frame, and the tree nodes that are changed meanwhile.
+/// Maximum extra memory while a snapshot is written, regardless of the state's size: a chunk, its frame, and the tree nodes
+/// that change meanwhile.
 const SNAPSHOT_MEMORY_MAX: u64 = 64 * 1024 * 1024;
 
-/// How long things took: counts by powers of two of microseconds.
+/// A histogram of durations, with buckets by powers of two of microseconds.
 #[derive(Default)]
 struct Histogram {
     counts: [u64; 32],
@@ -71,11 +71,10 @@ impl Histogram {
     }
 }
 
-/// How long each command took since this was last taken, waits for a core included.
+/// The wall-clock time of each applied command, including waits for a CPU.
 static APPLIED: Mutex<Option<Histogram>> = Mutex::new(None);
 
-/// The same in CPU time, which the kernel counts up at ticks of some milliseconds: of use for the
-/// longest ones only.
+/// The same in CPU time. The kernel updates that every few milliseconds, so only the longest are meaningful.
 static COMPUTED: Mutex<Option<Histogram>> = Mutex::new(None);
 
 /// A directory that measures its commands.
@@ -124,7 +123,7 @@ fn busy() -> u64 {
     stat.split(' ').next().unwrap().parse().unwrap()
 }
 
-/// Bytes of this process in memory.
+/// The resident bytes of this process.
 fn resident() -> u64 {
     let statm = std::fs::read_to_string("/proc/self/statm").unwrap();
     statm.split(' ').nth(1).unwrap().parse::<u64>().unwrap() * 4096
@@ -138,7 +137,7 @@ fn instant() -> Instant {
     Instant::now()
 }
 
-/// Ids in no order, as minted ones are.
+/// Scattered ids, like real ones.
 fn session(number: u64) -> RequestId {
     let mut random = [0; 16];
     random[..8].copy_from_slice(&number.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes());
@@ -146,7 +145,7 @@ fn session(number: u64) -> RequestId {
     RequestId::mint(RegionId(1), random)
 }
 
-/// A directory with so many bound sessions, on workers of 1,000 slots.
+/// A directory with `count` bound sessions, on workers of 1,000 slots.
 fn filled(count: u64) -> Directory {
     let mut state = Directory::new(RegionId(1));
     let mut index = 0;
@@ -216,8 +215,8 @@ impl Node {
         self.store.close().await;
     }
 
-    /// Keeps [`LANES`] proposals under way until told to stop or so many were answered: sessions are
-    /// left and entered again. How long the answers took, and how many there were.
+    /// Keeps [`LANES`] proposals of `Leave` in flight, until `stop` is set or `at_most` have completed. Returns their latencies
+    /// and their number.
     async fn busy(
         &self,
         sessions: u64,
@@ -256,7 +255,7 @@ impl Node {
     }
 }
 
-/// Takes a snapshot while sessions change, and starts again from it and from what came after.
+/// Takes a snapshot while sessions change, and restarts from it and the later entries.
 async fn lives_through_a_snapshot_and_a_restart(count: u64) {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start(dir.path(), filled(count)).await;
@@ -328,7 +327,7 @@ async fn lives_through_a_snapshot_and_a_restart(count: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn p_9_a_snapshot_stalls_nobody_and_a_restart_takes_seconds() {
+async fn p_9_snapshot_does_not_stall_apply_and_restart_takes_seconds() {
     lives_through_a_snapshot_and_a_restart(50_000).await;
 }
 

@@ -1,9 +1,8 @@
-//! Groups with real or simulated storage, several nodes in one process.
+//! Integration tests of Raft groups, with several nodes in one process and real or simulated storage.
 //!
-//! [`promises`] is what a group keeps, [`cluster`] what the groups of a cluster do together, [`membership`] who takes
-//! part, [`succession`] who leads next, [`catch_up`] how a lagging follower recovers; [`crash`] and [`kill`] end processes
-//! without warning, and [`controls`] show that the checks catch planted defects. [`large`], [`purge`], [`rate`] and
-//! [`slots`] measure.
+//! [`promises`] tests one group's guarantees, [`cluster`] all groups of a cluster, [`membership`] membership changes,
+//! [`succession`] fast failover, and [`catch_up`] lagging followers. [`crash`] and [`kill`] kill processes, and [`controls`]
+//! shows that the checks catch planted bugs. [`large`], [`purge`], [`rate`] and [`slots`] are measurements.
 
 #[path = "../world/mod.rs"]
 mod world;

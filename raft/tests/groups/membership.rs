@@ -1,4 +1,4 @@
-//! Memberships that change while a cluster works: nodes join, leave, die, lose their disks.
+//! Tests of membership changes in a running cluster: nodes join, leave, die, and lose their disks.
 #![expect(clippy::unwrap_used, reason = "a test whose setup fails has failed")]
 
 use crate::world::nodes::{Nodes, group_id};
@@ -26,14 +26,14 @@ async fn s_8_a_voter_that_lost_its_disk_comes_back_as_another_member_and_votes_a
         let new = nodes.group(3, 1).member();
         assert!(new > old && node_of(new) == NodeId(3), "{old} {new}");
         assert!(nodes.running[&3].at().boot > boot);
-        // Its node is among the voters all the time: by the member that is lost, then by the new one.
+        // The node is listed as a voter throughout: first as the lost member, then as the new one.
         eventually("the new member votes", || async {
             nodes.group(3, 1).needs_me().then_some(())
         })
         .await;
         nodes.voters(1, &[1, 2, 3]).await;
         nodes.finds(before).await;
-        // The new member counts: with another one gone it makes the majority.
+        // The new member's vote counts: with another node down, it completes the majority.
         nodes.down(2).await;
         let after = nodes.mark(1, 1, 2).await;
         nodes.finds(after).await;
@@ -48,7 +48,7 @@ async fn h_33_a_replica_with_a_damaged_log_does_not_vote_and_comes_back_as_anoth
     let old = nodes.group(3, 1).member();
     let others = nodes.group(3, 2).member();
     nodes.down(3).await;
-    // The side file says that more was durable than the engine gives back.
+    // The slot file records more durable data than the engine has.
     std::fs::remove_dir_all(nodes.folder(3).join("snapshots/group-1")).ok();
     damage(&nodes.folder(3));
     nodes.tolerates(1, 0).await;
@@ -62,13 +62,13 @@ async fn h_33_a_replica_with_a_damaged_log_does_not_vote_and_comes_back_as_anoth
     nodes.equal(1).await;
 }
 
-/// Loses the log engine's files, and with them everything that the identity says is there.
+/// Deletes the log engine's files, although the identity records that they have data.
 fn damage(folder: &std::path::Path) {
     std::fs::remove_dir_all(folder.join("log")).unwrap();
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_new_node_listens_and_a_dead_ones_place_is_given_to_it() {
+async fn new_node_is_a_learner_until_it_replaces_a_dead_voter() {
     simulated(async {
         let mut nodes = Nodes::new(&THREE);
         nodes.dead_after = Duration::from_secs(4);
@@ -87,7 +87,7 @@ async fn a_new_node_listens_and_a_dead_ones_place_is_given_to_it() {
             audit.iter().any(|what| what == "mark node node-3 dead"),
             "{audit:?}"
         );
-        // Heard again, it listens, and by placement the lower number votes.
+        // Once it responds again it becomes a learner, and then a voter, because placement prefers the lower number.
         nodes.up(3).await;
         nodes.voters(1, &[1, 2, 3]).await;
         let after = nodes.mark(4, 1, 2).await;
@@ -98,7 +98,7 @@ async fn a_new_node_listens_and_a_dead_ones_place_is_given_to_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_of_a_new_region_brings_the_region_with_it_and_its_group_grows() {
+async fn node_of_a_new_region_creates_its_group() {
     simulated(async {
         let mut nodes = Nodes::start(&THREE).await;
         nodes.join("d-1", "d").await;
@@ -233,7 +233,7 @@ async fn h_28_survival_changes_while_opens_run_and_nothing_is_lost() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn s_3_a_learner_three_heartbeats_away_keeps_up_and_disturbs_nobody() {
+async fn s_3_distant_learner_keeps_up_without_slowing_writes() {
     simulated(async {
         let mut nodes = Nodes::new(&["a", "a", "a", "b"]);
         nodes.survive = Survive::Zone;
@@ -265,7 +265,7 @@ async fn s_3_a_learner_three_heartbeats_away_keeps_up_and_disturbs_nobody() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn h_23_a_recovered_region_refuses_its_old_side_for_good() {
+async fn h_23_recovered_region_permanently_rejects_its_old_generation() {
     simulated(async {
         let mut nodes = Nodes::new(&["a", "a", "a", "b", "c"]);
         nodes.survive = Survive::Zone;
@@ -277,7 +277,7 @@ async fn h_23_a_recovered_region_refuses_its_old_side_for_good() {
         .await;
         let kept = nodes.mark(1, 1, 1).await;
         nodes.finds(kept).await;
-        // Region a is cut off, and alive: its own side goes on.
+        // Region a is partitioned but alive, so its side keeps committing.
         let cut = |cut| {
             for (inside, outside) in (1..=3).flat_map(|inside| [(inside, 4), (inside, 5)]) {
                 nodes.net.cut(NodeId(inside), NodeId(outside), cut);
@@ -322,7 +322,7 @@ async fn h_23_a_recovered_region_refuses_its_old_side_for_good() {
             .unwrap();
         assert!(state.ended(lost).is_none(), "its loss was accepted");
         nodes.equal(1).await;
-        // What still speaks of the old incarnation is refused.
+        // Messages of the old generation are rejected.
         let envelope = pontoon_proto::peer::Envelope {
             cluster: crate::world::CLUSTER.to_vec().into(),
             group: u32::from(group_id(1).number()),
@@ -344,7 +344,7 @@ async fn h_23_a_recovered_region_refuses_its_old_side_for_good() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_that_was_removed_while_it_slept_hears_that_nobody_counts_on_its_vote() {
+async fn node_removed_while_down_learns_that_it_has_no_vote() {
     simulated(async {
         let mut nodes = Nodes::start(&THREE).await;
         nodes.voters(1, &[1, 2, 3]).await;
@@ -361,7 +361,7 @@ async fn a_node_that_was_removed_while_it_slept_hears_that_nobody_counts_on_its_
             (!learners.contains(&NodeId(3))).then_some(())
         })
         .await;
-        // Nothing is sent to it any more: its own replica goes on believing that it votes.
+        // It receives no more entries, so its own replica still lists it as a voter.
         nodes.up(3).await;
         eventually("it hears it from the leader", || async {
             let group = nodes.running[&3].region(RegionId(1))?;
@@ -374,7 +374,7 @@ async fn a_node_that_was_removed_while_it_slept_hears_that_nobody_counts_on_its_
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_a_removed_node_had_in_a_directory_is_given_up_too() {
+async fn removed_nodes_attachments_are_cleaned_up() {
     simulated(async {
         let mut nodes = Nodes::start(&THREE).await;
         let worker = WorkerId::from_random([7; 16]);

@@ -1,4 +1,4 @@
-//! What a group promises, on three nodes: with real storage, or on simulated time where a test waits.
+//! Tests of a group's guarantees on three nodes, with real storage or, if a test waits, in simulated time.
 
 use crate::world::ledger::{Command, Ledger, write};
 use crate::world::{CLUSTER, GROUP, LONG, World, eventually, simulated};
@@ -17,7 +17,7 @@ use std::time::Duration;
 const EVERY: u64 = 100_000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_any_node_writes_every_node_reads_at_once() {
+async fn every_node_reads_a_write_of_any_node_immediately() {
     let world = World::start(3, EVERY).await;
     for (id, (node, group)) in world.groups().enumerate() {
         let id = id as u64;
@@ -43,13 +43,13 @@ async fn a_repeated_command_is_applied_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn commands_that_wait_at_a_follower_travel_together_and_each_has_its_own_answer() {
+async fn follower_batches_forwarded_commands_and_each_gets_its_reply() {
     let world = World::start(3, EVERY).await;
     let leader = world.leader().await;
     let (_, follower) = world.groups().find(|(node, _)| *node != leader).unwrap();
     follower.propose(write(10_000), LONG).await.unwrap();
     let mut messages = Vec::new();
-    // On a busy machine an election may fall into one of the rounds, and its repetitions count.
+    // On a busy machine an election may hit one of the rounds, and its retries are counted too.
     for round in 0..3 {
         let ids = round * 500..(round + 1) * 500;
         let before = world.net.forwarded();
@@ -94,7 +94,7 @@ async fn only_a_caller_that_is_no_node_may_propose_through_any_node() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_group_goes_on_without_its_leader_and_the_leader_comes_back() {
+async fn group_fails_over_and_the_old_leader_rejoins() {
     let mut world = World::start(3, EVERY).await;
     let mut id = 0;
     for _ in 0..2 {
@@ -124,7 +124,7 @@ async fn the_group_goes_on_without_its_leader_and_the_leader_comes_back() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_proposal_under_way_survives_the_death_of_the_leader() {
+async fn proposal_in_flight_survives_the_leaders_death() {
     simulated(async {
         let mut world = World::start(3, EVERY).await;
         let leader = world.leader().await;
@@ -148,7 +148,7 @@ async fn a_proposal_under_way_survives_the_death_of_the_leader() {
             world.down(leader).await;
         };
         futures::join!(writing, killing);
-        // The leader answers, and may be ahead of this replica.
+        // The reply comes from the leader, which may be ahead of this replica.
         eventually("all notes", || async {
             (watched.state().notes.len() == 200).then_some(())
         })
@@ -158,16 +158,15 @@ async fn a_proposal_under_way_survives_the_death_of_the_leader() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn s_2_old_answers_that_arrive_late_confirm_no_leader_that_was_followed_by_another() {
-    // In simulated time: on a busy machine the old leader could give up waiting for the answers, or leading, before
-    // another is elected.
+async fn s_2_delayed_responses_do_not_confirm_a_deposed_leader() {
+    // Uses simulated time: on a busy machine the old leader could time out or step down before another is elected.
     let seen = World::play(seen_by_a_leader_whose_answers_are_late).await;
     let seen = seen.expect("late answers arrive while the old leader still leads");
     assert_eq!(seen, Err(Unavailable), "another one leads, and wrote");
 }
 
-/// Whether a leader that was cut off sees what the next one wrote, when answers from before arrive while it reads.
-/// None when it came to nothing of the kind.
+/// Whether a partitioned leader's read sees its successor's write, if delayed responses from before the partition arrive during
+/// the read. `None` if the scenario did not come about.
 async fn seen_by_a_leader_whose_answers_are_late(
     world: World,
 ) -> Option<Result<bool, Unavailable>> {
@@ -176,7 +175,7 @@ async fn seen_by_a_leader_whose_answers_are_late(
     let others: Vec<u32> = (1..=3).filter(|node| *node != old).collect();
     let first = world.group(old).propose(write(0), LONG).await;
     first.expect("the first entry");
-    // A follower is told nothing new before it has answered for what it was told.
+    // A follower gets no new request before it has responded to the previous one.
     tokio::time::sleep(Duration::from_millis(200)).await;
     let hold = |node: u32, hold| world.net.hold_answers(NodeId(node), NodeId(old), hold);
     others.iter().for_each(|node| hold(*node, true));
@@ -198,8 +197,8 @@ async fn seen_by_a_leader_whose_answers_are_late(
         }
         let arriving = async {
             tokio::time::sleep(Duration::from_millis(50)).await;
-            // The first answer commits the entry, of which the other node is told; its own answer, of long
-            // before that, follows.
+            // The first response commits the entry, which triggers a request to the other node. That node's much older response
+            // arrives next.
             hold(others[0], false);
             let committed = eventually("the entry to be committed", || async {
                 (group.status().committed > last).then_some(())
@@ -211,7 +210,7 @@ async fn seen_by_a_leader_whose_answers_are_late(
         };
         let (read, committed) = futures::join!(group.read(SOON / 2), arriving);
         let seen = read.map(|state| state.notes.contains_key(&2));
-        // What it did read counts, whatever came of the answers.
+        // A successful read counts even if the entry was not committed.
         if seen.is_err() {
             committed?;
         }
@@ -230,7 +229,7 @@ async fn h_18_all_nodes_restart_with_everything_and_without_old_effects() {
         .for_each(|done| {
             done.unwrap();
         });
-    // A node that has not seen them yet may act on them later; one that has, may not again.
+    // A node that has not applied these entries yet may emit their effects later. One that has must not emit them again.
     for (_, group) in world.groups() {
         assert_eq!(group.read(LONG).await.unwrap().notes.len(), 500);
     }
@@ -298,7 +297,7 @@ async fn commands_behind_a_slow_commit_share_an_entry_and_do_not_wait_for_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lagging_replica_is_brought_up_by_a_snapshot() {
+async fn lagging_replica_catches_up_by_snapshot() {
     simulated(async {
         let mut world = World::start(3, 40).await;
         let leader = world.leader().await;
@@ -328,7 +327,7 @@ async fn a_lagging_replica_is_brought_up_by_a_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_snapshot_whose_sender_gives_up_leaves_no_file() {
+async fn cancelled_snapshot_transfer_leaves_no_file() {
     let world = World::start(1, 40).await;
     let group = world.group(1);
     for id in 0..100 {
@@ -371,7 +370,7 @@ async fn a_snapshot_whose_sender_gives_up_leaves_no_file() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn h_6_a_node_that_is_not_heard_stops_counting_itself_connected() {
+async fn h_6_node_that_cannot_send_reports_itself_disconnected() {
     simulated(async {
         let world = World::start(3, EVERY).await;
         let leader = world.leader().await;
@@ -442,7 +441,7 @@ async fn an_idle_group_writes_nothing_and_a_new_leader_does_what_is_due() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_hears_when_it_loses_its_quorum_and_when_it_has_it_again() {
+async fn node_is_notified_when_quorum_is_lost_and_restored() {
     World::play(async |world| {
         let follower = world.leader().await % 3 + 1;
         let group = world.group(follower);
@@ -459,12 +458,12 @@ async fn a_node_hears_when_it_loses_its_quorum_and_when_it_has_it_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn time_acts_when_it_is_due_and_only_then() {
+async fn ticks_are_proposed_only_while_there_is_a_deadline() {
     simulated(async {
         let world = World::start(3, EVERY).await;
         let group = world.group(world.leader().await);
         group.propose(write(0), LONG).await.unwrap();
-        // Two ticks' worth: that nothing happens is what is looked at.
+        // Wait for two ticks, to check that none happens.
         tokio::time::sleep(Duration::from_millis(1100)).await;
         assert_eq!(group.state().ticks, 0, "no ticks while nothing is due");
         let asleep = group
@@ -478,7 +477,7 @@ async fn time_acts_when_it_is_due_and_only_then() {
         .await;
         assert!((2..=6).contains(&woken.ticks), "{} ticks", woken.ticks);
         let next = group.propose(write(1), LONG).await.unwrap();
-        // One tick may have been on its way when the wake-up was seen.
+        // One tick may have been in flight when the wake-up was seen.
         assert!(next.index <= asleep.index + woken.ticks + 2);
     })
     .await;
@@ -502,7 +501,7 @@ async fn a_single_voter_is_a_group_too() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn s_4_a_replica_whose_storage_has_failed_stops_counting_although_others_hear_it() {
+async fn s_4_replica_with_failed_storage_reports_itself_disconnected() {
     let platter = SimulatedDisk::default();
     let store = Store::over(Box::new(platter.engine())).unwrap();
     let world = World::start_with(3, EVERY, store).await;
@@ -511,7 +510,7 @@ async fn s_4_a_replica_whose_storage_has_failed_stops_counting_although_others_h
     let mut leader = world.leader().await;
     platter.fail(true);
     if leader == 3 {
-        // It notices when it is to write; the others elect another one meanwhile.
+        // It notices the failure on its next write. Meanwhile the others elect a new leader.
         let _unknown = hurt.propose(write(1), Duration::from_secs(1)).await;
         world.isolate(3, true);
         leader = eventually("another leader", || async {
@@ -528,7 +527,7 @@ async fn s_4_a_replica_whose_storage_has_failed_stops_counting_although_others_h
         hurt.beat_age().is_none().then_some(())
     })
     .await;
-    // For longer than a beat: nothing that others confirm makes it count again.
+    // Check for longer than a heartbeat interval: no confirmation by others may mark it as connected again.
     for _ in 0..10 {
         assert!(hurt.read(Duration::from_millis(200)).await.is_err());
         assert!(!hurt.connected());

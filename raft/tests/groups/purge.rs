@@ -1,4 +1,4 @@
-//! How long an append waits while 20,000 entries are purged.
+//! Measures the latency of appends while 20,000 entries are purged.
 //!
 //! `cargo test --release -p pontoon-raft --test groups purge -- --ignored --nocapture`
 #![expect(

@@ -1,4 +1,4 @@
-//! How many proposals a group takes, every one of them synced to disk before it is answered.
+//! Measures a group's throughput of proposals, each synced to disk before its reply.
 //!
 //! `cargo test --release -p pontoon-raft --test groups rate -- --ignored --nocapture`
 
@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 
 const SPAN: Duration = Duration::from_secs(4);
 
-/// Keeps `width` proposals under way; returns how many were answered per second. `propose` makes one, by the number of its
-/// lane and its own number there.
+/// Keeps `width` proposals in flight, and returns the completions per second. `propose` takes the lane and the proposal's
+/// number within it.
 #[expect(
     clippy::disallowed_methods,
     reason = "this measures the machine's time"
@@ -53,7 +53,7 @@ async fn proposals_per_second() {
     }
 }
 
-/// Clients at a node of each region open sessions there, 256 at once in all.
+/// Opens sessions at one node of each region, with 256 in flight in total.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "a measurement"]
 async fn opens_per_second_by_regions() {

@@ -1,5 +1,4 @@
-//! What the slots beside the engine cost: a store with them and one without, in turns, so that a busy
-//! machine is as busy for both.
+//! Measures the cost of the slot file. A store with it and one without take turns, so that a busy machine affects both equally.
 //!
 //! `cargo test --release -p pontoon-raft --test groups slots -- --ignored --nocapture`
 #![expect(
@@ -21,7 +20,7 @@ use tokio::sync::oneshot;
 /// Turns of each store.
 const TURNS: usize = 150;
 
-/// Rounds per turn: appends that are given together and share about one sync.
+/// Rounds per turn. The appends of a round are submitted together, and share about one sync.
 const ROUNDS: usize = 20;
 
 /// An engine that writes no slots once it is open.
@@ -118,7 +117,7 @@ impl Side {
         self.turns.push(begun.elapsed());
     }
 
-    /// Microseconds per round at a part of the turns, the fastest first.
+    /// Microseconds per round at a percentile of the turns.
     fn at(&mut self, part: usize) -> f64 {
         self.turns.sort();
         let turn = self.turns[self.turns.len() * part / 100];

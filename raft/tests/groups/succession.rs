@@ -1,4 +1,4 @@
-//! Who leads after a leader whose machine refuses connections, in simulated time.
+//! Tests of fast failover when the leader's machine refuses connections, in simulated time.
 
 use crate::world::ledger::write;
 use crate::world::{LONG, World};
@@ -8,7 +8,7 @@ use pontoon_raft::group::Timing;
 use std::time::Duration;
 
 #[tokio::test(start_paused = true)]
-async fn the_next_leader_waits_for_no_lease_once_the_last_ones_machine_refuses_connections() {
+async fn failover_skips_the_lease_if_the_leader_refuses_connections() {
     let took = World::play(async |mut world| {
         let leader = world.leader().await;
         let next = leader % 3 + 1;
@@ -51,7 +51,7 @@ async fn first_successor_is_elected_if_the_other_voter_notices_late() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_only_one_voter_cannot_reach_goes_on() {
+async fn leader_stays_if_only_one_voter_cannot_reach_it() {
     World::play(async |world| {
         let leader = world.leader().await;
         let term = world.group(leader).status().term;

@@ -1,4 +1,4 @@
-//! The smallest state machine that shows what a group promises.
+//! A minimal state machine for testing a group's guarantees.
 
 use pontoon_raft::machine::{Clock, Machine};
 use serde::{Deserialize, Serialize};
@@ -28,7 +28,7 @@ pub enum Command {
         id: u64,
         text: String,
     },
-    /// Lets time act this much later.
+    /// Sets a deadline `after_ms` from now.
     Wake {
         after_ms: u64,
     },

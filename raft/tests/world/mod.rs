@@ -1,4 +1,4 @@
-//! A cluster of groups in one process: real or simulated storage, no network.
+//! The test harness: runs a group on several nodes in one process, with an in-memory network and real or simulated storage.
 #![allow(
     dead_code,
     unreachable_pub,
@@ -42,21 +42,21 @@ pub const GROUP: GroupId = GroupId::Region(RegionId(1));
 /// Far longer than anything here takes; a test that needs it has failed.
 pub const LONG: Duration = Duration::from_secs(60);
 
-/// Who can be reached.
+/// The in-memory network, with fault injection.
 #[derive(Default)]
 pub struct Net {
     nodes: Mutex<BTreeMap<NodeId, End>>,
-    /// (from, to) pairs over which nothing goes.
+    /// (from, to) pairs whose messages are dropped.
     cut: Mutex<BTreeSet<(NodeId, NodeId)>>,
-    /// (from, to) pairs over which the answers of append streams wait on their way.
+    /// (from, to) pairs whose append responses are held back.
     held: watch::Sender<BTreeSet<(NodeId, NodeId)>>,
     /// (from, to) pairs between which the second refuses connections.
     refused: watch::Sender<BTreeSet<(NodeId, NodeId)>>,
     /// Faults of the append streams to a node.
     append_faults: Mutex<BTreeMap<NodeId, AppendFault>>,
-    /// How many messages with forwarded commands set out.
+    /// Number of messages with forwarded commands that were sent.
     forwarded: AtomicUsize,
-    /// How long everything from or to a node takes, one way.
+    /// The one-way latency of each distant node.
     far: Mutex<BTreeMap<NodeId, Duration>>,
 }
 
@@ -95,14 +95,14 @@ impl Net {
         }
     }
 
-    /// Lets a node refuse connections from another one; what they exchange already goes on.
+    /// Makes `to` refuse connections from `from`. Their existing traffic continues.
     pub fn refuse(&self, from: NodeId, to: NodeId) {
         self.refused.send_modify(|refused| {
             refused.insert((from, to));
         });
     }
 
-    /// Cuts or mends one direction.
+    /// Partitions or heals one direction.
     pub fn cut(&self, from: NodeId, to: NodeId, cut: bool) {
         let mut cuts = self.cut.lock().unwrap();
         if cut {
@@ -112,7 +112,7 @@ impl Net {
         }
     }
 
-    /// Keeps the answers of append streams on their way, or lets them arrive at last, whatever was cut meanwhile.
+    /// Holds back append responses, or releases them, even across a partition that began meanwhile.
     pub fn hold_answers(&self, from: NodeId, to: NodeId, hold: bool) {
         self.held.send_modify(|held| {
             match hold {
@@ -136,17 +136,17 @@ impl Net {
         held.wait_for(|held| !held.contains(&(from, to))).await.ok();
     }
 
-    /// How many messages with forwarded commands set out so far.
+    /// Number of messages with forwarded commands that were sent so far.
     pub fn forwarded(&self) -> usize {
         self.forwarded.load(Ordering::Relaxed)
     }
 
-    /// Puts a node far away: every message from or to it takes so long.
+    /// Sets the one-way latency of all messages from or to a node.
     pub fn far(&self, node: NodeId, one_way: Duration) {
         self.far.lock().unwrap().insert(node, one_way);
     }
 
-    /// Waits for as long as a message takes.
+    /// Waits for the latency between two nodes.
     async fn travel(&self, from: NodeId, to: NodeId) {
         let one_way = {
             let far = self.far.lock().unwrap();
@@ -168,14 +168,14 @@ impl Net {
     }
 }
 
-/// Who serves a node's messages.
+/// The server for a node's messages.
 #[derive(Clone)]
 pub enum End {
     Registry(Arc<Registry>),
     Cluster(Cluster),
 }
 
-/// Calls the same method on either.
+/// Calls a method on either kind of `End`.
 macro_rules! at {
     ($end:expr, $method:ident($request:expr)) => {
         match $end {
@@ -185,14 +185,14 @@ macro_rules! at {
     };
 }
 
-/// One node's end of the net.
+/// One node's transport on the network.
 pub struct Port {
     pub from: NodeId,
     pub net: Arc<Net>,
 }
 
 impl Port {
-    /// Carries a message there and its answer back.
+    /// Delivers a request, and returns its response.
     fn carry<T: Send + 'static, F>(
         &self,
         to: NodeId,
@@ -275,7 +275,7 @@ impl Transport for Port {
                     request
                 }
             })
-            // A long road, not a narrow one: what was sent later doesn't wait for what was sent before.
+            // Delay requests concurrently, so that the latency does not limit throughput.
             .buffered(1024)
             .boxed();
         let opened = self.carry(to, within, |node| async move {
@@ -377,13 +377,13 @@ pub struct Running {
     _boot: watch::Sender<NodeBoot>,
 }
 
-/// How many tests run nodes in real time at once: more starve each other, and a starved leader looks like a dead one.
+/// Limits the tests that run nodes in real time concurrently. More would starve each other, and a starved leader looks dead.
 static TURNS: Semaphore = Semaphore::const_new(3);
 
-/// A test's place among them.
+/// A permit to run nodes in real time.
 pub type Turn = SemaphorePermit<'static>;
 
-/// Waits for a place. A test on simulated time needs none.
+/// Waits for a permit. A test in simulated time needs none.
 pub async fn turn() -> Option<Turn> {
     match is_simulated() {
         true => None,
@@ -432,7 +432,7 @@ impl World {
         world
     }
 
-    /// As above, on what is in a folder.
+    /// Like `start`, with the nodes' data under `dir`.
     pub async fn start_in(dir: &Path, count: u32, snapshot_every: u64) -> World {
         let mut world = World::empty(dir, count, snapshot_every);
         for node in 1..=count {
@@ -441,7 +441,7 @@ impl World {
         world
     }
 
-    /// As the first, with the last node on a storage of its own.
+    /// Like `start`, with a custom store for the last node.
     pub async fn start_with(count: u32, snapshot_every: u64, last: Store) -> World {
         let dir = tempfile::tempdir().unwrap();
         let mut world = World::empty(dir.path(), count, snapshot_every);
@@ -453,7 +453,7 @@ impl World {
         world
     }
 
-    /// Plays a scene with three voters in simulated time: for a paused runtime.
+    /// Runs a scenario with three voters in simulated time. The runtime must be paused.
     pub async fn play<T>(scene: impl AsyncFnOnce(World) -> T) -> T {
         simulated(async { scene(World::start(3, 100_000).await).await }).await
     }
@@ -475,7 +475,7 @@ impl World {
         self.dir.join(format!("node-{node}"))
     }
 
-    /// Starts a node on what is in its folder.
+    /// Starts a node from its data directory.
     pub async fn up(&mut self, node: u32) {
         let store = match is_simulated() {
             true => simulated_store(self.disks.entry(node).or_default()),
@@ -507,7 +507,7 @@ impl World {
         );
     }
 
-    /// Takes a node off the net and ends it.
+    /// Disconnects and stops a node.
     pub async fn down(&mut self, node: u32) {
         self.net.remove(NodeId(node));
         let running = self.nodes.remove(&NodeId(node)).unwrap();
@@ -515,7 +515,7 @@ impl World {
         running.store.close().await;
     }
 
-    /// What a node serves to others.
+    /// The registry that serves a node's requests.
     pub fn registry(&self, node: u32) -> Arc<Registry> {
         self.nodes[&NodeId(node)].registry.clone()
     }
@@ -547,7 +547,7 @@ impl World {
         .await
     }
 
-    /// Cuts a node off from all others, or mends it.
+    /// Partitions a node from all others, or heals the partition.
     pub fn isolate(&self, node: u32, cut: bool) {
         for other in self.nodes.keys().filter(|other| other.0 != node) {
             self.net.cut(NodeId(node), *other, cut);
@@ -556,7 +556,7 @@ impl World {
     }
 }
 
-/// What one of some first voters starts its replica with.
+/// The setup of an initial voter's replica.
 pub fn setup(
     at: watch::Receiver<NodeBoot>,
     net: &Arc<Net>,
@@ -591,13 +591,13 @@ pub fn setup(
     }
 }
 
-/// Opens the log engine once the last owner has let go of it.
+/// Opens the store once its previous owner has released the lock.
 pub async fn open(dir: &Path) -> Store {
     let path = dir.join("log");
     eventually("the log engine", || async { Store::open(&path).ok() }).await
 }
 
-/// Asks until there is an answer.
+/// Polls until `ask` returns a value. Panics after `LONG`.
 pub async fn eventually<T, F: Future<Output = Option<T>>>(what: &str, ask: impl Fn() -> F) -> T {
     let asked = async {
         loop {

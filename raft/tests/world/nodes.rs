@@ -1,4 +1,4 @@
-//! A whole cluster's nodes in one process: they are founded, join, die, lose their disks.
+//! The harness for whole clusters in one process, whose nodes bootstrap, join, die, and lose their disks.
 
 use super::{CLUSTER, LONG, Net, Port, Turn, eventually, simulated_store, turn};
 use pontoon_proto::id::{GroupId, NodeBoot, NodeId, RegionId, RequestId};
@@ -20,7 +20,7 @@ use std::time::Duration;
 use tempfile::TempDir;
 use tokio::task::JoinHandle;
 
-/// How a node is called and where it is.
+/// A node's name and region.
 #[derive(Clone, Debug)]
 pub struct Named {
     pub name: String,
@@ -35,7 +35,7 @@ pub struct Nodes {
     members: Vec<Member>,
     names: BTreeMap<u32, Named>,
     pub running: BTreeMap<u32, Cluster>,
-    /// Those that are still being written into the catalog.
+    /// The tasks that register each node in the catalog.
     introduced: BTreeMap<u32, JoinHandle<()>>,
     pub survive: Survive,
     /// Fixed timing; none: by distance.
@@ -47,7 +47,7 @@ pub struct Nodes {
 }
 
 impl Nodes {
-    /// One founder per item, in these regions; none runs yet.
+    /// Creates one initial member for each item of `regions`, without starting any.
     pub fn new(regions: &[&str]) -> Nodes {
         let member = |(number, region): (u32, &&str)| Member {
             node: NodeId(number),
@@ -78,12 +78,12 @@ impl Nodes {
         }
     }
 
-    /// All founders, running.
+    /// Creates and starts the initial members.
     pub async fn start(regions: &[&str]) -> Nodes {
         Nodes::new(regions).all_up().await
     }
 
-    /// Starts all founders, and waits until every group works everywhere.
+    /// Starts all initial members, and waits until every group is connected on every node.
     pub async fn all_up(mut self) -> Nodes {
         self._turn = turn().await;
         for node in 1..=self.members.len() as u32 {
@@ -106,13 +106,13 @@ impl Nodes {
         self.dir.path().join(&self.names[&number].name)
     }
 
-    /// A node's data folder is gone.
+    /// Deletes a node's data directory.
     pub fn lose_disk(&mut self, number: u32) {
         self.disks.remove(&number);
         std::fs::remove_dir_all(self.folder(number)).unwrap();
     }
 
-    /// A new node asks for its number, and starts.
+    /// Admits and starts a new node, and returns its number.
     pub async fn join(&mut self, name: &str, region: &str) -> u32 {
         let named = Named {
             name: name.into(),
@@ -124,8 +124,8 @@ impl Nodes {
         number
     }
 
-    /// Starts a node on what is in its folder; a fresh one is founded if it is a founder that nobody
-    /// knows, else admitted by the catalog.
+    /// Starts a node from its data directory. A fresh one bootstraps if it is an unknown initial member, and is otherwise
+    /// admitted by the catalog.
     pub async fn up(&mut self, number: u32) {
         let identity = Arc::new(self.identity(number).await);
         let founder = self.members.get(number as usize - 1).map(|one| one.node);
@@ -153,7 +153,7 @@ impl Nodes {
         self.running.insert(number, cluster);
     }
 
-    /// What asking the other founders comes to: nobody has ever seen a node of this number.
+    /// Stands in for asking the other initial members: whether a node of this number has never been seen.
     async fn is_new(&self, node: NodeId) -> bool {
         match self.running.values().next() {
             None => true,
@@ -269,7 +269,7 @@ impl Nodes {
 
     pub async fn down(&mut self, number: u32) {
         self.net.remove(NodeId(number));
-        // It may still be at it, and would hold the data folder.
+        // The task may still be running, and would keep the data directory locked.
         let task = self.introduced.remove(&number).unwrap();
         task.abort();
         task.await.ok();
@@ -287,7 +287,7 @@ impl Nodes {
         self.running[&number].region(RegionId(region)).unwrap()
     }
 
-    /// Until every node runs every region and is connected to it.
+    /// Waits until every node runs every region's group and is connected to it.
     pub async fn ready(&self, regions: usize) {
         for (number, cluster) in &self.running {
             eventually(&format!("all regions at node {number}"), || async {
@@ -300,7 +300,7 @@ impl Nodes {
         }
     }
 
-    /// Until a region's voters are these, as a running node sees them.
+    /// Waits until all running nodes see these voters for a region.
     pub async fn voters(&self, region: u16, wanted: &[u32]) {
         let wanted: Vec<NodeId> = wanted.iter().copied().map(NodeId).collect();
         let what = format!("region {region} has the voters {wanted:?}");
@@ -315,7 +315,7 @@ impl Nodes {
         .await;
     }
 
-    /// Until every running node has heard that so many voters of a region may fail.
+    /// Waits until every running node reports this failure tolerance for a region.
     pub async fn tolerates(&self, region: u16, wanted: i32) {
         eventually(&format!("{wanted} voters may fail"), || async {
             let mut groups = self.running.keys().map(|node| self.group(*node, region));
@@ -326,24 +326,23 @@ impl Nodes {
         .await;
     }
 
-    /// Asks the catalog for something, through any node.
+    /// Proposes a catalog command through any node.
     pub async fn ask(&self, command: catalog::Command) -> catalog::Reply {
         let any = *self.running.keys().next().unwrap();
         self.ask_at(any, command).await
     }
 
-    /// Asks the catalog for something, through this node.
+    /// Proposes a catalog command through this node.
     pub async fn ask_at(&self, number: u32, command: catalog::Command) -> catalog::Reply {
         let catalog = self.running[&number].catalog();
         catalog.propose(command, LONG).await.unwrap().reply
     }
 
-    /// Leaves a mark in a region's directory that can be found again: a cancelled open. It lasts for
-    /// a minute.
+    /// Writes a marker into a region's directory: the tombstone of a cancelled open, which lasts for a minute.
     pub async fn mark(&self, number: u32, region: u16, seed: u8) -> RequestId {
         let id = request(region, seed);
         let group = self.group(number, region);
-        // A leader that goes leaves outcomes unknown; the same id may be cancelled again.
+        // A leader change leaves the outcome unknown. Cancelling the same id again is safe.
         let reply = eventually("a mark's outcome", || async {
             match group.propose(Command::CancelOpen { id }, LONG / 4).await {
                 Err(ProposeError::Unknown) => None,
@@ -355,7 +354,7 @@ impl Nodes {
         id
     }
 
-    /// Whether every node finds the mark.
+    /// Asserts that every node finds the marker.
     pub async fn finds(&self, id: RequestId) {
         let region = id.region().unwrap();
         for (number, cluster) in &self.running {
@@ -365,7 +364,7 @@ impl Nodes {
         }
     }
 
-    /// All replicas of a region are equal, once they have applied the same entries.
+    /// Waits until all replicas of a region have applied the same entries and have the same hash.
     pub async fn equal(&self, region: u16) {
         let number = RegionId(region);
         eventually("equal replicas", || async {
