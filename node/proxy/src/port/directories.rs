@@ -1,4 +1,4 @@
-//! The replicated state as tunnels need it: one interface to the directories and the catalog.
+//! The worker port's interface to the replicated state: the directories and the catalog.
 //!
 //! The node's cluster implements it. Unit tests have an implementation in memory, and run nodes and sidecars without Raft.
 
@@ -72,7 +72,7 @@ pub trait Directories: Send + Sync + 'static {
     /// Proposes to the catalog. The caller compares the replica later, and repeats a lost proposal.
     async fn propose_to_catalog(&self, command: pontoon_raft::catalog::command::Command);
 
-    /// The cluster's incarnation. If there is one, the entry format has workers' keys, health and grace periods.
+    /// The catalog incarnation. If there is one, the entry format has workers' keys, health and grace periods.
     fn incarnation(&self) -> Option<[u8; 16]>;
 
     /// The entry format that leaders write.
