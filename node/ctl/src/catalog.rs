@@ -178,7 +178,7 @@ pub enum KeyVerb {
         #[arg(long, value_name = "NAME|UUID", required_if_eq_any([("kind", "client"), ("kind", "worker")]))]
         tenant: Option<String>,
         /// Name of the key's holder; workers receive it as `nvcf-sub`.
-        #[arg(long, default_value = "")]
+        #[arg(long, default_value = "", hide_default_value = true)]
         subject: String,
         /// Function that a client key may call; can be repeated [default: all that the tenant may call].
         #[arg(long, value_name = "NAME|UUID", value_parser = NonEmptyStringValueParser::new())]

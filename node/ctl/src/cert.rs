@@ -21,10 +21,10 @@ const CA_KEY: &str = "ca.key";
 const NODE_CERT: &str = "node.pem";
 const NODE_KEY: &str = "node.key";
 
-/// Makes certificates for development: a CA, and one for each node.
+/// Creates a cluster's certificates: a CA, and one for each node.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum Verb {
-    /// Creates a development CA: ca.pem and ca.key
+    /// Creates a cluster's CA: ca.pem and ca.key
     Ca {
         /// Directory for the two files; created if missing
         #[arg(long, value_name = "DIR")]
@@ -39,7 +39,7 @@ pub enum Verb {
         #[arg(long)]
         force: bool,
     },
-    /// Creates a node's certificate with a development CA: node.pem and node.key
+    /// Creates a node's certificate with that CA: node.pem and node.key
     Node {
         /// Directory of the CA that `pontoon cert ca` created
         #[arg(long, value_name = "DIR")]
@@ -124,7 +124,7 @@ fn ca(out: &Path, cluster: &str, days: u64, force: bool) -> Result<String, Error
     let out = store(out, [CA_CERT, CA_KEY], &made, force)?;
     let (cert, key) = (out.join(CA_CERT), out.join(CA_KEY));
     Ok(format!(
-        "Development CA for the cluster {cluster}, valid until {}:\n\
+        "CA for the cluster {cluster}, valid until {}:\n\
          \x20 {}  certificate; every node, sidecar and operator needs a copy\n\
          \x20 {}  private key; keep it secret: it can issue certificates for nodes\n\n\
          Next, for each node:\n\

@@ -14,7 +14,7 @@ pub struct Policy {
     /// Number of concurrent sessions per worker.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=16384))]
     pub slots: u32,
-    /// Reconnect window: how long a session without connections can be resumed [default: 30s].
+    /// Reconnect window: how long a session keeps its slot after its client's connection breaks [default: 30s].
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     pub window: Option<Duration>,
     /// Longest reconnect window that a client may request [default: 300s].
@@ -31,7 +31,7 @@ pub struct Policy {
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     pub protect: Option<Duration>,
     /// How long an unreachable worker keeps its sessions and streams, 5s to 1h. A longer period also delays
-    /// "not found" for a machine that has died [default: 9s; 60s with `publish`].
+    /// "not found" for a machine that has died [default: 9s; 60s with `publish` or `apply`].
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     pub grace: Option<Duration>,
     /// Forward the clients' credentials to the worker.

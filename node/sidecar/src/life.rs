@@ -149,18 +149,17 @@ impl Life {
         self.settings.host.as_deref().or(detected)
     }
 
-    /// Starts the checks that depend on the worker's version. It returns once the host of the first call is known.
+    /// Starts the checks that depend on the worker's version. It waits briefly until the host of the first call is known.
     pub(super) async fn start_checks(self: &Arc<Self>, lists_models: bool) {
-        if self.lists_models.set(lists_models).is_ok() {
-            let (kind, life) = (tasks::Kind::Worker, Arc::clone(self));
-            if lists_models {
-                tasks::spawn(kind, "sidecar-models", models::run(life));
-            } else {
-                tasks::spawn(kind, "sidecar-host", host::warn(life));
-            }
+        if self.lists_models.set(lists_models).is_err() {
+            return;
         }
+        let (kind, life) = (tasks::Kind::Worker, Arc::clone(self));
         if lists_models {
-            host::detect(self).await;
+            tasks::spawn(kind, "sidecar-models", models::run(life));
+            let _or_later = tokio::time::timeout(host::WELCOME_DELAY_MAX, host::detect(self)).await;
+        } else {
+            tasks::spawn(kind, "sidecar-host", host::warn(life));
         }
     }
 

@@ -69,7 +69,10 @@ enum Command {
     #[command(flatten)]
     Noun(Noun),
     /// Print a shell completion script: source <(pontoon completion bash)
-    Completion { shell: Shell },
+    Completion {
+        /// Shell to generate the script for
+        shell: Shell,
+    },
     /// Print the manual page
     #[command(hide = true)]
     Man,
@@ -97,7 +100,7 @@ struct Node {
 enum NodeCommand {
     #[command(flatten)]
     Verb(NodeVerb),
-    /// Recover the catalog from this stopped node, after a majority of its voters is permanently lost
+    /// Recover the catalog from this stopped node, after a majority of its voters is permanently lost.
     ///
     /// The catalog continues from this node's replica, and the surviving nodes follow once this node is started. The command
     /// fails if the catalog can still reach a quorum.

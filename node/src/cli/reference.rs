@@ -60,6 +60,7 @@ fn option_row(option: &Arg) -> String {
             option
                 .get_default_values()
                 .first()
+                .filter(|value| !value.is_empty())
                 .map(|value| format!("Default: `{}`", value.display())),
         );
     }

@@ -92,7 +92,7 @@ pub(super) fn ops_proxies(listen: &Listen) -> Result<Proxies, ConfigError> {
 fn clear(key: &str, value: &str, port: &str) -> Result<(), ConfigError> {
     let way_out = match port {
         "client" => "",
-        _ => "set [tls] (`pontoon cert` creates development certificates), ",
+        _ => "set [tls] (`pontoon cert` creates certificates), ",
     };
     bad(format!(
         "{key} is {value}, which is not loopback, and traffic would be in plaintext: {way_out}use a loopback address, \

@@ -98,7 +98,7 @@ enum Action {
 /// Which process, of which cluster.
 #[derive(Clone, Debug, clap::Args)]
 struct Target {
-    /// Name of the process: us-east-1, us-east-worker-1, us-east-sidecar-1, ...
+    /// Name of the process, such as us-east-1, us-east-worker-1 or us-east-sidecar-1
     name: String,
     /// Data directory of the cluster [default: the most recently started cluster]
     #[arg(long, value_name = "DIR")]

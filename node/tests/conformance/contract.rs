@@ -8,7 +8,7 @@ use std::path::Path;
 const ELSEWHERE: &[(&str, &str)] = &[
     ("C-LSN-5", "needs a listener with its own configuration"),
     ("C-ERR-8", "needs a full queue or a limit: src/call/tests"),
-    ("C-ERR-11", "needs nodes without a quorum: losses.rs"),
+    ("C-ERR-11", "needs nodes without a quorum: quorum_loss.rs"),
     ("C-ERR-12", "needs a node that drains, past its grace"),
     ("C-ERR-13", "needs a bug: src/call/tests"),
     (
@@ -17,7 +17,7 @@ const ELSEWHERE: &[(&str, &str)] = &[
     ),
     ("C-ERR-16", "needs a key for one session: ordinary.rs"),
     ("C-ERR-17", "needs a version without sessions: stateless.rs"),
-    ("C-ERR-18", "needs a suspended tenant: operators.rs"),
+    ("C-ERR-18", "needs a suspended tenant: catalog.rs"),
     ("C-ERR-19", "needs an identity provider: credentials.rs"),
     ("C-ERR-20", "needs --api openai: openai.rs"),
     ("C-ERR-21", "needs --api openai: openai.rs"),
@@ -95,7 +95,7 @@ const ELSEWHERE: &[(&str, &str)] = &[
     ("C-EJE-1", "needs a worker that fails: ejection.rs"),
     ("C-EJE-2", "needs workers that fail: ejection.rs"),
     ("C-EJE-3", "needs a worker that hangs: stalls.rs"),
-    ("C-RSM-4", "needs nodes without a quorum: losses.rs"),
+    ("C-RSM-4", "needs nodes without a quorum: quorum_loss.rs"),
     ("C-RSM-5", "needs a worker that dies: calls/sessions.rs"),
     (
         "C-RSM-6",
@@ -105,7 +105,7 @@ const ELSEWHERE: &[(&str, &str)] = &[
         "C-RSM-7",
         "needs a worker that comes back: calls/sessions.rs",
     ),
-    ("C-RSM-8", "needs nodes that die: outage.rs"),
+    ("C-RSM-8", "needs nodes that die: quorum_loss.rs"),
     ("C-RSM-9", "needs a private version: private.rs"),
     ("C-RSM-10", "needs a partition: failures/session_ends.rs"),
 ];

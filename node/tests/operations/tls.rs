@@ -34,7 +34,7 @@ fn text(path: &Path) -> &str {
 fn make(folder: &Path) -> (PathBuf, String) {
     let (ca, own) = (folder.join("ca"), folder.join("us-east-1"));
     let said = cli::run(&mut cert(&["ca", "--out", text(&ca), "--cluster", "prod"]));
-    assert!(said.contains("Development CA"), "{said}");
+    assert!(said.contains("CA for the cluster"), "{said}");
     let said = cli::run(&mut cert(&[
         "node",
         "--ca",

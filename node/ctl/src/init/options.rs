@@ -42,7 +42,7 @@ pub struct Options {
     /// With --join: name of the node, to replace a dead one under its own name [default: node-N, with the next number]
     #[arg(long, value_name = "NAME", requires = "join")]
     pub(super) name: Option<String>,
-    /// Found a one-node cluster from a file of `pontoon backup`, or from standard input with -
+    /// Create a one-node cluster from a file of `pontoon backup`, or from standard input with -
     #[arg(long, value_name = "FILE", conflicts_with_all = ["join", "cluster"])]
     pub(super) restore: Option<PathBuf>,
     /// Give the nodes no copy of the CA's key; you must then renew their certificates each year

@@ -64,7 +64,7 @@ impl<'a> ConfiguredFile<'a> {
         let bytes = std::fs::read(self.path).map_err(|error| unreadable(&error))?;
         let bytes = text::unmarked(bytes);
         match bytes.iter().all(u8::is_ascii_whitespace) {
-            true => Err(self.problem("is empty: `pontoon cert` creates development certificates")),
+            true => Err(self.problem("is empty: `pontoon cert` creates certificates")),
             false => Ok(bytes),
         }
     }

@@ -58,8 +58,10 @@ pub enum Eligible {
     All,
     /// Those that have this model (C-MOD-1).
     WithModel(Arc<str>),
-    /// The one that has its stored object (C-OBJ-1).
-    Only(WorkerId),
+    /// Those that have its stored object, sorted; all once none of them takes calls (C-OBJ-1).
+    Only(Arc<[WorkerId]>),
+    /// The one that is asked for an object.
+    Exactly(WorkerId),
 }
 
 impl CallRequest {

@@ -186,7 +186,11 @@ pub(super) fn eligible(
 ) -> Option<Rc<[WorkerId]>> {
     match eligible {
         Eligible::All => None,
-        Eligible::Only(id) => Some([*id].into()),
+        Eligible::Exactly(id) => Some([*id].into()),
+        Eligible::Only(ids) => {
+            let is_open = |id| workers.get(id).is_some_and(|worker| worker.known.open);
+            ids.iter().any(is_open).then(|| ids[..].into())
+        }
         Eligible::WithModel(name) => {
             let models = models?;
             let with = |has: Option<bool>| -> Rc<[WorkerId]> {

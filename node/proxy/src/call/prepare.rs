@@ -231,7 +231,7 @@ impl<'a, J: SessionService> Call<'a, J> {
             return Err(Fault::SeveralRegions);
         }
         // The wait for a worker begins once a buffered body has arrived.
-        let began = if self.content.is_some() {
+        let began = if self.content.is_some() || eligible != Eligible::All {
             clock::now()
         } else {
             self.log.started_at()
@@ -249,7 +249,12 @@ impl<'a, J: SessionService> Call<'a, J> {
         request.unslotted = !is_upgrade
             && head.dialect == Dialect::Plain
             && terms.interfaces.all(interface::is_openai)
+            && (!has_body || self.content.is_some())
             && openai_path::is_unslotted(self.parts, has_body);
+        if request.unslotted {
+            // Such a call always dials.
+            request.deadline = request.deadline.max(began + crate::timeouts::FIRST_TUNNEL);
+        }
         (request.shared, request.name, request.eligible) = (shared, name, eligible);
         Ok(request)
     }

@@ -23,7 +23,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// The delay before retrying a sidecar that did not confirm a session. Nodes report to it every 2 s whether they have a quorum.
+/// The delay before retrying a sidecar that did not confirm a session. Nodes report to it in each ping whether they have a quorum.
 const ASK_AGAIN: Duration = Duration::from_millis(250);
 
 /// Whether this node may rely on a sidecar's confirmation, given the ages of its last confirmed heartbeats with the catalog and

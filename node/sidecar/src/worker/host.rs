@@ -18,14 +18,21 @@ pub(crate) const PROBLEM: &str =
 pub(crate) const ADVICE: &str = "add `--host localhost`, unless the worker allows your endpoint's name or its version has --models";
 
 /// The timeout of each request.
-const TIMEOUT: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long the first welcome waits for [`detect`]. It is below the nodes' ping timeout.
+pub(crate) const WELCOME_DELAY_MAX: Duration = Duration::from_secs(2);
 
 /// Whether the worker rejects `path` for a public host only.
 pub(crate) async fn needs_localhost(worker: &Found, path: &str) -> io::Result<bool> {
     let rejects = async |host| {
         let read = http::Read::Headers;
         let response = http::fetch(&worker.target, worker.speaks, host, path, read, TIMEOUT);
-        io::Result::Ok(matches!(response.await?.status().as_u16(), 400 | 403 | 421))
+        match response.await?.status().as_u16() {
+            // The worker is still loading.
+            500.. => Err(io::Error::other("server error")),
+            status => Ok(matches!(status, 400 | 403 | 421)),
+        }
     };
     Ok(rejects(PUBLIC).await? && !rejects(LOCALHOST).await?)
 }

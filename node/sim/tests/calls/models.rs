@@ -157,6 +157,14 @@ fn c_mod_3_explicit_list_rejects_every_other_way_to_a_model() {
             (CHAT, json, r#"{"model":"tiny"}"#, 404),
             ("/api/pull", json, r#"{"model":"secret"}"#, 404),
             (CHAT, json, "{}", 400),
+            ("/api/copy", json, r#"{"model":"small","source":"secret"}"#, 400),
+            ("/v1/batches", json, small, 400),
+            (
+                "/v1/videos",
+                ("content-type", "application/x-www-form-urlencoded"),
+                r#"{"model":"small","x":"&m%6fdel=secret&"}"#,
+                400,
+            ),
             (CHAT, json, r#"{"model":"small","Model":"secret"}"#, 400),
             ("/v1/chat/completions?model=secret", json, small, 400),
             ("/v1/files/../chat/completions", json, "{}", 400),
@@ -176,7 +184,7 @@ fn c_mod_3_explicit_list_rejects_every_other_way_to_a_model() {
         let auto = fixture.create("auto", &AUTO).await;
         let _b = Llm::attach(&fixture, &auto, "b", &["small"]).await;
         await_list(&fixture, &auto, &["small"]).await;
-        let pull = connection.post("/api/pull", &auto.headers(&[]), r#"{"model":"new"}"#);
+        let pull = connection.post("/api/pull", &bearer_only(&auto), r#"{"model":"new"}"#);
         assert_eq!(pull.await.status, 200);
         let gzip = [bearer_only(&auto)[0], ("content-encoding", "gzip")];
         let (status, message) = error(&connection.post(CHAT, &gzip, "\x1f").await);
@@ -193,7 +201,7 @@ fn c_mod_5_listed_models_take_no_calls_from_names_or_other_tenants() {
         let named = fixture.create_sibling(&one, "named", &AUTO[..2]).await;
         let host = fixture.create("host", &AUTO).await;
         fixture
-            .admin(&["function", "share", &host.function, &one.tenant])
+            .admin(&["function", "share", &host.function, "--tenant", &one.tenant])
             .await;
         let _workers = [
             Llm::attach(&fixture, &one, "one", &["own", "both", "named"]).await,
@@ -210,6 +218,10 @@ fn c_mod_5_listed_models_take_no_calls_from_names_or_other_tenants() {
             status == 404 && (message.contains("one, two") || message.contains("two, one")),
             "{message}"
         );
+        // An own function whose list is unknown may have been serving any model.
+        let unknown = fixture.create_sibling(&one, "unknown", &AUTO).await;
+        let _silent = Llm::attach(&fixture, &unknown, "unknown", &[]).await;
+        assert_eq!(chat(&fixture, &one, "shared").await.json()["worker"], "unknown");
         let (status, message) = error(&chat(&fixture, &host, "both").await);
         assert!(
             status == 404 && message.ends_with("named, own, shared"),

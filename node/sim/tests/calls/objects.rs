@@ -68,7 +68,7 @@ fn c_obj_2_unclaimed_id_behaves_as_without_lookups_and_stays_in_its_tenant() {
         let (llm, own) = two_workers(&fixture, "llm").await;
         let (host, foreign) = two_workers(&fixture, "host").await;
         fixture
-            .admin(&["function", "share", &host.function, &llm.tenant])
+            .admin(&["function", "share", &host.function, "--tenant", &llm.tenant])
             .await;
         let path = "/v1/responses/resp_unknown";
         assert_eq!(fixture.get(0, path, &bearer_only(&llm)).await.status, 400);
@@ -97,5 +97,21 @@ fn c_obj_3_body_beyond_the_limits_of_the_buffer_is_streamed_unchanged() {
             body.send_data(whole.slice(70_000..), true).expect("open");
             assert_eq!(reply.await.json()["body"], App::hash(&whole));
         }
+    });
+}
+
+#[test]
+fn c_obj_1_workers_with_shared_storage_all_serve_follow_ups() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let llm = fixture.create("llm", &OPENAI).await;
+        // They respond to every `GET` with 200.
+        let apps = [App::attach(&fixture, &llm, "a").await, App::attach(&fixture, &llm, "b").await];
+        let (connection, body) = (fixture.http(0).await, r#"{"previous_response_id":"_a+b"}"#);
+        let free = llm.headers(&[]);
+        assert_eq!(connection.post(RESPONSES, &free, body).await.status, 200);
+        let _held = [(); 2].map(|()| connection.post(RESPONSES, &llm.headers(&[HOLD]), body));
+        sim.advance(secs(1)).await;
+        assert_eq!(apps.each_ref().map(|app| app.held(RESPONSES)), [1, 1]);
     });
 }

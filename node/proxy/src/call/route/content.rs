@@ -37,7 +37,7 @@ const COMPRESSED: &str = "the body is compressed, so its model can't be read; se
 const COMPRESSED_FOR_LIST: &str =
     "the body is compressed, and this function allows only some models; send it uncompressed";
 
-const NEEDS_MODEL: &str = "this function allows only some models, so the request must name one";
+const NEEDS_MODEL: &str = "this function allows only some models, so the request must name one and no other";
 
 /// What was read of a request.
 pub(crate) struct Content {
@@ -139,7 +139,14 @@ impl<J: SessionService> Call<'_, J> {
             let found = self.in_catalog(|catalog| listed::function_of(catalog, caller, &model));
             return match found.await {
                 Err(fault @ Fault::FunctionNotFound) => {
-                    let detail = listed::explain(&self.cx.catalog.state(), caller, None, &model);
+                    let catalog = self.cx.catalog.state();
+                    // `/api/pull` names a model that no worker has yet.
+                    if management::is_management(&self.parts.method, &self.parts.uri)
+                        && let Some(function) = listed::only_auto(&catalog, caller)
+                    {
+                        return Ok(function);
+                    }
+                    let detail = listed::explain(&catalog, caller, None, &model);
                     Err(self.explain(fault, detail))
                 }
                 found => found,
@@ -154,8 +161,7 @@ impl<J: SessionService> Call<'_, J> {
             let candidates = self.candidates(&all);
             let holder = self.find_holder(caller, object, &candidates).await?;
             if let Some((holder, content)) = holder.zip(self.content.as_mut()) {
-                content.holder = Some(holder);
-                return Ok(holder.function);
+                return Ok(content.holder.insert(holder).function);
             }
         }
         Err(if is_compressed(self.parts) {
@@ -213,11 +219,15 @@ impl<J: SessionService> Call<'_, J> {
                     .await?;
             }
         }
+        // A slow body must not hold one of the few tunnels without a slot.
+        if is_plain && has_body && self.content.is_none() && openai_path::is_unslotted(parts, true) {
+            return Ok(Narrowed::After(LocalStep::ReadContent(user, Limits::Reject)));
+        }
         let is_unread = self.content.is_none() && has_body && openai_path::creates_response(parts);
         if !is_plain || !(is_unread || self.object().is_some()) {
             return Ok(Narrowed::To(eligible));
         }
-        let mut holder = self.content.as_ref().and_then(|content| content.holder);
+        let mut holder = self.content.as_ref().and_then(|content| content.holder.clone());
         let candidates = self.candidates(slice::from_ref(terms));
         if holder.is_none() && candidates.len() > 1 {
             let length = parts.headers.get(CONTENT_LENGTH);
@@ -232,9 +242,10 @@ impl<J: SessionService> Call<'_, J> {
                 holder = self.find_holder(caller, object, &candidates).await?;
             }
         }
-        let version = |holder: Holder| terms.versions.iter().find(|one| one.id == holder.version);
-        if let Some((holder, version)) = holder.zip(holder.and_then(version).cloned()) {
-            (terms.versions, eligible) = (Arc::new([version]), Eligible::Only(holder.worker));
+        if let Some(holder) = holder
+            && let Some(version) = terms.versions.iter().find(|one| one.id == holder.version)
+        {
+            (terms.versions, eligible) = (Arc::new([version.clone()]), Eligible::Only(holder.workers));
         }
         Ok(Narrowed::To(eligible))
     }
@@ -249,18 +260,26 @@ impl<J: SessionService> Call<'_, J> {
     ) -> Result<Eligible, Fault> {
         let (parts, model) = (self.parts, self.model().cloned());
         let query = parts.uri.query().unwrap_or_default();
-        let is_read = matches!(parts.method, Method::GET | Method::HEAD | Method::DELETE);
+        let is_read = matches!(parts.method, Method::GET | Method::HEAD)
+            || parts.method == Method::DELETE && Object::in_path(parts.uri.path()).is_some();
         let uses = match model.as_deref() {
             // A server may read a model where we don't.
             _ if !is_plain || has_body && is_compressed(parts) => Uses::Unknown,
+            _ if (self.content.as_ref()).is_some_and(|one| one.fields.has_form_model) => Uses::Unknown,
             _ if model::other_in_query(query, model.as_deref()) => Uses::Unknown,
+            _ if !is_read && openai_path::hides_models(parts) => Uses::Unknown,
             Some(model) => Uses::Model(model),
             None if is_read && !has_body && !is_upgrade => Uses::Nothing,
             None if openai_path::is_about_object(parts) && !self.is_unreadable() => Uses::Nothing,
             None => Uses::Unknown,
         };
         let serving = |catalog: &Catalog| {
-            let fits = |one: &&Arc<Version>| catalog.models(one.id).is_none_or(|m| uses.fits(m));
+            let fits = |one: &&Arc<Version>| {
+                let all = terms.versions.iter().filter_map(|one| catalog.models(one.id));
+                catalog.models(one.id).is_none_or(|models| {
+                    uses.fits(models) && !listed::is_unstarted(models, all.map(AsRef::as_ref))
+                })
+            };
             let versions: Arc<[_]> = terms.versions.iter().filter(fits).cloned().collect();
             match uses {
                 _ if !versions.is_empty() => Ok(versions),

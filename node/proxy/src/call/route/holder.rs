@@ -15,6 +15,7 @@ use crate::call::rewrite::request_head::{self, CallInfo};
 use crate::call::rewrite::worker_host::WorkerHost;
 use crate::session::SessionService;
 use crate::tunnel::CallKind;
+use futures::FutureExt as _;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use http::header::{ACCEPT, HeaderName, HeaderValue};
 use http::{Method, Request, Uri};
@@ -42,11 +43,14 @@ const PER_USER: usize = 4;
 /// The timeout of the request to one worker.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
+/// After the first claim, other workers get as long again for theirs, but at least this long.
+const CLAIM_WINDOW_MIN: Duration = Duration::from_millis(20);
+
 const CACHED_MAX: usize = 20_000;
 
 /// The lookups of a node, and their results.
 pub struct Objects {
-    found: Mutex<Recent<WorkerId>>,
+    found: Mutex<Recent<Holder>>,
     /// The users with a lookup in flight, and possibly earlier ones.
     users: Mutex<BTreeMap<User, Weak<Semaphore>>>,
 }
@@ -72,12 +76,13 @@ impl Objects {
     }
 }
 
-/// The worker that has an object.
-#[derive(Clone, Copy, Debug)]
+/// The workers that have an object: several if they share their storage.
+#[derive(Clone, Debug)]
 pub(crate) struct Holder {
     pub(crate) function: FunctionId,
     pub(crate) version: VersionId,
-    pub(crate) worker: WorkerId,
+    /// Sorted.
+    pub(crate) workers: Arc<[WorkerId]>,
 }
 
 /// A worker that may have an object.
@@ -88,13 +93,18 @@ pub(crate) struct Candidate<'a> {
     worker: WorkerId,
 }
 
-impl Candidate<'_> {
-    fn holder(self) -> Holder {
-        Holder {
-            function: self.terms.function.id,
-            version: self.version.id,
-            worker: self.worker,
-        }
+impl Holder {
+    /// The first of these workers, and the others of its version.
+    fn of(candidates: &[Candidate<'_>]) -> Option<Self> {
+        let first = candidates.first()?;
+        let same = candidates.iter().filter(|one| one.version.id == first.version.id);
+        let mut workers: Vec<WorkerId> = same.map(|one| one.worker).collect();
+        workers.sort_unstable();
+        Some(Self {
+            function: first.terms.function.id,
+            version: first.version.id,
+            workers: workers.into(),
+        })
     }
 }
 
@@ -116,7 +126,7 @@ impl<J: SessionService> Call<'_, J> {
         candidates
     }
 
-    /// The first of these workers that claims an object; `None` if none does.
+    /// Those of these workers that claim an object. If none does, the only one that has not responded may have it.
     ///
     /// # Errors
     ///
@@ -130,9 +140,9 @@ impl<J: SessionService> Call<'_, J> {
         let (objects, path) = (&self.cx.objects, object.path());
         let key = cache_key(caller, &path);
         let cached = || {
-            let worker = *objects.found.lock().get(&key)?;
-            let found = candidates.iter().find(|one| one.worker == worker);
-            found.map(|one| one.holder())
+            let holder = objects.found.lock().get(&key)?.clone();
+            let is_open = |one: &Candidate<'_>| holder.workers.contains(&one.worker);
+            candidates.iter().any(is_open).then_some(holder)
         };
         let Some(wait) = candidates.iter().map(|one| one.terms.wait).max() else {
             return Ok(None);
@@ -145,23 +155,35 @@ impl<J: SessionService> Call<'_, J> {
         let _permit = permit.map_err(|_| Fault::RateExceeded)?;
         let mut waiting = candidates.iter().take(ASKED_MAX);
         let mut asked = FuturesUnordered::new();
+        let (began, mut until) = (clock::now(), None);
+        let (mut claimed, mut silent) = (Vec::new(), Vec::new());
         loop {
-            for candidate in waiting.by_ref().take(FAN_OUT - asked.len()) {
-                asked.push(self.ask(caller, *candidate, &path));
+            for &candidate in waiting.by_ref().take(FAN_OUT - asked.len()) {
+                asked.push(self.ask(caller, candidate, &path).map(move |claims| (candidate, claims)));
             }
-            match asked.next().await {
-                Some(Some(holder)) => {
-                    objects.found.lock().put(key, holder.worker);
-                    return Ok(Some(holder));
+            let next = match until {
+                Some(until) => timeout_at(until, asked.next()).await.ok().flatten(),
+                None => asked.next().await,
+            };
+            match next {
+                Some((candidate, Some(true))) => {
+                    claimed.push(candidate);
+                    until.get_or_insert_with(|| clock::now() + began.elapsed().max(CLAIM_WINDOW_MIN));
                 }
-                Some(None) => {}
-                None => return Ok(None),
+                Some((candidate, None)) => silent.push(candidate),
+                Some((_, Some(false))) => {}
+                None => break,
             }
         }
+        let Some(holder) = Holder::of(&claimed) else {
+            return Ok(Holder::of(&silent).filter(|_| silent.len() == 1));
+        };
+        objects.found.lock().put(key, holder.clone());
+        Ok(Some(holder))
     }
 
-    /// A worker claims an object with any successful status.
-    async fn ask(&self, caller: &Caller, candidate: Candidate<'_>, path: &str) -> Option<Holder> {
+    /// Whether a worker claims an object, which any successful status does; `None` without a response.
+    async fn ask(&self, caller: &Caller, candidate: Candidate<'_>, path: &str) -> Option<bool> {
         let Candidate { terms, version, .. } = candidate;
         let began = clock::now();
         let request = CallRequest {
@@ -169,7 +191,7 @@ impl<J: SessionService> Call<'_, J> {
             named: true,
             deadline: began + TIMEOUT,
             unslotted: true,
-            eligible: Eligible::Only(candidate.worker),
+            eligible: Eligible::Exactly(candidate.worker),
             ..self.plain_request(caller, terms, CallKind::Plain, began)
         };
         let mut assignment = self.cx.balancer.admit(&request).ok()?;
@@ -182,7 +204,7 @@ impl<J: SessionService> Call<'_, J> {
         }
         let status = timeout_at(request.deadline, pending_response::status(lookup, stream));
         let status = status.await.ok()??;
-        status.is_success().then(|| candidate.holder())
+        Some(status.is_success())
     }
 
     /// It has the headers of the call, because a worker may show an object only to its creator.

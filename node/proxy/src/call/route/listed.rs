@@ -4,7 +4,7 @@ use super::function;
 use crate::auth::identity::Caller;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::FunctionId;
-use pontoon_raft::catalog::command::{Api, Function, VersionState};
+use pontoon_raft::catalog::command::{Api, Function, Version, VersionState};
 use pontoon_raft::catalog::{Catalog, Models, base_name};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,19 +21,37 @@ pub(crate) struct Entry<'a> {
     pub(crate) listed: Option<&'a str>,
 }
 
-/// The models of each active version with `--api openai`.
+/// The models of each version with `--api openai` that takes calls.
 fn versions<'a>(
     catalog: &'a Catalog,
     function: FunctionId,
 ) -> impl Iterator<Item = Option<&'a Models>> + use<'a> {
-    let is_openai = |id| {
-        let interface = catalog.interface(id);
-        interface.is_some_and(|one| one.api == Some(Api::Openai))
+    let takes_calls = move |version: &&Arc<Version>| {
+        let interface = catalog.interface(version.id);
+        version.state == VersionState::Active
+            && interface.is_some_and(|one| one.api == Some(Api::Openai))
+            && catalog.weight(function, version.id) != Some(0)
     };
-    catalog
-        .versions_of(function)
-        .filter(move |one| one.state == VersionState::Active && is_openai(one.id))
-        .map(|one| catalog.models(one.id).map(AsRef::as_ref))
+    let all = move || {
+        let versions = catalog.versions_of(function).filter(takes_calls);
+        versions.map(|one| catalog.models(one.id).map(AsRef::as_ref))
+    };
+    all().filter(move |models| !models.is_some_and(|models| is_unstarted(models, all().flatten())))
+}
+
+/// Whether a version has never had a worker, while a sibling has. It then doesn't count as having every model.
+pub(crate) fn is_unstarted<'a>(models: &Models, mut all: impl Iterator<Item = &'a Models>) -> bool {
+    let is_started = |models: &Models| models.workers().next().is_some();
+    models.only().is_empty() && !is_started(models) && all.any(is_started)
+}
+
+/// The caller's own function with `--models auto`, if it has exactly one.
+pub(crate) fn only_auto(catalog: &Catalog, caller: &Caller) -> Option<FunctionId> {
+    let is_auto = |models: &Models| models.only().is_empty();
+    let mut all = callable(catalog, caller).filter(|one| {
+        one.tenant == caller.tenant && versions(catalog, one.id).flatten().any(is_auto)
+    });
+    all.next().filter(|_| all.next().is_none()).map(|one| one.id)
 }
 
 /// The functions that a caller may call: those of its own tenant first.
@@ -51,8 +69,8 @@ pub(crate) fn any_openai(catalog: &Catalog, caller: &Caller) -> bool {
     callable(catalog, caller).any(|one| versions(catalog, one.id).next().is_some())
 }
 
-/// The functions with the best claim to a model: the caller's own that list it, then shared ones that do, then own ones whose
-/// lists are unknown. So a worker's list never takes calls from its guests' functions.
+/// The functions with the best claim to a model: the caller's own that list it, then own ones whose lists are
+/// unknown, then shared ones that list it. So a worker's list never takes calls from its guests' functions.
 fn claimants<'a>(catalog: &'a Catalog, caller: &'a Caller, model: &str) -> Vec<&'a Function> {
     let rank = |function: &Function| {
         let is_own = function.tenant == caller.tenant;
@@ -63,8 +81,8 @@ fn claimants<'a>(catalog: &'a Catalog, caller: &'a Caller, model: &str) -> Vec<&
                 let is_named = !models.only().is_empty() || models.find(model).is_some();
                 match (is_named, is_own) {
                     (true, true) => Some(0),
-                    (true, false) => Some(1),
-                    (false, _) => is_own.then_some(2),
+                    (false, _) => is_own.then_some(1),
+                    (true, false) => Some(2),
                 }
             });
         ranks.flatten().min()
@@ -130,6 +148,9 @@ pub(crate) fn entries<'a>(
         }
     }
     for (entry, is_ambiguous) in listed.into_values() {
+        let is_own = |function: &Function| function.tenant == caller.tenant;
+        let is_ambiguous = is_ambiguous
+            || !is_own(entry.function) && claimants(catalog, caller, entry.name).into_iter().any(is_own);
         if of.is_some() || resolves(entry.name, entry.function.id).unwrap_or(!is_ambiguous) {
             entries.insert(entry.name, entry);
         }

@@ -19,6 +19,8 @@ pub(crate) struct Fields {
     pub(crate) previous: Option<String>,
     /// A server might find a model in the body, although `model` is `None`.
     pub(crate) is_unreadable: bool,
+    /// The body is also a form, with a model that may be another one.
+    pub(crate) has_form_model: bool,
 }
 
 /// The fields of a body. Any content type but a multipart form is read as JSON, because `curl -d` sends a wrong one.
@@ -32,7 +34,17 @@ pub(crate) fn in_body(content_type: &str, body: &[u8]) -> Fields {
             ..Fields::default()
         })
     } else {
-        in_json(body)
+        // A server that believes this content type may find a model inside a JSON string.
+        let is_form = essence.eq_ignore_ascii_case("application/x-www-form-urlencoded");
+        let is_field = |pair: &[u8]| {
+            let name = pair.split(|byte| *byte == b'=').next().unwrap_or_default();
+            name.len() < pair.len() && percent_encoding::percent_decode(name).eq(FIELD.bytes())
+        };
+        let mut fields = in_json(body);
+        if let Some(fields) = &mut fields {
+            fields.has_form_model = is_form && body.split(|byte| *byte == b'&').any(is_field);
+        }
+        fields
     };
     fields.unwrap_or(Fields {
         is_unreadable: true,
@@ -112,7 +124,7 @@ impl<'de> Visitor<'de> for ModelField {
             if is_previous {
                 // Any other value than a short string is the worker's to reject.
                 let value = fields.next_value::<&RawValue>()?.get();
-                let value = Some(value).filter(|value| value.len() <= 4 * MODEL_NAME_MAX);
+                let value = Some(value).filter(|value| value.len() <= 8 * MODEL_NAME_MAX);
                 previous = value.and_then(|value| serde_json::from_str(value).ok());
             } else if !is_model {
                 fields.next_value::<IgnoredAny>()?;
@@ -127,7 +139,7 @@ impl<'de> Visitor<'de> for ModelField {
         Ok(Fields {
             model,
             previous,
-            is_unreadable: false,
+            ..Fields::default()
         })
     }
 }

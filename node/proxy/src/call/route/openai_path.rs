@@ -3,6 +3,8 @@
 use super::function::MODELS;
 use http::header::CONTENT_LENGTH;
 use http::{Method, request};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+use super::management;
 
 /// The path at which responses are created.
 const RESPONSES: &str = "/v1/responses";
@@ -21,30 +23,43 @@ const OPERATIONS: [&str; 7] = [
     "characters",
 ];
 
-const ID_MAX: usize = 256;
+const ID_MAX: usize = 1 << 10;
+
+/// The characters that an id loses in a path.
+const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
 
 /// The largest body of a request that takes no slot.
 const UNSLOTTED_BODY_MAX: u64 = 1 << 10;
 
-/// A stored object. Its id has only characters that keep their meaning in a path.
+/// A stored object. Its id can't lead a server to another path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Object<'a> {
     kind: &'a str,
     id: &'a str,
+    is_encoded: bool,
 }
 
 impl<'a> Object<'a> {
+    /// `id` is a segment of a path.
     fn new(kind: &'a str, id: &'a str) -> Option<Self> {
-        let is_valid = id.len() <= ID_MAX
-            && id.starts_with(|c: char| c.is_ascii_alphanumeric())
-            && (id.bytes()).all(|byte| byte.is_ascii_alphanumeric() || b"-_.:=".contains(&byte));
-        (is_valid && KINDS.contains(&kind) && !OPERATIONS.contains(&id))
-            .then_some(Self { kind, id })
+        if !KINDS.contains(&kind) || id.len() > ID_MAX {
+            return None;
+        }
+        let decoded = percent_decode_str(id).decode_utf8().ok()?;
+        (is_id(&decoded) && !decoded.contains(['/', '%'])).then_some(Self {
+            kind,
+            id,
+            is_encoded: true,
+        })
     }
 
     /// The response with this id.
     pub(crate) fn response(id: &'a str) -> Option<Self> {
-        Self::new("responses", id)
+        (is_id(id) && id.len() <= ID_MAX && !id.contains('%')).then_some(Self {
+            kind: "responses",
+            id,
+            is_encoded: false,
+        })
     }
 
     /// The object that a path names, and the rest of the path.
@@ -56,8 +71,29 @@ impl<'a> Object<'a> {
 
     /// The path that describes it.
     pub(crate) fn path(self) -> String {
-        format!("/v1/{}/{}", self.kind, self.id)
+        if self.is_encoded {
+            format!("/v1/{}/{}", self.kind, self.id)
+        } else {
+            format!("/v1/{}/{}", self.kind, utf8_percent_encode(self.id, ENCODED))
+        }
     }
+}
+
+fn is_id(id: &str) -> bool {
+    !matches!(id, "" | ".")
+        && !id.contains("..")
+        && !id.contains(|c: char| c.is_control() || c.is_whitespace() || ";\\".contains(c))
+        && !OPERATIONS.contains(&id)
+}
+
+/// Whether a request may use or change other models than its `model`: a batch names them in a file, and `/api/copy` in other fields.
+pub(crate) fn hides_models(request: &request::Parts) -> bool {
+    let path = request.uri.path();
+    let decoded = percent_decode_str(path).decode_utf8_lossy();
+    let is_batch = decoded.contains("/batches") && !is_about_object(request);
+    is_batch
+        || request.method == Method::DELETE && path != "/api/delete"
+        || !matches!(path, "/api/pull" | "/api/delete") && management::is_management(&request.method, &request.uri)
 }
 
 /// Whether a request may have `previous_response_id`.
@@ -94,10 +130,8 @@ pub(crate) fn is_unslotted(request: &request::Parts, has_body: bool) -> bool {
             };
             // With `stream=true`, a poll lasts until the response is complete.
             let is_stream = || {
-                request
-                    .uri
-                    .query()
-                    .is_some_and(|query| query.contains("stream=true"))
+                let mut pairs = request.uri.query().unwrap_or_default().split('&');
+                pairs.any(|pair| pair.strip_prefix("stream=").is_some_and(|value| !matches!(value, "false" | "False" | "0")))
             };
             matches!(
                 path,
@@ -133,7 +167,7 @@ mod tests {
             ("POST /api/show", 2_000, false),
             ("GET /api/tags", 1, false),
             ("GET /v1/videos/video_1/content", 0, false),
-            ("GET /v1/responses/resp_1?stream=true", 0, false),
+            ("GET /v1/responses/resp_1?stream=True", 0, false),
             ("GET /v1/responses/../../generate", 0, false),
             ("POST /v1/responses/compact", 0, false),
             ("POST /v1/chat/completions", 0, false),
@@ -154,9 +188,8 @@ mod tests {
         let path = |id| Object::response(id).map(Object::path);
         assert_eq!(path("resp_1").as_deref(), Some("/v1/responses/resp_1"));
         let long = "a".repeat(ID_MAX + 1);
-        for id in [
-            "", "..", "a/../b", "a?b", "a%2fb", "a b", "a\r\n", "é", &long,
-        ] {
+        assert_eq!(path("_a+b/c?").as_deref(), Some("/v1/responses/_a%2Bb%2Fc%3F"));
+        for id in ["", ".", "..", "a/../b", "%2e", "a b", "a\r\n", &long] {
             assert_eq!(path(id), None, "{id}");
         }
     }
