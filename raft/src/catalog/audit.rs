@@ -6,14 +6,13 @@ use crate::machine::{Clock, Machine as _};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-/// The actor in the audit trail where the cluster acts by itself.
+/// The actor in the audit trail for changes that the cluster makes automatically.
 pub(super) const CLUSTER: &str = "cluster";
 
-/// Number of admin writes that are remembered. At 500 bytes each that is 500 KB in every snapshot; the log output has
-/// all of them.
+/// Maximum number of audit entries. At 500 bytes each, they add 500 KB to every snapshot. The log output has all entries.
 pub(super) const AUDIT_MAX: usize = 1_000;
 
-/// Maximum length of an actor's name and of each text of an origin, in bytes; the rest is cut.
+/// Maximum length of an actor's name and of each field of an origin, in bytes. Longer strings are truncated.
 const TEXT_MAX: usize = 256;
 
 /// One admin write that changed something.
@@ -23,17 +22,17 @@ pub struct Audit {
     pub index: u64,
     /// The state clock at which it was applied.
     pub clock: Clock,
-    /// Who did it.
+    /// The name of the operator or component that made the change.
     pub actor: String,
-    /// What was done to what; never a secret.
+    /// A description of the change. Never contains a secret.
     pub what: String,
 }
 
-/// An admin write with its origin, as it is remembered from [`SETTINGS_FORMAT`] on.
+/// An audit entry with its origin, as stored from [`SETTINGS_FORMAT`] on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Dated {
     audit: Audit,
-    /// None where its proposer said none.
+    /// `None` if the proposer attached no origin.
     origin: Option<Origin>,
 }
 
@@ -43,14 +42,14 @@ impl Catalog {
         self.audit_with_origins().map(|(audit, _)| audit)
     }
 
-    /// The same with their origins, where these are known.
+    /// The audit entries with their origins, if known, oldest first.
     pub fn audit_with_origins(&self) -> impl DoubleEndedIterator<Item = (&Audit, Option<&Origin>)> {
         let old = self.records.audit.iter().map(|audit| (&**audit, None));
         let dated = self.records.dated.iter();
         old.chain(dated.map(|dated| (&dated.audit, dated.origin.as_ref())))
     }
 
-    /// Adds an origin to a command, where the log may have it.
+    /// Wraps a command with its origin, if the entry format supports that.
     pub fn with_origin(&self, command: Command, origin: Origin) -> Command {
         if self.format() < SETTINGS_FORMAT {
             return command;
@@ -77,7 +76,7 @@ impl Catalog {
             ..
         } = &mut origin;
         for text in [action, target, subject, address] {
-            text.truncate(cut(text).len());
+            text.truncate(truncated(text).len());
         }
         self.origin = Some(Arc::new(origin));
         let reply = self.apply(index, now, command, effects);
@@ -85,12 +84,12 @@ impl Catalog {
         Ok(reply)
     }
 
-    /// Remembers an admin write, and forgets the oldest when there are too many.
+    /// Appends an audit entry, and drops the oldest ones beyond the limit.
     pub(super) fn log(&mut self, index: u64, actor: &str, what: String) {
         let audit = Audit {
             index,
             clock: self.records.clock,
-            actor: cut(actor).to_owned(),
+            actor: truncated(actor).to_owned(),
             what,
         };
         if self.format() < SETTINGS_FORMAT {
@@ -108,7 +107,7 @@ impl Catalog {
     }
 }
 
-/// The start of a text that may be remembered.
-fn cut(text: &str) -> &str {
+/// Truncates a string to the length limit, at a character boundary.
+fn truncated(text: &str) -> &str {
     &text[..text.floor_char_boundary(TEXT_MAX)]
 }

@@ -1,4 +1,4 @@
-//! The invariants of the catalog, and its indexes against a full scan.
+//! Checks the catalog's invariants, and compares its indexes with a full scan of the records.
 
 use super::audit::AUDIT_MAX;
 use super::command::{
@@ -10,7 +10,7 @@ use super::{Catalog, Indexes, Routing};
 use crate::machine::ACCESS_FORMAT;
 use std::sync::Arc;
 
-/// Checks everything; the error names what is broken.
+/// Checks all invariants. The error names the first that is violated.
 pub(super) fn check(catalog: &Catalog) -> Result<(), String> {
     let records = &catalog.records;
     let ensure = |holds: bool, broken: &str| {
@@ -60,8 +60,8 @@ pub(super) fn check(catalog: &Catalog) -> Result<(), String> {
         .values()
         .all(|one| records.functions.contains_key(&one.function));
     ensure(owned, "a version has no function")?;
-    // What a revoked key had opened may be deleted.
-    let founded = records.keys.values().all(|key| match &key.kind {
+    // A revoked key may refer to deleted records.
+    let references_exist = records.keys.values().all(|key| match &key.kind {
         _ if key.revoked => true,
         KeyKind::Client { tenant, functions } => {
             records.tenants.contains_key(tenant)
@@ -74,7 +74,7 @@ pub(super) fn check(catalog: &Catalog) -> Result<(), String> {
         }
         KeyKind::Admin(_) => true,
     });
-    ensure(founded, "a key opens what does not exist")?;
+    ensure(references_exist, "a key opens what does not exist")?;
     let owned = catalog.limits().all(|(of, limit)| {
         let known = match of {
             Limited::Tenant(id) => records.tenants.contains_key(&id),

@@ -1,10 +1,10 @@
-//! What can be said to the catalog, and what it answers.
+//! The commands, replies and effects of the catalog's state machine.
 //!
-//! The order of variants is part of the log format: append, never insert. Creates are idempotent by
-//! the id that the proposer minted: the same again is `Done`, other content under it is `Conflict`.
+//! The order of variants is part of the log format: append, never insert. Creates are idempotent by the id that the proposer
+//! generated: a repeat returns `Done`, and different content under the same id returns `Conflict`.
 //!
-//! The log has no names of fields and variants. Exports of the catalog have those of limits, policies, states and kinds of
-//! keys, so these names stay, too.
+//! The log does not store the names of fields and variants. Catalog exports do, for limits, policies, states and key kinds, so
+//! those names must not change either.
 
 pub use super::entities::*;
 pub use super::interface::{Api, Interface, SessionKey};
@@ -22,217 +22,213 @@ use std::fmt;
 /// A proposal to the catalog.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// An account.
+    /// Creates a tenant.
     CreateTenant(Tenant),
-    /// A key; only the hash of its secret is here.
+    /// Creates a key. Only the hash of its secret is stored.
     CreateKey(Key),
-    /// Refused from the next call on.
+    /// Revokes a key, which is rejected from the next call on.
     RevokeKey {
-        /// Which key.
+        /// The key.
         id: KeyId,
-        /// Who did it, for the audit trail.
+        /// The actor in the audit trail.
         actor: String,
     },
-    /// Something to invoke.
+    /// Creates a function.
     CreateFunction(Function),
-    /// A revision of it.
+    /// Creates a version of a function.
     CreateVersion(Version),
-    /// Switches a version on or off.
+    /// Activates or deactivates a version.
     SetVersionState {
-        /// Which version.
+        /// The version.
         id: VersionId,
-        /// What it becomes.
+        /// The new state.
         state: VersionState,
-        /// Who did it, for the audit trail.
+        /// The actor in the audit trail.
         actor: String,
     },
-    /// A region is born with its group: its number, generation and first voters.
+    /// Creates a region, with the number, generation and initial voters of its directory.
     AddRegion(Region),
-    /// A node's name, region, boot and addresses, at each of its starts.
+    /// Records a node's name, region, boot epoch and addresses. Proposed each time the node starts.
     PutNode(Node),
-    /// Lets time act.
+    /// Advances the state clock.
     Tick,
-    /// A node with a fresh data folder asks for its number and life.
+    /// Assigns a node number and a life to a node with an empty data directory.
     AdmitNode(Admission),
-    /// The catalog's leader calls a silent node dead, or alive again.
+    /// Marks an unresponsive node as dead, or as alive again. Proposed by the catalog's leader.
     MarkNode {
-        /// Which node.
+        /// The node.
         node: NodeId,
-        /// Whether its places are given to others.
+        /// If true, its votes are reassigned to other nodes.
         dead: bool,
     },
-    /// A node leaves for good.
+    /// Removes a node permanently.
     RemoveNode {
-        /// Which node.
+        /// The node.
         node: NodeId,
-        /// Who did it, for the audit trail.
+        /// The actor in the audit trail.
         actor: String,
     },
-    /// What a region's group shall outlive from now on.
+    /// Sets the kind of failure that a region's directory must tolerate.
     SetSurvive {
-        /// Which region.
+        /// The region.
         region: RegionId,
-        /// What it outlives.
+        /// The failure to tolerate.
         survive: Survive,
-        /// Who did it, for the audit trail.
+        /// The actor in the audit trail.
         actor: String,
     },
-    /// How patient a group shall be from now on.
+    /// Sets a group's timing, its profile of Raft timeouts.
     SetPace {
-        /// Which group.
+        /// The group.
         group: GroupId,
-        /// How patient.
+        /// The new timing.
         pace: Pace,
     },
-    /// The other regions by distance from one.
+    /// Orders the other regions by their distance from one region.
     SetNearest {
-        /// From where.
+        /// The region from which distances are measured.
         region: RegionId,
-        /// The nearest first.
+        /// The other regions, nearest first.
         nearest: Vec<RegionId>,
     },
-    /// A region's group goes on under a new generation from one node's replica; what that replica
-    /// lacks is lost.
+    /// Restarts a region's directory under a new generation, from one node's replica. Entries that this replica lacks are lost.
     RecoverRegion {
-        /// Which region.
+        /// The region.
         region: RegionId,
-        /// What follows the present one, see [`super::Catalog::next_generation`].
+        /// The new generation; see [`super::Catalog::next_generation`].
         generation: u64,
-        /// Whose replica.
+        /// The node whose replica is used.
         seed: NodeId,
-        /// Who did it, for the audit trail.
+        /// The actor in the audit trail.
         actor: String,
     },
-    /// A region without nodes goes for good, and its sessions with it.
+    /// Permanently removes a region that has no nodes, along with its sessions.
     RemoveRegion {
-        /// Which region.
+        /// The region.
         region: RegionId,
-        /// Who did it, for the audit trail.
+        /// The actor in the audit trail.
         actor: String,
     },
-    /// Switches the changing of memberships on or off.
+    /// Pauses or resumes the autopilot, which changes the groups' membership.
     SetAutopilot {
-        /// Whether it may act.
+        /// False pauses it.
         on: bool,
-        /// Who did it, for the audit trail.
+        /// The actor in the audit trail.
         actor: String,
     },
-    /// From now on entries may have this format.
+    /// Raises the entry format that leaders write.
     RaiseFormat {
-        /// The new one; a lower one changes nothing.
+        /// The new format. A lower one is ignored.
         format: u16,
     },
-    /// A step of the autopilot, for the audit trail.
+    /// Records a step of the autopilot in the audit trail.
     Note {
-        /// What was done.
+        /// A description of the step.
         what: String,
     },
-    /// Bounds the new sessions of a tenant or version, or lifts the bound; from format
-    /// [`LIMITS_FORMAT`] on.
+    /// Sets or removes the limit on new sessions of a tenant or version. Needs [`LIMITS_FORMAT`].
     SetLimit {
-        /// Whose sessions.
+        /// The tenant or version.
         of: Limited,
-        /// What changes.
+        /// The new values.
         change: LimitChange,
-        /// Who did it, for the audit trail.
+        /// The actor in the audit trail.
         actor: String,
     },
-    /// Divides the calls of a function that name no version between its versions; from format
-    /// [`ROUTES_FORMAT`] on.
+    /// Sets the weights that split a function's calls between its versions, for calls that name no version. Needs
+    /// [`ROUTES_FORMAT`].
     SetWeights {
-        /// Whose versions.
+        /// The function.
         function: FunctionId,
-        /// All weights at once; a version that is not named has 0. Empty: no weights.
+        /// Replaces all weights. An unlisted version has weight 0, and an empty list removes the weights.
         weights: Vec<(VersionId, u32)>,
-        /// Who did it, for the audit trail.
+        /// The actor in the audit trail.
         actor: String,
     },
-    /// Says where sessions of a version may live; from format [`ROUTES_FORMAT`] on.
+    /// Sets the regions in which a version's sessions may be opened. Needs [`ROUTES_FORMAT`].
     SetSpill {
-        /// Which version.
+        /// The version.
         version: VersionId,
-        /// Where.
+        /// The allowed regions.
         spill: Spill,
-        /// Who did it, for the audit trail.
+        /// The actor in the audit trail.
         actor: String,
     },
-    /// Something that an operator did to a process and that changes no record, for the audit trail;
-    /// from format [`RECORDS_FORMAT`] on.
+    /// Adds an audit entry for an operator's action on a process, which changes no record. Needs [`RECORDS_FORMAT`].
     Record {
-        /// What was done to what; at most [`RECORD_MAX`] bytes.
+        /// A description of the action, of at most [`RECORD_MAX`] bytes.
         what: String,
-        /// Who did it.
+        /// The actor in the audit trail.
         actor: String,
     },
-    /// Lets another tenant call a function, or no longer; from format [`SHARES_FORMAT`] on.
+    /// Shares a function with another tenant, or stops sharing it. Needs [`SHARES_FORMAT`].
     SetShare {
-        /// Which function.
+        /// The function.
         function: FunctionId,
-        /// Its guest.
+        /// The guest tenant.
         tenant: TenantId,
         /// Whether the guest may call it.
         shared: bool,
-        /// Who did it, for the audit trail.
+        /// The actor in the audit trail.
         actor: String,
     },
-    /// Sets something that came after its record's format was fixed; from format [`SETTINGS_FORMAT`] on.
+    /// Sets a numeric setting that is stored beside its record. Needs [`SETTINGS_FORMAT`].
     Set {
-        /// What, and of what.
+        /// The setting, with the id of its record.
         setting: Setting,
-        /// 0 is what it is by itself.
+        /// The new value. 0 is the default.
         value: u64,
-        /// Who did it, for the audit trail.
+        /// The actor in the audit trail.
         actor: String,
     },
-    /// All of these, or none of them; from format [`SETTINGS_FORMAT`] on.
+    /// Applies several commands atomically. Needs [`SETTINGS_FORMAT`].
     All(Vec<Command>),
-    /// The catalog goes on from one node's replica; what that replica lacks is lost. It raises the format to
-    /// [`SETTINGS_FORMAT`].
+    /// Restarts the catalog from one node's replica, and raises the format to [`SETTINGS_FORMAT`]. Entries that this replica
+    /// lacks are lost.
     Recover(Recovery),
-    /// The version's workers keep nothing between calls, so calls have no sessions. Said when it is created; from format
-    /// [`SETTINGS_FORMAT`] on.
+    /// Makes a new version stateless: its calls have no sessions. Needs [`SETTINGS_FORMAT`].
     SetStateless {
-        /// Which version.
+        /// The version.
         version: VersionId,
-        /// The request header, in lower case, with whose value calls choose their worker.
+        /// The request header, in lower case, whose value selects a call's worker.
         affinity: String,
-        /// Who did it, for the audit trail.
+        /// The actor in the audit trail.
         actor: String,
     },
-    /// A command with what the audit trail says of its origin; from format [`SETTINGS_FORMAT`] on.
+    /// Wraps a command with its origin, for the audit trail. Needs [`SETTINGS_FORMAT`].
     By {
         /// When it was proposed, and by whom.
         origin: Origin,
-        /// What is done.
+        /// The command to apply.
         command: Box<Command>,
     },
-    /// When keys were created and used last; from format [`SETTINGS_FORMAT`] on. The audit trail doesn't have it.
+    /// Records when keys were created and last used. Not audited. Needs [`SETTINGS_FORMAT`].
     KeyTimes(Vec<(KeyId, KeyTimes)>),
-    /// Gives a tenant, function or version another name; its id stays. From format [`SETTINGS_FORMAT`] on.
+    /// Renames a tenant, function or version, which keeps its id. Needs [`SETTINGS_FORMAT`].
     Rename {
         /// The record to rename. Versions have names from format 7 on.
         entity: Entity,
         /// Its new name.
         name: String,
-        /// Who did it, for the audit trail.
+        /// The actor in the audit trail.
         actor: String,
     },
-    /// Removes something on which nothing depends; from format [`SETTINGS_FORMAT`] on.
+    /// Deletes a tenant, function or version that nothing depends on. Needs [`SETTINGS_FORMAT`].
     Delete {
-        /// What is removed.
+        /// The record to delete.
         entity: Entity,
-        /// Who did it, for the audit trail.
+        /// The actor in the audit trail.
         actor: String,
     },
-    /// Lets somebody say who acts for a tenant, or no longer; from format [`SETTINGS_FORMAT`] on.
+    /// Adds or removes a trust, which lets an external party authenticate callers for a tenant. Needs [`SETTINGS_FORMAT`].
     SetTrust {
-        /// Who says it.
+        /// The issuer or account.
         voucher: Voucher,
-        /// For which tenant.
+        /// The tenant.
         tenant: TenantId,
-        /// Whether it counts.
+        /// False removes the trust.
         trusted: bool,
-        /// Who did it, for the audit trail.
+        /// The actor in the audit trail.
         actor: String,
     },
     /// Changes the rules of a trust; from format [`ACCESS_FORMAT`](crate::machine::ACCESS_FORMAT) on.
@@ -243,10 +239,10 @@ pub enum Command {
         restrictions: Option<Restrictions>,
         /// Replaces the source of its signing keys, if set.
         keys: Option<SigningKeys>,
-        /// Who did it, for the audit trail.
+        /// The actor in the audit trail.
         actor: String,
     },
-    /// Records the cluster's incarnation, unless it has one; from format [`ACCESS_FORMAT`](crate::machine::ACCESS_FORMAT) on.
+    /// Records the catalog incarnation, unless it is set. Needs [`ACCESS_FORMAT`](crate::machine::ACCESS_FORMAT).
     SetIncarnation(Incarnation),
     /// Sets the interface of a new version. This and the following commands need format 7 too.
     SetInterface {
@@ -340,64 +336,64 @@ pub enum Command {
     },
 }
 
-/// Identifies one founding of a cluster. The cluster id can't: it is a hash of the configuration.
+/// The catalog incarnation, which identifies one bootstrap of a cluster. The cluster id can't: it hashes the configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Incarnation {
     /// Random.
     pub id: [u8; 16],
-    /// The proposer's wall clock, in milliseconds since 1970. Tells the older of two clusters with the same id.
+    /// The proposer's wall clock, in milliseconds since 1970. Shows which of two clusters with the same id is older.
     pub unix_ms: u64,
 }
 
-/// Where a command came from. The state machine has no clock, so the time of day is data, too.
+/// The origin of a command, for the audit trail. It includes the time, because the state machine has no wall clock.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Origin {
     /// Milliseconds since 1970, by the wall clock of the node that proposed the command; 0: unknown.
     pub unix_ms: u64,
-    /// The method of the admin API, as in `CreateTenant`; empty for what the cluster does by itself.
+    /// The method of the admin API, such as `CreateTenant`. Empty for the cluster's automatic changes.
     pub action: String,
-    /// The id or name of what the request was about.
+    /// The id or name of the request's target.
     pub target: String,
     /// The role of the operator's key.
     pub role: Option<Role>,
-    /// Whom that key was made for.
+    /// The subject of that key.
     pub subject: String,
-    /// Where the request came from: IP address and port.
+    /// The IP address and port of the requester.
     pub address: String,
 }
 
-/// When a key was created and used last, in seconds since 1970; 0: unknown.
+/// The times of a key's creation and last use, in seconds since 1970. 0 means unknown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyTimes {
-    /// Its creation; the earliest that was said.
+    /// The earliest creation time that was reported.
     pub created: u64,
-    /// Its last known use; it only rises.
+    /// The last known use. Never decreases.
     pub used: u64,
 }
 
-/// Something that operators create, and may delete.
+/// A record that operators can rename or delete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Entity {
-    /// An account.
+    /// A tenant.
     Tenant(TenantId),
-    /// Something to invoke.
+    /// A function.
     Function(FunctionId),
-    /// A revision of it.
+    /// A version.
     Version(VersionId),
 }
 
-/// Somebody who may say that a caller acts for a tenant.
+/// An external party that a tenant trusts to authenticate its callers.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Voucher {
-    /// An identity provider, in its tokens for one audience.
+    /// An identity provider's tokens for one audience.
     Issuer {
-        /// As its tokens have it in `iss`: an URL.
+        /// The tokens' `iss` claim, a URL.
         issuer: String,
-        /// As they have it in `aud`.
+        /// The tokens' `aud` claim.
         audience: String,
     },
-    /// The authority that nodes ask, by an account of its own.
+    /// An account of the authority, the external service that nodes query to authorize callers.
     Account(String),
 }
 
@@ -415,145 +411,145 @@ impl fmt::Display for Voucher {
 /// A new generation of the catalog.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Recovery {
-    /// Which one; see [`super::recovery::next_generation`].
+    /// The generation's number; see [`super::recovery::next_generation`].
     pub generation: u64,
-    /// What the nodes hold that can be reached.
+    /// The highest numbers in use on the reachable nodes.
     pub held: Held,
-    /// Who did it, for the audit trail.
+    /// The actor in the audit trail.
     pub actor: String,
 }
 
-/// The highest numbers that some nodes hold.
+/// The highest numbers in use on a set of nodes. A recovery must not assign them again.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Held {
-    /// Of a node.
+    /// The highest node number.
     pub node: u32,
-    /// Of a data folder of one node.
+    /// The highest life of any node.
     pub life: u32,
-    /// Of a region.
+    /// The highest region number.
     pub region: u16,
 }
 
 /// The first entry format with settings beside the records.
 pub const SETTINGS_FORMAT: u16 = 6;
 
-/// Numbers that are given once.
+/// The kinds of numbers that must never be assigned twice, so that a recovery skips ahead in each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Skipped {
-    /// Of nodes.
+    /// Node numbers.
     Nodes,
-    /// Of a node's data folders.
+    /// Lives, which number a node's data directories.
     Lives,
-    /// Of regions.
+    /// Region numbers.
     Regions,
 }
 
-/// The first entry format with functions that several tenants call.
+/// The first entry format with shared functions.
 pub const SHARES_FORMAT: u16 = 4;
 
-/// The first entry format in which a first member that was removed comes back in a life that it never had.
+/// The first entry format in which a removed initial member rejoins with an unused life.
 pub const LIVES_FORMAT: u16 = 4;
 
 /// The first entry format with weights and regions of versions.
 pub const ROUTES_FORMAT: u16 = 3;
 
-/// Where sessions of a version may live.
+/// The regions in which a version's sessions may be opened.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Spill {
-    /// In the region of the node that the call came to, else in the nearest with a free slot.
+    /// The entry node's region, or else the nearest one with a free slot.
     #[default]
     Any,
-    /// In the region of the node that the call came to, and nowhere else.
+    /// Only the entry node's region.
     Home,
-    /// In these regions and nowhere else, tried in this order.
+    /// Only these regions, tried in this order.
     Only(Vec<RegionId>),
 }
 
-/// The first entry format with records of what operators did to processes.
+/// The first entry format with audit entries for operators' actions on processes.
 pub const RECORDS_FORMAT: u16 = 3;
 
-/// The longest such record, in bytes: a verb and a node's name take 100.
+/// Maximum length of such an entry, in bytes. A verb and a node's name take 100.
 pub const RECORD_MAX: usize = 256;
 
-/// The first entry format with limits: builds that write an older one know none.
+/// The first entry format with limits.
 pub const LIMITS_FORMAT: u16 = 2;
 
-/// Whose sessions are limited.
+/// The scope of a limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Limited {
-    /// All of an account's.
+    /// All sessions of a tenant.
     Tenant(TenantId),
-    /// Those of one revision.
+    /// The sessions of one version.
     Version(VersionId),
 }
 
-/// A limit on the number and the rate of new sessions. The default bounds nothing.
+/// A limit on the number of sessions and the rate of new ones. The default is unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Limit {
-    /// Sessions that exist at once, waiting ones included; none: no limit.
+    /// The maximum number of concurrent sessions, including queued ones. `None` is unlimited.
     pub sessions: Option<u64>,
-    /// New sessions per time; none: no limit.
+    /// The maximum rate of new sessions. `None` is unlimited.
     pub rate: Option<Rate>,
 }
 
-/// A token bucket's size and stream.
+/// The refill rate and capacity of a token bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rate {
     /// New sessions per 1,000 seconds, so that slow rates are whole numbers.
     pub per_1000s: u64,
-    /// Number of new sessions that may come at once after a pause.
+    /// The number of sessions that may be opened in one burst after a pause.
     pub burst: u64,
 }
 
-/// What changes of a limit; what is none stays as it is.
+/// A change to a limit. `None` keeps a value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LimitChange {
-    /// Sessions at once; 0: no limit.
+    /// Concurrent sessions. 0 removes the limit.
     pub sessions: Option<u64>,
-    /// New sessions per 1,000 seconds; 0: no limit, and no burst.
+    /// New sessions per 1,000 seconds. 0 removes the rate limit and the burst.
     pub per_1000s: Option<u64>,
-    /// New sessions that may come at once. Without it a new rate may burst what it gives in one second.
+    /// The burst size. For a new rate, it defaults to one second's worth of sessions.
     pub burst: Option<u64>,
 }
 
-/// What a node with a fresh data folder says about itself.
+/// The join request of a node with an empty data directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Admission {
-    /// Minted with its data folder.
+    /// The id of its data directory.
     pub folder: FolderId,
-    /// Its number, when it is one of the first members.
+    /// Its node number, if it is an initial member.
     pub founder: Option<NodeId>,
-    /// Number of first members; later nodes get higher numbers.
+    /// The number of initial members. Later nodes get higher numbers.
     pub founders: u32,
-    /// Its region's name; a new one is born with it.
+    /// The name of its region, which is created if it does not exist.
     pub region: String,
-    /// What that region outlives when it is born here.
+    /// The failure that the region must tolerate, if this request creates it.
     pub survive: Survive,
-    /// The rest; its number, boot, region number, folder and life are not looked at.
+    /// The node's record. Its number, boot epoch, region number, `folder` and life are ignored.
     pub node: Node,
 }
 
-/// What the catalog answers.
+/// The result of a command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
-    /// Done, or already so.
+    /// The command was applied, or there was nothing to change.
     Done,
-    /// The id, name or hash is taken by something else; the text says by what.
+    /// The id, name or hash is in use by another record, which the message names.
     Conflict(String),
-    /// What it refers to does not exist; the text says what.
+    /// A referenced record does not exist. The message names it.
     NotFound(String),
-    /// A value is out of range; the text says which and what it may be.
+    /// A value is out of range. The message names it and the valid range.
     Invalid(String),
-    /// `PutNode` of an older boot, life or folder than the known one.
+    /// `PutNode` had an older boot epoch, life or data directory than the stored record.
     Stale,
-    /// A node's number and life.
+    /// The node was admitted.
     Admitted {
         /// Its number.
         node: NodeId,
         /// Its life.
         life: u32,
     },
-    /// Not as things are; the text says why and what to do.
+    /// The command is not allowed in the current state. The message has the reason and the remedy.
     Refused(String),
 }
 
@@ -574,9 +570,9 @@ impl fmt::Display for Reply {
 /// A hint that something changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// A region was born: its voters start its group.
+    /// A region was created, and its voters should start its directory.
     RegionAdded(RegionId),
-    /// A node came or moved.
+    /// A node was added, or its record changed.
     NodeChanged(NodeId),
     /// A key was revoked.
     KeyRevoked(KeyId),

@@ -1,4 +1,4 @@
-//! Other names for tenants and functions, and the end of what nobody needs any more.
+//! Renames and deletes tenants, functions and versions. A record can be deleted only if nothing depends on it.
 
 use super::command::{
     Entity, Function, Key, KeyKind, Limited, Reply, SETTINGS_FORMAT, Setting, Tenant,
@@ -8,7 +8,7 @@ use pontoon_proto::id::{FunctionId, TenantId, VersionId};
 use std::fmt::Display;
 use std::sync::Arc;
 
-/// How many of the things that are in the way an error names; it counts the rest.
+/// Maximum number of dependents of one kind that an error lists. The rest are only counted.
 const NAMED_MAX: usize = 5;
 
 impl Catalog {
@@ -99,7 +99,7 @@ impl Catalog {
         };
         let shared = self.functions();
         let shared = shared.filter(|function| self.guests(function.id).any(|guest| guest == id));
-        nothing_on(
+        ensure_unused(
             &format!("tenant {}", tenant.name),
             &[
                 named("delete function", self.functions_of(id).map(|one| one.id)),
@@ -128,7 +128,7 @@ impl Catalog {
             KeyKind::Client { functions, .. } => functions.contains(&id),
             KeyKind::Worker { .. } | KeyKind::Admin(_) => false,
         };
-        nothing_on(
+        ensure_unused(
             &format!("function {}", function.name),
             &[
                 named("delete version", self.versions_of(id).map(|one| one.id)),
@@ -155,7 +155,7 @@ impl Catalog {
         let of = |key: &Key| matches!(&key.kind, KeyKind::Worker { version, .. } if *version == id);
         let weights = self.weights(version.function).iter();
         let weighed = weights.filter(|(weighed, _)| *weighed == id);
-        nothing_on(
+        ensure_unused(
             &format!("version {id}"),
             &[
                 named("revoke key", self.valid_keys(of)),
@@ -173,15 +173,15 @@ impl Catalog {
         Ok(())
     }
 
-    /// The keys that are not revoked, of those that are meant.
-    fn valid_keys(&self, meant: impl Fn(&Key) -> bool) -> impl Iterator<Item = impl Display> {
+    /// The ids of the unrevoked keys that match a predicate.
+    fn valid_keys(&self, predicate: impl Fn(&Key) -> bool) -> impl Iterator<Item = impl Display> {
         let keys = self.keys();
-        keys.filter(move |key| !key.revoked && meant(key))
+        keys.filter(move |key| !key.revoked && predicate(key))
             .map(|key| key.id)
     }
 }
 
-/// What to do about these things, with the ids of some; empty when there are none.
+/// Formats one step that must precede a deletion: the action and the first ids. Empty if there are no ids.
 fn named(what: &str, all: impl Iterator<Item = impl Display>) -> String {
     let all: Vec<String> = all.map(|one| one.to_string()).collect();
     let rest = match all.len().saturating_sub(NAMED_MAX) {
@@ -195,8 +195,8 @@ fn named(what: &str, all: impl Iterator<Item = impl Display>) -> String {
     }
 }
 
-/// Refuses to delete what something depends on.
-fn nothing_on(what: &str, steps: &[String]) -> Outcome {
+/// Rejects a deletion if any of the steps is not empty.
+fn ensure_unused(what: &str, steps: &[String]) -> Outcome {
     let steps: Vec<&str> = steps
         .iter()
         .map(String::as_str)

@@ -1,4 +1,4 @@
-//! Functions and their versions.
+//! Creates functions and versions, and activates or deactivates versions.
 
 use super::command::{Function, Reply, Version, VersionState};
 use super::tenant::taken;
@@ -8,7 +8,7 @@ use pontoon_proto::id::{FunctionId, TenantId, VersionId};
 use std::sync::Arc;
 
 impl Catalog {
-    /// Tells a function from a deleted one that had its id; 0 if it was created before [`ISOLATION_FORMAT`].
+    /// Distinguishes a function from a deleted one with the same id. 0 if it was created before [`ISOLATION_FORMAT`].
     pub fn function_epoch(&self, id: FunctionId) -> u64 {
         self.records.function_epochs.get(&id).copied().unwrap_or(0)
     }
@@ -43,7 +43,7 @@ impl Catalog {
 
     pub(super) fn create_version(&mut self, index: u64, version: Version) -> Outcome {
         if let Some(known) = self.version(version.id) {
-            // A retry is the same version also after it was switched off.
+            // The state is not compared, so that a retry succeeds even after the version was deactivated.
             let same = (known.function, &known.policy) == (version.function, &version.policy);
             return if same {
                 Ok(())
@@ -91,7 +91,7 @@ impl Catalog {
         Ok(())
     }
 
-    /// Whether a function is there and this tenant's; another's is not there.
+    /// Checks that a function exists and belongs to this tenant. Another tenant's function is reported as not found.
     pub(super) fn function_of(&self, tenant: TenantId, id: FunctionId) -> Outcome {
         match self.function(id) {
             Some(function) if function.tenant == tenant => Ok(()),

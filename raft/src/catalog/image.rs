@@ -1,7 +1,7 @@
-//! The records of a catalog, as they are written and read again.
+//! Serializes and deserializes the catalog's records, for snapshots.
 //!
-//! The format in the settings says what follows the first part, so that a catalog in which no entry
-//! of a newer format was applied is written as older builds write it, and read by them.
+//! The entry format in the settings determines which parts follow the first one. So until its format is raised, a catalog is
+//! encoded exactly as older builds encode it, and they can read it.
 
 use super::command::{LIMITS_FORMAT, ROUTES_FORMAT, SETTINGS_FORMAT, SHARES_FORMAT};
 use super::{Catalog, Indexes, Records};
@@ -29,13 +29,13 @@ fn has_shares(records: &Records) -> bool {
     records.settings.format >= SHARES_FORMAT
 }
 
-/// Whether what else came with that format follows the guests: settings, versions without sessions, the audit trail with
-/// origins, the times of keys, and who speaks for tenants.
+/// Whether the other records of `SETTINGS_FORMAT` follow the guests: settings, stateless versions, audit entries with origins,
+/// key times and trusts.
 fn has_settings(records: &Records) -> bool {
     records.settings.format >= SETTINGS_FORMAT
 }
 
-/// Whether the rules of trusts, the incarnation, the routing records and the token secret follow the settings.
+/// Whether the rules of trusts, the catalog incarnation, the routing records and the token secret follow the settings.
 fn has_access(records: &Records) -> bool {
     records.settings.format >= ACCESS_FORMAT
 }

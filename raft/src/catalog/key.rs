@@ -1,4 +1,4 @@
-//! Keys: hashes, what they open, and their end.
+//! Creates and revokes keys, and records when they were used. Only the hash of a key's secret is stored.
 
 use super::command::{Effect, Key, KeyKind, KeyTimes, Reply, Role, SETTINGS_FORMAT};
 use super::tenant::taken;
@@ -33,7 +33,7 @@ impl Role {
 impl Catalog {
     pub(super) fn create_key(&mut self, index: u64, key: Key) -> Outcome {
         if let Some(known) = self.key(key.id) {
-            // A retry is the same key also after its revocation.
+            // `revoked` is not compared, so that a retry succeeds even after the key was revoked.
             let content = |key: &Key| {
                 (
                     key.hash,
@@ -99,8 +99,7 @@ impl Catalog {
         Ok(())
     }
 
-    /// Writes down when keys were created, the earliest time that somebody knows, and used, the latest. Keys that are not there
-    /// are left out.
+    /// Merges reported times into the stored ones: the earliest creation and the latest use win. Ignores unknown keys.
     pub(super) fn set_key_times(&mut self, all: Vec<(KeyId, KeyTimes)>) -> Outcome {
         self.in_format(SETTINGS_FORMAT, "the times of keys need")?;
         for (id, times) in all {
@@ -108,7 +107,7 @@ impl Catalog {
             let after = KeyTimes {
                 created: match (known.created, times.created) {
                     (0, created) | (created, 0) => created,
-                    (known, said) => known.min(said),
+                    (known, reported) => known.min(reported),
                 },
                 used: known.used.max(times.used),
             };
@@ -119,7 +118,7 @@ impl Catalog {
         Ok(())
     }
 
-    /// When a key was created and used last, as far as that is known.
+    /// The times of a key's creation and last use, if known.
     pub fn key_times(&self, id: KeyId) -> KeyTimes {
         self.records.key_times.get(&id).copied().unwrap_or_default()
     }

@@ -1,6 +1,6 @@
-//! Limits on the sessions of tenants and versions: how many, and how many new ones per time.
+//! Limits on the sessions of tenants and versions: the number of concurrent sessions, and the rate of new ones.
 //!
-//! Only what operators want is here; nodes count and refuse.
+//! The catalog only stores the limits. The nodes enforce them.
 
 use super::command::{LIMITS_FORMAT, Limit, LimitChange, Limited, Rate, Reply};
 use super::valid::ensure;
@@ -10,7 +10,7 @@ use super::{Catalog, Outcome};
 /// each that is in use, so a full table is about 1 MB.
 pub const LIMITS_MAX: usize = 10_000;
 
-/// Maximum number of sessions in a limit: a thousand full directories. Whoever needs more needs no limit.
+/// Maximum number of sessions in a limit: a thousand full directories. Anything higher is effectively unlimited.
 const SESSIONS_MAX: u64 = 1_000_000_000;
 
 /// Maximum rate, in new sessions per 1,000 seconds: a million a second, far above what a cluster opens.
@@ -51,12 +51,12 @@ impl Catalog {
             }
             self.records.limits.insert(of, after);
         }
-        let what = format!("limit {} to {}", name(of), said(after));
+        let what = format!("limit {} to {}", name(of), describe(after));
         self.log(index, actor, what);
         Ok(())
     }
 
-    /// Everything that is limited, tenants first.
+    /// All limits, those of tenants first.
     pub fn limits(&self) -> impl Iterator<Item = (Limited, Limit)> {
         self.records.limits.iter().map(|(of, limit)| (*of, *limit))
     }
@@ -129,7 +129,7 @@ fn name(of: Limited) -> String {
     }
 }
 
-fn said(limit: Limit) -> String {
+fn describe(limit: Limit) -> String {
     let sessions = match limit.sessions {
         Some(sessions) => format!("{sessions} sessions"),
         None => "any number of sessions".into(),

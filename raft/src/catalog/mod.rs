@@ -1,11 +1,10 @@
-//! The cluster-wide catalog: tenants, keys, functions, versions, regions and nodes.
+//! The state machine of the cluster-wide catalog: tenants, keys, functions, versions, regions and nodes.
 //!
-//! Small, written rarely and read at every call, from memory. Keys are never removed, only revoked, so that no old export
-//! revives one; nodes and regions are marked, so that no number is given twice. A file per noun has its
-//! writes; this one has the state and what can be asked of it.
+//! The catalog is small, rarely written, and read from memory on every call. Keys are revoked but never deleted, so that
+//! importing an old export can't revive one. Removed nodes and regions are only marked, so that no number is assigned twice.
+//! This file has the state and its queries. Each kind of record has its writes in its own file.
 //!
-//! Nodes and regions don't refer to each other by force: at a first boot a region is born and its
-//! nodes announce themselves in any order.
+//! References between nodes and regions are not enforced: at the first boot, a region and its nodes register in any order.
 
 mod alias;
 mod allow;
@@ -69,19 +68,19 @@ use std::collections::VecDeque;
 use std::ops::Bound;
 use std::sync::Arc;
 
-/// The catalog.
+/// The catalog's replicated state.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(from = "Image", into = "Image")]
 pub struct Catalog {
     records: Records,
     indexes: Indexes,
-    /// Where the command came from that is being applied; none between commands.
+    /// The origin of the command that is being applied. `None` between commands.
     origin: Option<Arc<Origin>>,
 }
 
-/// What snapshots and the state hash are made of; `image` writes them.
+/// The state that snapshots and the state hash cover. `image` serializes it.
 ///
-/// What serde skips came with a later format: `image` puts it behind the rest where that is in force.
+/// The fields that serde skips belong to later formats. `image` appends them once their format is in use.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Records {
     clock: Clock,
@@ -93,31 +92,31 @@ struct Records {
     nodes: SortedMap<NodeId, Arc<Node>>,
     settings: Settings,
     audit: Arc<VecDeque<Arc<Audit>>>,
-    /// Only those that bound something. From `LIMITS_FORMAT` on.
+    /// Only limits other than the default. From `LIMITS_FORMAT` on.
     #[serde(skip)]
     limits: SortedMap<Limited, Limit>,
     /// Only of functions whose versions have weights. From `ROUTES_FORMAT` on.
     #[serde(skip)]
     weights: OrdMap<FunctionId, Arc<[(VersionId, u32)]>>,
-    /// Only of versions that may not live anywhere. From `ROUTES_FORMAT` on.
+    /// Only of versions whose regions are restricted. From `ROUTES_FORMAT` on.
     #[serde(skip)]
     spills: OrdMap<VersionId, Arc<Spill>>,
-    /// The tenants beside its own that may call a function. From `SHARES_FORMAT` on.
+    /// The guest tenants of each shared function. From `SHARES_FORMAT` on.
     #[serde(skip)]
     shares: ByOwner<FunctionId, (), TenantId>,
-    /// Only those that are not 0. From `SETTINGS_FORMAT` on.
+    /// The settings that are not 0. From `SETTINGS_FORMAT` on.
     #[serde(skip)]
     more: SortedMap<Setting, u64>,
-    /// The versions without sessions, each with the header that says which calls belong together. From `SETTINGS_FORMAT` on.
+    /// The stateless versions, each with its affinity header. From `SETTINGS_FORMAT` on.
     #[serde(skip)]
     stateless: OrdMap<VersionId, Arc<str>>,
-    /// What follows `audit`. From `SETTINGS_FORMAT` on.
+    /// The audit entries after those in `audit`. From `SETTINGS_FORMAT` on.
     #[serde(skip)]
     dated: Arc<VecDeque<Arc<Dated>>>,
-    /// Only of keys of which anything is known. From `SETTINGS_FORMAT` on.
+    /// Only of keys with a known time. From `SETTINGS_FORMAT` on.
     #[serde(skip)]
     key_times: OrdMap<KeyId, KeyTimes>,
-    /// Who speaks for a tenant. From `SETTINGS_FORMAT` on.
+    /// The trusted issuers and accounts, each with its tenant. From `SETTINGS_FORMAT` on.
     #[serde(skip)]
     vouchers: OrdMap<Voucher, TenantId>,
     /// Only of trusts whose rules are not the default. From `ACCESS_FORMAT` on.
@@ -153,7 +152,7 @@ struct Routing {
     version_names: OrdMap<VersionId, Arc<str>>,
 }
 
-/// What follows from the records.
+/// Lookup tables that are derived from the records.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Indexes {
     tenant_by_name: OrdMap<String, TenantId>,
@@ -202,7 +201,7 @@ impl Indexes {
     }
 }
 
-/// What an admin write comes to: done, or why not.
+/// The result of an admin write. The error is the reply that rejects it.
 type Outcome = Result<(), Reply>;
 
 impl Machine for Catalog {
@@ -379,37 +378,37 @@ impl Machine for Catalog {
 }
 
 impl Catalog {
-    /// The catalog of a cluster that was just born.
+    /// An empty catalog.
     pub fn new() -> Catalog {
         Catalog::default()
     }
 
-    /// An account.
+    /// A tenant by its id.
     pub fn tenant(&self, id: TenantId) -> Option<&Arc<Tenant>> {
         self.records.tenants.get(&id)
     }
 
-    /// An account by its unique name.
+    /// A tenant by its unique name.
     pub fn tenant_by_name(&self, name: &str) -> Option<&Arc<Tenant>> {
         self.tenant(*self.indexes.tenant_by_name.get(name)?)
     }
 
-    /// All accounts, in id order.
+    /// All tenants, in id order.
     pub fn tenants(&self) -> impl Iterator<Item = &Arc<Tenant>> {
         self.records.tenants.values()
     }
 
-    /// The same after an id, for paging.
+    /// The tenants after an id, for paging.
     pub fn tenants_after(&self, id: Option<TenantId>) -> impl Iterator<Item = &Arc<Tenant>> {
         after(&self.records.tenants, id)
     }
 
-    /// A key by its public name.
+    /// A key by its id.
     pub fn key(&self, id: KeyId) -> Option<&Arc<Key>> {
         self.records.keys.get(&id)
     }
 
-    /// A key by the SHA-256 of its secret. Revoked and expired ones are found too: the caller judges.
+    /// A key by the SHA-256 of its secret. Also returns revoked and expired keys: the caller must validate it.
     pub fn key_by_hash(&self, hash: &[u8; 32]) -> Option<&Arc<Key>> {
         self.key(*self.indexes.key_by_hash.get(hash)?)
     }
@@ -419,12 +418,12 @@ impl Catalog {
         self.records.keys.values()
     }
 
-    /// The same after an id, for paging.
+    /// The keys after an id, for paging.
     pub fn keys_after(&self, id: Option<KeyId>) -> impl Iterator<Item = &Arc<Key>> {
         after(&self.records.keys, id)
     }
 
-    /// Something to invoke.
+    /// A function by its id.
     pub fn function(&self, id: FunctionId) -> Option<&Arc<Function>> {
         self.records.functions.get(&id)
     }
@@ -434,18 +433,18 @@ impl Catalog {
         self.records.functions.values()
     }
 
-    /// The same after an id, for paging.
+    /// The functions after an id, for paging.
     pub fn functions_after(&self, id: Option<FunctionId>) -> impl Iterator<Item = &Arc<Function>> {
         after(&self.records.functions, id)
     }
 
-    /// The functions of an account, in id order.
+    /// The functions of a tenant, in id order.
     pub fn functions_of(&self, tenant: TenantId) -> impl Iterator<Item = &Arc<Function>> {
         let functions = self.indexes.functions_of.of(tenant);
         functions.filter_map(|(_, id)| self.function(id))
     }
 
-    /// A revision.
+    /// A version by its id.
     pub fn version(&self, id: VersionId) -> Option<&Arc<Version>> {
         self.records.versions.get(&id)
     }
@@ -455,48 +454,48 @@ impl Catalog {
         self.records.versions.values()
     }
 
-    /// The same after an id, for paging.
+    /// The versions after an id, for paging.
     pub fn versions_after(&self, id: Option<VersionId>) -> impl Iterator<Item = &Arc<Version>> {
         after(&self.records.versions, id)
     }
 
-    /// The revisions of a function, active or not, in id order.
+    /// The versions of a function, active or not, in id order.
     pub fn versions_of(&self, function: FunctionId) -> impl Iterator<Item = &Arc<Version>> {
         let versions = self.indexes.versions_of.of(function);
         versions.filter_map(|(_, id)| self.version(id))
     }
 
-    /// What bounds the sessions of a tenant or version; nothing unless somebody said so.
+    /// The limit on the sessions of a tenant or version. Unlimited by default.
     pub fn limit(&self, of: Limited) -> Limit {
         self.records.limits.get(&of).copied().unwrap_or_default()
     }
 
-    /// A region by its number, also one that is gone.
+    /// A region by its number, even if it was removed.
     pub fn region(&self, number: RegionId) -> Option<&Arc<Region>> {
         self.records.regions.get(&number)
     }
 
-    /// A region by its unique name. There are few: each node has a replica of each region's group.
+    /// A region by its unique name. A scan is enough: regions are few, because each node replicates every directory.
     pub fn region_by_name(&self, name: &str) -> Option<&Arc<Region>> {
         self.regions().find(|region| region.name == name)
     }
 
-    /// All regions that are not gone, by number.
+    /// All regions except removed ones, by number.
     pub fn regions(&self) -> impl Iterator<Item = &Arc<Region>> {
         self.records.regions.values().filter(|region| !region.gone)
     }
 
-    /// All regions that ever were, by number.
+    /// All regions, removed ones included, by number.
     pub fn all_regions(&self) -> impl Iterator<Item = &Arc<Region>> {
         self.records.regions.values()
     }
 
-    /// A node by its number, also one that was removed.
+    /// A node by its number, even if it was removed.
     pub fn node(&self, id: NodeId) -> Option<&Arc<Node>> {
         self.records.nodes.get(&id)
     }
 
-    /// A node by its unique name; looks at all of them.
+    /// A node by its unique name. Scans all members.
     pub fn node_by_name(&self, name: &str) -> Option<&Arc<Node>> {
         self.members().find(|node| node.name == name)
     }

@@ -1,4 +1,4 @@
-//! Nodes: how they come, announce themselves, and go.
+//! The catalog's node records: admits and registers nodes, marks them as dead, and removes them.
 
 use super::audit::CLUSTER;
 use super::command::{
@@ -10,13 +10,12 @@ use pontoon_proto::id::{NodeBoot, NodeId, RegionId};
 use std::sync::Arc;
 
 impl Catalog {
-    /// Gives a node with a fresh data folder its number and its life; asked again by the same
-    /// folder, the answer is the same.
+    /// Assigns a number and a life to a node with an empty data directory. A retry with the same data directory gets the same
+    /// reply.
     ///
-    /// A name that is known comes back in its next life: whatever its earlier folder had promised, as
-    /// a voter or as an entry node, is over. A first member whose first life nobody has written down
-    /// yet had one all the same. A new region is born with its first node as its only voter; more are
-    /// promoted as they come.
+    /// A known name rejoins in its next life, which voids the promises that it made as a voter or an entry node. An initial
+    /// member counts as having had a first life, even if none was recorded. A new region starts with its first node as the only
+    /// voter, and later nodes are promoted as they join.
     pub(super) fn admit_node(
         &mut self,
         index: u64,
@@ -60,8 +59,7 @@ impl Catalog {
             }
         }
         let born = self.region_by_name(&region).map(|region| region.number);
-        // One that was removed comes back under its number in a further life: in one that it had before,
-        // it might be a member that had voted.
+        // A removed initial member rejoins under its number with an unused life. In an earlier life it may have voted.
         let lived = founder.map_or(0, |number| match self.node(number) {
             Some(removed) if self.format() >= LIVES_FORMAT => removed.life,
             _ => 1,
@@ -98,8 +96,8 @@ impl Catalog {
         Ok(reply)
     }
 
-    /// A node announces itself: new, in a later boot, or under other addresses. Its name, region,
-    /// folder and life stay what they are.
+    /// Registers a node: a new one, a later boot epoch, or changed addresses. Its name, region, data directory and life can't
+    /// change.
     pub(super) fn put_node(&mut self, mut node: Node, effects: &mut Vec<Effect>) -> Outcome {
         let id = node.at.node;
         valid::ensure(id.0 >= 1, || {
@@ -116,7 +114,7 @@ impl Catalog {
                     known.name
                 )));
             }
-            // A life that a recovered catalog has forgotten is its node's all the same.
+            // Accept a life that the catalog had assigned, but lost in a recovery.
             let forgotten = known.life < node.life && node.life < self.next(Skipped::Lives);
             let same = (node.life, node.folder) == (known.life, known.folder);
             if node.at.boot < known.at.boot || !same && !forgotten {
@@ -153,10 +151,10 @@ impl Catalog {
         Ok(())
     }
 
-    /// Marks a silent node dead, or alive again.
+    /// Marks an unresponsive node as dead, or as alive again.
     ///
-    /// Dead nodes are of one region at a time: when more fall silent, the network is a likelier cause
-    /// than that many machines, and what moved would have to move back.
+    /// Only one region at a time may have dead nodes. If nodes of several regions stop responding, a network fault is more
+    /// likely than that many machine failures, and the reassigned votes would have to move back.
     pub(super) fn mark_node(
         &mut self,
         index: u64,
@@ -196,7 +194,7 @@ impl Catalog {
         Ok(())
     }
 
-    /// Takes a node out for good. Its number is never used again, its name may be.
+    /// Removes a node permanently. Its number is never reused, but its name may be.
     pub(super) fn remove_node(
         &mut self,
         index: u64,
@@ -249,7 +247,7 @@ impl Catalog {
         NodeId((last.max(founders) + 1).max(self.next(Skipped::Nodes)))
     }
 
-    /// The first number of a kind that no lost node can have given; 1 in a catalog that was never recovered.
+    /// The first number of a kind that no lost node can have assigned. 1 if the catalog was never recovered.
     fn next(&self, numbers: Skipped) -> u32 {
         u32::try_from(self.skipped(numbers)).map_or(u32::MAX, |last| last.saturating_add(1))
     }

@@ -1,61 +1,61 @@
-//! Going on from one node's replica, after most voters of the catalog were lost for good.
+//! Recovers the catalog from one node's replica, after a majority of its voters was permanently lost.
 //!
-//! What the lost ones had written behind that replica's end is forgotten, the numbers that they had given included. So some
-//! are skipped, and a generation says from which node it was begun: no number means two things.
+//! Entries beyond the end of that replica are lost, including the node numbers, lives and region numbers that they assigned. To
+//! keep numbers unique, a recovery skips ahead in each of them, and its generation encodes the node that it started from.
 
 use super::command::{Recovery, Reply, SETTINGS_FORMAT, Setting, Skipped};
 use super::{Catalog, Outcome, Region};
 use pontoon_proto::id::NodeId;
 
-/// Numbers of nodes that are skipped: more than may have joined since the replica last heard of the others.
+/// Node numbers that a recovery skips: more than can have joined since the replica was last in sync.
 const NODES: u64 = 1_000;
 
-/// The same for lives. A node has 4,095 of them, so that it outlives 200 recoveries.
+/// Lives that a recovery skips. A node has 4,095, which is enough for 200 recoveries.
 const LIVES: u64 = 16;
 
-/// The same for regions, of which there may be 4,095.
+/// Region numbers that a recovery skips, out of 4,095.
 const REGIONS: u64 = 16;
 
-/// Bits for the regions' groups that are recovered under one generation of the catalog: theirs follow its own.
+/// The low bits of a generation. They count a directory's recoveries, starting from the catalog's generation.
 const REGION_BITS: u32 = 12;
 
-/// Bits for the number of the node that a generation was begun from, far more than there will be nodes. With 12 more for the
-/// number of recoveries, generations stay whole in JSON, whose readers may keep 53 bits.
+/// Bits for the number of the node that a generation started from, far more than needed. With 12 more for the count of
+/// recoveries, a generation fits the 53 bits that JSON parsers keep exact.
 const NODE_BITS: u32 = 28;
 
-/// The generation in which a catalog is born.
+/// The generation of a new catalog.
 pub const FOUNDED: u64 = 1;
 
-/// The generation of the catalog that follows the latest of these, begun from this node's replica. It is higher than all of
-/// them, and no other node's.
+/// The catalog's generation for a recovery from this node's replica. It is higher than all `known` ones, and unique to the
+/// node.
 pub fn next_generation(known: impl IntoIterator<Item = u64>, from: NodeId) -> u64 {
     let recoveries = |generation: u64| generation >> (NODE_BITS + REGION_BITS);
     let latest = known.into_iter().map(recoveries).max().unwrap_or(0);
     (latest + 1) << (NODE_BITS + REGION_BITS) | u64::from(from.0) << REGION_BITS
 }
 
-/// The node from whose replica a generation of the catalog was begun; none for the first one.
+/// The node from whose replica a generation of the catalog started. `None` for the first generation.
 pub fn begun_from(generation: u64) -> Option<NodeId> {
     let node = generation >> REGION_BITS & ((1 << NODE_BITS) - 1);
     let node = NodeId(node as u32);
     (generation != FOUNDED).then_some(node)
 }
 
-/// How another node's catalog stands to this one's.
+/// The relation of another node's catalog history to this node's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kinship {
-    /// They are one, as far as anybody knows.
+    /// The histories are not known to differ.
     Same,
-    /// The other one went on from this one: this node follows it.
+    /// The other catalog was recovered from this one, so this node must follow it.
     Later,
-    /// This one went on from the other.
+    /// This catalog was recovered from the other.
     Earlier,
-    /// Both went on, from different nodes.
+    /// The histories diverged: both were recovered, from different nodes.
     Foreign,
 }
 
-/// Compares two catalogs by the generations that they have gone through, the present one last. A replica that has not caught up
-/// knows its `present` one only, and a build that knows none says nothing.
+/// Compares two catalogs by their lists of generations, oldest first. `mine` is empty if the replica has not caught up, and
+/// knows only its `present` generation. `theirs` is empty if the other build does not report generations.
 pub fn kinship(present: u64, mine: &[u64], theirs: &[u64]) -> Kinship {
     let Some(other) = theirs.last() else {
         return Kinship::Same;
@@ -74,9 +74,9 @@ pub fn kinship(present: u64, mine: &[u64], theirs: &[u64]) -> Kinship {
 }
 
 impl Catalog {
-    /// The generations that this catalog has gone through, the present one last.
+    /// All generations of this catalog, the current one last.
     pub fn generations(&self) -> Vec<u64> {
-        // They are near the end of a map that may be long.
+        // Scan backwards: generations sort near the end of the map, which may be large.
         let mut generations = Vec::new();
         for setting in self.records.more.keys().rev() {
             match setting {
@@ -90,13 +90,13 @@ impl Catalog {
         generations
     }
 
-    /// The generation under which a region's group would be recovered.
+    /// The generation for the next recovery of a region's directory.
     pub fn next_generation(&self, region: &Region) -> u64 {
         let own = self.generations().into_iter().max().unwrap_or(FOUNDED);
         region.generation.max(own) + 1
     }
 
-    /// Begins a generation: what any node may have got from the lost ones is given to nobody.
+    /// Starts a new generation, and skips all numbers that the lost voters may have assigned.
     pub(super) fn recover(&mut self, index: u64, recovery: Recovery) -> Outcome {
         let Recovery {
             generation,
@@ -112,7 +112,7 @@ impl Catalog {
                 "a recovery must start from a node that is in the catalog".to_owned(),
             ));
         };
-        // Builds that don't read it can't follow either.
+        // Raising the format is safe: a build that can't read it can't follow a recovery either.
         self.write_format(index, self.format().max(SETTINGS_FORMAT));
         let nodes = self.nodes().map(|node| node.at.node.0).max();
         let lives = self.nodes().map(|node| node.life).max();
@@ -146,7 +146,7 @@ impl Catalog {
         Ok(())
     }
 
-    /// The last number of a kind that nodes which were lost may have given.
+    /// The highest number of a kind that the lost voters may have assigned.
     pub(super) fn skipped(&self, numbers: Skipped) -> u64 {
         self.setting(Setting::Skipped(numbers))
     }

@@ -1,4 +1,4 @@
-//! Regions: how they are born, what they outlive, how they are recovered, and how they go.
+//! The catalog's region records: creates, configures, recovers and removes regions.
 
 use super::audit::CLUSTER;
 use super::command::{Effect, FirstVoter, Region, Reply, Standing};
@@ -9,12 +9,11 @@ use pontoon_proto::id::{GroupId, NodeId, RegionId};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// Maximum number of a region's first voters: more than placement chooses today.
+/// Maximum number of a region's initial voters. Placement chooses fewer.
 const FIRST_VOTERS_MAX: usize = 9;
 
 impl Catalog {
-    /// A region is born. Its record stays for ever, and with it its number: ids that carry it never
-    /// come to mean another region.
+    /// Creates a region. Its record is never deleted, so that ids which contain its number never refer to another region.
     pub(super) fn add_region(
         &mut self,
         index: u64,
@@ -23,7 +22,7 @@ impl Catalog {
     ) -> Outcome {
         let number = region.number;
         if let Some(known) = self.region(number) {
-            // Settings and generation may have changed since: a repeated birth is the same birth.
+            // A retry must succeed even if the settings or the generation have changed since.
             let reborn = known.generation > region.generation;
             let same = known.name == region.name && (reborn || known.voters == region.voters);
             return if same {
@@ -156,8 +155,7 @@ impl Catalog {
         Ok(())
     }
 
-    /// A new generation of a region's group, born from one node's replica. Everybody refuses the old
-    /// one from here on.
+    /// Starts a new generation of a region's directory from one node's replica. All nodes then reject the old generation.
     pub(super) fn recover_region(
         &mut self,
         index: u64,
@@ -207,7 +205,7 @@ impl Catalog {
         Ok(())
     }
 
-    /// A region goes for good: its ids are unknown from now on. It must have no node left.
+    /// Removes a region permanently, which invalidates its ids. It must have no nodes left.
     pub(super) fn remove_region(
         &mut self,
         index: u64,
@@ -247,7 +245,7 @@ impl Catalog {
         Ok(())
     }
 
-    /// The nodes whose places are given to others.
+    /// The nodes that are marked as dead, whose votes are reassigned.
     pub fn dead(&self) -> BTreeSet<NodeId> {
         self.nodes()
             .filter(|node| node.standing == Standing::Dead)

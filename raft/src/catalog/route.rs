@@ -1,7 +1,6 @@
-//! Where new sessions go: weights between a function's versions, and the regions that a version may
-//! use.
+//! Routing rules for new sessions: the weights of a function's versions, and the regions that a version may use.
 //!
-//! Only what operators want is here; the node that a call comes to chooses by it.
+//! The catalog only stores the rules. The entry node applies them.
 
 use super::command::{ROUTES_FORMAT, Reply, Spill, VersionState};
 use super::valid::ensure;
@@ -12,7 +11,7 @@ use std::sync::Arc;
 /// Maximum weight: the smallest share is one in ten thousand.
 pub const WEIGHT_MAX: u32 = 10_000;
 
-/// Maximum number of a function's versions with weights: a change needs two, experiments some more.
+/// Maximum number of a function's versions with weights. A rollout needs two, and experiments a few more.
 pub const WEIGHTED_MAX: usize = 100;
 
 /// Maximum number of regions that a version may list.
@@ -26,7 +25,7 @@ impl Catalog {
         weights: Vec<(VersionId, u32)>,
         actor: &str,
     ) -> Outcome {
-        self.knows_routes()?;
+        self.require_routes_format()?;
         if self.function(function).is_none() {
             return Err(Reply::NotFound(format!("there is no function {function}")));
         }
@@ -37,9 +36,9 @@ impl Catalog {
         let what = if weights.is_empty() {
             format!("lift the weights of function {function}")
         } else {
-            let said = weights.iter().map(|(id, weight)| format!("{id}={weight}"));
-            let said = said.collect::<Vec<_>>().join(", ");
-            format!("weigh the versions of function {function}: {said}")
+            let text = weights.iter().map(|(id, weight)| format!("{id}={weight}"));
+            let text = text.collect::<Vec<_>>().join(", ");
+            format!("weigh the versions of function {function}: {text}")
         };
         self.log(index, actor, what);
         if weights.is_empty() {
@@ -84,7 +83,7 @@ impl Catalog {
         spill: Spill,
         actor: &str,
     ) -> Outcome {
-        self.knows_routes()?;
+        self.require_routes_format()?;
         if self.version(version).is_none() {
             return Err(Reply::NotFound(format!("there is no version {version}")));
         }
@@ -95,8 +94,8 @@ impl Catalog {
             return Ok(());
         }
         self.keeps_name_region(version, &spill)?;
-        let said = self.spill_said(&spill);
-        let what = format!("open sessions of version {version} in {said}");
+        let text = self.describe_spill(&spill);
+        let what = format!("open sessions of version {version} in {text}");
         self.log(index, actor, what);
         if spill == Spill::Any {
             self.records.spills.remove(&version);
@@ -122,15 +121,15 @@ impl Catalog {
         Ok(())
     }
 
-    fn spill_said(&self, spill: &Spill) -> String {
+    fn describe_spill(&self, spill: &Spill) -> String {
         let Spill::Only(regions) = spill else {
             let any = *spill == Spill::Any;
-            let said = if any {
+            let text = if any {
                 "any region"
             } else {
                 "the caller's region"
             };
-            return said.to_owned();
+            return text.to_owned();
         };
         let name = |number: &RegionId| match self.region(*number) {
             Some(region) => region.name.clone(),
@@ -140,11 +139,11 @@ impl Catalog {
         format!("{} only", names.join(", "))
     }
 
-    fn knows_routes(&self) -> Outcome {
+    fn require_routes_format(&self) -> Outcome {
         self.in_format(ROUTES_FORMAT, "weights and regions of versions need")
     }
 
-    /// The weights of a function's versions; empty: it has none.
+    /// The weights of a function's versions. Empty if it has none.
     pub fn weights(&self, function: FunctionId) -> &[(VersionId, u32)] {
         self.records
             .weights
@@ -152,8 +151,7 @@ impl Catalog {
             .map_or(&[], AsRef::as_ref)
     }
 
-    /// What share of the calls that name no version a version takes; none where its function has no
-    /// weights. A version that the weights don't name has none of them.
+    /// A version's weight for calls that name no version: 0 if it is unlisted, `None` if its function has no weights.
     pub fn weight(&self, function: FunctionId, version: VersionId) -> Option<u32> {
         let weights = self.weights(function);
         let own = weights.iter().find(|(id, _)| *id == version);
@@ -161,7 +159,7 @@ impl Catalog {
         named.then(|| own.map_or(0, |(_, weight)| *weight))
     }
 
-    /// Where sessions of a version may live.
+    /// The regions in which a version's sessions may be opened.
     pub fn spill(&self, version: VersionId) -> &Spill {
         let spill = self.records.spills.get(&version);
         spill.map_or(&Spill::Any, AsRef::as_ref)

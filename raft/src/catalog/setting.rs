@@ -1,6 +1,6 @@
-//! Settings of records that came after the format of these was fixed.
+//! Numeric settings of versions, keys and tenants. They are stored beside the records, whose encoding can't change.
 //!
-//! Each is a number, and 0 unless somebody said something else.
+//! Each setting defaults to 0.
 
 use super::command::{Command, KeyKind, LIMITS_FORMAT, Reply, SETTINGS_FORMAT, Skipped};
 use super::valid::{SPAN_MS_MAX, ensure};
@@ -13,22 +13,21 @@ use pontoon_proto::id::{KeyId, TenantId, VersionId};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// How long versions protect a session that was left, in milliseconds, where they are older than the setting: their
-/// clients know it so.
+/// The `Protect` time of versions that predate the setting, in milliseconds. Their clients rely on it.
 const PROTECTED_BEFORE: u64 = 5_000;
 
 /// A setting beside the records. The order of variants is part of the log format: append, never insert.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Setting {
-    /// How long a session of a version keeps its slot after its client has left in good order, in milliseconds.
+    /// How long a session of a version keeps its slot after a clean disconnect, in milliseconds.
     Protect(VersionId),
     /// 1: all calls with this key share one session at a time.
     OneSession(KeyId),
     /// 1: calls for this tenant are rejected.
     Suspended(TenantId),
-    /// 1: the catalog has gone through this generation. Only a recovery says so.
+    /// 1: this generation is in the catalog's history. Set only by a recovery.
     Generation(u64),
-    /// The last number of a kind that was skipped, by a recovery alone.
+    /// The highest skipped number of a kind. Set only by a recovery.
     Skipped(Skipped),
     /// 1: only a session's owner may resume or end it. From format [`ACCESS_FORMAT`] on.
     Private(VersionId),
@@ -179,7 +178,7 @@ impl Catalog {
         }
     }
 
-    /// Applies these as one: all of them, or none where one is refused.
+    /// Applies commands atomically: if one is rejected, all are rolled back.
     pub(super) fn all(
         &mut self,
         index: u64,
@@ -187,21 +186,21 @@ impl Catalog {
         commands: Vec<Command>,
         effects: &mut Vec<Effect>,
     ) -> Reply {
-        let (before, told) = (self.clone(), effects.len());
+        let (before, effect_count) = (self.clone(), effects.len());
         for command in commands {
             let reply = self.apply(index, now, command, effects);
             if reply != Reply::Done {
                 *self = before;
-                effects.truncate(told);
+                effects.truncate(effect_count);
                 return reply;
             }
         }
         Reply::Done
     }
 
-    /// The entry format rises from this one: versions that were in use go on as their clients know them.
-    pub(super) fn keep_manners(&mut self, before: u16) {
-        // A cluster that was just born writes format 1 for some seconds.
+    /// Preserves the behavior of existing versions when the entry format is raised from `before`.
+    pub(super) fn keep_legacy_protect(&mut self, before: u16) {
+        // Format 1 is exempt: a new cluster uses it for its first seconds.
         if !(LIMITS_FORMAT..SETTINGS_FORMAT).contains(&before) || self.format() < SETTINGS_FORMAT {
             return;
         }
@@ -265,12 +264,12 @@ impl Catalog {
         }
     }
 
-    /// Whether calls for a tenant are refused.
+    /// Whether calls for a tenant are rejected.
     pub fn suspended(&self, tenant: TenantId) -> bool {
         self.setting(Setting::Suspended(tenant)) == 1
     }
 
-    /// How long a version protects a session whose client has left in good order: its slot goes to nobody else.
+    /// How long a session of a version keeps its slot after a clean disconnect.
     pub fn protect(&self, version: VersionId) -> Duration {
         Duration::from_millis(self.setting(Setting::Protect(version)))
     }

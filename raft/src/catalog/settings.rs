@@ -1,4 +1,4 @@
-//! What holds for the whole cluster: the format of entries, the catalog's own pace, the autopilot.
+//! Cluster-wide settings: the entry format, the catalog's timing and incarnation, and the autopilot switch.
 
 use super::audit::CLUSTER;
 use super::command::{Incarnation, RECORD_MAX, RECORDS_FORMAT, Reply};
@@ -12,9 +12,9 @@ use serde::{Deserialize, Serialize};
 pub struct Settings {
     /// The newest format that leaders write; it only rises.
     pub format: u16,
-    /// How patient the catalog's own group is.
+    /// The catalog's timing, its profile of Raft timeouts.
     pub pace: Pace,
-    /// Whether memberships may be changed.
+    /// Whether the autopilot may change the groups' membership.
     pub autopilot: bool,
 }
 
@@ -29,7 +29,7 @@ impl Default for Settings {
 }
 
 impl Catalog {
-    /// What holds for the whole cluster.
+    /// The cluster-wide settings.
     pub fn settings(&self) -> Settings {
         self.records.settings
     }
@@ -45,7 +45,7 @@ impl Catalog {
         oldest.map_or(FORMAT, |oldest| oldest.min(FORMAT))
     }
 
-    /// This founding of the cluster; `None` until a moment after the format has reached [`ACCESS_FORMAT`].
+    /// The catalog incarnation. `None` until shortly after the format has reached [`ACCESS_FORMAT`].
     pub fn incarnation(&self) -> Option<Incarnation> {
         self.records.incarnation
     }
@@ -56,7 +56,7 @@ impl Catalog {
         Ok(())
     }
 
-    /// Refuses what older entry formats don't have; `what` is a subject with its verb, as in "limits need".
+    /// Rejects a command if the entry format is below `needed`. `what` starts the error message, as in "limits need".
     pub(super) fn in_format(&self, needed: u16, what: &str) -> Outcome {
         let format = self.format();
         if format >= needed {
@@ -94,7 +94,7 @@ impl Catalog {
         Ok(())
     }
 
-    /// Raises the format once every node reads it; a node that can't would be cut off from its groups.
+    /// Raises the format if every node supports it. A node that doesn't could no longer replicate its groups.
     pub(super) fn raise_format(&mut self, index: u64, format: u16) -> Outcome {
         if format <= self.records.settings.format {
             return Ok(());
@@ -109,14 +109,14 @@ impl Catalog {
         Ok(())
     }
 
-    /// Has leaders write this format from now on.
+    /// Sets the format that leaders write from now on.
     pub(super) fn write_format(&mut self, index: u64, format: u16) {
         let before = self.format();
         if format == before {
             return;
         }
         self.records.settings.format = format;
-        self.keep_manners(before);
+        self.keep_legacy_protect(before);
         self.log(
             index,
             CLUSTER,

@@ -1,7 +1,7 @@
-//! Functions that other tenants than their own may call: their guests.
+//! Shared functions, which other tenants (*guests*) may call.
 //!
-//! A guest's key opens sessions that are the guest's: they count by its limits, take its turns, and are
-//! nobody else's to resume. Workers, worker keys and versions stay the owner's.
+//! A session opened with a guest's key belongs to the guest: it counts against the guest's limits and share of the queue, and
+//! no other tenant can resume it. Workers, worker keys and versions stay with the owner.
 
 use super::command::{Reply, SHARES_FORMAT};
 use super::valid::ensure;
@@ -54,7 +54,7 @@ impl Catalog {
         Ok(())
     }
 
-    /// The tenants beside its own that may call a function, in id order.
+    /// The guest tenants of a function, in id order.
     pub fn guests(&self, function: FunctionId) -> impl Iterator<Item = TenantId> {
         self.records.shares.of(function).map(|(_, guest)| guest)
     }
@@ -67,7 +67,7 @@ impl Catalog {
         })
     }
 
-    /// As [`Self::function_of`], for functions that are shared with the tenant, too.
+    /// Like [`Self::function_of`], but also accepts functions that are shared with the tenant.
     pub(super) fn function_for(&self, tenant: TenantId, id: FunctionId) -> Outcome {
         if self.may_call(tenant, id) {
             return Ok(());

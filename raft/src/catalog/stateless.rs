@@ -1,4 +1,4 @@
-//! Versions whose workers keep nothing between calls, so that their calls have no sessions.
+//! Stateless versions: their workers keep no state between calls, so their calls have no sessions.
 
 use super::command::{Reply, SETTINGS_FORMAT};
 use super::{Catalog, Outcome, valid};
@@ -26,12 +26,12 @@ impl Catalog {
         Ok(())
     }
 
-    /// Whether a version's workers keep nothing between calls, so that its calls have no sessions.
+    /// Whether a version is stateless, so that its calls have no sessions.
     pub fn stateless(&self, version: VersionId) -> bool {
         self.records.stateless.contains_key(&version)
     }
 
-    /// The request header whose value says which calls of a version without sessions belong together; none for others.
+    /// The request header whose value selects the worker of a stateless call. `None` if the version has sessions.
     pub fn affinity(&self, version: VersionId) -> Option<&str> {
         self.records.stateless.get(&version).map(AsRef::as_ref)
     }

@@ -1,4 +1,4 @@
-//! Accounts.
+//! Creates tenants, the accounts that own functions and keys.
 
 use super::command::{Reply, Tenant};
 use super::{Catalog, Outcome, valid};
@@ -41,7 +41,7 @@ impl Catalog {
     }
 }
 
-/// An id that was created with other content.
+/// The error message for an id that already exists with different content.
 pub(super) fn taken(noun: &str, id: impl std::fmt::Display) -> String {
     format!("{noun} {id} already exists with different content")
 }

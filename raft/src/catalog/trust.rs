@@ -1,6 +1,7 @@
-//! Who may say that a caller acts for a tenant, beside the tenant's own keys.
+//! Trusts: the token issuers and external accounts (*vouchers*) that may authenticate callers for a tenant, instead of its
+//! keys.
 //!
-//! Each of them speaks for one tenant: what it says leaves no choice.
+//! Each voucher maps to exactly one tenant, so a caller's tenant is never ambiguous.
 
 use super::command::{Reply, Restrictions, SETTINGS_FORMAT, SigningKeys, TrustRules, Voucher};
 use super::valid::{self, ensure};
@@ -114,18 +115,18 @@ impl Catalog {
         self.records.trust_rules.get(voucher).unwrap_or(&DEFAULT)
     }
 
-    /// The tenant for which somebody speaks.
+    /// The tenant that trusts a voucher.
     pub fn vouched(&self, voucher: &Voucher) -> Option<TenantId> {
         self.records.vouchers.get(voucher).copied()
     }
 
-    /// Everybody who speaks for a tenant, issuers first.
+    /// All vouchers with their tenants, issuers first.
     pub fn vouchers(&self) -> impl Iterator<Item = (&Voucher, TenantId)> {
         let all = self.records.vouchers.iter();
         all.map(|(voucher, tenant)| (voucher, *tenant))
     }
 
-    /// The same after one of them, for paging.
+    /// The vouchers after `last`, for paging.
     pub fn vouchers_after(
         &self,
         last: Option<Voucher>,
@@ -137,13 +138,13 @@ impl Catalog {
             .map(|(voucher, tenant)| (voucher, *tenant))
     }
 
-    /// Everybody who speaks for this tenant, issuers first.
+    /// The vouchers that a tenant trusts, issuers first.
     pub fn vouchers_of(&self, tenant: TenantId) -> impl Iterator<Item = &Voucher> {
         let all = self.vouchers().filter(move |(_, of)| *of == tenant);
         all.map(|(voucher, _)| voucher)
     }
 
-    /// Whether an identity provider speaks for any tenant, to any audience.
+    /// Whether any tenant trusts this issuer, for any audience.
     pub fn trusts_issuer(&self, issuer: &str) -> bool {
         let first = Voucher::Issuer {
             issuer: issuer.to_owned(),

@@ -1,4 +1,4 @@
-//! What values may be. Each answer names the value and its range.
+//! Validates the values in catalog commands. Each error names the value and its valid range.
 
 use super::Outcome;
 use super::command::{Reply, VersionPolicy, Voucher};
@@ -29,7 +29,7 @@ fn printable(text: &str) -> bool {
     !text.chars().any(char::is_control)
 }
 
-/// A name for people: 1 to 128 bytes without control characters.
+/// Validates a display name: 1 to 128 bytes without control characters.
 pub(super) fn name(what: &str, text: &str) -> Outcome {
     ensure(
         (1..=NAME_MAX).contains(&text.len()) && printable(text),

@@ -1,4 +1,4 @@
-//! The records of format 7: rules of trusts, private versions and the cluster's incarnation.
+//! Tests of the records of format 7: rules of trusts, private versions and the catalog incarnation.
 
 use super::rules::{World, key, refused};
 use super::trust::trust;
@@ -170,7 +170,7 @@ fn c_rsm_9_a_version_stays_private_until_it_is_deleted() {
     assert!(!world.state.private(VERSION));
 }
 
-/// Both are stored in one sorted map, with private versions behind the generations.
+/// Both are stored in one sorted map, in which private versions sort after the generations.
 #[test]
 fn a_private_version_does_not_hide_the_generations_of_a_recovery() {
     let mut world = in_format(ACCESS_FORMAT);

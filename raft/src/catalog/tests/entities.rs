@@ -1,5 +1,4 @@
-//! What happens to tenants, functions and versions after their creation: other names, suspension, their end; and what the
-//! audit trail says of whoever did it.
+//! Tests of renaming, suspending and deleting tenants, functions and versions, and of the origins in the audit trail.
 
 use super::rules::{World, client, key, refused, tenant, worker};
 use super::shares::share;
@@ -42,7 +41,7 @@ fn revoke(number: u128) -> Command {
 }
 
 #[test]
-fn what_something_depends_on_is_deleted_only_after_that_and_the_error_says_what() {
+fn delete_is_rejected_while_dependents_exist_and_names_them() {
     let mut world = world();
     let (tenant, function) = (Entity::Tenant(TENANT), Entity::Function(FUNCTION));
     world.say(key(31, 1, client(1, &[])));
@@ -108,7 +107,7 @@ fn a_renamed_tenant_keeps_its_id_and_frees_its_name() {
 }
 
 #[test]
-fn a_suspended_tenant_is_resumed_with_all_that_it_had() {
+fn a_resumed_tenant_keeps_its_functions() {
     let mut world = world();
     let set = |value| Command::Set {
         setting: Setting::Suspended(TENANT),
@@ -124,7 +123,7 @@ fn a_suspended_tenant_is_resumed_with_all_that_it_had() {
 }
 
 #[test]
-fn the_audit_trail_says_who_did_it_when_and_from_where_as_soon_as_all_builds_read_that() {
+fn audit_entries_have_an_origin_once_the_format_supports_it() {
     let mut world = World::with_two_tenants();
     let origin = Origin {
         unix_ms: 1_800_000_000_500,
@@ -158,7 +157,7 @@ fn the_audit_trail_says_who_did_it_when_and_from_where_as_soon_as_all_builds_rea
 }
 
 #[test]
-fn the_time_of_a_keys_last_use_only_rises_and_is_no_operators_doing() {
+fn last_use_of_a_key_only_rises_and_is_not_audited() {
     let mut world = world();
     world.say(key(31, 1, client(1, &[])));
     let before = world.audited();

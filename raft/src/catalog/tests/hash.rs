@@ -1,4 +1,4 @@
-//! The state hash: it covers every bit of every record.
+//! Tests that the catalog's state hash covers every bit of every record.
 
 use super::limits::set;
 use super::routes::{only, spill, weigh};
@@ -85,7 +85,7 @@ fn varied() -> Catalog {
     world.state
 }
 
-/// Plants each of these records in the place of the right one.
+/// Substitutes each corrupted record for the original, and asserts that the hash changes.
 fn planted<T>(state: &Catalog, what: &str, wrong: Vec<T>, plant: impl Fn(&mut Records, T)) {
     let hash = state.digest();
     assert!(wrong.len() > 8, "{what}: hardly anything can be read");
@@ -96,7 +96,7 @@ fn planted<T>(state: &Catalog, what: &str, wrong: Vec<T>, plant: impl Fn(&mut Re
     }
 }
 
-/// The same for all records of one kind.
+/// Runs `planted` for every record in each of these maps.
 macro_rules! planted_all {
     ($state:expr, $($kind:ident),*) => {$(
         assert!(!$kind.is_empty(), stringify!($kind));
@@ -244,7 +244,7 @@ fn a_bit_in_any_record_changes_the_state_hash() {
 }
 
 #[test]
-fn a_record_more_or_less_changes_the_state_hash() {
+fn removing_a_record_changes_the_state_hash() {
     fn first<K: Ord + Clone, V: Clone>(map: &mut OrdMap<K, V>) {
         *map = map.without_min().1;
     }

@@ -1,4 +1,4 @@
-//! What limits may be, and how they change.
+//! Tests of validating and changing session limits.
 
 use super::rules::{World, tenant};
 use crate::catalog::command::*;
@@ -26,7 +26,7 @@ pub(super) fn set(
     }
 }
 
-/// Two tenants, in a cluster whose nodes all know limits.
+/// Two tenants, in a format that supports limits.
 fn world() -> World {
     let mut world = World::with_two_tenants();
     let format = LIMITS_FORMAT;
@@ -46,13 +46,13 @@ fn rate(per_1000s: u64, burst: u64) -> Option<Rate> {
 }
 
 #[test]
-fn c_err_8_a_limit_changes_part_by_part_and_zero_lifts_it() {
+fn c_err_8_limit_fields_change_independently_and_zero_removes_them() {
     let mut world = world();
     assert_eq!(world.state.limit(TENANT), Limit::default());
     assert_eq!(world.say(set(TENANT, Some(5), None, None)), Reply::Done);
     assert_eq!(world.say(set(TENANT, None, Some(2_500), None)), Reply::Done);
     let limit = world.state.limit(TENANT);
-    // A rate without a burst may burst what it gives in a second, rounded up.
+    // The default burst is one second's worth of sessions, rounded up.
     assert_eq!((limit.sessions, limit.rate), (Some(5), rate(2_500, 3)));
     assert_eq!(world.say(set(TENANT, None, None, Some(9))), Reply::Done);
     assert_eq!(world.say(set(TENANT, Some(0), None, None)), Reply::Done);
@@ -82,7 +82,7 @@ fn c_err_8_each_change_of_a_limit_is_audited_and_a_repetition_is_not() {
 }
 
 #[test]
-fn c_err_8_limits_out_of_range_are_refused_and_say_what_is_right() {
+fn c_err_8_limits_out_of_range_are_rejected_with_the_valid_range() {
     let mut world = world();
     let huge = Some(u64::MAX);
     for (command, says) in [
@@ -102,14 +102,14 @@ fn c_err_8_limits_out_of_range_are_refused_and_say_what_is_right() {
 }
 
 #[test]
-fn c_err_8_builds_that_know_no_limits_are_never_shown_one() {
+fn c_err_8_limits_need_their_format_and_survive_a_snapshot() {
     let mut world = World::with_two_tenants();
     let reply = world.say(set(TENANT, Some(5), None, None));
     assert!(
         matches!(&reply, Reply::Refused(text) if text.contains("format 2")),
         "{reply:?}"
     );
-    // What such a build reads ends where it always did.
+    // The snapshot of the older format has no part for limits.
     let before = reborn(&world.state);
     assert_eq!(before.digest(), world.state.digest());
     let format = LIMITS_FORMAT;

@@ -1,4 +1,4 @@
-//! Scripts of how nodes and regions come, change and go.
+//! Tests of adding, changing, recovering and removing nodes and regions.
 
 use super::rules::{World, node, region};
 use crate::catalog::command::*;
@@ -6,7 +6,7 @@ use crate::member::{Pace, Survive, boot_before};
 use crate::outlook;
 use pontoon_proto::id::{GroupId, NodeBoot, NodeId, RegionId};
 
-/// A node with a fresh folder asks; the three first members have the numbers 1 to 3.
+/// The join request of a node with an empty data directory. The three initial members have the numbers 1 to 3.
 pub(super) fn admission(name: &str, region: &str, folder: u8, founder: Option<u32>) -> Admission {
     let text = || "127.0.0.1:1".to_owned();
     Admission {
@@ -69,7 +69,7 @@ fn say(world: &mut World, name: &str, region: &str, folder: u8, founder: Option<
 }
 
 #[test]
-fn a_new_node_gets_the_next_number_and_the_same_answer_again() {
+fn admission_assigns_the_next_number_and_is_idempotent() {
     let mut world = founded();
     assert_eq!(say(&mut world, "late", "r2", 40, None), admitted(4, 1));
     assert_eq!(say(&mut world, "late", "r2", 40, None), admitted(4, 1));
@@ -79,7 +79,7 @@ fn a_new_node_gets_the_next_number_and_the_same_answer_again() {
 }
 
 #[test]
-fn what_groups_outlive_is_the_same_for_each_of_them_while_a_node_is_dead() {
+fn a_dead_node_lowers_the_fault_tolerance_of_every_group() {
     let mut world = founded();
     let losses = |world: &World, node| -> Vec<(usize, usize)> {
         let all = outlook::without(NodeId(node), &world.state);
@@ -93,20 +93,20 @@ fn what_groups_outlive_is_the_same_for_each_of_them_while_a_node_is_dead() {
 }
 
 #[test]
-fn numbers_of_first_members_are_kept_for_them_also_before_they_have_come() {
+fn numbers_of_initial_members_are_reserved_before_they_join() {
     let mut world = World::new();
     assert_eq!(say(&mut world, "early", "r1", 40, None), admitted(4, 1));
 }
 
 #[test]
-fn s_8_a_known_name_with_another_folder_is_another_life_whose_boots_are_higher() {
+fn s_8_a_new_data_directory_starts_a_new_life_with_higher_boot_epochs() {
     let mut world = founded();
     assert_eq!(say(&mut world, "n3", "r3", 33, Some(3)), admitted(3, 2));
     assert_eq!(say(&mut world, "n3", "r3", 34, Some(3)), admitted(3, 3));
     let known = world.state.node(NodeId(3)).unwrap();
     assert_eq!(known.at.boot, boot_before(3));
     assert!(boot_before(3) > boot_before(2) && boot_before(1) == 0);
-    // The folders before it may not announce themselves any more.
+    // A node with an earlier data directory can no longer register.
     let Command::PutNode(mut put) = node(3, 900, "n3", 1) else {
         panic!("a node announces itself");
     };
@@ -115,7 +115,7 @@ fn s_8_a_known_name_with_another_folder_is_another_life_whose_boots_are_higher()
 }
 
 #[test]
-fn s_8_a_first_member_that_lost_its_folder_before_it_was_written_down_had_a_life_all_the_same() {
+fn s_8_an_unrecorded_initial_member_rejoins_in_its_second_life() {
     let mut world = World::new();
     assert_eq!(world.say(region(1, "r1", &[1, 2, 3])), Reply::Done);
     assert_eq!(say(&mut world, "n3", "r1", 33, Some(3)), admitted(3, 2));
@@ -129,7 +129,7 @@ fn a_node_can_not_move_to_another_region_under_its_name() {
 }
 
 #[test]
-fn h_3_a_new_region_is_born_with_its_first_node_as_its_only_voter() {
+fn h_3_a_new_region_starts_with_its_first_node_as_its_only_voter() {
     let mut world = founded();
     assert_eq!(say(&mut world, "x-1", "x", 40, None), admitted(4, 1));
     assert_eq!(say(&mut world, "x-2", "x", 50, None), admitted(5, 1));
@@ -142,7 +142,7 @@ fn h_3_a_new_region_is_born_with_its_first_node_as_its_only_voter() {
 }
 
 #[test]
-fn a_build_that_is_too_old_is_not_admitted_and_formats_only_rise_when_all_read_them() {
+fn old_builds_are_not_admitted_and_the_format_rises_only_if_all_support_it() {
     let mut world = founded();
     let text = refused(world.say(Command::RaiseFormat { format: 2 }));
     assert!(
@@ -167,7 +167,7 @@ fn a_build_that_is_too_old_is_not_admitted_and_formats_only_rise_when_all_read_t
 }
 
 #[test]
-fn h_30_nodes_of_one_region_at_a_time_are_given_up() {
+fn h_30_only_one_region_at_a_time_has_dead_nodes() {
     let mut world = founded();
     let mark = |node, dead| Command::MarkNode {
         node: NodeId(node),
@@ -182,7 +182,7 @@ fn h_30_nodes_of_one_region_at_a_time_are_given_up() {
 }
 
 #[test]
-fn h_24_what_was_removed_stays_removed_and_its_name_may_be_used_again() {
+fn h_24_removal_is_permanent_but_names_can_be_reused() {
     let mut world = founded();
     let remove = |node| Command::RemoveNode {
         node: NodeId(node),
@@ -211,8 +211,8 @@ fn h_24_what_was_removed_stays_removed_and_its_name_may_be_used_again() {
 }
 
 #[test]
-fn s_8_a_first_member_that_was_removed_comes_back_in_a_life_that_it_never_had() {
-    // In one that it had it might be a member that had voted. Older formats mean what they meant.
+fn s_8_a_removed_initial_member_rejoins_with_an_unused_life() {
+    // In an earlier life it may have voted. Older formats keep their behavior.
     for (format, lives) in [(LIVES_FORMAT, [3, 4]), (LIVES_FORMAT - 1, [2, 2])] {
         let mut world = World::new();
         for number in 1..=3u8 {
@@ -234,7 +234,7 @@ fn s_8_a_first_member_that_was_removed_comes_back_in_a_life_that_it_never_had() 
 }
 
 #[test]
-fn the_last_node_and_the_last_region_stay() {
+fn the_last_node_and_region_cannot_be_removed() {
     let mut world = founded();
     let remove = |node| Command::RemoveNode {
         node: NodeId(node),
@@ -261,7 +261,7 @@ fn h_23_a_region_is_recovered_once_from_each_generation() {
     assert!(text.contains("at generation 2"), "{text}");
     let known = world.state.region(RegionId(1)).unwrap();
     assert_eq!((known.generation, known.seeded), (2, true));
-    // The birth of the first generation, said again, changes nothing.
+    // Repeating the original `AddRegion` changes nothing.
     assert_eq!(world.say(region(1, "r1", &[1, 2, 3])), Reply::Done);
     assert_eq!(world.state.region(RegionId(1)).unwrap().generation, 2);
 }
@@ -305,7 +305,7 @@ fn settings_are_audited_when_they_change_and_only_then() {
 }
 
 #[test]
-fn what_operators_did_to_processes_is_recorded_once_every_build_can_read_it() {
+fn node_operations_are_audited_once_the_format_supports_it() {
     let mut world = World::with_two_tenants();
     let record = |what: &str| Command::Record {
         what: what.to_owned(),

@@ -1,4 +1,4 @@
-//! Tests of the catalog: scripts per rule, and replicas against each other.
+//! Tests of the catalog's state machine: scenarios for each rule, and comparisons between replicas.
 
 mod access;
 mod entities;

@@ -1,4 +1,6 @@
-//! What a catalog writes, byte for byte: append variants, never insert, and add each one here.
+//! Golden tests that pin the encoding of the catalog's commands, replies and snapshots.
+//!
+//! Append variants, never insert them, and add each new one here.
 
 use crate::catalog::Catalog;
 use crate::catalog::command::*;
@@ -365,7 +367,7 @@ fn replies() -> Vec<Reply> {
     ]
 }
 
-/// A state with something of everything that the first format has.
+/// A state with every kind of record of the first format.
 fn state() -> Catalog {
     let mut state = Catalog::new();
     let keys = kinds().into_iter().zip(10..);
@@ -404,7 +406,7 @@ fn state() -> Catalog {
     state
 }
 
-/// The same under a newer format, with limits.
+/// Adds limits to `state`.
 fn limited_state() -> Catalog {
     let mut state = state();
     let format = LIMITS_FORMAT;
@@ -431,7 +433,7 @@ fn limited_state() -> Catalog {
     state
 }
 
-/// The same under a newer format, with weights and regions.
+/// Adds weights and regions to `limited_state`.
 fn routed_state() -> Catalog {
     let mut state = limited_state();
     let format = ROUTES_FORMAT;
@@ -459,7 +461,7 @@ fn routed_state() -> Catalog {
     state
 }
 
-/// The same under a newer format, with a function that two tenants call.
+/// Adds a shared function to `routed_state`.
 fn shared_state() -> Catalog {
     let mut state = routed_state();
     let format = SHARES_FORMAT;
@@ -482,7 +484,7 @@ fn shared_state() -> Catalog {
     state
 }
 
-/// The same under a newer format: its version is older than the protection of sessions that were left, and has none.
+/// Adds the records of `SETTINGS_FORMAT` to `shared_state`. Its version predates the `Protect` setting.
 fn state_with_settings() -> Catalog {
     let mut state = shared_state();
     let format = SETTINGS_FORMAT;
@@ -509,7 +511,7 @@ fn state_with_settings() -> Catalog {
     state
 }
 
-/// The same after a recovery.
+/// `state_with_settings` after a recovery.
 fn recovered_state() -> Catalog {
     let mut state = state_with_settings();
     let recovery = commands().into_iter();
@@ -579,7 +581,7 @@ fn state_with_epoch() -> Catalog {
 }
 
 #[test]
-fn what_a_catalog_writes_keeps_its_bytes() {
+fn catalog_encoding_matches_the_golden_files() {
     let mut golden = Golden::of("catalog-");
     golden.variants("command", Kind::Command, Catalog::KIND, &commands());
     golden.variants("reply", Kind::Reply, Catalog::KIND, &replies());
@@ -605,7 +607,7 @@ fn what_a_catalog_writes_keeps_its_bytes() {
 }
 
 #[test]
-fn values_keep_their_places_in_the_log() {
+fn variant_order_is_stable() {
     assert_variant_order(&kinds());
     assert_variant_order(&[Role::Viewer, Role::Operator, Role::Admin]);
     assert_variant_order(&[VersionState::Active, VersionState::Inactive]);

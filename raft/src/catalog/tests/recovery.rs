@@ -1,4 +1,4 @@
-//! Two catalogs from one: what was written behind the end of a replica, and what that replica goes on with.
+//! Tests of catalog recovery. They compare the history that was lost with the one that continues from a surviving replica.
 
 use super::members::{admission, founded};
 use super::rules::World;
@@ -17,7 +17,7 @@ fn recover(world: &mut World, from: u32, held: Held) -> Reply {
     }))
 }
 
-/// Admits a new node in a new region, gives a known one another life, and recovers a region: every number that was given.
+/// Admits a node in a new region, readmits a known node, and recovers a region. Returns all numbers that were assigned.
 fn give(world: &mut World, folder: u8) -> BTreeSet<(&'static str, u64)> {
     let mut admit = |name: &str, region: &str, folder| {
         let admission = admission(name, region, folder, None);
@@ -62,7 +62,7 @@ fn no_number_twice_after_recovery() {
     let given = give(&mut survivor, 50);
     assert!(forgotten.is_disjoint(&given), "{forgotten:?} {given:?}");
 
-    // Nodes that can be reached have later numbers than the replica knows.
+    // Reachable nodes hold higher numbers than the replica knows.
     let mut survivor = founded();
     let held = Held {
         node: 5_000,
@@ -83,7 +83,7 @@ fn no_number_twice_after_recovery() {
 }
 
 #[test]
-fn a_life_that_a_recovered_catalog_has_forgotten_is_taken_in_again() {
+fn a_life_lost_in_a_recovery_is_accepted_again() {
     let (mut lost, mut survivor) = (founded(), founded());
     give(&mut lost, 40);
     let forgotten = lost.state.node(NodeId(2)).unwrap();
@@ -100,7 +100,7 @@ fn a_life_that_a_recovered_catalog_has_forgotten_is_taken_in_again() {
 }
 
 #[test]
-fn a_forgotten_node_is_taken_in_again_unless_its_region_is_forgotten_too() {
+fn a_node_lost_in_a_recovery_rejoins_unless_its_region_was_lost_too() {
     let (mut lost, mut survivor) = (founded(), founded());
     give(&mut lost, 40);
     recover(&mut survivor, 1, Held::default());
@@ -112,7 +112,7 @@ fn a_forgotten_node_is_taken_in_again_unless_its_region_is_forgotten_too() {
 }
 
 #[test]
-fn a_catalog_is_followed_by_those_that_it_went_on_from_and_by_no_others() {
+fn kinship_distinguishes_ancestors_descendants_and_forks() {
     let (mut one, mut two) = (founded(), founded());
     assert_eq!(one.state.generations(), [FOUNDED]);
     recover(&mut one, 1, Held::default());
@@ -129,7 +129,7 @@ fn a_catalog_is_followed_by_those_that_it_went_on_from_and_by_no_others() {
         assert_eq!(of(&other, catalog), Kinship::Foreign);
         assert_eq!(of(catalog, &other), Kinship::Foreign);
     }
-    // A build that doesn't say, and a replica that has not caught up.
+    // A build that reports no generations, and a replica that has not caught up.
     assert_eq!(of(&first, &[]), Kinship::Same);
     assert_eq!(kinship(first[1], &[], &later), Kinship::Later);
     assert_eq!(kinship(first[1], &[], &other), Kinship::Same);

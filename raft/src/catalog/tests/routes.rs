@@ -1,4 +1,4 @@
-//! Weights between versions, and the regions that a version may use.
+//! Tests of the weights of versions, and of the regions that a version may use.
 
 use super::rules::{World, function, refused, region, version};
 use crate::catalog::command::*;
@@ -33,7 +33,7 @@ pub(super) fn only(regions: &[u16]) -> Spill {
     Spill::Only(regions.iter().map(|&number| RegionId(number)).collect())
 }
 
-/// A function with two versions, another one, and two regions, in a cluster that knows routes.
+/// A function with two versions, another function, and two regions, in a format that supports routes.
 fn world() -> World {
     let mut world = old_world();
     let format = ROUTES_FORMAT;
@@ -55,7 +55,7 @@ fn old_world() -> World {
 }
 
 #[test]
-fn weights_are_set_all_at_once_and_whoever_is_not_named_has_none() {
+fn weights_are_replaced_together_and_unlisted_versions_get_zero() {
     let mut world = world();
     assert_eq!(world.state.weight(FUNCTION, STABLE), None);
     let reply = world.say(weigh(11, &[(21, 95), (23, 5)]));
@@ -86,7 +86,7 @@ fn each_change_of_a_route_is_audited_and_a_repetition_is_not() {
 }
 
 #[test]
-fn weights_that_can_not_be_meant_are_refused_and_say_why() {
+fn invalid_weights_are_rejected_with_a_reason() {
     let mut world = world();
     for (command, says) in [
         (weigh(99, &[(21, 1)]), "there is no function"),
@@ -102,7 +102,7 @@ fn weights_that_can_not_be_meant_are_refused_and_say_why() {
 }
 
 #[test]
-fn a_version_may_be_kept_to_regions_that_exist() {
+fn a_version_can_be_restricted_only_to_existing_regions() {
     let mut world = world();
     assert_eq!(*world.state.spill(STABLE), Spill::Any);
     for right in [only(&[2, 1]), Spill::Home, Spill::Any] {
@@ -121,7 +121,7 @@ fn a_version_may_be_kept_to_regions_that_exist() {
 }
 
 #[test]
-fn builds_that_know_no_routes_are_never_shown_one_and_snapshots_keep_them() {
+fn routes_need_their_format_and_survive_a_snapshot() {
     let mut world = old_world();
     for command in [weigh(11, &[(21, 1)]), spill(21, Spill::Home)] {
         let text = refused(world.say(command));

@@ -1,4 +1,4 @@
-//! Scripts of what the catalog takes, refuses and remembers.
+//! Tests of the catalog's basic rules (idempotence, uniqueness, validation, auditing), and helpers for the other test files.
 
 use crate::catalog::Catalog;
 use crate::catalog::audit::AUDIT_MAX;
@@ -142,14 +142,14 @@ impl World {
         self.state.audit().count()
     }
 
-    /// What the audit trail has behind its first entries.
+    /// The descriptions of the audit entries after the first `audited`.
     pub(super) fn said_since(&self, audited: usize) -> Vec<String> {
         let later = self.state.audit().skip(audited);
         later.map(|one| one.what.clone()).collect()
     }
 }
 
-/// Why a command was not carried out.
+/// The error message of a rejected command.
 pub(super) fn refused(reply: Reply) -> String {
     match reply {
         Reply::Invalid(text) | Reply::NotFound(text) | Reply::Refused(text) => text,
@@ -170,7 +170,7 @@ fn invalid(reply: Reply) -> bool {
 }
 
 #[test]
-fn a_create_said_twice_is_done_once_and_other_content_under_its_id_conflicts() {
+fn creates_are_idempotent_and_different_content_conflicts() {
     let mut world = World::with_two_tenants();
     let before = world.audited();
     assert_eq!(world.say(tenant(1, "tenant-1")), Reply::Done);
@@ -194,7 +194,7 @@ fn a_create_said_twice_is_done_once_and_other_content_under_its_id_conflicts() {
 }
 
 #[test]
-fn a_retried_create_is_done_also_after_its_record_was_switched_off() {
+fn a_retried_create_succeeds_after_revocation_or_deactivation() {
     let mut world = World::with_two_tenants();
     world.say(key(31, 1, client(1, &[])));
     let id = KeyId(Uuid::from_u128(31));
@@ -273,7 +273,7 @@ fn references_must_exist_and_belong_to_the_same_tenant() {
 }
 
 #[test]
-fn values_out_of_range_are_refused() {
+fn values_out_of_range_are_rejected() {
     let mut world = World::with_two_tenants();
     for name in ["", "tab\there", &"x".repeat(129)] {
         assert!(invalid(world.say(tenant(3, name))), "{name:?}");

@@ -1,4 +1,4 @@
-//! Settings beside the records, and commands that are applied together.
+//! Tests of the settings that are stored beside the records, and of atomic batches of commands.
 
 use super::rules::{World, refused, version};
 use crate::catalog::command::*;
@@ -21,7 +21,7 @@ fn raise(world: &mut World, format: u16) {
 }
 
 #[test]
-fn an_upgrade_leaves_versions_as_their_clients_know_them_and_new_ones_protect_nothing() {
+fn an_upgrade_sets_the_legacy_protect_time_only_on_existing_versions() {
     let mut world = World::with_two_tenants();
     raise(&mut world, SETTINGS_FORMAT - 1);
     assert!(refused(world.say(protect(VERSION, 1))).contains("format"));
@@ -38,14 +38,14 @@ fn an_upgrade_leaves_versions_as_their_clients_know_them_and_new_ones_protect_no
 }
 
 #[test]
-fn a_cluster_that_is_just_being_born_has_no_old_manners() {
+fn a_new_cluster_has_no_legacy_protect_time() {
     let mut world = World::with_two_tenants();
     raise(&mut world, SETTINGS_FORMAT);
     assert_eq!(world.state.protect(VERSION), Duration::ZERO);
 }
 
 #[test]
-fn what_is_said_together_is_done_together_or_not_at_all() {
+fn a_batch_is_applied_atomically() {
     let mut world = World::with_two_tenants();
     raise(&mut world, SETTINGS_FORMAT);
     let new = VersionId(Uuid::from_u128(23));
@@ -59,7 +59,7 @@ fn what_is_said_together_is_done_together_or_not_at_all() {
         assert!(world.state.version(new).is_none());
     }
     let both = vec![create(VersionPolicy::default()), protect(new, 1_500)];
-    // Also when the answer was lost.
+    // The second round is a retry after a lost reply.
     for _ in 0..2 {
         assert_eq!(world.say(Command::All(both.clone())), Reply::Done);
     }
@@ -67,7 +67,7 @@ fn what_is_said_together_is_done_together_or_not_at_all() {
 }
 
 #[test]
-fn a_version_is_made_stateless_with_its_creation_and_says_so() {
+fn a_version_is_made_stateless_at_creation() {
     let mut world = World::with_two_tenants();
     let new = VersionId(Uuid::from_u128(23));
     let both = || {

@@ -1,4 +1,4 @@
-//! Functions that other tenants than their own may call.
+//! Tests of sharing functions with other tenants.
 
 use super::rules::{World, client, key, refused, tenant, worker};
 use crate::catalog::GUESTS_MAX;
@@ -20,7 +20,7 @@ pub(super) fn share(function: u128, tenant: u128, shared: bool) -> Command {
     }
 }
 
-/// Two tenants with a function each, in a cluster that knows shares.
+/// Two tenants with a function each, in a format that supports shares.
 fn world() -> World {
     let mut world = World::with_two_tenants();
     let format = SHARES_FORMAT;
@@ -65,7 +65,7 @@ fn each_change_of_a_share_is_audited_and_a_repetition_is_not() {
 }
 
 #[test]
-fn shares_that_can_not_be_meant_are_refused_and_say_why() {
+fn invalid_shares_are_rejected_with_a_reason() {
     let mut world = world();
     for (command, says) in [
         (share(99, 2, true), "there is no function"),
@@ -80,7 +80,7 @@ fn shares_that_can_not_be_meant_are_refused_and_say_why() {
 }
 
 #[test]
-fn a_function_has_so_many_guests_and_no_more() {
+fn the_number_of_guests_is_limited() {
     let mut world = world();
     let first = 1_000;
     for guest in first..=first + GUESTS_MAX as u128 {
@@ -109,13 +109,13 @@ fn c_err_3_a_guests_client_key_may_be_limited_to_a_shared_function_and_its_worke
     assert_eq!(world.say(of_guest()), Reply::Done);
     let text = refused(world.say(key(32, 2, worker(2, 21))));
     assert!(text.contains("has no function"), "{text}");
-    // The key stays; what it may call is asked at each call.
+    // The key remains: access is checked on each call.
     assert_eq!(world.say(share(11, 2, false)), Reply::Done);
     assert_eq!(world.say(of_guest()), Reply::Done, "a retry");
 }
 
 #[test]
-fn builds_that_know_no_shares_are_never_shown_one_and_snapshots_keep_them() {
+fn shares_need_their_format_and_survive_a_snapshot() {
     let mut world = World::with_two_tenants();
     let format = ROUTES_FORMAT;
     assert_eq!(world.say(Command::RaiseFormat { format }), Reply::Done);

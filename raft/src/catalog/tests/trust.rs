@@ -1,4 +1,4 @@
-//! Who speaks for tenants.
+//! Tests of the issuers and accounts that tenants trust.
 
 use super::rules::{World, refused};
 use crate::catalog::command::*;
@@ -24,7 +24,7 @@ fn issuer(issuer: &str, audience: &str) -> Voucher {
 }
 
 #[test]
-fn each_issuer_with_an_audience_and_each_account_speaks_for_one_tenant() {
+fn each_voucher_maps_to_one_tenant() {
     let mut world = World::with_two_tenants();
     let (calls, other) = (issuer("https://id", "calls"), issuer("https://id", "other"));
     let account = Voucher::Account("nca-1".to_owned());
@@ -44,7 +44,7 @@ fn each_issuer_with_an_audience_and_each_account_speaks_for_one_tenant() {
         assert!(!world.state.trusts_issuer(near), "{near}");
     }
 
-    // Whoever speaks for one tenant is neither taken over nor sent away by another one.
+    // One tenant can neither take over nor remove another tenant's trust.
     assert!(matches!(
         world.say(trust(2, calls.clone(), true)),
         Reply::Conflict(_)
