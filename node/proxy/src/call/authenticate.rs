@@ -1,8 +1,8 @@
-//! Authenticates a call by its credential: a key of the catalog, a session token, a token of an identity provider, or a
-//! credential that the authority of another system knows.
+//! Authenticates a call by its credential: a key in the catalog, a session token, an identity provider's token, or a
+//! credential that an external authority validates.
 //!
-//! The local replica may accept a credential. One that it doesn't know is looked up by a linearizable read, which all
-//! concurrent callers share (H-7).
+//! The local catalog replica is enough to accept a credential. An unknown credential is looked up with a linearizable read,
+//! which all concurrent callers share (H-7).
 
 use super::context::Context;
 use crate::auth::identity::{self, Caller, Judged};
@@ -19,11 +19,12 @@ use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::{TrustRules, Voucher};
 use std::sync::Arc;
 
-/// The caller behind a call's credential.
+/// Returns the caller that a call's credential identifies.
 ///
 /// # Errors
 ///
-/// `InvalidCredential` or `NotAuthorized` if the credential is certainly not accepted; otherwise why it can't be checked.
+/// `InvalidCredential` or `NotAuthorized` if the credential is definitely rejected; otherwise the reason why it can't be
+/// checked.
 pub(super) async fn authenticate<J: SessionService>(
     cx: &Context<J>,
     head: &Head<'_>,
@@ -128,14 +129,14 @@ async fn by_key<J: SessionService>(cx: &Context<J>, key: &str) -> Result<Caller,
     Ok(caller)
 }
 
-/// A trust that a token names by its issuer and one of its audiences.
+/// A trust that matches a token's issuer and one of its audiences.
 struct Trust<'a> {
     audience: &'a str,
     tenant: TenantId,
     rules: Arc<TrustRules>,
 }
 
-/// The trusts that a token names; `None` if there is none.
+/// The trusts that match a token; `None` if there are none.
 fn trusts<'a>(catalog: &Catalog, issuer: &str, audiences: &[&'a str]) -> Option<Vec<Trust<'a>>> {
     let trusts = audiences.iter().filter_map(|audience| {
         let voucher = Voucher::Issuer {
@@ -208,7 +209,7 @@ async fn by_token<J: SessionService>(
     outcome
 }
 
-/// The authority judges a credential for a function, so the call must name one, and by its id.
+/// The authority validates a credential for one function, so the call must specify a function id.
 async fn by_authority<J: SessionService>(
     cx: &Context<J>,
     authority: &Authority,

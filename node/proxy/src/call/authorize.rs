@@ -1,4 +1,5 @@
-//! Finds the caller, the function and the terms of a call, in the contract's order (C-KEY-1).
+//! Authorizes a call: determines its caller, its function and its terms (versions and timeouts), in the contract's order
+//! (C-KEY-1).
 
 use super::authenticate::{authenticate, by_key_or_session_token};
 use super::cached_auth::{CachedAuth, Target};
@@ -26,7 +27,7 @@ use pontoon_raft::catalog::Catalog;
 pub(super) enum Authorized {
     /// The caller may call a function on these terms.
     Call(Caller, Terms),
-    /// The node has something to do first, or instead.
+    /// The node must run a local step before forwarding the call, or instead of it.
     Local(Box<LocalStep>),
 }
 
@@ -62,7 +63,8 @@ impl<J: SessionService> Call<'_, J> {
         }
         // Boxed, because most calls are cached.
         let authorized = Box::pin(self.authorize_uncached(head)).await?;
-        // A valid entry is not replaced: if different calls alternate, the first kind stays fast and the others pay nothing.
+        // A valid entry is not replaced: if different calls alternate, the first kind stays fast and the others avoid the
+        // cost of caching.
         if let Authorized::Call(caller, terms) = &authorized
             && !cached.is_some_and(|cached| cached.is_by(&catalog))
         {
@@ -112,7 +114,7 @@ impl<J: SessionService> Call<'_, J> {
             return Err(Fault::InvalidCredential);
         }
         self.log.caller = Some(caller.clone());
-        // It may have to upload its body before its function is known.
+        // The call may have to upload its body before its function is known.
         self.registration.set_caller(&caller, None);
         let catalog = self.cx.catalog.state();
         if catalog.suspended(caller.tenant) {
@@ -120,7 +122,7 @@ impl<J: SessionService> Call<'_, J> {
         }
         let local = |step| Ok(Authorized::Local(Box::new(step)));
         let route = function::route(self.parts, head, &caller, &catalog);
-        // A token has the limits of its key.
+        // A minted token inherits the rules of its key.
         if route != Ok(Route::Mint)
             && let Err(reason) = check_rules(self.parts, &caller, &catalog)
         {
@@ -160,8 +162,8 @@ impl<J: SessionService> Call<'_, J> {
         Ok(Authorized::Call(caller, terms))
     }
 
-    /// Authenticates by the usual sources. If they hold nothing valid and nothing of Pontoon's, `authorization` is the worker's,
-    /// and an API key header or the cookie of a link counts (C-KEY-7).
+    /// Authenticates by the usual credential headers. If they contain neither a valid credential nor one of Pontoon's,
+    /// `authorization` belongs to the worker, and an API key header or a browser link's cookie is used instead (C-KEY-7).
     async fn identify(&mut self, head: &Head<'_>) -> Result<Caller, Rejected> {
         let usual = authenticate(self.cx, head).await;
         if usual.is_ok()
@@ -234,7 +236,7 @@ impl<J: SessionService> Call<'_, J> {
         rejected.fault
     }
 
-    /// The terms of the call.
+    /// Determines the terms of the call.
     pub(super) async fn admit(
         &self,
         caller: &Caller,

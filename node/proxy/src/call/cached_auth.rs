@@ -44,7 +44,7 @@ impl<S> Target<S> {
 /// An authorized caller, and its terms for one target.
 pub(super) struct CachedAuth {
     credential: Box<str>,
-    /// The catalog that authorized it. Weak, so that old catalogs are freed.
+    /// The catalog snapshot that authorized the call. Weak, so that old snapshots are freed.
     catalog: Weak<Catalog>,
     caller: Caller,
     target: Target<Box<str>>,
@@ -53,7 +53,7 @@ pub(super) struct CachedAuth {
 }
 
 impl CachedAuth {
-    /// Keeps the terms of a call that this catalog has authorized. `None` for a credential that another system may revoke: a
+    /// Caches the terms of a call that this catalog has authorized. `None` for a credential that another system may revoke: a
     /// token, or one that the authority approves.
     pub(super) fn of(
         head: &Head<'_>,
@@ -76,7 +76,7 @@ impl CachedAuth {
         })
     }
 
-    /// Whether this catalog authorized it.
+    /// Whether this catalog snapshot authorized the entry.
     pub(super) fn is_by(&self, catalog: &Arc<Catalog>) -> bool {
         std::ptr::eq(self.catalog.as_ptr(), Arc::as_ptr(catalog))
     }
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn c_err_2_only_the_same_call_stands_and_only_in_the_same_catalog_and_in_time() {
+    fn c_err_2_cache_hit_needs_same_call_same_catalog_and_unexpired_key() {
         let (catalog, key, function) = catalog();
         let catalog = Arc::new(catalog);
         let said = headers(&key, &function.to_string());

@@ -1,8 +1,7 @@
-//! The state of one client connection: its pins, the sessions that it takes part in, and which of
-//! their cookies it has been given.
+//! The state of one client connection: its pins, the sessions that it has joined, and the session cookies that it has
+//! received.
 //!
-//! One short lock per connection guards all of it; nothing is awaited under it, and no two
-//! connections share anything.
+//! One lock per connection guards this state. It is never held across an await, and connections share no state.
 
 use super::rewrite::introduction::{Introduced, Introduction};
 use crate::admission::CallRequest;
@@ -27,35 +26,35 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// Where a client connection comes from.
+/// The address and transport of a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Origin {
-    /// The client's address: the socket's, or what a trusted PROXY header says.
+    /// The client's address, from the socket or from a trusted PROXY header.
     pub peer: SocketAddr,
-    /// Whether the client speaks TLS to us.
+    /// Whether the client uses TLS.
     pub tls: bool,
 }
 
-/// How many sessions a connection remembers to have given a cookie for; beyond it starts afresh and
-/// repeats itself. 64 KiB per connection at most.
+/// The maximum number of sessions for which a connection remembers having sent the cookie. Beyond that the set is cleared,
+/// and cookies are sent again. At most 64 KiB per connection.
 const COOKIES_GIVEN_MAX: usize = 4096;
 
-/// An open or resume that several calls of a connection may wait for; it goes on while anybody does.
+/// A session open or resume that several calls of a connection may share. It runs as long as any of them waits for it.
 pub(super) type Joining<M> = Shared<BoxFuture<'static, Result<Arc<M>, Failed>>>;
 
-/// The same, held without keeping it going.
+/// A weak reference to a shared open or resume, which does not keep it running.
 type WeakJoining<M> = WeakShared<BoxFuture<'static, Result<Arc<M>, Failed>>>;
 
-/// Why what several calls waited for came to nothing.
+/// The error of a shared open or resume.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Failed {
     pub(super) fault: Fault,
-    /// How much time the call that began it still had.
+    /// The time until the deadline of the call that started the operation.
     left: Duration,
 }
 
 impl Failed {
-    /// With less time than this, a fault may only say that there was none.
+    /// With less time left than this, the error may be due to the deadline alone.
     const HARDLY: Duration = Duration::from_millis(300);
 
     pub(super) fn of(fault: Fault, request: &CallRequest) -> Self {
@@ -63,13 +62,13 @@ impl Failed {
         Self { fault, left }
     }
 
-    /// Whether it had another call's deadline, and this one has more time.
+    /// Whether the operation ran under another call's short deadline, and this call has more time left.
     pub(super) fn had_less_time(self, request: &CallRequest) -> bool {
         self.left < Self::HARDLY && self.left < request.left()
     }
 }
 
-/// A call's own time is over.
+/// For a call whose own deadline has expired.
 impl From<Fault> for Failed {
     fn from(fault: Fault) -> Self {
         let left = Duration::MAX;
@@ -79,18 +78,18 @@ impl From<Fault> for Failed {
 
 /// One client connection.
 pub struct Connection<M: SessionHandle> {
-    /// Counts the connections of this process; for the log.
+    /// The connection's sequence number in this process, for the log.
     pub number: u64,
-    /// Where it comes from.
+    /// The client's address and transport.
     pub origin: Origin,
     state: Mutex<State<M>>,
-    /// Calls that no tenant answers for: they slow it down.
+    /// The count of unauthenticated calls, by which the connection is throttled.
     pub(crate) debt: Arc<Debt>,
-    /// What it has sent that can't go on yet.
+    /// The bytes that were received from the client and can't be forwarded yet.
     pub(crate) held: Held,
-    /// Wakes the owner: the next sweep is due earlier than [`Connection::sweep`] has said.
+    /// Wakes the connection's task if the next sweep is due earlier than [`Connection::sweep`] returned.
     pub(crate) sweep_soon: Notify,
-    /// The last open call has ended.
+    /// Notified when the last open call ends.
     idle_again: Notify,
 }
 
@@ -101,29 +100,29 @@ struct State<M: SessionHandle> {
     memberships: BTreeMap<RequestId, Box<Membership<M>>>,
     cookies_given: BTreeSet<RequestId>,
     cached_auth: Option<Arc<CachedAuth>>,
-    /// What the worker of the last call was told.
+    /// The cached identity headers of the last call.
     introduction: Option<Arc<Introduction>>,
     /// Open calls of any kind.
     calls: usize,
-    /// Since when there has been none.
+    /// The time at which the connection last became idle.
     idle_since: Instant,
     /// When the next sweep is due.
     sweep_at: Instant,
     given_up: GivenUp,
 }
 
-/// Calls that the client gave up, minus those that came to an end, in the present span of
-/// [`Limits::RESETS_WITHIN`]. Opening and resetting streams costs a client next to nothing and us a
-/// whole call each (CVE-2023-44487).
+/// The number of calls that the client abandoned, minus those that completed, in the current period of
+/// [`Limits::RESETS_WITHIN`]. Opening and resetting a stream is almost free for a client, but costs the node a whole call
+/// (CVE-2023-44487).
 struct GivenUp {
     count: u32,
     since: Instant,
 }
 
-/// A session in which this connection takes part.
+/// A session that this connection has joined.
 struct Membership<M> {
     joined: Arc<M>,
-    /// Whose it is, so that an id alone doesn't open it to another caller of the same connection.
+    /// The tenant and owner, so that another caller on the same connection can't use the session by its id alone.
     tenant: TenantId,
     owner: Owner,
     reach: Reach,
@@ -140,7 +139,7 @@ pub(super) struct SessionHold<M: SessionHandle> {
     pub(super) joined: Arc<M>,
 }
 
-/// An open call; the connection is not idle while it lives.
+/// A guard for an open call. The connection is not idle while one exists.
 pub(crate) struct OpenCall<M: SessionHandle>(Arc<Connection<M>>);
 
 impl<M: SessionHandle> Connection<M> {
@@ -184,13 +183,13 @@ impl<M: SessionHandle> Connection<M> {
         paused
     }
 
-    /// A call begins.
+    /// Counts a call as open until the result is dropped.
     pub(crate) fn begin_call(self: &Arc<Self>) -> OpenCall<M> {
         self.state().calls += 1;
         OpenCall(self.clone())
     }
 
-    /// How many calls are open, and since when there has been none.
+    /// The number of open calls, and the time at which the connection last became idle.
     pub(crate) fn idle(&self) -> (usize, Instant) {
         let state = self.state();
         (state.calls, state.idle_since)
@@ -207,13 +206,13 @@ impl<M: SessionHandle> Connection<M> {
         }
     }
 
-    /// How many more calls the client has given up lately than let come to an end.
+    /// The number of recently abandoned calls, minus the completed ones.
     pub(crate) fn given_up(&self) -> u32 {
         self.state().given_up.count
     }
 
-    /// Leaves the sessions that have had no open call for their version's idle time, or that have
-    /// ended. Returns when to look again, given that nothing changes; never later than `latest`.
+    /// Leaves the sessions that have ended, or have had no open call for their version's idle time. Returns when the next
+    /// sweep is due if nothing changes, which is never later than `latest`.
     pub(crate) fn sweep(&self, now: Instant, latest: Instant) -> Instant {
         let mut left = Vec::new();
         let next = {
@@ -242,21 +241,21 @@ impl<M: SessionHandle> Connection<M> {
         next
     }
 
-    /// The connection is over: it leaves all its sessions, once their last calls have ended. Those say whether they were
-    /// cut; an answer may be whole, and its call still open here, when the client closes.
+    /// Leaves all sessions of a closed connection, each once its last call has ended. Each call reports for itself whether it
+    /// was interrupted, because a client may close after a complete response while the call is still open here.
     pub(crate) fn close(&self, reason: CloseReason) {
         let closes = [CloseReason::Clean, CloseReason::Idle, CloseReason::Broken];
         let memberships = std::mem::take(&mut self.state().memberships);
         for membership in memberships.into_values() {
-            // A client that closes with a frame of ours unread resets the connection. One that vanished, or was told to
-            // go because the node drains, will be back.
+            // `Broken` counts as clean, because a client that closes with unread frames resets the connection. A client that
+            // became unresponsive, or was disconnected by a drain, is expected to reconnect.
             if closes.contains(&reason) {
                 membership.joined.mark_clean();
             }
         }
     }
 
-    /// Whether the session's cookie has to go with this answer: true once per session.
+    /// Whether this response must set the session's cookie. Returns true once per session.
     pub(super) fn needs_cookie(&self, id: RequestId) -> bool {
         let mut state = self.state();
         if state.cookies_given.len() >= COOKIES_GIVEN_MAX {
@@ -276,7 +275,7 @@ impl<M: SessionHandle> Connection<M> {
         let _old = std::mem::replace(&mut self.state().cached_auth, new);
     }
 
-    /// What a worker is told of who calls and what.
+    /// Returns the identity headers for a call, from the cache if the previous call had the same.
     pub(super) fn introduce(&self, call: &Introduced<'_>) -> Arc<Introduction> {
         let mut state = self.state();
         let known = state.introduction.take().filter(|known| known.says(call));
@@ -284,7 +283,7 @@ impl<M: SessionHandle> Connection<M> {
         Arc::clone(state.introduction.insert(known))
     }
 
-    /// Whether this connection already takes part in a live session that fits.
+    /// Whether this connection has joined this session, and the session is live and matches the request.
     pub(super) fn is_in(&self, id: RequestId, request: &CallRequest) -> bool {
         let state = self.state();
         state
@@ -293,7 +292,7 @@ impl<M: SessionHandle> Connection<M> {
             .is_some_and(|membership| membership.fits(request))
     }
 
-    /// Takes hold of a session that this connection already takes part in, if it fits.
+    /// Acquires a session that this connection has already joined, if it matches the request.
     pub(super) fn hold(
         self: &Arc<Self>,
         id: RequestId,
@@ -311,7 +310,7 @@ impl<M: SessionHandle> Connection<M> {
         })
     }
 
-    /// Takes hold of a session that was just joined.
+    /// Records and acquires a session that was just joined.
     pub(super) fn hold_new(
         self: &Arc<Self>,
         joined: &Arc<M>,
@@ -355,7 +354,7 @@ impl<M: SessionHandle> Connection<M> {
         held
     }
 
-    /// What the calls of this pin key share.
+    /// The state of the pin with this key.
     pub(super) fn pinned(&self, key: &pin::Key) -> Pinned<M> {
         match self.state().pins.get(key) {
             None => Pinned::No,
@@ -364,7 +363,7 @@ impl<M: SessionHandle> Connection<M> {
         }
     }
 
-    /// Starts an open that the calls of this pin key share, unless another call just did.
+    /// Starts an open that the calls with this pin key share, or returns the one that is in flight.
     pub(super) fn opens(
         &self,
         key: &pin::Key,
@@ -383,7 +382,7 @@ impl<M: SessionHandle> Connection<M> {
         open
     }
 
-    /// The open of this pin key is over, with the session to pin.
+    /// Completes the open of this pin key. `session` is the session to pin, or `None` after a failure.
     pub(super) fn opened(&self, key: &pin::Key, session: Option<RequestId>) {
         let mut state = self.state();
         match session {
@@ -392,12 +391,12 @@ impl<M: SessionHandle> Connection<M> {
         }
     }
 
-    /// The pinned session has ended.
+    /// Removes the pin of a session that has ended.
     pub(super) fn unpin(&self, key: &pin::Key, id: RequestId) {
         self.state().pins.ended(key, id);
     }
 
-    /// Starts a resume that the same caller's calls share, unless another call just did.
+    /// Starts a resume that the same caller's calls share, or returns the one that is in flight.
     pub(super) fn resumes(
         &self,
         id: RequestId,
@@ -416,19 +415,19 @@ impl<M: SessionHandle> Connection<M> {
         resume
     }
 
-    /// The resume is over.
+    /// Removes a resume that has completed.
     pub(super) fn resumed(&self, id: RequestId, key: &pin::Key) {
         self.state().resuming.remove(&(id, key.clone()));
     }
 }
 
-/// What the calls of a pin key share, ready to be waited for.
+/// The state of a pin, which all calls with its key share.
 pub(super) enum Pinned<M> {
-    /// Nothing.
+    /// No session is pinned.
     No,
-    /// A session.
+    /// This session is pinned.
     Session(RequestId),
-    /// An open.
+    /// A session is being opened.
     Opening(Joining<M>),
 }
 
@@ -451,7 +450,7 @@ impl<M: SessionHandle> Drop for SessionHold<M> {
         let mut state = self.connection.state();
         let sweep_at = state.sweep_at;
         let id = self.joined.id();
-        // The connection may have left in the meantime: it is over, and so are its calls.
+        // The membership is gone if the connection has closed in the meantime.
         let Some(membership) = state.memberships.get_mut(&id) else {
             return;
         };
@@ -466,7 +465,7 @@ impl<M: SessionHandle> Drop for SessionHold<M> {
 }
 
 impl<M: SessionHandle> OpenCall<M> {
-    /// The call is over; `given_up` is whether its client didn't wait for the end.
+    /// Ends the call. `given_up` is whether the client abandoned it.
     pub(crate) fn end(self, given_up: bool, resets_max: u32) {
         let now = clock::now();
         let mut state = self.0.state();

@@ -22,15 +22,15 @@ use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::Command;
 use std::sync::Arc;
 
-/// What all calls of a node share.
+/// The state that all calls of a node share.
 pub struct Context<J: SessionService> {
     /// This node's replica of the catalog.
     pub catalog: Arc<dyn CatalogReplica>,
-    /// Who verifies the tokens of identity providers.
+    /// Verifies the tokens of identity providers.
     pub tokens: Tokens,
-    /// Who knows all other credentials, if anybody does.
+    /// The external authority that validates all other credentials, if one is configured.
     pub authority: Option<Authority>,
-    /// The sessions in which this node takes part.
+    /// Opens and resumes sessions.
     pub sessions: J,
     /// Admits stateless calls.
     pub balancer: Arc<dyn Balance>,
@@ -38,34 +38,34 @@ pub struct Context<J: SessionService> {
     pub in_flight: Arc<InFlight>,
     /// Finds the workers of stored objects.
     pub objects: Objects,
-    /// What is counted.
+    /// The node's counters.
     pub counters: Arc<Counters>,
-    /// How much is logged of calls that came to no session.
+    /// Limits the log rate of calls that got no session.
     pub log_limiter: Arc<LogLimiter>,
-    /// The bounds of connections and streams.
+    /// The limits of connections and streams.
     pub limits: Limits,
     /// This node's region, by name.
     pub region: String,
     /// The commit of this build, if it is known.
     pub commit: Option<&'static str>,
-    /// How cookies are set.
+    /// The attributes of session cookies.
     pub cookies: CookiePolicy,
-    /// The load balancers whose headers say where a call comes from.
+    /// The load balancers whose forwarding headers are trusted.
     pub balancers: Proxies,
     /// The domain below which hosts name functions.
     pub function_domain: Option<String>,
-    /// The address of links; set if `function_domain` is.
+    /// The base URL of browser links; set if `function_domain` is.
     pub link_base: Option<LinkBase>,
-    /// The hash of the configuration's admin token, which the links that it has minted depend on.
+    /// The hash of the configuration's admin token. The browser links that it has minted are signed with it.
     pub bootstrap: Option<[u8; 32]>,
     /// The memory of buffered request bodies.
     pub buffers: Arc<BufferBudget>,
-    /// Whether workers are told the client's address (C-FWD-9).
+    /// Whether workers receive the client's address (C-FWD-9).
     pub forwards_address: bool,
 }
 
 impl<J: SessionService> Context<J> {
-    /// Where a call comes from: its connection's other end, or whom a listed balancer names.
+    /// The origin of a call: the connection's peer, or the client that a trusted load balancer reports.
     pub(super) fn origin(&self, connection: &Connection<J::Handle>, headers: &HeaderMap) -> Origin {
         let peer = connection.origin;
         match self.balancers.include(peer.peer.ip()) {
@@ -77,17 +77,17 @@ impl<J: SessionService> Context<J> {
 
 /// This node's replica of the catalog.
 pub trait CatalogReplica: Send + Sync + 'static {
-    /// What it knows now, without asking anybody.
+    /// The replica's current state, which may lag behind the leader.
     fn state(&self) -> Arc<Catalog>;
 
-    /// Why the replica must not be used to accept credentials at present, if so: it may lack a revocation.
+    /// The reason why the replica must not accept credentials at present, if any: it may lack a revocation.
     fn stale(&self) -> Option<&'static str>;
 
     /// Whether clients should prefer other regions, because this node has no quorum and they probably have one (O-DNS-1).
     fn is_withdrawn(&self) -> bool;
 
-    /// What it knows after it has caught up with everything that was committed before now; `None`
-    /// when no quorum can be reached in time. Concurrent callers share one read.
+    /// A linearizable read: the state once it includes everything that was committed before this call. `None` if no quorum is
+    /// reached in time. Concurrent callers share one read.
     fn read(&self) -> BoxFuture<'_, Option<Arc<Catalog>>>;
 
     /// Proposes a command, and returns the replica once it has applied it; `None` without a quorum.

@@ -1,11 +1,12 @@
-//! The calls of a connection that no tenant answers for. The listener slows down a connection with many of them.
+//! Counts the wasted calls of a connection: those that were rejected before a caller was authenticated. The listener
+//! throttles a connection with many of them.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// How many wasted calls one good call makes up for.
+/// The number of wasted calls that one authenticated call offsets.
 const WORTH: u32 = 10;
 
-/// What a connection owes, in wasted calls.
+/// A connection's count of wasted calls.
 #[derive(Debug, Default)]
 pub(crate) struct Debt(AtomicU32);
 
@@ -15,12 +16,12 @@ impl Debt {
         self.add(1);
     }
 
-    /// Counts a good call.
+    /// Counts an authenticated call.
     pub(crate) fn shrinks(&self) {
         self.pay(WORTH);
     }
 
-    /// The present debt.
+    /// The current count.
     pub(crate) fn owed(&self) -> u32 {
         self.0.load(Ordering::Relaxed)
     }
@@ -30,12 +31,12 @@ impl Debt {
         self.0.fetch_add(calls, Ordering::Relaxed);
     }
 
-    /// Limits the debt to this.
+    /// Limits the count to `most`.
     pub(crate) fn cap(&self, most: u32) {
         self.0.fetch_min(most, Ordering::Relaxed);
     }
 
-    /// Takes this many calls off; returns what is left.
+    /// Subtracts this many calls, and returns the remaining count.
     pub(crate) fn pay(&self, calls: u32) -> u32 {
         let less = |owed: u32| (owed > 0).then(|| owed.saturating_sub(calls));
         let before = self

@@ -1,6 +1,6 @@
-//! Renders faults: the one place that turns a row of the fault table into a response.
+//! Renders errors as responses. This is the only place that turns a row of the `Fault` table into one.
 //!
-//! Pure. Three dialects (contract, C-ERR): gRPC's trailers-only answer, gRPC-Web's, and plain HTTP.
+//! Pure. There are three formats (C-ERR): gRPC's trailers-only response, gRPC-Web's, and plain HTTP.
 
 use super::rewrite::{cors, headers};
 use bytes::Bytes;
@@ -13,18 +13,18 @@ use pontoon_proto::head::Dialect;
 use pontoon_proto::id::RequestId;
 use std::fmt::Write as _;
 
-/// The properties of a request on which our own responses depend.
+/// The properties of a request that determine the format of the node's own responses.
 #[derive(Clone, Debug)]
 pub(crate) struct ReplyFormat {
     pub(super) dialect: Dialect,
     content_type: Option<HeaderValue>,
     head_only: bool,
-    /// The client speaks TLS, if not to us, then to a load balancer.
+    /// The client uses TLS, to this node or to a load balancer.
     pub(super) tls: bool,
     /// The page's origin, for CORS.
     origin: Option<HeaderValue>,
     pub(super) body: ErrorBody,
-    /// Follows the text of the error. A thin pointer, because every call keeps it.
+    /// Appended to the error's text. A thin pointer, because every call stores it.
     #[expect(clippy::box_collection, reason = "see above")]
     pub(super) detail: Option<Box<String>>,
 }
@@ -37,23 +37,23 @@ pub(super) enum ErrorBody {
     Json,
 }
 
-/// What a response to a fault contains besides the fault's text.
+/// The contents of an error response besides the error's text.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Extras {
     /// The session, if the call was bound to one (C-RSP-1).
     pub session: Option<RequestId>,
-    /// The session's cookie has not been given on this connection yet (C-RSP-2).
+    /// The session's cookie has not been sent on this connection yet (C-RSP-2).
     pub cookie: bool,
     /// The attributes of our cookies on this connection.
     pub attributes: &'static str,
-    /// The client's cookie is to go (C-RSP-3).
+    /// Whether to clear the client's cookie (C-RSP-3).
     pub clear_cookie: bool,
     /// The opaque id of an internal error, which is in the log.
     pub log_id: Option<u64>,
 }
 
 impl ReplyFormat {
-    /// Keeps what matters of a request.
+    /// Extracts the format from a request.
     pub(crate) fn of(request: &request::Parts, tls: bool) -> Self {
         Self {
             dialect: Dialect::of(&request.headers),
@@ -66,13 +66,13 @@ impl ReplyFormat {
         }
     }
 
-    /// The page's origin, if a page of another one asks.
+    /// The request's `Origin` header, if any.
     pub(crate) fn origin(&self) -> Option<&HeaderValue> {
         self.origin.as_ref()
     }
 }
 
-/// Renders a fault. An empty body means that the head ends the answer.
+/// Renders an error. If the body is empty, the headers end the response.
 pub(crate) fn render(fault: Fault, format: &ReplyFormat, extras: Extras) -> Response<Bytes> {
     let row = fault.row();
     let mut text = row.text.to_owned();
@@ -153,11 +153,10 @@ fn openai_error(row: &Row, message: &str) -> String {
     serde_json::json!({"error": {"message": message, "type": kind, "param": null, "code": row.label}}).to_string()
 }
 
-/// The most that the trailers of an answer take, with 32 bytes for each line as HTTP/2 counts them: as much as
-/// `header_list_bytes` may be.
+/// The size limit of trailers, with 32 bytes of overhead per field as in HTTP/2. Equals the maximum of `header_list_bytes`.
 const TRAILERS_MAX: usize = 1 << 20;
 
-/// Trailers that may be passed on. In place of larger ones stands an error, so that the call doesn't look complete.
+/// Returns the trailers, or an error status if they exceed the limit, so that the call doesn't appear to have succeeded.
 pub(super) fn within_bounds(trailers: HeaderMap) -> HeaderMap {
     let lines = trailers
         .iter()
@@ -171,8 +170,8 @@ pub(super) fn within_bounds(trailers: HeaderMap) -> HeaderMap {
     error
 }
 
-/// gRPC's status and message, the latter percent-encoded: bytes outside of `0x20..=0x7e` and `%`
-/// itself (gRPC over HTTP/2, "Responses").
+/// Sets `grpc-status` and `grpc-message`. In the message, `%` and bytes outside of `0x20..=0x7e` are percent-encoded (gRPC
+/// over HTTP/2, "Responses").
 pub(crate) fn grpc_status(to: &mut HeaderMap, code: u8, message: &str) {
     to.insert("grpc-status", HeaderValue::from(u16::from(code)));
     if let Ok(message) = HeaderValue::from_str(&headers::percent_encoded(message)) {
@@ -204,7 +203,7 @@ mod tests {
             .unwrap()
     }
 
-    /// The contract's table, once more: text, gRPC code, HTTP status.
+    /// An independent copy of the contract's table: text, gRPC code, HTTP status.
     const TABLE: [(Fault, &str, u8, u16); 17] = [
         (
             Fault::NoCredential,
@@ -326,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn c_rsp_1_a_fault_after_binding_names_its_session() {
+    fn c_rsp_1_error_after_binding_has_the_session_id() {
         let id = "67e55044-10b1-826f-9247-bb680e5fe0c8".parse().unwrap();
         let extras = Extras {
             session: Some(id),

@@ -42,10 +42,10 @@ const SESSION_ATTEMPTS: u32 = 2;
 /// The same for a stateless call, whose attempts go to different workers.
 const STATELESS_ATTEMPTS: u32 = 4;
 
-/// How long after the timeout of a retry's tunnel the directory may be asked for the cause.
+/// The extra time after a retry's tunnel has timed out, in which the directory may be queried for the cause.
 const EXPLAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long the end of a session that the application no longer needs may wait for its directory.
+/// The timeout for ending, in its directory, a session that the application no longer needs.
 const END_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl<J: SessionService> Call<'_, J> {
@@ -61,7 +61,7 @@ impl<J: SessionService> Call<'_, J> {
             .session_header(call.located.version)
             .is_some();
         if call.request.shared.is_some() && !is_stateless || has_session_header {
-            // The key or that header names the session, and a cookie would outlive it.
+            // Suppresses the cookie: the key or that header identifies the session, and a cookie would outlive it.
 
             self.connection.needs_cookie(call.located.id);
         }
@@ -108,7 +108,7 @@ impl<J: SessionService> Call<'_, J> {
                     exchange.may_fail_over &= !is_safe;
                     if exchange.may_fail_over {
                         assignment.fail_over();
-                        // The first attempt may have outlasted the call's wait.
+                        // The first attempt may have taken longer than the call's wait timeout.
                         call.request.deadline =
                             clock::now() + (call.request.deadline - call.request.began);
                     }
@@ -182,7 +182,7 @@ impl<J: SessionService> Call<'_, J> {
         let request = &call.request;
         match &mut call.located.backend {
             Backend::Session(held) => {
-                // The call's own wait may be over. A live sidecar still gets the time to dial.
+                // The call's own deadline may have passed. A live sidecar still gets enough time to dial.
                 let deadline = request.deadline.max(clock::now() + timeouts::FIRST_TUNNEL);
                 let stream =
                     held.joined
@@ -233,8 +233,8 @@ impl<J: SessionService> Call<'_, J> {
         }
     }
 
-    /// Runs a speculative attempt and the open of its session concurrently. Continues once both are over and `call` is in the
-    /// session, which may be another one than the attempt was sent to.
+    /// Runs a speculative attempt and the open of its session concurrently. Continues once both have finished and `call` is
+    /// in the session, which may differ from the one that the attempt was sent to.
     async fn attempt_while_opening(
         &mut self,
         exchange: &mut Exchange,
@@ -311,7 +311,7 @@ impl<J: SessionService> Call<'_, J> {
                         Some("the session header's value was not issued in this session")
                 })?;
         }
-        // The name of a subject's session ends with a space, and is not the client's.
+        // A name that ends with a space belongs to a subject's session, and was not chosen by the client.
         if let Some(name) = &call.request.name
             && !name.text.ends_with(' ')
             && let Ok(name) = HeaderValue::from_bytes(name.text.as_bytes())
@@ -328,7 +328,7 @@ impl<J: SessionService> Call<'_, J> {
         };
         let web_origin = exchange.web.and_then(|_| parts.headers.get(ORIGIN));
         exchange.web_origin = web_origin.cloned().map(Box::new);
-        // A buffered body has been requested already.
+        // For a buffered body, `100 Continue` has been sent already.
         if self.log.attempts == 0 && self.content.is_none() && parts.headers.contains_key(EXPECT) {
             exchange.responder.send_continue();
         }
@@ -389,7 +389,7 @@ impl<J: SessionService> Call<'_, J> {
             headers::date(headers);
             let sets_cookie =
                 cookie.is_some() && matches!(self.parts.method, Method::GET | Method::HEAD);
-            // A worker behind a link doesn't know that it has users.
+            // A worker behind a browser link doesn't know that its users are authenticated.
             if sets_cookie || self.credential == CredentialSource::Cookie {
                 caching::keep_private(headers);
             } else if !request_head::is_authorization(&self.parts.headers, self.credential) {

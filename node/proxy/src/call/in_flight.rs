@@ -21,7 +21,7 @@ const LISTED_MAX: usize = 1_000;
 #[derive(Debug, Default)]
 pub struct InFlight {
     shards: [Mutex<Slab<Entry>>; SHARDS],
-    /// Rises after calls were ended. A call locks its entry only if this has changed, and not for each frame.
+    /// Incremented after calls were ended. A call locks its entry only if this has changed, rather than for each frame.
     epoch: AtomicU64,
 }
 
@@ -36,7 +36,7 @@ struct Entry {
     is_ended: bool,
 }
 
-/// A call's entry. Dropping it removes that.
+/// A guard that removes a call's entry when it is dropped.
 pub(super) struct Registration<'a> {
     shard: &'a Mutex<Slab<Entry>>,
     epoch: &'a AtomicU64,

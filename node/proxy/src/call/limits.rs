@@ -1,40 +1,40 @@
-//! The bounds of the client listener (C-LSN-3, C-LSN-4), each with what it costs at worst.
+//! The limits and timeouts of the client listener (C-LSN-3, C-LSN-4), with their worst-case costs.
 
 use pontoon_net::http2::HEADER_LIST_MAX;
 use std::time::Duration;
 
-/// What one listener allows.
+/// The limits of one listener.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Connections of this node, over all of its client listeners; more are accepted and closed at
-    /// once. A connection that does nothing costs about 20 KiB, so the default costs 400 MB.
+    /// The maximum number of connections over all client listeners of this node. Further ones are accepted and closed
+    /// immediately. An idle connection takes about 20 KiB, so the default allows 400 MB.
     pub connections_max: usize,
-    /// Bytes of a header list, by RFC 9113's measure; longer ones are answered with 431. Every stream
-    /// may cost as much.
+    /// The maximum size of a header list in bytes, as RFC 9113 counts them. Larger ones get 431. Each stream may use this
+    /// much memory.
     pub header_list: u32,
-    /// Concurrent streams of a connection.
+    /// The maximum number of concurrent streams per connection.
     pub streams_max: u32,
-    /// How long a peer may take for each of these: a PROXY header, a TLS handshake, its first bytes,
-    /// HTTP/2's preface, a complete head.
+    /// The timeout for each of these: the PROXY header, the TLS handshake, the first bytes, the HTTP/2 preface, and the
+    /// complete headers of a request.
     pub handshake: Duration,
     /// After this long without an open call a connection gets GOAWAY.
     pub idle: Duration,
-    /// The same for HTTP/1.1 connections that have served a call. Load balancers keep theirs for 60 s to 10 minutes, and a
-    /// request that meets the close is lost.
+    /// The idle timeout of HTTP/1.1 connections that have served a call. Load balancers keep theirs for 60 s to 10 minutes,
+    /// and a request that races with the close is lost.
     pub idle_http1: Duration,
-    /// How often a peer is asked whether it is still there...
+    /// The interval of keep-alive pings.
     pub ping_every: Duration,
-    /// ...and how long it may take to answer. The sum of both is within the contract's 30 s.
+    /// The timeout for a ping's acknowledgement. Interval plus timeout stay within the contract's 30 s.
     pub ping_answer: Duration,
-    /// How long a connection without calls may take to close after GOAWAY before it is cut.
+    /// How long a connection without calls may take to close after GOAWAY before it is aborted.
     pub goodbye: Duration,
-    /// Calls that a client may have given up, over those that came to an end, within
-    /// [`Limits::RESETS_WITHIN`] before its connection ends with ENHANCE_YOUR_CALM.
+    /// The maximum excess of abandoned over completed calls within [`Limits::RESETS_WITHIN`]. Beyond it, the connection is
+    /// closed with ENHANCE_YOUR_CALM.
     pub resets_max: u32,
 }
 
 impl Limits {
-    /// How long a client's resets are remembered.
+    /// The period over which a client's resets are counted.
     pub const RESETS_WITHIN: Duration = Duration::from_secs(10);
 }
 
@@ -50,7 +50,7 @@ impl Default for Limits {
             ping_every: Duration::from_secs(15),
             ping_answer: Duration::from_secs(10),
             goodbye: Duration::from_secs(10),
-            // Every stream of a full connection given up at once, four times over.
+            // Allows a client to reset all streams of a full connection four times.
             resets_max: 4 * 1024,
         }
     }

@@ -1,6 +1,6 @@
-//! One call, from the client's request headers to the worker's last byte.
+//! Serves one call, from the client's request headers to the last byte of the worker's response.
 //!
-//! [`serve`] is the whole pipeline. [`local`] responds to what needs no worker. Otherwise a [`Call`] takes two steps:
+//! [`serve`] is the whole pipeline. [`local`] responds to requests that need no worker. Otherwise a [`Call`] takes two steps:
 //!
 //! 1. [`prepare`], in the order of the contract: [`authenticate`] and [`authorize`] the caller, and [`route`] the call.
 //! 2. [`forward`]: [`rewrite`] the headers, and move both directions of the [`exchange`] through a stream to the worker.
@@ -76,16 +76,16 @@ struct Call<'a, J: SessionService> {
     content: Option<Box<Content>>,
     /// Its function was found by its content, so it runs only on versions with `--api openai`.
     is_by_content: bool,
-    /// The worker's response has its version's session header.
+    /// The worker's response contains its version's session header.
     is_session_issued: bool,
-    /// The client gets the log's `reason` too.
+    /// The log's `reason` is also sent to the client.
     has_public_reason: bool,
 }
 
 /// Serves one call of a connection.
 ///
-/// Every call in flight keeps the returned future, so a test limits its size. An `async fn` would keep each of its arguments
-/// twice. The steps are pinned where they are created, or each would be copied.
+/// Every call in flight keeps the returned future, so a test limits its size. An `async fn` would store each of its arguments
+/// twice. The steps are pinned where they are created, to avoid copying them.
 pub(crate) fn serve<J: SessionService>(
     cx: Arc<Context<J>>,
     connection: Arc<Connection<J::Handle>>,
@@ -248,7 +248,7 @@ impl<J: SessionService> Call<'_, J> {
         })
     }
 
-    /// Sends a response of the node's own.
+    /// Sends a response that the node has generated itself.
     fn respond(&self, exchange: &mut Exchange, mut response: Response<Bytes>) -> Ending {
         let headers = response.headers_mut();
         headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));

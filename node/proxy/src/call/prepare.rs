@@ -1,4 +1,5 @@
-//! Everything before the first byte goes to a worker, in the contract's order (C-KEY-1).
+//! Prepares a call for forwarding: authorizes it, validates it, and finds its session or worker. The checks run in the
+//! contract's order (C-KEY-1).
 
 use super::Call;
 use super::authorize::{Authorized, LocalStep};
@@ -46,7 +47,7 @@ pub(super) struct Prepared<M: SessionHandle> {
     pub(super) ends: Ends,
 }
 
-/// What a call asks for, once its caller is authorized.
+/// The properties of an authorized call from which its request for a worker is built.
 struct Intent<'h, 'a> {
     head: &'h Head<'h>,
     caller: &'a Caller,
@@ -182,8 +183,8 @@ impl<'a, J: SessionService> Call<'a, J> {
         }
     }
 
-    /// Validates the rest of the request, so that no session is opened for an invalid one. Then it sets the session that `head`
-    /// asks for, or returns its name.
+    /// Validates the rest of the request, so that no session is opened for an invalid one. Then sets the requested session in
+    /// `head`, or returns the session's name.
     fn choose_session(
         &mut self,
         head: &mut Head<'_>,
@@ -198,7 +199,7 @@ impl<'a, J: SessionService> Call<'a, J> {
         Ok(name)
     }
 
-    /// The request for a worker.
+    /// Builds the request for a worker.
     fn request(
         &mut self,
         intent: &Intent<'_, '_>,
@@ -244,7 +245,7 @@ impl<'a, J: SessionService> Call<'a, J> {
         };
         let mut request = self.plain_request(caller, terms, kind, began);
         request.private = admit::any_private(catalog, &terms.versions);
-        // A stored object is on its version, whatever the weights are.
+        // A stored object exists on one version only, so the weights don't apply.
         request.named = version.is_some() || matches!(eligible, Eligible::Only(_));
         request.unslotted = !is_upgrade
             && head.dialect == Dialect::Plain
@@ -254,7 +255,7 @@ impl<'a, J: SessionService> Call<'a, J> {
         Ok(request)
     }
 
-    /// The request for a slot at any worker, without a session.
+    /// Builds a request for a slot at any worker, without a session.
     pub(super) fn plain_request(
         &self,
         caller: &Caller,
@@ -283,7 +284,7 @@ impl<'a, J: SessionService> Call<'a, J> {
         }
     }
 
-    /// The search for the call's session, with the connection's pin if the call may use that.
+    /// Builds the lookup of the call's session, which uses the connection's pin if the call allows that.
     fn lookup<'h>(
         &self,
         intent: &Intent<'h, '_>,

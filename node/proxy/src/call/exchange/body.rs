@@ -1,8 +1,7 @@
-//! Bodies: where the bytes of one direction come from and where they go, over HTTP/2, in an HTTP/1.1 message, or raw after
-//! an upgrade.
+//! The source and the sink of a body, over HTTP/2, HTTP/1.1 or an upgraded connection.
 //!
-//! Both are as an HTTP/2 stream is: a source gives bytes and then trailers, a sink has room, takes
-//! bytes, and may be reset. What another protocol can't say is said as closely as it can.
+//! Both behave like an HTTP/2 stream: a source yields bytes and then trailers; a sink has capacity, accepts bytes, and can be
+//! reset. The other protocols approximate this as closely as they can.
 
 use super::failure::Failure;
 use crate::call::fault;
@@ -25,16 +24,16 @@ use std::time::Duration;
 use tokio::io::{AsyncRead as _, AsyncWriteExt as _, ReadBuf, ReadHalf, WriteHalf};
 use tokio::time::sleep;
 
-/// How much of a request goes with its head: the usual unary message.
+/// The number of body bytes that may be sent together with a request's headers. Enough for a typical unary message.
 const WITH_HEAD: usize = FRAME_MAX as usize;
 
-/// How much of an upgraded connection is read at a time.
+/// The read size for an upgraded connection, in bytes.
 const READ: usize = 16 * 1024;
 
-/// How much of a buffered body is passed on at a time.
+/// The size of the chunks in which a buffered body is forwarded, in bytes.
 const SLICE: usize = 64 * 1024;
 
-/// Where bytes come from.
+/// The source of a body.
 pub(crate) enum Source {
     /// An HTTP/2 stream.
     H2(RecvStream),
@@ -42,7 +41,7 @@ pub(crate) enum Source {
     H1(Message),
     /// An upgraded connection.
     Raw(ReadHalf<TokioIo<Upgraded>>),
-    /// One of the above in base64, and what has come of its next four letters.
+    /// Another source in base64, and the bytes of its incomplete four-character group.
     Text(Box<Source>, BytesMut),
     /// The rest of a body that is in memory, and its trailers.
     Buffered(Bytes, Option<Box<HeaderMap>>),
@@ -52,31 +51,31 @@ pub(crate) enum Source {
 
 pub(crate) struct Resumed {
     read: Bytes,
-    /// The number of bytes whose credit the peer has already.
+    /// The number of bytes whose flow-control credit was already released.
     released: usize,
     rest: Source,
 }
 
-/// The body of an HTTP/1.1 message, and the trailers that came behind it.
+/// The body of an HTTP/1.1 message, and its trailers.
 pub(crate) struct Message {
     body: Incoming,
     trailers: Option<Box<HeaderMap>>,
-    /// The tunnel that it comes through, which can't be used again before.
+    /// Keeps the tunnel from being reused until the body is dropped.
     _lease: Option<Lease>,
 }
 
-/// Where bytes go.
+/// The destination of a body.
 pub(crate) enum Sink {
-    /// An HTTP/2 stream, and how much of the body may follow the head before there is room: h2 gives a request none until its
-    /// head was written, and the two would cost two writes at each hop.
+    /// An HTTP/2 stream, and the number of bytes that may be sent before it has capacity. h2 assigns a request no capacity
+    /// until its headers are written, so headers and body would otherwise take two writes at each hop.
     H2(SendStream<Bytes>, usize),
-    /// Whoever reads the pipe: an HTTP/1.1 connection, or the task that writes an upgraded one.
+    /// A pipe to an HTTP/1.1 connection, or to the task that writes to an upgraded connection.
     Pipe(Writer),
-    /// One of the above, for a client that speaks gRPC-Web.
+    /// Another sink, with gRPC-Web encoding.
     Web(Box<Sink>, GrpcWeb),
 }
 
-/// Both halves of an upgraded connection, as a direction needs them.
+/// Splits an upgraded connection into a source and a sink.
 pub(crate) fn raw(upgraded: Upgraded) -> (Source, Sink) {
     let (read, write) = tokio::io::split(TokioIo::new(upgraded));
     let (writer, reader) = pipe::pipe();
@@ -88,11 +87,11 @@ pub(crate) fn raw(upgraded: Upgraded) -> (Source, Sink) {
     (Source::Raw(read), Sink::Pipe(writer))
 }
 
-/// How long a write may go on whose pipe was cut meanwhile.
-const CUT_WITHIN: Duration = Duration::from_secs(1);
+/// How long a pending write may continue after its pipe was aborted.
+const ABORTED_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Writes what comes through a pipe to an upgraded connection, and ends it as the pipe ends: a pipe
-/// that is cut drops its half without a word.
+/// Copies a pipe to an upgraded connection. If the pipe ends, the write half is shut down; if it is aborted, the half is only
+/// dropped.
 async fn write_out(mut io: WriteHalf<TokioIo<Upgraded>>, mut from: pipe::Reader) {
     loop {
         let frame = std::future::poll_fn(|cx| Pin::new(&mut from).poll_frame(cx)).await;
@@ -102,7 +101,7 @@ async fn write_out(mut io: WriteHalf<TokioIo<Upgraded>>, mut from: pipe::Reader)
                     let write = async { io.write_all(&data).await.and(io.flush().await) };
                     tokio::select! {
                         written = write => written,
-                        () = async { from.cut().await; sleep(CUT_WITHIN).await } => return,
+                        () = async { from.cut().await; sleep(ABORTED_WRITE_TIMEOUT).await } => return,
                     }
                 }
                 Err(_trailers) => Ok(()),
@@ -129,7 +128,7 @@ impl Source {
         })
     }
 
-    /// This source after bytes that were taken from it and released.
+    /// Prepends bytes that were already read from this source, and whose credit was released.
     pub(crate) fn after(self, read: Bytes) -> Self {
         Source::Resumed(Box::new(Resumed {
             released: read.len(),
@@ -150,8 +149,7 @@ impl Source {
         }
     }
 
-    /// Whether the peer stops by itself when we don't take what it sends; where it does not, the
-    /// direction has to stop reading.
+    /// Whether flow control limits what the peer sends. If not, the reader must apply backpressure by not reading.
     pub(crate) fn has_window(&self) -> bool {
         match self {
             Source::H2(_) => true,
@@ -173,7 +171,7 @@ impl Source {
             }
             Source::Resumed(body) if body.read.is_empty() => body.rest.poll_data(cx),
             Source::Resumed(body) => {
-                // The last slice takes the buffer along, which returns it to the budget.
+                // The last slice takes ownership of the buffer, so that dropping it frees the reservation.
                 let slice = if body.read.len() > SLICE {
                     body.read.split_to(SLICE)
                 } else {
@@ -191,8 +189,7 @@ impl Source {
                 match frame.into_data() {
                     Ok(data) => return Poll::Ready(Some(Ok(data))),
                     Err(frame) => {
-                        // HTTP/1.1 lets through what HTTP/2 refuses, which would leave the other side
-                        // without an end.
+                        // HTTP/2 rejects hop-by-hop trailers, which would leave the other stream unterminated.
                         let mut trailers = frame.into_trailers().ok();
                         trailers.iter_mut().for_each(headers::drop_hop_by_hop);
                         message.trailers = trailers.map(Box::new);
@@ -212,7 +209,7 @@ impl Source {
                 Some(Ok(piece)) => {
                     rest.extend_from_slice(&piece);
                     let bytes = grpc_web::decode(rest)?;
-                    // The credit for the rest comes back with the bytes.
+                    // The remaining credit is released with the decoded bytes.
                     text.release(piece.len().saturating_sub(bytes.len()));
                     Poll::Ready(Some(Ok(bytes)))
                 }
@@ -222,7 +219,7 @@ impl Source {
         }
     }
 
-    /// The trailers behind the body.
+    /// The trailers, once the body has ended.
     pub(crate) fn poll_trailers(
         &mut self,
         cx: &mut Context<'_>,
@@ -244,7 +241,7 @@ impl Source {
         }
     }
 
-    /// The handle of its window, where it has one.
+    /// The handle of the flow-control window, if the source has one.
     pub(crate) fn flow_control(&mut self) -> Option<FlowControl> {
         match self {
             Source::H2(stream) => Some(stream.flow_control().clone()),
@@ -254,7 +251,7 @@ impl Source {
         }
     }
 
-    /// Gives the peer credit for this many bytes, which were passed on.
+    /// Releases flow-control credit for this many forwarded bytes.
     pub(crate) fn release(&mut self, len: usize) {
         match self {
             // It fails only for more than was received, which the caller's arithmetic excludes.
@@ -271,22 +268,22 @@ impl Source {
 }
 
 impl Sink {
-    /// The stream of a request whose head is about to be sent.
+    /// The sink for a request whose headers are about to be sent.
     pub(crate) fn request(stream: SendStream<Bytes>) -> Self {
         Sink::H2(stream, WITH_HEAD)
     }
 
-    /// The stream of an answer whose head is about to be sent.
+    /// The sink for a response whose headers are about to be sent.
     pub(crate) fn answer(stream: SendStream<Bytes>) -> Self {
         Sink::H2(stream, 0)
     }
 
-    /// Whether it is a request's, and has taken nothing of the body yet.
+    /// Whether this is a request's sink that has not accepted any bytes yet.
     pub(crate) fn is_new(&self) -> bool {
         matches!(self, Sink::H2(_, WITH_HEAD))
     }
 
-    /// Ready when nobody takes the bytes any more.
+    /// Ready when the receiver has reset the stream or disconnected.
     pub(crate) fn poll_reset(&mut self, cx: &mut Context<'_>) -> Poll<Option<Reason>> {
         match self {
             Sink::H2(stream, _) => stream.poll_reset(cx).map(Result::ok),
@@ -295,7 +292,7 @@ impl Sink {
         }
     }
 
-    /// How many of the `wanted` bytes can be sent now; `Err` when it takes no more.
+    /// How many of the `wanted` bytes can be sent now; `Err` if the sink is closed.
     pub(crate) fn poll_room(
         &mut self,
         cx: &mut Context<'_>,
@@ -328,7 +325,7 @@ impl Sink {
         }
     }
 
-    /// Sends bytes for which there is room. `last` ends it.
+    /// Sends bytes for which there is capacity. `last` ends the stream.
     pub(crate) fn send(
         &mut self,
         cx: &mut Context<'_>,
@@ -347,7 +344,7 @@ impl Sink {
         }
     }
 
-    /// Ends it, with trailers or without.
+    /// Ends the stream, optionally with trailers.
     pub(crate) fn finish(&mut self, trailers: Option<HeaderMap>) -> Result<(), Option<Reason>> {
         match self {
             Sink::H2(stream, _) => match trailers {
@@ -366,7 +363,7 @@ impl Sink {
         }
     }
 
-    /// Resets it: what was sent must not look complete.
+    /// Resets the stream, so that the body does not appear complete.
     pub(crate) fn reset(&mut self, reason: Reason) {
         match self {
             Sink::H2(stream, _) => stream.send_reset(reason),
@@ -391,7 +388,7 @@ mod tests {
     use tokio::io::AsyncReadExt as _;
 
     #[tokio::test]
-    async fn the_body_of_a_small_request_leaves_with_its_head() {
+    async fn small_body_is_written_with_its_headers() {
         let (near, mut far) = tokio::io::duplex(1 << 16);
         let (mut sender, mut connection) = h2::client::handshake(near).await.unwrap();
         let (_answer, stream) = sender.send_request(Request::new(()), false).unwrap();

@@ -1,4 +1,4 @@
-//! The error of a stream that did not reach its end.
+//! Describes why a stream failed, which determines whether its request can be retried.
 
 use h2::Reason;
 
@@ -7,14 +7,14 @@ use h2::Reason;
 pub(crate) struct Failure {
     /// The HTTP/2 error code, if there is one.
     pub(crate) reason: Option<Reason>,
-    /// The peer reset this stream...
+    /// The peer reset this stream.
     pub(crate) reset: bool,
-    /// ...or surely did not act on it: it was never written, or a GOAWAY left it out.
+    /// The peer certainly did not process the request: it was never written, or a GOAWAY excluded it.
     pub(crate) left_out: bool,
 }
 
 impl Failure {
-    /// The peer has seen nothing of it.
+    /// The failure of a request that never reached the peer.
     pub(crate) fn untouched() -> Self {
         Self {
             left_out: true,

@@ -1,10 +1,9 @@
-//! One direction of an exchange: bytes and trailers from one stream to another one.
+//! Copies one direction of an exchange, body and trailers, from a source to a sink with backpressure.
 //!
-//! Credit is given back to the source only when the sink has taken the bytes, so a reader that stops
-//! stops its writer (C-FWD-7). What has arrived and can't go on yet is taken out of h2 all the same
-//! and held here: it is bounded by the source's window, because its credit has not been given back,
-//! and small frames are merged into one buffer, so that a stalled stream of tiny messages costs its
-//! bytes and not h2's bookkeeping per frame. A source without a window is read no further than that.
+//! Flow-control credit is released to the source only once the sink has accepted the bytes, so a stalled reader stalls its
+//! writer (C-FWD-7). Data that can't be forwarded yet is still moved out of h2 and buffered here, limited by the source's
+//! window. Small frames are merged, so that a stalled stream of tiny messages doesn't incur h2's overhead per frame. A source
+//! without flow control is read at most one window ahead.
 //!
 //! Both directions of an exchange are polled by one task; nothing here locks or allocates per frame
 //! while the sink keeps up.
@@ -25,27 +24,27 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, ready};
 
-/// Frames smaller than this are merged while they wait: it is what h2 counts as the cost of a frame.
+/// Buffered frames smaller than this are merged. It is the overhead that h2 charges per frame.
 const SMALL: usize = 256;
 
-/// How much one poll takes before it lets other tasks run: a window, so that a burst of tiny frames
-/// doesn't wait in h2, where each costs 256 B of a budget that the whole connection shares.
+/// The number of bytes that one poll reads before it yields. A whole window, so that a burst of tiny frames doesn't wait in
+/// h2, where each costs 256 B of a budget that the whole connection shares.
 const BYTES_PER_POLL: usize = STREAM_WINDOW as usize;
 
-/// How much of a request is kept until its answer begins, so that it can be sent once more over a fresh tunnel when the worker
-/// refused it.
+/// The limit of a request's replay buffer. The body is kept until the response begins, so that a rejected request can be
+/// retried over a new tunnel.
 const REPLAY_MAX: usize = 4 << 20;
 
-/// How much of it is kept whatever others keep: the usual unary message.
+/// The part of each replay buffer that is exempt from the shared limit. Enough for a typical unary message.
 const REPLAY_FREE: usize = 64 << 10;
 
-/// How much all requests together may keep beyond that.
+/// The limit of all replay buffers together, excluding their exempt parts.
 const REPLAYS_MAX: usize = 64 << 20;
 
-/// What a frame costs at least: it may be all that is left of a larger buffer.
+/// The minimum charge for a frame, which may keep a larger buffer alive.
 const FRAME_COST: usize = 2048;
 
-/// What all requests together keep beyond [`REPLAY_FREE`].
+/// The total size of all replay buffers, excluding [`REPLAY_FREE`] of each.
 static REPLAYS: Local<AtomicUsize> = Local::new(AtomicUsize::default);
 
 /// One direction of an exchange.
@@ -53,28 +52,28 @@ pub(crate) struct Flow {
     source: Source,
     sink: Sink,
     buffer: Buffer,
-    /// What `buffer` has, for the window of the source's connection.
+    /// Counts the bytes in `buffer` towards the window of the source's connection.
     held: Share,
     arrived: Arrived,
     replay: Option<Replay>,
-    /// Bytes at the front of `buffer` whose credit was given back when they were sent the first time.
+    /// Bytes at the front of `buffer` whose credit was released in an earlier attempt.
     paid: usize,
-    /// Body bytes that the sink took.
+    /// Body bytes that the sink has accepted.
     sent: usize,
-    /// How long the body will be, where its head says so.
+    /// The body's length, if the headers declare it.
     expected: Option<usize>,
-    /// The sink has all of that, and is gone; the source has not said yet that this was all.
+    /// The sink has closed after accepting the declared length. Only the source's end of stream is outstanding.
     sated: bool,
     done: bool,
-    /// It goes from the client to the worker.
+    /// The direction is from the client to the worker.
     is_request: bool,
-    /// The `grpc-status` in the head or the trailers.
+    /// The `grpc-status` in the headers or the trailers.
     grpc_status: Option<u8>,
     /// Set for a response whose data shows that its worker makes progress.
     output: Option<OutputFilter>,
 }
 
-/// How far the source has come.
+/// The part of the message that the source has delivered.
 enum Arrived {
     Data,
     AllData,
@@ -90,7 +89,7 @@ pub(crate) enum Stop {
     Sink(Option<Reason>),
 }
 
-/// What was received so far, until the answer begins.
+/// The request body received so far, kept for a retry until the response begins.
 #[derive(Default)]
 struct Replay {
     frames: Vec<Bytes>,
@@ -99,12 +98,12 @@ struct Replay {
 }
 
 impl Replay {
-    /// What counts against [`REPLAYS_MAX`].
+    /// The bytes that count against [`REPLAYS_MAX`].
     fn booked(&self) -> usize {
         self.cost.saturating_sub(REPLAY_FREE)
     }
 
-    /// Keeps one more frame, if there is room.
+    /// Adds a frame. Returns false if that exceeds a limit.
     fn keep(&mut self, frame: &Bytes) -> bool {
         let before = self.booked();
         self.cost += frame.len().max(FRAME_COST);
@@ -128,7 +127,7 @@ impl Drop for Replay {
 /// Bytes that wait for the sink, in order.
 #[derive(Default)]
 struct Buffer {
-    /// The first of them: most bodies never have a second one here.
+    /// The first chunk. It is stored inline, because most bodies never buffer a second one.
     front: Bytes,
     queue: VecDeque<Bytes>,
     /// Merged small frames, behind everything in `queue`.
@@ -164,7 +163,7 @@ impl Buffer {
 }
 
 impl Flow {
-    /// A direction that has just begun. `ended` is whether the head already ended both streams.
+    /// Creates a flow. `ended` is whether the headers already ended both streams.
     pub(crate) fn new(source: Source, sink: Sink, ended: bool) -> Self {
         Self {
             source,
@@ -188,19 +187,19 @@ impl Flow {
         }
     }
 
-    /// Counts what waits here among what the source's connection has.
+    /// Counts the buffered bytes towards those of the source's connection.
     pub(crate) fn counted(mut self, held: &Held) -> Self {
         self.held = held.share();
         self
     }
 
-    /// The body's length is known: a sink that leaves after that much of it has heard all.
+    /// Sets the declared body length. A sink that closes after that many bytes has received the whole body.
     pub(crate) fn expecting(mut self, len: Option<usize>) -> Self {
         self.expected = len;
         self
     }
 
-    /// Has the data examined for [`Self::take_output`].
+    /// Sets the filter that inspects the data for [`Self::take_output`].
     pub(crate) fn filtered(mut self, filter: Option<OutputFilter>) -> Self {
         self.output = filter;
         self
@@ -249,23 +248,23 @@ impl Flow {
         (matches!(self.arrived, Arrived::End(None)) && self.sent == 0).then_some(self.buffer.len)
     }
 
-    /// Whether only the source's word is missing that this was all.
+    /// Whether only the source's end of stream is outstanding.
     pub(crate) fn is_sated(&self) -> bool {
         self.sated && !self.done
     }
 
-    /// Keeps what arrives, within bounds, so that [`Flow::restart`] can begin once more.
+    /// Enables the size-limited replay buffer for [`Flow::restart`].
     pub(crate) fn keep(mut self) -> Self {
         (self.replay, self.is_request) = (Some(Replay::default()), true);
         self
     }
 
-    /// The answer has begun: what was kept is no longer needed.
+    /// Frees the replay buffer, once the response has begun.
     pub(crate) fn drop_replay(&mut self) {
         self.replay = None;
     }
 
-    /// Begins once more with another sink; false when too much has gone to keep it.
+    /// Replays the body into another sink. Returns false if the body has exceeded the replay buffer.
     pub(crate) fn restart(&mut self, sink: Sink, ended: bool) -> bool {
         let Some(replay) = &self.replay else {
             return false;
@@ -282,28 +281,28 @@ impl Flow {
         true
     }
 
-    /// Whether [`Flow::restart`] can begin once more.
+    /// Whether [`Flow::restart`] would succeed.
     pub(crate) fn can_restart(&self) -> bool {
         self.replay.is_some()
     }
 
-    /// Nothing came, and nothing will: the head may end the stream at once.
+    /// Whether the body has ended without data or trailers, so that the headers can end the stream.
     pub(crate) fn was_empty(&self) -> bool {
         matches!(self.arrived, Arrived::End(None))
             && self.replay.as_ref().is_some_and(|replay| replay.len == 0)
     }
 
-    /// Everything that the source sent has gone into the sink.
+    /// Whether the whole message has been forwarded to the sink.
     pub(crate) fn is_done(&self) -> bool {
         self.done
     }
 
-    /// Body bytes that the sink took.
+    /// Body bytes that the sink has accepted.
     pub(crate) fn sent(&self) -> u64 {
         self.sent as u64
     }
 
-    /// Where its bytes came from, with credit for those that will not go on.
+    /// Returns the source, after releasing the credit of the discarded buffer.
     pub(crate) fn into_source(mut self) -> Source {
         self.pay_back(self.buffer.len);
         self.source
@@ -314,7 +313,7 @@ impl Flow {
         self.sink.reset(reason);
     }
 
-    /// Moves what can be moved. Ready when the direction is done, or has stopped.
+    /// Forwards as much as possible. Ready when the direction has completed or failed.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Stop>> {
         let moved = self.advance(cx);
         self.held.set(self.buffer.len);
@@ -345,7 +344,7 @@ impl Flow {
             self.done = true;
             return Poll::Ready(Ok(()));
         }
-        // All that has come first, so that small frames go on as one.
+        // Reads everything available first, so that small frames are forwarded as one.
         let mut taken = 0;
         let more = loop {
             if matches!(self.arrived, Arrived::End(_)) {
@@ -373,14 +372,14 @@ impl Flow {
         if is_new && let Poll::Ready(reset) = self.sink.poll_reset(cx) {
             return Poll::Ready(Err(Stop::Sink(reset)));
         }
-        // Where nothing more may be taken, the sink wakes this task when it has room again.
+        // If the buffer is full, the sink wakes this task once it has capacity again.
         if more && (given.is_ready() || self.source.has_window()) {
             cx.waker().wake_by_ref();
         }
         Poll::Pending
     }
 
-    /// Gives the sink what it takes; pending while bytes wait for it.
+    /// Writes the buffer to the sink. Pending while bytes remain.
     fn give(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Stop>> {
         while self.buffer.len > 0 {
             let wanted = self.buffer.len.min(STREAM_WINDOW as usize);
@@ -408,12 +407,12 @@ impl Flow {
         Poll::Ready(Ok(()))
     }
 
-    /// Takes one frame from the source.
+    /// Reads one frame from the source.
     fn take(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Stop>> {
         if matches!(self.arrived, Arrived::Data) {
             match ready!(self.source.poll_data(cx)) {
                 Some(Ok(frame)) => {
-                    // An empty frame carries nothing, and h2 counts those that we would send.
+                    // Empty frames are dropped, because h2 counts those that we would send.
                     if !frame.is_empty() {
                         self.remember(&frame);
                         if let Some(filter) = &mut self.output {
@@ -440,7 +439,7 @@ impl Flow {
         Poll::Ready(Ok(()))
     }
 
-    /// Ends the sink as the source has ended.
+    /// Ends the sink, with the source's trailers if it had any.
     fn finish(&mut self) -> Result<(), Stop> {
         let trailers = match &mut self.arrived {
             Arrived::End(trailers) if self.replay.is_some() => trailers.clone(),
@@ -448,7 +447,7 @@ impl Flow {
             _ => None,
         };
         let trailers = trailers.map(|mut trailers| {
-            // The session's id stands in the head; the worker's word on it never passes.
+            // Only the node sets the session id, in the headers.
             trailers.remove(SESSION);
             if self.is_request {
                 // Some servers merge trailers into the headers.
@@ -473,7 +472,7 @@ impl Flow {
         }
     }
 
-    /// Gives credit back for bytes that the sink took, except for those that were paid for before.
+    /// Releases credit for bytes that the sink accepted, except those released in an earlier attempt.
     fn pay_back(&mut self, len: usize) {
         let paid = self.paid.min(len);
         self.paid -= paid;
@@ -496,7 +495,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_held_keeps_its_order_however_it_is_cut() {
+    fn buffer_preserves_order_for_any_chunk_size() {
         let frames: Vec<Vec<u8>> = [1, 3, 255, 256, 1000, 2, 300, 10, 10, 4096]
             .into_iter()
             .enumerate()

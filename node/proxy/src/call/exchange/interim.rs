@@ -1,21 +1,21 @@
-//! Interim answers on their way to an HTTP/1.1 client. Its codec has no words for them, so they go into the connection's
-//! byte stream beside it.
+//! Queues interim (1xx) responses for an HTTP/1.1 client. The codec can't send them, so they are written directly to the
+//! connection.
 
 use http::Response;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::VecDeque;
 use tokio::sync::Notify;
 
-/// Interim answers that wait to be written.
+/// Serialized interim responses that wait to be written.
 #[derive(Debug, Default)]
 pub(crate) struct Interim {
     bytes: Mutex<VecDeque<u8>>,
-    /// Wakes the owner of the connection.
+    /// Wakes the connection's task.
     pub(crate) news: Notify,
 }
 
 impl Interim {
-    /// Adds one, as HTTP/1.1 has it.
+    /// Queues a response in HTTP/1.1's wire format.
     pub(crate) fn send(&self, interim: &Response<()>) {
         let status = interim.status();
         let reason = status.canonical_reason().unwrap_or_default();
@@ -30,7 +30,7 @@ impl Interim {
         self.news.notify_one();
     }
 
-    /// What waits.
+    /// The queued bytes.
     pub(crate) fn bytes(&self) -> MutexGuard<'_, VecDeque<u8>> {
         self.bytes.lock()
     }

@@ -1,11 +1,13 @@
-//! Carries one exchange between a client and a worker, frame by frame.
+//! Forwards one request and its response between a client and a worker, frame by frame. Each attempt has one of these
+//! outcomes:
 //!
 //! ```text
-//! attempt: request ──▶ worker            answer's head ──▶ both directions ──▶ Whole
-//!             │ refused, or never written: Failed { again: true }
-//!             │ tunnel broke before the head: Failed { again: false }
-//!             │ worker reset: passed on          tunnel broke after it: Broken
-//!             │ client reset or left: Cancelled, and the worker hears of it
+//! response forwarded completely                     Whole
+//! request rejected unprocessed, or never written    Failed { again: true }
+//! tunnel broke before the response headers          Failed { again: false }
+//! tunnel broke after the response headers           Broken
+//! worker reset the stream                           WorkerReset, forwarded to the client
+//! client reset the stream, or disconnected          Cancelled, forwarded to the worker
 //! ```
 
 pub(crate) mod body;
@@ -47,10 +49,10 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
-/// How long a worker may take to end an answer that the client has in full.
-const LAST_WORD: Duration = Duration::from_secs(1);
+/// How long to wait for the worker's end of stream after the client has received the whole body and left.
+const END_OF_STREAM_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How much of a request is taken, and for how long, after its answer was whole.
+/// The size and time limits for discarding the rest of a request after its response is complete.
 const REST_MAX: usize = 16 << 20;
 const REST_WITHIN: Duration = Duration::from_secs(5);
 
@@ -59,14 +61,14 @@ const REST_WITHIN: Duration = Duration::from_secs(5);
 const MEASURED_MAX: usize = 64 << 10;
 const MEASURED_WITHIN: Duration = Duration::from_millis(50);
 
-/// A client's side of an exchange.
+/// The state of one request and its response, across all attempts.
 pub(super) struct Exchange {
     pub(super) responder: Responder,
     /// The request's body, until the first attempt takes it.
     pub(super) body: Option<Source>,
-    /// The way to the worker, from the first attempt on.
+    /// The request direction, from the first attempt on.
     pub(super) up: Option<Flow>,
-    /// The way back, from the answer's head on.
+    /// The response direction, once the response headers have arrived.
     pub(super) down: Option<Flow>,
     /// The exchange's stream in its tunnel.
     permit: Option<StreamPermit>,
@@ -76,16 +78,16 @@ pub(super) struct Exchange {
     /// If this attempt fails, the call is retried on another worker.
     pub(super) may_fail_over: bool,
     first: Option<Box<FirstResponse>>,
-    /// What the client's connection has sent that can't go on yet.
+    /// The bytes that the client's connection has received and can't forward yet.
     pub(super) held: Held,
-    /// HEAD was asked: the answer has no body, whatever its head says.
+    /// The method is HEAD, so the response has no body regardless of its headers.
     head_only: bool,
-    /// The client left without a word while it waited.
+    /// The client disconnected without resetting the stream.
     vanished: bool,
-    /// The request may be sent again although its connection broke: its method is idempotent, and the connection had been
-    /// used before, so that the worker may have closed it in the same moment.
+    /// The request may be retried although its connection broke: its method is idempotent, and the connection was reused, so
+    /// the worker may have closed it concurrently.
     repeats: bool,
-    /// The client speaks gRPC-Web, and the worker gRPC.
+    /// Set if the call is translated from gRPC-Web to gRPC.
     pub(super) web: Option<GrpcWeb>,
     /// The origin of the page that made such a call.
     pub(super) web_origin: Option<Box<HeaderValue>>,
@@ -95,14 +97,14 @@ pub(super) struct Exchange {
     was_refused: bool,
 }
 
-/// How the wait for the answer's head ended.
+/// The outcome of waiting for the response headers.
 pub(super) enum Head {
     Response(Response<Source>),
     Client(Option<Reason>),
     Worker(Failure),
 }
 
-/// How the carriage of both directions ended.
+/// The outcome of forwarding both directions.
 enum Carried {
     Whole,
     Client(Option<Reason>),
@@ -110,7 +112,7 @@ enum Carried {
 }
 
 impl Exchange {
-    /// The client's side, as it was accepted.
+    /// Creates the exchange for an accepted request.
     pub(super) fn new(body: Source, responder: Responder, held: Held) -> Self {
         Self {
             responder,
@@ -133,7 +135,7 @@ impl Exchange {
         }
     }
 
-    /// Whether the client's connection can become something else.
+    /// Whether the client's connection can be upgraded.
     pub(super) fn switches(&self) -> bool {
         self.body.as_ref().is_some_and(Source::is_end) && self.responder.switches()
     }
@@ -143,16 +145,16 @@ impl Exchange {
         self.body.as_ref().is_some_and(|body| !body.is_end())
     }
 
-    /// Whether the client has a part of its answer.
+    /// Whether the worker's response headers have been sent to the client.
     pub(super) fn is_answered(&self) -> bool {
         self.down.is_some()
     }
 
-    /// Whether a call that ended so was cut: its client may come back for what it has missed.
+    /// Whether this outcome interrupted the call, so that its client may reconnect for the rest.
     pub(super) fn was_cut(&self, end: &End) -> bool {
         match end {
             End::Whole(_) | End::WorkerReset(_) => false,
-            // One that resets a call has made up its mind.
+            // An explicit reset is deliberate, unlike a disconnect.
             End::Cancelled => self.vanished,
             End::Failed { .. } | End::Broken | End::Unsendable(_) => true,
         }
@@ -178,7 +180,7 @@ impl Exchange {
         }
     }
 
-    /// The error of a call whose attempts are used up: C-ERR-7 only if none has reached a worker.
+    /// The error of a call that has no attempts left: C-ERR-7 only if none has reached a worker.
     pub(super) fn last_fault(&self) -> Fault {
         if self.maybe_delivered || self.was_refused {
             Fault::WorkerLost
@@ -201,19 +203,19 @@ impl Exchange {
             .attempt
     }
 
-    /// Body bytes carried: to the worker, to the client.
+    /// The body bytes forwarded to the worker, and to the client.
     pub(super) fn bytes(&self) -> (u64, u64) {
         let sent = |flow: &Option<Flow>| flow.as_ref().map_or(0, Flow::sent);
         (sent(&self.up), sent(&self.down))
     }
 
-    /// Returns when the client resets the stream or leaves, while nothing was sent to it yet.
+    /// Returns when the client resets the stream or disconnects. For use before the response has begun.
     pub(super) async fn client_leaves(&mut self) {
         let _reset_or_gone = poll_fn(|cx| self.responder.poll_reset(cx)).await;
     }
 
-    /// Ends the exchange. A client that has its answer may still be sending its request, and many read the answer only
-    /// after that: what comes is taken for a while and thrown away.
+    /// Ends the exchange. A client may still be sending its request, and many read the response only afterwards. So the rest
+    /// of the request is read and discarded, within limits.
     pub(super) fn finish(self) {
         let request = self.body.or_else(|| self.up.map(Flow::into_source));
         if let Some(mut request @ Source::H2(_)) = request
@@ -235,18 +237,18 @@ impl Exchange {
         }
     }
 
-    /// Answers without a worker. `trailers` follow the body; without them the body ends the answer.
+    /// Sends a response without a worker. `trailers` follow the body; without them the body ends the stream.
     pub(super) fn answer(&mut self, response: Response<Bytes>, trailers: Option<HeaderMap>) {
         self.responder.send_all(response, trailers);
     }
 
-    /// Whether the request can be sent once more: all that was taken of it is still here.
+    /// Whether the request can be retried: all bytes read so far are still in the replay buffer.
     pub(super) fn can_repeat(&self) -> bool {
         self.up.as_ref().is_none_or(Flow::can_restart)
     }
 
-    /// Sends the request through a tunnel and carries what follows. `rewrite` makes the worker's
-    /// answer ours. After [`End::Failed`] the client waits for an answer or another attempt.
+    /// Sends the request through a tunnel and forwards the response, whose headers `rewrite` adapts for the client. After
+    /// [`End::Failed`] the client still waits, for an error response or another attempt.
     #[expect(
         clippy::manual_async_fn,
         reason = "an `async fn` keeps each of its arguments twice"
@@ -289,7 +291,7 @@ impl Exchange {
                 Ok(mut pending) => poll_fn(|cx| self.poll_head(cx, &mut pending)).await,
                 Err(end) => return end,
             };
-            // The scope keeps the head out of the future's state.
+            // The scope keeps the headers out of the future's state.
             let response = {
                 let (mut head, body) = match head {
                     Head::Response(answer) => answer.into_parts(),
@@ -312,7 +314,8 @@ impl Exchange {
         }
     }
 
-    /// Begins the client's response with the worker's head, and carries the body, of which `read` was read before.
+    /// Sends the worker's response headers to the client, and forwards the body. `read` is the part of it that was read
+    /// already.
     fn answered(
         &mut self,
         head: Response<()>,
@@ -371,7 +374,7 @@ impl Exchange {
         Ok(status)
     }
 
-    /// Waits until the tunnel takes a request, or the client leaves.
+    /// Waits until the tunnel accepts a request, or the client leaves.
     async fn ready(&mut self, worker: &mut SendRequest<Bytes>) -> Result<(), End> {
         let ready = poll_fn(|cx| {
             if let Poll::Ready(reason) = self.responder.poll_reset(cx) {
@@ -422,15 +425,15 @@ impl Exchange {
         Ok(())
     }
 
-    /// Carries both directions to their ends.
+    /// Forwards both directions until they end.
     pub(super) async fn carry(&mut self, status: StatusCode) -> End {
         let mut listens = true;
-        let mut last_word = None;
+        let mut end_timer = None;
         let both = poll_fn(|cx| {
             let carried = self.poll_both(cx, &mut listens);
             self.watch_progress();
             if carried.is_pending() && self.down.as_ref().is_some_and(Flow::is_sated) {
-                let wait = last_word.get_or_insert_with(|| Box::pin(sleep(LAST_WORD)));
+                let wait = end_timer.get_or_insert_with(|| Box::pin(sleep(END_OF_STREAM_TIMEOUT)));
                 return wait.as_mut().poll(cx).map(|()| Carried::Whole);
             }
             carried
@@ -442,7 +445,7 @@ impl Exchange {
         }
     }
 
-    /// Waits for the answer's head; the request goes on, interim answers pass.
+    /// Polls for the response headers, while forwarding the request body and interim responses.
     pub(super) fn poll_head(
         &mut self,
         cx: &mut Context<'_>,
@@ -457,7 +460,7 @@ impl Exchange {
             return Poll::Ready(Head::Client(failure.reason));
         }
         self.watch_progress();
-        // A worker that stops listening may answer all the same, and why it did says the answer.
+        // A worker that stops reading the request may still respond, so only the response decides the outcome.
         answer
             .poll(cx, |interim| self.responder.inform(interim))
             .map(|answer| match answer {
@@ -466,8 +469,8 @@ impl Exchange {
             })
     }
 
-    /// Carries both directions to their ends. `listens` is whether the worker still takes the
-    /// request: one that has answered may stop, and that is no failure (RFC 9113 8.1).
+    /// Polls both directions. `listens` is whether the worker still reads the request. It may stop once it has responded,
+    /// which is not an error (RFC 9113 8.1).
     fn poll_both(&mut self, cx: &mut Context<'_>, listens: &mut bool) -> Poll<Carried> {
         let Some(down) = &mut self.down else {
             return Poll::Ready(Carried::Whole);
@@ -481,7 +484,7 @@ impl Exchange {
         }
         if let Some(up) = self.up.as_mut().filter(|_| *listens) {
             match up.poll(cx) {
-                // Who has the whole answer may leave the rest of the request unsaid.
+                // A client that has the whole response need not finish its request.
                 Poll::Ready(Err(Stop::Source(_))) if down.is_done() || down.is_sated() => {
                     *listens = false;
                 }
@@ -499,12 +502,12 @@ impl Exchange {
         Poll::Pending
     }
 
-    /// The client has left: the worker hears of it.
+    /// Resets the worker's stream after the client has cancelled or disconnected.
     pub(super) fn cancel(&mut self, reason: Option<Reason>) -> End {
         self.vanished = reason.is_none();
         if let Some(up) = &mut self.up {
             up.reset(match reason {
-                // Neither is a client's to send, and both would say something else to the worker.
+                // Clients shouldn't send either code, and the worker would misinterpret both.
                 None | Some(Reason::NO_ERROR | Reason::REFUSED_STREAM) => Reason::CANCEL,
                 Some(reason) => reason,
             });
@@ -551,7 +554,7 @@ impl Exchange {
     }
 }
 
-/// Sends a request over HTTP/2; the sink takes its body.
+/// Sends a request over HTTP/2, and returns its pending response and the sink for its body.
 fn over_h2(
     worker: &mut SendRequest<Bytes>,
     request: Request<()>,
@@ -566,7 +569,7 @@ fn over_h2(
     }
 }
 
-/// How long the body of an answer is, where its head says so.
+/// The length of a response's body, if its status or headers determine it.
 fn length(head: &Response<()>) -> Option<usize> {
     match head.status() {
         StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED => Some(0),
@@ -580,8 +583,8 @@ fn length(head: &Response<()>) -> Option<usize> {
     }
 }
 
-/// A worker's reason as the client may read it: one that says "nothing happened" or "no error" is
-/// untrue once the worker has seen the request, and clients would repeat the call on it.
+/// Maps a worker's reset code to the one for the client. `NO_ERROR` and `REFUSED_STREAM` are wrong once the worker has seen
+/// the request, and would make clients retry the call.
 fn for_client(reason: Reason) -> Reason {
     match reason {
         Reason::NO_ERROR | Reason::REFUSED_STREAM => Reason::INTERNAL_ERROR,

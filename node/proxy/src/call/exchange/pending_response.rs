@@ -1,4 +1,4 @@
-//! The response that a worker is about to give: interim responses first, then the head.
+//! Waits for a worker's response over HTTP/2 or HTTP/1.1: first any interim (1xx) responses, then the final headers.
 
 use super::body::Source;
 use super::failure::Failure;
@@ -15,11 +15,11 @@ use parking_lot::Mutex;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-/// How many interim answers of an HTTP/2 worker are passed on, and how many of an HTTP/1.1 worker may wait. More are
-/// dropped, as HTTP allows: they have no flow control, and a client that reads nothing would make them pile up.
+/// The maximum number of interim responses that are forwarded from an HTTP/2 worker, or queued from an HTTP/1.1 worker. More
+/// are dropped, as HTTP allows: they have no flow control, and would accumulate for a client that doesn't read.
 const INTERIM_MAX: usize = 8;
 
-/// A response that is awaited.
+/// A response whose final headers have not arrived yet.
 pub(crate) enum PendingResponse {
     H2(OverH2),
     H1(OverH1),
@@ -27,9 +27,9 @@ pub(crate) enum PendingResponse {
 
 pub(crate) struct OverH2 {
     response: ResponseFuture,
-    /// No interim answer can come any more.
+    /// No more interim responses can arrive.
     all_interim: bool,
-    /// How many came.
+    /// The number of interim responses received.
     interim: usize,
 }
 
@@ -39,7 +39,7 @@ pub(crate) struct OverH1 {
 }
 
 impl PendingResponse {
-    /// The answer to a request that was sent over HTTP/2.
+    /// The response to a request that was sent over HTTP/2.
     pub(crate) fn over_h2(response: ResponseFuture) -> Self {
         PendingResponse::H2(OverH2 {
             response,
@@ -48,10 +48,9 @@ impl PendingResponse {
         })
     }
 
-    /// Sends a request over HTTP/1.1, for its answer. The tunnel goes back when the answer's body is
-    /// dropped.
+    /// Sends a request over HTTP/1.1. The tunnel is released when the response's body is dropped.
     pub(crate) fn over_h1(mut lease: Lease, mut request: Request<Reader>) -> Self {
-        // Tokio's channel would allocate 4 KiB for each call. This one has a further place for its sender.
+        // Tokio's channel would allocate 4 KiB for each call. This one has one extra slot per sender.
         let (sender, interim) = mpsc::channel(INTERIM_MAX - 1);
         let sender = Mutex::new(sender);
         on_informational(&mut request, move |interim| {
@@ -69,7 +68,7 @@ impl PendingResponse {
                     lease.note_keep_alive(answer.headers());
                     Ok(answer.map(|body| Source::message(body, Some(lease))))
                 }
-                // The request came back: nothing of it was written.
+                // hyper returns the request if none of it was written.
                 Err(error) if error.message().is_some() => Err(Failure::untouched()),
                 Err(_broken) if lease.is_undelivered() => Err(Failure::untouched()),
                 Err(_broken) => Err(Failure::default()),
@@ -81,14 +80,14 @@ impl PendingResponse {
         })
     }
 
-    /// Ready with the answer's head; interim answers are handed over on the way.
+    /// Polls for the final response. Interim responses are passed to `inform`.
     pub(crate) fn poll(
         &mut self,
         cx: &mut Context<'_>,
         mut inform: impl FnMut(Response<()>),
     ) -> Poll<Result<Response<Source>, Failure>> {
         match self {
-            // The future skips interim answers, so it is asked only when none can come any more.
+            // The future discards interim responses, so it is polled only after the last one.
             PendingResponse::H2(over) => {
                 while !over.all_interim {
                     match ready!(over.response.poll_informational(cx)) {

@@ -1,4 +1,4 @@
-//! The client's side of an exchange: where its answer goes, over either HTTP.
+//! Sends a response to the client, over HTTP/2 or HTTP/1.1.
 
 use super::body::{self, Sink, Source};
 use super::interim::Interim;
@@ -15,10 +15,10 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use tokio::sync::oneshot;
 
-/// An HTTP/1.1 answer; without one the connection is cut, which is how HTTP/1.1 resets a stream.
+/// An HTTP/1.1 response. If none is sent, the connection is aborted, which is HTTP/1.1's equivalent of a stream reset.
 pub(crate) type Reply = Response<Reader>;
 
-/// Where the answer goes.
+/// The destination of a response.
 pub(crate) enum Responder {
     /// To an HTTP/2 stream.
     H2(SendResponse<Bytes>),
@@ -26,23 +26,23 @@ pub(crate) enum Responder {
     H1(Http1),
 }
 
-/// An HTTP/1.1 connection that waits for its answer.
+/// An HTTP/1.1 connection that waits for its response.
 pub(crate) struct Http1 {
-    /// Gone once it has the answer.
+    /// `None` once the response has been sent.
     pub(crate) reply: Option<oneshot::Sender<Reply>>,
-    /// What the connection becomes when the answer is 101.
+    /// Yields the upgraded connection after a 101 response.
     pub(crate) upgrade: Option<OnUpgrade>,
-    /// Takes interim answers; none for HTTP/1.0, which has none.
+    /// The queue of interim responses; `None` for HTTP/1.0, which doesn't support them.
     pub(crate) interim: Option<Arc<Interim>>,
     /// The `keep-alive` header of the response, if the connection stays open.
     pub(crate) keep_alive: Option<HeaderValue>,
 }
 
-/// Both ends of an upgraded exchange at the client, once the upgrade is through.
+/// The client's source and sink, once the upgrade has completed.
 pub(crate) type Switched = BoxFuture<'static, Option<(Source, Sink)>>;
 
 impl Responder {
-    /// Ready when the client reset the stream or left, while it has no answer.
+    /// Ready if the client resets the stream or disconnects before it has a response.
     pub(crate) fn poll_reset(&mut self, cx: &mut Context<'_>) -> Poll<Option<Reason>> {
         match self {
             Responder::H2(respond) => respond.poll_reset(cx).map(Result::ok),
@@ -64,7 +64,7 @@ impl Responder {
         matches!(self, Responder::H1(http1) if http1.upgrade.is_some())
     }
 
-    /// An interim answer; worth nothing to a client that doesn't take it.
+    /// Sends an interim response, if the client can receive it.
     pub(crate) fn inform(&mut self, mut interim: Response<()>) {
         pontoon_proto::cookies::drop_set_token(interim.headers_mut());
         match self {
@@ -81,14 +81,14 @@ impl Responder {
         }
     }
 
-    /// The client waits for `100 Continue` before it sends the request's body. Over HTTP/1.1 the connection says it.
+    /// Sends `100 Continue` to a client that waits for it before sending the body. An HTTP/1.1 connection sends it by itself.
     pub(crate) fn send_continue(&mut self) {
         let mut interim = Response::new(());
         *interim.status_mut() = StatusCode::CONTINUE;
         self.inform(interim);
     }
 
-    /// Begins the answer. `ends` is whether the head is all of it.
+    /// Sends the response headers. `ends` is whether they end the stream.
     pub(crate) fn begin(&mut self, head: Response<()>, ends: bool) -> Result<Sink, Option<Reason>> {
         match self {
             Responder::H2(respond) => respond
@@ -106,10 +106,10 @@ impl Responder {
         }
     }
 
-    /// Gives the whole answer. `trailers` follow the body; HTTP/1.1 goes without them.
+    /// Sends a complete response. `trailers` follow the body; they are omitted over HTTP/1.1.
     pub(crate) fn send_all(&mut self, response: Response<Bytes>, trailers: Option<HeaderMap>) {
         let (head, body) = response.into_parts();
-        // Whatever fails here fails because the client is gone: nobody is left to tell.
+        // Errors are ignored: they only mean that the client has disconnected.
         match self {
             Responder::H1(http1) => {
                 let _gone = http1.reply(Response::from_parts(head, pipe::whole(body)));
@@ -130,7 +130,7 @@ impl Responder {
         }
     }
 
-    /// Answers that the exchange is upgraded. `body` is the request's own.
+    /// Sends the response that accepts an upgrade. `body` is the request's body.
     pub(crate) fn switch(
         &mut self,
         head: Response<()>,
@@ -149,8 +149,8 @@ impl Responder {
         }
     }
 
-    /// Resets the stream instead of an answer; false over HTTP/1.1, which has no reset: a client repeats a
-    /// call whose connection closes without a word.
+    /// Resets the stream instead of responding. Returns false for HTTP/1.1, which has no reset: a client retries a call whose
+    /// connection closes without a response.
     pub(crate) fn reset(&mut self, reason: Reason) -> bool {
         match self {
             Responder::H2(respond) => {
@@ -165,7 +165,7 @@ impl Responder {
 impl Http1 {
     fn reply(&mut self, mut reply: Reply) -> Result<(), Option<Reason>> {
         let to = self.reply.take().ok_or(None)?;
-        // What a worker speaks is its own matter.
+        // The worker's HTTP version doesn't apply to the client's connection.
         *reply.version_mut() = Version::HTTP_11;
         if let Some(timeout) = self.keep_alive.take()
             && reply.status() != StatusCode::SWITCHING_PROTOCOLS

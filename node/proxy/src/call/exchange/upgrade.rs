@@ -1,7 +1,7 @@
-//! Exchanges that become something else: HTTP/1.1 upgrades, and WebSockets over HTTP/2's extended
-//! CONNECT (RFC 8441). A worker always sees an HTTP/1.1 upgrade (C-FWD-6).
+//! Forwards protocol upgrades: HTTP/1.1 `Upgrade`, and WebSockets over HTTP/2's extended CONNECT (RFC 8441). A worker always
+//! receives an HTTP/1.1 upgrade (C-FWD-6).
 //!
-//! Pure, but for [`Exchange::upgrade`].
+//! Pure, except for [`Exchange::upgrade`].
 
 use super::flow::Flow;
 use super::pending_response::PendingResponse;
@@ -17,30 +17,30 @@ use http::{HeaderMap, Method, Request, Response, StatusCode, Version, request};
 use pontoon_proto::fault::Fault;
 use std::future::poll_fn;
 
-/// The key of a WebSocket handshake, and what proves that a server understood it.
+/// The headers of a WebSocket handshake.
 const KEY: HeaderName = HeaderName::from_static("sec-websocket-key");
 const ACCEPT: HeaderName = HeaderName::from_static("sec-websocket-accept");
 const VERSION: HeaderName = HeaderName::from_static("sec-websocket-version");
 
-/// What every server appends to the key (RFC 6455 1.3).
+/// The constant that a server appends to the key before hashing it (RFC 6455 1.3).
 const GUID: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 
-/// What a request wants its connection to become.
+/// The upgrade that a client has requested.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Upgrade {
-    /// By HTTP/1.1: this protocol.
+    /// An HTTP/1.1 upgrade to this protocol.
     Http1(HeaderValue),
-    /// A WebSocket by extended CONNECT; ours is the key of the handshake with the worker.
+    /// A WebSocket by extended CONNECT, with the key that the node generated for its handshake with the worker.
     ExtendedConnect(HeaderValue),
 }
 
 impl Upgrade {
-    /// What a request asks for; `None` for an ordinary one. `switches` is whether its connection can
-    /// become something else, `random` makes a key where one is needed.
+    /// Parses the requested upgrade; `None` for an ordinary request. `switches` is whether the connection can be upgraded,
+    /// and `random` generates a key if one is needed.
     ///
     /// # Errors
     ///
-    /// `NotSupported` for a CONNECT that is no WebSocket (C-ERR-14).
+    /// `NotSupported` for a CONNECT that is not a WebSocket (C-ERR-14).
     pub(crate) fn wanted(
         request: &request::Parts,
         switches: bool,
@@ -71,8 +71,8 @@ impl Upgrade {
         }
     }
 
-    /// Makes the worker's request an upgrade. It has no body, so it names no length: what a worker waited for in vain
-    /// would be taken out of the next request on that tunnel.
+    /// Adds the upgrade headers to the worker's request. Removes `content-length`, because no body is sent, and the worker
+    /// would read the missing bytes from the next request on that tunnel.
     pub(crate) fn apply(&self, request: &mut Request<()>) {
         let protocol = match self {
             Upgrade::Http1(protocol) => protocol.clone(),
@@ -90,7 +90,7 @@ impl Upgrade {
         headers.insert(UPGRADE, protocol);
     }
 
-    /// Makes a worker's refusal one for the client, for whom any 2xx to an extended CONNECT is an agreement.
+    /// Maps the status of a rejected upgrade. The client would take any 2xx response to an extended CONNECT as acceptance.
     fn refused(&self, status: StatusCode) -> StatusCode {
         match self {
             Upgrade::ExtendedConnect(_) if status.is_success() => StatusCode::BAD_GATEWAY,
@@ -98,8 +98,8 @@ impl Upgrade {
         }
     }
 
-    /// Makes the worker's 101 the client's answer; false when the worker did not understand the
-    /// handshake. `headers` are without hop-by-hop ones by now, `protocol` is what was in `upgrade`.
+    /// Converts the worker's 101 into the client's response. Returns false if the worker's handshake is invalid. Hop-by-hop
+    /// headers have been removed by now; `protocol` is the original value of `upgrade`.
     fn agreed(&self, head: &mut Response<()>, protocol: Option<HeaderValue>) -> bool {
         match self {
             Upgrade::Http1(asked) => {
@@ -122,9 +122,8 @@ fn asks(headers: &HeaderMap) -> bool {
     headers::items(headers, &CONNECTION).any(|option| option.eq_ignore_ascii_case(b"upgrade"))
 }
 
-/// What the client would speak instead, without other versions of HTTP, and TLS, which has one inside. These
-/// are between neighbours: behind a worker's 101 to one of them, a client could send requests of its own past
-/// all checks, with any `nvcf-*` header in them.
+/// The protocols that the client offers, excluding other HTTP versions and TLS, which would contain HTTP. Those apply to one
+/// hop: if a worker accepted one, the client could bypass all checks and send requests with arbitrary `nvcf-*` headers.
 fn offered(headers: &HeaderMap) -> Option<HeaderValue> {
     let passed: Vec<&[u8]> = headers::items(headers, &UPGRADE)
         .filter(|protocol| !protocol.is_empty() && !is_http(protocol))
@@ -141,7 +140,7 @@ fn is_http(protocol: &[u8]) -> bool {
     http.iter().any(|http| name.eq_ignore_ascii_case(http))
 }
 
-/// The proof that a server understood the handshake (RFC 6455 4.2.2).
+/// The expected `sec-websocket-accept` for a key (RFC 6455 4.2.2).
 fn accept(key: &HeaderValue) -> String {
     let mut hash = ring::digest::Context::new(&ring::digest::SHA1_FOR_LEGACY_USE_ONLY);
     hash.update(key.as_bytes());
@@ -150,8 +149,8 @@ fn accept(key: &HeaderValue) -> String {
 }
 
 impl Exchange {
-    /// Asks the worker for an upgrade and carries what follows, raw. A worker that answers with
-    /// anything but 101 has answered the request. `ours` makes its answer one of ours.
+    /// Requests an upgrade from the worker, and then forwards raw bytes. Any status other than 101 is forwarded as an
+    /// ordinary response. `ours` rewrites the response headers for the client.
     pub(crate) async fn upgrade(
         &mut self,
         upgrade: &Upgrade,
@@ -224,13 +223,13 @@ mod tests {
     }
 
     #[test]
-    fn the_accept_of_the_rfcs_example() {
+    fn accept_matches_the_rfc_example() {
         let key = HeaderValue::from_static("dGhlIHNhbXBsZSBub25jZQ==");
         assert_eq!(accept(&key), "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=");
     }
 
     #[test]
-    fn c_fwd_6_an_upgrade_is_asked_for_by_both_headers() {
+    fn c_fwd_6_upgrade_requires_both_headers() {
         let both = [
             ("connection", "keep-alive, Upgrade"),
             ("upgrade", "websocket"),
@@ -249,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn c_fwd_3_an_upgrade_to_another_http_is_not_asked_of_a_worker() {
+    fn c_fwd_3_upgrade_to_another_http_version_is_not_forwarded() {
         let wanted = |upgrade: &str| {
             let headers = [("connection", "Upgrade"), ("upgrade", upgrade)];
             Upgrade::wanted(&request("GET", &headers), true, || [0; 16]).unwrap()

@@ -1,4 +1,4 @@
-//! Reports the attempts of a call to the health of their workers (C-EJE).
+//! Reports the outcome and progress of each attempt to its worker's health tracking (C-EJE).
 
 use super::flow::Flow;
 use super::{End, Exchange};

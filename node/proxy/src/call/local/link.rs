@@ -1,4 +1,5 @@
-//! Authenticates the requests of browsers by a link or its cookie (C-LNK). [`sign_in`] has the responses.
+//! Authenticates a browser's request by a browser link (a URL with a session token) or its cookie (C-LNK). [`sign_in`] builds
+//! the responses.
 
 use crate::auth::identity::Caller;
 use crate::auth::oidc::Rejected;

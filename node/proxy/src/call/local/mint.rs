@@ -46,7 +46,7 @@ struct Wanted {
     session: Option<TokenSession>,
 }
 
-/// Validates a request; the error says what to do.
+/// Validates a request. The error tells the client how to correct it.
 fn parse(body: &[u8]) -> Result<Wanted, Cow<'static, str>> {
     let request: MintRequest = serde_json::from_slice(body).map_err(|_| USAGE)?;
     head::name(request.subject.as_bytes(), SUBJECT_MAX)

@@ -1,8 +1,8 @@
-//! What is answered here, without a worker: preflights (C-COR-1), and health and info, when no
-//! function id is sent (C-HLT).
+//! Responds to requests that need no worker: CORS preflights (C-COR-1), and health and info requests without a function id
+//! (C-HLT).
 //!
-//! Pure. Health says whether this node takes traffic; it is never red because another system is
-//! down, or every load balancer would turn away from every node at once.
+//! Health reports only whether this node accepts traffic. It never fails because another system is down, or load balancers
+//! would remove all nodes at the same time.
 
 pub(super) mod link;
 pub(super) mod mint;
@@ -23,23 +23,24 @@ use std::future::poll_fn;
 use std::task::Poll;
 use std::time::Duration;
 
-/// What AWS's Application Load Balancer calls where no other path is set; it takes 12 for health.
+/// The default gRPC health check path of AWS's Application Load Balancer, which treats status 12 (`UNIMPLEMENTED`) as
+/// healthy.
 const ALB_HEALTH: &str = "/AWS.ALB/healthcheck";
 
 /// As `/health`, but for services that choose among regions: it also fails while the node is withdrawn (O-DNS-1).
 const REGION_HEALTH: &str = "/.pontoon/region";
 
-/// The path of every method of `grpc.health.v1.Health` begins so.
+/// The path prefix of the methods of `grpc.health.v1.Health`.
 const HEALTH_SERVICE: &str = "/grpc.health.v1.Health/";
 
 /// `HealthCheckResponse { status: SERVING }` and `NOT_SERVING`, as one uncompressed gRPC message.
 const SERVING: &[u8] = &[0, 0, 0, 0, 2, 0x08, 1];
 const NOT_SERVING: &[u8] = &[0, 0, 0, 0, 2, 0x08, 2];
 
-/// An answer, and the trailers behind it.
+/// A response and its trailers.
 pub(super) type LocalResponse = (Response<Bytes>, Option<HeaderMap>);
 
-/// Answers a request that is not for a worker; `None` when it is for one, or for nobody.
+/// Returns the response to a request that the node handles itself; otherwise `None`.
 pub(super) fn answer(
     request: &request::Parts,
     commit: Option<&str>,
@@ -107,7 +108,7 @@ fn lacks_host(request: &request::Parts) -> bool {
         }
 }
 
-/// Whether a request is for the changes of the node's own health (`Watch`).
+/// Whether a request is a `Watch` of the node's own health.
 pub(super) fn watches_health(request: &request::Parts) -> bool {
     let method = request.uri.path().strip_prefix(HEALTH_SERVICE);
     method == Some("Watch") && !names_a_function(request)
@@ -163,7 +164,7 @@ fn names_a_function(request: &request::Parts) -> bool {
             .is_some_and(|value| !value.is_empty())
 }
 
-/// The overall health, whatever service was asked for: a node has no parts that fail by themselves.
+/// The node's overall health. The requested service is ignored, because no part of a node fails independently.
 fn check(serving: bool) -> LocalResponse {
     let mut response = Response::new(Bytes::from_static(if serving {
         SERVING
@@ -178,7 +179,7 @@ fn check(serving: bool) -> LocalResponse {
     (response, Some(trailers))
 }
 
-/// `List`, and whatever else somebody asks a node for.
+/// The `UNIMPLEMENTED` response, for `List` and any other method.
 fn unknown_method() -> LocalResponse {
     let mut response = Response::new(Bytes::new());
     let headers = response.headers_mut();
@@ -285,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn c_hlt_with_a_function_id_all_of_it_goes_to_the_worker() {
+    fn c_hlt_requests_with_a_function_id_go_to_the_worker() {
         for path in ["/info", "/health", "/grpc.health.v1.Health/Check"] {
             assert!(
                 answer(&request("GET", path, &[("function-id", "x")]), None, || {

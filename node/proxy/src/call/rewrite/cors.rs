@@ -1,7 +1,6 @@
-//! Cross-origin requests of browsers (C-COR; the Fetch standard, "CORS protocol").
+//! Handles CORS, the cross-origin requests of browsers (C-COR; the Fetch standard, "CORS protocol").
 //!
-//! Pure. A worker's answers are its own: only the session's id is made readable where the worker
-//! lets the page read anything at all.
+//! Pure. A worker's own CORS headers are kept. If they let a page read the response, the session's id is exposed too.
 
 use super::headers;
 use bytes::Bytes;
@@ -17,15 +16,15 @@ use pontoon_proto::head::REQUEST_ID;
 /// The methods that a page of another origin may use.
 const METHODS: [&str; 6] = ["HEAD", "GET", "POST", "PUT", "PATCH", "DELETE"];
 
-/// What a page may read of our own answers.
+/// The headers of the node's own responses that a page may read.
 const OURS: &str = "nvcf-reqid, grpc-status, grpc-message";
 
-/// Answers a preflight request, for which browsers send no credential (C-COR-1).
+/// Responds to a preflight request, for which browsers send no credential (C-COR-1).
 pub(crate) fn preflight(request: &request::Parts) -> Option<Response<Bytes>> {
     if request.method != Method::OPTIONS {
         return None;
     }
-    // One that names no method is no preflight.
+    // Without a requested method, it is an ordinary OPTIONS request.
     let asked = request.headers.get(ACCESS_CONTROL_REQUEST_METHOD);
     let asked = asked.filter(|asked| !asked.is_empty())?;
     let mut response = Response::new(Bytes::new());
@@ -55,7 +54,7 @@ pub(crate) fn preflight(request: &request::Parts) -> Option<Response<Bytes>> {
     Some(response)
 }
 
-/// Lets the page of this origin read an answer of ours (C-COR-2).
+/// Lets a page of this origin read one of the node's own responses (C-COR-2).
 pub(crate) fn allow(headers: &mut HeaderMap, origin: Option<&HeaderValue>) {
     let Some(origin) = origin else { return };
     headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone());
@@ -100,7 +99,7 @@ pub(crate) fn allow_translated(headers: &mut HeaderMap, origin: Option<&HeaderVa
     }
 }
 
-/// Adds the session's id to what a page may read of a worker's answer (C-COR-2).
+/// Exposes the session id header of a worker's response (C-COR-2).
 pub(crate) fn expose(headers: &mut HeaderMap) {
     expose_name(headers, REQUEST_ID);
 }
@@ -142,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn c_cor_1_a_preflight_is_answered_with_what_it_asked() {
+    fn c_cor_1_preflight_echoes_origin_method_and_headers() {
         let headers = [
             ("origin", "https://page.test"),
             ("access-control-request-method", "POST"),
@@ -169,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn c_cor_1_without_an_origin_or_for_another_method_only_vary_is_said() {
+    fn c_cor_1_missing_origin_or_unknown_method_gets_only_vary() {
         for headers in [
             vec![("access-control-request-method", "POST")],
             vec![
@@ -188,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn c_cor_2_a_workers_answer_only_exposes_the_id_where_it_is_readable() {
+    fn c_cor_2_id_is_exposed_only_if_the_worker_allows_the_origin() {
         let mut headers = HeaderMap::new();
         expose(&mut headers);
         assert!(headers.is_empty());

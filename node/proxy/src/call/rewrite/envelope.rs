@@ -1,5 +1,5 @@
-//! The application's own session id (C-APP). The worker sees its own value, and the client `<request id>.<value>`, so any node
-//! finds the session without stored state. Pure.
+//! Wraps an application's own session id in an envelope (C-APP). The worker sees its own value, and the client
+//! `<request id>.<value>`, so any node finds the session without stored state. Pure.
 //!
 //! A private session's form is `<request id>.<signature>.<value>`. Its worker also serves other users, and would accept their
 //! values from anyone (C-APP-4).

@@ -1,5 +1,5 @@
-//! What a load balancer that ends HTTP says of the client behind it: `forwarded` (RFC 7239), or the `x-forwarded-*` headers
-//! that came before it.
+//! Reads the client's address and scheme from the headers of an HTTP load balancer: `forwarded` (RFC 7239), or the older
+//! `x-forwarded-*`.
 //!
 //! Pure. Only the headers of listed balancers are read (C-LSN-5).
 
@@ -13,8 +13,8 @@ use std::net::{IpAddr, SocketAddr};
 const FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 pub(crate) const PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 
-/// Where a call comes from that this balancer passed on: each proxy on the way adds itself at the end, so the last one that
-/// is no balancer is the client, and what stands before it is the client's own word.
+/// The origin of a call that this balancer forwarded. Each proxy appends its peer, so the client is the last address that is
+/// not a trusted balancer. Earlier entries come from the client and are ignored.
 pub(crate) fn origin(headers: &HeaderMap, balancer: Origin, balancers: &Proxies) -> Origin {
     let (hops, proto) = match headers.contains_key(FORWARDED) {
         true => {
@@ -32,7 +32,7 @@ pub(crate) fn origin(headers: &HeaderMap, balancer: Origin, balancers: &Proxies)
     };
     let mut client = balancer;
     for hop in hops.iter().rev() {
-        // `unknown`, or a name that hides it: whoever comes before it can't be known.
+        // `unknown` or an obfuscated name: the earlier hops can't be trusted.
         let Some(ip) = address(hop) else {
             break;
         };
@@ -41,7 +41,7 @@ pub(crate) fn origin(headers: &HeaderMap, balancer: Origin, balancers: &Proxies)
             break;
         }
     }
-    // The first balancer is the one that the client speaks to; what it hears from others, it replaces.
+    // The first balancer is the one that the client connects to, and it replaces any value that it receives.
     if let Some(proto) = proto.last() {
         client.tls = proto.eq_ignore_ascii_case(b"https");
     }
@@ -57,7 +57,7 @@ fn parameter<'a>(element: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
     })
 }
 
-/// An address as both headers write it: with or without quotes, brackets and a port.
+/// Parses an address of either header, with or without quotes, brackets and a port.
 fn address(text: &[u8]) -> Option<IpAddr> {
     let text = str::from_utf8(text).ok()?.trim_matches('"');
     let bare = text.trim_start_matches('[').trim_end_matches(']');
@@ -71,7 +71,7 @@ mod tests {
     use http::HeaderValue;
 
     #[test]
-    fn c_lsn_5_the_last_one_that_is_no_balancer_is_the_client() {
+    fn c_lsn_5_client_is_the_last_untrusted_address() {
         let balancers = Proxies::new(vec!["10.0.0.0/8".parse().unwrap()]);
         let balancer = Origin {
             peer: "10.0.0.9:443".parse().unwrap(),

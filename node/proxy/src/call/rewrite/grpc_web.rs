@@ -1,5 +1,5 @@
-//! gRPC-Web for workers that speak gRPC (gRPC's PROTOCOL-WEB): pages can't read trailers, so these follow the messages as a
-//! last frame; and a page that reads text gets everything in base64.
+//! Translates between gRPC-Web clients and gRPC workers (gRPC's PROTOCOL-WEB). Pages can't read trailers, so these are sent
+//! as a final frame of the body. In text mode, the whole body is base64.
 
 use crate::call::exchange::failure::Failure;
 use base64::Engine as _;
@@ -12,18 +12,18 @@ const GRPC: &str = "application/grpc";
 const BINARY: &str = "application/grpc-web";
 const TEXT: &str = "application/grpc-web-text";
 
-/// The flag of a frame that has trailers in it.
+/// The flag that marks a trailers frame.
 const TRAILERS: u8 = 0x80;
 
-/// What a client that speaks gRPC-Web reads.
+/// The gRPC-Web encoding of a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct GrpcWeb {
-    /// It reads and writes base64.
+    /// Bodies are in base64.
     pub(crate) text: bool,
 }
 
 impl GrpcWeb {
-    /// Makes a gRPC-Web request one of gRPC; `None` for all others, which stay.
+    /// Converts the headers of a gRPC-Web request to gRPC. Returns `None` for other requests, and leaves them unchanged.
     pub(crate) fn asked(headers: &mut HeaderMap) -> Option<Self> {
         let said = headers.get(CONTENT_TYPE)?.to_str().ok()?;
         let (web, rest) = said.split_at_checked(BINARY.len())?;
@@ -47,7 +47,7 @@ impl GrpcWeb {
         Some(Self { text })
     }
 
-    /// Makes the head of a gRPC answer one of gRPC-Web; false where the answer is none, and stays.
+    /// Converts the headers of a gRPC response to gRPC-Web. Returns false for other responses, and leaves them unchanged.
     pub(crate) fn answers(self, headers: &mut HeaderMap) -> bool {
         let said = headers
             .get(CONTENT_TYPE)
@@ -66,7 +66,7 @@ impl GrpcWeb {
         true
     }
 
-    /// Messages as the client reads them.
+    /// Encodes body bytes for the client.
     pub(crate) fn encode(self, bytes: Bytes) -> Bytes {
         match self.text {
             true => STANDARD.encode(bytes).into(),
@@ -74,7 +74,7 @@ impl GrpcWeb {
         }
     }
 
-    /// The last frame.
+    /// Encodes the trailers as the final frame.
     pub(crate) fn trailers(self, trailers: &HeaderMap) -> Bytes {
         let line = |(name, value): (&HeaderName, &HeaderValue)| {
             [name.as_str().as_bytes(), b":", value.as_bytes(), b"\r\n"].concat()
@@ -88,7 +88,8 @@ impl GrpcWeb {
     }
 }
 
-/// Takes what is whole of a text in base64, which may be padded in several places: each piece has its own end.
+/// Decodes and removes the complete base64 groups of `text`. Padding may occur in the middle, because each chunk is encoded
+/// separately.
 pub(crate) fn decode(text: &mut BytesMut) -> Result<Bytes, Failure> {
     let whole = text.len() - text.len() % 4;
     let whole = text.split_to(whole);
@@ -115,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn c_fwd_5_a_page_calls_a_worker_that_speaks_grpc() {
+    fn c_fwd_5_content_types_are_translated_both_ways() {
         for (asked, told, answer) in [
             (
                 "application/grpc-web",
@@ -158,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn c_fwd_5_text_is_read_however_it_was_cut() {
+    fn c_fwd_5_base64_is_decoded_at_any_chunk_size() {
         let pieces = [
             STANDARD.encode(b"a"),
             STANDARD.encode(b"bcd"),

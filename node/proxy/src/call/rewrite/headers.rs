@@ -1,7 +1,5 @@
-//! Rewrites headers: of responses for the client (C-RSP), and what both directions have in common. [`super::request_head`]
-//! has requests.
-//!
-//! Pure: headers in, headers out.
+//! Rewrites response headers for the client (C-RSP), and has the helpers for both directions. Pure. [`super::request_head`]
+//! rewrites requests.
 
 use http::HeaderMap;
 use http::header::{
@@ -24,15 +22,15 @@ pub(crate) const SESSION: HeaderName = HeaderName::from_static(REQUEST_ID);
 /// The attributes of our cookie (C-RSP-2).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CookiePolicy {
-    /// Pages can't read it. A page can't read the headers of a WebSocket's answer either, so it
-    /// never learns its session's id.
+    /// Hides the cookie from scripts. They can't read the headers of a WebSocket's response either, so a page never learns
+    /// that session's id.
     pub http_only: bool,
-    /// It is sent with requests that pages of other sites make; browsers want TLS for that.
+    /// Sends the cookie with cross-site requests too. Browsers require TLS for that.
     pub cross_site: bool,
 }
 
 impl CookiePolicy {
-    /// The attributes towards a client that speaks TLS to us, or not.
+    /// The cookie attributes for a client with or without TLS.
     pub fn attributes(self, tls: bool) -> &'static str {
         match (self.cross_site, tls, self.http_only) {
             (true, _, false) => "Path=/; SameSite=None; Secure; Partitioned",
@@ -45,9 +43,8 @@ impl CookiePolicy {
     }
 }
 
-/// The answer's headers as the client sees them: the worker's, minus what belongs to its connection,
-/// with the session's id in place of whatever it said; and behind its cookies ours with these
-/// attributes, when this is the session's first answer on this client connection.
+/// Rewrites a worker's response headers: removes hop-by-hop headers, and sets the session's id. `cookie` has the attributes
+/// of the session cookie for the session's first response on a client connection. It is appended after the worker's cookies.
 pub(crate) fn for_client(headers: &mut HeaderMap, session: RequestId, cookie: Option<&str>) {
     fix_length(headers);
     drop_hop_by_hop(headers);
@@ -60,15 +57,14 @@ pub(crate) fn for_client(headers: &mut HeaderMap, session: RequestId, cookie: Op
     }
 }
 
-/// Names the session, in place of whatever was said of one.
+/// Sets the session id header, replacing any existing value.
 pub(crate) fn name_session(headers: &mut HeaderMap, session: RequestId) {
     let mut buffer = Uuid::encode_buffer();
     let text = session.0.hyphenated().encode_lower(&mut buffer);
     put(headers, &SESSION, HeaderValue::from_str(text).ok());
 }
 
-/// The length of an answer's body is what its framing says: a length beside `chunked` doesn't count, and one that is said
-/// twice is said once (RFC 9112 6.3).
+/// Normalizes `content-length`: removes it if there is a `transfer-encoding`, and merges duplicates (RFC 9112 6.3).
 fn fix_length(headers: &mut HeaderMap) {
     if headers.contains_key(TRANSFER_ENCODING) {
         headers.remove(CONTENT_LENGTH);
@@ -88,7 +84,7 @@ fn fix_length(headers: &mut HeaderMap) {
     }
 }
 
-/// Dates an answer whose sender has not (RFC 9110 6.6.1).
+/// Adds a `date` header if there is none (RFC 9110 6.6.1).
 pub(crate) fn date(headers: &mut HeaderMap) {
     if headers.contains_key(DATE) {
         return;
@@ -99,8 +95,7 @@ pub(crate) fn date(headers: &mut HeaderMap) {
     }
 }
 
-/// Clears the client's cookie, in the form without a path that older cookies have, byte for byte,
-/// and in the form that we set.
+/// Clears the client's cookie in both forms: without a path, byte for byte as older cookies need it, and with our attributes.
 pub(crate) fn clear_cookie(headers: &mut HeaderMap, attributes: &str) {
     const BARE: &str = "nvcf-request-id=; Max-Age=0";
     headers.append(SET_COOKIE, HeaderValue::from_static(BARE));
@@ -130,7 +125,7 @@ pub(crate) fn split_unquoted(value: &[u8], separator: u8) -> impl Iterator<Item 
     parts.map(<[u8]>::trim_ascii)
 }
 
-/// Tells which of these headers concern one connection only (RFC 9110 7.6.1), also those that `connection` names.
+/// Returns a predicate for hop-by-hop headers (RFC 9110 7.6.1), including those that `connection` lists.
 pub(crate) fn hop_by_hop(headers: &HeaderMap) -> impl Fn(&HeaderName) -> bool + use<> {
     let named: Vec<HeaderName> = items(headers, &CONNECTION)
         .filter(|name| !name.eq_ignore_ascii_case(b"keep-alive"))
@@ -152,7 +147,7 @@ pub(crate) fn hop_by_hop(headers: &HeaderMap) -> impl Fn(&HeaderName) -> bool + 
     }
 }
 
-/// Drops what concerns one connection only.
+/// Removes the hop-by-hop headers.
 pub(crate) fn drop_hop_by_hop(headers: &mut HeaderMap) {
     let is_hop_by_hop = hop_by_hop(headers);
     let all = headers.keys().filter(|name| is_hop_by_hop(name));
@@ -161,7 +156,7 @@ pub(crate) fn drop_hop_by_hop(headers: &mut HeaderMap) {
     }
 }
 
-/// Puts into an accepted handshake what the client is told was selected of its list (C-WSP-2).
+/// Sets the selected WebSocket subprotocol in the response to an accepted handshake (C-WSP-2).
 pub(crate) fn select_protocol(offered: &HeaderMap, answer: &mut HeaderMap) {
     let chosen = answer.remove(SEC_WEBSOCKET_PROTOCOL);
     let chosen = chosen.as_ref().and_then(|chosen| chosen.to_str().ok());
@@ -196,7 +191,7 @@ pub(crate) fn put(headers: &mut HeaderMap, name: &HeaderName, value: Option<Head
     };
 }
 
-/// What stands for a text in a header.
+/// Encodes a text as a header value. Non-ASCII text is percent-encoded; otherwise invalid control characters are removed.
 pub(crate) fn value(text: &str) -> Option<HeaderValue> {
     let value = match text.is_ascii() {
         true => HeaderValue::from_str(text).or_else(|_| {
@@ -248,7 +243,7 @@ mod tests {
     const ID: &str = "67e55044-10b1-826f-9247-bb680e5fe0c8";
 
     #[test]
-    fn c_fwd_5_the_length_of_an_answer_is_what_its_framing_says() {
+    fn c_fwd_5_content_length_is_normalized() {
         for (lines, length) in [
             (
                 &[("content-length", "5"), ("transfer-encoding", "chunked")][..],

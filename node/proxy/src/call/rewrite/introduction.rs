@@ -1,4 +1,4 @@
-//! What a worker is told of who calls, and what (C-FWD-3).
+//! Builds the identity headers, which tell a worker the caller, function, version and region of a call (C-FWD-3).
 
 use super::headers::value;
 use crate::auth::identity::Caller;
@@ -6,7 +6,7 @@ use crate::call::route::admit::Terms;
 use http::{HeaderName, HeaderValue};
 use pontoon_proto::id::{FunctionId, TenantId, VersionId};
 
-/// The headers. What a client says under these names doesn't pass.
+/// The names of the identity headers. A client's own values for them are removed.
 pub(crate) const NAMES: [&str; 6] = [
     "nvcf-ncaid",
     "nvcf-sub",
@@ -16,7 +16,7 @@ pub(crate) const NAMES: [&str; 6] = [
     "nvcf-region",
 ];
 
-/// Who calls, and what.
+/// The values of the identity headers.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Introduced<'a> {
     /// `nvcf-ncaid`.
@@ -34,7 +34,7 @@ pub(crate) struct Introduced<'a> {
 }
 
 impl<'a> Introduced<'a> {
-    /// What a call says that runs on this version, at a node of this region.
+    /// The values for a call that runs on this version, and entered at a node of this region.
     pub(crate) fn of(
         caller: &'a Caller,
         terms: &'a Terms,
@@ -52,7 +52,7 @@ impl<'a> Introduced<'a> {
     }
 }
 
-/// The same as headers. A connection keeps it: most of its calls say the same.
+/// The encoded identity headers. A connection caches them, because most of its calls have the same.
 #[derive(Debug)]
 pub(crate) struct Introduction {
     ids: (TenantId, FunctionId, VersionId),
@@ -62,7 +62,7 @@ pub(crate) struct Introduction {
 }
 
 impl Introduction {
-    /// Writes the headers.
+    /// Encodes the headers.
     pub(crate) fn new(of: &Introduced<'_>) -> Self {
         let (tenant, function) = (of.tenant.to_string(), of.function.to_string());
         let said = [
@@ -82,12 +82,12 @@ impl Introduction {
         }
     }
 
-    /// The headers, but for those of an operator's text that can't be in one.
+    /// The headers, except those whose text is not a valid header value.
     pub(crate) fn headers(&self) -> impl Iterator<Item = (HeaderName, HeaderValue)> {
         self.headers.iter().flatten().cloned()
     }
 
-    /// Whether it says this. The region is always this node's.
+    /// Whether the headers have these values. The region is not compared, because it is always this node's.
     pub(crate) fn says(&self, this: &Introduced<'_>) -> bool {
         self.ids == (this.tenant, this.function, this.version)
             && self.subject == this.subject

@@ -1,5 +1,5 @@
-//! Rewrites what passes between client and worker: [`request_head`] the request's headers, and [`headers`] the response's. The
-//! other modules are the parts of both.
+//! Rewrites the headers between client and worker: [`request_head`] those of requests, and [`headers`] those of responses.
+//! The other modules each handle one aspect for them.
 
 pub(crate) mod caching;
 pub(crate) mod cors;

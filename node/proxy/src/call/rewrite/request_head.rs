@@ -1,6 +1,4 @@
-//! Rewrites the head of a request for its worker (C-FWD).
-//!
-//! Pure: a head in, a head out.
+//! Rewrites a request's URI and headers for its worker (C-FWD). Pure.
 
 use super::forwarded;
 use super::headers::{hop_by_hop, items, name_session, put, value, with_hyphens};
@@ -21,22 +19,22 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The number of headers that every request gets: the introduction and the session.
+/// The number of headers that every request gets: the identity headers and the session id.
 const OURS: usize = introduction::NAMES.len() + 1;
 
 /// The number of headers that [`forward`] adds.
 const FORWARDED: usize = 4;
 
-/// What the worker is told about a call (C-FWD-3).
+/// The information about a call that determines the worker's headers (C-FWD-3).
 #[derive(Clone, Debug)]
 pub(crate) struct CallInfo {
     /// The session.
     pub session: RequestId,
-    /// Who calls, and what.
+    /// The identity headers.
     pub introduction: Arc<Introduction>,
     /// Whether credentials reach the worker.
     pub forward_credentials: bool,
-    /// The client, where the worker is told its address (C-FWD-9).
+    /// The client, if its address is forwarded to the worker (C-FWD-9).
     pub client: Option<Origin>,
     /// Whether the client uses TLS.
     pub tls: bool,
@@ -53,15 +51,15 @@ pub(crate) enum CredentialSource {
     Usual,
     /// `x-api-key` or `api-key`.
     ApiKey,
-    /// The cookie of a link.
+    /// The cookie of a browser link.
     Cookie,
 }
 
-/// A head that can't be passed on: it has neither an authority nor a `host`.
+/// The error of a request that has neither an authority nor a `host` header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct NoAuthority;
 
-/// Whom the request is for.
+/// The request's authority, from its URI or its `host` header.
 ///
 /// # Errors
 ///
@@ -72,7 +70,7 @@ pub(crate) fn authority(request: &request::Parts) -> Result<Authority, NoAuthori
         Authority::try_from(host.as_bytes()).ok()
     };
     let authority = request.uri.authority().cloned().or_else(host).map(first);
-    // HTTP/1.0 knows no `host`.
+    // HTTP/1.0 does not require `host`.
     let nobody = || Authority::from_static("localhost");
     let may_lack_it = request.version == Version::HTTP_10;
     authority
@@ -80,7 +78,7 @@ pub(crate) fn authority(request: &request::Parts) -> Result<Authority, NoAuthori
         .ok_or(NoAuthority)
 }
 
-/// The first of several: gRPC's core library names all nodes that it was given.
+/// The first of a comma-separated list: gRPC's core library sends the addresses of all nodes that it was given.
 fn first(authority: Authority) -> Authority {
     let text = authority.as_str();
     match text.bytes().position(|byte| byte == b',') {
@@ -89,7 +87,7 @@ fn first(authority: Authority) -> Authority {
     }
 }
 
-/// The request as it goes through the tunnel. Method, path and authority stay; the scheme is `http`.
+/// Builds the request for the worker. Method, path and authority are unchanged; the scheme is `http`.
 ///
 /// # Errors
 ///
@@ -146,7 +144,7 @@ fn without(
     headers
 }
 
-/// The worker's headers: ours, and the client's without those that stay behind.
+/// The worker's headers: the client's after filtering, and Pontoon's own.
 fn headers(said: &HeaderMap, call_info: &CallInfo) -> HeaderMap {
     let is_hop_by_hop = hop_by_hop(said);
     let credential =
@@ -158,20 +156,20 @@ fn headers(said: &HeaderMap, call_info: &CallInfo) -> HeaderMap {
     };
     let is_authorization =
         is_authorization(said, call_info.credential) && !call_info.forward_credentials;
-    let stays_behind = |name: &HeaderName, value: &HeaderValue| match name.as_str() {
-        // Whoever expects `100 Continue` has it from us. HTTP/1.1 has the host beside the authority, HTTP/2 in its place.
+    let is_removed = |name: &HeaderName, value: &HeaderValue| match name.as_str() {
+        // The node sends `100 Continue` itself. The authority replaces `host`, which is added again for HTTP/1.1.
         "expect" | "host" => true,
         "authorization" if is_authorization => true,
         "authorization" | X_API_KEY | API_KEY if has_credential(value) => true,
         text => is_ours(text) || is_hop_by_hop(name),
     };
     let added = OURS + call_info.client.map_or(0, |_| FORWARDED);
-    let mut headers = without(said, stays_behind, added);
+    let mut headers = without(said, is_removed, added);
     for (name, value) in call_info.introduction.headers() {
         headers.insert(name, value);
     }
     name_session(&mut headers, call_info.session);
-    // The only part of `te` that isn't for one connection: gRPC asks for it end to end.
+    // `te` is hop-by-hop, but gRPC requires `te: trailers` end to end.
     if items(said, &TE).any(|item| item.eq_ignore_ascii_case(b"trailers")) {
         headers.insert(TE, HeaderValue::from_static("trailers"));
     }
@@ -229,17 +227,17 @@ pub(crate) fn is_ours(name: &str) -> bool {
             && (canonical != name || introduction::NAMES.contains(&name))
 }
 
-/// A wait that a worker need not hear of: less than a network takes.
+/// Shorter waits are not deducted from `grpc-timeout`, because they are below typical network latency.
 const WAITED: Duration = Duration::from_millis(10);
 
-/// Tells the worker how much is left of the time that the client gives its call.
+/// Deducts the time that the call has waited from its `grpc-timeout`.
 fn shorten_timeout(headers: &mut HeaderMap, waited: Duration) {
     let said = headers.get(TIMEOUT).map(HeaderValue::as_bytes);
     let Some(timeout) = said.and_then(grpc_timeout) else {
         return;
     };
     let left = timeout.saturating_sub(waited).as_millis().max(1);
-    // The grammar has eight digits.
+    // The grammar allows at most eight digits.
     let (amount, unit) = match left {
         0..100_000_000 => (left, 'm'),
         _ => (left / 1000, 'S'),
@@ -247,8 +245,8 @@ fn shorten_timeout(headers: &mut HeaderMap, waited: Duration) {
     set(headers, TIMEOUT, &format!("{amount}{unit}"));
 }
 
-/// Makes a worker's request one for HTTP/1.1: the path alone, the authority as `host`, cookies in one
-/// line (RFC 9113 8.2.3).
+/// Converts a worker's request to HTTP/1.1: the URI becomes a path, the authority becomes `host`, and cookies are joined in
+/// one line (RFC 9113 8.2.3).
 pub(crate) fn over_http1(request: &mut Request<()>) {
     *request.version_mut() = Version::HTTP_11;
     let path = request.uri().path_and_query().cloned();
@@ -278,7 +276,7 @@ pub(crate) fn over_http1(request: &mut Request<()>) {
     }
 }
 
-/// Tells the worker where the client is, in both spellings that servers read (RFC 7239).
+/// Adds the client's address, scheme and host, as both `forwarded` (RFC 7239) and `x-forwarded-*`.
 fn forward(headers: &mut HeaderMap, client: Origin, authority: Option<&Authority>) {
     let ip = client.peer.ip().to_canonical();
     let proto = if client.tls { "https" } else { "http" };
@@ -297,7 +295,7 @@ fn forward(headers: &mut HeaderMap, client: Origin, authority: Option<&Authority
     set(headers, "x-forwarded-host", host);
 }
 
-/// Offers the worker what it may see of the WebSocket protocol list (C-WSP-2).
+/// Filters the WebSocket protocol list for the worker (C-WSP-2).
 fn offer_protocols(headers: &mut HeaderMap, keep_ours: bool) {
     if !headers.contains_key(SEC_WEBSOCKET_PROTOCOL) {
         return;
@@ -311,9 +309,8 @@ fn offer_protocols(headers: &mut HeaderMap, keep_ours: bool) {
     }
 }
 
-/// Sets a header to a value that may come from an operator's keyboard: what can't be in a header is
-/// left out of it. Whatever the client said under that name is gone in any case. Letters outside of ASCII are
-/// percent-encoded, as in `grpc-message`: many servers read headers as ASCII.
+/// Sets a header to an arbitrary text, and always removes the client's value. Invalid characters are omitted. Non-ASCII
+/// characters are percent-encoded, as in `grpc-message`, because many servers read headers as ASCII.
 fn set(headers: &mut HeaderMap, name: &'static str, text: &str) {
     put(headers, &HeaderName::from_static(name), value(text));
 }
@@ -356,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn c_err_7_the_worker_is_told_what_is_left_of_a_calls_time() {
+    fn c_err_7_wait_is_deducted_from_grpc_timeout() {
         for (said, waited, left) in [
             ("5S", 0, "5S"),
             ("5S", 1_500, "3500m"),
@@ -374,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn c_fwd_3_a_name_outside_of_ascii_reaches_a_worker_that_reads_ascii() {
+    fn c_fwd_3_non_ascii_name_is_percent_encoded() {
         let call = introduced_as(&Introduced {
             function_name: "größe 100%",
             ..introduced()
@@ -401,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn c_fwd_1_hop_by_hop_headers_stay_behind_and_te_trailers_passes() {
+    fn c_fwd_1_hop_by_hop_headers_are_removed_except_te_trailers() {
         let out = dressed(&[
             ("te", "trailers, deflate"),
             ("connection", "x-mine, keep-alive, te"),
@@ -432,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn c_fwd_2_the_credential_and_our_cookie_stay_behind() {
+    fn c_fwd_2_credential_and_session_cookie_are_removed() {
         let cookie = format!("a=1; nvcf-request-id={ID}; b=\"2;\"");
         let out = dressed(&[
             ("authorization", "Bearer secret"),
@@ -535,7 +532,7 @@ mod tests {
     }
 
     #[test]
-    fn c_fwd_2_a_version_may_want_the_credentials() {
+    fn c_fwd_2_credentials_are_forwarded_if_the_version_opts_in() {
         let cookie = format!("nvcf-request-id={ID}");
         let parts = request(&[
             ("authorization", "Bearer secret"),
@@ -556,7 +553,7 @@ mod tests {
     }
 
     #[test]
-    fn c_fwd_3_the_worker_is_told_who_calls_and_the_client_is_not_believed() {
+    fn c_fwd_3_identity_headers_replace_those_of_the_client() {
         let out = dressed(&[
             ("nvcf-ncaid", "mallory"),
             ("nvcf-sub", "mallory"),
@@ -609,7 +606,7 @@ mod tests {
     }
 
     #[test]
-    fn c_fwd_9_a_client_does_not_say_where_it_comes_from() {
+    fn c_fwd_9_forwarding_headers_of_the_client_are_removed() {
         let out = dressed(&[
             ("forwarded", "for=1.2.3.4"),
             ("x-forwarded-for", "1.2.3.4"),
@@ -624,7 +621,7 @@ mod tests {
     }
 
     #[test]
-    fn c_fwd_9_a_worker_may_be_told_the_clients_address() {
+    fn c_fwd_9_client_address_is_forwarded_if_enabled() {
         for (peer, tls, forwarded, of) in [
             (
                 "192.0.2.7:4711",

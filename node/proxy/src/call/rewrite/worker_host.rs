@@ -7,7 +7,7 @@ use http::header::{FORWARDED, HeaderName, LOCATION, ORIGIN, REFERER};
 use http::uri::Authority;
 use http::{HeaderMap, HeaderValue, Request, Uri, request};
 
-/// The two names of a worker in one call.
+/// The host that the client called and the one that the worker expects, for one call.
 pub(crate) struct WorkerHost {
     /// The address that the client called.
     public: Authority,
@@ -44,7 +44,8 @@ impl WorkerHost {
         let origin = request.headers().get(ORIGIN).cloned();
         for name in [ORIGIN, REFERER] {
             rewrite(request.headers_mut(), name, |url| {
-                // A clear-text page is foreign to a TLS address. The reverse is a load balancer that ends TLS.
+                // A cleartext page is cross-origin to a TLS address. The reverse occurs behind a load balancer that
+                // terminates TLS.
                 let is_own = url.names(&self.public) && (url.is_https || !self.tls);
                 // Servers that expect localhost allow only `http://` origins, as MCP's Python SDK does.
                 is_own.then_some(("http", &self.worker))

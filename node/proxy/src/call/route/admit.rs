@@ -1,6 +1,6 @@
-//! Whether a caller may have a session of what it asks for, and on which terms.
+//! Checks that a caller may call a function, and computes the call's terms: its eligible versions, timeouts and pinning.
 //!
-//! Pure: the catalog and the head in, the terms out.
+//! Pure: the result depends only on the catalog, the caller and the request headers.
 
 use super::interface::{self, Interfaces};
 use crate::auth::identity::Caller;
@@ -12,12 +12,12 @@ use pontoon_raft::catalog::command::{Function, Pin, Spill, Version, VersionState
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The terms of a call's session.
+/// The versions and settings that apply to a call.
 #[derive(Clone, Debug)]
 pub(crate) struct Terms {
     /// The function called.
     pub function: Arc<Function>,
-    /// The versions that it may run on: the one that was named, else all active ones; never empty.
+    /// The versions that the call may run on: the requested one, or else all active ones. Never empty.
     pub versions: Arc<[Arc<Version>]>,
     /// The reconnect window that the client asked for, capped.
     pub window: Option<Duration>,
@@ -30,7 +30,7 @@ pub(crate) struct Terms {
 }
 
 impl Terms {
-    /// Whether a version gets its callers' credentials. A guest's key never reaches what another tenant runs.
+    /// Whether a version receives its callers' credentials. A guest's key is never forwarded to another tenant's worker.
     pub(crate) fn forwards_credentials(&self, caller: TenantId, version: VersionId) -> bool {
         let policy = self.versions.iter().find(|known| known.id == version);
         self.function.tenant == caller
@@ -38,15 +38,13 @@ impl Terms {
     }
 }
 
-/// Decides by what this replica of the catalog knows. A refusal for want of knowledge
-/// (`FunctionNotFound`) must be confirmed by a linearizable read before it is reported. A call that was routed `by_model`
-/// runs only on versions with `--api openai`.
+/// Computes the terms from this replica of the catalog. The replica may lag, so `FunctionNotFound` must be confirmed by a
+/// linearizable read before it is reported. A call that was routed `by_model` runs only on versions with `--api openai`.
 ///
 /// # Errors
 ///
-/// `NotAuthorized` when the key's scope does not cover the function; `FunctionNotFound` when the
-/// function or version is unknown to the caller's tenant, which neither owns it nor is its guest, or not
-/// active.
+/// `NotAuthorized` if the key's scope does not cover the function. `FunctionNotFound` if the function or version is unknown
+/// or inactive, or if the caller's tenant is neither its owner nor a guest.
 pub(crate) fn admit(
     catalog: &Catalog,
     caller: &Caller,
@@ -114,15 +112,15 @@ pub(crate) fn any_private(catalog: &Catalog, versions: &[Arc<Version>]) -> bool 
     versions.iter().any(|version| catalog.private(version.id))
 }
 
-/// The versions of a function that may serve.
+/// The active versions of a function.
 pub(crate) fn active(catalog: &Catalog, function: FunctionId) -> Arc<[Arc<Version>]> {
     let versions = catalog.versions_of(function);
     let active = versions.filter(|version| version.state == VersionState::Active);
     active.cloned().collect()
 }
 
-/// Of several versions that may serve, the most generous limits count: which one it will be is not
-/// known yet, and the directory keeps each version's own.
+/// Computes the terms from the largest limits of these versions. The version is not chosen yet, and the directory enforces
+/// each version's own limits.
 pub(crate) fn terms(
     function: Arc<Function>,
     versions: Arc<[Arc<Version>]>,
@@ -220,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn of_several_versions_the_most_generous_terms_count() {
+    fn largest_limits_of_several_versions_apply() {
         let terms = of(
             &[("x-nvcf-reconnect-window-secs", "1000")],
             vec![

@@ -27,10 +27,10 @@ const TIMEOUT: Duration = Duration::from_secs(15);
 /// Bytes per second. The largest body may take nine minutes.
 const RATE_MIN: usize = 64 << 10;
 
-/// The same wait for a request that can be forwarded without a reservation.
+/// The reservation timeout for a request that can be forwarded without one.
 const OPTIONAL_RESERVATION_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What happens to a request that exceeds a limit of the buffer.
+/// The handling of a request that exceeds a limit of the buffer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Limits {
     Reject,
@@ -38,7 +38,7 @@ pub(crate) enum Limits {
     Stream,
 }
 
-/// A body with its part of the budget, which returns when the last of its bytes is dropped.
+/// A body and its memory reservation, which is released when the last of its bytes is dropped.
 #[derive(Default)]
 struct Buffer {
     bytes: Vec<u8>,

@@ -1,8 +1,8 @@
-//! The memory of a node's buffered request bodies (C-API-3).
+//! Limits the memory of a node's buffered request bodies, and divides it among tenants and users (C-API-3).
 //!
 //! A tenant gets at most half of what the other tenants leave free. Within that share, a user gets at most half of what the
-//! tenant's other users leave free, but one body of any size. A request reserves its whole body in one step, so requests that
-//! wait hold nothing that others need.
+//! tenant's other users leave free, except that its first body may use the whole share. A request reserves its whole body in
+//! one step, so waiting requests hold nothing that others need.
 
 use parking_lot::Mutex;
 use pontoon_proto::id::TenantId;
@@ -41,7 +41,7 @@ struct Account {
     turn: Arc<tokio::sync::Mutex<()>>,
 }
 
-/// A part of the budget. Dropping it returns that.
+/// A part of the budget, released on drop.
 pub(crate) struct Reservation {
     budget: Arc<BufferBudget>,
     user: User,
@@ -101,7 +101,7 @@ impl Usage {
 }
 
 impl Reservation {
-    /// Returns the bytes beyond `bytes`.
+    /// Releases the reserved bytes beyond `bytes`.
     pub(crate) fn shrink_to(&mut self, bytes: usize) {
         let freed = self.bytes.saturating_sub(bytes);
         if freed == 0 {

@@ -39,10 +39,10 @@ const COMPRESSED_FOR_LIST: &str =
 
 const NEEDS_MODEL: &str = "this function allows only some models, so the request must name one";
 
-/// What was read of a request.
+/// The routing information from a request's body or query.
 pub(crate) struct Content {
     pub(crate) fields: Fields,
-    /// Set if its object has decided its function.
+    /// Set if the function was chosen by the request's stored object.
     holder: Option<Holder>,
 }
 
@@ -91,7 +91,7 @@ impl<J: SessionService> Call<'_, J> {
             let Some(body) = self.buffer_body(exchange, user, BODY_MAX, limits).await? else {
                 return Ok(None);
             };
-            // The worker might use another one than the first.
+            // With conflicting content types, the worker might use a different one than the node.
             let content_type = parts.headers.get(CONTENT_TYPE).cloned();
             let mut types = parts.headers.get_all(CONTENT_TYPE).iter();
             if types.all(|one| Some(one) == content_type.as_ref()) {
@@ -146,7 +146,7 @@ impl<J: SessionService> Call<'_, J> {
             };
         }
         if let Some(object) = self.object() {
-            // Only the tenant's own workers may learn its ids.
+            // Only the tenant's own workers may learn its object ids.
             let (catalog, version) = (self.cx.catalog.state(), head.version?);
             let admit = |id| admit::admit(&catalog, caller, id, version, true, head).ok();
             let own = catalog.functions_of(caller.tenant);
@@ -167,7 +167,7 @@ impl<J: SessionService> Call<'_, J> {
         })
     }
 
-    /// Whether [`Call::narrow`] has anything to do. Most calls end here.
+    /// Whether [`Call::narrow`] has anything to do. False for most calls.
     pub(crate) fn may_narrow(&self, terms: &Terms) -> bool {
         terms.interfaces.has_models()
             || terms.interfaces.any_openai()
@@ -251,7 +251,7 @@ impl<J: SessionService> Call<'_, J> {
         let query = parts.uri.query().unwrap_or_default();
         let is_read = matches!(parts.method, Method::GET | Method::HEAD | Method::DELETE);
         let uses = match model.as_deref() {
-            // A server may read a model where we don't.
+            // The server might find a model that the node can't read.
             _ if !is_plain || has_body && is_compressed(parts) => Uses::Unknown,
             _ if model::other_in_query(query, model.as_deref()) => Uses::Unknown,
             Some(model) => Uses::Model(model),

@@ -1,4 +1,4 @@
-//! Decides which function a call means (C-FUN). Pure.
+//! Determines the function that a call is for (C-FUN). Pure.
 
 use super::{admit, host, listed};
 use crate::auth::identity::Caller;
@@ -24,7 +24,7 @@ pub(crate) enum Route<'a> {
     Id(FunctionId),
     /// The function with the name in `function-id`.
     Name(&'a str),
-    /// The function with the name in the host, which has no case.
+    /// The function with the name in the host, ignoring case.
     Host(&'a str),
     /// The function of the request's `model`, or of its stored object.
     Model,
@@ -72,7 +72,7 @@ pub(crate) fn route<'a>(
     }
 }
 
-/// Set for `GET /v1/models`, and has the id of `GET /v1/models/ID`.
+/// `Some(None)` for `GET /v1/models`, and `Some(Some(id))` for `GET /v1/models/ID`.
 pub(crate) fn models_path(request: &request::Parts) -> Option<Option<&str>> {
     let rest = request.uri.path().strip_prefix(MODELS)?;
     (request.method == Method::GET && (rest.is_empty() || rest.starts_with('/')))
@@ -117,7 +117,8 @@ pub(crate) fn by_host(
     only(own.map(|function| function.id)).unwrap_or_else(|| by_name(catalog, caller, label))
 }
 
-/// Own functions win over shared ones, and those that the credential covers over the others, for which `admit` returns 403.
+/// Prefers the tenant's own functions to shared ones, and those that the credential covers to the others, for which `admit`
+/// returns 403.
 fn find(
     catalog: &Catalog,
     caller: &Caller,
@@ -145,7 +146,7 @@ fn find(
         .or_else(|| own().chain(shared()).next().map(Ok))
 }
 
-/// `None` if there is no function. Of several with one name, none is meant.
+/// `None` if there is no function, and `FunctionNotFound` if the name is ambiguous.
 fn only(mut functions: impl Iterator<Item = FunctionId>) -> Option<Result<FunctionId, Fault>> {
     let first = functions.next()?;
     Some(

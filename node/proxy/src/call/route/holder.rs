@@ -1,4 +1,5 @@
-//! Finds the worker that has a stored object, by asking the workers with a `GET` that takes no slot (C-OBJ).
+//! Finds the worker that has a stored object of OpenAI's API, such as a response or a file. It queries the workers with a
+//! `GET` that takes no slot (C-OBJ).
 //!
 //! Nothing is replicated. Each node caches its results, and verifies that a cached worker still takes calls.
 
@@ -30,13 +31,13 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::{timeout, timeout_at};
 
-/// The maximum number of workers that are asked for one object. They are the nearest of each version.
+/// The maximum number of workers that are queried for one object. They are the nearest of each version.
 const ASKED_MAX: usize = 64;
 
-/// How many of them are asked concurrently.
+/// The number of workers that are queried concurrently.
 const FAN_OUT: usize = 8;
 
-/// The maximum number of concurrent lookups of one user at a node, so that invented ids delay nobody else.
+/// The maximum number of concurrent lookups of one user at a node, so that invented ids don't delay other users.
 const PER_USER: usize = 4;
 
 /// The timeout of the request to one worker.
@@ -160,7 +161,7 @@ impl<J: SessionService> Call<'_, J> {
         }
     }
 
-    /// A worker claims an object with any successful status.
+    /// Queries one worker. Any successful status means that it has the object.
     async fn ask(&self, caller: &Caller, candidate: Candidate<'_>, path: &str) -> Option<Holder> {
         let Candidate { terms, version, .. } = candidate;
         let began = clock::now();
@@ -185,7 +186,7 @@ impl<J: SessionService> Call<'_, J> {
         status.is_success().then(|| candidate.holder())
     }
 
-    /// It has the headers of the call, because a worker may show an object only to its creator.
+    /// Builds the lookup's request. It has the call's headers, because a worker may show an object only to its creator.
     fn lookup_request(
         &self,
         caller: &Caller,

@@ -1,4 +1,4 @@
-//! The function in the name of the host, for clients that can't set headers: `<id>.<domain>` or `<name>.<domain>`.
+//! Reads the function from a request's host, `<id>.<domain>` or `<name>.<domain>`, for clients that can't set headers.
 
 use crate::call::rewrite::request_head;
 use http::header::HOST;
@@ -37,8 +37,8 @@ pub(crate) fn label(request: &request::Parts, domain: &str) -> Option<String> {
     label_of(authority.host(), domain).map(str::to_ascii_lowercase)
 }
 
-/// A function other than `called` whose origin the request is for (C-FUN-3). A cache in front of the node may ignore a final dot,
-/// and may use either the target's authority or `host`.
+/// The function that the request's host belongs to, if that is not `called` (C-FUN-3). A cache in front of the node may
+/// ignore a final dot, and may use either the target's authority or `host`.
 pub(crate) fn other_function(
     request: &request::Parts,
     domain: &str,

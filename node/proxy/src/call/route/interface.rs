@@ -1,11 +1,11 @@
-//! The interfaces of the versions that a call may run on.
+//! Looks up the interface settings (API, session header, session key) of the versions that a call may run on.
 
 use pontoon_proto::id::VersionId;
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::{Api, Interface, Version};
 use std::sync::Arc;
 
-/// Holds nothing if no version has an interface, so such calls pay nothing.
+/// The interfaces by version. Empty and unallocated if no version has one.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Interfaces(Option<Arc<Known>>);
 

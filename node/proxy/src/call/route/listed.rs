@@ -9,7 +9,7 @@ use pontoon_raft::catalog::{Catalog, Models, base_name};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// How many names an error has; it counts the rest.
+/// The maximum number of names in an error message. The rest are only counted.
 const NAMED_MAX: usize = 50;
 
 /// A name that a caller can use as `model`.

@@ -1,13 +1,15 @@
-//! Finds the session that a call belongs to (C-RID-4, C-PIN).
+//! Finds or opens the session that a call belongs to (C-RID-4, C-PIN). The first of these sources that applies is used:
 //!
 //! ```text
-//! header or protocol item ──▶ that session, even on a connection pinned elsewhere
-//! name ──▶ the session of that name, see `named`
-//! cookie ──live and usable──▶ that session
-//!    │ ended, and there is a live pin, or another function's: as if absent
-//!    │ certainly ended, without a pin ──▶ no existing session found; for a navigation, as if absent
-//! pin ──live──▶ that session          ended: as if absent
-//! else ──▶ open; concurrent calls of one key share it
+//! header or protocol item   that session, even on a connection that is pinned to another
+//! name                      the session with that name; see `named`
+//! cookie
+//!   live and usable         that session
+//!   of another function     ignored
+//!   ended                   ignored if there is a live pin, or for a browser navigation;
+//!                           otherwise the error "no existing session found"
+//! pin                       that session; ignored if it has ended
+//! none                      a new session; concurrent calls with one key share the open
 //! ```
 
 use super::admit;
@@ -31,8 +33,8 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 use tokio::time::timeout_at;
 
-/// How often a pinned session may turn out to have ended, or a shared open or resume to have had an earlier deadline, before the
-/// call fails. Each attempt costs a whole open, so this only limits a loop.
+/// The maximum number of attempts if a pinned session has ended, or a shared open or resume had an earlier deadline. Each
+/// attempt costs a whole open, so this only guards against an endless loop.
 pub(crate) const ATTEMPTS: usize = 16;
 
 /// The search for a call's session.
@@ -43,9 +45,9 @@ pub(crate) struct Lookup<'a, J: SessionService> {
     pub(crate) request: CallRequest,
     /// Calls of a connection with the same key may share a session.
     pub(crate) key: Key,
-    /// Whether this call does.
+    /// Whether this call uses the connection's pin.
     pub(crate) pins: bool,
-    /// A browser loads a page with a cookie.
+    /// The call is a browser navigation with a session cookie.
     pub(crate) is_navigation: bool,
 }
 
@@ -85,7 +87,7 @@ pub(crate) struct CallError {
     pub(crate) fault: Fault,
     /// The call's request id, if it has one yet.
     pub(crate) session: Option<RequestId>,
-    /// That id names no session, and gets no cookie.
+    /// The id is a stateless call's, so no cookie is set.
     pub(crate) is_stateless: bool,
     /// The client's cookie names a session that has ended (C-RSP-3).
     pub(crate) clear_cookie: bool,
@@ -112,7 +114,7 @@ impl From<Fault> for CallError {
     }
 }
 
-/// `None` if the search continues elsewhere.
+/// The result of one source of sessions; `None` to try the next.
 type Search<M> = Result<Option<Located<M>>, CallError>;
 
 /// Turns "not found" into `None`.
@@ -160,7 +162,7 @@ impl<J: SessionService> Lookup<'_, J> {
         }))
     }
 
-    /// Ends the first named session that is the caller's. A cookie jar may also name ended ones.
+    /// Ends the first of the named sessions that belongs to the caller. A cookie jar may also name ended ones.
     async fn release(&self) -> Result<(), CallError> {
         let (sessions, cookies) = (&self.cx.sessions, &self.head.cookies);
         let named: &[RequestId] = match &self.head.session {
@@ -229,7 +231,7 @@ impl<J: SessionService> Lookup<'_, J> {
             Pinned::Session(id) if self.is_usable(id) => return Ok(None),
             _ => {}
         }
-        // This replica may lag: only the home group can tell that a session has ended.
+        // This replica may lag: only the home region's directory can confirm that a session has ended.
         for &id in cookies.iter() {
             if let Some(located) = self.join(id).await? {
                 return Ok(Some(located));
@@ -355,7 +357,7 @@ impl<J: SessionService> Lookup<'_, J> {
         }
         match self.refresh_versions(id).await? {
             Some(request) => self.shared_resume(id, &request).await,
-            // The resume was that of another call, which knew fewer versions.
+            // The shared resume was started by another call, which knew fewer versions.
             None if self.relation(id) == Relation::Usable => {
                 self.shared_resume(id, &self.request).await
             }

@@ -1,5 +1,5 @@
-//! The management routes of LLM servers, which session tokens can't use (C-TOK-5). They change a server for all its users, or
-//! disclose other users' data. Pure.
+//! Recognizes the management routes of LLM servers, which session tokens can't use (C-TOK-5). These routes change a server
+//! for all its users, or disclose other users' data. Pure.
 //!
 //! The routes are those of Ollama 0.33, vLLM 0.36, SGLang 0.5 and 1.0, and llama.cpp's server at commit `f5e6915c2`.
 

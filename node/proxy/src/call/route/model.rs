@@ -1,6 +1,7 @@
 //! Finds the `model` and `previous_response_id` of a request to OpenAI's API, in JSON or in a multipart form (C-API-2).
 //!
-//! Pure, and copies only strings with escapes, one at a time. A body that names it twice has none: the worker might read the other one.
+//! Pure. Only strings with escapes are copied, one at a time. A body with two `model` fields counts as having none, because
+//! the worker might read the other one.
 
 use super::multipart;
 use pontoon_proto::MODEL_NAME_MAX;
@@ -40,7 +41,7 @@ pub(crate) fn in_body(content_type: &str, body: &[u8]) -> Fields {
     })
 }
 
-/// The model in a query, where a WebSocket has it.
+/// The model in a query string, as WebSocket requests send it.
 pub(crate) fn in_query(query: &str) -> Option<Arc<str>> {
     let mut models = form_urlencoded::parse(query.as_bytes()).filter(|(name, _)| name == FIELD);
     let (_, model) = models.next()?;
@@ -53,7 +54,7 @@ pub(crate) fn other_in_query(query: &str, model: Option<&str>) -> bool {
         .any(|(name, value)| name.eq_ignore_ascii_case(FIELD) && Some(&*value) != model)
 }
 
-/// A copy that is still too long for a model's name if the model is.
+/// Copies a model name. One that is too long is truncated, but remains too long to be valid.
 fn shortened(model: &str) -> Arc<str> {
     model[..model.ceil_char_boundary(MODEL_NAME_MAX + 1)].into()
 }
@@ -110,7 +111,7 @@ impl<'de> Visitor<'de> for ModelField {
         };
         while let Some((is_model, is_exact, is_previous)) = fields.next_key_seed(Text(compare))? {
             if is_previous {
-                // Any other value than a short string is the worker's to reject.
+                // Anything but a short string is left for the worker to reject.
                 let value = fields.next_value::<&RawValue>()?.get();
                 let value = Some(value).filter(|value| value.len() <= 4 * MODEL_NAME_MAX);
                 previous = value.and_then(|value| serde_json::from_str(value).ok());

@@ -1,6 +1,6 @@
 //! Finds a field in a `multipart/form-data` body (RFC 7578). Pure.
 //!
-//! Workers parse the body again, and their parsers disagree on malformed input. So a body that may be read in two ways has no
+//! Workers parse the body again, and their parsers disagree on malformed input. So an ambiguous body counts as not having the
 //! field.
 
 use crate::call::rewrite::headers::split_unquoted;

@@ -1,4 +1,4 @@
-//! Gets or creates the session of a name (C-NAM).
+//! Finds, opens and ends named sessions, which a call selects by a name instead of an id (C-NAM).
 
 use super::locate::{ATTEMPTS, CallError, Located, Lookup};
 use crate::session::SessionService;
@@ -6,7 +6,7 @@ use pontoon_proto::fault::Fault;
 use pontoon_proto::id::RequestId;
 
 impl<J: SessionService> Lookup<'_, J> {
-    /// Joins or opens the session. If the caller may not use the one that has the name, it is not found.
+    /// Joins or opens the named session. Fails with `SessionNotFound` if it exists and the caller may not use it.
     pub(crate) async fn locate_by_name(&self) -> Result<Located<J::Handle>, CallError> {
         for _ in 0..ATTEMPTS {
             if let Some(id) = self.cx.sessions.shared(&self.request) {
@@ -29,7 +29,7 @@ impl<J: SessionService> Lookup<'_, J> {
         Err(Fault::NoWorkerInTime.into())
     }
 
-    /// The same without a call.
+    /// Finds or opens the named session for an absorbed call, which is not forwarded.
     pub(crate) async fn absorb_by_name(&self) -> Result<RequestId, Fault> {
         let id = self.cx.sessions.absorb(&self.request).await?;
         self.check_access(id).map(|()| id)

@@ -54,7 +54,7 @@ impl<'a> Object<'a> {
         Some((Self::new(kind, id)?, rest))
     }
 
-    /// The path that describes it.
+    /// The path at which the object can be fetched.
     pub(crate) fn path(self) -> String {
         format!("/v1/{}/{}", self.kind, self.id)
     }

@@ -1,6 +1,7 @@
-//! Stateless calls: their workers keep nothing between calls, so each goes to any worker with a free slot.
+//! Routes stateless calls. Their workers keep nothing between calls, so each goes to any worker with a free slot.
 //!
-//! Such a call has a request id like any other, in the worker's request, the response and the log. It names no session.
+//! Such a call has a request id like any other, in the worker's request, the response and the log. The id identifies no
+//! session.
 
 use super::locate::{Backend, Located, Lookup};
 use crate::admission::{CallRequest, route};

@@ -54,7 +54,7 @@ pub(crate) fn choose(
     }
     let by_subject = |one: &Interface| one.session_key == Some(SessionKey::Subject);
     let is_personal = terms.interfaces.all(by_subject);
-    // Private sessions have a name for each owner. No client can send this one, because of its final space.
+    // The names of private sessions are scoped by owner. No client can send this name, because of its final space.
     let personal = |head: &mut Head<'_>| {
         let subject = caller.subject();
         let subject = &subject[..subject.floor_char_boundary(SESSION_NAME_MAX - 1)];
@@ -104,7 +104,7 @@ pub(crate) fn ends(
     }
 }
 
-/// Validates a session's name. A worker would trim outer whitespace, and take it for another name (C-FWD-13).
+/// Validates a session's name. Outer whitespace is rejected: a worker would trim it, and see another name (C-FWD-13).
 pub(crate) fn session_name(bytes: &[u8]) -> Option<&str> {
     head::name(bytes, SESSION_NAME_MAX).filter(|name| name.trim() == *name)
 }

@@ -1,4 +1,4 @@
-//! What crosses, and how exchanges end.
+//! Tests of forwarding: bodies, trailers, resets, retries, and the headers that a worker receives.
 
 use super::world::{Plan, World, bounded, frame, read, until};
 use bytes::Bytes;
@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 #[tokio::test]
-async fn c_fwd_5_a_unary_call_crosses_with_its_trailers() {
+async fn c_fwd_5_unary_call_is_forwarded_with_trailers() {
     let world = World::new().await;
     let mut client = world.connect().await;
     let answer = client.unary(&[]).await;
@@ -44,7 +44,7 @@ async fn c_fwd_5_c_fwd_13_request_trailers_are_forwarded_without_identity_header
 }
 
 #[tokio::test]
-async fn c_fwd_5_server_streaming_crosses_frame_by_frame() {
+async fn c_fwd_5_server_stream_is_forwarded() {
     let world = World::new().await;
     let mut client = world.connect().await;
     let answer = client.send(client.request("/many"), b"go").await.unwrap();
@@ -53,7 +53,7 @@ async fn c_fwd_5_server_streaming_crosses_frame_by_frame() {
 }
 
 #[tokio::test]
-async fn c_fwd_5_client_streaming_crosses_in_order() {
+async fn c_fwd_5_client_stream_is_forwarded_in_order() {
     let world = World::new().await;
     let mut client = world.connect().await;
     let request = client.request("/unary");
@@ -68,7 +68,7 @@ async fn c_fwd_5_client_streaming_crosses_in_order() {
 }
 
 #[tokio::test]
-async fn c_fwd_5_bidi_answers_each_message_while_the_request_is_open() {
+async fn c_fwd_5_bidi_echoes_each_message_while_the_request_is_open() {
     let world = World::new().await;
     let mut client = world.connect().await;
     let request = client.request("/bidi");
@@ -104,7 +104,7 @@ async fn c_fwd_5_trailers_only_stays_trailers_only() {
 }
 
 #[tokio::test]
-async fn c_fwd_5_interim_answers_cross() {
+async fn c_fwd_5_interim_responses_are_forwarded() {
     let world = World::new().await;
     let mut client = world.connect().await;
     let request = client.request("/interim");
@@ -119,7 +119,7 @@ async fn c_fwd_5_interim_answers_cross() {
 }
 
 #[tokio::test]
-async fn a_worker_that_answers_early_is_no_failure() {
+async fn early_response_is_not_an_error() {
     let world = World::new().await;
     let mut client = world.connect().await;
     let request = client.request("/early");
@@ -134,7 +134,7 @@ async fn a_worker_that_answers_early_is_no_failure() {
 }
 
 #[tokio::test]
-async fn a_call_ends_with_an_early_answer_although_its_client_has_said_nothing_yet() {
+async fn early_response_ends_a_call_whose_client_sent_no_body() {
     let world = World::new().await;
     let mut client = world.connect().await;
     let request = client.request("/early");
@@ -145,7 +145,7 @@ async fn a_call_ends_with_an_early_answer_although_its_client_has_said_nothing_y
 }
 
 #[tokio::test]
-async fn c_fwd_8_a_clients_reset_reaches_the_worker_before_and_after_the_head() {
+async fn c_fwd_8_client_reset_reaches_the_worker_before_and_after_response_headers() {
     let world = World::new().await;
     let mut client = world.connect().await;
     for (path, ends) in [
@@ -171,7 +171,7 @@ async fn c_fwd_8_a_clients_reset_reaches_the_worker_before_and_after_the_head() 
 }
 
 #[tokio::test]
-async fn c_fwd_8_a_client_that_vanishes_cancels_its_calls() {
+async fn c_fwd_8_client_disconnect_cancels_its_calls() {
     let world = World::new().await;
     let mut client = world.connect().await;
     let request = client.request("/hang");
@@ -188,20 +188,20 @@ async fn c_fwd_8_a_client_that_vanishes_cancels_its_calls() {
 }
 
 #[tokio::test]
-async fn c_fwd_5_a_workers_reset_crosses_with_its_reason() {
+async fn c_fwd_5_worker_reset_is_forwarded_with_its_code() {
     let world = World::new().await;
     let mut client = world.connect().await;
     let error = client.send(client.request("/reset-before"), b"x").await;
     assert_eq!(error.unwrap_err().reason(), Some(Reason::ENHANCE_YOUR_CALM));
     let error = client.send(client.request("/reset-after"), b"x").await;
     assert_eq!(error.unwrap_err().reason(), Some(Reason::COMPRESSION_ERROR));
-    // The session and its tunnel are as good as before.
+    // The session and its tunnel are unaffected.
     assert_eq!(client.unary(&[]).await.body, "hello");
     assert_eq!(world.seen().dials.load(Ordering::Relaxed), 1);
 }
 
 #[tokio::test]
-async fn c_err_9_a_tunnel_that_dies_before_the_answer_is_reported_and_replaced() {
+async fn c_err_9_tunnel_lost_before_the_response_is_reported_and_replaced() {
     let world = World::new().await;
     let mut client = world.connect().await;
     let id = client.unary(&[]).await.session();
@@ -217,7 +217,7 @@ async fn c_err_9_a_tunnel_that_dies_before_the_answer_is_reported_and_replaced()
 }
 
 #[tokio::test]
-async fn c_err_9_a_refused_call_is_repeated_once_with_its_whole_body() {
+async fn c_err_9_refused_stream_is_retried_once_with_its_whole_body() {
     let world = World::new().await;
     let mut client = world.connect().await;
     world.seen().refusals_left.store(1, Ordering::Relaxed);
@@ -231,7 +231,7 @@ async fn c_err_9_a_refused_call_is_repeated_once_with_its_whole_body() {
 }
 
 #[tokio::test]
-async fn c_err_9_a_refused_stream_is_repeated_while_its_body_still_comes() {
+async fn c_err_9_refused_stream_is_retried_during_its_upload() {
     let world = World::new().await;
     let mut client = world.connect().await;
     world.seen().refusals_left.store(1, Ordering::Relaxed);
@@ -251,7 +251,7 @@ async fn c_err_9_a_refused_stream_is_repeated_while_its_body_still_comes() {
 }
 
 #[tokio::test]
-async fn c_err_10_a_tunnel_that_dies_after_the_answer_began_never_ends_cleanly() {
+async fn c_err_10_tunnel_lost_during_the_response_resets_the_stream() {
     let world = World::new().await;
     let mut client = world.connect().await;
     let error = client.send(client.request("/die-after"), b"x").await;
@@ -288,7 +288,7 @@ async fn c_fwd_1_to_9_the_worker_sees_the_request_as_the_contract_says() {
     ] {
         assert_eq!(head.headers()[name], value, "{name}");
     }
-    // What the call has waited for its worker is gone (C-ERR-7).
+    // The time spent waiting for a worker is deducted (C-ERR-7).
     let left = grpc_timeout(head.headers()["grpc-timeout"].as_bytes()).unwrap();
     let (whole, rounding) = (Duration::from_secs(20), Duration::from_millis(1));
     assert!(
@@ -323,7 +323,7 @@ async fn c_fwd_2_a_guests_credentials_never_reach_the_owners_worker() {
 }
 
 #[tokio::test]
-async fn c_err_6_owner_and_guest_of_one_function_never_meet_in_a_session() {
+async fn c_err_6_owner_and_guest_never_share_a_session() {
     let world = World::with(Plan {
         shared: true,
         ..Plan::default()
@@ -342,7 +342,7 @@ async fn c_err_6_owner_and_guest_of_one_function_never_meet_in_a_session() {
 }
 
 #[tokio::test]
-async fn c_fwd_2_a_version_may_want_credentials() {
+async fn c_fwd_2_version_may_opt_in_to_credentials() {
     let world = World::with(Plan {
         policy: VersionPolicy {
             forward_credentials: true,

@@ -1,4 +1,4 @@
-//! Connections: their bounds, their silence, their end.
+//! Tests of client connections: limits, timeouts, keep-alive pings and draining.
 
 use super::world::{Event, Plan, World, bounded, read, until};
 use crate::call::Limits;
@@ -25,7 +25,7 @@ async fn read_to_end(stream: &mut TcpStream) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn c_lsn_3_connections_beyond_the_limit_are_closed_at_once_and_counted() {
+async fn c_lsn_3_connections_beyond_the_limit_are_closed_and_counted() {
     let world = World::with(quick(|limits| limits.connections_max = 1)).await;
     let mut first = world.connect().await;
     first.unary(&[]).await;
@@ -43,7 +43,7 @@ async fn c_lsn_3_connections_beyond_the_limit_are_closed_at_once_and_counted() {
 }
 
 #[tokio::test]
-async fn c_lsn_3_a_peer_that_says_nothing_is_closed() {
+async fn c_lsn_3_peer_without_a_valid_request_is_closed() {
     let world = World::with(quick(|limits| {
         limits.handshake = Duration::from_millis(100);
     }))
@@ -63,7 +63,7 @@ async fn c_lsn_3_a_peer_that_says_nothing_is_closed() {
 }
 
 #[tokio::test]
-async fn c_lsn_3_streams_beyond_the_limit_are_refused_and_the_others_live() {
+async fn c_lsn_3_stream_beyond_the_limit_proceeds_once_another_ends() {
     let world = World::with(quick(|limits| limits.streams_max = 2)).await;
     let mut client = world.connect().await;
     client.unary(&[]).await;
@@ -111,7 +111,7 @@ async fn c_lsn_3_the_limit_of_header_lists_is_the_configured_one() {
 }
 
 #[tokio::test]
-async fn c_lsn_3_a_client_that_resets_without_end_is_told_to_calm_down() {
+async fn c_lsn_3_too_many_resets_close_the_connection() {
     let world = World::with(quick(|limits| limits.resets_max = 50)).await;
     let client = world.connect().await;
     let mut other = world.connect().await;
@@ -133,7 +133,7 @@ async fn c_lsn_3_a_client_that_resets_without_end_is_told_to_calm_down() {
 }
 
 #[tokio::test]
-async fn c_lsn_4_a_connection_without_a_call_is_told_to_go_and_closes_cleanly() {
+async fn c_lsn_4_idle_connection_closes_cleanly() {
     let world = World::with(quick(|limits| limits.idle = Duration::from_millis(200))).await;
     let mut client = world.connect().await;
     let id = client.unary(&[]).await.session();
@@ -160,13 +160,13 @@ async fn c_lsn_4_an_open_call_keeps_its_connection() {
 }
 
 #[tokio::test]
-async fn c_lsn_4_a_peer_that_answers_no_ping_is_found() {
+async fn c_lsn_4_ping_timeout_closes_the_connection() {
     let world = World::with(quick(|limits| {
         limits.ping_every = Duration::from_millis(100);
         limits.ping_answer = Duration::from_millis(100);
     }))
     .await;
-    // A preface and an empty SETTINGS, and then nothing more, not even an answer.
+    // A preface and an empty SETTINGS frame, and then nothing, not even a ping acknowledgement.
     let mut stream = TcpStream::connect(world.address).await.unwrap();
     stream.write_all(PREFACE).await.unwrap();
     stream
@@ -174,7 +174,7 @@ async fn c_lsn_4_a_peer_that_answers_no_ping_is_found() {
         .await
         .unwrap();
     read_to_end(&mut stream).await;
-    // One that answers lives on.
+    // A client that acknowledges pings stays connected.
     let mut client = world.connect().await;
     assert_eq!(client.unary(&[]).await.body, "hello");
     tokio::time::sleep(Duration::from_millis(500)).await;
@@ -210,7 +210,7 @@ async fn c_lsn_4_a_drain_lets_open_calls_finish_and_then_closes() {
 }
 
 #[tokio::test]
-async fn a_stopped_node_cuts_what_is_left() {
+async fn stopped_node_aborts_remaining_calls() {
     let world = World::new().await;
     let mut client = world.connect().await;
     let request = client.request("/hang");

@@ -1,4 +1,4 @@
-//! What is refused, in which order, and with what certainty.
+//! Tests of rejected calls: their errors, the order of the checks, and which rejections need a linearizable read.
 
 use super::world::{F, NEW, Plan, World, until};
 use pontoon_proto::fault::Fault;
@@ -49,7 +49,7 @@ async fn c_err_1_plain_http_gets_a_status_and_a_challenge() {
 }
 
 #[tokio::test]
-async fn c_err_2_and_h_7_an_unknown_key_is_confirmed_before_it_is_refused() {
+async fn c_err_2_and_h_7_unknown_key_is_rejected_only_after_a_catalog_read() {
     let world = World::new().await;
     let client = world.connect().await;
     let answer = client.with_key(&world.keys.fresh).unary(&[]).await;
@@ -71,7 +71,7 @@ async fn c_err_2_and_h_7_an_unknown_key_is_confirmed_before_it_is_refused() {
 }
 
 #[tokio::test]
-async fn h_7_c_rsm_4_a_session_of_a_version_that_this_node_has_not_heard_of_is_resumed() {
+async fn h_7_c_rsm_4_session_of_a_version_unknown_to_the_replica_is_resumed() {
     let world = World::new().await;
     let mut client = world.connect().await;
     let version = NEW.0.to_string();
@@ -102,7 +102,7 @@ async fn c_err_5_a_function_that_the_tenant_does_not_have() {
     assert_eq!(client.unary(&[("function-id", &other)]).await.fault(), text);
     let headers = [("function-version-id", &*other)];
     assert_eq!(client.unary(&headers).await.fault(), text);
-    // A version of another function is as good as unknown.
+    // A version of another function counts as unknown.
     let of_g = "3f3f3f3f-3f3f-3f3f-3f3f-3f3f3f3f3f3f";
     let headers = [("function-version-id", of_g)];
     assert_eq!(client.unary(&headers).await.fault(), text);
@@ -127,7 +127,7 @@ async fn c_err_7_no_worker_within_the_deadline() {
 }
 
 #[tokio::test]
-async fn c_err_8_a_full_queue_says_when_to_come_back() {
+async fn c_err_8_full_queue_sets_retry_after() {
     let world = World::new().await;
     let mut client = world.connect().await;
     world
@@ -143,7 +143,7 @@ async fn c_err_8_a_full_queue_says_when_to_come_back() {
 }
 
 #[tokio::test]
-async fn c_err_11_ignorance_without_a_quorum_is_not_a_refusal() {
+async fn c_err_11_unknown_key_or_function_without_quorum_is_unavailable() {
     let world = World::new().await;
     world.catalog.reachable.store(false, Ordering::Relaxed);
     let mut client = world.connect().await;
@@ -173,7 +173,7 @@ async fn c_err_14_connect_is_not_supported() {
 }
 
 #[tokio::test]
-async fn a_flood_of_refused_calls_is_counted_and_not_logged_one_by_one() {
+async fn rejected_calls_are_all_counted_but_their_log_is_limited() {
     let world = World::new().await;
     let mut client = world.connect().await;
     for _ in 0..100 {
@@ -185,12 +185,12 @@ async fn a_flood_of_refused_calls_is_counted_and_not_logged_one_by_one() {
         faults.any(|(fault, count)| fault == Fault::NoCredential && count == 100)
     })
     .await;
-    // Three lines a second, however long this took; it takes milliseconds.
+    // The log is limited to three lines a second, and these calls take milliseconds.
     assert!(world.counters.calls_unlogged.get() > 0);
 }
 
 #[tokio::test]
-async fn c_hlt_health_and_info_are_answered_here_without_a_credential() {
+async fn c_hlt_health_and_info_are_served_locally_without_a_credential() {
     let world = World::new().await;
     let mut client = world.connect().await;
     let get = |path: &str| http::Request::builder().uri(format!("http://gateway.test{path}"));

@@ -1,4 +1,4 @@
-//! HTTP/1.1 clients, byte for byte; their worker speaks HTTP/2.
+//! Tests of HTTP/1.1 clients at the byte level, with an HTTP/2 worker.
 
 use super::world::{Event, F, Plan, World, bounded, until};
 use crate::telemetry::close::CloseReason;
@@ -15,7 +15,7 @@ struct Client {
     keys: String,
 }
 
-/// An answer: its head in lower case, and its body with chunks put together.
+/// A response, with its status line and headers in lower case, and its body de-chunked.
 struct Answer {
     head: String,
     body: Vec<u8>,
@@ -42,14 +42,14 @@ impl Client {
         self.stream.write_all(text.as_bytes()).await.unwrap();
     }
 
-    /// Sends a request with the usual keys. `rest` is more header lines, the empty one, and a body.
+    /// Sends a request with the default headers. `rest` is further header lines, the empty line, and a body.
     async fn ask(&mut self, line: &str, rest: &str) -> Answer {
         let text = format!("{line} HTTP/1.1\r\n{}{rest}", self.keys);
         self.write(&text).await;
         self.answer().await
     }
 
-    /// Reads more; false at the end of the connection, however it came.
+    /// Reads more bytes. Returns false if the connection was closed or reset.
     async fn more(&mut self) -> bool {
         let mut chunk = [0; 4096];
         let n = bounded(self.stream.read(&mut chunk)).await.unwrap_or(0);
@@ -127,7 +127,7 @@ async fn c_lsn_1_c_pin_1_requests_of_one_connection_share_a_session_and_get_its_
 }
 
 #[tokio::test]
-async fn c_err_1_a_fault_is_plain_text_and_the_connection_goes_on() {
+async fn c_err_1_error_is_plain_text_and_keeps_the_connection() {
     let world = World::new().await;
     let mut client = Client::connect(&world).await;
     client
@@ -146,7 +146,7 @@ async fn c_err_1_a_fault_is_plain_text_and_the_connection_goes_on() {
 }
 
 #[tokio::test]
-async fn c_err_10_an_answer_that_breaks_is_cut_and_never_looks_complete() {
+async fn c_err_10_broken_response_never_looks_complete() {
     let world = World::new().await;
     for path in ["/die-after", "/reset-after"] {
         let mut client = Client::connect(&world).await;
@@ -163,7 +163,7 @@ async fn c_err_10_an_answer_that_breaks_is_cut_and_never_looks_complete() {
 }
 
 #[tokio::test]
-async fn c_err_9_a_workers_reset_before_its_answer_is_a_fault_that_nobody_repeats() {
+async fn c_err_9_worker_reset_before_the_response_is_502() {
     let world = World::new().await;
     let mut client = Client::connect(&world).await;
     let first = client.ask("GET /unary", "\r\n").await;
@@ -171,13 +171,13 @@ async fn c_err_9_a_workers_reset_before_its_answer_is_a_fault_that_nobody_repeat
         .ask("POST /reset-before", "Content-Length: 1\r\n\r\nx")
         .await;
     assert!(reset.head.starts_with("http/1.1 502"), "{}", reset.head);
-    // Neither the connection nor the session has suffered.
+    // The connection and the session are unaffected.
     let again = client.ask("GET /unary", "\r\n").await;
     assert_eq!(session(&again), session(&first));
 }
 
 #[tokio::test]
-async fn c_pin_1_a_connection_that_goes_on_in_http2_takes_its_session_along() {
+async fn c_pin_1_h2c_upgrade_keeps_the_pinned_session() {
     let world = World::new().await;
     let mut client = Client::connect(&world).await;
     client.ask("GET /unary", "\r\n").await;
@@ -189,7 +189,7 @@ async fn c_pin_1_a_connection_that_goes_on_in_http2_takes_its_session_along() {
         .write(&format!("GET /unary HTTP/1.1\r\n{keys}{rest}"))
         .await;
     client.until(b"101 Switching Protocols\r\n").await;
-    // An empty SETTINGS frame behind the preface.
+    // The preface, followed by an empty SETTINGS frame.
     client
         .write("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0")
         .await;
@@ -206,7 +206,7 @@ async fn c_pin_1_a_connection_that_goes_on_in_http2_takes_its_session_along() {
 }
 
 #[tokio::test]
-async fn c_rsm_6_an_answer_of_known_length_is_whole_before_its_stream_ends() {
+async fn c_rsm_6_response_of_known_length_is_complete_before_end_of_stream() {
     let world = World::new().await;
     let mut client = Client::connect(&world).await;
     let answer = client.ask("GET /late-end", "\r\n").await;
@@ -225,7 +225,7 @@ async fn c_rsm_6_an_answer_of_known_length_is_whole_before_its_stream_ends() {
 }
 
 #[tokio::test]
-async fn trailers_that_http2_forbids_do_not_keep_a_call_from_its_end() {
+async fn trailers_forbidden_in_http2_do_not_stall_the_call() {
     let world = World::new().await;
     let mut client = Client::connect(&world).await;
     let rest = "Transfer-Encoding: chunked\r\n\r\n1\r\nx\r\n0\r\nConnection: x\r\nx-sum: 1\r\n\r\n";
@@ -261,7 +261,7 @@ async fn c_fwd_8_a_client_that_leaves_is_seen_by_the_worker() {
 }
 
 #[tokio::test]
-async fn c_lsn_1_a_client_that_will_ask_for_nothing_more_may_close_its_half_and_read() {
+async fn c_lsn_1_client_may_half_close_after_its_last_request() {
     let world = World::new().await;
     let mut client = Client::connect(&world).await;
     let text = format!(
@@ -274,14 +274,14 @@ async fn c_lsn_1_a_client_that_will_ask_for_nothing_more_may_close_its_half_and_
 }
 
 #[tokio::test]
-async fn c_lsn_3_a_head_that_never_ends_is_given_up_also_behind_a_good_request() {
+async fn c_lsn_3_incomplete_headers_time_out_on_a_reused_connection() {
     let mut plan = Plan::default();
     plan.limits.handshake = Duration::from_millis(200);
     let world = World::with(plan).await;
     let mut slow = Client::connect(&world).await;
     slow.ask("POST /unary", "Content-Length: 2\r\n\r\nhi").await;
     tokio::time::sleep(Duration::from_millis(400)).await;
-    // A pause between two requests is no slow head.
+    // A pause between two requests doesn't count towards the header timeout.
     slow.ask("POST /unary", "Content-Length: 2\r\n\r\nhi").await;
     slow.write("GET / HTTP/1.1\r\nHost: gateway").await;
     while slow.more().await {}
@@ -303,7 +303,7 @@ async fn c_lsn_4_a_connection_without_requests_is_closed() {
 }
 
 #[tokio::test]
-async fn c_err_12_a_draining_node_closes_after_the_answer_and_says_so() {
+async fn c_err_12_draining_node_responds_with_connection_close() {
     let world = World::new().await;
     let mut client = Client::connect(&world).await;
     let text = format!(
@@ -322,7 +322,7 @@ async fn c_err_12_a_draining_node_closes_after_the_answer_and_says_so() {
 }
 
 #[tokio::test]
-async fn c_err_12_a_call_that_still_waits_when_the_grace_is_over_hears_why() {
+async fn c_err_12_waiting_call_gets_draining_error_when_the_node_stops() {
     let world = World::with(Plan {
         opens: 0,
         ..Plan::default()
@@ -365,7 +365,7 @@ async fn conflicting_lengths_and_bare_line_ends_smuggle_nothing() {
         );
     }
     assert!(world.seen().heads.lock().unwrap().is_empty());
-    // Both lengths said: the chunks count, and the other one goes no further (RFC 9112 6.3).
+    // With both headers, chunked encoding wins and `content-length` is not forwarded (RFC 9112 6.3).
     let mut client = Client::connect(&world).await;
     let both = "Content-Length: 3\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n0\r\n\r\n";
     let answer = client.ask("POST /unary", both).await;

@@ -1,4 +1,4 @@
-//! Which session a call belongs to.
+//! Tests of session lookup: pins, request ids, cookies and absorbed calls.
 
 use super::world::{Event, F, G, Plan, World, bounded, read, until};
 use futures::future::join_all;
@@ -19,7 +19,7 @@ fn cookie(id: RequestId) -> String {
 }
 
 #[tokio::test]
-async fn c_pin_1_one_connection_one_session_and_two_connections_two() {
+async fn c_pin_1_each_connection_has_its_own_session() {
     let world = World::new().await;
     let mut one = world.connect().await;
     let mut other = world.connect().await;
@@ -55,7 +55,7 @@ async fn c_pin_1_principal_function_and_version_as_sent_have_sessions_of_their_o
 }
 
 #[tokio::test]
-async fn c_pin_1_a_version_may_want_a_session_per_call() {
+async fn c_pin_1_pin_never_opens_a_session_per_call() {
     let world = World::with(Plan {
         policy: VersionPolicy {
             pin: Pin::Never,
@@ -120,7 +120,7 @@ async fn c_pin_2_a_failed_open_is_not_cached() {
 }
 
 #[tokio::test]
-async fn c_pin_2_the_open_goes_on_while_anybody_waits_and_ends_with_the_last() {
+async fn c_pin_2_shared_open_is_cancelled_with_its_last_waiter() {
     let world = World::with(Plan {
         opens: 0,
         ..Plan::default()
@@ -142,7 +142,7 @@ async fn c_pin_2_the_open_goes_on_while_anybody_waits_and_ends_with_the_last() {
     assert_eq!(bounded(read(second)).await.unwrap().get("grpc-status"), "0");
     assert_eq!(world.sessions.open_starts.load(Ordering::Relaxed), 1);
 
-    // Nobody waits for this one any more: it is given up, and leaves the gate alone.
+    // No call waits for this open any more, so it is cancelled and takes no permit.
     let mut bob = client.with_key(&world.keys.bob);
     let request = bob.request("/unary");
     let (_third, mut leaver) = bob.start(request, true).await;
@@ -158,7 +158,7 @@ async fn c_pin_2_the_open_goes_on_while_anybody_waits_and_ends_with_the_last() {
 }
 
 #[tokio::test]
-async fn c_pin_2_a_racer_with_more_time_opens_again_when_the_first_one_ran_out() {
+async fn c_pin_2_call_with_a_later_deadline_retries_a_timed_out_open() {
     let world = World::with(Plan {
         opens: 0,
         ..Plan::default()
@@ -322,7 +322,7 @@ async fn h_31_a_cookie_of_another_function_counts_as_absent_and_is_not_cleared()
             .iter()
             .any(|cookie| cookie.contains("Max-Age=0"))
     );
-    // Also when a dead one of the same name comes along.
+    // Also if the request has a cookie of an ended session too.
     let dead = RequestId::mint(RegionId(1), [0x66; 16]);
     let both = format!("{}; {}", cookie(dead), cookie(f));
     let mut fresh = world.connect().await;
@@ -381,7 +381,7 @@ async fn c_err_6_another_tenants_or_functions_session_is_not_found_even_on_its_c
         .unary(&[("nvcf-reqid", &id), ("function-id", &G.to_string())])
         .await;
     assert_eq!(answer.fault(), ("5", "no existing session found"));
-    // Another user of the same tenant may: the id is the key.
+    // Another user of the same tenant may resume it: knowing the id is enough.
     let mut bob = alice.with_key(&world.keys.bob);
     let answer = bob.unary(&[("nvcf-reqid", &id)]).await;
     assert_eq!(answer.get("grpc-status"), "0");
@@ -490,7 +490,7 @@ async fn a_session_without_a_call_is_left_after_its_idle_time_and_entered_again(
     until("it is left", || world.sessions.events().contains(&left)).await;
     assert_eq!(client.unary(&[]).await.session(), id, "the pin stays");
     assert!(world.sessions.events().contains(&Event::Resumed(id)));
-    // An open call keeps it, however long.
+    // An open call keeps the connection in the session beyond the idle time.
     let request = client.request("/hang");
     let (_response, _stream) = client.start(request, true).await;
     tokio::time::sleep(Duration::from_millis(200)).await;

@@ -1,5 +1,4 @@
-//! The client side of a node over real sockets, with a worker at the other end of an in-memory
-//! tunnel and a world of sessions that does as it is told.
+//! Tests of call handling over real sockets, with a fake catalog, fake sessions, and a worker behind an in-memory tunnel.
 
 mod carrying;
 mod connections;
@@ -13,7 +12,7 @@ mod world;
 
 use std::pin::Pin;
 
-/// Every call in progress keeps its state: 40 MB for 10,000 streams of an LLM.
+/// Every call in flight keeps its future: 40 MB for 10,000 streams of an LLM.
 #[test]
 fn p_4_the_state_of_a_call_is_small() {
     fn size<A, B, C, D, E, F>(_serve: impl Fn(A, B, C, D, E) -> Pin<Box<F>>) -> usize {

@@ -1,4 +1,4 @@
-//! Back-pressure, and many streams at once.
+//! Tests of backpressure, flow-control windows, and many concurrent streams.
 
 use super::world::{Client, World, bounded, frame, read, until};
 use bytes::Bytes;
@@ -15,14 +15,14 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-/// What lies between a writer and a reader that stands still: a window of ours, one of the other
-/// side's, and what h2 and the sockets buffer. More than this per stream is no back-pressure.
-const IN_BETWEEN: usize = 4 * STREAM_WINDOW as usize;
+/// The most that may be buffered per stream between a writer and a stalled reader: our window, the peer's, and the buffers of
+/// h2 and the sockets. More than this means that backpressure has failed.
+const BUFFERED_MAX: usize = 4 * STREAM_WINDOW as usize;
 
-/// When a writer that can send nothing counts as stopped.
-const STILL: Duration = Duration::from_millis(500);
+/// A writer that gets no capacity for this long counts as stalled.
+const STALL_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Writes until nothing is taken any more for a while; returns how much was.
+/// Writes until the stream stalls, and returns the number of bytes written.
 async fn write_until_stopped(stream: &mut SendStream<Bytes>, piece: usize) -> usize {
     let mut taken = 0;
     loop {
@@ -40,18 +40,18 @@ async fn write_until_stopped(stream: &mut SendStream<Bytes>, piece: usize) -> us
         let len = room.min(piece);
         stream.send_data(Bytes::from(vec![1; len]), false).unwrap();
         taken += len;
-        assert!(taken <= 2 * IN_BETWEEN, "nothing stops the writer");
+        assert!(taken <= 2 * BUFFERED_MAX, "nothing stops the writer");
     }
 }
 
 #[tokio::test]
-async fn c_fwd_7_a_worker_that_stops_reading_stops_its_client_and_nobody_else() {
+async fn c_fwd_7_stalled_worker_blocks_only_its_own_stream() {
     let world = World::new().await;
     let mut client = world.connect().await;
     let request = client.request("/stall");
     let (response, mut stream) = client.start(request, false).await;
     let taken = write_until_stopped(&mut stream, 16 * 1024).await;
-    assert!(taken <= IN_BETWEEN, "{taken}");
+    assert!(taken <= BUFFERED_MAX, "{taken}");
 
     let others = join_all((0..8).map(|_| {
         let mut client = client.twin();
@@ -74,7 +74,7 @@ async fn c_fwd_7_a_client_that_stops_reading_stops_its_worker() {
     let request = client.request("/flood");
     let (response, _stream) = client.start(request, true).await;
     let mut body = bounded(response).await.unwrap().into_body();
-    // What was carried stands still well below the 64 MiB that the worker wants to write.
+    // The transfer stalls well below the 64 MiB that the worker wants to write.
     let mut before = usize::MAX;
     let mut len = 0;
     until("the worker stands still", || {
@@ -125,7 +125,7 @@ async fn c_fwd_7_64_stalled_streams_of_tiny_messages_leave_the_others_alone() {
     }
 }
 
-/// Writes a body of so many bytes as fast as it may, and returns how long the call took.
+/// Uploads `len` bytes as fast as flow control allows, and returns the duration of the call.
 async fn upload(client: &mut Client, len: usize) -> Duration {
     const PIECE: usize = 64 * 1024;
     let began = pontoon_net::clock::now();
@@ -153,7 +153,7 @@ async fn upload(client: &mut Client, len: usize) -> Duration {
 }
 
 #[tokio::test]
-async fn c_fwd_7_windows_fit_the_way_and_streams_that_stand_still_take_nothing_from_others() {
+async fn c_fwd_7_windows_grow_with_latency_and_stalled_streams_do_not_starve_others() {
     let world = World::new().await;
     let (here, there) = (Site::Clients(0), Site::Node(0));
     let mut links = Links::default();
@@ -169,7 +169,7 @@ async fn c_fwd_7_windows_fit_the_way_and_streams_that_stand_still_take_nothing_f
     let listening = emulator.listen(near, Some(here), there, world.address, &mut tasks);
     listening.await.unwrap();
     let mut client = world.connect_through(near).await;
-    // 32 MiB are 128 of the usual windows, and so many round trips: 13 s.
+    // With the default window, 32 MiB would take 128 round trips: 13 s.
     let took = upload(&mut client, 32 << 20).await;
     assert!(took < Duration::from_secs(10), "{took:?}");
     let stalled = join_all((0..16).map(|_| {
@@ -179,7 +179,7 @@ async fn c_fwd_7_windows_fit_the_way_and_streams_that_stand_still_take_nothing_f
             let (response, mut stream) = client.start(request, false).await;
             stream.reserve_capacity(16 << 20);
             while let Ok(Some(Ok(room))) =
-                timeout(STILL, poll_fn(|cx| stream.poll_capacity(cx))).await
+                timeout(STALL_TIMEOUT, poll_fn(|cx| stream.poll_capacity(cx))).await
             {
                 stream.send_data(Bytes::from(vec![1; room]), false).unwrap();
                 stream.reserve_capacity(16 << 20);
@@ -188,14 +188,14 @@ async fn c_fwd_7_windows_fit_the_way_and_streams_that_stand_still_take_nothing_f
         }
     }));
     let stalled = bounded(stalled).await;
-    // The usual windows are left, which take 8 s; with half of them it would be over the limit.
+    // The default windows remain, with which this takes 8 s. With half of them it would exceed the limit.
     let took = upload(&mut client, 16 << 20).await;
     assert!(took < Duration::from_secs(15), "{took:?}");
     drop(stalled);
 }
 
 #[tokio::test]
-async fn c_fwd_5_100_unary_and_100_bidi_calls_at_once_on_one_connection() {
+async fn c_fwd_5_100_unary_and_100_bidi_calls_run_concurrently_on_one_connection() {
     let world = World::new().await;
     let mut client = world.connect().await;
     client.unary(&[]).await;
@@ -228,7 +228,7 @@ async fn c_fwd_5_100_unary_and_100_bidi_calls_at_once_on_one_connection() {
 }
 
 #[tokio::test]
-async fn c_lsn_2_a_large_body_crosses_both_ways_in_constant_memory() {
+async fn c_lsn_2_large_body_is_forwarded_both_ways_in_constant_memory() {
     let world = World::new().await;
     let mut client = world.connect().await;
     let request = client.request("/bidi");

@@ -1,4 +1,4 @@
-//! Callers whom others know: an identity provider, or the authority of another system.
+//! Tests of calls with external credentials: an identity provider's tokens, and keys that the authority validates.
 
 use super::world::{F, NEW, Plan, V, World};
 use crate::auth::nvcf::{self, Authority};
@@ -46,7 +46,7 @@ async fn c_key_3_and_h_7_a_token_of_a_trusted_issuer_calls_for_its_tenant_with_i
         let answer = client.with_key(&key.sign(&claims)).unary(&[]).await;
         assert_eq!(answer.fault(), refused);
     }
-    // What is no token is refused unasked.
+    // A credential that is not a token is rejected without a catalog read.
     let reads = world.catalog.reads.load(Ordering::Relaxed);
     for garbage in ["nvapi-1234", "a.b.c", "e30.e30.e30"] {
         let answer = client.with_key(garbage).unary(&[]).await;
@@ -80,7 +80,7 @@ async fn c_key_4_another_systems_credential_calls_for_the_tenant_that_trusts_its
     assert_eq!(alice.unary(&[]).await.fault(), ("0", ""));
     let head = world.sessions.seen.last_head();
     assert_eq!(head.headers()["nvcf-sub"], "alice");
-    // The authority knows no such version, so its word is not asked of the catalog.
+    // The authority has not approved this version, so the catalog's knowledge of it doesn't matter.
     let new = NEW.to_string();
     let answer = alice.unary(&[("function-version-id", &new)]).await;
     assert_eq!(answer.fault(), ("5", "function not found"));

@@ -1,4 +1,4 @@
-//! A worker as a tunnel shows it: an HTTP/2 server that does what the path says.
+//! A test worker behind an in-memory tunnel: an HTTP/2 server whose behavior depends on the request's path.
 
 use bytes::Bytes;
 use h2::client::SendRequest;
@@ -10,14 +10,14 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use tokio_util::sync::CancellationToken;
 
-/// What a worker remembers of what it met.
+/// The requests, resets and dials that the worker has recorded, and the controls of its behavior.
 #[derive(Default)]
 pub(super) struct Seen {
     pub(super) heads: Mutex<Vec<Request<()>>>,
     pub(super) resets: Mutex<Vec<Reason>>,
     pub(super) refusals_left: AtomicUsize,
     pub(super) dials: AtomicUsize,
-    /// Lets `/stall` go on.
+    /// Lets `/stall` continue.
     pub(super) unstall: CancellationToken,
 }
 
@@ -27,7 +27,7 @@ impl Seen {
     }
 }
 
-/// Dials a worker: our side of a fresh tunnel.
+/// Starts a worker connection, and returns the node's end of the new tunnel.
 pub(super) async fn dial(seen: &Arc<Seen>) -> SendRequest<Bytes> {
     seen.dials.fetch_add(1, Ordering::Relaxed);
     let (ours, theirs) = tokio::io::duplex(64 * 1024);
@@ -85,7 +85,7 @@ fn trailers() -> HeaderMap {
     trailers
 }
 
-/// Takes the next frame and gives its credit back.
+/// Reads the next frame and releases its flow-control credit.
 async fn frame(body: &mut RecvStream) -> Option<Result<Bytes, h2::Error>> {
     let frame = body.data().await?;
     if let Ok(frame) = &frame {
@@ -183,7 +183,7 @@ async fn call(
             let mut stream = respond.send_response(ok(), false)?;
             stream.send_data(Bytes::from_static(b"some"), false)?;
             let _first_frame = frame(&mut body).await;
-            // What was said leaves first.
+            // Lets the data be written first.
             tokio::task::yield_now().await;
             stream.send_reset(Reason::COMPRESSION_ERROR);
         }
@@ -195,7 +195,7 @@ async fn call(
             let mut stream = respond.send_response(ok(), false)?;
             stream.send_data(Bytes::from_static(b"some"), false)?;
             let _first_frame = frame(&mut body).await;
-            // What was said leaves first.
+            // Lets the data be written first.
             tokio::task::yield_now().await;
             dies.cancel();
             std::future::pending::<()>().await;

@@ -1,4 +1,4 @@
-//! A node's client side with everything behind it replaced, and a client for it.
+//! The test fixture: a node's client listener with a fake catalog and fake sessions, and an HTTP/2 client for it.
 
 use super::super::context::{CatalogReplica, Context};
 use super::worker::{self, Seen};
@@ -45,7 +45,7 @@ pub(super) const F: FunctionId = FunctionId(uuid::Uuid::from_bytes([0x0f; 16]));
 pub(super) const G: FunctionId = FunctionId(uuid::Uuid::from_bytes([0x1f; 16]));
 pub(super) const V: VersionId = VersionId(uuid::Uuid::from_bytes([0x2f; 16]));
 const W: VersionId = VersionId(uuid::Uuid::from_bytes([0x3f; 16]));
-/// A version of F that this node has not heard of yet.
+/// A version of F that is committed, but not yet in this node's replica.
 pub(super) const NEW: VersionId = VersionId(uuid::Uuid::from_bytes([0x6f; 16]));
 const T: TenantId = TenantId(uuid::Uuid::from_bytes([0x4f; 16]));
 const U: TenantId = TenantId(uuid::Uuid::from_bytes([0x5f; 16]));
@@ -91,7 +91,7 @@ pub(super) struct Record {
     alive: Arc<AtomicBool>,
 }
 
-/// What happened to sessions, in order.
+/// An event in the life cycle of a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Event {
     Opened(RequestId),
@@ -107,11 +107,11 @@ pub(super) struct FakeSessions {
     pub(super) records: Mutex<BTreeMap<RequestId, Record>>,
     pub(super) events: Mutex<Vec<Event>>,
     pub(super) seen: Arc<Seen>,
-    /// Opens that may go on.
+    /// Each open takes one permit.
     pub(super) gate: Semaphore,
     pub(super) open_starts: AtomicUsize,
     pub(super) fail_opens: Mutex<Vec<Fault>>,
-    /// Whether the local replica shows live sessions.
+    /// Whether the local replica lags, so that live sessions appear unknown.
     pub(super) lags: AtomicBool,
     /// Whether a session ends when a call is retried in it.
     pub(super) ends_at_retry: AtomicBool,
@@ -264,7 +264,7 @@ impl Balance for Fake {
     }
 }
 
-/// A connection's part in a fake session.
+/// A connection's membership in a fake session.
 pub(super) struct FakeHandle {
     id: RequestId,
     record: Record,
@@ -333,7 +333,7 @@ impl Drop for FakeHandle {
     }
 }
 
-/// One node's client side.
+/// A node's client listener and its fakes.
 pub(super) struct World {
     pub(super) sessions: Arc<FakeSessions>,
     pub(super) catalog: Arc<FakeCatalog>,
@@ -353,17 +353,17 @@ pub(super) struct Keys {
     pub(super) fresh: String,
 }
 
-/// How a world differs from the usual one.
+/// The settings of a test's `World`.
 pub(super) struct Plan {
     pub(super) limits: Limits,
     pub(super) policy: VersionPolicy,
-    /// How many opens may go through before the gate has to be opened.
+    /// The initial number of permits for opens.
     pub(super) opens: usize,
     /// Whether the other tenant may call function F.
     pub(super) shared: bool,
-    /// Who speaks for the first tenant, as this node will hear with its next read.
+    /// The trusts of the first tenant. They are visible only to a linearizable read.
     pub(super) vouchers: Vec<Voucher>,
-    /// Who knows credentials that are neither keys nor tokens.
+    /// The authority for credentials that are neither keys nor tokens.
     pub(super) authority: Option<Authority>,
 }
 
@@ -548,12 +548,12 @@ impl World {
         }
     }
 
-    /// A client connection.
+    /// Opens a client connection.
     pub(super) async fn connect(&self) -> Client {
         self.connect_through(self.address).await
     }
 
-    /// One over a link whose near end is this.
+    /// Opens a client connection to this address, such as that of an emulated link.
     pub(super) async fn connect_through(&self, near: SocketAddr) -> Client {
         let stream = TcpStream::connect(near).await.unwrap();
         stream.set_nodelay(true).unwrap();
@@ -585,7 +585,7 @@ pub(super) struct Client {
     key: String,
 }
 
-/// An answer, read to its end.
+/// A complete response.
 #[derive(Debug)]
 pub(super) struct Answer {
     pub(super) head: Response<()>,
@@ -594,7 +594,7 @@ pub(super) struct Answer {
 }
 
 impl Answer {
-    /// A header, or a trailer where there is none.
+    /// The value of a header, or else of a trailer.
     pub(super) fn get(&self, name: &str) -> &str {
         self.head
             .headers()
@@ -627,7 +627,7 @@ impl Client {
         }
     }
 
-    /// The same connection, used by somebody else.
+    /// The same connection with another key.
     pub(super) fn with_key(&self, key: &str) -> Client {
         Client {
             key: key.to_owned(),
@@ -646,7 +646,7 @@ impl Client {
             .header("function-id", F.to_string())
     }
 
-    /// Sends a head and gives both halves.
+    /// Sends the request headers, and returns the pending response and the stream for the body.
     pub(super) async fn start(
         &mut self,
         request: http::request::Builder,
@@ -658,7 +658,7 @@ impl Client {
             .unwrap()
     }
 
-    /// A whole call.
+    /// Sends a request, and reads its complete response.
     pub(super) async fn send(
         &mut self,
         request: http::request::Builder,
@@ -684,7 +684,7 @@ impl Client {
     }
 }
 
-/// Reads an answer to its end, giving credit back.
+/// Reads a complete response, releasing flow-control credit.
 pub(super) async fn read(response: ResponseFuture) -> Result<Answer, h2::Error> {
     let (head, mut body) = response.await?.into_parts();
     let mut whole = Vec::new();
@@ -699,7 +699,7 @@ pub(super) async fn read(response: ResponseFuture) -> Result<Answer, h2::Error> 
     })
 }
 
-/// Takes the next frame and gives its credit back.
+/// Reads the next frame and releases its flow-control credit.
 pub(super) async fn frame(body: &mut RecvStream) -> Option<Result<Bytes, h2::Error>> {
     let frame = body.data().await?;
     if let Ok(frame) = &frame {
@@ -708,14 +708,14 @@ pub(super) async fn frame(body: &mut RecvStream) -> Option<Result<Bytes, h2::Err
     Some(frame)
 }
 
-/// No test waits longer for anything.
+/// Awaits a future, and panics after 20 s.
 pub(super) async fn bounded<T>(what: impl Future<Output = T>) -> T {
     tokio::time::timeout(Duration::from_secs(20), what)
         .await
         .expect("it should have happened by now")
 }
 
-/// Waits until something holds.
+/// Polls until a condition holds.
 pub(super) async fn until(what: &str, mut holds: impl FnMut() -> bool) {
     for _ in 0..4000 {
         if holds() {
