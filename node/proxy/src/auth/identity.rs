@@ -1,7 +1,7 @@
-//! Who calls, and what a key of the catalog says of it.
+//! Defines the authenticated caller and its permissions, and validates keys against the catalog.
 //!
-//! Pure. A key that this replica doesn't know may have been made a moment ago on another node, so
-//! [`Judged::Unknown`] is not a refusal: the caller of this module reads the catalog first (H-7).
+//! Pure. A key that this replica doesn't know may just have been created on another node. So [`Judged::Unknown`] is not a
+//! rejection: it must be confirmed by a linearizable read of the catalog (H-7).
 
 use super::nvcf::Approval;
 use super::oidc::{Rejected, Signer};
@@ -18,52 +18,52 @@ use std::sync::Arc;
 /// An authenticated caller.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Caller {
-    /// The account that it acts for.
+    /// The tenant that the caller acts for.
     pub tenant: TenantId,
     /// Its identity as the owner of private sessions.
     pub owner: Owner,
     credential: Credential,
 }
 
-/// The sessions of its tenant and function that a credential may use. None may use another owner's private session, except as
-/// noted.
+/// The sessions that a credential may use, among those of its tenant and function. Another owner's private sessions are
+/// excluded, except as noted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Reach {
     /// All of them.
     Tenant,
     /// A session token: those that tokens of the same owner have opened.
     Subject,
-    /// A session token for one session, which the call always names. It may be a private session of the minting key, which is
-    /// this owner.
+    /// A session token for one session, which the call always names. That may be a private session of the minting key, whose
+    /// owner is given here.
     Granted(Owner),
 }
 
-/// What has shown who it is.
+/// The credential that authenticated a caller.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Credential {
     /// A key of the catalog.
     Key(Arc<Key>),
     /// A credential that a trust of the tenant accepts, with its subject and the rules of the trust.
     Token(Arc<str>, Arc<TrustRules>),
-    /// Something that the authority has approved, for some versions of the function that is called.
+    /// A credential that the external authority has approved for some versions of the called function.
     Approved(Arc<Approval>, Arc<TrustRules>),
     /// A session token, with the identity of the key that has minted it.
     Session(Arc<SessionToken>, Owner),
 }
 
-/// What this replica knows of a credential.
+/// The result of validating a key against this replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Judged {
-    /// It is good.
+    /// The key is valid.
     Caller(Caller),
-    /// It is surely bad: garbage, revoked, expired, or not for calls.
+    /// The key is definitely rejected: malformed, revoked, expired, or not a client key.
     Refused(Rejected),
-    /// It has the form of a key, and is not known here.
+    /// The key is well-formed, but unknown to this replica.
     Unknown,
 }
 
 impl Caller {
-    /// The holder of a token that speaks for a tenant.
+    /// The holder of an identity provider's token that a tenant trusts.
     pub(crate) fn with_token(
         tenant: TenantId,
         signer: Signer<'_>,
@@ -87,7 +87,7 @@ impl Caller {
         }
     }
 
-    /// Somebody whose account with the authority speaks for a tenant.
+    /// A caller that the authority has approved, and whose account a tenant trusts.
     pub(crate) fn approved(
         tenant: TenantId,
         approval: Arc<Approval>,
@@ -144,7 +144,7 @@ impl Caller {
                 ));
             }
         };
-        // Each key has its own subjects, so that it can't mint its way into the private sessions of others.
+        // Subjects are scoped by key, so that a key can't mint a token for the private sessions of another.
         let minter = match key {
             Some(key) if matches!(key.kind, KeyKind::Client { .. }) => key_owner(key),
             _ => owner(&[b"admin"]),
@@ -164,8 +164,8 @@ impl Caller {
         }
     }
 
-    /// Whether this credential's scope covers a function; that the function exists and that the tenant may
-    /// call it is another question.
+    /// Whether this credential's scope covers a function. Does not check that the function exists, or that the tenant may
+    /// call it.
     pub(crate) fn may_invoke(&self, function: FunctionId) -> bool {
         self.scope()
             .is_some_and(|functions| covers(functions, function))
@@ -191,7 +191,7 @@ impl Caller {
         }
     }
 
-    /// Its session token.
+    /// The session token, if that is the credential.
     pub(crate) fn session_token(&self) -> Option<&SessionToken> {
         match &self.credential {
             Credential::Session(token, _) => Some(token),
@@ -199,7 +199,7 @@ impl Caller {
         }
     }
 
-    /// The only session that it may reach.
+    /// The only session that the caller may use, if its token names one.
     pub(crate) fn granted_session(&self) -> Option<&TokenSession> {
         self.session_token()?.session.as_ref()
     }
@@ -213,7 +213,7 @@ impl Caller {
         }
     }
 
-    /// How the ids of the session begin that all calls with this key share; `None` where each has its own.
+    /// The id prefix of the session that all calls with this key share; `None` unless the key has a single session.
     pub(crate) fn shares(
         &self,
         catalog: &Catalog,
@@ -237,7 +237,7 @@ impl Caller {
         hash.finish().as_ref().first_chunk().copied()
     }
 
-    /// Which key it has, if it has one.
+    /// The key's id, if the credential is a key.
     pub(crate) fn key(&self) -> Option<KeyId> {
         match &self.credential {
             Credential::Key(key) => Some(key.id),
@@ -263,7 +263,7 @@ impl Caller {
         }
     }
 
-    /// Whether its key is no longer good at this time, in seconds since 1970.
+    /// Whether the credential has expired. `unix_now` is the wall clock in seconds.
     pub(crate) fn has_expired(&self, unix_now: u64) -> bool {
         match &self.credential {
             Credential::Key(key) => key.has_expired(unix_now),
@@ -272,7 +272,7 @@ impl Caller {
         }
     }
 
-    /// Who it is.
+    /// The caller's subject, which workers receive as `nvcf-sub`.
     pub(crate) fn subject(&self) -> &str {
         match &self.credential {
             Credential::Key(key) => &key.subject,
@@ -283,14 +283,14 @@ impl Caller {
     }
 }
 
-/// Judges a credential by what this replica knows. `unix_now` is the wall clock in seconds.
+/// Validates a key against this replica. `unix_now` is the wall clock in seconds.
 pub(crate) fn judge(catalog: &Catalog, credential: &str, unix_now: u64) -> Judged {
     if key::check(credential).is_err() {
         return Judged::Refused(Rejected::invalid("malformed key"));
     }
     match catalog.key_by_hash(&key::hash(credential)) {
         None => Judged::Unknown,
-        Some(key) => judge_known(key, unix_now),
+        Some(key) => validate_known(key, unix_now),
     }
 }
 
@@ -321,7 +321,7 @@ fn covers(scope: &[FunctionId], function: FunctionId) -> bool {
     scope.is_empty() || scope.contains(&function)
 }
 
-fn judge_known(key: &Arc<Key>, unix_now: u64) -> Judged {
+fn validate_known(key: &Arc<Key>, unix_now: u64) -> Judged {
     if key.revoked {
         return Judged::Refused(Rejected::invalid("revoked key"));
     }
@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn c_err_2_garbage_is_refused_unasked_and_a_wellformed_stranger_is_not() {
+    fn c_err_2_malformed_key_is_rejected_and_wellformed_key_is_unknown() {
         let catalog = Catalog::new();
         assert_eq!(
             judge(&catalog, "garbage", 0),
@@ -381,22 +381,22 @@ mod tests {
     }
 
     #[test]
-    fn c_err_2_revoked_and_expired_keys_are_refused() {
+    fn c_err_2_revoked_and_expired_keys_are_rejected() {
         let refused = |reason| Judged::Refused(Rejected::invalid(reason));
         let revoked = Key {
             revoked: true,
             ..client(vec![])
         };
-        assert_eq!(judge_known(&revoked.into(), 0), refused("revoked key"));
+        assert_eq!(validate_known(&revoked.into(), 0), refused("revoked key"));
         let ends = Key {
             expires_unix: Some(100),
             ..client(vec![])
         };
         assert_eq!(
-            judge_known(&ends.clone().into(), 100),
+            validate_known(&ends.clone().into(), 100),
             refused("expired key")
         );
-        assert!(matches!(judge_known(&ends.into(), 99), Judged::Caller(_)));
+        assert!(matches!(validate_known(&ends.into(), 99), Judged::Caller(_)));
     }
 
     #[test]
@@ -406,22 +406,22 @@ mod tests {
             reason: Some("not a client key"),
         });
         assert_eq!(
-            judge_known(&a_key(KeyKind::Admin(Role::Admin)).into(), 0),
+            validate_known(&a_key(KeyKind::Admin(Role::Admin)).into(), 0),
             refused
         );
         let worker = a_key(KeyKind::Worker {
             tenant: tenant(),
             version: VersionId::from_random([4; 16]),
         });
-        assert_eq!(judge_known(&worker.into(), 0), refused);
+        assert_eq!(validate_known(&worker.into(), 0), refused);
 
         let one = FunctionId::from_random([5; 16]);
         let other = FunctionId::from_random([6; 16]);
-        let Judged::Caller(scoped) = judge_known(&client(vec![one]).into(), 0) else {
+        let Judged::Caller(scoped) = validate_known(&client(vec![one]).into(), 0) else {
             panic!("a client key is a caller");
         };
         assert!(scoped.may_invoke(one) && !scoped.may_invoke(other));
-        let Judged::Caller(free) = judge_known(&client(vec![]).into(), 0) else {
+        let Judged::Caller(free) = validate_known(&client(vec![]).into(), 0) else {
             panic!("a client key is a caller");
         };
         assert!(free.may_invoke(other));

@@ -1,18 +1,18 @@
-//! Which keys were used lately, so that operators see which ones nobody needs.
+//! Records which keys were used recently, so that operators can find unused ones.
 
 use parking_lot::Mutex;
 use pontoon_proto::id::KeyId;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-/// Number of keys that are recognized without the lock: 32 KiB. Of two keys that share a place each takes it from the other,
-/// and then a call costs a lock more.
-const PLACES: usize = 4096;
+/// The number of entries in the lock-free cache of recorded keys: 32 KiB. Two keys that map to the same entry evict each
+/// other, which costs their calls one more lock.
+const CACHE_ENTRIES: usize = 4096;
 
-/// The keys that were used since somebody asked.
+/// The keys that were used since the last `take`.
 #[derive(Debug)]
 pub struct KeyUses {
-    /// The last key of each place, by half of its id.
+    /// The lock-free cache: half of the id of the last key that mapped to each entry.
     last: Box<[AtomicU64]>,
     used: Mutex<BTreeSet<KeyId>>,
 }
@@ -20,17 +20,17 @@ pub struct KeyUses {
 impl Default for KeyUses {
     fn default() -> Self {
         Self {
-            last: (0..PLACES).map(|_| AtomicU64::new(0)).collect(),
+            last: (0..CACHE_ENTRIES).map(|_| AtomicU64::new(0)).collect(),
             used: Mutex::default(),
         }
     }
 }
 
 impl KeyUses {
-    /// Notes a use. For a key that is in use all the time this is one read of memory that nobody writes.
+    /// Records a use. For a key that is in constant use, this is one uncontended atomic load.
     pub fn note(&self, key: KeyId) {
         let half = key.0.as_u64_pair().1;
-        let last = &self.last[half as usize % PLACES];
+        let last = &self.last[half as usize % CACHE_ENTRIES];
         if last.load(Relaxed) == half {
             return;
         }
@@ -39,7 +39,7 @@ impl KeyUses {
         last.store(half, Relaxed);
     }
 
-    /// The keys that were used since the last time; from now on uses are noted anew.
+    /// Returns and clears the keys that were used since the last call.
     pub fn take(&self) -> BTreeSet<KeyId> {
         let mut used = self.used.lock();
         for last in &self.last {
@@ -54,10 +54,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_taken_once_for_all_its_uses_and_again_after_its_next() {
+    fn take_returns_each_used_key_once() {
         let uses = KeyUses::default();
-        // The last two share a place.
-        let keys = [1, 2, 2 + PLACES as u64].map(|half| {
+        // The last two map to the same cache entry.
+        let keys = [1, 2, 2 + CACHE_ENTRIES as u64].map(|half| {
             let id = (7_u128 << 64) | u128::from(half);
             KeyId(uuid::Uuid::from_u128(id))
         });

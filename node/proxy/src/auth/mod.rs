@@ -1,8 +1,8 @@
-//! Credentials, and the callers behind them. `call/authenticate.rs` chooses the kind that a call has.
+//! Validates credentials, and identifies their callers. `call/authenticate.rs` chooses the method for each call.
 //!
-//! [`identity`] is the authenticated caller, and validates the keys of the catalog. [`oidc`] validates the JWTs of identity
-//! providers, [`nvcf`] the keys of NVIDIA Cloud Functions, and [`session_token`] the tokens that keys mint. [`sign_in`] turns a link
-//! into a browser's cookie.
+//! [`identity`] defines the authenticated caller, and validates the keys of the catalog. [`oidc`] validates the JWTs of
+//! identity providers, [`nvcf`] the keys of NVIDIA Cloud Functions, and [`session_token`] the tokens that keys mint.
+//! [`sign_in`] turns a browser link into a cookie.
 
 pub(crate) mod identity;
 pub mod key_uses;

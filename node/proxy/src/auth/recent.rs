@@ -1,21 +1,21 @@
-//! A bounded memory of answers that were dear: it forgets what nobody has asked for lately.
+//! A size-limited cache of expensive results. It approximates LRU eviction with two generations of entries.
 
 use std::collections::BTreeMap;
 use std::mem;
 
-/// SHA-256 of what was asked.
+/// The cache key: a SHA-256 of the request.
 pub(crate) type Hash = [u8; 32];
 
-/// Remembers the values that were asked for last: at least half of its size, at most all of it.
+/// A cache of the most recently used values. It retains at least half of its size, and at most all of it.
 pub(crate) struct Recent<V> {
     young: BTreeMap<Hash, V>,
-    /// What was young before; it goes when the young ones are too many.
+    /// The previous generation, which is dropped when `young` is full.
     old: BTreeMap<Hash, V>,
     half: usize,
 }
 
 impl<V> Recent<V> {
-    /// A memory of at most `size` values.
+    /// A cache of at most `size` values.
     pub(crate) fn new(size: usize) -> Self {
         Self {
             young: BTreeMap::new(),
@@ -24,7 +24,7 @@ impl<V> Recent<V> {
         }
     }
 
-    /// What is known, if anything is.
+    /// Returns a cached value, and marks it as recently used.
     pub(crate) fn get(&mut self, key: &Hash) -> Option<&V> {
         if let Some(value) = self.old.remove(key) {
             self.put(*key, value);
@@ -32,7 +32,7 @@ impl<V> Recent<V> {
         self.young.get(key)
     }
 
-    /// Remembers a value, in place of any that was known.
+    /// Inserts or replaces a value.
     pub(crate) fn put(&mut self, key: Hash, value: V) {
         if self.young.len() >= self.half && !self.young.contains_key(&key) {
             self.old = mem::take(&mut self.young);
@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_bounded_and_keeps_what_is_asked_for() {
+    fn size_is_limited_and_recently_used_entries_stay() {
         let mut recent = Recent::new(8);
         for number in 0..100_u8 {
             recent.put([number; 32], number);

@@ -20,7 +20,7 @@ pub const LIFETIME_DEFAULT: u64 = 3600;
 /// The maximum length of a subject, in bytes.
 pub const SUBJECT_MAX: usize = 256;
 
-/// The query parameter of a link.
+/// The query parameter of a browser link.
 pub(crate) const LINK_PARAMETER: &str = "pontoon-token";
 
 /// The maximum length of a token: the longest subject and name take about 850 characters.
@@ -154,7 +154,7 @@ fn hmac_key(secret: TokenSecret) -> hmac::Key {
     hmac::Key::new(hmac::HMAC_SHA256, &secret.0)
 }
 
-/// The address under which browsers reach functions.
+/// The base URL of browser links.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LinkBase {
     /// The value of `clients.function_domain`.

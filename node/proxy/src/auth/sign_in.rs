@@ -1,4 +1,5 @@
-//! Browser sign-in (C-LNK): the node moves the token of a link from the URL into a cookie, which authenticates later requests.
+//! Browser sign-in (C-LNK): the node moves the token of a browser link from the URL into a cookie, which authenticates later
+//! requests.
 
 use super::session_token::LINK_PARAMETER;
 use bytes::Bytes;

@@ -1,7 +1,8 @@
-//! The authority of the system that Pontoon stands in for: whose credential it is, and what it may call.
+//! The client of the *authority*: the API of NVIDIA Cloud Functions, which reports the account of a credential and the
+//! versions that it may call.
 //!
-//! Its answers count for a moment, so that a client's next calls cost no question. What it refuses is refused; where it
-//! can't be reached, that is said, and never a refusal.
+//! Responses are cached briefly, so that a client's next calls need no request. An unreachable authority is reported as
+//! `Unchecked`, never as a rejection.
 
 mod own_token;
 
@@ -33,95 +34,96 @@ use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-/// How often a question is put. Each attempt but the last has half of the time that is left, so that a connection which has
-/// died without a word costs no answer.
+/// The maximum number of attempts per request. Each but the last gets half of the remaining time, so that a dead connection
+/// doesn't fail the request.
 const ATTEMPTS: u32 = 3;
 
 /// The pause before another attempt.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Number of questions at once. Others wait for their turn, within their time.
-const QUESTIONS_MAX: usize = 256;
+/// The maximum number of concurrent requests. Further ones wait, within their timeout.
+const REQUESTS_MAX: usize = 256;
 
-/// Number of answers that are remembered, 300 bytes each.
-const REMEMBERED: usize = 10_000;
+/// The maximum number of cached responses, at 300 bytes each.
+const CACHED_MAX: usize = 10_000;
 
-/// How long a refusal counts at most, so that a key that was just made is soon good.
-const REFUSED_FOR: Duration = Duration::from_secs(5);
+/// The maximum time for which a rejection is cached, so that a new key soon works.
+const REJECTION_TTL: Duration = Duration::from_secs(5);
 
-/// How long it counts that there was no answer.
-const UNCHECKED_FOR: Duration = Duration::from_secs(1);
+/// The maximum time for which a failure to get a response is cached.
+const UNCHECKED_TTL: Duration = Duration::from_secs(1);
 
-/// The longest answer, in bytes: a function with 1,000 versions has 50 KB.
-const ANSWER_MAX: usize = 1 << 20;
+/// The maximum size of a response, in bytes. A function with 1,000 versions needs 50 KB.
+const RESPONSE_MAX: usize = 1 << 20;
 
 /// How often this node's own token is checked while no call reads it.
 const CHECK_EVERY: Duration = Duration::from_secs(2);
 
-/// How the authority is asked.
+/// The settings of the authority's client.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// Where.
+    /// The authority's address.
     pub endpoint: Outside,
-    /// A file with this node's own credential. It is read for each question.
+    /// A file with this node's own credential. It is read for each request.
     pub credential_file: PathBuf,
-    /// For an answer, all attempts together.
+    /// The timeout of a request, including all its attempts.
     pub timeout: Duration,
-    /// How long an answer counts.
+    /// How long a response is cached.
     pub cache: Duration,
 }
 
-/// Asks the authority; cheap to clone.
+/// The authority's client. Cheap to clone.
 #[derive(Clone)]
 pub struct Authority(Arc<Inner>);
 
 struct Inner {
     settings: Settings,
     channel: tokio::sync::Mutex<Option<Channel>>,
-    questions: Semaphore,
-    answers: Mutex<Recent<Asked>>,
+    permits: Semaphore,
+    answers: Mutex<Recent<CacheEntry>>,
     problems: RepeatFilter,
     /// The state of this node's own token when it was last read.
     expiry: Mutex<Option<Expiry>>,
 }
 
-/// What the authority says of a credential.
+/// The authority's response for a valid credential.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Approval {
     /// The account that it belongs to.
     pub(crate) account: String,
-    /// Who holds it.
+    /// The subject that holds it.
     pub(crate) subject: Arc<str>,
-    /// What it may call of the function that was asked about.
+    /// The versions of the requested function that it may call.
     pub(crate) versions: Arc<[VersionId]>,
 }
 
 type Answer = Result<Arc<Approval>, Fault>;
 
-/// A question, for everybody who waits for its answer.
-struct Asked {
+/// A cached request, in flight or complete. All its callers share the response.
+struct CacheEntry {
     at: Instant,
     answer: Shared<BoxFuture<'static, Answer>>,
 }
 
 impl Authority {
-    /// Nothing is asked yet.
+    /// Creates a client. It connects on the first request.
     pub fn new(settings: Settings) -> Self {
         Self(Arc::new(Inner {
             settings,
             channel: tokio::sync::Mutex::default(),
-            questions: Semaphore::new(QUESTIONS_MAX),
-            answers: Mutex::new(Recent::new(REMEMBERED)),
+            permits: Semaphore::new(REQUESTS_MAX),
+            answers: Mutex::new(Recent::new(CACHED_MAX)),
             problems: RepeatFilter::default(),
             expiry: Mutex::default(),
         }))
     }
 
-    /// Whose credential this is, and which versions of a function it may call: one, or any.
+    /// Validates a credential for one version of a function, or for any. Returns its account and the versions that it may
+    /// call.
     ///
     /// # Errors
     ///
-    /// What the authority refuses, and `Unchecked` when it says nothing in time.
+    /// The authority's rejection, or `Unchecked` if it does not respond in time.
     pub(crate) async fn ask(
         &self,
         credential: &str,
@@ -133,7 +135,7 @@ impl Authority {
             let (inner, now) = (&self.0, clock::now());
             let mut answers = inner.answers.lock();
             let known = answers.get(&hash);
-            match known.filter(|asked| asked.counts(now, inner.settings.cache)) {
+            match known.filter(|asked| asked.is_fresh(now, inner.settings.cache)) {
                 Some(asked) => asked.answer.clone(),
                 None => {
                     let request = ProxyAuthRequest {
@@ -142,13 +144,13 @@ impl Authority {
                         function_version_id: version.map(|version| version.to_string()),
                     };
                     let asking = Arc::clone(inner);
-                    // Whoever asked may leave, and others wait for the same.
+                    // A separate task, because the first caller may be cancelled while others wait for the response.
                     let asking = tasks::spawn(Kind::Worker, "authority", async move {
                         asking.answer(request).await
                     });
                     let answer = asking.map(|answer| answer.unwrap_or(Err(Fault::Unchecked)));
                     let answer = answer.boxed().shared();
-                    let asked = Asked {
+                    let asked = CacheEntry {
                         at: now,
                         answer: answer.clone(),
                     };
@@ -175,7 +177,7 @@ impl Authority {
         }
     }
 
-    /// Says in the log that no tenant trusts an account whose holder has called.
+    /// Logs that no tenant trusts a caller's account. Repetitions are suppressed.
     pub(crate) fn note_stranger(&self, account: &str) {
         if self.0.problems.is_new(account, "stranger") {
             tracing::warn!(
@@ -186,20 +188,20 @@ impl Authority {
     }
 }
 
-impl Asked {
-    /// Whether this is still the answer, or will be.
-    fn counts(&self, now: Instant, cache: Duration) -> bool {
-        let counts_for = match self.answer.peek() {
+impl CacheEntry {
+    /// Whether the request is in flight, or its response has not expired.
+    fn is_fresh(&self, now: Instant, cache: Duration) -> bool {
+        let ttl = match self.answer.peek() {
             None => return true,
             Some(Ok(_)) => cache,
-            Some(Err(Fault::Unchecked)) => UNCHECKED_FOR.min(cache),
-            Some(Err(_)) => REFUSED_FOR.min(cache),
+            Some(Err(Fault::Unchecked)) => UNCHECKED_TTL.min(cache),
+            Some(Err(_)) => REJECTION_TTL.min(cache),
         };
-        now.saturating_duration_since(self.at) < counts_for
+        now.saturating_duration_since(self.at) < ttl
     }
 }
 
-/// What stands for a question in memory; credentials are kept nowhere.
+/// The cache key of a request. It is a hash, so that the cache stores no credentials.
 fn hash(credential: &str, function: FunctionId, version: Option<VersionId>) -> Hash {
     let mut hash = Context::new(&SHA256);
     hash.update(&function.to_bytes());
@@ -214,8 +216,8 @@ impl Inner {
     async fn answer(&self, request: ProxyAuthRequest) -> Answer {
         let deadline = clock::now() + self.settings.timeout;
         let asked = timeout_at(deadline, async {
-            // It is never closed.
-            let _turn = self.questions.acquire().await;
+            // The semaphore is never closed.
+            let _turn = self.permits.acquire().await;
             self.asked(request, deadline).await
         });
         let endpoint = self.settings.endpoint.uri();
@@ -235,7 +237,7 @@ impl Inner {
         Err(Fault::Unchecked)
     }
 
-    /// Asks until there is an answer; else why there is none.
+    /// Sends the request, with retries. The error is the reason why the last attempt failed.
     async fn asked(&self, request: ProxyAuthRequest, deadline: Instant) -> Result<Answer, String> {
         let mut attempts = ATTEMPTS;
         loop {
@@ -252,13 +254,13 @@ impl Inner {
                 Ok(Ok(approved)) => return Ok(approval(approved)),
                 Ok(Err(Failure::Status(status))) => match refusal(&status) {
                     Some(fault) => return Ok(Err(fault)),
-                    // Its text may repeat the credential.
+                    // The status message may contain the credential.
                     None => format!("gRPC status {}", code_name(status.code())),
                 },
                 Ok(Err(Failure::Local(why))) => why,
                 Err(_) => "request timed out".to_owned(),
             };
-            // The next attempt has a connection of its own.
+            // The next attempt uses a new connection.
             *self.channel.lock().await = None;
             if attempts == 0 {
                 return Err(why);
@@ -278,7 +280,7 @@ impl Inner {
         let channel = self.channel().await.map_err(Failure::Local)?;
         let mut client = ProxyClient::new(channel)
             .authorization(credential)
-            .max_decoding_message_size(ANSWER_MAX);
+            .max_decoding_message_size(RESPONSE_MAX);
         let answer = client.auth_stateful_work(request).await;
         let has_expired = || matches!(token.expiry(clock::unix_seconds()), Some(Expiry::Past(_)));
         match answer {
@@ -291,7 +293,7 @@ impl Inner {
         }
     }
 
-    /// This node's own token, as the file has it now. Logs when it is about to expire, and when it has.
+    /// Reads this node's own token from its file. Logs when the token is about to expire, and when it has.
     async fn own_token(&self) -> Result<OwnToken, String> {
         let path = self.settings.credential_file.clone();
         let read = tasks::blocking(move || OwnToken::read(&path)).await;
@@ -313,7 +315,7 @@ impl Inner {
         Ok(token)
     }
 
-    /// The connection, which is made when it is needed.
+    /// The connection, established on demand.
     async fn channel(&self) -> Result<Channel, String> {
         let mut channel = self.channel.lock().await;
         if let Some(channel) = &*channel {
@@ -348,7 +350,7 @@ fn approval(approved: ProxyAuthResponse) -> Answer {
     }))
 }
 
-/// What the authority refuses for good; none where it may say something else in a moment.
+/// Maps a definite rejection to its error; `None` for a status that may be transient.
 fn refusal(status: &Status) -> Option<Fault> {
     match status.code() {
         Code::Unauthenticated => Some(Fault::InvalidCredential),
@@ -396,7 +398,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn callers_who_come_together_and_soon_after_cost_one_question() {
+    async fn concurrent_and_repeated_calls_share_one_request() {
         let world = World::new();
         let authority = world.authority(Duration::from_secs(600));
         let ask = |version| authority.ask("nvapi-alice", FUNCTION, version);
@@ -412,7 +414,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_the_authority_refuses_is_refused_and_its_silence_is_no_refusal() {
+    async fn rejections_are_mapped_and_outages_are_unchecked() {
         let world = World::new();
         let authority = world.authority(Duration::ZERO);
         let ask = |credential| authority.ask(credential, FUNCTION, Some(VERSION));

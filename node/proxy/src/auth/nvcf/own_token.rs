@@ -1,22 +1,22 @@
-//! This node's own token at the authority: its file, and its lifetime.
+//! Reads the token with which this node authenticates to the authority, and determines when it expires.
 
 use jsonwebtoken::dangerous;
 use pontoon_net::text;
 use serde::Deserialize;
 use std::path::Path;
 
-/// The lifetime of a token that doesn't say when it was issued, in seconds: the default of NVIDIA Cloud Functions.
+/// The assumed lifetime of a token without an issue time, in seconds: the default of NVIDIA Cloud Functions.
 const USUAL_LIFETIME: u64 = 12 * 3_600;
 
-/// The token, as its file has it.
+/// The token, as read from its file.
 pub(super) struct OwnToken(pub(super) String);
 
 /// The state of a token that needs attention. Times are seconds since 1970.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Expiry {
-    /// It is in the last tenth of its lifetime, and expires then.
+    /// The token is in the last tenth of its lifetime, and expires at this time.
     Soon(u64),
-    /// It expired then.
+    /// The token expired at this time.
     Past(u64),
 }
 
@@ -55,7 +55,8 @@ impl OwnToken {
         (!token.is_empty()).then_some(Self(token))
     }
 
-    /// `None` while it has time left, or if it is no JWT with `exp`. The signature is the authority's to check.
+    /// `None` if the token is not close to expiry, or is not a JWT with `exp`. The signature is not checked; the authority
+    /// does that.
     pub(super) fn expiry(&self, unix_now: u64) -> Option<Expiry> {
         let Times { exp, iat, nbf } = dangerous::insecure_decode_claims(&self.0).ok()?;
         let expires = exp as u64;

@@ -1,7 +1,7 @@
-//! The keys of an identity provider, and what they say of a token.
+//! Parses an identity provider's JWK Set, and verifies tokens with its keys.
 //!
-//! Signature and claims are the library's to check. RFC 8725 has the attacks: only public keys count here, so a token can't
-//! choose a weaker algorithm than that of its key.
+//! The `jsonwebtoken` library checks signatures and claims. Only public keys are accepted, so a token can't choose a weaker
+//! algorithm than that of its key (see the attacks in RFC 8725).
 
 use bytes::Bytes;
 use jsonwebtoken::errors::ErrorKind;
@@ -10,7 +10,7 @@ use jsonwebtoken::{Algorithm, AlgorithmFamily, DecodingKey, Header, Validation};
 use serde::Deserialize;
 use serde_json::Value;
 
-/// How far the clocks of a provider and a node may be apart, in seconds. Machines with NTP differ by less than one.
+/// The tolerated clock skew between a provider and a node, in seconds. Machines with NTP differ by less than one.
 pub(super) const LEEWAY: u64 = 30;
 
 /// Maximum number of keys in a set. Providers have two to ten.
@@ -19,10 +19,10 @@ const KEYS_MAX: usize = 100;
 /// The members of a JWK that verification needs (RFC 7517 4, RFC 7518 6, RFC 8037 2).
 const PUBLIC_MEMBERS: [&str; 9] = ["kty", "kid", "use", "alg", "n", "e", "crv", "x", "y"];
 
-/// Why a token doesn't count.
+/// The reason why a token was not accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Refusal {
-    /// It is surely bad; why, in a word or two for the log.
+    /// It is definitely invalid. The text is a short reason for the log.
     Bad(&'static str),
     /// It was signed with a key that is not in this set.
     UnknownKey,
@@ -31,7 +31,7 @@ pub(super) enum Refusal {
 /// A provider's keys, as it has published them.
 #[derive(Debug)]
 pub(super) struct KeySet {
-    /// The document, to tell whether another one has anything new.
+    /// The original document, to detect whether a later fetch has changed anything.
     document: Bytes,
     keys: Vec<Key>,
 }
@@ -48,7 +48,7 @@ struct Expiry {
     exp: f64,
 }
 
-/// A JWK Set whose keys are not parsed yet, so that a malformed key spoils no other (RFC 7517 5).
+/// A JWK Set whose keys are not parsed yet, so that a malformed key doesn't invalidate the others (RFC 7517 5).
 #[derive(Deserialize)]
 struct Document {
     keys: Vec<Value>,
@@ -56,7 +56,7 @@ struct Document {
 
 impl Document {
     fn read(document: &[u8]) -> Result<Self, String> {
-        // The library's own text may repeat the document.
+        // The library's error message may quote the document.
         serde_json::from_slice(document).map_err(|error| {
             format!(
                 "is not a JWK Set, which is JSON of the form {{\"keys\": [...]}} (line {})",
@@ -102,7 +102,8 @@ impl KeySet {
         }
     }
 
-    /// Rejects an empty set, for an operator who configures it. One that a provider serves withdraws all earlier keys.
+    /// Rejects an empty set that an operator configures. An empty set from a provider is valid, and withdraws all earlier
+    /// keys.
     pub(super) fn require_key(&self) -> Result<(), String> {
         match self.keys.is_empty() {
             true => Err("has no signing key".to_owned()),
@@ -110,14 +111,14 @@ impl KeySet {
         }
     }
 
-    /// Whether both are one and the same document.
+    /// Whether both sets were read from identical documents.
     pub(super) fn is_same(&self, other: &Self) -> bool {
         self.document == other.document
     }
 
     /// Checks a token's type, signature, time and issuer. Returns when it expires, in seconds since 1970.
     pub(super) fn verify(&self, token: &str, issuer: &str) -> Result<u64, Refusal> {
-        // What `none` and algorithms without a name here come to.
+        // This also rejects `none` and unknown algorithms.
         let header = jsonwebtoken::decode_header(token).map_err(|_| Refusal::Bad("malformed"))?;
         let algorithm = header.alg;
         if algorithm.family() == AlgorithmFamily::Hmac {
@@ -136,21 +137,21 @@ impl KeySet {
         let mut validation = Validation::new(algorithm);
         validation.leeway = LEEWAY;
         validation.validate_nbf = true;
-        // The catalog knows which audiences count.
+        // Audiences are checked against the catalog's trusts.
         validation.validate_aud = false;
         validation.set_issuer(&[issuer]);
         validation.set_required_spec_claims(&["exp", "iss"]);
         match jsonwebtoken::decode::<Expiry>(token, &key.key, &validation) {
             Ok(token) => Ok(token.claims.exp as u64),
             Err(error) => Err(match (error.kind(), &key.id) {
-                // A key without a name may have been replaced by another one.
+                // A key without an id may have been replaced by another one.
                 (ErrorKind::InvalidSignature, None) => Refusal::UnknownKey,
                 (kind, _) => Refusal::Bad(reason(kind)),
             }),
         }
     }
 
-    /// The key that a token's header names, or the only one that it can mean (OpenID Connect Core 10.1).
+    /// The key that a token's header names, or the only one that matches its algorithm (OpenID Connect Core 10.1).
     fn find(&self, header: &Header) -> Result<&Key, Refusal> {
         let named = |key: &&Key| header.kid.is_none() || key.id == header.kid;
         let mut named = self.keys.iter().filter(named).peekable();
@@ -191,7 +192,7 @@ impl Key {
     }
 }
 
-/// Why a token was refused, without anything that it says.
+/// The reason for a rejection. It never quotes the token.
 fn reason(kind: &ErrorKind) -> &'static str {
     match kind {
         ErrorKind::InvalidSignature => "wrong signature",

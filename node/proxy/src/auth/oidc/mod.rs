@@ -1,6 +1,6 @@
-//! Tokens of identity providers: JWTs (RFC 7519) by OpenID Connect.
+//! Verifies the tokens of OpenID Connect identity providers, which are JWTs (RFC 7519).
 //!
-//! [`claims`] reads a token, [`keys`] verifies it, [`provider`] fetches and keeps the keys, and [`signature`] is the
+//! [`claims`] reads a token, [`keys`] verifies it, [`provider`] fetches and caches the keys, and [`signature`] is the
 //! cryptography. The catalog's trusts are checked at each call, in `call::authenticate`.
 
 mod claims;
@@ -24,14 +24,14 @@ use provider::Provider;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Number of verified tokens that are remembered, at about 100 bytes each.
-const REMEMBERED: usize = 10_000;
+/// The maximum number of verified tokens that are cached, at about 100 bytes each.
+const CACHED_MAX: usize = 10_000;
 
 /// Checks that this node can get an issuer's keys.
 ///
 /// # Errors
 ///
-/// Why not, for operators.
+/// A message for operators that explains the failure.
 pub async fn reach(issuer: &str, keys: &SigningKeys, clear_text: bool) -> Result<(), String> {
     let keys = Provider::new(issuer, keys, clear_text).fetched().await?;
     keys.require_key()
@@ -99,7 +99,7 @@ impl Tokens {
         Self {
             clear_text,
             providers: Mutex::default(),
-            verified: Mutex::new(Recent::new(REMEMBERED)),
+            verified: Mutex::new(Recent::new(CACHED_MAX)),
         }
     }
 

@@ -1,7 +1,7 @@
-//! An identity provider: how its keys are found, kept and renewed.
+//! Discovers, caches and refreshes the signing keys of an identity provider.
 //!
-//! Keys are fetched when a call needs one that is not known, and renewed beside the calls. While the provider is down, those
-//! that are known count.
+//! Keys are fetched when a call needs an unknown one, and refreshed in the background. While the provider is down, the cached
+//! keys stay valid.
 
 use super::keys::KeySet;
 use arc_swap::ArcSwapOption;
@@ -19,12 +19,13 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long the keys may take to come, both documents together. A call that needs them waits for so long.
-const WITHIN: Duration = Duration::from_secs(4);
+/// The timeout of a fetch, including both the discovery document and the JWK Set. A call that needs the keys may wait this
+/// long.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// The pause from the beginning of one fetch to that of the next. Whoever makes up names of keys waits for so long, and costs
-/// the provider no more than this.
-const PAUSE: Duration = Duration::from_secs(5);
+/// The minimum interval between the starts of two fetches. It limits the load on the provider from tokens with invented key
+/// ids, whose calls wait for the next fetch.
+const FETCH_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The age at which keys are renewed in the background.
 const RENEWED_AFTER: Duration = Duration::from_secs(5 * 60);
@@ -53,18 +54,18 @@ pub(super) struct Provider {
 
 #[derive(Default)]
 struct Fetches {
-    /// The one that runs, or that ran last.
+    /// The current or most recent fetch, with its start time.
     last: Option<(Instant, Fetch)>,
-    /// When the last one began that gave keys.
+    /// The start time of the last successful fetch.
     good: Option<Instant>,
-    /// When the last one began that failed.
+    /// The start time of the last failed fetch.
     failed: Option<Instant>,
 }
 
-/// A fetch, for everybody who waits for it: whether it gave keys.
+/// A fetch that all waiting callers share. Yields whether it succeeded.
 pub(super) type Fetch = Shared<BoxFuture<'static, bool>>;
 
-/// What a provider says of itself (OpenID Connect Discovery 3).
+/// The provider's discovery document (OpenID Connect Discovery 3).
 #[derive(Deserialize)]
 struct Discovered {
     issuer: String,
@@ -110,27 +111,27 @@ impl Provider {
         self.keys.load_full()
     }
 
-    /// Fetches the keys. One fetch serves everybody who asks for it until the next one may begin.
+    /// Fetches the keys. Callers share the last fetch until the minimum interval has passed.
     pub(super) fn fetch(self: &Arc<Self>) -> Fetch {
         let now = clock::now();
         let mut fetches = self.fetches();
         if let Some((began, fetch)) = &fetches.last
-            && now.saturating_duration_since(*began) < PAUSE
+            && now.saturating_duration_since(*began) < FETCH_INTERVAL
         {
             return fetch.clone();
         }
         let provider = Arc::clone(self);
-        // Whoever asked for it may leave.
+        // A separate task, because the first caller may be cancelled.
         let fetch = tasks::spawn(Kind::Worker, "identity provider", async move {
             let fetched = provider.fetched().await;
-            provider.learn(fetched, now)
+            provider.record_fetch(fetched, now)
         });
         let fetch = fetch.map(|good| good.unwrap_or(false)).boxed().shared();
         fetches.last = Some((now, fetch.clone()));
         fetch
     }
 
-    /// Fetches the keys as they are after this moment, since a key that nobody knows may have been made just before it.
+    /// Waits for a fetch that starts no earlier than `moment`, because an unknown key may have been created just before that.
     pub(super) async fn fetch_since(self: &Arc<Self>, moment: Instant) -> bool {
         if matches!(self.source, SigningKeys::Jwks(_)) {
             return true;
@@ -142,7 +143,7 @@ impl Provider {
             if !fetch.await {
                 return false;
             }
-            tokio::time::sleep_until(began + PAUSE).await;
+            tokio::time::sleep_until(began + FETCH_INTERVAL).await;
         }
         self.fetch().await
     }
@@ -151,9 +152,9 @@ impl Provider {
         self.fetches.lock()
     }
 
-    /// The keys as they are now, or why there are none.
+    /// Fetches the current keys, bypassing the cache.
     pub(super) async fn fetched(&self) -> Result<KeySet, String> {
-        let fetched = tokio::time::timeout(WITHIN, self.documents()).await;
+        let fetched = tokio::time::timeout(FETCH_TIMEOUT, self.documents()).await;
         fetched.unwrap_or_else(|_| Err("request timed out".to_owned()))
     }
 
@@ -185,13 +186,13 @@ impl Provider {
         let named = |why: String| format!("{url}: {why}");
         let outside = Outside::parse(url, self.clear_text).map_err(named)?;
         outside
-            .get(ACCEPT, DOCUMENT_MAX, WITHIN)
+            .get(ACCEPT, DOCUMENT_MAX, FETCH_TIMEOUT)
             .await
             .map_err(named)
     }
 
-    /// Takes what a fetch gave that began then; whether it was good.
-    fn learn(&self, fetched: Result<KeySet, String>, began: Instant) -> bool {
+    /// Records the result of a fetch that started at `began`. Returns whether it succeeded.
+    fn record_fetch(&self, fetched: Result<KeySet, String>, began: Instant) -> bool {
         let issuer = &self.issuer;
         match fetched {
             Ok(keys) => {
@@ -200,7 +201,7 @@ impl Provider {
                 if self.problems.clear(issuer) {
                     tracing::info!(issuer, "fetching the identity provider's keys works again");
                 }
-                // What was verified with the same keys stays verified.
+                // An unchanged set is not replaced, so that the cached verifications stay valid.
                 let known = self.keys.load();
                 if !known.as_ref().is_some_and(|known| known.is_same(&keys)) {
                     self.keys.store(Some(Arc::new(keys)));

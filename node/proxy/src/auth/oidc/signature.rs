@@ -1,4 +1,4 @@
-//! What the JWT library needs of a provider of cryptography, by ring: signatures are checked, and none is made.
+//! A crypto provider for the `jsonwebtoken` library, based on `ring`. It only verifies signatures, and never signs.
 
 use jsonwebtoken::crypto::{CryptoProvider, JwtVerifier, KeyUtils};
 use jsonwebtoken::errors::{Error, ErrorKind};
@@ -11,7 +11,7 @@ use ring::signature::{
     UnparsedPublicKey, VerificationAlgorithm,
 };
 
-/// Public keys only. A shared secret would be a key with which the provider's other customers sign, too.
+/// Supports public keys only. With a shared secret, the identity provider's other customers could sign tokens too.
 static PROVIDER: CryptoProvider = CryptoProvider {
     signer_factory: |_, _| Err(ErrorKind::UnsupportedAlgorithm.into()),
     verifier_factory: |algorithm, key| {
@@ -26,9 +26,9 @@ static PROVIDER: CryptoProvider = CryptoProvider {
     key_utils: KeyUtils::new_unimplemented(),
 };
 
-/// Makes this the provider of the process.
+/// Installs this as the process-wide crypto provider.
 pub(super) fn install() {
-    // Whoever comes second finds the same one.
+    // This fails only if the same provider is installed already.
     let _first = PROVIDER.install_default();
 }
 

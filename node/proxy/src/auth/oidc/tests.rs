@@ -1,4 +1,4 @@
-//! Tokens of a provider on loopback, with real keys.
+//! Tests of token verification against an identity provider on loopback, with real keys.
 
 use super::{Claims, Rejected, Signer, Tokens, public_keys};
 use pontoon_net::clock;
@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Everything that a test needs, with one key of each kind.
+/// A provider with one key of each kind, and a verifier.
 struct World {
     issuer: Issuer,
     keys: [Arc<SigningKey>; 3],
@@ -69,7 +69,7 @@ async fn tokens_of_each_algorithm_are_verified_with_one_fetch() {
 }
 
 #[tokio::test]
-async fn c_err_2_a_token_that_is_wrong_in_any_way_is_refused() {
+async fn c_err_2_invalid_tokens_are_rejected() {
     let world = World::new();
     let [rsa, ec, _] = &world.keys;
     let good = world.issuer.claims("alice", "calls");
@@ -94,7 +94,7 @@ async fn c_err_2_a_token_that_is_wrong_in_any_way_is_refused() {
     for name in ["exp", "iss", "aud", "sub"] {
         wrong.push(ec.sign(&changed(name, Value::Null)));
     }
-    // What is signed is not what is said.
+    // The header's algorithm doesn't match the key or the signature.
     for header in [
         json!({"alg": "none"}),
         json!({"alg": "none", "kid": "ec"}),
@@ -114,7 +114,7 @@ async fn c_err_2_a_token_that_is_wrong_in_any_way_is_refused() {
         content.to_owned(),
     ]);
     for token in wrong {
-        // Each of these keys is known, or can't be: nobody waits for the next fetch.
+        // None of these tokens needs a new key, so none waits for the next fetch.
         let refused = world.subject(&token).await;
         assert_eq!(refused, Err(Fault::InvalidCredential), "{token}");
     }
@@ -132,7 +132,7 @@ async fn c_err_2_a_token_that_is_wrong_in_any_way_is_refused() {
 }
 
 #[tokio::test]
-async fn a_hash_of_the_public_key_is_no_signature() {
+async fn hmac_with_the_public_key_is_rejected() {
     use base64::Engine as _;
     use base64::engine::general_purpose::URL_SAFE_NO_PAD;
     let world = World::new();
@@ -152,7 +152,7 @@ async fn a_hash_of_the_public_key_is_no_signature() {
 }
 
 #[tokio::test]
-async fn keys_are_fetched_again_for_a_new_one_and_what_was_taken_back_counts_no_more() {
+async fn unknown_key_triggers_a_fetch_that_drops_withdrawn_keys() {
     let world = World::new();
     let [_, old, _] = &world.keys;
     let claims = world.issuer.claims("alice", "calls");
@@ -160,7 +160,7 @@ async fn keys_are_fetched_again_for_a_new_one_and_what_was_taken_back_counts_no_
     assert_eq!(world.subject(&first).await.as_deref(), Ok("alice"));
     let new = SigningKey::new("new", Algorithm::EdDsa);
     world.issuer.publish(vec![new.clone()]);
-    // Callers that come together cause one fetch.
+    // Concurrent callers share one fetch.
     let second = new.sign(&claims);
     let (one, other) = tokio::join!(world.subject(&second), world.subject(&second));
     assert_eq!(
