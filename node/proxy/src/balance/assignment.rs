@@ -1,4 +1,4 @@
-//! One stateless call, from its admission to its worker's slot.
+//! Assigns a worker to one stateless call: admits the call against its limits, waits for a slot, and opens a stream.
 
 use super::Balancer;
 use super::pool::Counts;
@@ -33,7 +33,7 @@ pub trait Balance: Send + Sync + 'static {
     fn workers(&self, version: VersionId) -> Vec<WorkerId>;
 }
 
-/// An admitted stateless call. It counts against its limits, once however many workers it tries, until this is dropped.
+/// An admitted stateless call. Until it is dropped, it counts once against its limits, however many workers it tries.
 pub struct Assignment {
     balancer: Balancer,
     version: Arc<Version>,
@@ -42,7 +42,7 @@ pub struct Assignment {
     slot: Option<Slot>,
     unslotted: Option<Box<Unslotted>>,
     _admission: Admission,
-    /// From the first slot on.
+    /// Counts the call as in flight, once it has had a slot.
     counted: Option<CountedCall>,
 }
 
@@ -120,7 +120,8 @@ impl Assignment {
     ///
     /// # Errors
     ///
-    /// `NoWorkerInTime` at the deadline, `TooManyWait` if that is sure to come first, and `RateExceeded` if a queue is full.
+    /// `NoWorkerInTime` at the deadline, `TooManyWait` if the wait would certainly exceed the deadline, and `RateExceeded` if
+    /// a queue is full.
     pub(crate) async fn stream(
         &mut self,
         request: &CallRequest,

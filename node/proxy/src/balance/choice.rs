@@ -1,9 +1,9 @@
 //! Chooses the worker of a call (C-ANY-5, C-EJE). It reads no clock.
 //!
-//! A call takes the less busy of two of the nearest workers for which this node has credits. It may go farther once it has waited
-//! for as long as the way there takes. Some workers are avoided while there are others: those that only support HTTP/1.1 by gRPC
-//! calls, and ejected ones by all calls. A stalled worker is avoided while another one in its region has a free slot.
-//! All this applies among the workers that are [`Eligible`] for the call.
+//! A call takes the less busy of two of the nearest workers for which this node has credits. It may use a more distant worker
+//! once it has waited for as long as the additional round trip takes. While there are other workers, gRPC calls avoid those
+//! that only support HTTP/1.1, and all calls avoid ejected ones. A stalled worker is avoided while another one in its region
+//! has a free slot. All this applies among the workers that are [`Eligible`] for the call.
 
 use super::queue::Need;
 use super::worker::Worker;
@@ -18,7 +18,8 @@ use std::rc::Rc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long a call with affinity waits for a credit of its worker, if that has a free slot: this long, and some round trips.
+/// How long a call with affinity waits for a credit of its preferred worker, if that has a free slot: this long, plus
+/// `PATIENCE_TRIPS` round trips.
 const PATIENCE: Duration = Duration::from_secs(1);
 const PATIENCE_TRIPS: u32 = 8;
 
@@ -34,7 +35,7 @@ pub(super) struct Choice<'a> {
     except: Option<WorkerId>,
     skips_http1: bool,
     skips_ejected: bool,
-    /// The distance of the nearest one.
+    /// The distance of the nearest usable worker.
     nearest: Duration,
 }
 
@@ -60,7 +61,7 @@ impl<'a> Choice<'a> {
             skips_ejected: true,
             nearest: Duration::ZERO,
         };
-        // A retry's first result is better than one of an ejected worker.
+        // A retry never uses an ejected worker: returning the first attempt's result is better.
         choice.skips_ejected = except.is_some() || choice.usable().next().is_some();
         choice.nearest = choice
             .usable()
@@ -164,7 +165,7 @@ impl<'a> Choice<'a> {
         Some(id)
     }
 
-    /// The next time at which a waiting call may use another worker, unless something else happens.
+    /// The next time at which a waiting call may use another worker, if nothing else changes.
     pub(super) fn next_change(&self, need: &Need, since: Instant) -> Option<Instant> {
         let times = self.usable().flat_map(|(_, worker)| {
             let farther = since + (worker.known.away - self.nearest);
@@ -209,14 +210,13 @@ fn patience(worker: &Worker) -> Duration {
     PATIENCE + worker.round_trip() * PATIENCE_TRIPS
 }
 
-/// How much the calls with one affinity prefer a worker. The highest wins, and without that one the others keep their order
-/// (rendezvous hashing).
+/// A worker's score for an affinity (rendezvous hashing). The highest wins, and removing a worker doesn't reorder the others.
 pub(super) fn rank(affinity: u64, worker: WorkerId) -> u64 {
     let (high, low) = worker.0.as_u64_pair();
     mix(mix(affinity ^ high) ^ low)
 }
 
-/// The finalizer of SplitMix64: each bit of a number changes half of the result's.
+/// The finalizer of SplitMix64: each input bit changes about half of the output bits.
 pub(super) fn mix(number: u64) -> u64 {
     let mixed = (number ^ (number >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);

@@ -1,8 +1,8 @@
 //! The node's end of a credit stream: it reports demand to a worker's sidecar, and receives credits (K-CRD-1).
 //!
 //! Credits are leased. The node sends its clock once a second, and each grant states until when, by that clock, calls may
-//! begin. If the lease ends, the stream counts as dead and is replaced; calls in flight continue. A sidecar of 0.2.0 states no
-//! lease, and its silence means nothing. The other end is `calls.rs` of the sidecar.
+//! begin. If the lease expires, the stream counts as dead and is replaced; calls in flight continue. A sidecar of 0.2.0
+//! grants no lease, so its stream never times out. The other end is `calls.rs` of the sidecar.
 
 use super::pool;
 use super::version::Version;
@@ -23,11 +23,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// The minimum pause after a credit stream that could not be opened, or broke.
+/// The minimum delay before reconnecting a credit stream that could not be opened, or broke.
 const REST: Duration = Duration::from_millis(250);
 
-/// The maximum delay of reports that are not urgent: the number of calls in flight.
-const TELL_WITHIN: Duration = Duration::from_millis(20);
+/// The maximum delay of reports that are not urgent, such as the number of calls in flight.
+const REPORT_DELAY_MAX: Duration = Duration::from_millis(20);
 
 /// The timeout of a request to another node to return credits. The sidecar makes the same request.
 const RECALL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -128,8 +128,8 @@ impl Lease<'_> {
         let worker = link.to.worker;
         let mut read = BytesMut::new();
         let mut renew = wakes::ticks(timeouts::RENEW_INTERVAL);
-        // The active, waiting and carried calls and the slots that the sidecar assumes.
-        let mut told: Option<(u32, u32, u32, u32)> = None;
+        // The last report, as the sidecar knows it: active, waiting and carried calls, and slots.
+        let mut reported: Option<(u32, u32, u32, u32)> = None;
         // The time of the next report.
         let mut due: Option<Instant> = None;
         if let Terms::Until(_) = self.terms {
@@ -143,13 +143,13 @@ impl Lease<'_> {
                 grant = messages::next(&mut stream, &mut read, GRANT_MAX) => match grant? {
                     Some(grant) => {
                         self.apply(&grant);
-                        told = told.map(|(active, waiting, carried, slots)| (active, waiting.saturating_sub(grant.credits), carried, slots));
+                        reported = reported.map(|(active, waiting, carried, slots)| (active, waiting.saturating_sub(grant.credits), carried, slots));
                     }
                     None => return Ok(()),
                 },
                 () = link.changed.notified() => {
                     if !link.has_orders() && !version.lock().is_urgent(worker) {
-                        due = due.or(Some(clock::now() + TELL_WITHIN));
+                        due = due.or(Some(clock::now() + REPORT_DELAY_MAX));
                         continue;
                     }
                     due = None;
@@ -179,7 +179,7 @@ impl Lease<'_> {
             let calls = Some((demand.active, demand.waiting, demand.carried, demand.slots));
             if renews
                 || !abandoned.is_empty()
-                || calls != told
+                || calls != reported
                 || demand.returned > 0
                 || !tunnels.is_empty()
             {
@@ -194,7 +194,7 @@ impl Lease<'_> {
                     },
                 )
                 .await?;
-                told = calls;
+                reported = calls;
             }
             if let Some(node) = idle_at {
                 self.recall(node, waiting);

@@ -1,4 +1,4 @@
-//! The reason why a call or a new session got no slot before its deadline (C-QUE-3).
+//! Explains why a call or a new session got no slot before its deadline (C-QUE-3).
 
 use super::Balancer;
 use crate::admission::{self, CallRequest};

@@ -1,9 +1,9 @@
-//! Stateless calls: each goes to a worker with a free slot, in any region.
+//! Balances stateless calls: each goes to a worker with a free slot, in any region.
 //!
-//! A worker's sidecar counts the calls of all nodes, and grants each node credits, the right to one call each
-//! ([`credit_stream`]). A [`version`] has a [`pool`] of the [`workers`] that the directories list. Its [`choice`] picks one for
-//! which this node has a credit, and its [`queue`] holds the calls that wait. A call's [`Assignment`] takes it through these steps.
-//! Nothing of a call is replicated or outlives it.
+//! A worker's sidecar counts the calls of all nodes, and grants each node credits, each of which permits one call
+//! ([`credit_stream`]). A [`version`] has a [`pool`] of the [`workers`] that the directories list. Its [`choice`] picks one
+//! for which this node has a credit, and its [`queue`] holds the waiting calls. A call's [`Assignment`] takes it through
+//! these steps. No state of a call is replicated or outlives it.
 
 mod assignment;
 mod choice;
@@ -35,10 +35,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use version::{Linked, Version};
 
-/// How often the workers of a version in use are read from the directories...
+/// How often the workers of a version in use are read from the directories.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(250);
 
-/// ...and those of an idle one.
+/// How often the workers of an idle version are read.
 const IDLE_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How long after its last call a version is idle.
@@ -47,7 +47,7 @@ const IDLE_AFTER: Duration = Duration::from_secs(300);
 /// How often the log reports that calls of a version wait.
 const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The stateless calls of this node.
+/// The load balancer for this node's stateless calls.
 #[derive(Clone)]
 pub struct Balancer(Arc<Inner>);
 
@@ -57,7 +57,7 @@ struct Inner {
     peers: Peers,
     /// This node's region, by name.
     region: String,
-    /// Limits the lines about waiting calls.
+    /// Rate-limits the log lines about waiting calls.
     wait_log: RepeatFilter<VersionId>,
     /// The versions that are in use, or have a worker that is attached here.
     versions: Mutex<BTreeMap<VersionId, Arc<Version>>>,
@@ -111,7 +111,7 @@ impl Balancer {
         })
     }
 
-    /// Has each worker linked as soon as it attaches, so that its first call needs no dial.
+    /// Links each worker as soon as it attaches, so that its first call needs no dial.
     async fn link_attached(self) {
         let sidecars = &self.0.upstream.port.sidecars;
         loop {

@@ -1,7 +1,7 @@
-//! The workers and the waiting calls of one version at one node. It reads no clock.
+//! Matches the waiting calls of one version with its workers, at one node. It reads no clock.
 //!
-//! Each worker's sidecar grants credits, each the right to one call; see `credits.rs` of the sidecar. The pool gives them to calls
-//! in the order of the [`Queue`], by the rules of [`Choice`] and [`Shares`], and tells the sidecars its demand.
+//! Each worker's sidecar grants credits, each of which permits one call; see `credits.rs` of the sidecar. The pool gives them
+//! to calls in the order of the [`Queue`], by the rules of [`Choice`] and [`Shares`], and reports its demand to the sidecars.
 
 use super::choice::{self, Choice, Workers, rank};
 use super::queue::{Need, Place, Queue, User};
@@ -20,8 +20,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// For how many round trips a call from afar keeps a slot idle: its credit, the request, the response and the credit's return take
-/// half of one each. It counts as having waited that much less. Otherwise, once calls wait everywhere, most credits are in transit.
+/// The number of round trips for which a remote call leaves a slot idle: its credit, the request, the response and the
+/// credit's return take half of one each. This time is deducted from the call's reported wait. Otherwise, once calls wait at
+/// all nodes, most credits would be in transit.
 const IDLE_TRIPS: u32 = 2;
 
 /// The workers and the waiting calls of one version. `T` notifies a call of its worker.
@@ -38,12 +39,12 @@ pub(super) struct Pool<T> {
     is_selective: bool,
 }
 
-/// How fast waiting calls are served.
+/// An estimate of the rate at which waiting calls are served.
 #[derive(Debug, Default)]
 struct Pace {
-    /// When the last one was, while more have waited since.
+    /// The time at which the last call was served, if the queue has not been empty since.
     last: Option<Instant>,
-    /// The smoothed time from one to the next, and how many there were.
+    /// The moving average of the interval between served calls. `count` is the number of samples.
     interval: Duration,
     count: u32,
 }
@@ -61,29 +62,29 @@ impl Pace {
         self.last = more_wait.then_some(now);
     }
 
-    /// How long so many calls take, once that can be said.
+    /// The estimated time to serve this many calls; `None` until there are enough samples.
     fn of(&self, calls: usize) -> Option<Duration> {
         let calls = u32::try_from(calls).unwrap_or(u32::MAX);
-        (self.count >= SURE).then(|| self.interval.saturating_mul(calls))
+        (self.count >= SAMPLES_MIN).then(|| self.interval.saturating_mul(calls))
     }
 }
 
-/// After how many calls it can be said how long others will wait.
-const SURE: u32 = 32;
+/// The number of samples that an estimate of the wait needs.
+const SAMPLES_MIN: u32 = 32;
 
 /// The calls of a version, as far as one node knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Counts {
-    /// Those that wait at this node.
+    /// The calls that wait at this node.
     pub(super) waiting: usize,
-    /// Those in flight, of all nodes.
+    /// The calls in flight, from all nodes.
     pub(super) active: u32,
     pub(super) slots: u32,
 }
 
-/// The choices of first attempts.
+/// The worker choices that first attempts share.
 struct Choices<'a> {
-    /// Among all workers: of other calls, and of gRPC calls.
+    /// Among all workers: one for non-gRPC calls, and one for gRPC calls.
     usual: [Choice<'a>; 2],
     /// Among fewer workers, computed on demand. Such calls are never gRPC.
     selective: RefCell<BTreeMap<&'a Eligible, Choice<'a>>>,
@@ -116,12 +117,12 @@ impl<T> Pool<T> {
         self.acquire(id, need.user, now)
     }
 
-    /// Queues a call that can wait for `left`. The `T` of another call is dropped if that loses its place.
+    /// Queues a call that can wait for `left`. If that evicts another call, its `T` is dropped.
     ///
     /// # Errors
     ///
-    /// `RateExceeded` if the queue is full, `TooManyWait` if its turn would surely be too late, and `NoWorkerInTime` for a retry
-    /// that no worker may serve.
+    /// `RateExceeded` if the queue is full, `TooManyWait` if the call would certainly time out, and `NoWorkerInTime` for a
+    /// retry that no worker may serve.
     pub(super) fn wait(
         &mut self,
         need: Need,
@@ -138,7 +139,8 @@ impl<T> Pool<T> {
             .map(|(_, worker)| worker.known.slots.saturating_sub(worker.calls()) as usize);
         let (free, ahead) = (free.sum(), self.queue.ahead_of(need.user));
         drop(choice);
-        // Under a per-user limit, the pace may be that of another user, and with models that of other workers. Durations vary, so half of the estimate may be enough.
+        // Under a per-user limit, the rate may be that of another user, and with models that of other workers. Durations
+        // vary, so a call is rejected only if half of the estimate exceeds its time.
         let expected = self
             .pace
             .of(ahead.saturating_sub(free))
@@ -158,7 +160,7 @@ impl<T> Pool<T> {
         Ok(self.queue.push(need, now, waiter))
     }
 
-    /// A call leaves the queue. Returns whether it was still there.
+    /// Removes a call from the queue. Returns whether it was still there.
     pub(super) fn leave(&mut self, place: Place) -> bool {
         let has_left = self.queue.remove(place).is_some();
         self.pace.last.take_if(|_| self.queue.len() == 0);
@@ -182,7 +184,7 @@ impl<T> Pool<T> {
             .usual
             .each_ref()
             .map(|choice| choice.with_credit().map(|(.., delay)| delay).min());
-        // Such a call may use a worker without delay that others may not use at all.
+        // A call that is limited to some workers may immediately use one that other calls may not use at all.
         let least = if self.is_selective {
             let mut workers = self.workers.values();
             workers
@@ -220,7 +222,7 @@ impl<T> Pool<T> {
         Some(credit)
     }
 
-    /// A call has ended, or never began. Returns whether its sidecar needs a report immediately.
+    /// Releases the credit of a call that has ended, or never began. Returns whether its sidecar needs a report immediately.
     pub(super) fn give_back(&mut self, credit: Credit, now: Instant) -> bool {
         credit.user.inspect(|user| self.shares.give_back(*user));
         let has_waiting = self.has_waiting();
@@ -228,7 +230,7 @@ impl<T> Pool<T> {
         worker.is_some_and(|worker| worker.give_back(credit, has_waiting, now))
     }
 
-    /// The next time at which a call that has waited since then may use another worker.
+    /// The next time at which a call that has waited since `since` may use another worker.
     pub(super) fn next_change(&self, need: &Need, since: Instant, now: Instant) -> Option<Instant> {
         self.choice(need, now).next_change(need, since)
     }
@@ -374,7 +376,7 @@ impl<T> Pool<T> {
             .filter(|worker| worker.is_current(credit))
     }
 
-    /// Applies a grant; [`Pool::serve`] is due. `epoch` is the time from which the lease's clock counts.
+    /// Applies a grant. Call [`Pool::serve`] afterwards. `epoch` is the origin of the lease's clock.
     pub(super) fn apply(&mut self, id: WorkerId, grant: &Grant, epoch: Instant, now: Instant) {
         if let Some(worker) = self.worker(id) {
             worker.apply(grant, valid_until(grant, epoch), now);
@@ -447,7 +449,8 @@ impl<T> Pool<T> {
         })
     }
 
-    /// The workers whose sidecars assume a wrong number of waiting calls. Unless it `is_exact`, it skips those that probably don't.
+    /// The workers whose sidecars have an outdated number of waiting calls. Unless `is_exact`, it skips those that are
+    /// probably current.
     pub(super) fn outdated(&self, is_exact: bool, now: Instant) -> Vec<WorkerId> {
         let choices = self.choices(now);
         let is_outdated = |id: WorkerId, worker: &Worker| {

@@ -1,4 +1,5 @@
-//! The calls that wait for a free worker: tenants take turns, and so do the users within each tenant (C-QUE-1).
+//! A fair queue of the calls that wait for a free worker: round-robin among tenants, and among the users of each tenant
+//! (C-QUE-1).
 //!
 //! It reads no clock.
 
@@ -19,7 +20,7 @@ pub(super) struct Need {
     pub(super) kind: CallKind,
     /// Calls with the same value prefer the same worker.
     pub(super) affinity: Option<u64>,
-    /// It is the retry of a call that has failed at this worker.
+    /// For a retry, the worker at which the call has failed.
     pub(super) except: Option<WorkerId>,
     pub(super) eligible: Eligible,
 }
@@ -47,7 +48,7 @@ struct Tenant {
     /// Its users, in the order of their turns.
     owners: VecDeque<Owner>,
     calls: usize,
-    /// Its last turn, or the arrival of its first call.
+    /// The time of its last turn, or of the arrival of its first call.
     since: Instant,
 }
 
@@ -74,8 +75,8 @@ impl<T> Default for Queue<T> {
 }
 
 impl<T> Queue<T> {
-    /// Whether one more call may wait. The limits are those of sessions, and `spare` more. In a full queue, the last call of the
-    /// user who has the most is dropped, if that user has at least two more.
+    /// Whether one more call may wait. The limits are those of sessions, plus `spare`. A full queue evicts the newest call of
+    /// the user with the most calls, if that user has at least two more than this one.
     pub(super) fn make_room(&mut self, user: User, spare: usize) -> bool {
         let is_tenant_full = self.calls_of(user.0) >= QUEUE_TENANT_MAX as usize + spare;
         if !is_tenant_full && self.len < QUEUE_MAX as usize + spare {
@@ -135,7 +136,7 @@ impl<T> Queue<T> {
         })
     }
 
-    /// Removes a call that is served. Its user and its tenant go behind the others.
+    /// Removes a call that is served, and moves its user and its tenant to the back.
     pub(super) fn serve(&mut self, place: Place, now: Instant) -> Option<T> {
         let ((id, owner), waiter) = (place.user, self.remove(place)?);
         if let Some(tenant) = self.tenants.get_mut(&id) {

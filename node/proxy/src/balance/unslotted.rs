@@ -41,7 +41,7 @@ impl Version {
         }
     }
 
-    /// One of the nearest workers that take calls and have a credit stream, over which tunnels are ordered.
+    /// One of the nearest workers that take calls and have a credit stream, over which tunnels are requested.
     fn any_worker(&self, need: &Need) -> Option<Arc<StatelessWorker>> {
         let links = self.links();
         let is_connected = |id| {

@@ -20,10 +20,10 @@ use tokio::sync::{Notify, Semaphore, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout_at};
 
-/// How long a worker gets no call after no tunnel to it came up.
+/// How long a worker gets no calls after a tunnel to it could not be opened.
 const UNREACHED_FOR: Duration = Duration::from_secs(2);
 
-/// How long it gets none after a tunnel broke under a call: when a process dies, its connections close one by one.
+/// How long a worker gets no calls after a tunnel broke during a call. When a process dies, its connections close one by one.
 const BROKEN_FOR: Duration = Duration::from_millis(50);
 
 /// The maximum number of calls without a slot that wait for one version at a node.
@@ -36,13 +36,13 @@ pub(super) struct Version {
     pool: Mutex<Pool<oneshot::Sender<Slot>>>,
     /// Locked before `pool`, if both are.
     links: Mutex<BTreeMap<WorkerId, Linked>>,
-    /// The last call; `None` while the version is idle.
+    /// The time of the last call; `None` while the version is idle.
     pub(super) used: Mutex<Option<Instant>>,
     /// Its workers that are attached to this node. They stay linked while the version is idle.
     pub(super) attached: Mutex<BTreeSet<WorkerId>>,
-    /// Notifies its task that one of these two has changed.
+    /// Notifies the version's task that `used` or `attached` has changed.
     pub(super) woken: Notify,
-    /// It has `--retry`.
+    /// The version has `--retry`.
     pub(super) retries: AtomicBool,
     pub(super) unslotted_waiting: Semaphore,
 }
@@ -95,11 +95,12 @@ impl Version {
         self.slot(credit)
     }
 
-    /// A slot for a call once it is its turn. Unless that is now, it keeps the result of `waits` until then.
+    /// Waits in the queue for a slot. If none is free immediately, it calls `waits`, and holds the result while it waits.
     ///
     /// # Errors
     ///
-    /// `NoWorkerInTime` at the deadline, `RateExceeded` if it loses its place in a full queue, and those of [`Pool::wait`].
+    /// `NoWorkerInTime` at the deadline, `RateExceeded` if the call is evicted from a full queue, and those of
+    /// [`Pool::wait`].
     pub(super) async fn wait<G>(
         self: &Arc<Self>,
         need: Need,
@@ -132,7 +133,7 @@ impl Version {
         Err(Fault::RateExceeded)
     }
 
-    /// Gives idle credits to waiting calls, and has the changes of the demand reported. `is_exact` is for [`Pool::outdated`].
+    /// Gives idle credits to waiting calls, and triggers reports of changed demand. `is_exact` is for [`Pool::outdated`].
     pub(super) fn serve(self: &Arc<Self>, is_exact: bool) {
         if !self.lock().has_waiting() {
             return;
@@ -185,14 +186,14 @@ impl Version {
         u32::try_from(self.usage.elsewhere(self.counted(user))).unwrap_or(u32::MAX)
     }
 
-    /// Owners are hashes, and the ids are random, so no user can choose the key of another.
+    /// The usage key of a user. Owners are hashes and the ids are random, so no user can choose the key of another.
     fn counted(&self, (tenant, owner): User) -> Counted {
         let key = self.id.0.as_u128() ^ tenant.0.as_u128() ^ u128::from_be_bytes(owner.0);
         Counted::User(key.to_be_bytes())
     }
 }
 
-/// A call that waits. Dropping it leaves the queue.
+/// A guard that removes a waiting call from the queue when it is dropped.
 struct Waiting<'a> {
     version: &'a Version,
     place: Place,
@@ -296,7 +297,7 @@ impl Drop for Slot {
             pool.has_waiting(),
         );
         drop(pool);
-        // First, because the report returns the credits that are still idle.
+        // Before the report, which returns the credits that are still idle.
         if has_waiting {
             self.version.serve(false);
         }
@@ -304,7 +305,8 @@ impl Drop for Slot {
     }
 }
 
-/// A number for a choice between workers. Nobody gains by guessing it, so it asks the operating system once.
+/// A pseudo-random number for choosing between workers. It need not be unpredictable, so the operating system provides only
+/// the seed.
 pub(super) fn number() -> u64 {
     static LAST: Local<AtomicU64> =
         Local::new(|| AtomicU64::new(u64::from_le_bytes(random::bytes())));

@@ -1,4 +1,4 @@
-//! One worker, as one node sees it: its credits, its calls and its standing. It reads no clock.
+//! The state of one worker at one node: its credits, its calls and its health. It reads no clock.
 
 use super::queue::User;
 use crate::health::Standing;
@@ -7,11 +7,11 @@ use pontoon_proto::worker::Grant;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// While other nodes wait, this one keeps a credit for its own waiting calls for this many round trips, because each handover
-/// leaves the slot idle for one...
+/// The number of round trips for which this node keeps a credit for its own waiting calls while other nodes wait. Each
+/// handover leaves the slot idle for one round trip.
 const KEPT_TRIPS: u32 = 15;
 
-/// ...but not for longer than this.
+/// The maximum time for which such a credit is kept.
 const KEPT_MAX: Duration = Duration::from_millis(1500);
 
 /// How long a worker counts as having a free slot while its first credit stream is dialed.
@@ -24,21 +24,21 @@ pub(super) struct Known {
     pub(super) slots: u32,
     /// It takes new calls.
     pub(super) open: bool,
-    /// The round trip from this node to the worker's nodes...
+    /// The round-trip time from this node to the nodes that the worker is attached to.
     pub(super) away: Duration,
-    /// ...and from there to its sidecar.
+    /// The round-trip time from those nodes to its sidecar.
     pub(super) round_trip: Duration,
     pub(super) standing: Standing,
 }
 
-/// The right to one call at a worker.
+/// The permission for one call at a worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Credit {
     pub(super) worker: WorkerId,
     stream: u64,
     /// The end of the lease when the credit was taken.
     valid_until: Option<Instant>,
-    /// Since when this node has had it.
+    /// The time at which this node received it.
     since: Instant,
     /// The user against whose limit it counts.
     pub(super) user: Option<User>,
@@ -58,7 +58,7 @@ pub(super) struct Worker {
     pub(super) is_http1: bool,
     /// When this node began to dial a credit stream for it.
     pub(super) linked: Option<Instant>,
-    /// Numbers its credit streams: the credits of an earlier one are void.
+    /// The number of the current credit stream. The credits of earlier ones are invalid.
     number: u64,
     /// Calls of this node that began under earlier credit streams. Their credits return to the sidecar when they end.
     pub(super) carried: u32,
@@ -71,11 +71,11 @@ pub(super) struct Stream {
     has_grant: bool,
     /// Credits without a call.
     pub(super) idle: u32,
-    /// Since when this node has had the next one of them.
+    /// The time at which this node received the next idle credit.
     idle_since: Option<Instant>,
     /// Calls of this node in flight.
     pub(super) active: u32,
-    /// Those of other nodes, by the last grant.
+    /// Calls of other nodes in flight, according to the last grant.
     elsewhere: u32,
     /// The end of the lease; `None` for a sidecar that grants credits without one.
     valid_until: Option<Instant>,
@@ -87,7 +87,7 @@ pub(super) struct Stream {
     pub(super) reported_waiting: u32,
     /// Another node that has idle credits.
     pub(super) idle_at: Option<NodeId>,
-    /// It gets no call until then.
+    /// The worker gets no calls until this time.
     pub(super) shunned: Option<Instant>,
 }
 
@@ -131,7 +131,7 @@ impl Worker {
         self.stream.idle > 0 && self.is_connected(now)
     }
 
-    /// Whether a slot is free, wherever its credit is.
+    /// Whether a slot is free, regardless of which node has its credit.
     pub(super) fn has_free_slot(&self, now: Instant) -> bool {
         if self.is_connected(now) {
             self.stream.idle > 0 || self.calls() < self.known.slots
@@ -149,7 +149,7 @@ impl Worker {
         (self.stream.active + self.carried).saturating_add(self.stream.elsewhere)
     }
 
-    /// Whether it has fewer calls than another one, for its size.
+    /// Whether it has fewer calls per slot than another worker.
     pub(super) fn is_less_busy(&self, other: &Self) -> bool {
         let load = |one: &Self, other: &Self| u64::from(one.calls()) * u64::from(other.known.slots);
         load(self, other) < load(other, self)
@@ -179,7 +179,7 @@ impl Worker {
     pub(super) fn take(&mut self, worker: WorkerId, now: Instant) -> Credit {
         self.stream.idle -= 1;
         self.stream.active += 1;
-        // A trial has one call.
+        // A worker on trial gets only one call.
         if self.known.standing == Standing::Trial {
             self.known.standing = Standing::LastChoice;
         }
@@ -192,7 +192,7 @@ impl Worker {
         }
     }
 
-    /// The call of a credit has ended. Returns whether the sidecar needs a report immediately.
+    /// Releases the credit of a call that has ended. Returns whether the sidecar needs a report immediately.
     pub(super) fn give_back(&mut self, credit: Credit, has_waiting: bool, now: Instant) -> bool {
         if !self.is_current(credit) {
             self.carried = self.carried.saturating_sub(1);

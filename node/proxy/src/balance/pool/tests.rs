@@ -71,7 +71,7 @@ impl Test {
     }
 
     fn take(&mut self, need: Need) -> Option<Credit> {
-        // This number compares the first two workers.
+        // This random number makes the pool compare the first two workers.
         self.pool.take(&need, 1 << 32, self.now)
     }
 
@@ -116,7 +116,7 @@ fn a_call_takes_the_less_busy_of_two() {
 }
 
 #[test]
-fn a_call_goes_farther_once_it_has_waited_for_as_long_as_the_way() {
+fn call_uses_a_remote_worker_after_waiting_one_round_trip() {
     let mut t = Test::new(&[0, 80]);
     t.apply(1, grant(1, 0));
     assert_eq!(t.take(plain()), None);
@@ -137,7 +137,7 @@ fn a_call_goes_farther_once_it_has_waited_for_as_long_as_the_way() {
 }
 
 #[test]
-fn c_que_1_a_tenant_has_waited_since_its_last_turn_and_less_from_afar() {
+fn c_que_1_reported_wait_counts_from_last_turn_minus_distance() {
     let mut t = Test::new(&[0, 80]);
     t.wait(plain(), "first");
     t.wait(plain(), "second");
@@ -150,11 +150,11 @@ fn c_que_1_a_tenant_has_waited_since_its_last_turn_and_less_from_afar() {
 }
 
 #[test]
-fn c_err_7_a_call_that_would_surely_come_too_late_is_rejected_immediately() {
+fn c_err_7_call_that_would_time_out_is_rejected_immediately() {
     let mut t = Test::new(&[0]);
     (0..100).for_each(|_| t.wait(plain(), "call"));
-    // One each 100 ms.
-    for _ in 0..=SURE {
+    // One call is served every 100 ms.
+    for _ in 0..=SAMPLES_MIN {
         t.apply(0, grant(1, 0));
         assert!(t.serve().is_some());
         t.now += 100 * MS;
@@ -171,7 +171,7 @@ fn c_err_7_a_call_that_would_surely_come_too_late_is_rejected_immediately() {
 }
 
 #[test]
-fn credits_go_back_while_others_wait_and_stay_otherwise() {
+fn credits_are_returned_only_while_other_nodes_wait() {
     let mut t = Test::new(&[0]);
     t.apply(0, grant(3, 0));
     let [one, two] = [(); 2].map(|()| t.take(plain()).unwrap());
@@ -300,7 +300,7 @@ fn with_affinity(affinity: u64) -> Need {
 }
 
 #[test]
-fn c_any_5_calls_of_one_kind_meet_one_worker_and_a_lost_one_moves_only_its_own() {
+fn c_any_5_affinity_is_balanced_and_stable_when_a_worker_leaves() {
     let meets = |workers: u8, affinity: u64| {
         let mut t = Test::new(&vec![0; workers.into()]);
         (0..workers).for_each(|number| t.apply(number, grant(1, 0)));
