@@ -1,4 +1,5 @@
-//! Who may do what: admin keys in the catalog, and the one token in the node's configuration.
+//! Authenticates and authorizes admin requests, by an admin key in the catalog or the bootstrap token in the node's
+//! configuration.
 
 use super::{Context, GROUP_WAIT};
 use pontoon_net::{clock, tls};
@@ -8,12 +9,12 @@ use std::any::type_name;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Status};
 
-/// A caller with the role that its request takes.
+/// An authenticated caller that has the role which its request needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Caller {
     /// Its name in the audit trail.
     pub(super) actor: String,
-    /// What else the audit trail says of it.
+    /// Its role, subject and address, for the audit trail.
     origin: Origin,
 }
 
@@ -35,7 +36,7 @@ impl Caller {
         }
     }
 
-    /// Where a command comes from that is proposed now, for this caller's request about `target`.
+    /// The origin of a command that is proposed now, for this caller's request about `target`.
     pub(super) fn origin(&self, target: &str) -> Origin {
         Origin {
             unix_ms: clock::unix_ms(),
@@ -46,7 +47,7 @@ impl Caller {
 }
 
 impl Context {
-    /// Lets a request through when its token has at least this role. Those that may change something are logged.
+    /// Accepts a request if its token has at least the role `least`. Logs requests that need more than a viewer's role.
     pub(super) async fn admit<T>(
         &self,
         request: &Request<T>,
@@ -67,15 +68,15 @@ impl Context {
     }
 
     async fn identify<T>(&self, request: &Request<T>, least: Role) -> Result<Caller, Status> {
-        self.judge(bearer(request.metadata())?, least).await
+        self.authorize_token(bearer(request.metadata())?, least).await
     }
 
-    /// Lets somebody look who has the token of a viewer.
+    /// Accepts a token that has at least a viewer's role.
     pub(crate) async fn admit_viewer(&self, token: &str) -> Result<(), Status> {
-        self.judge(token, Role::Viewer).await.map(drop)
+        self.authorize_token(token, Role::Viewer).await.map(drop)
     }
 
-    async fn judge(&self, token: &str, least: Role) -> Result<Caller, Status> {
+    async fn authorize_token(&self, token: &str, least: Role) -> Result<Caller, Status> {
         let hash = key::hash(token);
         if self.bootstrap == Some(hash) {
             return Ok(Caller::new("bootstrap".into(), Role::Admin, ""));
@@ -110,7 +111,7 @@ impl Context {
             self.key_uses.note(key.id);
             return Ok(caller);
         }
-        // It may have been created a moment ago: only the leader knows for certain.
+        // The key may have just been created, so repeat the lookup after a linearizable read.
         let catalog = self.cluster.catalog().read(GROUP_WAIT).await.map_err(|_| {
             Status::unavailable(
                 "this node doesn't recognize the token, and can't reach a leader of the catalog \
@@ -126,7 +127,7 @@ impl Context {
     }
 }
 
-/// The name of the method that takes this request, or a stream of such parts.
+/// The RPC method's name, derived from the type of its request or of its streamed parts.
 fn method<T>() -> &'static str {
     let name = type_name::<T>().trim_end_matches('>');
     let name = name.rsplit("::").next().unwrap_or_default();
@@ -136,7 +137,7 @@ fn method<T>() -> &'static str {
         .unwrap_or(name)
 }
 
-/// The token of `authorization: Bearer <token>`, the scheme in any case.
+/// The token of `authorization: Bearer <token>`. The scheme is case-insensitive.
 pub(super) fn bearer(metadata: &MetadataMap) -> Result<&str, Status> {
     let value = metadata.get("authorization").ok_or_else(|| {
         Status::unauthenticated("no admin token: send it as `authorization: Bearer <token>`")
@@ -152,7 +153,7 @@ pub(super) fn bearer(metadata: &MetadataMap) -> Result<&str, Status> {
         })
 }
 
-/// Checks a known key against the role that a request takes.
+/// Checks that a known key is valid, and has at least the role `least`.
 fn authorize(key: &Key, least: Role, now: u64) -> Result<Caller, Status> {
     if key.revoked {
         return Err(Status::unauthenticated(
@@ -210,9 +211,9 @@ mod tests {
         let roles = [Role::Viewer, Role::Operator, Role::Admin];
         for has in roles {
             for least in roles {
-                let judged = authorize(&key(KeyKind::Admin(has)), least, 0);
-                assert_eq!(judged.is_ok(), has >= least, "{has:?} for {least:?}");
-                if let Err(status) = judged {
+                let result = authorize(&key(KeyKind::Admin(has)), least, 0);
+                assert_eq!(result.is_ok(), has >= least, "{has:?} for {least:?}");
+                if let Err(status) = result {
                     assert_eq!(status.code(), Code::PermissionDenied);
                     assert!(status.message().contains(least.name()), "{status}");
                 }
@@ -221,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn revoked_and_expired_keys_open_nothing() {
+    fn revoked_and_expired_keys_are_rejected() {
         let mut revoked = key(KeyKind::Admin(Role::Admin));
         revoked.revoked = true;
         let mut expired = key(KeyKind::Admin(Role::Admin));
@@ -234,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn the_scheme_may_be_in_any_case_and_a_malformed_one_says_what_is_right() {
+    fn bearer_scheme_is_case_insensitive_and_errors_show_the_syntax() {
         let mut metadata = MetadataMap::new();
         assert!(bearer(&metadata).unwrap_err().message().contains("Bearer"));
         for good in ["Bearer t", "bearer t", "BEARER  t"] {

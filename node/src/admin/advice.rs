@@ -1,13 +1,13 @@
-//! What operators are told to do while the catalog has no leader.
+//! The advice in error messages while the catalog has no leader: retry, or recover the catalog.
 
 use super::{Context, view};
 use std::time::Duration;
 
-/// How long the catalog may be without a quorum before its voters may be lost, and not just being started again.
+/// After this long without a quorum, the catalog's voters may be lost rather than restarting.
 const LOST_AFTER: Duration = Duration::from_secs(60);
 
 impl Context {
-    /// The end of a sentence that says that there is no leader.
+    /// The advice that ends a "no leader" error message.
     pub(super) fn advice(&self) -> String {
         let group = self.cluster.catalog();
         let (catalog, own) = (self.catalog(), self.peers.at().node);
@@ -19,7 +19,7 @@ impl Context {
     }
 }
 
-/// `silence` is since the last word of a quorum, `silent` are those of the voters that don't answer.
+/// `silence` is the time since the last contact with a quorum. `silent` names the unresponsive voters.
 fn advice(silence: Duration, voters: usize, silent: &[String]) -> String {
     if silence < LOST_AFTER || 2 * silent.len() < voters {
         return "retry, or see `pontoon group show catalog`".to_owned();
@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_recovery_is_named_once_most_voters_have_been_silent_for_a_minute() {
+    fn recovery_is_advised_after_a_minute_without_a_quorum() {
         let silent = ["b-1", "c-1"].map(str::to_owned);
         let names_it = |silence, silent| {
             let advice = advice(Duration::from_secs(silence), 3, silent);

@@ -1,4 +1,4 @@
-//! The audit trail, as operators ask for it.
+//! Lists the audit trail, filtered by time, actor and target.
 
 use super::Context;
 use pontoon_net::clock;
@@ -15,14 +15,14 @@ impl Context {
         };
         let ids = named(&catalog, &request.about);
         let all = catalog.audit_with_origins();
-        let meant = all
+        let matching = all
             .map(|(audit, origin)| view(audit, origin))
-            .filter(|entry| is_meant(entry, request, &ids, since));
+            .filter(|entry| matches_filter(entry, request, &ids, since));
         let limit = match request.limit {
             0 => usize::MAX,
             limit => limit as usize,
         };
-        let mut entries: Vec<pb::Audit> = meant.rev().take(limit).collect();
+        let mut entries: Vec<pb::Audit> = matching.rev().take(limit).collect();
         entries.reverse();
         pb::ListAuditReply { entries }
     }
@@ -44,7 +44,7 @@ fn view(audit: &Audit, origin: Option<&Origin>) -> pb::Audit {
     }
 }
 
-/// The ids of what has this name now: many entries have only those.
+/// The ids of the tenant and functions that currently have this name. Many audit entries contain only ids.
 fn named(catalog: &Catalog, name: &str) -> Vec<String> {
     let tenant = catalog.tenant_by_name(name);
     let tenant = tenant.map(|tenant| tenant.id.to_string());
@@ -55,7 +55,7 @@ fn named(catalog: &Catalog, name: &str) -> Vec<String> {
         .collect()
 }
 
-fn is_meant(entry: &pb::Audit, request: &pb::ListAuditRequest, ids: &[String], since: u64) -> bool {
+fn matches_filter(entry: &pb::Audit, request: &pb::ListAuditRequest, ids: &[String], since: u64) -> bool {
     let pb::ListAuditRequest { by, about, .. } = request;
     let key = entry.actor.strip_prefix("key ");
     let of_actor = by.is_empty() || [&entry.actor, &entry.subject].contains(&by) || key == Some(by);
@@ -96,16 +96,16 @@ mod tests {
             ("", "other", 0, false),
             ("ad", "", 0, false),
         ] {
-            let is_found = is_meant(&entry, &ask(by, about), &[], since);
+            let is_found = matches_filter(&entry, &ask(by, about), &[], since);
             assert_eq!(is_found, found, "{by:?} {about:?} {since}");
         }
-        assert!(is_meant(&old, &ask("bootstrap", ""), &[], 0));
-        assert!(!is_meant(&old, &ask("", ""), &[], 1));
+        assert!(matches_filter(&old, &ask("bootstrap", ""), &[], 0));
+        assert!(!matches_filter(&old, &ask("", ""), &[], 1));
         let limited = pb::Audit {
             what: "limit tenant 1".to_owned(),
             ..pb::Audit::default()
         };
-        assert!(is_meant(&limited, &ask("", "acme"), &["1".to_owned()], 0));
-        assert!(!is_meant(&limited, &ask("", "acme"), &[], 0));
+        assert!(matches_filter(&limited, &ask("", "acme"), &["1".to_owned()], 0));
+        assert!(!matches_filter(&limited, &ask("", "acme"), &[], 0));
     }
 }

@@ -1,4 +1,4 @@
-//! How tunnels and control streams ended lately, gathered from all nodes (contract K-CLS-1).
+//! Lists recently closed tunnels and control streams, gathered from all nodes (contract K-CLS-1).
 
 use super::read::parse_or_none;
 use super::{Context, view};
@@ -9,19 +9,19 @@ use pontoon_proto::peer::{Closed, ClosesReply, ClosesRequest};
 use std::time::Duration;
 use tonic::Status;
 
-/// Number of entries in a reply, unless the request says otherwise, and its maximum: about 300 KB of text.
+/// The default and the maximum number of entries in a reply. The maximum is about 300 KB of text.
 const LISTED: u32 = 100;
 const LISTED_MAX: u32 = 1_000;
 
-/// How long the other nodes may take to answer.
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+/// The timeout for requests to other nodes.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Context {
     pub(crate) async fn list_closes(
         &self,
         request: &pb::ListClosesRequest,
     ) -> Result<pb::ListClosesReply, Status> {
-        // A worker that is lost has no name any more, but still has records.
+        // A lost worker can't be found by name, but its id still has records.
         let worker: Option<WorkerId> =
             parse_or_none("worker_id", &request.worker_id).or_else(|not_id| {
                 self.worker_named(&request.worker_id)
@@ -52,12 +52,12 @@ impl Context {
         Ok(self.merge_closes(answers, limit))
     }
 
-    /// What each node remembers of this; `None` from one that does not answer.
+    /// Each node's records that match the request. `None` for a node that does not respond.
     pub(crate) async fn ask_nodes(
         &self,
         question: &ClosesRequest,
     ) -> Vec<(NodeId, Option<ClosesReply>)> {
-        let at = |node| self.peers.closes(node, question.clone(), ANSWER_WITHIN);
+        let at = |node| self.peers.closes(node, question.clone(), RESPONSE_TIMEOUT);
         self.with_other_nodes((self.closes)(question), at).await
     }
 

@@ -1,4 +1,4 @@
-//! What a report of a problem needs of each node, gathered by the one that was asked.
+//! Collects the diagnostic files of all nodes for a bug report, and streams them to the client.
 
 use super::{Context, view};
 use futures::{StreamExt as _, stream};
@@ -9,14 +9,14 @@ use pontoon_proxy::peer::DiagnosisFile;
 use std::time::Duration;
 use tonic::{Response, Status};
 
-/// How long a node may take for its files, 2 MB.
-const WITHIN: Duration = Duration::from_secs(10);
+/// The timeout for fetching one node's files, about 2 MB.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Bytes of a file in one message.
 const PART: usize = 64 << 10;
 
-/// Number of nodes that are asked at the same time, so that this node holds few files at once.
-const AT_ONCE: usize = 4;
+/// Number of nodes that are queried concurrently. It limits the files that this node holds in memory.
+const CONCURRENT_MAX: usize = 4;
 
 impl Context {
     pub(super) fn collect_debug_info(&self) -> Response<Replies<pb::DebugInfoPart>> {
@@ -31,12 +31,12 @@ impl Context {
                 let name = view::node_name(&context.catalog(), node);
                 let files = match node == own {
                     true => Ok((context.diagnose)()),
-                    false => context.peers.diagnose(node, WITHIN).await,
+                    false => context.peers.diagnose(node, RESPONSE_TIMEOUT).await,
                 };
                 parts(&name, files)
             }
         });
-        let answers = answers.buffer_unordered(AT_ONCE);
+        let answers = answers.buffer_unordered(CONCURRENT_MAX);
         let parts = answers.flat_map(|parts| stream::iter(parts.into_iter().map(Ok::<_, Status>)));
         Response::new(parts.boxed())
     }

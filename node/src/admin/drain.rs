@@ -1,4 +1,4 @@
-//! Draining a node by an operator's command, which any node takes.
+//! Drains and undrains nodes at an operator's request. Any node accepts the request, and forwards it to the target.
 
 use super::access::Caller;
 use super::{Context, GROUP_WAIT};
@@ -11,14 +11,14 @@ use pontoon_raft::catalog::command::{Command, Node, Reply, Standing};
 use std::time::Duration;
 use tonic::{Response, Status};
 
-/// The deadline of a drain, unless the request has one: the same as for SIGTERM.
+/// The default deadline of a drain, the same as for SIGTERM.
 const DEADLINE: Duration = Duration::from_secs(30);
 
 /// The longest deadline.
 const DEADLINE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// How long the other node may take to answer.
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+/// The timeout for the request to the target node.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Context {
     pub(super) async fn drain_node(
@@ -64,20 +64,20 @@ impl Context {
         Ok(self.node_reply(&node, Some(state)))
     }
 
-    /// Whether another node than this one takes traffic, as far as is known here. Two commands at two nodes at the
-    /// same moment can still drain the last two: each node hears of the other with the next ping.
+    /// Whether any other node is ready, as far as this node knows. Concurrent commands at two nodes can still drain the last
+    /// two, because a node learns of the other's drain only with the next ping.
     fn others_are_ready(&self, except: NodeId) -> bool {
         let catalog = self.catalog();
         let others = catalog.nodes().filter(|node| node.at.node != except);
         let mut standing = others.filter(|node| node.standing == Standing::Member);
         standing.any(|node| match self.state_of(node.at.node) {
             Some(state) => state.ready,
-            // An older build doesn't say.
+            // Older builds report no state.
             None => self.peers.rtt(node.at.node).is_some(),
         })
     }
 
-    /// The state of a node; none when it can't be reached, or doesn't say.
+    /// The state of a node. `None` if it is unreachable, or reports none.
     pub(super) fn state_of(&self, node: NodeId) -> Option<NodeState> {
         match node == self.peers.at().node {
             true => Some((self.switch.state)()),
@@ -85,7 +85,7 @@ impl Context {
         }
     }
 
-    /// Makes a node drain, or serve again.
+    /// Drains a node with this deadline, or undrains it for `None`.
     async fn set_drain(&self, node: &Node, to: Option<Duration>) -> Result<NodeState, Status> {
         let id = node.at.node;
         if id == self.peers.at().node {
@@ -93,7 +93,7 @@ impl Context {
             return Ok((self.switch.state)());
         }
         self.peers
-            .drain(id, to, ANSWER_WITHIN)
+            .drain(id, to, RESPONSE_TIMEOUT)
             .await
             .map_err(|error| {
                 let text = error.cause.clone();
@@ -107,8 +107,8 @@ impl Context {
             })
     }
 
-    /// Adds the command to the audit trail. It has been carried out already: a node can be drained while the
-    /// catalog has no quorum, and then only this node's log has the line.
+    /// Adds a command that has already been executed to the audit trail. This is best effort: a node can be drained while the
+    /// catalog has no quorum, and then only this node's log has the entry.
     pub(super) async fn record(&self, what: String, target: &str, caller: &Caller) {
         tracing::info!(actor = caller.actor, what, "an operator's command");
         let command = Command::Record {
@@ -116,7 +116,7 @@ impl Context {
             actor: caller.actor.clone(),
         };
         if self.check_command(command.clone()).is_err() {
-            // Nodes of an older build can't read such a line.
+            // Older builds can't read such an entry.
             return tracing::warn!(
                 "the command is missing from the audit log, because the cluster is still being upgraded"
             );

@@ -1,4 +1,4 @@
-//! What becomes of tenants, functions and versions after their creation: suspension, other names, their end.
+//! Admin requests that suspend, rename or delete tenants, functions and versions.
 
 use super::access::Caller;
 use super::read::parse;
@@ -86,7 +86,7 @@ impl Context {
         Ok(written.await?.with(view::function(&catalog, function)))
     }
 
-    /// Deletes a version without workers and sessions. One whose open is on its way at this moment finds no worker.
+    /// Deletes a version that has no workers and no sessions. A session that is being opened concurrently finds no worker.
     pub(super) async fn delete_version(
         &self,
         caller: Caller,

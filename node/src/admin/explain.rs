@@ -1,4 +1,4 @@
-//! What became of a session, from all nodes and its home group (contract O-WHY-1).
+//! Explains a session's state and history, from the records of all nodes and of its home directory (contract O-WHY-1).
 
 use super::read::region_name;
 use super::{Context, GROUP_WAIT, view, words};
@@ -10,16 +10,16 @@ use pontoon_raft::catalog::Catalog;
 use pontoon_raft::directory::command::Credential;
 use tonic::Status;
 
-/// The most happenings of each kind that one node tells.
-const TOLD_MAX: u32 = 50;
+/// Maximum number of events of each kind that one node reports.
+const EVENTS_MAX: u32 = 50;
 
-/// What the home group says.
+/// The result of looking up the session in its home directory.
 enum Home {
-    /// It is there.
+    /// The session exists.
     Lives(Box<pb::Session>),
-    /// There is none, or none any more.
+    /// The session never existed, or has ended.
     None,
-    /// Its region's group can't be asked.
+    /// The directory is unavailable.
     Silent,
 }
 
@@ -28,7 +28,7 @@ impl Context {
         let id = self.session_named(text).await?;
         let question = ClosesRequest {
             request_id: id.to_bytes().to_vec().into(),
-            limit: TOLD_MAX,
+            limit: EVENTS_MAX,
             ..ClosesRequest::default()
         };
         let (answers, home) = tokio::join!(self.ask_nodes(&question), self.ask_home(id));
@@ -41,15 +41,15 @@ impl Context {
                 None => known.unheard.push(name),
             }
         }
-        let mut told = known.explain(&catalog, id, home, clock::unix_ms());
-        if told.worker.is_empty()
-            && let (Some(region), Ok(worker)) = (id.region(), told.worker_id.parse())
+        let mut explanation = known.explain(&catalog, id, home, clock::unix_ms());
+        if explanation.worker.is_empty()
+            && let (Some(region), Ok(worker)) = (id.region(), explanation.worker_id.parse())
             && let Some(group) = self.cluster.region(region)
             && let Some(worker) = group.state().worker(worker)
         {
-            told.worker = worker.name.to_string();
+            explanation.worker = worker.name.to_string();
         }
-        Ok(told)
+        Ok(explanation)
     }
 
     async fn ask_home(&self, id: RequestId) -> Home {
@@ -74,7 +74,7 @@ impl Context {
     }
 }
 
-/// What all nodes know.
+/// The merged records of all nodes.
 #[derive(Default)]
 struct Known {
     visits: Vec<(String, Visit)>,
@@ -91,52 +91,52 @@ impl Known {
         }
         self.visits.extend(of(node, answer.visits));
         self.refused.extend(of(node, answer.refused));
-        // The rest closed because of something that is told already.
-        let speaks = |closed: &Closed| !matches!(&*closed.reason, "released" | "session_ended");
-        let tunnels = answer.closed.into_iter().filter(speaks).collect();
+        // Skip tunnels that closed for a reason that is already reported.
+        let is_notable = |closed: &Closed| !matches!(&*closed.reason, "released" | "session_ended");
+        let tunnels = answer.closed.into_iter().filter(is_notable).collect();
         self.tunnels.extend(of(node, tunnels));
-        // Each voter of the group remembers the same end.
+        // All voters of the directory record the same end.
         self.ended = self.ended.take().or(answer.ended.into_iter().next());
     }
 
     fn explain(self, catalog: &Catalog, id: RequestId, home: Home, now: u64) -> pb::Explanation {
         let region = id.region().and_then(|region| catalog.region(region));
-        let mut told = pb::Explanation {
+        let mut explanation = pb::Explanation {
             request_id: id.to_string(),
             region: region.map_or_else(String::new, |region| region.name.clone()),
             happenings: self.happenings(now),
             ..pb::Explanation::default()
         };
         if let Some((_, visit)) = self.visits.first() {
-            set_tenant(&mut told, catalog, TenantId::from_slice(&visit.tenant));
-            set_version(&mut told, catalog, VersionId::from_slice(&visit.version));
-            set_worker(&mut told, &visit.worker, visit.slot);
+            set_tenant(&mut explanation, catalog, TenantId::from_slice(&visit.tenant));
+            set_version(&mut explanation, catalog, VersionId::from_slice(&visit.version));
+            set_worker(&mut explanation, &visit.worker, visit.slot);
         }
         if let Some(ended) = &self.ended {
-            set_worker(&mut told, &ended.worker, ended.slot);
-            told.worker.clone_from(&ended.worker_name);
-            told.reason.clone_from(&ended.reason);
-            told.name.clone_from(&ended.name);
-            set_tenant(&mut told, catalog, TenantId::from_slice(&ended.tenant));
+            set_worker(&mut explanation, &ended.worker, ended.slot);
+            explanation.worker.clone_from(&ended.worker_name);
+            explanation.reason.clone_from(&ended.reason);
+            explanation.name.clone_from(&ended.name);
+            set_tenant(&mut explanation, catalog, TenantId::from_slice(&ended.tenant));
             let credential = Credential {
                 key: KeyId::from_slice(&ended.key),
                 subject: Some(&*ended.subject)
                     .filter(|subject| !subject.is_empty())
                     .map(Into::into),
             };
-            (told.subject, told.key_id) = (
+            (explanation.subject, explanation.key_id) = (
                 view::subject(catalog, &credential).to_owned(),
                 view::id_text(&ended.key),
             );
         }
         let (state, summary) = match (&home, &self.ended) {
             (Home::Lives(session), _) => {
-                set_tenant(&mut told, catalog, session.tenant_id.parse().ok());
-                told.name.clone_from(&session.name);
-                (told.subject, told.key_id) = (session.subject.clone(), session.key_id.clone());
-                set_version(&mut told, catalog, session.version_id.parse().ok());
+                set_tenant(&mut explanation, catalog, session.tenant_id.parse().ok());
+                explanation.name.clone_from(&session.name);
+                (explanation.subject, explanation.key_id) = (session.subject.clone(), session.key_id.clone());
+                set_version(&mut explanation, catalog, session.version_id.parse().ok());
                 if let Ok(worker) = session.worker_id.parse::<WorkerId>() {
-                    set_worker(&mut told, &worker.to_bytes(), session.slot);
+                    set_worker(&mut explanation, &worker.to_bytes(), session.slot);
                 }
                 (&*session.state, self.lives(session))
             }
@@ -153,9 +153,9 @@ impl Known {
             ),
             (Home::None, None) => self.no_session(id, region.is_some()),
         };
-        (told.state, told.summary) = (state.into(), summary);
-        told.unheard = self.unheard;
-        told
+        (explanation.state, explanation.summary) = (state.into(), summary);
+        explanation.unheard = self.unheard;
+        explanation
     }
 
     fn lives(&self, session: &pb::Session) -> String {
@@ -166,7 +166,7 @@ impl Known {
                 let visits = self.visits.iter();
                 let present = visits.filter(|(_, visit)| visit.left_ms.is_none());
                 let present = match present.count() {
-                    // Its node is of an older build, or doesn't answer.
+                    // The client's node runs an older build, or does not respond.
                     0 => "a client".to_owned(),
                     1 => "one client connection".to_owned(),
                     count => format!("{count} client connections"),
@@ -177,7 +177,7 @@ impl Known {
         }
     }
 
-    /// What it can mean that nobody was in a session of this id.
+    /// The state and summary for an id that no client is known to have entered.
     fn no_session(&self, id: RequestId, is_of_region: bool) -> (&'static str, String) {
         let (state, refused) = match self.refused.len() {
             0 => ("unknown", String::new()),
@@ -245,14 +245,14 @@ impl Known {
             add(ended.ago_ms, "", "ended", "", &ended.reason, text);
         }
         all.sort_by_key(|one| one.time_unix_ms);
-        // A client that goes on trying is told of once.
+        // Report a client's repeated attempts once.
         all.dedup_by(|next, one| {
             (&next.what, &next.node, &next.text) == (&one.what, &one.node, &one.text)
         });
         all
     }
 
-    /// How long it lasted: its directory counts no time without a leader.
+    /// The session's duration. The directory's figure may be too low, because its clock stops while it has no leader.
     fn lasted_ms(&self, ended: &Ended) -> u64 {
         let came = self.visits.iter().map(|(_, visit)| visit.came_ms).max();
         let since = came.map(|came| came.saturating_sub(ended.ago_ms));
@@ -260,27 +260,27 @@ impl Known {
     }
 }
 
-fn set_version(told: &mut pb::Explanation, catalog: &Catalog, version: Option<VersionId>) {
+fn set_version(explanation: &mut pb::Explanation, catalog: &Catalog, version: Option<VersionId>) {
     let Some(version) = version else {
         return;
     };
-    told.version_id = version.to_string();
+    explanation.version_id = version.to_string();
     let function = catalog.version(version);
     let function = function.and_then(|version| catalog.function(version.function));
     if let Some(function) = function {
-        told.function.clone_from(&function.name);
+        explanation.function.clone_from(&function.name);
     }
 }
 
-fn set_worker(told: &mut pb::Explanation, worker: &[u8], slot: u32) {
+fn set_worker(explanation: &mut pb::Explanation, worker: &[u8], slot: u32) {
     if let Some(worker) = WorkerId::from_slice(worker) {
-        told.worker_id = worker.to_string();
-        told.slot = Some(slot);
+        explanation.worker_id = worker.to_string();
+        explanation.slot = Some(slot);
     }
 }
 
-fn set_tenant(told: &mut pb::Explanation, catalog: &Catalog, tenant: Option<TenantId>) {
+fn set_tenant(explanation: &mut pb::Explanation, catalog: &Catalog, tenant: Option<TenantId>) {
     if let Some(tenant) = tenant.and_then(|tenant| catalog.tenant(tenant)) {
-        told.tenant.clone_from(&tenant.name);
+        explanation.tenant.clone_from(&tenant.name);
     }
 }

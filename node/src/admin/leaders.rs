@@ -1,4 +1,4 @@
-//! Letting another node lead a group, by an operator's command.
+//! Transfers the leadership of a group to another voter, at an operator's request.
 
 use super::access::Caller;
 use super::{Context, GROUP_WAIT};
@@ -10,7 +10,7 @@ use pontoon_raft::catalog::command::Node;
 use std::time::Duration;
 use tonic::{Response, Status};
 
-/// How often this node looks whether the other one leads.
+/// The interval at which this node checks whether the transfer is complete.
 const PAUSE: Duration = Duration::from_millis(50);
 
 impl Context {
@@ -49,9 +49,9 @@ impl Context {
         asked.map_err(|why| {
             Status::unavailable(format!("{}, which leads group {name}: {why}", shown.leader))
         })?;
-        let give_up = clock::now() + GROUP_WAIT;
+        let deadline = clock::now() + GROUP_WAIT;
         while self.leader(id) != Some(to.at.node) {
-            if clock::now() > give_up {
+            if clock::now() > deadline {
                 return Err(Status::unavailable(format!(
                     "the leadership transfer to node {} in group {name} is not complete: its log \
                      may be behind; see `pontoon group list`, and retry",
@@ -86,7 +86,8 @@ impl Context {
         }
     }
 
-    /// Refuses a leader that would not stay: one that drains, or away from home while the autopilot brings leaders there.
+    /// Rejects a node that would not stay leader: one that is draining, or one outside the directory's region while the
+    /// autopilot is on.
     fn check_stays(&self, group: GroupId, to: &Node) -> Result<(), Status> {
         let stage = self.state_of(to.at.node).map(|state| state.stage());
         if matches!(stage, Some(Stage::Draining | Stage::Drained)) {

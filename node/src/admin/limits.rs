@@ -1,4 +1,4 @@
-//! The limits of tenants and versions: how many sessions, and how fast they may come.
+//! Sets the session limits of tenants and versions, and reports their current usage.
 
 use super::access::Caller;
 
@@ -51,8 +51,8 @@ impl Context {
             change: change(asked.unwrap_or_default())?,
             actor: caller.actor.clone(),
         };
-        // A build that knows no limits must not find one in its log, so this is checked beforehand; the
-        // format never falls again.
+        // Check first, because an older build must not find a limit in its log. The format never decreases, so the check stays
+        // valid.
         self.check_command(command.clone())?;
         if dry_run {
             return Ok(Written::default());
@@ -64,7 +64,7 @@ impl Context {
         self.write(&caller, command, &id).await
     }
 
-    /// A tenant by its id, or by its name. A name may be another one's id.
+    /// A tenant by its id or name. The id wins, because a name may equal another tenant's id.
     pub(super) fn tenant_named(&self, name: &str) -> Result<TenantId, Status> {
         let catalog = self.catalog();
         let by_id = name.parse().ok().and_then(|id| catalog.tenant(id));
@@ -74,7 +74,7 @@ impl Context {
             .ok_or_else(|| unknown("tenant", &format!("{name:?}")))
     }
 
-    /// The answer to a change of this tenant.
+    /// The response to a change of this tenant.
     pub(super) fn tenant_written(
         &self,
         written: Written,
@@ -86,7 +86,7 @@ impl Context {
         Ok(written.with(self.show_tenant(&catalog, tenant)))
     }
 
-    /// The answer to a change of this version.
+    /// The response to a change of this version.
     pub(super) fn version_written(
         &self,
         written: Written,
@@ -98,13 +98,13 @@ impl Context {
         Ok(written.with(self.show_version(&catalog, version)))
     }
 
-    /// A tenant with its limit, and what it has in all regions.
+    /// A tenant with its limit, and its usage in all regions.
     pub(super) fn show_tenant(&self, catalog: &Catalog, tenant: &Tenant) -> pb::Tenant {
         let sessions_now = self.count(Limited::Tenant(tenant.id));
         view::tenant(catalog, tenant, sessions_now)
     }
 
-    /// A version with its limit, and what it has in all regions.
+    /// A version with its limit, and its usage in all regions.
     pub(super) fn show_version(&self, catalog: &Catalog, version: &Version) -> pb::Version {
         let of = Limited::Version(version.id);
         let sessions_now = self.count(of);
@@ -118,13 +118,13 @@ impl Context {
         sessions.sum::<u64>() + self.peers.usage().total(Counted::Waiting(version))
     }
 
-    /// How many sessions there are, and calls without one.
+    /// The number of sessions and stateless calls.
     fn count(&self, of: Limited) -> u64 {
         count_sessions(&self.cluster, of) + self.peers.usage().total(of.into())
     }
 }
 
-/// A change as the catalog has it: rates in whole numbers.
+/// Converts a change to the catalog's form, in which rates are whole numbers per 1,000 seconds.
 fn change(asked: pb::LimitChange) -> Result<LimitChange, Status> {
     if asked == pb::LimitChange::default() {
         return Err(Status::invalid_argument(
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn c_err_8_a_rate_is_kept_in_thousandths_and_a_wrong_one_says_what_is_right() {
+    fn c_err_8_rates_are_stored_in_thousandths_and_invalid_ones_are_rejected() {
         for (asked, kept) in [(0.0, 0), (0.001, 1), (2.5, 2_500), (1e6, 1_000_000_000)] {
             assert_eq!(rate(asked).unwrap(), Some(kept), "{asked}");
         }

@@ -1,4 +1,4 @@
-//! The commands that change where state lives: nodes, regions, and the autopilot for memberships.
+//! Admin requests that configure, recover or remove regions, and that pause or resume the autopilot.
 
 use super::access::Caller;
 use super::write::Written;
@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tonic::{Response, Status};
 
-/// How long a node may take to say how far its replicas are.
+/// The timeout for a node to report the applied indexes of its replicas.
 const SEED_WAIT: Duration = Duration::from_secs(2);
 
 impl Context {
@@ -54,7 +54,7 @@ impl Context {
                 "entries missing from the seed's replica are permanently lost: set accept_loss to confirm",
             ));
         }
-        // This node's last beat may be old, or the node new: only a quorum knows.
+        // This node's last heartbeat may be old, or the node may be new. Only a quorum read is conclusive.
         let works = match self.cluster.region(region.number) {
             Some(group) => group.read(GROUP_WAIT).await.is_ok(),
             None => false,
@@ -76,7 +76,7 @@ impl Context {
             .await
     }
 
-    /// Checks a seed, whose replica replaces all others: it must answer, and must not be empty while another has data.
+    /// Checks the seed, whose replica replaces all others: it must respond, and must not be empty while another has data.
     async fn check_seed(&self, region: &Region, seed: &Node) -> Result<(), Status> {
         let catalog = self.catalog();
         let answers = catalog.members().map(async |node| {
@@ -88,7 +88,7 @@ impl Context {
                 true => Some(of(&peer::regions_applied(&self.cluster))),
                 false => {
                     let (said, _) = self.peers.hello(node.at.node, SEED_WAIT).await.ok()?;
-                    // An older build does not say.
+                    // Older builds don't report their indexes.
                     said.says_regions.then(|| of(&said.regions_applied))
                 }
             };

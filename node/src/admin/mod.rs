@@ -66,49 +66,49 @@ use tonic::service::Routes;
 /// How long a request waits for a group: two elections of the slowest timing, and the forwarding.
 const GROUP_WAIT: Duration = Duration::from_secs(5);
 
-/// The longest time for one request: ending a session asks its group three times and then waits for
-/// its sidecar, which is the slowest.
-const ANSWER_MAX: Duration = Duration::from_secs(25);
+/// The timeout of one request. The slowest is ending a session, which makes three requests to its directory and then waits for
+/// its sidecar.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(25);
 
-/// The largest request: a key that is limited to 1,000 functions names them in 40 KiB.
+/// The maximum size of a request. A key that is limited to 1,000 functions needs 40 KiB.
 const REQUEST_MAX: usize = 256 << 10;
 
-/// The largest header list: a token and little else, and h2 alone would take 16 MiB.
+/// The maximum size of a request's headers, which hold little more than a token. The default of h2 is 16 MiB.
 const HEADERS_MAX: u32 = 16 << 10;
 
 /// Maximum number of concurrent requests of one connection. Operators' tools use a handful.
 const REQUESTS_MAX: u32 = 64;
 
-/// How long running requests may go on after the node is told to stop.
+/// How long requests in flight may continue after shutdown begins.
 const STOP_GRACE: Duration = Duration::from_secs(1);
 
-/// Ends a session for the reason `Operator`; done when its sidecar has let go.
+/// Ends a session with the reason `Operator`. Completes when its sidecar has released it.
 pub type EndSession = Arc<dyn Fn(RequestId) -> BoxFuture<'static, Result<(), Fault>> + Send + Sync>;
 
-/// What the admin API needs of its node.
+/// The node's components and settings that the admin API uses.
 #[derive(Clone)]
 pub struct Context {
-    /// The groups.
+    /// The Raft groups.
     pub cluster: Cluster,
-    /// The other nodes: which are reachable, and their round trips.
+    /// The other nodes, with their reachability and round-trip times.
     pub peers: Peers,
-    /// How sessions are ended.
+    /// Ends sessions.
     pub end: EndSession,
     /// Ends calls at this node.
     pub end_calls: EndCallsHandler,
-    /// The keys that were used here lately.
+    /// The keys that were recently used at this node.
     pub key_uses: Arc<KeyUses>,
-    /// The tunnels and control streams that closed here lately.
+    /// The tunnels and control streams that recently closed at this node.
     pub closes: ClosesHandler,
-    /// What this node tells of itself in reports of problems.
+    /// Produces this node's diagnostic files.
     pub diagnose: DiagnoseHandler,
     /// This node's state, and the switch that makes it drain.
     pub switch: DrainControl,
-    /// SHA-256 of the token that may do everything before there is any key.
+    /// SHA-256 of the bootstrap token, which has the admin role and works before any key exists.
     pub bootstrap: Option<[u8; 32]>,
-    /// Why this node's replica of the catalog must not be used to accept admin keys at present, if so.
+    /// Returns the reason if this node's replica of the catalog is currently too stale to validate admin keys.
     pub stale: Arc<dyn Fn() -> Option<&'static str> + Send + Sync>,
-    /// Whether identity providers may be asked in clear text beyond loopback.
+    /// Whether identity providers may use plaintext beyond loopback.
     pub clear_text: bool,
     /// How long a write may wait for the entry format to rise, as in the first seconds of a cluster.
     pub format_wait: Duration,
@@ -116,8 +116,8 @@ pub struct Context {
     pub link_base: Option<pontoon_proxy::auth::session_token::LinkBase>,
 }
 
-/// Serves the admin API, gRPC health and gRPC reflection until `stop` is cancelled; over TLS, if the
-/// node has it. Clients show a token and no certificate.
+/// Serves the admin API, gRPC health and gRPC reflection until `stop` is cancelled. Uses TLS if the node is configured for it.
+/// Clients authenticate with a token, not a certificate.
 ///
 /// # Errors
 ///
@@ -141,20 +141,20 @@ pub async fn serve(
             .add_service(reflection().build_v1()?)
             .add_service(reflection().build_v1alpha()?);
     let mut server = Server::new(routes);
-    server.timeout = Some(ANSWER_MAX);
+    server.timeout = Some(REQUEST_TIMEOUT);
     server
         .http2
         .max_concurrent_streams(REQUESTS_MAX)
         .max_header_list_size(HEADERS_MAX)
         .keep_alive_interval(Duration::from_secs(30));
     let serving = server.serve(accept::incoming(listener, port), stop.clone());
-    let cut = async {
+    let grace_over = async {
         stop.cancelled().await;
         reporter.set_not_serving::<AdminServer>().await;
         tokio::time::sleep(STOP_GRACE).await;
     };
     tokio::select! {
         () = serving => Ok(()),
-        () = cut => Ok(()),
+        () = grace_over => Ok(()),
     }
 }

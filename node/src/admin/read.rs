@@ -116,7 +116,7 @@ impl Context {
         };
         if with_hash {
             let group = group.clone();
-            // A full directory takes seconds to hash, and must not hold up anybody's call.
+            // Hashing a full directory takes seconds, and must not delay calls.
             let (applied, hash) = pontoon_net::tasks::blocking(move || digest(&group))
                 .await
                 .map_err(|_| Status::internal("cannot hash the state: see the node's log"))?;
@@ -126,7 +126,7 @@ impl Context {
         Ok(view)
     }
 
-    /// One session by its id, certain: a linearizable read at its home group.
+    /// Looks up one session with a linearizable read of its home directory.
     pub(super) async fn get_session(&self, text: &str) -> Result<pb::Session, Status> {
         let id = self.session_named(text).await?;
         let home = id.region().ok_or_else(|| {
@@ -157,7 +157,7 @@ impl Context {
     }
 }
 
-/// A session as lists have it.
+/// Converts a session to its message in the admin API.
 pub(crate) fn show_session(
     catalog: &Catalog,
     directory: &Directory,
@@ -167,8 +167,8 @@ pub(crate) fn show_session(
     view::session(catalog, &region, directory, session)
 }
 
-/// The state's hash and the index that it is of. While entries keep coming, the last of a few tries
-/// may be of an index shortly after.
+/// The applied index and the state's hash. If entries keep arriving during all tries, the hash may be of a slightly later
+/// index.
 fn digest<M: Machine>(group: &Group<M>) -> (u64, [u8; 32]) {
     let applied = group.changed();
     let mut tries = 3;
@@ -197,7 +197,7 @@ pub(super) fn names<'a>(regions: impl Iterator<Item = &'a Arc<Region>>) -> Strin
     names.join(", ")
 }
 
-/// Reads an id that must be there.
+/// Parses a required id.
 pub(super) fn parse<T: FromStr>(field: &str, text: &str) -> Result<T, Status> {
     text.parse().map_err(|_| {
         Status::invalid_argument(match text {
@@ -207,7 +207,7 @@ pub(super) fn parse<T: FromStr>(field: &str, text: &str) -> Result<T, Status> {
     })
 }
 
-/// Reads an id that may be left out.
+/// Parses an optional id.
 pub(super) fn parse_or_none<T: FromStr>(field: &str, text: &str) -> Result<Option<T>, Status> {
     (!text.is_empty()).then(|| parse(field, text)).transpose()
 }

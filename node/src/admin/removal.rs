@@ -1,4 +1,4 @@
-//! Removing a node for good, and what has to be said before.
+//! Removes a node permanently, and reports how that changes each group's fault tolerance.
 
 use super::Context;
 use super::access::Caller;
@@ -52,7 +52,7 @@ impl Context {
         all.collect()
     }
 
-    /// Refuses what would cut clients off, or leave a group one loss away from its end.
+    /// Rejects a removal that would disconnect clients, or leave a group without fault tolerance.
     fn check_removal(&self, node: &Node, outlook: &[pb::Outlook]) -> Result<(), Status> {
         let name = &node.name;
         let state = self.state_of(node.at.node).unwrap_or_default();

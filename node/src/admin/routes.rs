@@ -1,5 +1,4 @@
-//! Weights between a function's versions, the regions in which a version's sessions may live, and who
-//! may call a function.
+//! Admin requests that change routing: the weights of a function's versions, its aliases and shares, and a version's regions.
 
 use super::access::Caller;
 use super::read::parse;
@@ -72,7 +71,7 @@ impl Context {
         self.function_written(written.await?, id)
     }
 
-    /// The answer to a change of this function.
+    /// The response to a change of this function.
     pub(super) fn function_written(
         &self,
         written: Written,
@@ -121,7 +120,7 @@ impl Context {
         }
     }
 
-    /// Writes what older entry formats don't have.
+    /// Writes a command that older entry formats don't support.
     pub(super) async fn write_newer(
         &self,
         caller: &Caller,
@@ -130,8 +129,8 @@ impl Context {
         dry_run: bool,
     ) -> Result<Written, Status> {
         self.newest_format().await;
-        // A build that knows no such command must not find one in its log, so this is checked beforehand; the
-        // format never falls again.
+        // Check first, because an older build must not find this command in its log. The format never decreases, so the check
+        // stays valid.
         self.check_command(command.clone())?;
         if dry_run {
             return Ok(Written::default());
@@ -140,7 +139,7 @@ impl Context {
     }
 }
 
-/// Where sessions may live, as the catalog has it: regions by number.
+/// Parses the allowed regions of a version, and resolves their names to numbers.
 fn spill(catalog: &Catalog, spill: &str, regions: &[String]) -> Result<Spill, Status> {
     let alone = |spill| match regions {
         [] => Ok(spill),

@@ -1,4 +1,4 @@
-//! The methods of the admin API, each with the role that it takes.
+//! The gRPC methods of the admin API. Each checks the role that it needs, and calls its handler.
 
 use super::Context;
 use pb::admin_server::Admin;
@@ -7,7 +7,7 @@ use pontoon_proto::grpc::Replies;
 use pontoon_raft::catalog::command::Role;
 use tonic::{Request, Response, Status, Streaming};
 
-/// The admin API over one node.
+/// The admin API of one node.
 pub(super) struct Service(pub(super) Context);
 
 type RpcResult<T> = Result<Response<T>, Status>;

@@ -18,7 +18,7 @@ const STEP_COMMANDS: usize = 256;
 const STEP_BYTES: usize = 128 << 10;
 
 /// How long after the start of a request another step may begin; the client sends the file again for the rest. The last step
-/// may take 7 s, and the request must end within `ANSWER_MAX`.
+/// may take 7 s, and the request must end within `REQUEST_TIMEOUT`.
 const STEPS_WITHIN: Duration = Duration::from_secs(15);
 
 /// Groups of commands, packed into steps. Each step is one atomic log entry, and no group is split.
@@ -56,7 +56,7 @@ impl Steps {
 }
 
 impl Context {
-    /// Writes steps until the request that `began` then is out of time. Returns whether all were written.
+    /// Writes steps until the request that started at `began` is out of time. Returns whether all were written.
     pub(super) async fn write_steps(
         &self,
         caller: &Caller,

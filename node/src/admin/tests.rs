@@ -1,4 +1,4 @@
-//! The admin API over loopback, on a real cluster of one node.
+//! Tests of the admin API over loopback, on a real cluster of one node.
 
 use super::*;
 use futures::FutureExt as _;
@@ -96,7 +96,7 @@ impl World {
         self.client(Some(BOOTSTRAP))
     }
 
-    /// A tenant, a function and a version with two slots.
+    /// Creates a tenant, a function and a version with two slots.
     async fn furnish(&self) -> (TenantId, FunctionId, VersionId) {
         let mut root = self.root();
         let tenant = pb::CreateTenantRequest {
@@ -178,7 +178,7 @@ async fn end(cluster: Cluster, id: RequestId) -> Result<(), Fault> {
     Ok(())
 }
 
-/// A tunnel and a control stream of whatever is asked for, as far as there is room.
+/// A fake reply with a closed tunnel and a closed control stream of the requested worker, up to the request's limit.
 fn closed(asked: &ClosesRequest) -> ClosesReply {
     let tunnel = Closed {
         worker: asked.worker.clone(),
@@ -211,7 +211,7 @@ fn of_kind(kind: &str) -> pb::CreateKeyRequest {
 }
 
 #[tokio::test]
-async fn what_is_created_is_listed_and_a_key_shows_its_secret_once() {
+async fn created_records_are_listed_and_a_secret_is_shown_once() {
     let world = World::start().await;
     let (tenant, function, version) = world.furnish().await;
     let mut root = world.root();
@@ -401,7 +401,7 @@ async fn a_viewer_reads_an_operator_ends_and_only_an_admin_creates() {
 }
 
 #[tokio::test]
-async fn strangers_are_turned_away_and_told_what_to_send() {
+async fn invalid_tokens_are_rejected_with_advice() {
     let world = World::start().await;
     let (tenant, ..) = world.furnish().await;
     let request = pb::CreateKeyRequest {
@@ -435,7 +435,7 @@ async fn strangers_are_turned_away_and_told_what_to_send() {
 }
 
 #[tokio::test]
-async fn what_can_not_be_created_says_why() {
+async fn invalid_creates_are_rejected_with_a_reason() {
     let world = World::start().await;
     world.furnish().await;
     let mut root = world.root();
@@ -534,7 +534,7 @@ async fn a_session_is_listed_shown_and_ended() {
 }
 
 #[tokio::test]
-async fn k_cls_1_closes_are_listed_the_newest_first_and_a_wrong_id_is_refused() {
+async fn k_cls_1_closes_are_listed_newest_first_and_an_invalid_id_is_rejected() {
     let world = World::start().await;
     let mut root = world.root();
     let worker = WorkerId::from_random([3; 16]).to_string();
@@ -562,12 +562,12 @@ async fn k_cls_1_closes_are_listed_the_newest_first_and_a_wrong_id_is_refused() 
 }
 
 #[tokio::test]
-async fn groups_show_who_leads_and_hash_their_state_when_asked() {
+async fn groups_report_their_leader_and_on_request_their_state_hash() {
     let world = World::start().await;
     let mut root = world.root();
     let region = world.cluster.region(RegionId(1)).unwrap();
     region.read(WITHIN).await.unwrap();
-    // What a group outlives is said by its leader, in answer to a beat.
+    // The leader reports a group's fault tolerance in its heartbeat responses.
     let heard = async {
         while !(world.cluster.catalog().connected() && region.connected()) {
             tokio::time::sleep(Duration::from_millis(10)).await;

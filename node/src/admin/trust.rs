@@ -1,4 +1,4 @@
-//! Who may say that callers act for a tenant, beside the tenant's own keys.
+//! Adds and removes trusts: the token issuers and external accounts that may authenticate callers for a tenant.
 
 use super::Context;
 use super::access::Caller;
@@ -102,7 +102,7 @@ pub(super) fn signing_keys(
     keys.map(Some).map_err(Status::invalid_argument)
 }
 
-/// Whom a request names: an issuer with an audience, or an account.
+/// The voucher that a request names: an issuer with an audience, or an account.
 pub(super) fn voucher(request: &pb::SetTrustRequest) -> Result<Voucher, Status> {
     let texts = [&request.issuer, &request.audience, &request.account];
     match texts.map(String::as_str) {
@@ -166,7 +166,7 @@ fn admits_strangers(restrictions: &Restrictions) -> bool {
     claims.iter().all(is_common) && (subjects.is_empty() || subjects.iter().any(matches_all))
 }
 
-/// The warning for a trust that strangers can obtain tokens for.
+/// The warning for a trust that any customer of a shared issuer can obtain tokens for.
 pub(super) fn warning(
     catalog: &Catalog,
     voucher: &Voucher,

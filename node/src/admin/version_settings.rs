@@ -234,7 +234,7 @@ pub(super) fn packs(placement: &str) -> Result<bool, Status> {
     }
 }
 
-/// The header that says which calls of a version without sessions belong together; none for a version with them.
+/// Validates the affinity header of a stateless version, and returns its name. `None` for a version with sessions.
 fn affinity(asked: &pb::VersionPolicy) -> Result<Option<String>, Status> {
     let named = asked.affinity.as_str();
     match (asked.stateless, named) {
@@ -258,7 +258,7 @@ fn affinity(asked: &pb::VersionPolicy) -> Result<Option<String>, Status> {
     request_header("affinity", name).map(Some)
 }
 
-/// Refuses what only sessions have, in the policy of a version without them.
+/// Rejects session settings in the policy of a stateless version.
 fn without_sessions(asked: &pb::VersionPolicy) -> Result<(), Status> {
     let set = [
         ("window_ms", asked.window_ms.is_some()),
@@ -314,7 +314,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_version_does_not_say_is_as_usual() {
+    fn omitted_settings_get_their_defaults() {
         assert_eq!(
             policy(pb::VersionPolicy::default()).unwrap(),
             VersionPolicy::default()
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn calls_are_kept_together_by_a_header_that_clients_choose() {
+    fn affinity_header_is_validated_and_has_a_default() {
         let asked = |stateless, header: &str| {
             affinity(&pb::VersionPolicy {
                 stateless,

@@ -1,4 +1,4 @@
-//! Records of the catalog and the directories, as the admin API shows them.
+//! Converts records of the catalog and the directories to messages of the admin API.
 
 use pontoon_proto::admin as pb;
 use pontoon_proto::id::{NodeId, RegionId, RequestId, TenantId};
@@ -245,7 +245,7 @@ pub(super) fn session(
     let binding = session.binding();
     let state = match &session.state {
         State::Queued(_) | State::Next(..) => "queued",
-        // A session whose nodes are all lost is held, whatever its record still says.
+        // A session whose entry nodes are all lost is held, regardless of its stored state.
         _ if directory.hold(session).is_some() => "held",
         _ => "bound",
     };
@@ -293,7 +293,7 @@ pub(super) fn id_text(bytes: &[u8]) -> String {
     uuid::Uuid::from_slice(bytes).map_or_else(|_| String::new(), |id| id.to_string())
 }
 
-/// What is left of a session that ended less than a minute ago.
+/// The message for a session that ended less than a minute ago, of which only the reason is known.
 pub(super) fn ended_session(region: &str, id: RequestId, reason: EndReason) -> pb::Session {
     pb::Session {
         request_id: id.to_string(),

@@ -1,10 +1,10 @@
-//! How sessions and tunnels end, in words.
+//! Human-readable descriptions of why sessions and tunnels ended.
 //!
-//! Labels come from other nodes, whose build may be newer: one that is unknown here is shown as it is.
+//! The reason labels come from other nodes, whose build may be newer. An unknown label is shown unchanged.
 
 use pontoon_proto::peer::{Closed, Ended};
 
-/// Why a session ended, by its label.
+/// Describes the reason label of an ended session.
 pub(super) fn why(reason: &str) -> &str {
     match reason {
         "released" => "its client closed it",
@@ -24,14 +24,14 @@ pub(super) fn why(reason: &str) -> &str {
     }
 }
 
-/// A session's end in one sentence.
+/// Describes a session's end in one sentence.
 pub(super) fn ended(ended: &Ended, lasted_ms: u64) -> String {
     let (ago, lasted) = (span(ended.ago_ms), span(lasted_ms));
     let why = why(&ended.reason);
     format!("It ended {ago} ago, after {lasted}: {why}.")
 }
 
-/// How a tunnel closed.
+/// Describes why a tunnel closed.
 pub(super) fn tunnel(closed: &Closed) -> String {
     let mut text = match &*closed.reason {
         "node_stopping" => "the tunnel to the worker closed, because this node stopped",
@@ -53,7 +53,7 @@ pub(super) fn tunnel(closed: &Closed) -> String {
     text
 }
 
-/// A span of time with two units at most.
+/// Formats a duration with at most two units.
 pub(super) fn span(ms: u64) -> String {
     let seconds = ms / 1_000;
     let (minutes, hours, days) = (seconds / 60, seconds / 3_600, seconds / 86_400);
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn o_why_1_an_end_is_told_in_words_and_an_unknown_label_as_it_is() {
+    fn o_why_1_known_reasons_are_described_and_unknown_labels_are_kept() {
         let mut end = Ended {
             reason: "worker_lost".into(),
             ago_ms: 5_000,

@@ -104,7 +104,7 @@ impl Context {
                     worker.region
                 ))
             })?;
-            // It is committed; a replica that lags is no failure.
+            // The entry is committed, so a lagging replica is not an error.
             let _or_later = group.applied_at_least(proposed.index, GROUP_WAIT).await;
             self.record(format!("evict worker {id}"), &request.id, &caller)
                 .await;

@@ -1,4 +1,5 @@
-//! The requests that change something: proposals to the catalog, and the end of sessions.
+//! Writes to the catalog: proposes commands, and waits until the nodes have applied them. Also creates tenants, functions and
+//! keys, and revokes keys.
 
 use super::access::Caller;
 
@@ -157,8 +158,8 @@ impl Context {
         Ok(written.with(view::key(&catalog, key)))
     }
 
-    /// Proposes to the catalog; done when it is applied here and at every node that answers. `target` is the id or name of
-    /// what the caller's request is about.
+    /// Proposes a command to the catalog, and waits until all responsive nodes have applied it. `target` is the id or name of
+    /// the request's target, for the audit trail.
     pub(super) async fn write(
         &self,
         caller: &Caller,
@@ -169,7 +170,7 @@ impl Context {
         Ok(self.spread(caller, index).await)
     }
 
-    /// Proposes to the catalog, and waits for nobody's replica; the index of the log entry.
+    /// Proposes a command to the catalog without waiting for replicas to apply it. Returns the index of its log entry.
     pub(super) async fn propose(
         &self,
         caller: &Caller,
@@ -192,10 +193,9 @@ impl Context {
         Ok(proposed.index)
     }
 
-    /// Waits until a committed entry is applied here and at every node that answers, and puts what the audit trail has of it
-    /// into this node's log.
+    /// Waits until all responsive nodes have applied a committed entry, and logs its audit entries at this node.
     pub(super) async fn spread(&self, caller: &Caller, index: u64) -> Written {
-        // It is committed; a replica that lags is no failure.
+        // The entry is committed, so a lagging replica is not an error.
         let group = self.cluster.catalog();
         let (own, others) = tokio::join!(
             group.applied_at_least(index, SPREAD_WAIT),
@@ -223,8 +223,8 @@ impl Context {
         Ok(catalog)
     }
 
-    /// The nodes that have not applied the catalog's log up to an index when the wait is over. One
-    /// that does not answer at all is not waited for.
+    /// The nodes that have not applied the catalog's log up to `index` by the deadline. A node that does not respond is not
+    /// retried.
     async fn laggards(&self, index: u64) -> Vec<NodeId> {
         let deadline = clock::now() + SPREAD_WAIT;
         let nodes = self.peers.known().into_iter();
@@ -266,7 +266,7 @@ fn log_audit(catalog: &Catalog, index: u64, actor: &str) {
     }
 }
 
-/// Turns an answer of the catalog into a status.
+/// Converts a reply of the catalog to a gRPC status.
 fn into_status(reply: Reply) -> Result<(), Status> {
     match reply {
         Reply::Done => Ok(()),
@@ -287,7 +287,7 @@ pub(super) struct Written {
 }
 
 impl Written {
-    /// The answer, with the laggards' names in its metadata.
+    /// Builds the response, with the lagging nodes' names in its metadata.
     pub(super) fn with<T>(self, answer: T) -> Response<T> {
         let mut response = Response::new(answer);
         // Node names are DNS labels.
@@ -306,7 +306,7 @@ pub(super) fn unknown(what: &str, id: &str) -> Status {
     ))
 }
 
-/// Rejects a subject that workers could not tell from another one.
+/// Rejects a subject that workers could not distinguish from another one.
 pub(super) fn check_subject(subject: &str) -> Result<(), Status> {
     let rejected = || Status::invalid_argument(format!("subject {SUBJECT_RULE}"));
     is_unambiguous_subject(subject)
@@ -379,7 +379,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_that_lacks_what_its_kind_needs_is_refused_by_field() {
+    fn invalid_key_requests_name_the_wrong_field() {
         for (kind, missing) in [
             ("client", "tenant_id"),
             ("worker", "tenant_id"),

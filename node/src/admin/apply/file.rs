@@ -222,7 +222,7 @@ fn client_key(table: &mut Table<'_>) -> Option<Key> {
     })
 }
 
-/// A list that restricts a key or trust. An empty one would allow everything, which its author hardly means.
+/// Reads a list that restricts a key or trust. Rejects an empty one, which would allow everything and is likely a mistake.
 fn restriction(table: &mut Table<'_>, key: &'static str, item: &str) -> Vec<String> {
     let expected = format!("a list of at least one {item}; remove the key to allow all {key}");
     let read = |value: &DeValue<'_>| table::strings(value).filter(|items| !items.is_empty());

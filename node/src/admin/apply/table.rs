@@ -67,7 +67,7 @@ impl Place {
     }
 }
 
-/// The start of a key or text, which can be as long as the file. Each error has a copy of its table's path.
+/// Truncates a key or text, which can be as long as the file. Each error has a copy of its table's path.
 fn short(text: &str) -> &str {
     &text[..text.floor_char_boundary(300)]
 }

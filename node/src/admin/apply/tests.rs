@@ -1,4 +1,4 @@
-//! Catalog files against a catalog in memory.
+//! Tests of applying catalog files to an in-memory catalog.
 
 use super::plan::{Options, Plan, plan};
 use super::show::show;

@@ -1,4 +1,4 @@
-//! Writes values as a catalog file has them.
+//! Formats values and durations as TOML, for catalog files.
 
 use serde_json::Value;
 

@@ -1,8 +1,8 @@
-//! The file of an export: JSON with a line for each record, and a checksum at its end.
+//! The file format of a catalog export: JSON with one line per record, and a checksum at the end.
 //!
-//! Limits, policies and the like are in it as the catalog has them, because their form never changes. What else belongs to
-//! a record is beside it, and regions are there by name, since another cluster has other numbers. Whoever changes the form
-//! of anything here raises [`FORMAT`].
+//! Limits, policies and similar values use the catalog's own types, whose form never changes. Other settings are fields beside
+//! them. Regions appear by name, because their numbers differ between clusters. Any change to this format must raise
+//! [`FORMAT`].
 
 use pontoon_proto::id::{FunctionId, KeyId, TenantId, VersionId};
 use pontoon_raft::catalog::command::VersionState;
@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 /// export is written in the oldest format that has its settings: 0.2.0 reads 1, and 0.3.0 reads 2.
 const FORMAT: u32 = 3;
 
-/// The first field. Its value is the format, and no other file has it.
+/// The first field, which identifies the file as an export. Its value is the format.
 const MARK: &str = "\"pontoon_catalog_export\":";
 
 /// The number of bytes at the start of a file that contain [`MARK`].
@@ -33,35 +33,35 @@ const CHECKSUM: &str = "\"checksum\":";
 /// Why a file can't be imported.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Unusable {
-    /// Something else.
+    /// The file is not an export.
     #[error("this is not a catalog export: specify a file written by `pontoon cluster export`")]
     Foreign,
-    /// Of a later build.
+    /// A newer build wrote it.
     #[error(
         "the export has format {0}, and this node reads formats up to {FORMAT}: upgrade the nodes \
          to the build that wrote the file, then retry"
     )]
     Newer(u32),
-    /// Its end is missing.
+    /// The file is truncated.
     #[error("the export is truncated: use a complete copy of the file, or export again")]
     Cut,
-    /// The checksum is not that of the lines before it.
+    /// The checksum does not match the content.
     #[error(
         "the export has a wrong checksum, so it was modified: use an unmodified copy, or export \
          again; make changes after the import"
     )]
     Edited,
-    /// The checksum is right, and the content is not.
+    /// The checksum matches, but the content is invalid.
     #[error("the export is not valid in format {FORMAT}: {0}; export again")]
     Malformed(serde_json::Error),
 }
 
-/// Everything in a catalog that another cluster can take over.
+/// The records of a catalog that another cluster can import.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct Export {
-    /// The id of the cluster that it is from.
+    /// The id of the source cluster.
     pub(super) cluster: String,
-    /// When it was made, in UTC (RFC 3339).
+    /// The time of the export, in UTC (RFC 3339).
     pub(super) time: String,
     /// No quorum has confirmed that it was up to date.
     pub(super) stale: bool,
@@ -71,7 +71,7 @@ pub(super) struct Export {
     pub(super) keys: Vec<Key>,
 }
 
-/// An account.
+/// An exported tenant.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Tenant {
@@ -81,7 +81,7 @@ pub(super) struct Tenant {
     pub(super) suspended: bool,
     #[serde(default, skip_serializing_if = "is_default")]
     pub(super) limit: Limit,
-    /// Who speaks for it, beside its keys.
+    /// The issuers and accounts that it trusts.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(super) trusts: Vec<Voucher>,
     /// The rules of those trusts that have any.
@@ -89,7 +89,7 @@ pub(super) struct Tenant {
     pub(super) trust_rules: Vec<(Voucher, TrustRules)>,
 }
 
-/// Something to invoke.
+/// An exported function.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Function {
@@ -104,16 +104,16 @@ pub(super) struct Function {
     pub(super) aliases: Vec<String>,
 }
 
-/// A credential, without its secret.
+/// An exported key, without its secret.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Key {
     pub(super) id: KeyId,
     pub(super) kind: KeyKind,
     pub(super) subject: String,
-    /// Of the whole secret.
+    /// The hash of the whole secret.
     pub(super) sha256: Hash,
-    /// 0 where it is unknown.
+    /// 0 if unknown.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(super) created_unix: u64,
     #[serde(default, skip_serializing_if = "is_default")]
@@ -204,7 +204,7 @@ impl Key {
 }
 
 impl Export {
-    /// Takes everything out of a catalog.
+    /// Exports all records of a catalog.
     pub(super) fn of(catalog: &Catalog, cluster: String, time: String, stale: bool) -> Export {
         let versions = catalog.versions();
         Export {
@@ -224,7 +224,7 @@ impl Export {
         }
     }
 
-    /// The file's text.
+    /// Serializes the export, in the oldest format that supports its settings.
     pub(super) fn write(&self) -> Result<String, serde_json::Error> {
         let has_rules = self
             .tenants
@@ -284,7 +284,7 @@ impl Export {
         Ok(text + "  " + &end)
     }
 
-    /// Gives regions the names that `renamed` has for them.
+    /// Renames the regions that versions refer to. `renamed` returns `None` to keep a name.
     pub(super) fn rename_regions(&mut self, renamed: impl Fn(&str) -> Option<String>) {
         for version in &mut self.versions {
             if let Regions::Only(names) = &mut version.regions {
@@ -292,7 +292,7 @@ impl Export {
                 for name in names.iter_mut() {
                     *name = renamed(name).unwrap_or_else(|| name.clone());
                 }
-                // One region may stand for several.
+                // Several regions may map to the same one.
                 names.retain(|name| seen.insert(name.clone()));
             }
         }
@@ -334,11 +334,11 @@ impl Export {
         }
     }
 
-    /// Reads a file, and checks that it is whole and unchanged.
+    /// Parses a file, and checks that it is complete and unmodified.
     pub(super) fn read(file: &[u8]) -> Result<Export, Unusable> {
         let text = match str::from_utf8(file) {
             Ok(text) => text,
-            // A cut may go through a character.
+            // Truncation may split a character.
             Err(error) => match file.utf8_chunks().next().map_or("", |chunk| chunk.valid()) {
                 text if error.error_len().is_some() && text.contains(MARK) => {
                     return Err(Unusable::Edited);
@@ -389,7 +389,7 @@ fn list<T: Serialize>(name: &str, records: &[T]) -> Result<String, serde_json::E
     })
 }
 
-/// What follows these lines.
+/// The end of a file with these lines: their checksum and the closing brace.
 fn end(lines: &str) -> String {
     let sum = String::from(Hash(Sha256::digest(lines).into()));
     format!("{CHECKSUM} \"{sum}\"\n}}\n")

@@ -1,6 +1,6 @@
-//! Takes the catalog into a file, and what a file has into the catalog.
+//! Exports the catalog to a file, and imports such a file (`pontoon cluster export` and `import`).
 //!
-//! [`mod@file`] is the file, [`plan`] says what an import comes to. Here is what both need of the node.
+//! [`mod@file`] has the file format, and [`plan`] computes the commands of an import. This file has the request handlers.
 
 mod file;
 mod plan;
@@ -27,7 +27,7 @@ use std::path::Path;
 
 use tonic::{Response, Status, Streaming};
 
-/// Number of conflicts in an answer: whoever has more must look at something else than single records.
+/// Maximum number of conflicts in a response. More than that can't be fixed record by record anyway.
 const CONFLICTS_MAX: usize = 1_000;
 
 impl Context {
@@ -121,7 +121,7 @@ impl Context {
     }
 }
 
-/// Saves what a node has of the catalog, as an export does that was asked for without a quorum. Blocks.
+/// Saves a node's replica of the catalog as an export that is marked as stale. Blocks.
 pub(crate) fn save(catalog: &Catalog, cluster: &[u8; 16], path: &Path) -> io::Result<()> {
     let text = export_of(catalog, cluster, true).write()?;
     aside::write(path, text.as_bytes(), 0o600)

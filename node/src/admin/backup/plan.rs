@@ -1,11 +1,10 @@
-//! What has to be done so that a catalog has all that an export has, or what is in the way.
+//! Plans an import: the commands that add an export's records to a catalog, or the conflicts that prevent it.
 //!
-//! A plan only adds. What is there already must be as in the file, or it is a conflict; only a revocation counts wherever it
-//! was made. The commands are tried on a copy of the catalog, so that its own rules judge them.
+//! A plan only adds. An existing record that differs from the file is a conflict, except that a key revoked on either side is
+//! revoked. The commands are tried on a copy of the catalog, so that its own rules validate them.
 //!
-//! They come in groups, each of which is applied as a whole or not at all: a record with everything that belongs to it, so
-//! that an import which was cut short can tell by a record's id that nothing of it is missing. No version takes calls
-//! before its limits, weights and regions are set.
+//! Commands form atomic groups of one record with all its settings. So if a record's id exists after an interrupted import, the
+//! record is complete. No version accepts calls before its limits, weights and regions are set.
 
 use super::file::{self, Export};
 use crate::admin::steps::Steps;
@@ -24,26 +23,26 @@ use uuid::Uuid;
 /// Maximum length of a value in the text of a conflict, in characters.
 const VALUE_MAX: usize = 100;
 
-/// Maximum length of a word that comes from the file's head, in the audit trail.
+/// Maximum length of the file's cluster id and time in the audit trail, in characters.
 const WORD_MAX: usize = 64;
 
-/// What an import comes to.
+/// The steps, conflicts and record counts of an import.
 #[derive(Debug, Default)]
 pub(super) struct Plan {
-    /// What is to be written, each as one entry of the log.
+    /// The commands to write. Each step is one log entry.
     pub(super) steps: Vec<Vec<Command>>,
-    /// What is in the way, and what to do about it. The steps count only when there is nothing.
+    /// The conflicts, each with its remedy. The steps are valid only if there are none.
     pub(super) conflicts: Vec<String>,
     pub(super) tenants: u64,
     pub(super) functions: u64,
     pub(super) versions: u64,
     pub(super) keys: u64,
-    /// Keys that are there, and are revoked in the file.
+    /// The number of existing keys that the file revokes.
     pub(super) revoked: u64,
 }
 
 impl Plan {
-    /// Compares an export with a catalog; `actor` is who imports it.
+    /// Compares an export with a catalog. `actor` names the importer in the audit trail.
     pub(super) fn new(catalog: &Catalog, export: &Export, actor: &str) -> Plan {
         let mut planner = Planner {
             catalog: catalog.clone(),
@@ -73,10 +72,10 @@ impl Plan {
 }
 
 struct Planner {
-    /// The catalog as the steps so far leave it.
+    /// The catalog after the steps so far.
     catalog: Catalog,
     actor: String,
-    /// Records that can't be added. What belongs to them is not looked at: one conflict says it for all.
+    /// Records that can't be added. Their dependents are skipped, so that each cause is reported once.
     absent: BTreeSet<Uuid>,
     /// Regions that this cluster doesn't have, with the number of versions that name them.
     regions: BTreeMap<String, usize>,
@@ -190,14 +189,14 @@ impl Planner {
             actor: self.actor.clone(),
         }));
         let guests = function.shared_with.iter();
-        // Where a guest is absent, its own conflict is enough.
+        // Skip guests that can't be added: they have their own conflict.
         let guests = guests.filter(|guest| !self.absent.contains(&guest.0));
         group.extend(guests.map(|guest| self.share(function.id, *guest, true)));
         let weights = function.weights.iter();
         let weighted: Vec<_> = weights.filter_map(|(id, _)| versions.get(id)).collect();
         for version in &weighted {
             group.extend(self.create_version(version));
-            // Weights can be set only while one of the versions is active; it may have been switched off later.
+            // Weights can only be set while one of the versions is active. It may have been deactivated later.
             group.push(self.set_state(version.id, VersionState::Active));
         }
         if !function.weights.is_empty() {
@@ -239,7 +238,7 @@ impl Planner {
         }
     }
 
-    /// Creates a version that takes no calls yet.
+    /// The commands that create a version as inactive.
     fn create_version(&mut self, version: &VersionSpec) -> Vec<Command> {
         let mut spec = VersionSpec {
             state: VersionState::Inactive,
@@ -264,7 +263,7 @@ impl Planner {
     fn key(&mut self, key: &file::Key) {
         if let Some(known) = self.catalog.key(key.id) {
             let known = file::Key::of(&self.catalog, known);
-            // A key that was revoked anywhere is revoked. When it was created may be unknown in one place.
+            // A key that is revoked on either side is revoked. Its creation time may be unknown on one side.
             let wanted = file::Key {
                 revoked: known.revoked,
                 created_unix: known.created_unix,
@@ -284,9 +283,9 @@ impl Planner {
             KeyKind::Worker { tenant, version } => vec![tenant.0, version.0],
             KeyKind::Admin(_) => Vec::new(),
         };
-        // What a revoked key had opened may be deleted. There is nothing that it could open here.
-        let opens_nothing = key.revoked && !self.opens(&key.kind);
-        if opens_nothing || named.iter().any(|id| self.absent.contains(id)) {
+        // Skip a revoked key that refers to deleted records: it could grant no access here.
+        let is_dangling = key.revoked && !self.references_exist(&key.kind);
+        if is_dangling || named.iter().any(|id| self.absent.contains(id)) {
             return;
         }
         if self.add("key", key.id.0, self.create_key(key)) {
@@ -294,8 +293,8 @@ impl Planner {
         }
     }
 
-    /// Whether all that a key names is there.
-    fn opens(&self, kind: &KeyKind) -> bool {
+    /// Whether all records that a key refers to exist.
+    fn references_exist(&self, kind: &KeyKind) -> bool {
         let catalog = &self.catalog;
         match kind {
             KeyKind::Client { tenant, functions } => {
@@ -311,7 +310,8 @@ impl Planner {
     }
 
     fn create_key(&self, key: &file::Key) -> Vec<Command> {
-        // A key can be limited only to functions that its tenant may call, and goes on naming those whose share has ended.
+        // A new key can only name functions that its tenant may call, but an existing one keeps naming those that are no longer
+        // shared. Share them temporarily.
         let ended: Vec<(FunctionId, TenantId)> = match &key.kind {
             KeyKind::Client { tenant, functions } => {
                 let functions = functions.iter().map(|id| (*id, *tenant));
@@ -363,7 +363,7 @@ impl Planner {
         group
     }
 
-    /// Tries a group of commands, and puts it into the plan. It is a conflict where the catalog refuses it.
+    /// Tries a group of commands, and adds it to the plan. If the catalog rejects it, records a conflict and returns false.
     fn add(&mut self, noun: &str, id: Uuid, group: Vec<Command>) -> bool {
         let now = self.catalog.clock();
         let all = Command::All(group.clone());
@@ -387,7 +387,7 @@ impl Planner {
         false
     }
 
-    /// Adds a conflict for each field in which a record that is there differs from the file.
+    /// Adds a conflict for each field in which an existing record differs from the file.
     fn compare<T: Serialize>(&mut self, noun: &str, id: Uuid, known: &T, wanted: &T) {
         let fields = |record: &T| match serde_json::to_value(record) {
             Ok(Value::Object(fields)) => fields,
@@ -448,7 +448,7 @@ impl Planner {
     }
 }
 
-/// A field's value, for people.
+/// Formats a field's value for the text of a conflict.
 fn shown(value: Option<&Value>) -> String {
     let Some(value) = value else {
         return "not set".to_owned();
@@ -460,7 +460,7 @@ fn shown(value: Option<&Value>) -> String {
     }
 }
 
-/// What to do about a field that differs.
+/// The advice for a field that differs.
 fn remedy(noun: &str, field: &str) -> String {
     let verbs = match (noun, field) {
         ("tenant" | "function" | "version", "name") => "rename",

@@ -1,4 +1,4 @@
-//! Exports and imports between catalogs, without nodes.
+//! Tests of exports and imports between in-memory catalogs.
 
 use super::file::{Export, Unusable};
 use super::plan::Plan;
@@ -68,7 +68,7 @@ fn key(number: u128, kind: KeyKind) -> Key {
     }
 }
 
-/// A cluster with something of everything, also of what could not be created any more in this order.
+/// A catalog with every kind of record, including some that could not be created again in the same order.
 fn full() -> Catalog {
     let mut catalog = empty(&["us", "eu"]);
     let tenant = |id, name: &str| {
@@ -159,7 +159,7 @@ fn full() -> Catalog {
             ..key(35, client(ACME, vec![PLAIN]))
         }),
         set(Setting::OneSession(key_id(31)), 1),
-        // The key goes on naming the function, and the weights go on naming the version.
+        // The key still names the function, and the weights still name the version.
         share(false),
         Command::SetVersionState {
             id: NEW,
@@ -185,7 +185,7 @@ fn exported(catalog: &Catalog) -> Export {
     Export::of(catalog, cluster, time, false)
 }
 
-/// Imports an export that has no conflicts; the number of steps.
+/// Imports an export that has no conflicts. Returns the number of steps.
 #[track_caller]
 fn import(catalog: &mut Catalog, export: &Export) -> usize {
     let plan = Plan::new(catalog, export, "b");
@@ -198,7 +198,7 @@ fn import(catalog: &mut Catalog, export: &Export) -> usize {
 }
 
 #[test]
-fn another_cluster_gets_everything_and_the_second_time_nothing_is_left_to_do() {
+fn import_copies_everything_and_is_idempotent() {
     let mut all = full();
     let stateless = Command::SetStateless {
         version: SPARE,
@@ -246,13 +246,13 @@ fn another_cluster_gets_everything_and_the_second_time_nothing_is_left_to_do() {
 }
 
 #[test]
-fn the_form_of_a_file_never_changes() {
+fn export_format_1_is_stable() {
     assert_eq!(exported(&full()).write().unwrap(), FIRST);
     assert_eq!(Export::read(FIRST.as_bytes()).unwrap(), exported(&full()));
 }
 
 #[test]
-fn a_file_that_was_cut_or_changed_anywhere_is_refused() {
+fn truncated_or_modified_files_are_rejected() {
     let whole = FIRST.trim_end().as_bytes();
     assert!(Export::read(whole).is_ok());
     for end in 0..whole.len() {
@@ -282,7 +282,7 @@ fn a_key_that_was_revoked_anywhere_is_revoked() {
     say(&mut other, revoke(31));
     assert_eq!(import(&mut other, &before), 0);
     assert!(other.key(key_id(31)).unwrap().revoked);
-    // Later in the first cluster, too.
+    // A later revocation in the source cluster is imported too.
     say(&mut old, revoke(33));
     assert_eq!(import(&mut other, &exported(&old)), 1);
     assert_eq!(import(&mut other, &before), 0);
@@ -307,7 +307,7 @@ fn a_revoked_key_whose_function_was_deleted_still_revokes_it_elsewhere() {
     import(&mut empty(&["us", "eu"]), &export);
 }
 
-/// The only conflict.
+/// Asserts that there is exactly one conflict, and returns it.
 #[track_caller]
 fn conflict(catalog: &Catalog, export: &Export) -> String {
     let conflicts = Plan::new(catalog, export, "b").conflicts;
@@ -316,7 +316,7 @@ fn conflict(catalog: &Catalog, export: &Export) -> String {
 }
 
 #[test]
-fn a_conflict_is_said_once_with_what_to_do() {
+fn a_conflict_is_reported_once_with_its_remedy() {
     let export = exported(&full());
     let mut other = empty(&["us", "eu"]);
     say(
@@ -327,7 +327,7 @@ fn a_conflict_is_said_once_with_what_to_do() {
             actor: by("b"),
         }),
     );
-    // Nothing is said of the tenant's key.
+    // The tenant's key causes no second conflict.
     let said = conflict(&other, &export);
     assert!(
         said.contains("name is taken") && said.contains("pontoon tenant rename"),
@@ -350,7 +350,7 @@ fn a_conflict_is_said_once_with_what_to_do() {
 }
 
 #[test]
-fn a_region_that_is_not_there_is_a_conflict_until_another_one_stands_for_it() {
+fn a_missing_region_is_a_conflict_until_it_is_mapped() {
     let mut export = exported(&full());
     let mut other = empty(&["us", "asia"]);
     let said = conflict(&other, &export);
@@ -367,7 +367,7 @@ fn a_region_that_is_not_there_is_a_conflict_until_another_one_stands_for_it() {
 }
 
 #[test]
-fn ten_thousand_keys_come_in_steps_that_fit_into_the_log_and_can_be_repeated() {
+fn a_large_import_is_split_into_steps_and_can_be_resumed() {
     let mut export = exported(&full());
     let one = export.keys[0].clone();
     export.keys.extend((0..10_000_u128).map(|number| {
@@ -386,7 +386,7 @@ fn ten_thousand_keys_come_in_steps_that_fit_into_the_log_and_can_be_repeated() {
             assert_eq!(reply, Reply::Done);
         }
     }
-    // It was cut short there, and begins again.
+    // The import is interrupted here, and restarted.
     let rest = Plan::new(&other, &export, "b");
     assert!(rest.conflicts.is_empty() && rest.steps.len() >= 30);
     for step in rest.steps {

@@ -178,7 +178,7 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// Records that the file has a record.
+    /// Marks a record as listed in the file, and rejects duplicates.
     fn list(&mut self, record: Record, place: &Place, key: &str) -> Outcome {
         let kind = record.kind();
         self.compared.push(record.clone());
