@@ -1,4 +1,4 @@
-//! Arguments that commands share: the cluster to talk to, and how to print.
+//! Arguments that all commands share: the cluster to connect to, and the output format.
 
 use super::values::interval;
 use clap::{Args, ValueEnum};

@@ -1,4 +1,4 @@
-//! Writes files of which nobody ever reads a half. `-` is no file: it stands for standard input and output.
+//! Reads and writes the files of commands. Writes are atomic, and the path `-` means standard input or output.
 
 use std::fs;
 use std::io::{self, Read, Write as _};
@@ -10,7 +10,7 @@ pub(super) fn is_stream(path: &Path) -> bool {
     path == Path::new("-")
 }
 
-/// Reads a file, or standard input.
+/// Reads a file, or standard input. Fails with `advice` if it exceeds `max` bytes.
 pub(super) fn read(path: &Path, max: usize, advice: &str) -> io::Result<Vec<u8>> {
     let too_large = || io::Error::other(format!("it exceeds {} MiB: {advice}", max >> 20));
     let source: Box<dyn Read> = if is_stream(path) {
@@ -33,10 +33,10 @@ pub(super) fn put(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     }
 }
 
-/// Writes a temporary file and gives it its name once it is on the disk; a file that had the name is replaced.
+/// Replaces a file atomically: writes a temporary file, syncs it, and renames it.
 pub fn write(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     let mut aside = path.as_os_str().to_owned();
-    // Two processes may write the same file at once.
+    // Two processes may write the same file concurrently.
     aside.push(format!(".{}.new", std::process::id()));
     // A leftover may have another mode, which opening would keep.
     match fs::remove_file(&aside) {
@@ -55,7 +55,7 @@ pub fn write(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     };
     let written = write();
     if written.is_err() {
-        // What is left of it helps nobody, least of all on a full disk.
+        // Remove the partial file, because the disk may be full.
         fs::remove_file(&aside).ok();
     }
     written

@@ -15,7 +15,7 @@ use std::io;
 use std::os::unix::fs::{MetadataExt as _, chown};
 use std::path::{Path, PathBuf};
 
-/// File names in the output folder.
+/// File names in the output directory.
 const CA_CERT: &str = "ca.pem";
 const CA_KEY: &str = "ca.key";
 const NODE_CERT: &str = "node.pem";
@@ -68,10 +68,10 @@ fn days() -> clap::builder::RangedU64ValueParser {
     clap::value_parser!(u64).range(1..=36_500)
 }
 
-/// Why no certificate was made.
+/// An error of `pontoon cert`.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// A flag is wrong, or a file exists already or is missing; the text says which.
+    /// A flag is invalid, or a file already exists or is missing. The message has the details.
     #[error("{0}")]
     Usage(String),
     /// A file can't be written.
@@ -79,7 +79,7 @@ pub enum Error {
     Write {
         /// The file.
         path: String,
-        /// Why.
+        /// The cause.
         source: io::Error,
     },
 }
@@ -94,11 +94,11 @@ impl Error {
     }
 }
 
-/// Runs the command; returns the text to print.
+/// Runs the command, and returns the text to print.
 ///
 /// # Errors
 ///
-/// When nothing was written, or not both files.
+/// If the arguments are invalid, or one of the two files can't be written.
 pub fn run(verb: &Verb) -> Result<String, Error> {
     match verb {
         Verb::Ca {
@@ -210,7 +210,7 @@ fn read_authority(folder: &Path) -> Result<Authority, Error> {
         .map_err(|why| Error::Usage(format!("--ca: {}: {why}", folder.display())))
 }
 
-/// Writes certificate and key, the key readable by its owner only; returns the folder's absolute path.
+/// Writes a certificate and its key, which only its owner can read. Returns the absolute path of their filesystem directory.
 fn store(folder: &Path, names: [&str; 2], made: &Pair, force: bool) -> Result<PathBuf, Error> {
     let failed = |path: &Path| {
         let path = path.display().to_string();
@@ -254,7 +254,7 @@ pub fn create_for_development(
     }
     for name in nodes {
         let own = folder.join(&name);
-        // New at each start, because those of an earlier one may have expired.
+        // Reissued at each start, because the previous certificate may have expired.
         node(folder, &name, &[], &own, 365, true)?;
     }
     Ok(())

@@ -19,25 +19,25 @@ use tonic::Status;
 use tonic::metadata::{Ascii, MetadataValue};
 
 /// Timeout for connecting to a node.
-const CONNECT_MAX: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Timeout of a request. The slowest one ends a session, which waits for its sidecar.
-pub(super) const ANSWER_MAX: Duration = Duration::from_secs(30);
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The largest response: 10,000 sessions of about 600 bytes each.
 const MESSAGE_MAX: usize = 16 << 20;
 
-/// The environment variable with the token, where no file is given.
+/// The environment variable with the token, used if no token file is given.
 const TOKEN_VARIABLE: &str = "PONTOON_TOKEN";
 
 /// A client of the admin API that sends the token with every request.
 pub(super) type Client = AdminClient;
 
-/// Connects to the first of the endpoints that answers.
+/// Connects to the first endpoint that responds.
 ///
 /// # Errors
 ///
-/// [`Code::Usage`] when an endpoint or the token is malformed or missing, [`Code::Unreachable`] when no node answers.
+/// [`Code::Usage`] if an endpoint or the token is malformed or missing, [`Code::Unreachable`] if no node responds.
 pub(super) async fn connect(api: &ApiArgs) -> Result<Client, Failure> {
     let target = Target::of(api)?;
     let token = token(&target)?;
@@ -51,11 +51,11 @@ pub(super) async fn connect(api: &ApiArgs) -> Result<Client, Failure> {
     Err(Failure::new(Code::Unreachable, failures.join("\n")))
 }
 
-/// Reads the endpoint of one node.
+/// Parses the endpoint of one node.
 ///
 /// # Errors
 ///
-/// What to write instead.
+/// If it is not an HTTP or HTTPS address. The message shows the valid form.
 pub(super) fn endpoint(to: &Target) -> Result<(Scheme, Authority), Failure> {
     let url = match (to.endpoint.contains("://"), &to.ca_file) {
         (true, _) => to.endpoint.clone(),
@@ -94,19 +94,19 @@ async fn connect_to(to: &Target, token: MetadataValue<Ascii>) -> Result<Client, 
         _ => Stream::clear(dial(to, &address).await?),
     };
     let channel = grpc::channel(stream, authority.as_str(), |endpoint| {
-        endpoint.connect_timeout(CONNECT_MAX).timeout(ANSWER_MAX)
+        endpoint.connect_timeout(CONNECT_TIMEOUT).timeout(REQUEST_TIMEOUT)
     });
     let channel = channel
         .await
-        .map_err(|cause| no_answer(&to.endpoint, cause))?;
+        .map_err(|cause| connect_failure(&to.endpoint, cause))?;
     Ok(AdminClient::new(channel)
         .authorization(token)
         .max_decoding_message_size(MESSAGE_MAX))
 }
 
 async fn dial(to: &Target, address: &str) -> Result<TcpStream, Failure> {
-    let stream = socket::dial(address, CONNECT_MAX).await;
-    stream.map_err(|error| no_answer(&to.endpoint, error.to_string()))
+    let stream = socket::dial(address, CONNECT_TIMEOUT).await;
+    stream.map_err(|error| connect_failure(&to.endpoint, error.to_string()))
 }
 
 /// Connects with TLS.
@@ -118,7 +118,7 @@ async fn secure(to: &Target, address: &str) -> Result<Stream, Failure> {
     })?;
     let trust = Trust::open(path).map_err(|problem| Failure::new(Code::Usage, problem.0))?;
     let stream = dial(to, address).await?;
-    let handshake = trust.http2_within(CONNECT_MAX, stream, address);
+    let handshake = trust.http2_within(CONNECT_TIMEOUT, stream, address);
     handshake.await.map_err(|cause| {
         let text = format!(
             "the TLS handshake with the node at {} failed: {cause}",
@@ -133,14 +133,14 @@ pub(super) fn failure(api: &ApiArgs, status: &Status) -> Failure {
     let text = status.message();
     let endpoint = Target::of(api).map_or_else(|_| "the node".to_owned(), |to| to.endpoint);
     match status.code() {
-        // A status with a source is tonic's own: the connection failed, and no node has answered.
+        // A status with a source comes from tonic, not from a node: the connection failed.
         tonic::Code::Unavailable | tonic::Code::Internal | tonic::Code::Unknown
             if status.source().is_some() =>
         {
-            no_answer(&endpoint, text.into())
+            connect_failure(&endpoint, text.into())
         }
         tonic::Code::Cancelled | tonic::Code::DeadlineExceeded if status.source().is_some() => {
-            no_answer(&endpoint, format!("no response within {ANSWER_MAX:?}"))
+            connect_failure(&endpoint, format!("no response within {REQUEST_TIMEOUT:?}"))
         }
         tonic::Code::Unavailable => Failure::new(Code::Unreachable, text),
         tonic::Code::Cancelled | tonic::Code::DeadlineExceeded => Failure::new(
@@ -149,7 +149,7 @@ pub(super) fn failure(api: &ApiArgs, status: &Status) -> Failure {
                 "{endpoint} timed out: the request may or may not have taken effect; check before you retry"
             ),
         ),
-        // What a call without a good key is told.
+        // The client port rejects an admin token with this message.
         tonic::Code::Unauthenticated if text == Fault::InvalidCredential.row().text => {
             Failure::new(
                 Code::Usage,
@@ -175,7 +175,7 @@ pub(super) fn failure(api: &ApiArgs, status: &Status) -> Failure {
     }
 }
 
-fn no_answer(endpoint: &str, cause: String) -> Failure {
+fn connect_failure(endpoint: &str, cause: String) -> Failure {
     let tls = match endpoint.starts_with("https://") {
         true => "",
         false => "; a cluster with TLS needs https:// and --ca-file",

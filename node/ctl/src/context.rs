@@ -1,4 +1,4 @@
-//! `pontoon context`: names for clusters.
+//! `pontoon context`: manages contexts, the saved endpoints and credentials of clusters.
 
 use super::client;
 use super::exit::{Code, Failure};
@@ -77,7 +77,7 @@ pub(super) fn run(verb: ContextVerb) -> CommandResult {
     Ok(String::new())
 }
 
-/// The whole path of a file that can be read. Commands run in other folders later.
+/// Checks that a file is readable, and returns its absolute path, because later commands may run in another working directory.
 fn readable(file: Option<PathBuf>) -> Result<Option<PathBuf>, Failure> {
     let Some(file) = file else { return Ok(None) };
     // The error does not repeat the path: it may be the secret itself.

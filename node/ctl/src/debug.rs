@@ -1,4 +1,4 @@
-//! `pontoon debug bundle`: one file with all that a report of a problem needs, and no secret.
+//! `pontoon debug bundle`: writes an archive with the diagnostics for a bug report. It contains no secrets.
 
 use super::exit::{Code, Failure};
 use super::nouns::{ApiArgs, DebugVerb};
@@ -14,7 +14,7 @@ use std::io;
 use std::path::PathBuf;
 use tonic::{Response, Status};
 
-/// Number of changes and closed tunnels that the bundle has.
+/// Maximum number of audit entries, and of closed tunnels, in a bundle.
 const LISTED: u32 = 1_000;
 
 /// The files of a bundle, by their paths in it.
@@ -47,7 +47,7 @@ pub(super) async fn run(verb: DebugVerb) -> CommandResult {
     })
 }
 
-/// What each node says of itself; the nodes that said nothing, and why.
+/// Adds each node's diagnostic files. Returns the nodes that sent none, with the reasons.
 async fn of_nodes(api: &ApiArgs, files: &mut Files) -> Result<Vec<String>, Failure> {
     let mut client = client::connect(api).await?;
     let request = pb::CollectDebugInfoRequest {};
@@ -68,7 +68,7 @@ async fn of_nodes(api: &ApiArgs, files: &mut Files) -> Result<Vec<String>, Failu
     Ok(missing)
 }
 
-/// The state of the cluster, as the asked node has it.
+/// Adds the cluster's state, as the queried node sees it.
 async fn of_cluster(api: &ApiArgs, files: &mut Files) -> Result<(), Failure> {
     let mut client = client::connect(api).await?;
     let mut add = |name: &str, text: String| {
@@ -76,44 +76,44 @@ async fn of_cluster(api: &ApiArgs, files: &mut Files) -> Result<(), Failure> {
     };
     add(
         "cluster",
-        said(client.get_cluster(pb::GetClusterRequest {}).await),
+        json_or_error(client.get_cluster(pb::GetClusterRequest {}).await),
     );
     add(
         "nodes",
-        said(client.list_nodes(pb::ListNodesRequest {}).await),
+        json_or_error(client.list_nodes(pb::ListNodesRequest {}).await),
     );
     let groups = pb::ListGroupsRequest::default();
-    add("groups", said(client.list_groups(groups).await));
+    add("groups", json_or_error(client.list_groups(groups).await));
     let workers = pb::ListWorkersRequest::default();
-    add("workers", said(client.list_workers(workers).await));
+    add("workers", json_or_error(client.list_workers(workers).await));
     let versions = pb::ListVersionsRequest::default();
-    add("versions", said(client.list_versions(versions).await));
+    add("versions", json_or_error(client.list_versions(versions).await));
     add(
         "tenants",
-        said(client.list_tenants(pb::ListTenantsRequest::default()).await),
+        json_or_error(client.list_tenants(pb::ListTenantsRequest::default()).await),
     );
     let closes = pb::ListClosesRequest {
         limit: LISTED,
         ..pb::ListClosesRequest::default()
     };
-    add("closes", said(client.list_closes(closes).await));
+    add("closes", json_or_error(client.list_closes(closes).await));
     let audit = pb::ListAuditRequest {
         limit: LISTED,
         ..pb::ListAuditRequest::default()
     };
-    add("audit", said(client.list_audit(audit).await));
+    add("audit", json_or_error(client.list_audit(audit).await));
     Ok(())
 }
 
-/// An answer as JSON, or why there is none.
-fn said<T: serde::Serialize>(answer: Result<Response<T>, Status>) -> String {
+/// Formats a response or its error as JSON.
+fn json_or_error<T: serde::Serialize>(answer: Result<Response<T>, Status>) -> String {
     match answer {
         Ok(answer) => json(answer.get_ref()),
         Err(status) => json(&serde_json::json!({ "error": status.message() })),
     }
 }
 
-/// The archive, in which all files are in one folder.
+/// Builds a .tar.gz archive with all files under one top-level `folder`.
 fn archive(folder: &str, files: &Files, now: u64) -> io::Result<Vec<u8>> {
     let mut archive = tar::Builder::new(GzEncoder::new(Vec::new(), Compression::default()));
     for (name, content) in files {

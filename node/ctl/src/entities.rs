@@ -1,4 +1,4 @@
-//! Commands for what becomes of tenants, functions and versions: suspension, other names, their end.
+//! Commands that suspend, rename or delete tenants, functions and versions.
 
 use super::nouns::{ApiArgs, Named, Rename};
 use super::reply::{CommandResult, FUNCTION, TENANT, into_reply, note, note_dry_run};

@@ -9,15 +9,15 @@ use std::process::ExitCode;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Code {
-    /// Refused or not found; the text says what.
+    /// The request was rejected, or its target was not found.
     Other = 1,
     /// Wrong usage, or an invalid configuration.
     Usage = 64,
-    /// No answer, or the cluster is unavailable: trying again may help.
+    /// No node responded, or the cluster is unavailable. A retry may help.
     Unreachable = 69,
     /// A bug in Pontoon.
     Bug = 70,
-    /// The cluster is not whole now; trying again later may help.
+    /// The cluster is not healthy or not ready. A later retry may help.
     NotNow = 75,
     /// The token is missing, unknown or does not permit this.
     Permission = 77,
@@ -50,9 +50,9 @@ impl From<Code> for ExitCode {
 pub struct Failure {
     /// The exit code.
     pub code: Code,
-    /// One line: what is wrong and what to do.
+    /// The error message: the problem and its remedy, in one line.
     pub text: String,
-    /// What goes to stdout all the same.
+    /// Output that is printed on stdout despite the failure.
     pub answer: String,
 }
 
@@ -75,7 +75,7 @@ impl fmt::Display for Failure {
 
 impl std::error::Error for Failure {}
 
-/// The failure for an unknown name, with those that exist.
+/// The failure for an unknown name. It lists the known names.
 pub(super) fn not_found<'a>(
     what: &str,
     name: &str,

@@ -1,4 +1,4 @@
-//! `pontoon session explain`: what became of a session.
+//! `pontoon session explain`: prints the state and history of a session.
 
 use super::client;
 use super::nouns::{ApiArgs, Output};
@@ -7,36 +7,36 @@ use super::table::{json, list, printable, show};
 use pontoon_proto::admin as pb;
 use serde_json::json;
 
-/// Asks for all that the nodes know of it, and prints the answer, where it was, and what happened when.
+/// Requests the explanation of a session, and formats its summary, its placement and its events.
 pub(super) async fn run(id: String, api: &ApiArgs) -> CommandResult {
     let request = pb::ExplainSessionRequest { request_id: id };
     let mut client = client::connect(api).await?;
-    let told = into_reply(api, client.explain_session(request).await)?;
-    if !told.unheard.is_empty() {
-        let unheard = told.unheard.join(", ");
+    let explanation = into_reply(api, client.explain_session(request).await)?;
+    if !explanation.unheard.is_empty() {
+        let unheard = explanation.unheard.join(", ");
         note(&format!(
             "these nodes did not respond, so their events are missing: {unheard}"
         ));
     }
     match api.output {
-        Output::Json => Ok(json(&told)),
-        Output::Table | Output::Wide => Ok(text(api.output, &told)),
+        Output::Json => Ok(json(&explanation)),
+        Output::Table | Output::Wide => Ok(text(api.output, &explanation)),
     }
 }
 
-fn text(output: Output, told: &pb::Explanation) -> String {
-    let mut text = printable(&told.summary) + "\n";
+fn text(output: Output, explanation: &pb::Explanation) -> String {
+    let mut text = printable(&explanation.summary) + "\n";
     let place = json!({
-        "name": told.name,
-        "region": told.region,
-        "worker": told.worker,
-        "worker_id": told.worker_id,
-        "slot": told.slot,
-        "function": told.function,
-        "version_id": told.version_id,
-        "tenant": told.tenant,
-        "subject": told.subject,
-        "key_id": told.key_id,
+        "name": explanation.name,
+        "region": explanation.region,
+        "worker": explanation.worker,
+        "worker_id": explanation.worker_id,
+        "slot": explanation.slot,
+        "function": explanation.function,
+        "version_id": explanation.version_id,
+        "tenant": explanation.tenant,
+        "subject": explanation.subject,
+        "key_id": explanation.key_id,
     });
     let known =
         |field: &&str| !matches!(place[*field].as_str(), Some("")) && !place[*field].is_null();
@@ -56,8 +56,8 @@ fn text(output: Output, told: &pb::Explanation) -> String {
     if !fields.is_empty() {
         text = text + "\n" + &show(output, &place, &fields);
     }
-    if !told.happenings.is_empty() {
-        let lines = told.happenings.iter().map(
+    if !explanation.happenings.is_empty() {
+        let lines = explanation.happenings.iter().map(
             |one| json!({"time_unix_ms": one.time_unix_ms, "node": one.node, "what": one.text}),
         );
         let lines: Vec<_> = lines.collect();
@@ -71,21 +71,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn o_why_1_an_explanation_is_a_sentence_then_a_place_then_a_history() {
-        let mut told = pb::Explanation {
+    fn o_why_1_output_has_a_summary_then_details_then_events() {
+        let mut explanation = pb::Explanation {
             summary: "It ended.".into(),
             ..pb::Explanation::default()
         };
-        assert_eq!(text(Output::Table, &told), "It ended.\n");
-        told.region = "us-east".into();
-        told.slot = Some(0);
-        told.happenings.push(pb::Happening {
+        assert_eq!(text(Output::Table, &explanation), "It ended.\n");
+        explanation.region = "us-east".into();
+        explanation.slot = Some(0);
+        explanation.happenings.push(pb::Happening {
             time_unix_ms: 1_800_000_000_123,
             text: "a client entered\u{1b}[2J".into(),
             ..pb::Happening::default()
         });
         assert_eq!(
-            text(Output::Table, &told),
+            text(Output::Table, &explanation),
             "It ended.\n\n\
              region  us-east\n\
              slot    0\n\n\

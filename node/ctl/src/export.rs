@@ -1,4 +1,4 @@
-//! `pontoon cluster export`: saves the catalog to a file, once or again and again.
+//! `pontoon cluster export`: saves the catalog to a file, once or periodically.
 
 use super::exit::{Code, Failure};
 use super::nouns::{ApiArgs, Export};
@@ -14,10 +14,10 @@ use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::time::Duration;
 
-/// How soon a failed export is tried again.
+/// The delay before a failed export is retried.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 
-/// How the name of an export in a folder begins and ends; the time is between.
+/// The prefix and suffix of generated file names. A timestamp goes between them.
 const NAME: (&str, &str) = ("pontoon-", ".json");
 
 /// An export that was written.
@@ -49,11 +49,12 @@ pub(super) async fn run(what: Export) -> CommandResult {
     Ok(show(what.api.output, &saved, &fields))
 }
 
-/// Exports until SIGTERM or SIGINT. Only a wrong command or token ends it before: nodes, quorums and disks come back.
+/// Exports periodically until SIGTERM or SIGINT. Usage and permission errors are fatal. All others are retried, because nodes,
+/// quorums and disks recover.
 async fn repeat(what: &Export, every: Duration) -> CommandResult {
     let mut stop = pin!(shutdown::requested(false));
     let retry_after = RETRY_AFTER.min(every);
-    let mut said = String::new();
+    let mut last_error = String::new();
     loop {
         let began = clock::now();
         let saved = tokio::select! {
@@ -64,18 +65,18 @@ async fn repeat(what: &Export, every: Duration) -> CommandResult {
         let next = match saved {
             Ok(saved) => {
                 note(&format!("saved {}", saved.file.display()));
-                said.clear();
+                last_error.clear();
                 began + every
             }
             Err(failure) if matches!(failure.code, Code::Usage | Code::Permission) => {
                 return Err(failure);
             }
             Err(failure) => {
-                if said != failure.text {
+                if last_error != failure.text {
                     note(&format!(
                         "export failed, retrying every {retry_after:?}: {failure}"
                     ));
-                    said = failure.text;
+                    last_error = failure.text;
                 }
                 clock::now() + retry_after
             }
@@ -98,7 +99,7 @@ fn stopped(ended: io::Result<()>) -> CommandResult {
     ended.map(|()| String::new()).map_err(failed)
 }
 
-/// Refuses what would fail or destroy something.
+/// Rejects a missing output directory, and an existing file without `--force`.
 fn check_target(what: &Export) -> Result<(), Failure> {
     if let Some(folder) = what.to.as_ref().filter(|folder| !folder.is_dir()) {
         let text = format!(
@@ -107,7 +108,7 @@ fn check_target(what: &Export) -> Result<(), Failure> {
         );
         return Err(Failure::new(Code::Usage, text));
     }
-    // Whoever takes `export` for `import` keeps his file.
+    // Protects the file of a user who typed `export` instead of `import`.
     if let Some(file) = what
         .file
         .as_ref()
@@ -122,7 +123,7 @@ fn check_target(what: &Export) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Exports once, and deletes what is too old.
+/// Exports once, and deletes old exports beyond `--keep`.
 async fn save(what: &Export) -> Result<Saved, Failure> {
     let (content, summary) = fetch(&what.api, what.stale).await?;
     let folder = what.to.as_deref();
@@ -154,16 +155,16 @@ pub(super) async fn fetch(
     let mut parts = into_reply(api, client.export_catalog(request).await)?;
     let mut content = Vec::new();
     loop {
-        let cut = || {
+        let interrupted = || {
             Failure::new(
                 Code::Unreachable,
                 "the node stopped during the export: retry",
             )
         };
-        let part = clock::within(client::ANSWER_MAX, parts.message()).await;
-        let part = part.ok_or_else(cut)?;
+        let part = clock::within(client::REQUEST_TIMEOUT, parts.message()).await;
+        let part = part.ok_or_else(interrupted)?;
         let part = part.map_err(|status| client::failure(api, &status))?;
-        let part = part.ok_or_else(cut)?;
+        let part = part.ok_or_else(interrupted)?;
         content.extend(part.file);
         if let Some(summary) = part.summary {
             if summary.stale {
@@ -176,13 +177,13 @@ pub(super) async fn fetch(
     }
 }
 
-/// The name of an export of this time: in the order of names, the newest is the last.
+/// The file name for an export made at this time. The names sort chronologically.
 fn name(time: &str) -> String {
     let time: String = time.chars().filter(char::is_ascii_alphanumeric).collect();
     format!("{}{time}{}", NAME.0, NAME.1)
 }
 
-/// Whether a name is one of [`name`]'s.
+/// Whether a file name has the form that [`name`] generates.
 fn is_name(text: &str) -> bool {
     let time = text
         .strip_prefix(NAME.0)
@@ -197,8 +198,8 @@ fn is_name(text: &str) -> bool {
     })
 }
 
-/// Deletes the oldest exports in a folder, and nothing else there. The one that was just written stays, even if a wrong
-/// clock has made it look old.
+/// Deletes the oldest exports in `folder`, and no other files. The one that was just written is kept, even if a wrong clock
+/// makes it look old.
 fn prune(folder: &Path, keep: usize, newest: &Path) -> io::Result<()> {
     let mut old = Vec::new();
     for entry in fs::read_dir(folder)? {
@@ -224,7 +225,7 @@ mod tests {
     ];
 
     #[test]
-    fn the_oldest_exports_go_and_nothing_else_does() {
+    fn prune_deletes_only_the_oldest_exports() {
         let folder = tempfile::tempdir().unwrap();
         let others = [
             "pontoon-notes.json",
@@ -248,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_can_not_choose_where_its_export_goes() {
+    fn file_names_cannot_escape_the_output_directory() {
         assert_eq!(name("../../etc/cron.d/x"), "pontoon-etccrondx.json");
         assert!(TIMES.map(name).iter().all(|name| is_name(name)));
     }

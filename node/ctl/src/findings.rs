@@ -1,22 +1,22 @@
-//! What is wrong with a cluster, and what to do about it, as `pontoon cluster health` and the console say it.
+//! Finds the problems of a cluster and their remedies, for `pontoon cluster health` and the console.
 
 use pontoon_proto::admin as pb;
 use serde::Serialize;
 
-/// At how many nodes a worker's sidecar is attached, where there are as many.
+/// The number of nodes that a worker's sidecar should be attached to, if that many are reachable.
 const ATTACHED: usize = 2;
 
-/// The smallest group that should outlive the loss of a voter.
-const OUTLIVES: usize = 3;
+/// The smallest number of voters that can tolerate a failure.
+const TOLERANT_VOTERS_MIN: usize = 3;
 
-/// One thing that is wrong.
+/// One problem of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Problem {
-    /// The thing, and what is wrong with it.
+    /// The affected component, and its problem.
     pub what: String,
-    /// What to do. Commands are between backticks. Problems with the same cure belong together.
+    /// The remedy, with commands in backticks. Problems with the same remedy can be grouped.
     pub cure: String,
-    /// The reason, where it is known for this thing alone; else empty.
+    /// The cause that is specific to this component. Empty if unknown.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub why: String,
     /// Whether calls wait or fail because of it.
@@ -48,21 +48,21 @@ impl From<&pb::Warning> for Problem {
     }
 }
 
-/// What one node says of the cluster.
+/// One node's view of the cluster.
 #[derive(Clone, Debug, Default)]
 pub struct Seen {
-    /// All nodes, ...
+    /// All nodes.
     pub nodes: Vec<pb::Node>,
-    /// ... all groups ...
+    /// All groups.
     pub groups: Vec<pb::Group>,
-    /// ... and all workers.
+    /// All workers.
     pub workers: Vec<pb::Worker>,
 }
 
 impl Seen {
-    /// Lists what is wrong, or would be `without` a node that is about to stop.
+    /// Lists the current problems. With `without`, lists those that would exist if that node stopped.
     pub fn problems(&self, without: Option<&str>) -> Vec<Problem> {
-        // A node that is broken already may go at once: then only quorums count.
+        // Stopping a node that is already down costs no fault tolerance, so only quorums are checked then.
         let broken = |node: &pb::Node| !node.reachable || node.standing == "dead";
         let goes = |node: &pb::Node| Some(node.name.as_str()) == without;
         let leaving = self.nodes.iter().find(|node| goes(node));
@@ -71,7 +71,7 @@ impl Seen {
         let mut problems: Vec<Problem> = others().filter_map(of_node).collect();
         let groups = self.groups.iter();
         problems.extend(groups.filter_map(|group| of_group(group, is_broken)));
-        // The only node of a cluster may go at any time, or never.
+        // A cluster's only node is exempt, or it could never be stopped.
         let is_member = |node: &pb::Node| node.standing == "member" && node.reachable;
         if let Some(leaving) = leaving
             && !is_broken
@@ -118,7 +118,7 @@ fn of_node(node: &pb::Node) -> Option<Problem> {
             format!("node {name} reports an error"),
             format!("{}; check its log", node.trouble),
         )),
-        // DNS and load balancers send nobody there.
+        // DNS and load balancers send no clients to it.
         "member" if node.stage == "serving" && !node.ready => Some(Problem::new(
             format!("node {name} is not ready"),
             format!(
@@ -160,8 +160,8 @@ fn of_group(group: &pb::Group, is_broken: bool) -> Option<Problem> {
             "an election takes about a second; check again",
         ));
     }
-    let outlives = is_broken || group.voters.len() < OUTLIVES || group.failure_tolerance >= 1;
-    (!outlives).then(|| {
+    let is_tolerant = is_broken || group.voters.len() < TOLERANT_VOTERS_MIN || group.failure_tolerance >= 1;
+    (!is_tolerant).then(|| {
         Problem::new(
             format!("group {name} has no fault tolerance left"),
             "start the missing nodes, or add one; a new node needs a few seconds to become a voter",
@@ -169,10 +169,10 @@ fn of_group(group: &pb::Group, is_broken: bool) -> Option<Problem> {
     })
 }
 
-/// What becomes of a group too small to outlive a loss, once this node stops.
+/// Reports a group that is too small to keep its quorum once this node stops.
 fn of_last_vote(group: &pb::Group, goes: &str) -> Option<Problem> {
     let votes = group.connected && group.voters.iter().any(|voter| voter == goes);
-    (votes && group.voters.len() < OUTLIVES).then(|| {
+    (votes && group.voters.len() < TOLERANT_VOTERS_MIN).then(|| {
         Problem::new(
             format!("group {} would lose its quorum without {goes}", group.name),
             format!(
@@ -183,7 +183,7 @@ fn of_last_vote(group: &pb::Group, goes: &str) -> Option<Problem> {
     })
 }
 
-/// What becomes of clients where all other nodes are drained.
+/// Reports that no node would accept clients, because the others are drained.
 fn of_last_server<'a>(
     goes: &pb::Node,
     mut others: impl Iterator<Item = &'a pb::Node> + Clone,
@@ -201,7 +201,7 @@ fn of_last_server<'a>(
     })
 }
 
-/// Whether an operator has sent its clients away.
+/// Whether a node is draining or drained.
 pub(super) fn is_drained(node: &pb::Node) -> bool {
     node.standing == "member" && node.stage.starts_with("drain")
 }
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_serves_in_trouble_says_which() {
+    fn a_node_error_is_reported_with_its_cause() {
         let mut node = node("a", true, "member");
         node.trouble = "its certificate expired on 2026-12-20".to_owned();
         let problem = of_node(&node).unwrap();
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_that_are_unreachable_for_unlike_reasons_have_one_cure() {
+    fn unreachable_nodes_share_one_remedy() {
         let problems = ["refused", "timed out", ""].map(|why| {
             let mut node = node("a", false, "member");
             node.trouble = why.to_owned();
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn a_whole_cluster_has_no_problems_and_one_voter_outlives_nothing_by_design() {
+    fn fault_tolerance_is_required_only_from_three_voters() {
         let mut seen = Seen {
             nodes: vec![node("a", true, "member"), node("b", true, "removed")],
             groups: vec![group(3, 1), group(1, 0)],
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn a_broken_node_may_go_while_all_others_are_there() {
+    fn a_failed_node_can_be_stopped_if_the_others_are_healthy() {
         let mut seen = Seen {
             nodes: vec![node("a", true, "member"), node("b", false, "member")],
             groups: vec![group(3, 0)],
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_node_that_serves_or_votes_has_to_stay() {
+    fn the_last_serving_or_voting_node_cannot_be_stopped() {
         let serves = |name: &str, stage: &str| pb::Node {
             stage: stage.to_owned(),
             ready: stage == "serving",
@@ -319,13 +319,13 @@ mod tests {
             whats(&seen, Some("a")),
             ["group us-east would lose its quorum without a"]
         );
-        // Nothing can be done about that.
+        // A single node is exempt.
         seen.nodes.truncate(1);
         assert_eq!(whats(&seen, Some("a")), [""; 0]);
     }
 
     #[test]
-    fn a_ready_worker_is_attached_to_two_nodes_where_there_are_two() {
+    fn a_ready_worker_needs_two_nodes_if_two_are_reachable() {
         let worker = pb::Worker {
             id: "w".to_owned(),
             state: "ready".to_owned(),

@@ -1,4 +1,5 @@
-//! Keeps access restrictions from older nodes, which ignore unknown fields and would create something unrestricted.
+//! Checks the cluster's stored format before a command uses a newer option. Older nodes ignore unknown fields, and would create
+//! a record without the requested access restrictions.
 
 use super::client::Client;
 use super::exit::{Code, Failure};

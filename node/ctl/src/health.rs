@@ -1,4 +1,4 @@
-//! `pontoon cluster health`: what is wrong with a cluster now, and what to do about it.
+//! `pontoon cluster health`: prints the cluster's current problems, with their remedies.
 
 use super::client;
 use super::exit::{Code, Failure};
@@ -15,7 +15,7 @@ use std::time::Duration;
 const ELECTION_CHECKS: u32 = 10;
 const ELECTION_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Lists what is wrong; fails with [`Code::NotNow`] if anything is. `without` is a node that is about to stop. With
+/// Lists the problems, and fails with [`Code::NotNow`] if there are any. `without` is a node that is about to stop. With
 /// `strict`, warnings fail too.
 pub(super) async fn run(without: Option<String>, strict: bool, api: &ApiArgs) -> CommandResult {
     let mut client = client::connect(api).await?;
@@ -41,7 +41,7 @@ pub(super) async fn run(without: Option<String>, strict: bool, api: &ApiArgs) ->
         let names = nodes.iter().map(|node| node.name.as_str());
         return Err(not_found("node", name, names));
     }
-    // What an operator has done on purpose is no problem, and easily forgotten.
+    // A drain or a paused autopilot is deliberate, so it is not a problem. It gets a note because it is easily forgotten.
     for node in nodes.iter().filter(|node| is_drained(node)) {
         let name = &node.name;
         note(&format!(

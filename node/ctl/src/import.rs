@@ -1,4 +1,4 @@
-//! `pontoon cluster import`: adds what an export has to a cluster.
+//! `pontoon cluster import`: adds the records of an export to a cluster.
 
 use super::exit::{Code, Failure};
 use super::nouns::{ApiArgs, Import, Output};
@@ -11,7 +11,7 @@ use pontoon_proto::admin as pb;
 /// The maximum size of an export, in bytes: a key takes 300, so about 800,000 keys.
 pub const EXPORT_MAX: usize = 256 << 20;
 
-/// Bytes of the file in one message: half of what nodes take.
+/// Bytes of the file in one message: half of what nodes accept.
 const PART: usize = 128 << 10;
 
 const IMPORTED: &[&str] = &[
@@ -81,7 +81,7 @@ pub(super) async fn send(
     }
 }
 
-/// Prints what conflicts, a line for each.
+/// Prints one line for each conflict, and returns the failure.
 fn conflicts(output: Output, reply: &pb::ImportCatalogReply) -> Failure {
     for conflict in &reply.conflicts {
         note(&printable(conflict));

@@ -1,14 +1,17 @@
 //! The operators' command line: `pontoon <noun> <verb>`, a client of the admin API.
 //!
-//! `nouns`, `catalog` and `args` have the arguments of all commands, and `values` reads them. [`verbs`] runs them, with
-//! [`members`] for nodes, regions and the cluster, `limits` for limits, `routes` for weights, regions and sharing, `entities`
-//! for other names and deletion, `trust` for who speaks for tenants, `export` and `import` for files of the catalog, `context`
-//! for the names of clusters, `workers` for workers, `links` for links, and `debug` for reports of problems. `format` keeps restrictions from
-//! nodes that would ignore them, and `unchanged` reports withdrawals that change nothing. `target` says which cluster is meant, `client` connects and
-//! explains errors, `watch` repeats lists, `explain` tells what became of a session, [`findings`] judges what is wrong with a
-//! cluster, also for the nodes' console, `table` formats records, `aside` writes files, and [`exit`] has the exit codes.
-//! [`cert`] is `pontoon cert`, which needs no cluster. [`init`] sets up a cluster and backs it up, `publish` a function, and `ensure` creates
-//! what does not exist yet. `policy` has the settings of a version, [`apply`] handles catalog files, and `pages` reads long lists.
+//! Arguments: `nouns`, `catalog`, `args` and `version_flags` define them, and `values` parses their values.
+//!
+//! Commands: [`verbs`] dispatches them. [`members`] has those for nodes, regions and the cluster, `routes` those for weights,
+//! regions and sharing, `entities` those that suspend, rename and delete, and `policy` those for a version's settings.
+//! [`apply`] handles catalog files, [`init`] sets up and backs up a cluster, and [`cert`] issues certificates without a
+//! cluster. The other command modules are named after their commands.
+//!
+//! Connections: `target` selects the cluster, `client` connects and explains errors, `pages` reads long lists, `names` resolves
+//! names to ids, and `ensure` creates missing records. `format` rejects options that older nodes would ignore.
+//!
+//! Output: `table` formats records, `watch` repeats lists, `aside` writes files atomically, and [`exit`] has the exit codes.
+//! `unchanged` warns if withdrawing access changed nothing. [`findings`] finds a cluster's problems, also for the console.
 
 pub mod apply;
 mod args;

@@ -8,7 +8,7 @@ use super::table::show;
 use super::version_flags::VERSION;
 use pontoon_proto::admin as pb;
 
-/// Changes the limits of a tenant that flags name; shows them if there are none.
+/// Changes the limits of a tenant, or shows them if no flag is given.
 pub(super) async fn tenant(
     name: String,
     limit: LimitArgs,
@@ -37,7 +37,7 @@ pub(super) async fn tenant(
     Ok(show(api.output, &tenant, TENANT))
 }
 
-/// Does the same for a version.
+/// Changes the limits of a version, or shows them if no flag is given.
 pub(super) async fn version(
     id: String,
     limit: LimitArgs,

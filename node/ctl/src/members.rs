@@ -14,7 +14,7 @@ use std::time::Duration;
 /// How often the progress of a drain is checked.
 const CHECK_EVERY: Duration = Duration::from_millis(500);
 
-/// How old the queried node's information about another one may be.
+/// The maximum age of the queried node's information about another node.
 const STALE: Duration = Duration::from_secs(3);
 
 /// How long the draining node may be unreachable: a few of the pings between nodes.
@@ -224,17 +224,17 @@ fn named(name: &str, nodes: Vec<pb::Node>) -> Result<pb::Node, Failure> {
     found.ok_or_else(|| not_found("node", name, names.iter().map(String::as_str)))
 }
 
-/// Waits until a node is drained, and prints a line on stderr for each progress.
+/// Waits until a node is drained, and prints a line on stderr whenever its progress changes.
 async fn drained(api: &ApiArgs, begun: pb::Node) -> Result<pb::Node, Failure> {
     let name = begun.name.clone();
     let mut left = work(&begun);
-    let (mut node, mut said) = (begun, String::new());
+    let (mut node, mut last_line) = (begun, String::new());
     let (began, mut silent) = (clock::now(), None);
     loop {
         let line = progress(&node);
-        if line != said {
+        if line != last_line {
             note(&line);
-            said = line;
+            last_line = line;
         }
         match node.stage.as_str() {
             "drained" => return Ok(node),
@@ -247,7 +247,7 @@ async fn drained(api: &ApiArgs, begun: pb::Node) -> Result<pb::Node, Failure> {
                 let text = format!("{name} is serving again: the drain was cancelled");
                 return Err(Failure::new(Code::Other, text));
             }
-            // It has stopped, or can't be reached for a while.
+            // It has stopped, or is temporarily unreachable.
             "unknown" => {
                 let since = *silent.get_or_insert_with(clock::now);
                 if since.elapsed() > SILENT_MAX {
@@ -268,7 +268,7 @@ fn progress(node: &pb::Node) -> String {
     format!("{}: {}; {}", node.name, node.stage, work(node))
 }
 
-/// The work that a node has.
+/// Describes the work that remains on a node.
 fn work(node: &pb::Node) -> String {
     format!(
         "{} calls, {} connections, {} sessions, {} relayed tunnels, {} groups led, {} sidecars attached nowhere else",

@@ -1,4 +1,4 @@
-//! Tenants and functions by their names, where the admin API takes ids.
+//! Resolves the names of tenants and functions to the ids that the admin API needs.
 
 use super::client::Client;
 use super::exit::{Code, Failure};
@@ -21,14 +21,14 @@ pub(super) async fn tenant(
         api,
         pages::tenants(client, pb::ListTenantsRequest::default()).await,
     )?;
-    the_one(
+    resolve(
         "tenant",
         &text,
         all.into_iter().map(|one| (one.name, one.id)).collect(),
     )
 }
 
-/// The id of a function, from its id or its name, where only one has it. An empty text stays empty.
+/// The id of a function, from its id or its name, which must be unambiguous. An empty text stays empty.
 pub(super) async fn function(
     api: &ApiArgs,
     client: &mut Client,
@@ -55,7 +55,7 @@ pub(super) async fn function_of(
     if all.iter().any(|one| is_own(one) && one.name == text) {
         all.retain(|one| is_own(one) || is_same_id(&one.id, &text));
     }
-    the_one(
+    resolve(
         "function",
         &text,
         all.into_iter().map(|one| (one.name, one.id)).collect(),
@@ -67,8 +67,8 @@ pub(super) fn is_same_id(id: &str, text: &str) -> bool {
     Uuid::try_parse(text).is_ok_and(|text| Uuid::try_parse(id) == Ok(text))
 }
 
-/// The id of the one with this id, or else of the only one with this name. The node reports an unknown id.
-fn the_one(what: &str, name: &str, all: Vec<(String, String)>) -> Result<String, Failure> {
+/// Resolves an id or an unambiguous name. An unknown UUID is passed through, so that the node reports it.
+fn resolve(what: &str, name: &str, all: Vec<(String, String)>) -> Result<String, Failure> {
     if let Some((_, id)) = all.iter().find(|(_, id)| is_same_id(id, name)) {
         return Ok(id.clone());
     }
@@ -97,11 +97,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_stands_for_an_id_where_only_one_has_it() {
+    fn only_an_unambiguous_name_resolves() {
         let all = || {
             [("a", "1"), ("b", "2"), ("b", "3")].map(|(name, id)| (name.to_owned(), id.to_owned()))
         };
-        let find = |name| the_one("function", name, all().into());
+        let find = |name| resolve("function", name, all().into());
         assert_eq!(find("a").unwrap(), "1");
         assert!(
             find("b")

@@ -214,7 +214,7 @@ async fn keys(
     Ok(secrets)
 }
 
-/// The URL of an advertised client address. The admin API does not say whether it has TLS, so the port decides.
+/// The URL of an advertised client address. The admin API does not report whether it has TLS, so the port decides.
 fn url(address: &str) -> String {
     match address.rsplit_once(':') {
         Some((_, "443" | "10443")) => format!("https://{address}"),

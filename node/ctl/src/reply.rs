@@ -1,4 +1,4 @@
-//! What all commands share: how an answer becomes text, and the columns of tables that several of them print.
+//! Helpers that all commands share: unwrapping responses, printing notes, and the columns of common tables.
 
 use super::client;
 use super::exit::Failure;

@@ -1,5 +1,4 @@
-//! Commands that change where new sessions go, and who may open them: weights and regions of versions, and the sharing
-//! of functions.
+//! Commands that change routing: the weights of a function's versions, its aliases and shares, and a version's regions.
 
 use super::client::Client;
 use super::exit::Failure;
@@ -32,7 +31,7 @@ pub(super) async fn weigh(
     Ok(show(api.output, &function, FUNCTION))
 }
 
-/// Says so where a version that was made inactive was the last one with a weight.
+/// Warns if a deactivated version was the last active one with a weight.
 pub(super) async fn note_unweighted(
     api: &ApiArgs,
     client: &mut Client,

@@ -83,14 +83,14 @@ fn cell(record: &Value, column: &str) -> String {
             (None, Some(0)) if column.starts_with("limit.") => "none".into(),
             _ => number.to_string(),
         },
-        // What is not limited has no number, or 0 in older builds.
+        // An unset limit is absent, or 0 in older builds.
         _ if column.starts_with("limit.") => "none".into(),
         _ => "-".into(),
     }
 }
 
-/// Replaces control characters, and those that reorder text or are invisible: names may come from anybody, and must neither control
-/// the terminal nor look like another name. The joiners U+200C and U+200D stay, because scripts and emoji need them.
+/// Replaces control characters, and those that reorder text or are invisible. Names are untrusted, and must neither control the
+/// terminal nor look like another name. The joiners U+200C and U+200D stay, because scripts and emoji need them.
 pub(super) fn printable(text: &str) -> String {
     let is_hidden = |c: char| {
         c.is_control()
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn points_in_time_are_read_by_people() {
+    fn timestamps_are_formatted_as_utc() {
         let records = [
             json!({"created_unix": 1_700_000_000, "time_unix_ms": 1_700_000_000_999_u64}),
             json!({"created_unix": 0, "time_unix_ms": 0}),

@@ -1,6 +1,6 @@
-//! Which cluster a command means: by its arguments, or by a name in a file of the operator's own.
+//! Selects the cluster that a command connects to, from its arguments or from a context in the user's contexts file.
 //!
-//! The file has the paths of tokens and never a token, so that it may be copied and shown.
+//! The file stores the paths of tokens, never a token, so it is safe to copy and show.
 
 use super::args::{ApiArgs, Output};
 use super::aside;
@@ -14,14 +14,14 @@ use std::{fs, io};
 /// The environment variable with the file's path.
 const FILE_VARIABLE: &str = "PONTOON_CONTEXTS";
 
-/// The node that is asked where nobody says another one: one of this machine.
+/// The default endpoint: a node on this machine.
 pub(super) const ENDPOINT: &str = "http://127.0.0.1:10080";
 
-/// How a cluster is reached.
+/// The endpoints and credentials of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Target {
-    /// One admin address, or several with commas between them.
+    /// One admin address, or several separated by commas.
     pub(super) endpoint: String,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) dns: Vec<SocketAddr>,
@@ -31,11 +31,11 @@ pub(super) struct Target {
     pub(super) token_file: Option<PathBuf>,
 }
 
-/// The whole file.
+/// The content of the contexts file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Contexts {
-    /// The one that is used where no command says another one.
+    /// The context for commands that name none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) current: Option<String>,
     #[serde(default)]
@@ -43,8 +43,8 @@ pub(super) struct Contexts {
 }
 
 impl Target {
-    /// The cluster that a command means: the context that it names, else its endpoint, else the context in use. Its other
-    /// arguments count before what the context has.
+    /// The target of a command: its `--context`, else its `--endpoint`, else the current context. Its other arguments override
+    /// the context's values.
     pub(super) fn of(api: &ApiArgs) -> Result<Target, Failure> {
         let of_context = match (&api.context, &api.endpoint) {
             (None, Some(endpoint)) => Target {
@@ -76,7 +76,7 @@ impl Target {
         }
     }
 
-    /// Adds an endpoint, unless it has it.
+    /// Adds an endpoint, unless it is already listed.
     pub(super) fn add(&mut self, url: &str) {
         if !self.nodes().any(|node| node.endpoint == url) {
             self.endpoint = format!("{},{url}", self.endpoint);
@@ -100,7 +100,7 @@ impl Target {
         changes
     }
 
-    /// The same cluster by each of its endpoints.
+    /// One target for each endpoint.
     pub(super) fn nodes(&self) -> impl Iterator<Item = Target> {
         self.endpoint.split(',').map(|endpoint| Target {
             endpoint: endpoint.trim().to_owned(),
@@ -110,7 +110,7 @@ impl Target {
 }
 
 impl Contexts {
-    /// Reads the file; without one there are no contexts.
+    /// Reads the contexts file. A missing file counts as empty.
     pub(super) fn read(path: &Path) -> Result<Contexts, Failure> {
         let text = match fs::read_to_string(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Self::default()),
@@ -132,7 +132,7 @@ impl Contexts {
             .map_err(|error| unusable(path, &error))
     }
 
-    /// The named context, or the one in use; this machine where none is.
+    /// The named context, else the current one, else the default endpoint.
     fn target(&self, named: Option<&str>) -> Result<Target, Failure> {
         match named.or(self.current.as_deref()) {
             Some(name) => self.get(name).cloned(),
@@ -149,7 +149,7 @@ impl Contexts {
         found.ok_or_else(|| not_found("context", name, known))
     }
 
-    /// Creates a context, or changes what is said of it.
+    /// Creates a context, or updates the fields that are set in `change`.
     pub(super) fn set(&mut self, name: &str, change: Target) -> Result<(), Failure> {
         let known = self.contexts.entry(name.to_owned()).or_default();
         if !change.endpoint.is_empty() {
@@ -189,14 +189,14 @@ pub(super) fn forget_endpoint(api: &ApiArgs, address: &str) -> Result<Option<Str
         .transpose()
 }
 
-/// Where the file is (XDG Base Directory Specification).
+/// The path of the contexts file (XDG Base Directory Specification).
 pub(super) fn path() -> PathBuf {
     let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty());
     let folder = variable("XDG_CONFIG_HOME").map(PathBuf::from);
     let folder = folder.or_else(|| Some(Path::new(&variable("HOME")?).join(".config")));
     let file = folder.map(|folder| folder.join("pontoon/contexts.toml"));
     let file = variable(FILE_VARIABLE).map(PathBuf::from).or(file);
-    // Without a home there is no file, which is no error before something is saved.
+    // Without a home directory the path is empty. That is an error only when saving.
     file.unwrap_or_default()
 }
 
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn a_context_keeps_what_a_change_does_not_name_and_survives_its_file() {
+    fn a_context_keeps_omitted_fields_and_is_persisted() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("new/contexts.toml");
         let mut all = Contexts::read(&path).unwrap();

@@ -1,4 +1,4 @@
-//! Commands that say who speaks for a tenant, beside its keys.
+//! Commands that manage trusts: the token issuers and external accounts that may authenticate callers for a tenant.
 
 use super::client::Client;
 use super::exit::{Code, Failure};
@@ -114,7 +114,7 @@ fn read_jwks(path: &Path) -> Result<String, Failure> {
     }
 }
 
-/// Lists everybody who speaks for a tenant.
+/// Lists the trusts of all tenants.
 pub(super) async fn all(api: ApiArgs) -> CommandResult {
     let mut client = client::connect(&api).await?;
     let reply = into_reply(

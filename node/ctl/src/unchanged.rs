@@ -1,4 +1,5 @@
-//! Notes for commands that withdraw access and change nothing. They succeed, so a typo would otherwise leave the access open.
+//! Warns if a command that withdraws access has nothing to change. Such commands succeed, so a typo would otherwise silently
+//! leave the access open.
 //!
 //! Each function reads the state before its command runs. It returns no note if that fails: the command reports the error.
 
@@ -11,7 +12,7 @@ use pontoon_proto::admin as pb;
 /// Maximum number of items that a note lists.
 const LISTED_MAX: usize = 20;
 
-/// Says that nothing was changed and why, and lists what exists.
+/// Builds the note: why nothing was changed, and a list of the existing records.
 fn note(why: &str, heading: &str, existing: impl Iterator<Item = String>) -> Option<String> {
     let existing: Vec<String> = existing.collect();
     let mut text = format!("nothing was changed: {}. {heading}:", printable(why));

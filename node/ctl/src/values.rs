@@ -1,4 +1,4 @@
-//! Reads the values of flags. Each error says what to write instead.
+//! Parses the values of flags. Each error describes the expected form.
 
 pub use pontoon_net::duration::parse as duration;
 use std::time::Duration;
@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn c_err_8_no_limit_is_said_as_a_word_or_as_zero() {
+    fn c_err_8_none_and_zero_mean_no_limit() {
         for none in ["none", "0"] {
             assert_eq!(count(none), Ok(0));
             assert_eq!(rate(none), Ok(0.0));
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_lives_for_a_while() {
+    fn a_key_lifetime_must_be_positive() {
         assert!(lifetime("0s").is_err());
         assert_eq!(lifetime("1s"), Ok(Duration::from_secs(1)));
     }

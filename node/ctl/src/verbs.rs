@@ -218,7 +218,7 @@ async fn key(verb: KeyVerb) -> CommandResult {
                 subject,
                 function_ids,
                 version_id: version.unwrap_or_default(),
-                // One second more, because the present one has begun: the key must live as long as requested.
+                // Add a second, because the clock is rounded down and the key must live at least as long as requested.
                 expires_unix: expires_in.map_or(0, |span| {
                     clock::unix_seconds().saturating_add(span.as_secs().saturating_add(1))
                 }),

@@ -1,4 +1,4 @@
-//! `--watch`: a list that is shown again and again.
+//! `--watch`: repeats a list command at an interval.
 
 use super::exit::Code;
 use super::nouns::Output;
@@ -10,8 +10,8 @@ use std::time::Duration;
 /// Puts the cursor into the upper left corner and clears the screen (ECMA-48, CUP and ED).
 const CLEAR: &str = "\u{1b}[H\u{1b}[2J";
 
-/// Asks and prints until the reader has gone or the command is refused. Between two questions is always a whole interval,
-/// however long the answers take. Nodes that don't answer may come back.
+/// Runs `ask` and prints its output until stdout is closed or the command fails. An unreachable cluster is retried. The full
+/// interval passes between two requests, however long they take.
 pub(super) async fn repeat(
     every: Duration,
     output: Output,
@@ -36,7 +36,7 @@ pub(super) async fn repeat(
     }
 }
 
-/// What is printed of one answer. JSON stays a sequence of documents.
+/// Formats one refresh. JSON output stays a plain sequence of documents.
 fn frame(answer: &str, output: Output, terminal: bool, now: u64, every: Duration) -> String {
     let now = clock::utc(now);
     match (output, terminal) {
@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_terminal_is_drawn_anew_and_a_file_gets_one_table_after_the_other() {
+    fn a_terminal_is_redrawn_and_a_file_is_appended_to() {
         let every = Duration::from_secs(2);
         let of = |output, terminal| frame("ID\n1\n", output, terminal, 1_700_000_000, every);
         assert_eq!(of(Output::Table, false), "2023-11-14T22:13:20Z\nID\n1\n\n");

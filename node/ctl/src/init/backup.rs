@@ -33,7 +33,7 @@ struct File {
     sha256: String,
 }
 
-/// What a restore needs.
+/// The node's files and the catalog export that a restore needs.
 #[derive(Deserialize, Serialize)]
 pub(super) struct Contents {
     pub(super) node: Source,

@@ -63,7 +63,7 @@ pub(super) struct Node {
     pub(super) ports: Ports,
 }
 
-/// What the configurations of all nodes share.
+/// The settings that the configurations of all nodes share.
 #[derive(Default)]
 pub(super) struct Cluster {
     pub(super) name: String,
@@ -226,7 +226,8 @@ key_file = {key}
     text.trim_end().to_owned() + "\n"
 }
 
-/// The lines that say how a node with an empty data directory finds its cluster. Several new members found it together.
+/// The configuration lines for how a node with an empty data directory gets a cluster: it joins, waits, or bootstraps one
+/// together with the other initial members.
 fn founding(node: &Node, cluster: &Cluster) -> String {
     let is_member = cluster
         .members

@@ -17,7 +17,7 @@ pub(super) struct Owner {
     pub(super) gid: u32,
 }
 
-/// What has been created. Dropping it removes all of that, unless [`NewFiles::keep`] was called.
+/// The files that this run has created. Dropping it removes them, unless [`NewFiles::keep`] was called.
 #[derive(Default)]
 pub(super) struct NewFiles {
     /// Files and directories, oldest first.

@@ -1,8 +1,8 @@
-//! Founds a cluster: a new one, or one from a backup.
+//! Bootstraps a cluster for `pontoon init`: a new one, or one from a backup.
 //!
-//! A single node is founded here, by a short first run with `bootstrap = true` and a temporary admin token on its command
-//! line. So its configuration file can't found a second cluster, and its admin key can be revoked. Several nodes found their
-//! cluster together when they first meet, and vouch for each other's data directories afterwards.
+//! A single node is bootstrapped here, by a short first run with `bootstrap = true` and a temporary admin token on its command
+//! line. So its configuration file can't bootstrap a second cluster, and its admin key can be revoked. Several nodes bootstrap
+//! their cluster together when they first connect, and verify each other's data directories afterwards.
 
 use super::backup::Contents;
 use super::config::{self, Cluster, Node, Paths};
@@ -25,7 +25,7 @@ use std::path::Path;
 
 const CA_DAYS: u64 = 3650;
 
-/// A cluster to found.
+/// A cluster to bootstrap.
 struct Plan {
     nodes: Vec<Node>,
     cluster: Cluster,
@@ -107,7 +107,7 @@ pub(super) async fn restored(options: &Options, directory: &Path, backup: &Path)
         settings,
         ..Cluster::default()
     };
-    // The token is part of the cluster's id. A new one keeps out the old cluster's nodes, should one return.
+    // The token is part of the cluster's id. A new one keeps out any node of the old cluster that comes back.
     let secrets = Secrets {
         join_token: new_join_token(),
         ..source.secrets()?
@@ -281,7 +281,7 @@ fn write_local(
     Ok(service)
 }
 
-/// Founds a cluster of one node, fills its catalog, and replaces the temporary token with an admin key.
+/// Bootstraps a cluster of one node, fills its catalog, and replaces the temporary token with an admin key.
 async fn first_run(
     service: &Service,
     target: &Target,

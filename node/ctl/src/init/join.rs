@@ -1,6 +1,6 @@
 //! `pontoon init --join`: prepares further nodes for an existing cluster.
 //!
-//! It asks the cluster for its nodes. If that is unreachable, those that the directory knows must do.
+//! It gets the list of nodes from the cluster. If that is unreachable, it falls back to the configurations in `--dir`.
 
 use super::config::{Cluster, Member, Node, Seed};
 use super::files::NewFiles;
@@ -68,7 +68,7 @@ pub(super) async fn run(options: &Options, directory: &Path) -> CommandResult {
         ..Defaults::default()
     })?;
 
-    // Initial members that have not moved are asked anyway.
+    // Initial members at their original addresses are contacted anyway, so they need no seed entry.
     let is_listed_member = |seed: &Seed| {
         members
             .iter()

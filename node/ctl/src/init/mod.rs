@@ -1,7 +1,8 @@
 //! `pontoon init`: sets up a cluster, restores one, or prepares further nodes for one; and `pontoon backup`.
 //!
-//! `options` validates the flags, and `found` and `join` run them. `source` reads an existing node's directory, which `backup` saves.
-//! `node_files` writes a new one, with `config` for its configuration and `files` to overwrite nothing. `process` starts a node.
+//! `options` validates the flags. `found` bootstraps a cluster, and `join` prepares further nodes. `source` reads an existing
+//! node's configuration directory, which `backup` saves. `node_files` writes a new one: `config` renders its configuration, and
+//! `files` creates files without overwriting any. `process` starts a node.
 
 mod backup;
 mod config;
@@ -24,7 +25,7 @@ use super::reply::CommandResult;
 ///
 /// # Errors
 ///
-/// Whatever it has written is removed, unless only `--start` has failed.
+/// If any step fails. The files that it has written are then removed, unless only `--start` has failed.
 pub async fn run(options: Options) -> CommandResult {
     // Dropping the future stops the first run, and removes the files.
     tokio::select! {

@@ -1,4 +1,4 @@
-//! Writes the directory of one node.
+//! Writes one node's configuration directory: its configuration file, certificates and secrets.
 
 use super::config::{self, Cluster, Node, Paths};
 use super::files::{self, NewFiles, Owner};
@@ -16,7 +16,7 @@ const NODE_DAYS: u64 = 365;
 pub(super) const REMOTE_STEPS: &str = "\nOn each machine, copy the files to /etc/pontoon, then:\n  \
     chown -R pontoon: /etc/pontoon && systemctl enable --now pontoon\nCheck with: pontoon cluster health\n";
 
-/// What all nodes of a cluster share, and what issues their certificates.
+/// The secrets that all nodes of a cluster share, and the CA that issues their certificates.
 pub(super) struct Secrets {
     /// The CA with its files; `None` if its key is offline.
     pub(super) issuer: Option<(Authority, Pair)>,

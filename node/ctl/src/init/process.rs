@@ -17,14 +17,14 @@ use std::time::Duration;
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Where packages and administrators install the unit.
+/// The filesystem directories in which packages and administrators install the systemd unit.
 const UNIT_DIRECTORIES: [&str; 3] = [
     "/etc/systemd/system",
     "/usr/lib/systemd/system",
     "/lib/systemd/system",
 ];
 
-/// How the node in a directory is run.
+/// Runs a node, with systemd or as a child process.
 pub(super) struct Service {
     config: PathBuf,
     /// The log of a node that systemd has not started.
@@ -38,14 +38,14 @@ pub(super) struct Running(Child);
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // Everything that it has confirmed is on disk. These fail only if it has exited already.
+        // All acknowledged writes are on disk, so killing it is safe. These calls fail only if it has already exited.
         self.0.kill().ok();
         self.0.wait().ok();
     }
 }
 
 impl Service {
-    /// `is_system` says that the directory is the one that the unit names.
+    /// `is_system` is true if `directory` is the configuration directory of the systemd unit.
     pub(super) fn new(directory: &Path, data: &Path, is_system: bool) -> Result<Self, Failure> {
         let has_unit = UNIT_DIRECTORIES
             .iter()
@@ -78,7 +78,7 @@ impl Service {
         }
     }
 
-    /// Runs the node so that it founds its cluster and accepts the token with this SHA-256.
+    /// Runs the node so that it bootstraps its cluster and accepts the token with this SHA-256.
     pub(super) async fn first_run(
         &self,
         api: &ApiArgs,

@@ -1,4 +1,5 @@
-//! An existing node's configuration with the files that it names: what `--join` copies from, and what a backup holds.
+//! Reads an existing node's configuration and the files that it names. `init --join` copies from them, and a backup stores
+//! them.
 
 use super::config::{AGREED_SETTINGS, Member, Ports, Seed};
 use super::node_files::Secrets;
@@ -133,7 +134,7 @@ impl Source {
             .ok()
     }
 
-    /// The same for a key that every node has.
+    /// The value of a required key.
     pub(super) fn require<T: DeserializeOwned>(&self, key: &str) -> Result<T, Failure> {
         self.get(key).ok_or_else(|| usage(format!("the existing node's configuration has no valid {key}: check it with `pontoon node --check`")))
     }
@@ -239,7 +240,7 @@ impl Source {
         })
     }
 
-    /// What a new node of this cluster gets. Its certificate keeps the public names, so that DNS can be pointed at it.
+    /// The secrets for a new node of this cluster. Its certificate keeps the public names, so that DNS can be pointed at it.
     pub(super) fn secrets(&self) -> Result<Secrets, Failure> {
         let ca = self.file("tls.ca_file");
         let authority = self
@@ -276,7 +277,7 @@ impl Source {
     }
 }
 
-/// Keeps a byte-order mark, which is part of a join token.
+/// Reads a file. A byte-order mark in a token file is kept, because it is part of the token.
 fn read(path: &Path) -> Result<String, Failure> {
     let is_config = path
         .extension()
