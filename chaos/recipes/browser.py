@@ -18,9 +18,16 @@ class Browser:
         context.set_default_timeout(TIMEOUT * 1000)
         return context
 
+    def create_link(self, command: str) -> str:
+        """The link that an operator's command prints."""
+        return shell(command, self.deployment.operator).strip()
+
     def open_link(self, profile: Any, command: str) -> Any:
-        """Opens the link that an operator's command prints, and returns the page."""
-        link, page = shell(command, self.deployment.operator).strip(), profile.new_page()
+        """Opens a new link, and returns the page."""
+        return self.open(profile, self.create_link(command))
+
+    def open(self, profile: Any, link: str) -> Any:
+        page = profile.new_page()
         response = page.goto(link)
         require(response.ok, f"the link leads to status {response.status}")
         require("pontoon-token" not in page.url, "the token stays in the address bar")

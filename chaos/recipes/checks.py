@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import browser
-from deployment import CLIENT, Deployment, require, wait_until
+from deployment import CLIENT, WORKERS, Deployment, require, wait_until
 from page import Section
 
 # A stateless call picks a random worker, so 20 rounds miss one of two with a probability below 1e-11.
@@ -25,6 +25,12 @@ class Check:
     served: str = ""
     # Uses the section's link.
     in_browser: Callable[[browser.Browser, str], None] | None = None
+    # The number of concurrent runs of each client.
+    users: int = 2
+    # Further commands of the operator, which create a condition that the recipe must handle.
+    operator: str = ""
+    # Requires that both workers have sessions at the end, for servers that log no requests.
+    leaves_sessions: bool = False
 
 
 def run_cell(page: Any, code: str) -> str:
@@ -44,18 +50,62 @@ def run_cell(page: Any, code: str) -> str:
     return str(output.inner_text()).strip()
 
 
-def jupyter(chromium: browser.Browser, link: str) -> None:
-    """Two users work concurrently. A third gets the worker of one who has left, and finds nothing of theirs."""
-    code = "import glob, os; print(6 * 7, glob.glob('*.ipynb'), 'PONTOON_WORKER_KEY' in os.environ)"
-    profiles = {user: chromium.profile() for user in ["ada", "bob", "carol"]}
-    for user, profile in profiles.items():
-        if user == "carol":
-            profiles["ada"].close()
-        page = chromium.open_link(profile, link.replace("--subject ada", f"--subject {user}"))
-        kernels = page.evaluate("fetch('/api/kernels').then(response => response.json())")
-        require(kernels == [], f"{user} finds the kernels {kernels}")
-        output = run_cell(page, code)
+def kernels(page: Any) -> list[str]:
+    return [kernel["id"] for kernel in page.evaluate("fetch('/api/kernels').then(response => response.json())")]
+
+
+def jupyter(chromium: browser.Browser, command: str) -> None:
+    """Two users work concurrently, and one returns in a new browser. A third then gets her worker, and finds nothing of hers."""
+
+    def work(user: str) -> tuple[str, Any]:
+        link = chromium.create_link(command.replace("--subject ada", f"--subject {user}"))
+        page = chromium.open(chromium.profile(), link)
+        require(kernels(page) == [], f"{user} finds the kernels {kernels(page)}")
+        output = run_cell(page, "import glob, os; print(6 * 7, glob.glob('*.ipynb'), 'PONTOON_WORKER_KEY' in os.environ)")
         require(output == "42 ['Untitled.ipynb'] False", f"the cell of {user} printed {output!r}")
+        return link, page
+
+    link, page = work("ada")
+    work("bob")
+    before = kernels(page)
+    page.context.close()
+    page = chromium.open(chromium.profile(), link)
+    require(before and kernels(page) == before, f"ada had the kernels {before}, and returns to {kernels(page)}")
+    page.context.close()
+    work("carol")
+
+
+def marimo(chromium: browser.Browser, command: str) -> None:
+    """Two users edit and run a cell, each on their own worker."""
+
+    def work(user: str) -> str:
+        page = chromium.open_link(chromium.profile(), command.replace("--subject ada", f"--subject {user}"))
+        cell, output = page.locator(".marimo-cell .cm-content").first, page.get_by_text("HOME=/")
+        cell.fill("import os; print('HOME', os.getcwd(), sep='=')")
+
+        # marimo ignores the key until its kernel is ready.
+        def has_output() -> bool:
+            cell.press("Control+Enter")
+            page.wait_for_timeout(2000)
+            return bool(output.is_visible())
+
+        wait_until("the cell has an output", has_output)
+        return Path(output.inner_text().strip()).parent.name
+
+    machines = {work("ada"), work("bob")}
+    require(machines == set(WORKERS), f"the cells ran on {machines}")
+
+
+def streamlit(chromium: browser.Browser, command: str) -> None:
+    """An upload and a download succeed only on the worker that has the page's WebSocket."""
+    pages = [chromium.open_link(chromium.profile(), command) for _ in range(4)]
+    for number, page in enumerate(pages):
+        text = f"text {number}".encode()
+        page.locator("input[type=file]").set_input_files({"name": "text.txt", "mimeType": "text/plain", "buffer": text})
+        with page.expect_download() as download:
+            page.get_by_role("button", name="Download in capitals").click()
+        received = Path(download.value.path()).read_bytes()
+        require(received == text.upper(), f"the upload {text!r} came back as {received!r}")
 
 
 def gradio(chromium: browser.Browser, link: str) -> None:
@@ -66,37 +116,43 @@ def gradio(chromium: browser.Browser, link: str) -> None:
             page.wait_for_function("count => document.querySelector('textarea, input[type=text]').value === count", arg=str(count))
 
 
+MCP_OUTPUT = "".join(f"{revision} {result}\n" for revision in ["2025-11-25", "2026-07-28"] for result in [12, 22, 42])
+
 CHECKS = {
     "llama.cpp": Check(
         ["llama", "model"],
-        {"openai_client.py": r"(?s)'smollm2'.*Paris", "anthropic_client.py": r"[A-Za-z]{2}"},
+        {"openai_client.py": r"\Asmollm2.gguf .*Paris", "anthropic_client.py": r"(?s)\Asmollm2.gguf .*[A-Za-z]{2}"},
         served="stop processing",
     ),
-    "Ollama": Check(["ollama", "model"], {"openai_client.py": "Paris", "Client": "smollm2:135m"}, served="/v1/chat/completions"),
-    "MCP": Check(["npm"], {"client.py": "^42$", "client.mjs": "^42$"}, served='DELETE /mcp HTTP/1.1" 200'),
+    "Ollama": Check(
+        ["ollama", "model"],
+        {
+            "openai_client.py": r"(?s)(?=.*^smollm2:135m [^\n]*Paris)(?=.*^tiny:latest [^\n]*Paris)",
+            "Client": r'(?s)"done":true.*"name":"tiny:latest".*403\Z',
+        },
+        served="/v1/chat/completions",
+    ),
+    # The four users fill all slots, so the TypeScript clients continue only if their closed sessions are preempted.
+    "MCP": Check(
+        ["npm"],
+        {"client.py": MCP_OUTPUT, "client.mjs": MCP_OUTPUT},
+        served='POST /mcp HTTP/1.1" 200',
+        users=4,
+        operator='pontoon version set "$VERSION" --slots 2',
+    ),
     "JupyterLab": Check(in_browser=jupyter, served="Kernel started"),
+    "marimo": Check(in_browser=marimo),
+    "Streamlit": Check(in_browser=streamlit, leaves_sessions=True),
     "Gradio": Check(outputs={"client.py": r"\['1', '2', '3'\]"}, in_browser=gradio),
     "Socket.IO": Check(outputs={"client.py": r"\['said', 'hello'\] websocket"}, served=r"WebSocket /socket.io/"),
+    "y-websocket": Check(["npm"], {"client.mjs": r'\A(\[\["ada","bob"\],\["ada","bob"\]\]\n){6}\Z'}, leaves_sessions=True),
     "MLServer": Check(["mlserver"], {"grpc_client.py": r"\[42\]", "Client": r'"data":\[42\]'}, served="/infer"),
 }
 
 
-def worker_settings(deployment: Deployment) -> dict[str, str]:
-    """Adapts the programs to a small machine, to root, and to a network without the internet."""
-    Path("jupyter_server_config.json").write_text('{"ServerApp": {"allow_root": true}}')
-    return {
-        "JUPYTER_CONFIG_PATH": str(deployment.root),
-        "LLAMA_ARG_THREADS": "1",
-        "OMP_NUM_THREADS": "1",
-        "OLLAMA_MODELS": str(deployment.programs.ollama_models),
-        "OLLAMA_NOPRUNE": "1",
-        "GRADIO_ANALYTICS_ENABLED": "False",
-    }
-
-
 def run(deployment: Deployment, setup: Section, section: Section, check: Check) -> None:
-    deployment.operate(setup.blocks["Operator"] + section.blocks["Operator"])
-    deployment.start_workers(section, worker_settings(deployment))
+    deployment.operate(setup.blocks["Operator"] + section.blocks["Operator"] + check.operator)
+    deployment.start_workers(section)
     clients = {label for label in section.blocks if "client" in label.lower()}
     require(clients == check.outputs.keys(), f"the page has the clients {clients}, and the check has {set(check.outputs)}")
     require(("Link" in section.blocks) == bool(check.in_browser), "the page and the check disagree about a link")
@@ -107,9 +163,13 @@ def run(deployment: Deployment, setup: Section, section: Section, check: Check) 
     deployment.create_home(CLIENT, section.files())
     for _ in range(ROUNDS_MAX):
         for label, pattern in check.outputs.items():
-            with ThreadPoolExecutor() as pool:
-                for output in pool.map(deployment.run_client, [section] * 2, [label] * 2):
+            with ThreadPoolExecutor(check.users) as pool:
+                for output in pool.map(deployment.run_client, [section] * check.users, [label] * check.users):
                     require(re.search(pattern, output, re.MULTILINE), f"{label} printed {output!r}, which lacks {pattern!r}")
         if all(re.search(check.served, log) for log in deployment.worker_logs()):
-            return
-    require(False, f"a worker has served no client: its log lacks {check.served!r}")
+            break
+    else:
+        require(False, f"a worker has served no client: its log lacks {check.served!r}")
+    if check.leaves_sessions:
+        sessions = deployment.rows("session")
+        require(len({row["worker_id"] for row in sessions}) == len(WORKERS), f"a worker has none of the sessions {sessions}")

@@ -18,6 +18,9 @@ ADDRESS = "10.0.0.1"
 WORKERS = ["worker-1", "worker-2"]
 CLIENT = "client"
 
+# The operator's variables that workers get. Clients get the other keys.
+WORKER_KEYS = ("PONTOON_WORKER_KEY", "MCP_STATE_KEY")
+
 # The timeout of a command, and of a program's start, in seconds.
 TIMEOUT = 180
 
@@ -76,27 +79,18 @@ def shell(script: str, environment: dict[str, str], directory: Path = Path()) ->
     return result.stdout
 
 
-class Deployment:
-    """Everything is in the current directory, and ends with this process."""
+class Machines:
+    """A server with the public name `host`, and the workers' machines. Everything is in the current directory, and ends with this process."""
 
-    def __init__(self, binary: Path, programs: Programs, installations: list[str]) -> None:
+    def __init__(self, binary: Path, programs: Programs, installations: list[str], host: str) -> None:
         self.programs, self.root = programs, Path.cwd()
         Path("bin").mkdir()
         Path("bin/pontoon").symlink_to(binary)
-        self.base = {
-            "PATH": f"{self.root}/bin{os.pathsep}{programs.path(installations)}",
-            "HOME": str(self.root),
-            "PYTHONUNBUFFERED": "1",
-            "PONTOON_CA_FILE": f"{self.root}/ca/ca.pem",
-        }
-        self.operator = {**self.base, "PONTOON_TOKEN": secrets.token_hex(32), "PONTOON_ENDPOINT": "https://127.0.0.1:10080"}
-        # The keys that the operator's commands have created.
-        self.keys: dict[str, str] = {}
-        self._create_network()
-        self._start_node()
+        self.base = {"PATH": f"{self.root}/bin{os.pathsep}{programs.path(installations)}", "HOME": str(self.root), "PYTHONUNBUFFERED": "1"}
+        self._create_network(host)
 
-    def _create_network(self) -> None:
-        Path("hosts").write_text(f"127.0.0.1 localhost\n{ADDRESS} {API}\n")
+    def _create_network(self, host: str) -> None:
+        Path("hosts").write_text(f"127.0.0.1 localhost\n{ADDRESS} {host}\n")
         script = f"mount --bind hosts /etc/hosts; mount -t tmpfs tmpfs /run; ip link set lo up; ip addr add {ADDRESS} dev lo\n"
         for number, name in enumerate(WORKERS, 1):
             script += f"""
@@ -109,6 +103,51 @@ class Deployment:
                 ip -n {name} route add {ADDRESS} via 10.0.{number}.1
             """
         shell(script, self.base)
+
+    def create_home(self, name: str, files: dict[str, str]) -> Path:
+        """Creates the directory of a worker or of the clients, unless it exists."""
+        directory = self.root / name
+        if not directory.exists():
+            directory.mkdir()
+            (directory / "node_modules").symlink_to(self.programs.node_modules)
+            (directory / self.programs.gguf.name).symlink_to(self.programs.gguf)
+            for file, text in files.items():
+                (directory / file).write_text(text)
+        return directory
+
+    def start(self, machine: str, script: str, variables: dict[str, str], files: dict[str, str]) -> subprocess.Popen[bytes]:
+        """Starts a script on a worker's machine. Its output goes to that machine's log."""
+        directory = self.create_home(machine, files)
+        environment = {**self.base, **self._worker_settings(), **variables, "HOME": str(directory), "TMPDIR": str(directory)}
+        command = ["ip", "netns", "exec", machine, "bash", "-ec", script]
+        with Path(f"{machine}.log").open("a") as log:
+            return subprocess.Popen(command, env=environment, cwd=directory, stdout=log, stderr=log)
+
+    def _worker_settings(self) -> dict[str, str]:
+        """Adapts the programs to a small machine, to root, and to a network without the internet."""
+        Path("jupyter_server_config.json").write_text('{"ServerApp": {"allow_root": true}}')
+        return {
+            "JUPYTER_CONFIG_PATH": str(self.root),
+            "LLAMA_ARG_THREADS": "1",
+            "OMP_NUM_THREADS": "1",
+            "OLLAMA_MODELS": str(self.programs.ollama_models),
+            "OLLAMA_NOPRUNE": "1",
+            "GRADIO_ANALYTICS_ENABLED": "False",
+            "MARIMO_SERVER_SKIP_UPDATE_CHECK": "1",
+            "STREAMLIT_BROWSER_GATHER_USAGE_STATS": "false",
+        }
+
+
+class Deployment(Machines):
+    """The machines with a running node."""
+
+    def __init__(self, binary: Path, programs: Programs, installations: list[str]) -> None:
+        super().__init__(binary, programs, installations, API)
+        self.base["PONTOON_CA_FILE"] = f"{self.root}/ca/ca.pem"
+        self.operator = {**self.base, "PONTOON_TOKEN": secrets.token_hex(32), "PONTOON_ENDPOINT": "https://127.0.0.1:10080"}
+        # The keys that the operator's commands have created.
+        self.keys: dict[str, str] = {}
+        self._start_node()
 
     def _start_node(self) -> None:
         shell(f"pontoon cert ca --out ca; pontoon cert node --ca ca --name node-1 --out . --san {ADDRESS} --san {API} --san '*.{DOMAIN}'", self.base)
@@ -135,29 +174,12 @@ class Deployment:
         with Path("hosts").open("a") as hosts:
             hosts.writelines(f"{ADDRESS} {row['id']}.{DOMAIN} {row['name']}.{DOMAIN}\n" for row in self.rows("function"))
 
-    def create_home(self, name: str, files: dict[str, str]) -> Path:
-        """Creates the directory of a worker or of the clients, unless it exists."""
-        directory = self.root / name
-        if not directory.exists():
-            directory.mkdir()
-            (directory / "node_modules").symlink_to(self.programs.node_modules)
-            (directory / self.programs.gguf.name).symlink_to(self.programs.gguf)
-            for file, text in files.items():
-                (directory / file).write_text(text)
-        return directory
-
-    def start_workers(self, section: Section, settings: dict[str, str]) -> None:
+    def start_workers(self, section: Section) -> None:
         """Runs the workers' block on both machines, and waits until they are ready."""
         expected = len(self.rows("worker")) + len(WORKERS)
-        key = self.keys["PONTOON_WORKER_KEY"]
-        environment = {**self.base, **settings, "PONTOON_WORKER_KEY": key, "NODES": f"{ADDRESS}:10086", "REGION": "eu"}
-        sidecars = []
-        for name in WORKERS:
-            command = ["ip", "netns", "exec", name, "bash", "-ec", section.blocks["Each worker"]]
-            directory = self.create_home(name, section.files())
-            with Path(f"{name}.log").open("a") as log:
-                own = {**environment, "HOME": str(directory), "TMPDIR": str(directory)}
-                sidecars.append(subprocess.Popen(command, env=own, cwd=directory, stdout=log, stderr=log))
+        keys = {name: value for name, value in self.keys.items() if name in WORKER_KEYS}
+        variables = {**keys, "NODES": f"{ADDRESS}:10086", "REGION": "eu"}
+        sidecars = [self.start(name, section.blocks["Each worker"], variables, section.files()) for name in WORKERS]
 
         def are_ready() -> bool:
             require(all(sidecar.poll() is None for sidecar in sidecars), f"a sidecar has exited:\n{self.worker_logs()[0][-2000:]}")
@@ -170,7 +192,7 @@ class Deployment:
 
     def run_client(self, section: Section, label: str) -> str:
         """Runs a client's block, and returns its output."""
-        keys = {name: value for name, value in self.keys.items() if name != "PONTOON_WORKER_KEY"}
+        keys = {name: value for name, value in self.keys.items() if name not in WORKER_KEYS}
         environment = {**self.base, **keys, **dict.fromkeys(CA_VARIABLES, self.base["PONTOON_CA_FILE"])}
         runners = {".py": f"python {label}", ".mjs": f"node {label}"}
         script = runners.get(Path(label).suffix, section.blocks[label])

@@ -11,16 +11,23 @@ HERE = Path(__file__).resolve().parent
 
 # Each gets its own prefix, because they bring incompatible builds of libggml.
 CONDA = {"llama": "llama.cpp=9222=cpu*", "ollama": "ollama=0.24.0=cpu*"}
-MCP_SDK = "@modelcontextprotocol/sdk@1.32.3"
+NPM = [
+    "@modelcontextprotocol/client@2.6.0",
+    "@y/websocket-server@0.1.1",
+    "ws@8.23.4",
+    "y-websocket@3.1.0",
+    "yjs@13.6.33",
+]
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 
-# Ollama imports the safetensors, and its GGUF file also serves llama-server.
+# Ollama imports the safetensors, and its GGUF file also serves llama-server. The copy gives Ollama a second model to list.
 CONVERT = """
 ip link set lo up
 ollama serve >ollama.log 2>&1 &
 for _ in $(seq 100); do ollama list >/dev/null 2>&1 && break; sleep 0.3; done
 echo 'FROM ./safetensors' >Modelfile
 ollama create smollm2:135m >>ollama.log 2>&1
+ollama cp smollm2:135m tiny >>ollama.log 2>&1
 ln "$(ollama show --modelfile smollm2:135m | awk '/^FROM / { print $2 }')" smollm2.gguf
 """
 
@@ -45,10 +52,10 @@ class Programs:
             self._once(name, requirements.read_text(), lambda to: self._pip(to, requirements))
         elif name == "npm":
             flags = ["--silent", "--ignore-scripts", "--no-audit", "--no-fund"]
-            self._once(name, MCP_SDK, lambda to: subprocess.check_call(["npm", "install", *flags, "--prefix", to, MCP_SDK]))
+            self._once(name, " ".join(NPM), lambda to: subprocess.check_call(["npm", "install", *flags, "--prefix", to, *NPM]))
         elif name == "model":
             self.install("ollama")
-            self._once(name, MODEL + CONDA["ollama"], self._model)
+            self._once(name, MODEL + CONDA["ollama"] + CONVERT, self._model)
         else:
             self._once(name, CONDA[name], lambda to: self._conda(to, CONDA[name]))
 

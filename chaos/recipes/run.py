@@ -11,6 +11,7 @@ from pathlib import Path
 
 import checks
 import page
+import readme
 import siblings
 from deployment import Deployment, Failure
 from programs import Programs
@@ -20,21 +21,24 @@ COOKIES = "cookies"
 
 # Several times what the slowest recipe takes, in seconds.
 RECIPE_TIMEOUT = 900
-PROGRAMS = ["unshare", "ip", "curl", "node", "npm", "chromium"]
+PROGRAMS = ["unshare", "ip", "curl", "openssl", "node", "npm", "chromium"]
 
 
 def installations(name: str) -> list[str]:
-    return [*([] if name == COOKIES else checks.CHECKS[name].installations), "python"]
+    check = checks.CHECKS.get(name) or readme.SERVERS.get(name)
+    return [*(check.installations if check else []), "python"]
 
 
 def run_inside(binary: Path, programs: Programs, name: str) -> int:
     """Runs a recipe as the first process of new namespaces."""
     sections = page.read()
     try:
-        deployment = Deployment(binary, programs, installations(name))
-        if name == COOKIES:
-            siblings.run(deployment, sections["Setup"])
+        if name in readme.SERVERS:
+            readme.run(binary, programs, installations(name), readme.SERVERS[name])
+        elif name == COOKIES:
+            siblings.run(Deployment(binary, programs, installations(name)), sections["Setup"])
         else:
+            deployment = Deployment(binary, programs, installations(name))
             checks.run(deployment, sections["Setup"], sections[name], checks.CHECKS[name])
     except Failure as failure:
         print(failure)
@@ -65,7 +69,7 @@ def run_isolated(binary: Path, programs: Programs, name: str) -> bool:
 
 
 def main() -> int:
-    known = [*checks.CHECKS, COOKIES]
+    known = [*checks.CHECKS, *readme.SERVERS, COOKIES]
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("recipes", nargs="*", metavar="RECIPE", help=f"[all]: {', '.join(known)}")
     parser.add_argument("--pontoon", type=Path, default="target/release/pontoon", help="the binary under test [%(default)s]")

@@ -67,7 +67,7 @@ def run(deployment: Deployment, setup: Section) -> None:
         script = setup.blocks["Operator"] if name == "first" else setup.blocks["Operator"].replace("pontoon tenant create acme", "")
         deployment.operate(f"{script}\ndeploy {name} --slots 50 --forward-credentials")
         sidecar = f'pontoon sidecar --nodes "$NODES" --region eu --worker 127.0.0.1:{port} -- python {HERE}/recorder.py {port}'
-        deployment.start_workers(Section(False, {"Each worker": sidecar}), {})
+        deployment.start_workers(Section(False, {"Each worker": sidecar}))
 
     with browser.start(deployment) as chromium:
         profile = chromium.profile()
