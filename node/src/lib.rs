@@ -6,6 +6,7 @@
 //! [`dns`] DNS queries. [`waits`] notifies a webhook when calls wait for workers. [`dev`] runs a whole cluster on one
 //! machine, with the function in [`demo`].
 
+pub mod acme;
 pub mod admin;
 pub mod boot;
 pub mod cli;

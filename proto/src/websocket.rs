@@ -45,12 +45,33 @@ pub fn encode<'a>(
     mask: Option<[u8; 4]>,
     output: &mut Vec<u8>,
 ) -> usize {
-    let available: usize = parts.clone().map(<[u8]>::len).sum();
-    let length = available.min(PAYLOAD_MAX);
     let opcode = match kind {
         Kind::Binary => OpCode::Data(Data::Binary),
         Kind::Pong => OpCode::Control(Control::Pong),
     };
+    encode_frame(opcode, parts, mask, output)
+}
+
+/// Appends a Close frame with a status code (RFC 6455 7.4.1).
+pub fn encode_close(code: u16, mask: Option<[u8; 4]>, output: &mut Vec<u8>) {
+    let code = code.to_be_bytes();
+    let payload = [&code[..]];
+    encode_frame(
+        OpCode::Control(Control::Close),
+        payload.into_iter(),
+        mask,
+        output,
+    );
+}
+
+fn encode_frame<'a>(
+    opcode: OpCode,
+    parts: impl Iterator<Item = &'a [u8]> + Clone,
+    mask: Option<[u8; 4]>,
+    output: &mut Vec<u8>,
+) -> usize {
+    let available: usize = parts.clone().map(<[u8]>::len).sum();
+    let length = available.min(PAYLOAD_MAX);
     let header = FrameHeader {
         opcode,
         mask,

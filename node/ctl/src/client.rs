@@ -94,7 +94,9 @@ async fn connect_to(to: &Target, token: MetadataValue<Ascii>) -> Result<Client, 
         _ => Stream::clear(dial(to, &address).await?),
     };
     let channel = grpc::channel(stream, authority.as_str(), |endpoint| {
-        endpoint.connect_timeout(CONNECT_TIMEOUT).timeout(REQUEST_TIMEOUT)
+        endpoint
+            .connect_timeout(CONNECT_TIMEOUT)
+            .timeout(REQUEST_TIMEOUT)
     });
     let channel = channel
         .await

@@ -87,7 +87,10 @@ async fn of_cluster(api: &ApiArgs, files: &mut Files) -> Result<(), Failure> {
     let workers = pb::ListWorkersRequest::default();
     add("workers", json_or_error(client.list_workers(workers).await));
     let versions = pb::ListVersionsRequest::default();
-    add("versions", json_or_error(client.list_versions(versions).await));
+    add(
+        "versions",
+        json_or_error(client.list_versions(versions).await),
+    );
     add(
         "tenants",
         json_or_error(client.list_tenants(pb::ListTenantsRequest::default()).await),

@@ -160,7 +160,8 @@ fn of_group(group: &pb::Group, is_broken: bool) -> Option<Problem> {
             "an election takes about a second; check again",
         ));
     }
-    let is_tolerant = is_broken || group.voters.len() < TOLERANT_VOTERS_MIN || group.failure_tolerance >= 1;
+    let is_tolerant =
+        is_broken || group.voters.len() < TOLERANT_VOTERS_MIN || group.failure_tolerance >= 1;
     (!is_tolerant).then(|| {
         Problem::new(
             format!("group {name} has no fault tolerance left"),

@@ -40,7 +40,11 @@ pub(super) async fn run(options: Publish) -> CommandResult {
     let ca_file = Target::of(api)?.ca_file;
     let authorities = ca_file.as_deref().map(dial::read_authorities).transpose();
     let authorities = authorities.map_err(|problem| Failure::new(Code::Usage, problem.0))?;
-    let nodes = nodes(api, client, options.region.as_deref()).await?;
+    let cluster = into_reply(api, client.get_cluster(pb::GetClusterRequest {}).await)?;
+    let nodes = nodes(api, client, &cluster.answered_by, options.region.as_deref()).await?;
+    let mut access = cluster.client_access.into_iter();
+    let access = access.find(|access| access.node == nodes[0].name);
+    let access = access.unwrap_or_else(|| assumed_access(&nodes[0].client));
     options.policy.require_support(api, client).await?;
     if !options.alias.is_empty() {
         format::require_access(api, client, "--alias").await?;
@@ -74,7 +78,7 @@ pub(super) async fn run(options: Publish) -> CommandResult {
     let published = Published {
         function,
         version,
-        url: url(&nodes[0].client),
+        url: access.url.clone(),
         worker_token: worker_token.as_ref().map(WorkerToken::expose),
         api_key,
     };
@@ -84,7 +88,15 @@ pub(super) async fn run(options: Publish) -> CommandResult {
     }
     Ok(match api.output {
         Output::Json => json(&published),
-        Output::Table | Output::Wide => instructions(&published, ca_file.as_deref()),
+        Output::Table | Output::Wide => {
+            let ca_file = ca_file.as_deref().filter(|_| access.needs_cluster_ca);
+            // curl would reject the script's own URL.
+            instructions(
+                &published,
+                ca_file,
+                access.has_installer && !access.needs_cluster_ca,
+            )
+        }
     })
 }
 
@@ -92,10 +104,9 @@ pub(super) async fn run(options: Publish) -> CommandResult {
 async fn nodes(
     api: &ApiArgs,
     client: &mut Client,
+    responder: &str,
     region: Option<&str>,
 ) -> Result<Vec<pb::Node>, Failure> {
-    let responder =
-        into_reply(api, client.get_cluster(pb::GetClusterRequest {}).await)?.answered_by;
     let mut nodes = into_reply(api, client.list_nodes(pb::ListNodesRequest {}).await)?.nodes;
     nodes.retain(|node| node.standing != "removed" && !node.worker.is_empty());
     let own = nodes.iter().find(|node| node.name == responder);
@@ -214,16 +225,18 @@ async fn keys(
     Ok(secrets)
 }
 
-/// The URL of an advertised client address. The admin API does not report whether it has TLS, so the port decides.
-fn url(address: &str) -> String {
-    match address.rsplit_once(':') {
-        Some((_, "443" | "10443")) => format!("https://{address}"),
-        _ => format!("http://{address}"),
+/// Nodes up to 0.3.0 don't say whether a client address has TLS, so its port decides.
+fn assumed_access(address: &str) -> pb::ClientAccess {
+    let has_tls = matches!(address.rsplit_once(':'), Some((_, "443" | "10443")));
+    pb::ClientAccess {
+        url: format!("{}://{address}", if has_tls { "https" } else { "http" }),
+        needs_cluster_ca: has_tls,
+        ..Default::default()
     }
 }
 
 /// Shell commands for the secrets that this run has created.
-fn instructions(published: &Published, ca_file: Option<&Path>) -> String {
+fn instructions(published: &Published, ca_file: Option<&Path>, has_installer: bool) -> String {
     let Published {
         function,
         version,
@@ -236,16 +249,20 @@ fn instructions(published: &Published, ca_file: Option<&Path>) -> String {
         version.id
     );
     if let Some(token) = &published.worker_token {
-        text += &format!(
-            "\n# On the worker's machine, with the address of your server:\n\
-             PONTOON_WORKER_TOKEN={token} pontoon sidecar --worker 127.0.0.1:8000\n"
-        );
+        text += "\n# On the worker's machine, with the address of your server:\n";
+        text += &if has_installer {
+            let script = shell_word(&format!("{url}/.pontoon/install"));
+            format!(
+                "curl -fsS {script} | PONTOON_WORKER_TOKEN={token} sh -s -- --worker 127.0.0.1:8000\n"
+            )
+        } else {
+            format!("PONTOON_WORKER_TOKEN={token} pontoon sidecar --worker 127.0.0.1:8000\n")
+        };
     }
     let Some(key) = &published.api_key else {
         return text;
     };
-    let ca = ca_file.filter(|_| url.starts_with("https://"));
-    let ca = ca.map(|file| shell_word(&file.to_string_lossy()));
+    let ca = ca_file.map(|file| shell_word(&file.to_string_lossy()));
     let trust = ca
         .as_ref()
         .map_or(String::new(), |ca| format!(" --cacert {ca}"));
@@ -309,7 +326,7 @@ mod tests {
             worker_token: None,
             api_key: Some("key".to_owned()),
         };
-        let commands = instructions(&published, Some(Path::new("/my files/ca.pem")));
+        let commands = instructions(&published, Some(Path::new("/my files/ca.pem")), false);
         let script = format!("curl() {{ printf '%s\\n' \"$@\"; }}\n{commands}");
         let output = Command::new("sh").args(["-ec", &script]).output().unwrap();
         assert!(output.status.success(), "{commands}");

@@ -7,10 +7,11 @@
 use crate::discovery::address::Address;
 use crate::forward_proxy::ForwardProxy;
 use crate::http1;
+use crate::tls::dial::Trust;
 use crate::tls::{Stream, outside};
 use bytes::Bytes;
 use http::header::{ACCEPT, CONTENT_TYPE, HOST, USER_AGENT};
-use http::{HeaderMap, Method, Request, StatusCode, Uri};
+use http::{HeaderMap, Method, Request, Response, StatusCode, Uri};
 use std::fmt;
 use std::net::IpAddr;
 use std::sync::Once;
@@ -77,10 +78,15 @@ impl Outside {
     ///
     /// A text for operators.
     pub async fn http2(&self, within: Duration) -> Result<Stream, String> {
-        self.connect(b"h2", within).await
+        self.connect(b"h2", None, within).await
     }
 
-    async fn connect(&self, protocol: &[u8], within: Duration) -> Result<Stream, String> {
+    async fn connect(
+        &self,
+        protocol: &[u8],
+        trust: Option<&Trust>,
+        within: Duration,
+    ) -> Result<Stream, String> {
         let connected = async {
             let address = self.address.authority();
             let proxy = ForwardProxy::from_environment();
@@ -96,9 +102,11 @@ impl Outside {
                 Some("http") => Ok(Stream::clear(stream)),
                 _ => {
                     let attempt = crate::discovery::Attempt::new(&address);
-                    let stream =
-                        outside::handshake(stream, &self.address.certificate_name(), protocol)
-                            .await;
+                    let name = self.address.certificate_name();
+                    let stream = match trust {
+                        Some(trust) => trust.ingress(stream, &address).await,
+                        None => outside::handshake(stream, &name, protocol).await,
+                    };
                     stream.inspect(|_| attempt.succeeded())
                 }
             }
@@ -161,14 +169,32 @@ impl Outside {
         within: Duration,
     ) -> Result<(StatusCode, Bytes), String> {
         let request = request.map_err(|error| error.to_string())?;
-        let asked = tokio::time::timeout(within, async {
-            let stream = self.connect(b"http/1.1", within).await?;
+        let response = self.send(request, None, max, within).await?;
+        Ok((response.status(), response.into_body()))
+    }
+
+    /// Sends a request to this URL, whatever its own is. `trust` replaces the system's CAs. The body has at most `max` bytes.
+    ///
+    /// # Errors
+    ///
+    /// A text for operators.
+    pub async fn send(
+        &self,
+        mut request: Request<Bytes>,
+        trust: Option<&Trust>,
+        max: usize,
+        within: Duration,
+    ) -> Result<Response<Bytes>, String> {
+        let own = self.request(Method::GET).body(());
+        let (own, ()) = own.map_err(|error| error.to_string())?.into_parts();
+        *request.uri_mut() = own.uri;
+        request.headers_mut().extend(own.headers);
+        let sent = tokio::time::timeout(within, async {
+            let stream = self.connect(b"http/1.1", trust, within).await?;
             let response = http1::send(stream, request, http1::Read::Body(max)).await;
-            let response = response.map_err(|error| error.to_string())?;
-            Ok((response.status(), response.into_body()))
+            response.map_err(|error| error.to_string())
         });
-        asked
-            .await
+        sent.await
             .unwrap_or_else(|_| Err("request timed out".to_owned()))
     }
 }

@@ -8,11 +8,11 @@ use crate::random;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use pontoon_proto::connect::{HEAD_MAX, printable};
-use pontoon_proto::websocket::{Decoder, End, Kind, Role, encode};
+use pontoon_proto::websocket::{Decoder, End, Kind, Role, encode, encode_close};
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use std::io::{self, IoSlice};
 use std::pin::Pin;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll, Waker, ready};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 
 /// The suffix of the key in `Sec-WebSocket-Accept` (RFC 6455 1.3).
@@ -20,6 +20,11 @@ const GUID: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 
 /// The maximum number of headers in a response. CDNs add about twenty.
 const HEADERS_MAX: usize = 100;
+
+/// The status codes of Close frames (RFC 6455 7.4.1).
+const NORMAL: u16 = 1000;
+const GOING_AWAY: u16 = 1001;
+const PROTOCOL_ERROR: u16 = 1002;
 
 /// Performs the client's side of the handshake. The caller sets the timeout.
 ///
@@ -117,7 +122,7 @@ fn upgrade<T: AsyncWrite + Unpin>(
 
 /// A WebSocket after its handshake.
 #[derive(Debug)]
-pub struct WebSocket<T> {
+pub struct WebSocket<T: AsyncWrite + Unpin> {
     pub(crate) inner: T,
     role: Role,
     decoder: Decoder,
@@ -126,6 +131,17 @@ pub struct WebSocket<T> {
     /// Whether a writer waits for `inner`. A pong of the reader would replace its waker.
     is_blocked: bool,
     is_shut_down: bool,
+    /// A Close frame is queued or sent, so no other frame may follow.
+    is_closing: bool,
+}
+
+/// A peer that aborts the stream still closes the WebSocket, if the socket has room for that.
+impl<T: AsyncWrite + Unpin> Drop for WebSocket<T> {
+    fn drop(&mut self) {
+        if tokio::runtime::Handle::try_current().is_ok() {
+            self.close(&mut Context::from_waker(Waker::noop()));
+        }
+    }
 }
 
 impl<T: AsyncWrite + Unpin> WebSocket<T> {
@@ -137,6 +153,33 @@ impl<T: AsyncWrite + Unpin> WebSocket<T> {
             unsent: Vec::new(),
             is_blocked: false,
             is_shut_down: false,
+            is_closing: false,
+        }
+    }
+
+    /// Sends the Close frame once, without waiting (RFC 6455 5.5.1).
+    fn close(&mut self, cx: &mut Context<'_>) {
+        if std::mem::replace(&mut self.is_closing, true) {
+            return;
+        }
+        let code = match self.decoder.end() {
+            Some(End::Invalid(_)) => PROTOCOL_ERROR,
+            Some(End::Closed) => NORMAL,
+            _ if self.is_shut_down => NORMAL,
+            _ => GOING_AWAY,
+        };
+        let mask = (self.role == Role::Client).then(random::bytes);
+        encode_close(code, mask, &mut self.unsent);
+        // A writer that waits keeps its waker, and sends the frame.
+        if !self.is_blocked && matches!(self.poll_send(cx), Poll::Ready(Ok(()))) {
+            let _or_lost = Pin::new(&mut self.inner).poll_flush(cx);
+        }
+    }
+
+    /// Closes once neither end has more data. Earlier, a proxy might discard some.
+    fn close_if_finished(&mut self, cx: &mut Context<'_>) {
+        if self.is_shut_down && self.decoder.end() == Some(End::Finished) {
+            self.close(cx);
         }
     }
 
@@ -154,7 +197,7 @@ impl<T: AsyncWrite + Unpin> WebSocket<T> {
                     written => self.unsent = self.unsent[written..].to_vec(),
                 }
             }
-            let Some(ping) = self.decoder.take_ping() else {
+            let Some(ping) = self.decoder.take_ping().filter(|_| !self.is_closing) else {
                 return Poll::Ready(Ok(()));
             };
             self.queue(Kind::Pong, [&ping[..]].into_iter());
@@ -179,9 +222,16 @@ impl<T: AsyncRead + AsyncWrite + Unpin> AsyncRead for WebSocket<T> {
         while buffer.remaining() > 0 && buffer.filled().len() == start {
             match this.decoder.end() {
                 None => {}
-                Some(End::Finished) => break,
-                Some(End::Closed) => return Poll::Ready(Err(truncated())),
+                Some(End::Finished) => {
+                    this.close_if_finished(cx);
+                    break;
+                }
+                Some(End::Closed) => {
+                    this.close(cx);
+                    return Poll::Ready(Err(truncated()));
+                }
                 Some(End::Invalid(problem)) => {
+                    this.close(cx);
                     let text = format!("the WebSocket's peer sent {problem}");
                     return Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, text)));
                 }
@@ -215,7 +265,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for WebSocket<T> {
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        if self.is_shut_down {
+        if self.is_shut_down || self.is_closing {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
         // An empty frame would end the stream.
@@ -243,10 +293,12 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for WebSocket<T> {
 
     /// Leaves `inner` open, because a proxy closes both directions at the first FIN.
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if !std::mem::replace(&mut self.is_shut_down, true) {
+        if !std::mem::replace(&mut self.is_shut_down, true) && !self.is_closing {
             self.queue(Kind::Binary, std::iter::empty());
         }
-        self.poll_flush(cx)
+        ready!(self.as_mut().poll_flush(cx))?;
+        self.close_if_finished(cx);
+        Poll::Ready(Ok(()))
     }
 }
 

@@ -35,6 +35,8 @@ const USAGE: u8 = 64;
 const UNAVAILABLE: u8 = 69;
 const NO_PERMISSION: u8 = 77;
 
+pub(crate) const IDENTIFIED: &str = "identified, so sessions survive a restart of the sidecar";
+
 const MTU_ADVICE: &str = "the likely cause is the MTU: the path drops large packets, as VPNs and PPPoE lines do. Clamp the MSS \
                           on the router, lower this machine's MTU, or allow ICMP \"fragmentation needed\"";
 
@@ -414,11 +416,7 @@ impl Check<'_> {
                     self.report("", "", host::ADVICE);
                 }
                 if probe.identity().is_some() {
-                    self.report(
-                        "ok",
-                        "process",
-                        "identified, so sessions survive a restart of the sidecar",
-                    );
+                    self.report("ok", "process", IDENTIFIED);
                 } else {
                     self.report("warning", "process", "cannot identify the worker's process, so sessions end with the sidecar, and a second one does not stand by");
                     self.report("", "", "that needs one worker process on this machine, and a sidecar that runs as its user or as root");

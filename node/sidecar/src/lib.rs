@@ -20,6 +20,7 @@ mod leave;
 mod life;
 mod ops;
 pub mod options;
+mod service;
 mod stateless;
 pub mod timeouts;
 pub mod transport;
@@ -47,7 +48,6 @@ use worker::child::Child;
 use worker::health::{LastHeard, Probe, Verdict};
 
 use pontoon_net::shutdown::Signals;
-use std::io::Write as _;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -107,18 +107,30 @@ pub async fn run(options: Options) -> Result<(), Stop> {
         code: 71,
         text: format!("cannot protect the sidecar's memory: {error}"),
     })?;
-    let (watch_parent, is_check) = (options.exit_with_stdin, options.check);
+    if options.uninstall {
+        return service::uninstall(&options);
+    }
+    if options.install && service::has_systemd() {
+        return service::install(&options);
+    }
+    if options.user.is_some() {
+        return Err(service::usage(
+            "--user needs systemd: omit it, and run this command as that user",
+        ));
+    }
+    let (watch_parent, is_check, is_install) =
+        (options.exit_with_stdin, options.check, options.install);
     pontoon_net::budget::set_limit(options.window_bytes);
     if !options.dns.is_empty() {
         pontoon_net::discovery::set_servers(&options.dns);
     }
     let settings = options.settings()?;
     if is_check {
-        // A closed pipe (`| head`) is not an error.
-        return check::run(&settings, |line| {
-            drop(writeln!(std::io::stdout(), "{line}"))
-        })
-        .await;
+        return check::run(&settings, service::say).await;
+    }
+    if is_install {
+        check::run(&settings, service::say).await?;
+        service::say("This machine has no systemd, so the sidecar runs in the foreground.");
     }
     let transport = &settings.transport;
     pontoon_net::log::start(pontoon_net::log::FILTER, pontoon_net::log::LogFormat::Text)

@@ -118,6 +118,15 @@ pub struct Options {
     /// options, 69 a network step or the worker failed, 77 the key was rejected
     #[arg(long)]
     pub check: bool,
+    /// Run --check, and install or upgrade a systemd service with these options. Without systemd, run in the foreground
+    #[arg(long, conflicts_with_all = ["check", "exit_with_stdin"])]
+    pub install: bool,
+    /// Drain and remove the service that was installed for this --worker and --name
+    #[arg(long, conflicts_with_all = ["check", "install"])]
+    pub uninstall: bool,
+    /// With --install: the service's user. If that is the worker's, sessions survive upgrades [default: pontoon-worker]
+    #[arg(long, value_name = "NAME", requires = "install")]
+    pub user: Option<String>,
     /// DNS servers to use [default: those in /etc/resolv.conf]
     #[arg(
         long,
@@ -490,6 +499,9 @@ mod tests {
 
     fn options() -> Options {
         Options {
+            install: false,
+            uninstall: false,
+            user: None,
             worker: "127.0.0.1:8001".to_owned(),
             grpc_worker: None,
             worker_ca_file: None,

@@ -68,7 +68,8 @@ impl Context {
     }
 
     async fn identify<T>(&self, request: &Request<T>, least: Role) -> Result<Caller, Status> {
-        self.authorize_token(bearer(request.metadata())?, least).await
+        self.authorize_token(bearer(request.metadata())?, least)
+            .await
     }
 
     /// Accepts a token that has at least a viewer's role.

@@ -55,7 +55,12 @@ fn named(catalog: &Catalog, name: &str) -> Vec<String> {
         .collect()
 }
 
-fn matches_filter(entry: &pb::Audit, request: &pb::ListAuditRequest, ids: &[String], since: u64) -> bool {
+fn matches_filter(
+    entry: &pb::Audit,
+    request: &pb::ListAuditRequest,
+    ids: &[String],
+    since: u64,
+) -> bool {
     let pb::ListAuditRequest { by, about, .. } = request;
     let key = entry.actor.strip_prefix("key ");
     let of_actor = by.is_empty() || [&entry.actor, &entry.subject].contains(&by) || key == Some(by);
@@ -105,7 +110,12 @@ mod tests {
             what: "limit tenant 1".to_owned(),
             ..pb::Audit::default()
         };
-        assert!(matches_filter(&limited, &ask("", "acme"), &["1".to_owned()], 0));
+        assert!(matches_filter(
+            &limited,
+            &ask("", "acme"),
+            &["1".to_owned()],
+            0
+        ));
         assert!(!matches_filter(&limited, &ask("", "acme"), &[], 0));
     }
 }

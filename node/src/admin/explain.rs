@@ -108,8 +108,16 @@ impl Known {
             ..pb::Explanation::default()
         };
         if let Some((_, visit)) = self.visits.first() {
-            set_tenant(&mut explanation, catalog, TenantId::from_slice(&visit.tenant));
-            set_version(&mut explanation, catalog, VersionId::from_slice(&visit.version));
+            set_tenant(
+                &mut explanation,
+                catalog,
+                TenantId::from_slice(&visit.tenant),
+            );
+            set_version(
+                &mut explanation,
+                catalog,
+                VersionId::from_slice(&visit.version),
+            );
             set_worker(&mut explanation, &visit.worker, visit.slot);
         }
         if let Some(ended) = &self.ended {
@@ -117,7 +125,11 @@ impl Known {
             explanation.worker.clone_from(&ended.worker_name);
             explanation.reason.clone_from(&ended.reason);
             explanation.name.clone_from(&ended.name);
-            set_tenant(&mut explanation, catalog, TenantId::from_slice(&ended.tenant));
+            set_tenant(
+                &mut explanation,
+                catalog,
+                TenantId::from_slice(&ended.tenant),
+            );
             let credential = Credential {
                 key: KeyId::from_slice(&ended.key),
                 subject: Some(&*ended.subject)
@@ -133,7 +145,8 @@ impl Known {
             (Home::Lives(session), _) => {
                 set_tenant(&mut explanation, catalog, session.tenant_id.parse().ok());
                 explanation.name.clone_from(&session.name);
-                (explanation.subject, explanation.key_id) = (session.subject.clone(), session.key_id.clone());
+                (explanation.subject, explanation.key_id) =
+                    (session.subject.clone(), session.key_id.clone());
                 set_version(&mut explanation, catalog, session.version_id.parse().ok());
                 if let Ok(worker) = session.worker_id.parse::<WorkerId>() {
                     set_worker(&mut explanation, &worker.to_bytes(), session.slot);

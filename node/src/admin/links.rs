@@ -9,11 +9,14 @@ use pontoon_proto::head;
 use pontoon_proto::id::FunctionId;
 use pontoon_proto::key::{self, KeyClass};
 use pontoon_proxy::auth::session_token::{
-    LIFETIME_DEFAULT, LIFETIME_MAX, SUBJECT_MAX, SessionToken,
+    LIFETIME_DEFAULT, LIFETIME_MAX, LinkBase, SUBJECT_MAX, SessionToken,
 };
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::{Command, Key, KeyKind, Role, TokenSecret};
 use tonic::{Request, Response, Status};
+
+/// How long one request waits for a certificate. It is below the timeout of `pontoon link`, which then repeats its request.
+const CERTIFICATE_WAIT: std::time::Duration = std::time::Duration::from_secs(4);
 
 impl Context {
     pub(super) async fn create_link(
@@ -70,6 +73,9 @@ impl Context {
         };
         check_subject(&subject)?;
         let function = function(&catalog, key.map(AsRef::as_ref), &request.function)?;
+        if base.orders_certificates {
+            self.await_certificate(base, function).await?;
+        }
         let token = SessionToken {
             key: key.map(|key| key.id),
             function,
@@ -105,6 +111,35 @@ impl Context {
             subject: token.subject,
             expires_unix: token.expires_unix,
         }))
+    }
+
+    /// Has the certificate of a function's host ordered, and waits a while for it (O-ACM-2).
+    async fn await_certificate(&self, base: &LinkBase, function: FunctionId) -> Result<(), Status> {
+        let (group, name) = (self.cluster.catalog(), base.host(function));
+        let mut changed = group.changed();
+        if let Some(request) = base.certificate_request(&group.state(), function) {
+            let _or_repeated = group.propose(request, GROUP_WAIT).await;
+        }
+        let is_settled = |_: &u64| {
+            let state = group.state();
+            let host = state.acme().hosts.get(&name);
+            host.is_some_and(|host| host.issued.is_some() || !host.error.is_empty())
+        };
+        let _or_pending = tokio::time::timeout(CERTIFICATE_WAIT, async {
+            changed.wait_for(is_settled).await.is_ok()
+        })
+        .await;
+        match group.state().acme().hosts.get(&name) {
+            Some(host) if host.issued.is_some() => Ok(()),
+            Some(host) if !host.error.is_empty() => Err(Status::failed_precondition(format!(
+                "the order of a certificate for {name} has failed: {}; check that *.{} resolves to the nodes, and see `pontoon \
+                 cluster health` for the next order",
+                host.error, base.domain
+            ))),
+            _ => Err(Status::aborted(format!(
+                "the certificate for {name} is being ordered: retry, or see `pontoon cluster health`"
+            ))),
+        }
     }
 
     pub(super) async fn rotate_token_secret(

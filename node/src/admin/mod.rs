@@ -114,7 +114,15 @@ pub struct Context {
     pub format_wait: Duration,
     /// The address of links; `None` without `clients.function_domain`.
     pub link_base: Option<pontoon_proxy::auth::session_token::LinkBase>,
+    /// How clients reach the nodes.
+    pub access: ClientAccess,
+    /// Set if this node orders public certificates.
+    pub acme: Option<Arc<crate::acme::Settings>>,
 }
+
+/// Describes how clients reach a node's advertised client address; `None` stands for this node's.
+pub type ClientAccess =
+    Arc<dyn Fn(Option<&str>) -> pontoon_proto::admin::ClientAccess + Send + Sync>;
 
 /// Serves the admin API, gRPC health and gRPC reflection until `stop` is cancelled. Uses TLS if the node is configured for it.
 /// Clients authenticate with a token, not a certificate.

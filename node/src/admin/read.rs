@@ -37,6 +37,16 @@ impl Context {
                 .map(|one| hex::encode(one.id))
                 .unwrap_or_default(),
             warnings: self.warnings(&catalog),
+            client_access: catalog
+                .members()
+                .map(|node| pb::ClientAccess {
+                    node: node.name.clone(),
+                    ..(self.access)(Some(&node.client))
+                })
+                .collect(),
+            certificates: (self.acme.iter())
+                .flat_map(|acme| acme.certificates(&catalog))
+                .collect(),
         }
     }
 

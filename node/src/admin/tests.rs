@@ -62,6 +62,8 @@ impl World {
             clear_text: false,
             format_wait: Duration::ZERO,
             link_base: None,
+            access: Arc::new(|_| Default::default()),
+            acme: None,
         };
         let serving = serve(listener, context, CancellationToken::new());
         tasks::spawn(tasks::Kind::Worker, "test server", serving);

@@ -18,9 +18,12 @@ impl Context {
             .filter_map(|node| Some((&*node.name, self.state_of(node.at.node)?)));
         let states: Vec<_> = states.collect();
         let disagreements = disagreements(&states);
+        // All nodes report the same failed orders.
+        let mut seen = std::collections::BTreeSet::new();
         let of_nodes = states
             .into_iter()
             .flat_map(|(_, state)| state.warnings)
+            .filter(move |warning| seen.insert(warning.what.clone()))
             .map(|warning| pb::Warning {
                 what: warning.what,
                 cure: warning.cure,

@@ -4,6 +4,7 @@
 //! The sockets are really closed, so that a load balancer's TCP health check fails immediately.
 
 use super::parts::Parts;
+use crate::admin::ClientAccess;
 use crate::config::raw::Clients;
 use pontoon_net::cores::Cores;
 use pontoon_net::drain::{Draining, Stage};
@@ -104,9 +105,28 @@ impl ClientPorts {
     }
 }
 
+/// How clients reach a node with this client address, which is this one or has the same settings.
+pub(super) fn access(parts: &Parts) -> ClientAccess {
+    let (config, front) = (parts.config.clone(), parts.clients.front.clone());
+    Arc::new(move |address| {
+        let address = address.unwrap_or(&config.advertise.client);
+        let url = config.client_url(address);
+        let host = address.rsplit_once(':').map_or("", |(host, _)| host);
+        let is_public = config.acme.is_some() && pontoon_ctl::init::is_public_name(host);
+        let is_own = front.as_ref().is_some_and(FrontendTls::is_that_of_node);
+        pontoon_proto::admin::ClientAccess {
+            needs_cluster_ca: url.starts_with("https://") && is_own && !is_public,
+            has_installer: config.clients.installer,
+            node: String::new(),
+            url,
+        }
+    })
+}
+
 /// The address of links. Their cookie needs a secure origin, which is `https` or a host under `localhost`.
 pub(super) fn link_base(
     config: &Clients,
+    has_acme: bool,
     clear: &TcpListener,
     tls: Option<&TcpListener>,
 ) -> Option<LinkBase> {
@@ -123,6 +143,7 @@ pub(super) fn link_base(
     Some(LinkBase {
         domain,
         tls: !is_local,
+        orders_certificates: has_acme && !is_local,
         port: config.link_port.map(u16::from).or(own_port).unwrap_or(443),
     })
 }

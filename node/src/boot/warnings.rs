@@ -43,7 +43,8 @@ pub(super) fn of_node(parts: &Parts) -> impl Fn() -> Vec<Warning> + Send + Sync 
                 .as_ref()
                 .and_then(|authority| authority_token(&config, authority)),
         ];
-        warnings.into_iter().flatten().collect()
+        let of_acme = config.acme.iter().flat_map(|acme| acme.warnings(&catalog));
+        warnings.into_iter().flatten().chain(of_acme).collect()
     }
 }
 

@@ -44,6 +44,9 @@ use tokio_util::sync::CancellationToken;
 /// How often calls in flight are counted before the process exits.
 const IDLE_CHECK: Duration = Duration::from_millis(50);
 
+/// The number of sidecars' connections to the client port that may wait for the worker port.
+const SHARED_MAX: usize = 64;
+
 impl Parts {
     /// Builds the parts; nothing listens yet.
     pub(super) fn start(
@@ -183,10 +186,20 @@ impl Parts {
         let sessions = self.sessions.clone();
         let link_base = clients::link_base(
             &self.config.clients,
+            self.config.acme.is_some(),
             &listeners.client,
             listeners.client_tls.as_ref(),
         );
+        let (to_worker_port, shared) = tokio::sync::mpsc::channel(SHARED_MAX);
+        if let Some(front) = &self.clients.front {
+            crate::acme::start(self.cluster.catalog(), front, self.config.acme.clone());
+            if self.config.listen.client_tls_sidecars {
+                front.admit_sidecars(to_worker_port);
+            }
+        }
         let operators = admin::Context {
+            access: clients::access(self),
+            acme: self.config.acme.clone(),
             link_base: link_base.clone(),
             cluster: self.cluster.clone(),
             peers: self.peers.clone(),
@@ -220,6 +233,7 @@ impl Parts {
             "worker port",
             port::serve(
                 listeners.worker,
+                shared,
                 worker_tls,
                 self.config.listen.worker_bbr,
                 self.port.clone(),
@@ -242,6 +256,10 @@ impl Parts {
             sessions: self.sessions.clone(),
             balancer: Arc::new(self.balancer.clone()),
             in_flight,
+            installer: self.config.clients.installer.then(|| {
+                let url = self.config.client_url(&self.config.advertise.client);
+                call::Installer::new(&url, self.config.clients.installer_dir.clone())
+            }),
             objects: call::Objects::default(),
             counters: self.counters.clone(),
             log_limiter: Arc::new(LogLimiter::new(self.config.log.calls)),

@@ -11,6 +11,11 @@ use std::net::IpAddr;
 pub(super) fn check(raw: &Raw, tls: bool, front: bool) -> Result<(), ConfigError> {
     let mut listeners = raw.listen.all().to_vec();
     listeners.retain(|(key, _)| *key != "client_tls" || front);
+    if raw.listen.client_tls_sidecars && !(tls && front) {
+        return bad(
+            "listen.client_tls_sidecars needs all five files of [tls]: set them, or remove it",
+        );
+    }
     for (index, (key, address)) in listeners.iter().enumerate() {
         if let Some((other, _)) = listeners[..index]
             .iter()

@@ -3,6 +3,7 @@
 //! [`raw`] defines the keys, [`layers`] merges the sources and tracks each value's origin, and this file validates the
 //! result. Unknown keys and inconsistent values are errors that name the keys (contract O-CFG-1).
 
+mod acme;
 mod agreed;
 mod authority;
 pub mod dns_service;
@@ -123,6 +124,8 @@ pub struct Config {
     pub shown: String,
     /// The webhook that is notified when calls wait for workers.
     pub webhook: Option<Webhook>,
+    /// Set if the node orders public certificates.
+    pub acme: Option<std::sync::Arc<crate::acme::Settings>>,
 }
 
 /// The TLS files, and the cluster name that certificates contain.
@@ -194,6 +197,7 @@ impl Config {
                 )
             })?),
         };
+        let acme = acme::check(&raw)?.map(std::sync::Arc::new);
         let or = |set: &Option<String>, listen: SocketAddr| {
             set.clone().unwrap_or_else(|| listen.to_string())
         };
@@ -263,6 +267,7 @@ impl Config {
             traces: raw.traces,
             new_region: raw.cluster.new_region,
             shown,
+            acme,
             webhook: webhook::check(raw.webhook, raw.insecure)?,
         })
     }
@@ -273,6 +278,20 @@ impl Config {
     pub fn number(&self) -> Option<NodeId> {
         let place = self.members.iter().position(|one| one.name == self.name);
         place.map(|index| NodeId(index as u32 + 1))
+    }
+
+    /// The URL of a client address. A port that is none of this node's belongs to a load balancer.
+    pub fn client_url(&self, address: &str) -> String {
+        let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
+        let is_plaintext = port.parse() == Ok(self.listen.client.port());
+        match port {
+            "443" => format!("https://{host}"),
+            "10443" => format!("https://{address}"),
+            _ if is_plaintext || port == "80" || self.front.is_none() => {
+                format!("http://{address}")
+            }
+            _ => format!("https://{address}"),
+        }
     }
 
     /// How long calls may take to finish after SIGTERM.

@@ -84,6 +84,7 @@ fn full() -> Raw {
         clients: Clients {
             function_domain: Some(String::new()),
             link_port: Some(std::num::NonZeroU16::MIN),
+            installer_dir: Some("/i".into()),
             ..Clients::default()
         },
         authority: Authority {
@@ -99,6 +100,12 @@ fn full() -> Raw {
         traces: Traces {
             collector: Some("http://c:4317".into()),
             share: Some(0.5),
+        },
+        acme: super::raw::Acme {
+            email: text(),
+            directory: text(),
+            ca_file: Some("/a".into()),
+            hosts: Some(Vec::new()),
         },
         webhook: Webhook {
             url: Some("http://w:1".into()),

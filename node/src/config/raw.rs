@@ -54,6 +54,23 @@ pub struct Raw {
     /// The webhook that is notified when calls wait for workers.
     #[serde(default)]
     pub webhook: Webhook,
+    /// Public certificates for the client port.
+    #[serde(default)]
+    pub acme: Acme,
+}
+
+/// Public certificates for the client port.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct Acme {
+    /// The contact of the account. It enables ACME, and accepts the CA's terms.
+    pub email: Option<String>,
+    /// The URL of the CA's directory. Default: Let's Encrypt.
+    pub directory: Option<String>,
+    /// The CAs of that URL's certificate, PEM. Default: the system's.
+    pub ca_file: Option<PathBuf>,
+    /// The node's public names. Default: the name in `advertise.client`.
+    pub hosts: Option<Vec<String>>,
 }
 
 impl Raw {
@@ -76,6 +93,7 @@ impl Raw {
             log: Default::default(),
             traces: Default::default(),
             webhook: Default::default(),
+            acme: Default::default(),
         }
     }
 }
@@ -232,6 +250,8 @@ pub struct Listen {
     pub worker: SocketAddr,
     /// Whether connections to `worker` use BBR where the kernel allows it. Default true.
     pub worker_bbr: bool,
+    /// Whether sidecars may connect to `client_tls` too. Default false.
+    pub client_tls_sidecars: bool,
     /// Other nodes. Default 127.0.0.1:10085.
     pub peer: SocketAddr,
     /// Operators, gRPC. Default 127.0.0.1:10080.
@@ -252,6 +272,7 @@ impl Default for Listen {
             client_forwarded_from: Vec::new(),
             worker: at(10086),
             worker_bbr: true,
+            client_tls_sidecars: false,
             peer: at(10085),
             admin: at(10080),
             ops: at(10083),
@@ -406,6 +427,10 @@ pub struct Clients {
     pub function_domain: Option<String>,
     /// The port in links. Default: this node's client port.
     pub link_port: Option<std::num::NonZeroU16>,
+    /// Serves the script that installs sidecars. Default false.
+    pub installer: bool,
+    /// The directory with the installer's binaries for other platforms. Default none.
+    pub installer_dir: Option<PathBuf>,
 }
 
 /// OpenTelemetry tracing.

@@ -42,7 +42,7 @@ fn file(path: &str) -> String {
 }
 
 /// The commands in a section of the page.
-fn commands(heading: &str) -> String {
+pub(super) fn commands(heading: &str) -> String {
     let page = file("docs/get-started/getting-started.md");
     let section = page
         .split("\n## ")
@@ -53,7 +53,7 @@ fn commands(heading: &str) -> String {
 }
 
 /// Three emulated machines. Each keeps its files below this path.
-struct Machines(PathBuf);
+pub(super) struct Machines(PathBuf);
 
 impl Machines {
     #[track_caller]
@@ -65,7 +65,13 @@ impl Machines {
     /// Runs a bash script beside a link to the repository, and returns its output. Returns `None` if machines can't be emulated
     /// here.
     #[track_caller]
-    fn run(script: &str) -> Option<String> {
+    pub(super) fn run(script: &str) -> Option<String> {
+        Machines::run_on(3, script)
+    }
+
+    /// The same with this many machines.
+    #[track_caller]
+    pub(super) fn run_on(count: usize, script: &str) -> Option<String> {
         let _turn = turn();
         let folder = folder();
         let needed = "type curl awk ss setpriv setsid useradd openssl";
@@ -82,6 +88,7 @@ impl Machines {
         Some(cli::run(
             machines
                 .with(&["bash", "-euc", script])
+                .env("MACHINE_COUNT", count.to_string())
                 .current_dir(&folder),
         ))
     }
@@ -108,13 +115,14 @@ impl Machines {
 
 impl Drop for Machines {
     fn drop(&mut self) {
-        for machine in ["10.0.0.1", "10.0.0.2", "10.0.0.3"] {
+        for machine in ["10.0.0.1", "10.0.0.2", "10.0.0.3", "10.0.0.4"] {
             let own = self.0.join(machine);
             if std::thread::panicking() {
                 eprintln!("{}", process::tail(&own.join("lib/pontoon.log")));
             }
             // Copies of the binary, and of what this machine has in /etc.
             fs::remove_dir_all(own.join("bin")).ok();
+            fs::remove_dir_all(own.join("lib/home")).ok();
             fs::remove_dir_all(own.join("etc")).ok();
         }
     }
@@ -146,7 +154,8 @@ fn three_commands_serve_openais_client_with_a_verified_certificate() {
     let Some(python) = python::interpreter() else {
         return;
     };
-    let page = commands("One server");
+    assert!(file("README.md").contains(&commands("One server")));
+    let page = commands("One server without a public CA");
     assert!(file("README.md").contains(&page));
     let certificates = commands("Certificates");
     let renew = certificates.lines().last().expect("a command");

@@ -3,7 +3,7 @@
 //! * Starting clusters: [`starts`], [`getting_started`], [`guides`], and [`released`] with the data of older builds.
 //! * The command line: [`cli`], [`publish`], [`reports`], [`bad_input`], [`parser_memory`].
 //! * Observability: [`bad_day`], [`console`], [`metrics`], [`prometheus`], [`traces`], [`secrets`].
-//! * TLS: [`tls`], [`listener`].
+//! * TLS: [`tls`], [`listener`], [`public_server`].
 //! * The worker of `pontoon dev`: [`demo_worker`].
 
 mod bad_day;
@@ -17,6 +17,7 @@ mod listener;
 mod metrics;
 mod parser_memory;
 mod prometheus;
+mod public_server;
 mod publish;
 mod released;
 mod reports;

@@ -41,6 +41,41 @@ pub struct Cluster {
     /// The conditions that currently need attention.
     #[prost(message, repeated, tag = "8")]
     pub warnings: ::prost::alloc::vec::Vec<Warning>,
+    /// How clients reach each node, by the settings of the node that responded.
+    #[prost(message, repeated, tag = "9")]
+    pub client_access: ::prost::alloc::vec::Vec<ClientAccess>,
+    /// The ACME certificates for the responding node's own names.
+    #[prost(message, repeated, tag = "10")]
+    pub certificates: ::prost::alloc::vec::Vec<PublicCertificate>,
+}
+/// How clients reach a node.
+#[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ClientAccess {
+    /// The node's name.
+    #[prost(string, tag = "1")]
+    pub node: ::prost::alloc::string::String,
+    /// Its public URL, without a path.
+    #[prost(string, tag = "2")]
+    pub url: ::prost::alloc::string::String,
+    /// Clients need the cluster's CA to verify it.
+    #[prost(bool, tag = "3")]
+    pub needs_cluster_ca: bool,
+    /// It serves /.pontoon/install.
+    #[prost(bool, tag = "4")]
+    pub has_installer: bool,
+}
+/// A certificate that the cluster gets by ACME.
+#[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PublicCertificate {
+    /// Its DNS name.
+    #[prost(string, tag = "1")]
+    pub host: ::prost::alloc::string::String,
+    /// The end of its validity, in seconds since 1970; 0 until the first order has succeeded.
+    #[prost(uint64, tag = "2")]
+    pub expires_unix: u64,
+    /// The error of the last order, if that has failed.
+    #[prost(string, tag = "3")]
+    pub error: ::prost::alloc::string::String,
 }
 /// A condition that needs attention, although calls succeed.
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -334,6 +334,13 @@ pub enum Command {
         /// The actor in the audit trail.
         actor: String,
     },
+    /// Records a step towards a host's public certificate. Needs format 8.
+    Acme {
+        /// The host's name, in lower case.
+        host: String,
+        /// The step.
+        step: super::acme::Step,
+    },
 }
 
 /// The catalog incarnation, which identifies one bootstrap of a cluster. The cluster id can't: it hashes the configuration.

@@ -142,6 +142,7 @@ impl Catalog {
         self.change_names(id, |records| {
             records.functions.remove(&id);
             records.function_epochs.remove(&id);
+            Arc::make_mut(&mut records.acme).remove_function(id);
             records.routing.aliases.remove(&id);
             records.routing.name_regions.remove(&id);
         });

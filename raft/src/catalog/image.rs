@@ -40,7 +40,7 @@ fn has_access(records: &Records) -> bool {
     records.settings.format >= ACCESS_FORMAT
 }
 
-/// Whether the epochs of functions, the models and the rules of keys follow the token secret.
+/// Whether the epochs of functions, the models, the rules of keys and the ACME records follow the token secret.
 fn has_epochs(records: &Records) -> bool {
     records.settings.format >= ISOLATION_FORMAT
 }
@@ -75,7 +75,7 @@ impl Serialize for Image {
             + usize::from(shares)
             + 5 * usize::from(settings)
             + 4 * usize::from(access)
-            + 3 * usize::from(has_epochs(records));
+            + 4 * usize::from(has_epochs(records));
         let mut parts = to.serialize_tuple(count)?;
         parts.serialize_element(records)?;
         parts.serialize_element(&records.limits)?;
@@ -103,6 +103,7 @@ impl Serialize for Image {
             parts.serialize_element(&records.function_epochs)?;
             parts.serialize_element(&records.models)?;
             parts.serialize_element(&records.allowed)?;
+            parts.serialize_element(&records.acme)?;
         }
         parts.end()
     }
@@ -110,7 +111,7 @@ impl Serialize for Image {
 
 impl<'de> Deserialize<'de> for Image {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Image, D::Error> {
-        from.deserialize_tuple(17, Parts)
+        from.deserialize_tuple(18, Parts)
     }
 }
 
@@ -153,6 +154,7 @@ impl<'de> Visitor<'de> for Parts {
             records.function_epochs = parts.next_element()?.ok_or_else(missing)?;
             records.models = parts.next_element()?.ok_or_else(missing)?;
             records.allowed = parts.next_element()?.ok_or_else(missing)?;
+            records.acme = parts.next_element()?.ok_or_else(missing)?;
         }
         Ok(Image(records))
     }

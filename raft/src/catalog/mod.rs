@@ -6,6 +6,7 @@
 //!
 //! References between nodes and regions are not enforced: at the first boot, a region and its nodes register in any order.
 
+pub mod acme;
 mod alias;
 mod allow;
 mod audit;
@@ -140,6 +141,9 @@ struct Records {
     /// Only of keys with `--allow`. From `ISOLATION_FORMAT` on.
     #[serde(skip)]
     allowed: OrdMap<KeyId, Arc<[String]>>,
+    /// From `ISOLATION_FORMAT` on.
+    #[serde(skip)]
+    acme: Arc<acme::Acme>,
 }
 
 /// The records by which requests without Pontoon's own headers are routed.
@@ -351,6 +355,7 @@ impl Machine for Catalog {
                 list,
                 gone,
             } => self.list_models(version, worker, list, &gone),
+            Command::Acme { host, step } => self.acme_step(host, step),
             Command::SetAllow { key, rules, actor } => self.set_allow(index, key, rules, &actor),
             Command::SetTokenSecret { secret, rotated_by } => {
                 self.set_token_secret(index, secret, rotated_by.as_deref())

@@ -1,4 +1,4 @@
-//! The secret that signs session tokens. It is the only secret in the catalog, and is in no export.
+//! The secret that signs session tokens. It is in no export.
 
 use super::{Catalog, Outcome};
 use crate::machine::ACCESS_FORMAT;

@@ -6,7 +6,8 @@ use std::path::Path;
 use toml::{Table, Value};
 
 /// The settings in which all nodes of a cluster should agree. `cluster health` compares them, and `init --join` copies them.
-pub const AGREED_SETTINGS: [&str; 14] = [
+pub const AGREED_SETTINGS: [&str; 15] = [
+    "acme.directory",
     "authority.endpoint",
     "clients.cookie_cross_site",
     "clients.cookie_http_only",
@@ -95,6 +96,14 @@ pub(super) struct Paths<'a> {
     pub(super) data: &'a Path,
     /// The CA's key, within `config`; `None` if the node does not get it.
     pub(super) ca_key: Option<&'a str>,
+}
+
+impl Cluster {
+    /// Whether sidecars connect to the client port.
+    pub(super) fn shares_client_port(&self) -> bool {
+        let listen = self.settings.get("listen");
+        listen.and_then(|listen| listen.get("client_tls_sidecars")) == Some(&true.into())
+    }
 }
 
 impl Node {
@@ -217,7 +226,11 @@ key_file = {key}
         ops = node.private(ports.ops),
         plaintext = ports.plaintext,
         advertised_client = node.advertise(ports.client_tls),
-        advertised_worker = node.advertise(ports.worker),
+        advertised_worker = node.advertise(if cluster.shares_client_port() {
+            ports.client_tls
+        } else {
+            ports.worker
+        }),
         ca = file("ca.pem"),
         cert = file("node.pem"),
         key = file("node.key"),

@@ -11,6 +11,7 @@ use super::node_files::{self, REMOTE_STEPS, Secrets};
 use super::options::usage;
 use super::options::{Defaults, Options, SYSTEM_DATA, SYSTEM_DIRECTORY};
 use super::process::Service;
+use super::{public, unit};
 use crate::catalog::DEFAULT_TENANT;
 use crate::exit::Failure;
 use crate::reply::{CommandResult, into_reply};
@@ -35,7 +36,12 @@ struct Plan {
 }
 
 pub(super) async fn new(options: &Options, directory: &Path) -> CommandResult {
-    let (nodes, name) = (options.nodes(&Defaults::default())?, &options.cluster);
+    let mut defaults = Defaults::default();
+    if options.public.acme.is_some() {
+        defaults.ports.client_tls = 443;
+    }
+    let (nodes, name) = (options.nodes(&defaults)?, &options.cluster);
+    let (settings, acme_ca) = options.public.settings(&nodes)?;
     let ca =
         make::authority(name, Validity::of_days(clock::unix_seconds(), CA_DAYS)).map_err(usage)?;
     let secrets = Secrets {
@@ -44,10 +50,11 @@ pub(super) async fn new(options: &Options, directory: &Path) -> CommandResult {
         existing: None,
         join_token: new_join_token(),
         names: Vec::new(),
-        files: Vec::new(),
+        files: Vec::from_iter(acme_ca.map(|ca| (public::CA_FILE, ca))),
     };
     let cluster = Cluster {
         name: name.clone(),
+        settings,
         ..Cluster::default()
     };
     run(
@@ -214,8 +221,12 @@ async fn run(options: &Options, directory: &Path, mut plan: Plan) -> CommandResu
         return Ok(report + REMOTE_STEPS);
     }
 
+    if options.start && directory == Path::new(SYSTEM_DIRECTORY) {
+        unit::install()?;
+    }
+    let has_acme = plan.cluster.settings.contains_key("acme");
     let service = write_local(&mut files, directory, &plan, !options.offline_ca)?;
-    first_run(&service, &target, &token_hash, plan.export.as_deref()).await?;
+    first_run(&service, &target, &token_hash, &plan).await?;
     contexts.write(&target::path())?;
     files.keep();
     report += &if options.start {
@@ -229,15 +240,30 @@ async fn run(options: &Options, directory: &Path, mut plan: Plan) -> CommandResu
     } else {
         format!("Start the node with: {}\n", service.start_command())
     };
+    // The name of a restored cluster still leads to its old machine.
+    if has_acme && options.start && plan.export.is_none() {
+        let issued = public::await_certificate(&target.api(), &plan.nodes[0]).await;
+        report += &issued.map_err(|failure| Failure {
+            answer: report.clone(),
+            ..failure
+        })?;
+    }
     let Node { host, ports, .. } = &plan.nodes[0];
+    let open = if plan.cluster.shares_client_port() {
+        format!("port {}", ports.client_tls)
+    } else {
+        format!(
+            "ports {} (clients) and {} (sidecars)",
+            ports.client_tls, ports.worker
+        )
+    };
     let next = if plan.export.is_some() {
         "point the cluster's DNS name at this machine; running sidecars then return by themselves"
     } else {
         "pontoon publish llm --api openai --models auto --slots 8"
     };
     Ok(format!(
-        "{report}Open TCP ports {} (clients) and {} (sidecars) of {host} in your firewall.\n\nNext: {next}\n",
-        ports.client_tls, ports.worker
+        "{report}Open TCP {open} of {host} in your firewall.\n\nNext: {next}\n"
     ))
 }
 
@@ -254,7 +280,7 @@ fn write_local(
     } else {
         directory.join("data")
     };
-    let service = Service::new(directory, &data, is_system)?;
+    let service = Service::new(directory, &data, is_system, plan.nodes[0].ports.client_tls)?;
     files.claim_data_directory(&data, service.owner())?;
     let ca_key = Some("ca/ca.key").filter(|_| gets_ca_key && plan.secrets.issuer.is_some());
     ca_key
@@ -286,12 +312,12 @@ async fn first_run(
     service: &Service,
     target: &Target,
     token_hash: &str,
-    export: Option<&str>,
+    plan: &Plan,
 ) -> Result<(), Failure> {
-    let api = &target.api();
-    let _running = service.first_run(api, token_hash).await?;
+    let (api, has_acme) = (&target.api(), plan.cluster.settings.contains_key("acme"));
+    let _running = service.first_run(api, token_hash, has_acme).await?;
     let client = &mut client::connect(api).await?;
-    if let Some(export) = export {
+    if let Some(export) = &plan.export {
         let options = pb::ImportCatalogPart {
             drop_unknown_regions: true,
             ..Default::default()

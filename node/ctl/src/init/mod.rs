@@ -2,7 +2,8 @@
 //!
 //! `options` validates the flags. `found` bootstraps a cluster, and `join` prepares further nodes. `source` reads an existing
 //! node's configuration directory, which `backup` saves. `node_files` writes a new one: `config` renders its configuration, and
-//! `files` creates files without overwriting any. `process` starts a node.
+//! `files` creates files without overwriting any. `process` starts a node,
+//! `unit` installs its service, and `public` has the parts of `--acme`.
 
 mod backup;
 mod config;
@@ -12,11 +13,14 @@ mod join;
 mod node_files;
 mod options;
 mod process;
+mod public;
 mod source;
+mod unit;
 
 pub(crate) use backup::run as backup;
 pub use config::AGREED_SETTINGS;
 pub use options::Options;
+pub use public::{is_email, is_public_name};
 
 use super::exit::{Code, Failure};
 use super::reply::CommandResult;

@@ -33,7 +33,10 @@ pub struct Options {
     /// Directory for the files [default: /etc/pontoon for root and a single node, else ./pontoon-CLUSTER]
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
-    /// Start the node, with systemd if the unit is installed, otherwise in the background, and wait until it is ready
+    #[command(flatten)]
+    pub(super) public: super::public::Flags,
+    /// Start the node, and wait until it is ready. For /etc/pontoon under systemd it becomes a service; otherwise it runs in the
+    /// background
     #[arg(long, conflicts_with = "join")]
     pub(super) start: bool,
     /// Prepare additional nodes for the cluster that was set up in --dir
@@ -48,7 +51,7 @@ pub struct Options {
     /// Give the nodes no copy of the CA's key; you must then renew their certificates each year
     #[arg(long)]
     pub(super) offline_ca: bool,
-    /// TLS port for clients. With --join or --restore, all ports default to those of the existing node [default: 10443]
+    /// TLS port for clients. With --join or --restore, all ports default to those of the existing node [default: 10443; 443 with --acme]
     #[arg(long, value_name = "PORT")]
     client_port: Option<NonZeroU16>,
     /// Port for sidecars [default: 10086]

@@ -1,6 +1,7 @@
 //! Starts the node on this machine, and waits until it is ready.
 
 use super::files::{self, Owner};
+use super::unit;
 use crate::args::ApiArgs;
 use crate::client;
 use crate::exit::{Code, Failure};
@@ -17,13 +18,6 @@ use std::time::Duration;
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The filesystem directories in which packages and administrators install the systemd unit.
-const UNIT_DIRECTORIES: [&str; 3] = [
-    "/etc/systemd/system",
-    "/usr/lib/systemd/system",
-    "/lib/systemd/system",
-];
-
 /// Runs a node, with systemd or as a child process.
 pub(super) struct Service {
     config: PathBuf,
@@ -31,6 +25,7 @@ pub(super) struct Service {
     pub(super) log: PathBuf,
     /// The unit's user, if the unit is installed and applies to this directory.
     owner: Option<Owner>,
+    has_privileged_port: bool,
 }
 
 /// A node that is killed when this is dropped.
@@ -46,12 +41,17 @@ impl Drop for Running {
 
 impl Service {
     /// `is_system` is true if `directory` is the configuration directory of the systemd unit.
-    pub(super) fn new(directory: &Path, data: &Path, is_system: bool) -> Result<Self, Failure> {
-        let has_unit = UNIT_DIRECTORIES
-            .iter()
-            .any(|units| Path::new(units).join("pontoon.service").exists());
-        let owner = (is_system && has_unit).then(unit_user).transpose()?;
+    pub(super) fn new(
+        directory: &Path,
+        data: &Path,
+        is_system: bool,
+        client_port: u16,
+    ) -> Result<Self, Failure> {
+        let owner = (is_system && unit::is_installed())
+            .then(unit_user)
+            .transpose()?;
         Ok(Self {
+            has_privileged_port: client_port < 1024,
             config: directory.join("node.toml"),
             log: data.join("node.log"),
             owner,
@@ -63,8 +63,7 @@ impl Service {
     }
 
     fn uses_systemd(&self) -> bool {
-        // sd_booted(3) checks the same directory.
-        self.owner.is_some() && Path::new("/run/systemd/system").is_dir()
+        self.owner.is_some() && unit::has_systemd()
     }
 
     /// The shell command that starts the node.
@@ -83,6 +82,7 @@ impl Service {
         &self,
         api: &ApiArgs,
         token_hash: &str,
+        has_acme: bool,
     ) -> Result<Running, Failure> {
         let token = format!("cluster.admin_token_sha256=\"{token_hash}\"");
         let flags = [
@@ -92,7 +92,13 @@ impl Service {
             "--set",
             &token,
         ];
-        let mut running = Running(self.spawn(&flags, Stdio::piped())?);
+        // This run is killed, and an order that it had begun would delay the next one.
+        let no_orders: &[&str] = if has_acme {
+            &["--set", "acme.hosts=[]"]
+        } else {
+            &[]
+        };
+        let mut running = Running(self.spawn(&[&flags[..], no_orders].concat(), Stdio::piped())?);
         self.wait_until_ready(api, Some(&mut running.0)).await?;
         Ok(running)
     }
@@ -129,7 +135,27 @@ impl Service {
             .append(true)
             .open(path)
             .map_err(files::failed(path))?;
-        let mut command = Command::new(std::env::current_exe().map_err(cannot)?);
+        let own = std::env::current_exe().map_err(cannot)?;
+        // The unit's user can't enter root's home, where cargo installs.
+        let is_hidden =
+            self.owner.is_some() && (own.starts_with("/root") || own.starts_with("/home"));
+        let program = unit::binary().filter(|_| is_hidden).unwrap_or(&own);
+        let mut command = Command::new(program);
+        match self.owner {
+            // As `AmbientCapabilities` of the unit.
+            Some(Owner { uid, gid }) if self.has_privileged_port => {
+                command = Command::new("setpriv");
+                command.args([format!("--reuid={uid}"), format!("--regid={gid}")]);
+                command.args([
+                    "--clear-groups",
+                    "--inh-caps=+net_bind_service",
+                    "--ambient-caps=+net_bind_service",
+                ]);
+                command.arg(program);
+            }
+            Some(Owner { uid, gid }) => _ = command.uid(uid).gid(gid),
+            None => {}
+        }
         command
             .args(["node", "--config"])
             .arg(&self.config)
@@ -141,9 +167,6 @@ impl Service {
             .stderr(log);
         // Ctrl-C in this terminal must not reach it.
         command.process_group(0);
-        if let Some(Owner { uid, gid }) = self.owner {
-            command.uid(uid).gid(gid);
-        }
         command.spawn().map_err(cannot)
     }
 

@@ -15,7 +15,8 @@ use std::path::{Path, PathBuf};
 use toml::{Table, Value};
 
 /// The tables that a new node gets whole.
-const COPIED_TABLES: [&str; 7] = [
+const COPIED_TABLES: [&str; 8] = [
+    "acme",
     "authority",
     "clients",
     "dns",
@@ -26,11 +27,12 @@ const COPIED_TABLES: [&str; 7] = [
 ];
 
 /// The keys that it gets besides those and [`AGREED_SETTINGS`].
-const COPIED_KEYS: [&str; 6] = [
+const COPIED_KEYS: [&str; 7] = [
     "cluster.max_format",
     "listen.client_forwarded_from",
     "listen.client_proxy_from",
     "listen.client_tls_proxy_from",
+    "listen.client_tls_sidecars",
     "listen.ops_proxy_from",
     "listen.worker_bbr",
 ];
@@ -44,7 +46,8 @@ const REQUIRED_FILES: [&str; 4] = [
 ];
 
 /// The other files, each with its name in a new node's directory.
-const OPTIONAL_FILES: [(&str, &str); 4] = [
+const OPTIONAL_FILES: [(&str, &str); 5] = [
+    ("acme.ca_file", super::public::CA_FILE),
     ("authority.credential_file", "authority-token"),
     ("webhook.secret_file", "webhook-secret"),
     ("tls.client_cert_file", "fullchain.pem"),

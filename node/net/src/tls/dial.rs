@@ -27,6 +27,7 @@ struct Inner {
     path: Option<PathBuf>,
     /// The CAs that are trusted besides those in the file.
     fixed: RootCertStore,
+    is_sidecar: bool,
     now: ArcSwap<Clients>,
 }
 
@@ -85,9 +86,27 @@ impl Trust {
         Self::new(own.and_then(Trust::path), fixed)
     }
 
+    /// The same CAs, for a sidecar's connections to nodes. A client port that admits sidecars recognizes them.
+    ///
+    /// # Errors
+    ///
+    /// If the file has become invalid.
+    pub fn for_sidecar(&self) -> Result<Self, Problem> {
+        Self::with_role(self.path(), self.0.fixed.clone(), true)
+    }
+
     fn new(path: Option<&Path>, fixed: RootCertStore) -> Result<Self, Problem> {
+        Self::with_role(path, fixed, false)
+    }
+
+    fn with_role(
+        path: Option<&Path>,
+        fixed: RootCertStore,
+        is_sidecar: bool,
+    ) -> Result<Self, Problem> {
         Ok(Self(Arc::new(Inner {
-            now: ArcSwap::from_pointee(load(path, &fixed)?),
+            now: ArcSwap::from_pointee(load(path, &fixed, is_sidecar)?),
+            is_sidecar,
             path: path.map(Path::to_owned),
             fixed,
         })))
@@ -95,9 +114,11 @@ impl Trust {
 
     /// Reloads the CA file; on an error the previous CAs stay in use.
     pub(super) fn reload(&self) -> Result<(), Problem> {
-        self.0
-            .now
-            .store(Arc::new(load(self.path(), &self.0.fixed)?));
+        self.0.now.store(Arc::new(load(
+            self.path(),
+            &self.0.fixed,
+            self.0.is_sidecar,
+        )?));
         Ok(())
     }
 
@@ -160,7 +181,7 @@ pub fn read_authorities(path: &Path) -> Result<Vec<Vec<u8>>, Problem> {
     Ok(certificates.iter().map(|der| der.to_vec()).collect())
 }
 
-fn load(path: Option<&Path>, fixed: &RootCertStore) -> Result<Clients, Problem> {
+fn load(path: Option<&Path>, fixed: &RootCertStore, is_sidecar: bool) -> Result<Clients, Problem> {
     let (mut roots, mut known) = (fixed.clone(), Vec::new());
     if let Some(path) = path {
         let file = ConfiguredFile::new(FLAG, path);
@@ -169,7 +190,11 @@ fn load(path: Option<&Path>, fixed: &RootCertStore) -> Result<Clients, Problem> 
     }
     let client = |protocol, versions: &[_]| {
         material::client_without_certificate(roots.clone(), known.clone(), protocol, versions)
-            .map(Arc::new)
+            .map(|mut config| {
+                let marker = is_sidecar.then(|| super::frontend::SIDECAR.to_vec());
+                config.alpn_protocols.extend(marker);
+                Arc::new(config)
+            })
             .map_err(|error| Problem(format!("{FLAG}: cannot load the CA certificates: {error}")))
     };
     let latest = [&TLS13];

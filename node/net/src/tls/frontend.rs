@@ -1,19 +1,37 @@
 //! The TLS server configuration and certificate of the client port.
 //!
-//! Its certificate is usually not the node's own but one from a public CA, for the names that clients dial. Any server
-//! name gets this one certificate. TLS 1.2 is allowed beside 1.3, because clients may be old. Client certificates are
+//! Its certificate is usually not the node's own but one from a public CA: the [`public`](super::public) one for the client's
+//! server name, or else the configured one. TLS 1.2 is allowed beside 1.3, because clients may be old. Client certificates are
 //! not supported: clients authenticate with tokens.
+//!
+//! Two other kinds of peers share the port, and say so by ALPN: sidecars, and a CA that validates a host.
 
-use super::Tls;
 use super::files::{ConfiguredFile, Problem};
 use super::material::{H2, HTTP1, certified, check_validity, provider};
+use super::public::{ByHost, Certified};
+use super::{Stream, Tls};
 use crate::clock;
+use crate::socket::TcpStream;
 use arc_swap::ArcSwap;
 use rustls::ServerConfig;
 use rustls::pki_types::CertificateDer;
-use rustls::sign::SingleCertAndKey;
+use rustls::server::Acceptor;
+use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::sign::CertifiedKey;
+use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::OnceLock;
+use tokio::io::AsyncWriteExt as _;
+use tokio::sync::mpsc;
+use tokio_rustls::LazyConfigAcceptor;
+use tokio_rustls::server::{StartHandshake, TlsStream};
+
+/// Sidecars offer this beside their real protocol (K-CON-12). It is never negotiated, so older nodes and proxies ignore it.
+pub(super) const SIDECAR: &[u8] = b"pontoon-sidecar";
+
+/// The only protocol that a CA offers when it validates a host (RFC 8737 4).
+const CHALLENGE: &[u8] = b"acme-tls/1";
 
 /// The files of the certificate for clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,6 +52,35 @@ struct Inner {
     /// The node's own certificate, whose renewals apply here too if the files have the same one.
     node: Option<Tls>,
     now: ArcSwap<Loaded>,
+    public: Arc<ArcSwap<ByHost>>,
+    /// The worker port, if sidecars may connect here.
+    sidecars: OnceLock<mpsc::Sender<Stream>>,
+}
+
+/// Selects a certificate by the server name.
+#[derive(Debug)]
+struct Resolver {
+    configured: Arc<CertifiedKey>,
+    public: Arc<ArcSwap<ByHost>>,
+}
+
+impl ResolvesServerCert for Resolver {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        // rustls has put the name in lower case.
+        let (public, name) = (self.public.load(), hello.server_name().unwrap_or_default());
+        let key = |found: &Certified| Arc::clone(&found.0);
+        if offers(&hello, CHALLENGE) {
+            return public.challenges.get(name).map(key);
+        }
+        let found = public.served.get(name).map(key);
+        found.or_else(|| Some(Arc::clone(&self.configured)))
+    }
+}
+
+fn offers(hello: &ClientHello<'_>, protocol: &[u8]) -> bool {
+    hello
+        .alpn()
+        .is_some_and(|mut offered| offered.any(|one| one == protocol))
 }
 
 struct Loaded {
@@ -55,20 +102,67 @@ impl FrontendTls {
 
     /// Like [`FrontendTls::open`]. If the files have the certificate of `node`, its renewals are used.
     pub fn open_beside(files: FrontendFiles, node: Option<Tls>) -> Result<Self, Problem> {
-        let now = load(&files, node.as_ref())?;
+        let public = Arc::default();
+        let now = load(&files, node.as_ref(), &public)?;
         Ok(Self(Arc::new(Inner {
             files,
             node,
             now: ArcSwap::from_pointee(now),
+            public,
+            sidecars: OnceLock::new(),
         })))
     }
 
     /// Reloads the files; on an error the previous certificate stays in use.
     pub fn reload(&self) -> Result<(), Problem> {
-        self.0
-            .now
-            .store(Arc::new(load(&self.0.files, self.0.node.as_ref())?));
+        let inner = &*self.0;
+        let loaded = load(&inner.files, inner.node.as_ref(), &inner.public)?;
+        inner.now.store(Arc::new(loaded));
         Ok(())
+    }
+
+    /// Replaces the certificates that are selected by the server name.
+    pub fn set_public(&self, certificates: ByHost) {
+        self.0.public.store(Arc::new(certificates));
+    }
+
+    /// Sends the connections of sidecars to the worker port from now on.
+    pub fn admit_sidecars(&self, worker_port: mpsc::Sender<Stream>) {
+        self.0.sidecars.get_or_init(|| worker_port);
+    }
+
+    /// Performs the server's side of a handshake, of which `read` has arrived. `None` if the peer was no client, and has been served.
+    ///
+    /// # Errors
+    ///
+    /// If the handshake fails.
+    pub async fn accept(
+        &self,
+        stream: TcpStream,
+        mut read: &[u8],
+    ) -> io::Result<Option<TlsStream<TcpStream>>> {
+        let mut acceptor = Acceptor::default();
+        while !read.is_empty() && acceptor.read_tls(&mut read)? > 0 {}
+        let start = match acceptor
+            .accept()
+            .map_err(|(error, _)| io::Error::other(error))?
+        {
+            Some(accepted) => StartHandshake::from_parts(accepted, stream),
+            None => LazyConfigAcceptor::new(acceptor, stream).await?,
+        };
+        if let Some((node, worker_port)) = self.0.node.as_ref().zip(self.0.sidecars.get())
+            && offers(&start.client_hello(), SIDECAR)
+        {
+            let stream = start.into_stream(node.config_for_others()).await?;
+            let _or_stopping = worker_port.send(Stream::tls(stream.into())).await;
+            return Ok(None);
+        }
+        let mut stream = start.into_stream(self.config()).await?;
+        if stream.get_ref().1.alpn_protocol() == Some(CHALLENGE) {
+            let _or_closed = stream.shutdown().await;
+            return Ok(None);
+        }
+        Ok(Some(stream))
     }
 
     /// Whether the node has renewed this certificate since it was loaded.
@@ -105,7 +199,11 @@ impl FrontendTls {
     }
 }
 
-fn load(files: &FrontendFiles, node: Option<&Tls>) -> Result<Loaded, Problem> {
+fn load(
+    files: &FrontendFiles,
+    node: Option<&Tls>,
+    public: &Arc<ArcSwap<ByHost>>,
+) -> Result<Loaded, Problem> {
     let cert = ConfiguredFile::new("tls.client_cert_file", &files.cert);
     let key = ConfiguredFile::new("tls.client_key_file", &files.key);
     let mut chain = cert.certificates()?;
@@ -120,8 +218,11 @@ fn load(files: &FrontendFiles, node: Option<&Tls>) -> Result<Loaded, Problem> {
         .with_safe_default_protocol_versions()
         .map_err(|error| cert.problem(format!("can't be used: {error}")))?
         .with_no_client_auth()
-        .with_cert_resolver(Arc::new(SingleCertAndKey::from(certified)));
-    config.alpn_protocols = vec![H2.to_vec(), HTTP1.to_vec()];
+        .with_cert_resolver(Arc::new(Resolver {
+            configured: certified.into(),
+            public: Arc::clone(public),
+        }));
+    config.alpn_protocols = vec![H2.to_vec(), HTTP1.to_vec(), CHALLENGE.to_vec()];
     Ok(Loaded {
         config: Arc::new(config),
         expires,

@@ -26,6 +26,7 @@ pub mod frontend;
 pub mod make;
 mod material;
 pub(crate) mod outside;
+pub mod public;
 pub mod reload;
 pub mod renewal;
 

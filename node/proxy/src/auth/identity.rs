@@ -396,7 +396,10 @@ mod tests {
             validate_known(&ends.clone().into(), 100),
             refused("expired key")
         );
-        assert!(matches!(validate_known(&ends.into(), 99), Judged::Caller(_)));
+        assert!(matches!(
+            validate_known(&ends.into(), 99),
+            Judged::Caller(_)
+        ));
     }
 
     #[test]

@@ -7,7 +7,9 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use pontoon_proto::id::{FunctionId, KeyId, RequestId};
 use pontoon_proto::key::TOKEN_PREFIX;
-use pontoon_raft::catalog::command::TokenSecret;
+use pontoon_raft::catalog::Catalog;
+use pontoon_raft::catalog::acme::Step;
+use pontoon_raft::catalog::command::{Command, TokenSecret};
 use prost::Message as _;
 use ring::hmac;
 
@@ -163,9 +165,25 @@ pub struct LinkBase {
     pub tls: bool,
     /// The port.
     pub port: u16,
+    /// Each function's host gets a certificate of its own by ACME.
+    pub orders_certificates: bool,
 }
 
 impl LinkBase {
+    /// The host of a function's links.
+    pub fn host(&self, function: FunctionId) -> String {
+        format!("{function}.{}", self.domain)
+    }
+
+    /// The command that has a certificate ordered for that host, if it needs one and none was requested yet (O-ACM-2).
+    pub fn certificate_request(&self, catalog: &Catalog, function: FunctionId) -> Option<Command> {
+        let host = self.orders_certificates.then(|| self.host(function))?;
+        (!catalog.acme().hosts.contains_key(&host)).then_some(Command::Acme {
+            host,
+            step: Step::Want(function),
+        })
+    }
+
     /// The link with a token. Its host has the function's id, because functions of two tenants may have the same name.
     pub fn url(&self, function: FunctionId, token: &str) -> String {
         let (scheme, default_port) = if self.tls {

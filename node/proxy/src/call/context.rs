@@ -36,6 +36,8 @@ pub struct Context<J: SessionService> {
     pub balancer: Arc<dyn Balance>,
     /// The calls that an operator can end.
     pub in_flight: Arc<InFlight>,
+    /// Set with `clients.installer`.
+    pub installer: Option<super::Installer>,
     /// Finds the workers of stored objects.
     pub objects: Objects,
     /// The node's counters.

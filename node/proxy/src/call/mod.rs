@@ -30,6 +30,7 @@ pub use connection::{Connection, Origin};
 pub use context::{CatalogReplica, Context};
 pub use in_flight::InFlight;
 pub use limits::Limits;
+pub use local::install::Installer;
 pub use rewrite::headers::{CookiePolicy, SUBJECT_RULE, is_unambiguous_subject};
 pub use route::buffer_budget::{BUFFER_BYTES, BufferBudget};
 pub use route::holder::Objects;
@@ -113,6 +114,10 @@ pub(crate) fn serve<J: SessionService>(
             || cx.catalog.is_withdrawn(),
         ) {
             exchange.answer(response, trailers);
+            Ending::Here
+        } else if let Some(installer) = local::install::requested(&cx, &parts) {
+            let response = Box::pin(local::install::respond(&cx, installer, &parts)).await;
+            exchange.answer(response, None);
             Ending::Here
         } else {
             let origin = cx.origin(&connection, &parts.headers);

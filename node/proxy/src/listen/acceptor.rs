@@ -14,7 +14,6 @@ use pontoon_proto::proxy_header::{self, Parsed};
 use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
-use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
 /// The read size during protocol detection. It fits the headers of most HTTP/1.1 requests.
@@ -40,9 +39,9 @@ impl ClientStream for Prefixed<TcpStream> {
     }
 }
 
-impl ClientStream for Prefixed<TlsStream<Prefixed<TcpStream>>> {
+impl ClientStream for Prefixed<TlsStream<TcpStream>> {
     fn reset_on_close(&self) {
-        self.get_ref().get_ref().0.reset_on_close();
+        let _or_gone = self.get_ref().get_ref().0.set_reset_on_close(true);
     }
 }
 
@@ -68,7 +67,7 @@ impl Acceptor {
     /// Prepares a new connection from `peer`.
     ///
     /// # Errors
-    /// [`CloseReason::Mute`] or [`CloseReason::Header`].
+    /// [`CloseReason::Mute`], [`CloseReason::Header`] or [`CloseReason::NoClient`].
     pub(super) async fn accept(
         &self,
         mut stream: TcpStream,
@@ -92,10 +91,10 @@ impl Acceptor {
                 protocol,
             });
         };
-        let stream = Prefixed::new(read.freeze(), stream);
-        let handshake = TlsAcceptor::from(tls.config()).accept(stream);
+        let handshake = tls.accept(stream, &read);
         let mut stream = match tokio::time::timeout(self.within, handshake).await {
-            Ok(Ok(stream)) => stream,
+            Ok(Ok(Some(stream))) => stream,
+            Ok(Ok(None)) => return Err(CloseReason::NoClient),
             Ok(Err(error)) => {
                 tracing::debug!(%peer, %error, "a client's TLS handshake failed");
                 return Err(CloseReason::Mute);
@@ -111,7 +110,7 @@ impl Acceptor {
                 self.detect(&mut stream, &mut read, peer).await?
             }
         };
-        socket::notice_vanished(stream.get_ref().0.get_ref(), vanished_within(protocol));
+        socket::notice_vanished(stream.get_ref().0, vanished_within(protocol));
         Ok(Accepted {
             stream: Box::new(Prefixed::new(read.freeze(), stream)),
             origin,

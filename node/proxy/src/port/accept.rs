@@ -62,19 +62,26 @@ const ATTACHING_MAX: usize = 64;
 type ControlSender = mpsc::Sender<io::Result<Unauthenticated<Prefixed<Stream>>>>;
 
 /// Serves the worker port until the node stops. `tls` chooses between TLS, clear text and both, and `use_bbr` is
-/// `listen.worker_bbr`.
+/// `listen.worker_bbr`. `shared` has the connections that sidecars have made to the client port, after their handshakes.
 ///
 /// The future is boxed here, so that the server is compiled with this package and not again where it is polled.
 pub fn serve(
     listener: TcpListener,
+    shared: mpsc::Receiver<Stream>,
     tls: Port,
     use_bbr: bool,
     port: Arc<WorkerPort>,
 ) -> BoxFuture<'static, ()> {
-    run(listener, tls, use_bbr, port).boxed()
+    run(listener, shared, tls, use_bbr, port).boxed()
 }
 
-async fn run(listener: TcpListener, tls: Port, use_bbr: bool, port: Arc<WorkerPort>) {
+async fn run(
+    listener: TcpListener,
+    shared: mpsc::Receiver<Stream>,
+    tls: Port,
+    use_bbr: bool,
+    port: Arc<WorkerPort>,
+) {
     let (control, attaching) = mpsc::channel(ATTACHING_MAX);
     let service = WorkerServer::new(Attach(port.clone())).max_decoding_message_size(MESSAGE_MAX);
     let mut server = grpc::Server::new(Routes::new(service));
@@ -89,12 +96,20 @@ async fn run(listener: TcpListener, tls: Port, use_bbr: bool, port: Arc<WorkerPo
         () = stop.cancelled() => {}
         // Control streams end by themselves when the node stops.
         () = server.serve(ReceiverStream::new(attaching), CancellationToken::new()) => {}
-        () = accept(listener, tls, use_bbr, control, port) => {}
+        () = accept(listener, shared, tls, use_bbr, control, port) => {}
     }
+}
+
+/// A new connection.
+enum Incoming {
+    Socket(TcpStream),
+    /// From the client port.
+    Shared(Stream),
 }
 
 async fn accept(
     listener: TcpListener,
+    mut shared: mpsc::Receiver<Stream>,
     tls: Port,
     use_bbr: bool,
     control: ControlSender,
@@ -105,15 +120,23 @@ async fn accept(
         let Ok(permit) = Arc::clone(&permits).acquire_owned().await else {
             return;
         };
-        let stream = match listener.accept().await {
-            Ok((stream, _)) => stream,
+        let accepted = tokio::select! {
+            biased;
+            Some(stream) = shared.recv() => Ok(Incoming::Shared(stream)),
+            accepted = listener.accept() => accepted.map(|(stream, _)| Incoming::Socket(stream)),
+        };
+        let stream = match accepted {
+            Ok(stream) => stream,
             Err(error) => {
                 tracing::warn!(%error, "cannot accept a connection on the worker port");
                 tokio::time::sleep(ACCEPT_PAUSE).await;
                 continue;
             }
         };
-        stream.tune_for_wan(use_bbr);
+        match &stream {
+            Incoming::Socket(socket) => socket.tune_for_wan(use_bbr),
+            Incoming::Shared(stream) => stream.socket().tune_for_wan(use_bbr),
+        };
         let (tls, control, port) = (tls.clone(), control.clone(), port.clone());
         tasks::spawn(tasks::Kind::Worker, "worker-connection", async move {
             let served = serve_connection(stream, permit, &tls, &control, &port);
@@ -123,13 +146,17 @@ async fn accept(
 }
 
 async fn serve_connection(
-    stream: TcpStream,
+    stream: Incoming,
     permit: OwnedSemaphorePermit,
     tls: &Port,
     control: &ControlSender,
     port: &Arc<WorkerPort>,
 ) -> io::Result<()> {
-    let Some(stream) = tls.greet(stream).await else {
+    let stream = match stream {
+        Incoming::Socket(socket) => tls.greet(socket).await,
+        Incoming::Shared(mut stream) => stream.settle().map(|()| Some(stream))?,
+    };
+    let Some(stream) = stream else {
         return Ok(());
     };
     // An HTTP/1.1 tunnel has no other means to detect a dead path.

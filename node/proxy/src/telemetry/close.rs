@@ -23,11 +23,13 @@ pub enum CloseReason {
     SlowHead,
     /// The node was draining.
     Drained,
+    /// It was a sidecar, which the worker port has taken over, or an ACME CA.
+    NoClient,
 }
 
 impl CloseReason {
     /// All variants, in declaration order.
-    pub const ALL: [CloseReason; 10] = [
+    pub const ALL: [CloseReason; 11] = [
         CloseReason::TooMany,
         CloseReason::Mute,
         CloseReason::Header,
@@ -38,6 +40,7 @@ impl CloseReason {
         CloseReason::Flood,
         CloseReason::SlowHead,
         CloseReason::Drained,
+        CloseReason::NoClient,
     ];
 
     /// The metric's label.
@@ -53,6 +56,7 @@ impl CloseReason {
             CloseReason::Flood => "flood",
             CloseReason::SlowHead => "slow_head",
             CloseReason::Drained => "drained",
+            CloseReason::NoClient => "no_client",
         }
     }
 }

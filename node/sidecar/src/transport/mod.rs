@@ -163,12 +163,14 @@ impl Transport {
         }
 
         let ingress_trust = (!ingresses.is_empty()).then(|| Trust::with_system(trust.as_ref()));
+        let for_sidecar = |trust: Option<Result<Trust, _>>| {
+            let trust = trust.map(|trust| trust.and_then(|trust| trust.for_sidecar()));
+            trust.transpose().map_err(|problem| invalid(&problem.0))
+        };
         Ok(Self {
             proxy,
-            trust,
-            ingress_trust: ingress_trust
-                .transpose()
-                .map_err(|problem| invalid(&problem.0))?,
+            trust: for_sidecar(trust.map(Ok))?,
+            ingress_trust: for_sidecar(ingress_trust)?,
             ingresses,
             use_bbr,
             probed: Mutex::default(),

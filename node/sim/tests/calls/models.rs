@@ -157,7 +157,12 @@ fn c_mod_3_explicit_list_rejects_every_other_way_to_a_model() {
             (CHAT, json, r#"{"model":"tiny"}"#, 404),
             ("/api/pull", json, r#"{"model":"secret"}"#, 404),
             (CHAT, json, "{}", 400),
-            ("/api/copy", json, r#"{"model":"small","source":"secret"}"#, 400),
+            (
+                "/api/copy",
+                json,
+                r#"{"model":"small","source":"secret"}"#,
+                400,
+            ),
             ("/v1/batches", json, small, 400),
             (
                 "/v1/videos",
@@ -221,7 +226,10 @@ fn c_mod_5_listed_models_take_no_calls_from_names_or_other_tenants() {
         // An own function whose list is unknown may have been serving any model.
         let unknown = fixture.create_sibling(&one, "unknown", &AUTO).await;
         let _silent = Llm::attach(&fixture, &unknown, "unknown", &[]).await;
-        assert_eq!(chat(&fixture, &one, "shared").await.json()["worker"], "unknown");
+        assert_eq!(
+            chat(&fixture, &one, "shared").await.json()["worker"],
+            "unknown"
+        );
         let (status, message) = error(&chat(&fixture, &host, "both").await);
         assert!(
             status == 404 && message.ends_with("named, own, shared"),

@@ -106,7 +106,10 @@ fn c_obj_1_workers_with_shared_storage_all_serve_follow_ups() {
         let fixture = Fixture::start(&sim, &ONE_NODE).await;
         let llm = fixture.create("llm", &OPENAI).await;
         // They respond to every `GET` with 200.
-        let apps = [App::attach(&fixture, &llm, "a").await, App::attach(&fixture, &llm, "b").await];
+        let apps = [
+            App::attach(&fixture, &llm, "a").await,
+            App::attach(&fixture, &llm, "b").await,
+        ];
         let (connection, body) = (fixture.http(0).await, r#"{"previous_response_id":"_a+b"}"#);
         let free = llm.headers(&[]);
         assert_eq!(connection.post(RESPONSES, &free, body).await.status, 200);

@@ -409,6 +409,19 @@ fn c_nam_5_path_segment_or_subject_names_the_session() {
         assert_eq!(session(&rooms, "/other/a%20b?c", "").await, first);
         assert_ne!(session(&rooms, "/ws/a+b", "").await.0, first.0);
 
+        let minter = fixture.with_key(&rooms, &["--may-mint"]).await;
+        let request = r#"{"function":"rooms","subject":"ada","name":"own"}"#;
+        let (connection, bearer) = (fixture.http(0).await, [("authorization", &*minter.bearer)]);
+        let token = connection
+            .post("/.pontoon/tokens", &bearer, request)
+            .await
+            .json();
+        let bearer = format!("Bearer {}", text(&token["token"]));
+        for (path, status) in [("/ws/own", 200), ("/ws/other", 403)] {
+            let reply = fixture.get(0, path, &[("authorization", &bearer)]).await;
+            assert_eq!(reply.status, status, "{path}");
+        }
+
         let lab = fixture
             .create("lab", &[&flags[..], &["subject"]].concat())
             .await;

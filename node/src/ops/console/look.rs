@@ -37,6 +37,8 @@ struct FunctionRow {
     id: FunctionId,
     name: String,
     tenant: String,
+    /// The URL that `pontoon publish` prints.
+    url: String,
     /// `down`, `failing`, `busy`, `serving` or `no worker`.
     state: &'static str,
     #[serde(flatten)]
@@ -329,6 +331,7 @@ fn functions(admin: &admin::Context, catalog: &Catalog) -> Vec<FunctionRow> {
                 id: function.id,
                 name: function.name.clone(),
                 tenant,
+                url: (admin.access)(None).url,
                 state: STATES[rank],
                 status,
             },

@@ -197,6 +197,7 @@ function showFunctions() {
     slotsLink(row),
     [count(row.waiting), , row.waiting ? "warn" : "soft"],
     ...["rate", "errors", "latency"].map((kind) => [graphs?.functions[row.id] ?? [], (points) => sparkline(kind, points)]),
+    row.url,
   ]), functions.total ? "No function matches this search." : "No functions yet.");
   if (!graphs) return;
   const only = functions.total > 1 && functions.found === 1 ? functions.rows[0] : null;

@@ -137,6 +137,7 @@ fn a_bit_in_any_record_changes_the_state_hash() {
         function_epochs,
         models,
         allowed,
+        acme,
     } = state.records.clone();
     planted_all!(&state, tenants, keys, functions, versions, regions, nodes);
     for (place, record) in audit.iter().enumerate() {
@@ -230,6 +231,10 @@ fn a_bit_in_any_record_changes_the_state_hash() {
     assert!(models.is_empty() && allowed.is_empty());
     planted(&state, "models", vec![Arc::default(); 9], |other, one| {
         other.models.insert(version, one);
+    });
+    planted(&state, "acme", (0..9).collect(), |other, unix| {
+        other.acme = acme.clone();
+        Arc::make_mut(&mut other.acme).orders.push(unix);
     });
     let rules: Arc<[String]> = Arc::new(["GET /".to_owned()]);
     planted(&state, "allowed", vec![rules; 9], |other, one| {

@@ -328,6 +328,16 @@ fn commands() -> Vec<Command> {
             rules: vec!["POST /v1/*".to_owned()],
             actor: actor(),
         },
+        Command::Acme {
+            host: "gw.example.com".to_owned(),
+            step: crate::catalog::acme::Step::Issued(crate::catalog::acme::Issued {
+                directory: "https://ca.example.com/".to_owned(),
+                chain: "chain".to_owned(),
+                key: crate::catalog::acme::Private("key".to_owned()),
+                not_before: 1,
+                not_after: 2,
+            }),
+        },
     ]
 }
 
@@ -395,6 +405,7 @@ fn state() -> Catalog {
                 | Command::SetModels { .. }
                 | Command::ListModels { .. }
                 | Command::SetAllow { .. }
+                | Command::Acme { .. }
         );
         !removes && !needs_access_format(command)
     });

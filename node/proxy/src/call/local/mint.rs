@@ -150,6 +150,17 @@ impl<J: SessionService> Call<'_, J> {
             session: wanted.session,
         };
         let text = token.sign(self.token_secret().await?, &key.hash);
+        let base = cx.link_base.as_ref();
+        if let Some(request) = base.and_then(|base| base.certificate_request(&catalog, function)) {
+            // If this fails, the next token repeats it.
+            let replica = std::sync::Arc::clone(&cx.catalog);
+            let write = async move { drop(replica.write(request).await) };
+            pontoon_net::tasks::spawn(
+                pontoon_net::tasks::Kind::Worker,
+                "certificate request",
+                write,
+            );
+        }
         let url = cx.link_base.as_ref().map(|base| base.url(function, &text));
         Ok(Some(local::json(
             StatusCode::OK,

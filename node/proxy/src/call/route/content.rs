@@ -37,7 +37,8 @@ const COMPRESSED: &str = "the body is compressed, so its model can't be read; se
 const COMPRESSED_FOR_LIST: &str =
     "the body is compressed, and this function allows only some models; send it uncompressed";
 
-const NEEDS_MODEL: &str = "this function allows only some models, so the request must name one and no other";
+const NEEDS_MODEL: &str =
+    "this function allows only some models, so the request must name one and no other";
 
 /// The routing information from a request's body or query.
 pub(crate) struct Content {
@@ -220,14 +221,21 @@ impl<J: SessionService> Call<'_, J> {
             }
         }
         // A slow body must not hold one of the few tunnels without a slot.
-        if is_plain && has_body && self.content.is_none() && openai_path::is_unslotted(parts, true) {
-            return Ok(Narrowed::After(LocalStep::ReadContent(user, Limits::Reject)));
+        if is_plain && has_body && self.content.is_none() && openai_path::is_unslotted(parts, true)
+        {
+            return Ok(Narrowed::After(LocalStep::ReadContent(
+                user,
+                Limits::Reject,
+            )));
         }
         let is_unread = self.content.is_none() && has_body && openai_path::creates_response(parts);
         if !is_plain || !(is_unread || self.object().is_some()) {
             return Ok(Narrowed::To(eligible));
         }
-        let mut holder = self.content.as_ref().and_then(|content| content.holder.clone());
+        let mut holder = self
+            .content
+            .as_ref()
+            .and_then(|content| content.holder.clone());
         let candidates = self.candidates(slice::from_ref(terms));
         if holder.is_none() && candidates.len() > 1 {
             let length = parts.headers.get(CONTENT_LENGTH);
@@ -245,7 +253,8 @@ impl<J: SessionService> Call<'_, J> {
         if let Some(holder) = holder
             && let Some(version) = terms.versions.iter().find(|one| one.id == holder.version)
         {
-            (terms.versions, eligible) = (Arc::new([version.clone()]), Eligible::Only(holder.workers));
+            (terms.versions, eligible) =
+                (Arc::new([version.clone()]), Eligible::Only(holder.workers));
         }
         Ok(Narrowed::To(eligible))
     }
@@ -265,7 +274,9 @@ impl<J: SessionService> Call<'_, J> {
         let uses = match model.as_deref() {
             // The server might find a model that the node can't read.
             _ if !is_plain || has_body && is_compressed(parts) => Uses::Unknown,
-            _ if (self.content.as_ref()).is_some_and(|one| one.fields.has_form_model) => Uses::Unknown,
+            _ if (self.content.as_ref()).is_some_and(|one| one.fields.has_form_model) => {
+                Uses::Unknown
+            }
             _ if model::other_in_query(query, model.as_deref()) => Uses::Unknown,
             _ if !is_read && openai_path::hides_models(parts) => Uses::Unknown,
             Some(model) => Uses::Model(model),
@@ -275,7 +286,10 @@ impl<J: SessionService> Call<'_, J> {
         };
         let serving = |catalog: &Catalog| {
             let fits = |one: &&Arc<Version>| {
-                let all = terms.versions.iter().filter_map(|one| catalog.models(one.id));
+                let all = terms
+                    .versions
+                    .iter()
+                    .filter_map(|one| catalog.models(one.id));
                 catalog.models(one.id).is_none_or(|models| {
                     uses.fits(models) && !listed::is_unstarted(models, all.map(AsRef::as_ref))
                 })

@@ -98,7 +98,9 @@ impl Holder {
     /// The first of these workers, and the others of its version.
     fn of(candidates: &[Candidate<'_>]) -> Option<Self> {
         let first = candidates.first()?;
-        let same = candidates.iter().filter(|one| one.version.id == first.version.id);
+        let same = candidates
+            .iter()
+            .filter(|one| one.version.id == first.version.id);
         let mut workers: Vec<WorkerId> = same.map(|one| one.worker).collect();
         workers.sort_unstable();
         Some(Self {
@@ -160,7 +162,10 @@ impl<J: SessionService> Call<'_, J> {
         let (mut claimed, mut silent) = (Vec::new(), Vec::new());
         loop {
             for &candidate in waiting.by_ref().take(FAN_OUT - asked.len()) {
-                asked.push(self.ask(caller, candidate, &path).map(move |claims| (candidate, claims)));
+                asked.push(
+                    self.ask(caller, candidate, &path)
+                        .map(move |claims| (candidate, claims)),
+                );
             }
             let next = match until {
                 Some(until) => timeout_at(until, asked.next()).await.ok().flatten(),
@@ -169,7 +174,9 @@ impl<J: SessionService> Call<'_, J> {
             match next {
                 Some((candidate, Some(true))) => {
                     claimed.push(candidate);
-                    until.get_or_insert_with(|| clock::now() + began.elapsed().max(CLAIM_WINDOW_MIN));
+                    until.get_or_insert_with(|| {
+                        clock::now() + began.elapsed().max(CLAIM_WINDOW_MIN)
+                    });
                 }
                 Some((candidate, None)) => silent.push(candidate),
                 Some((_, Some(false))) => {}

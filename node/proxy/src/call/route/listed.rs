@@ -51,7 +51,9 @@ pub(crate) fn only_auto(catalog: &Catalog, caller: &Caller) -> Option<FunctionId
     let mut all = callable(catalog, caller).filter(|one| {
         one.tenant == caller.tenant && versions(catalog, one.id).flatten().any(is_auto)
     });
-    all.next().filter(|_| all.next().is_none()).map(|one| one.id)
+    all.next()
+        .filter(|_| all.next().is_none())
+        .map(|one| one.id)
 }
 
 /// The functions that a caller may call: those of its own tenant first.
@@ -150,7 +152,10 @@ pub(crate) fn entries<'a>(
     for (entry, is_ambiguous) in listed.into_values() {
         let is_own = |function: &Function| function.tenant == caller.tenant;
         let is_ambiguous = is_ambiguous
-            || !is_own(entry.function) && claimants(catalog, caller, entry.name).into_iter().any(is_own);
+            || !is_own(entry.function)
+                && claimants(catalog, caller, entry.name)
+                    .into_iter()
+                    .any(is_own);
         if of.is_some() || resolves(entry.name, entry.function.id).unwrap_or(!is_ambiguous) {
             entries.insert(entry.name, entry);
         }

@@ -1,10 +1,10 @@
 //! Classifies requests to LLM servers by their method and path. Pure.
 
 use super::function::MODELS;
+use super::management;
 use http::header::CONTENT_LENGTH;
 use http::{Method, request};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
-use super::management;
 
 /// The path at which responses are created.
 const RESPONSES: &str = "/v1/responses";
@@ -26,7 +26,11 @@ const OPERATIONS: [&str; 7] = [
 const ID_MAX: usize = 1 << 10;
 
 /// The characters that an id loses in a path.
-const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
+const ENCODED: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'-')
+    .remove(b'_')
+    .remove(b'.')
+    .remove(b'~');
 
 /// The largest body of a request that takes no slot.
 const UNSLOTTED_BODY_MAX: u64 = 1 << 10;
@@ -74,7 +78,11 @@ impl<'a> Object<'a> {
         if self.is_encoded {
             format!("/v1/{}/{}", self.kind, self.id)
         } else {
-            format!("/v1/{}/{}", self.kind, utf8_percent_encode(self.id, ENCODED))
+            format!(
+                "/v1/{}/{}",
+                self.kind,
+                utf8_percent_encode(self.id, ENCODED)
+            )
         }
     }
 }
@@ -93,7 +101,8 @@ pub(crate) fn hides_models(request: &request::Parts) -> bool {
     let is_batch = decoded.contains("/batches") && !is_about_object(request);
     is_batch
         || request.method == Method::DELETE && path != "/api/delete"
-        || !matches!(path, "/api/pull" | "/api/delete") && management::is_management(&request.method, &request.uri)
+        || !matches!(path, "/api/pull" | "/api/delete")
+            && management::is_management(&request.method, &request.uri)
 }
 
 /// Whether a request may have `previous_response_id`.
@@ -131,7 +140,10 @@ pub(crate) fn is_unslotted(request: &request::Parts, has_body: bool) -> bool {
             // With `stream=true`, a poll lasts until the response is complete.
             let is_stream = || {
                 let mut pairs = request.uri.query().unwrap_or_default().split('&');
-                pairs.any(|pair| pair.strip_prefix("stream=").is_some_and(|value| !matches!(value, "false" | "False" | "0")))
+                pairs.any(|pair| {
+                    pair.strip_prefix("stream=")
+                        .is_some_and(|value| !matches!(value, "false" | "False" | "0"))
+                })
             };
             matches!(
                 path,
@@ -188,7 +200,10 @@ mod tests {
         let path = |id| Object::response(id).map(Object::path);
         assert_eq!(path("resp_1").as_deref(), Some("/v1/responses/resp_1"));
         let long = "a".repeat(ID_MAX + 1);
-        assert_eq!(path("_a+b/c?").as_deref(), Some("/v1/responses/_a%2Bb%2Fc%3F"));
+        assert_eq!(
+            path("_a+b/c?").as_deref(),
+            Some("/v1/responses/_a%2Bb%2Fc%3F")
+        );
         for id in ["", ".", "..", "a/../b", "%2e", "a b", "a\r\n", &long] {
             assert_eq!(path(id), None, "{id}");
         }

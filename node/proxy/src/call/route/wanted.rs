@@ -65,6 +65,13 @@ pub(crate) fn choose(
         (Some(TokenSession::Name(name)), ..) => {
             // Releases up to 0.3.0 minted tokens for ambiguous names.
             let name = session_name(name.as_bytes()).ok_or(Fault::MalformedSessionName)?;
+            // Such a worker takes the room from the path, which is forwarded unchanged.
+            let by_path = |one: &Interface| matches!(one.session_key, Some(SessionKey::Path(_)));
+            if terms.interfaces.all(by_path)
+                && session_key(request, terms).is_some_and(|named| *named != *name.as_bytes())
+            {
+                return Err(Fault::NotAuthorized);
+            }
             return Ok(Some(by_name(head, name, caller, terms)));
         }
         (Some(&TokenSession::Id(id)), ..) | (_, Wanted::Named(id), _) | (.., Some(Some(id))) => id,

@@ -506,6 +506,7 @@ impl World {
             region: "us-east".to_owned(),
             commit: None,
             in_flight: Arc::default(),
+            installer: None,
             objects: crate::call::Objects::default(),
             cookies: CookiePolicy::default(),
             balancers: Proxies::default(),

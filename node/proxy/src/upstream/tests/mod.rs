@@ -345,6 +345,7 @@ impl Node {
         group.nodes.lock().unwrap().insert(at.node, port.clone());
         let served = serve(
             listener,
+            tokio::sync::mpsc::channel(1).1,
             Port::new("worker", None, ClientAuth::None),
             true,
             port.clone(),

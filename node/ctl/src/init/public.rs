@@ -1,0 +1,144 @@
+//! `pontoon init --acme` and `--function-domain`: the settings of a public server, and the wait for its first certificate.
+
+use super::config::Node;
+use super::options::usage;
+use crate::args::ApiArgs;
+use crate::client;
+use crate::exit::{Code, Failure};
+use crate::links::ORDER_WAIT;
+use crate::reply::into_reply;
+use crate::table::printable;
+use pontoon_net::discovery::is_label;
+use pontoon_net::outside::Outside;
+use pontoon_net::{clock, text};
+use pontoon_proto::admin as pb;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+use toml::{Table, Value};
+
+/// The name of the copy of `--acme-ca-file` in a node's directory.
+pub(super) const CA_FILE: &str = "acme-ca.pem";
+
+/// The flags of a public server. Nodes from `--join` and `--restore` copy their settings instead.
+#[derive(Clone, Debug, clap::Args)]
+#[group(id = "public", multiple = true, conflicts_with_all = ["join", "restore"])]
+pub(super) struct Flags {
+    /// Get certificates from Let's Encrypt with this contact, and accept its terms. Clients, sidecars and the sidecars' install
+    /// script then share port 443
+    #[arg(long, value_name = "EMAIL")]
+    pub(super) acme: Option<String>,
+    /// Directory URL of another ACME CA
+    #[arg(long, value_name = "URL", requires = "acme")]
+    acme_directory: Option<String>,
+    /// File with the CA of that URL's certificate [default: the system's CAs]
+    #[arg(long, value_name = "PATH", requires = "acme_directory")]
+    acme_ca_file: Option<PathBuf>,
+    /// Domain whose wildcard DNS record leads to the nodes. Each function gets a host below it, which links need
+    #[arg(long, value_name = "DOMAIN")]
+    function_domain: Option<String>,
+}
+
+/// Whether a text may be the contact of an ACME account.
+pub fn is_email(text: &str) -> bool {
+    let is_plain = |c: char| c.is_ascii_graphic() && !"@,?<>".contains(c);
+    text.split_once('@').is_some_and(|(user, domain)| {
+        !user.is_empty() && user.chars().all(is_plain) && is_public_name(domain)
+    })
+}
+
+/// Whether a public CA might issue a certificate for a host.
+pub fn is_public_name(host: &str) -> bool {
+    let host = host.to_ascii_lowercase();
+    host.contains('.')
+        && host.len() <= 253
+        && host.parse::<IpAddr>().is_err()
+        && !host.ends_with(".localhost")
+        && host.split('.').all(is_label)
+}
+
+impl Flags {
+    /// The nodes' settings by table, and the content of [`CA_FILE`].
+    pub(super) fn settings(&self, nodes: &[Node]) -> Result<(Table, Option<String>), Failure> {
+        let mut settings = Table::new();
+        let mut set = |table: &str, key: &str, value: Value| {
+            if let Value::Table(table) = settings.entry(table).or_insert(Table::new().into()) {
+                table.insert(key.to_owned(), value);
+            }
+        };
+        if let Some(domain) = &self.function_domain {
+            let domain = domain
+                .trim_start_matches("*.")
+                .trim_end_matches('.')
+                .to_ascii_lowercase();
+            if !domain.split('.').all(is_label) {
+                return Err(usage(format!(
+                    "--function-domain {domain:?} is not a DNS name, such as apps.example.com"
+                )));
+            }
+            set("clients", "function_domain", domain.into());
+        }
+        let Some(email) = &self.acme else {
+            return Ok((settings, None));
+        };
+        if !is_email(email) {
+            return Err(usage(format!("--acme {email:?} is not an email address")));
+        }
+        if let Some(node) = nodes.iter().find(|node| !is_public_name(&node.host)) {
+            return Err(usage(format!(
+                "--host {} can't get a public certificate: give a DNS name that leads to the server, or omit --acme",
+                node.host
+            )));
+        }
+        set("acme", "email", email.as_str().into());
+        set("listen", "client_tls_sidecars", true.into());
+        set("clients", "installer", true.into());
+        if let Some(url) = &self.acme_directory {
+            Outside::parse(url, false).map_err(|why| usage(format!("--acme-directory {why}")))?;
+            set("acme", "directory", url.as_str().into());
+        }
+        let Some(path) = &self.acme_ca_file else {
+            return Ok((settings, None));
+        };
+        set("acme", "ca_file", CA_FILE.into());
+        let ca = text::read(path)
+            .map_err(|error| usage(format!("--acme-ca-file {}: {error}", path.display())))?;
+        Ok((settings, Some(ca)))
+    }
+}
+
+/// Waits for the result of a running node's first order, and returns a line about it.
+pub(super) async fn await_certificate(api: &ApiArgs, node: &Node) -> Result<String, Failure> {
+    let (mut client, began) = (client::connect(api).await?, clock::now());
+    let error = loop {
+        let cluster = into_reply(api, client.get_cluster(pb::GetClusterRequest {}).await)?;
+        match cluster.certificates.first() {
+            Some(first) if first.expires_unix > 0 => {
+                return Ok(format!(
+                    "{} has its certificate, and renews it by itself.\n",
+                    first.host
+                ));
+            }
+            Some(first) if !first.error.is_empty() => break printable(&first.error),
+            _ if began.elapsed() >= ORDER_WAIT => break "the CA has not responded".to_owned(),
+            _ => tokio::time::sleep(Duration::from_millis(250)).await,
+        }
+    };
+    let (host, port) = (&node.host, node.ports.client_tls);
+    let forward = if port == 443 {
+        String::new()
+    } else {
+        format!(", and leads to port {port}")
+    };
+    Err(Failure::new(
+        Code::NotNow,
+        format!(
+            "the node runs, but has no public certificate: {error}\n\
+             Check that:\n  \
+             - the DNS records of {host}, including any AAAA record, lead to this machine, and no CAA record excludes the CA\n  \
+             - TCP port 443 is open to the internet{forward}, with no proxy that terminates TLS\n  \
+             - this machine can connect to the CA\n\
+             Don't repeat init: the node orders again in 2 minutes, and then less often. `pontoon cluster health` shows the result."
+        ),
+    ))
+}

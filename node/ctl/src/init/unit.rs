@@ -1,0 +1,78 @@
+//! Installs the node's systemd unit and its user, on a machine where no package has.
+
+use super::files;
+use crate::exit::{Code, Failure};
+use std::path::Path;
+use std::process::Command;
+
+const UNIT: &str = include_str!("../../../../deploy/debian/pontoon.service");
+
+/// Where packages and administrators install the unit.
+const DIRECTORIES: [&str; 3] = [
+    "/etc/systemd/system",
+    "/usr/lib/systemd/system",
+    "/lib/systemd/system",
+];
+
+/// The unit finds the binary in these directories, and can't read a home directory.
+const BINARIES: [&str; 2] = ["/usr/local/bin/pontoon", "/usr/bin/pontoon"];
+
+pub(super) fn is_installed() -> bool {
+    let has_unit = |units: &&str| Path::new(units).join("pontoon.service").exists();
+    DIRECTORIES.iter().any(has_unit)
+}
+
+/// The same check as in sd_booted(3).
+pub(super) fn has_systemd() -> bool {
+    Path::new("/run/systemd/system").is_dir()
+}
+
+/// Installs what is missing, if this is root under a running systemd.
+pub(super) fn install() -> Result<(), Failure> {
+    if !has_systemd() || !rustix::process::geteuid().is_root() {
+        return Ok(());
+    }
+    if run("id", &["pontoon"]).is_err() {
+        let home = ["--home-dir", "/var/lib/pontoon", "--no-create-home"];
+        let rest = [
+            "--system",
+            "--user-group",
+            "--shell",
+            "/usr/sbin/nologin",
+            "pontoon",
+        ];
+        run("useradd", &[&home[..], &rest].concat())?;
+    }
+    if is_installed() {
+        return Ok(());
+    }
+    let target = Path::new(BINARIES[0]);
+    let own = std::env::current_exe().map_err(files::failed(target))?;
+    if !BINARIES
+        .iter()
+        .any(|path| Path::new(path).canonicalize().is_ok_and(|path| path == own))
+    {
+        let staged = target.with_extension("new");
+        let copied = std::fs::copy(own, &staged).and_then(|_| std::fs::rename(&staged, target));
+        copied.map_err(files::failed(target))?;
+    }
+    let path = Path::new(DIRECTORIES[0]).join("pontoon.service");
+    files::replace(&path, UNIT, files::PUBLIC)?;
+    run("systemctl", &["daemon-reload"])
+}
+
+/// The binary that the unit's user can run.
+pub(super) fn binary() -> Option<&'static Path> {
+    BINARIES.iter().map(Path::new).find(|path| path.exists())
+}
+
+fn run(program: &str, arguments: &[&str]) -> Result<(), Failure> {
+    let output = Command::new(program).args(arguments).output();
+    let cause = match output {
+        Ok(output) if output.status.success() => return Ok(()),
+        Ok(output) => String::from_utf8_lossy(&output.stderr).trim().to_owned(),
+        Err(error) => error.to_string(),
+    };
+    let text = format!("`{program} {}` has failed: {cause}", arguments.join(" "));
+    Err(Failure::new(Code::Other, text))
+}

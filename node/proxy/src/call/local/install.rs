@@ -1,0 +1,181 @@
+//! Serves the script that installs a sidecar, and the binaries that it downloads with a worker token (O-INS).
+
+use super::text;
+use crate::call::Context;
+use crate::session::SessionService;
+use bytes::Bytes;
+use http::header::{AUTHORIZATION, CACHE_CONTROL, CONTENT_LENGTH, HeaderValue};
+use http::{Method, Response, StatusCode, request};
+use pontoon_net::worker_token::WorkerToken;
+use pontoon_net::{clock, tasks};
+use pontoon_proto::key;
+use pontoon_raft::catalog::Catalog;
+use pontoon_raft::catalog::command::KeyKind;
+use ring::digest::{SHA256, digest};
+use std::collections::BTreeMap;
+use std::env::consts::{ARCH, OS};
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt as _;
+use std::path::PathBuf;
+use std::sync::{Arc, Weak};
+use tokio::sync::Mutex;
+
+const PATH: &str = "/.pontoon/install";
+const SCRIPT: &str = include_str!("install.sh");
+
+/// The script and the binaries of a node.
+pub struct Installer {
+    script: Bytes,
+    /// `clients.installer_dir`.
+    directory: Option<PathBuf>,
+    /// The node's own executable. It stays open, because an upgrade replaces the file.
+    own: Option<Arc<File>>,
+    /// The binaries that are being downloaded, by platform, so that each is in memory once.
+    loaded: Mutex<BTreeMap<String, Weak<Binary>>>,
+}
+
+struct Binary {
+    content: Vec<u8>,
+    sha256: String,
+}
+
+struct Shared(Arc<Binary>);
+
+impl AsRef<[u8]> for Shared {
+    fn as_ref(&self) -> &[u8] {
+        &self.0.content
+    }
+}
+
+impl Installer {
+    /// `url` is the node's public URL. It comes from the configuration, so that no request can change the script.
+    pub fn new(url: &str, directory: Option<PathBuf>) -> Self {
+        let url: String = url
+            .chars()
+            .filter(|c| c.is_ascii_graphic() && *c != '\'')
+            .collect();
+        Self {
+            script: SCRIPT.replace("@URL@", &url).into(),
+            directory,
+            own: std::env::current_exe()
+                .and_then(File::open)
+                .ok()
+                .map(Arc::new),
+            loaded: Mutex::default(),
+        }
+    }
+
+    /// The binary of a platform such as `linux-aarch64`. One in the directory wins, because it may run on more machines.
+    async fn binary(&self, platform: &str) -> io::Result<Arc<Binary>> {
+        let mut loaded = self.loaded.lock().await;
+        if let Some(binary) = loaded.get(platform).and_then(Weak::upgrade) {
+            return Ok(binary);
+        }
+        let path = self.directory.as_ref();
+        let path = path.map(|directory| directory.join(format!("pontoon-{platform}")));
+        let own = self
+            .own
+            .clone()
+            .filter(|_| platform == format!("{OS}-{ARCH}"));
+        let read = tasks::blocking(move || {
+            let content = match (path.filter(|path| path.exists()), own) {
+                (Some(path), _) => std::fs::read(path)?,
+                (None, Some(file)) => {
+                    let mut content = vec![0; file.metadata()?.len() as usize];
+                    file.read_exact_at(&mut content, 0)?;
+                    content
+                }
+                (None, None) => return Err(io::Error::from(io::ErrorKind::NotFound)),
+            };
+            let sha256 = hex::encode(digest(&SHA256, &content));
+            Ok(Arc::new(Binary { content, sha256 }))
+        });
+        let binary = read.await.map_err(io::Error::other)??;
+        loaded.insert(platform.to_owned(), Arc::downgrade(&binary));
+        Ok(binary)
+    }
+}
+
+/// The installer, if this request is for it. The paths of a function's host stay the worker's.
+pub(crate) fn requested<'a, J: SessionService>(
+    cx: &'a Context<J>,
+    request: &request::Parts,
+) -> Option<&'a Installer> {
+    cx.installer.as_ref().filter(|_| {
+        let rest = request.uri.path().strip_prefix(PATH);
+        rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+            && request.method == Method::GET
+            && !super::names_a_function(request)
+    })
+}
+
+pub(crate) async fn respond<J: SessionService>(
+    cx: &Context<J>,
+    installer: &Installer,
+    request: &request::Parts,
+) -> Response<Bytes> {
+    let mut response = match request.uri.path().get(PATH.len() + 1..) {
+        None => text(StatusCode::OK, installer.script.clone()),
+        Some(_) if cx.catalog.stale().is_some() => text(
+            StatusCode::SERVICE_UNAVAILABLE,
+            "this node can't verify tokens at present: retry later",
+        ),
+        Some(_) if !has_worker_token(cx, request).await => text(
+            StatusCode::FORBIDDEN,
+            "the worker token is invalid, revoked or expired: get one with `pontoon publish --new-keys`",
+        ),
+        Some(platform) => download(installer, platform).await,
+    };
+    let length = HeaderValue::from(response.body().len());
+    response.headers_mut().insert(CONTENT_LENGTH, length);
+    let no_store = HeaderValue::from_static("no-store");
+    response.headers_mut().insert(CACHE_CONTROL, no_store);
+    response
+}
+
+async fn has_worker_token<J: SessionService>(cx: &Context<J>, request: &request::Parts) -> bool {
+    let header = request.headers.get(AUTHORIZATION);
+    let token = header.and_then(|value| value.to_str().ok()?.strip_prefix("Bearer "));
+    let Some(token) = token.and_then(|token| WorkerToken::parse(token).ok()) else {
+        return false;
+    };
+    let is_valid = |catalog: Arc<Catalog>| {
+        let key = catalog.key_by_hash(&key::hash(&token.key))?;
+        Some(matches!(key.kind, KeyKind::Worker { .. }) && key.is_valid(clock::unix_seconds()))
+    };
+    match is_valid(cx.catalog.state()) {
+        Some(is_valid) => is_valid,
+        // Another node may have created it a moment ago.
+        None => cx.catalog.read().await.and_then(is_valid).unwrap_or(false),
+    }
+}
+
+async fn download(installer: &Installer, platform: &str) -> Response<Bytes> {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
+    let binary = if platform.len() <= 40 && platform.bytes().all(is_plain) {
+        installer.binary(platform).await
+    } else {
+        Err(io::ErrorKind::NotFound.into())
+    };
+    match binary {
+        Ok(binary) => {
+            let sha256 = HeaderValue::from_str(&binary.sha256).into_iter();
+            let mut response = Response::new(Bytes::from_owner(Shared(binary)));
+            let name = http::HeaderName::from_static("x-pontoon-sha256");
+            response
+                .headers_mut()
+                .extend(sha256.map(|value| (name.clone(), value)));
+            response
+        }
+        Err(error) if error.kind() == io::ErrorKind::NotFound => text(
+            StatusCode::NOT_FOUND,
+            "there is no binary for this platform",
+        ),
+        Err(error) => {
+            tracing::warn!(%error, platform, "cannot read a binary for the installer");
+            let problem = "the node can't read its binary: see its log";
+            text(StatusCode::INTERNAL_SERVER_ERROR, problem)
+        }
+    }
+}

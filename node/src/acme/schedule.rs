@@ -1,0 +1,149 @@
+//! Decides when a certificate is ordered, within Let's Encrypt's rate limits (O-ACM-3). Pure. Times are in seconds since 1970.
+//!
+//! Its limits are 5 failed validations per host and hour, 300 orders per 3 hours, 50 new certificates per registered domain and
+//! week, and 5 for one host per week. Ours are lower, because the domain may have other users.
+
+use pontoon_raft::catalog::acme::{Acme, Host};
+
+const MINUTE: u64 = 60;
+const HOUR: u64 = 60 * MINUTE;
+
+/// The delay after the first, second and further orders without a certificate. The first exceeds the timeout of an order, so a
+/// host never has two in flight.
+const BACKOFF: [u64; 8] = [2, 5, 10, 20, 40, 80, 160, 360];
+
+/// The maximum number of orders, and its period.
+const ORDERS_MAX: (usize, u64) = (100, 3 * HOUR);
+
+/// The same for the first certificates of function hosts.
+const NEW_HOSTS_MAX: (usize, u64) = (40, 7 * 24 * HOUR);
+
+pub(super) struct Facts<'a> {
+    pub(super) acme: &'a Acme,
+    /// The CA of this node's configuration.
+    pub(super) directory: &'a str,
+    /// When this node read that.
+    pub(super) started: u64,
+    pub(super) now: u64,
+}
+
+impl Facts<'_> {
+    /// `host` is `None` before the first order for one of the node's own names.
+    pub(super) fn is_due(&self, host: Option<&Host>) -> bool {
+        if !is_below(&self.acme.orders, ORDERS_MAX, self.now) {
+            return false;
+        }
+        let Some(host) = host else { return true };
+        if self.now < retry_at(host) {
+            return false;
+        }
+        let Some(issued) = &host.issued else {
+            return may_add_host(self.acme, host, self.now);
+        };
+        // Nodes that disagree on the CA must not replace each other's certificates forever.
+        let is_other_ca = issued.directory != self.directory
+            && (host.attempts > 0 || self.started > host.attempted_unix);
+        // The second term prevents a loop if this node's clock is ahead.
+        let third = issued.not_after.saturating_sub(issued.not_before) / 3;
+        let not_before = if host.attempts == 0 {
+            host.attempted_unix + third
+        } else {
+            0
+        };
+        is_other_ca || self.now >= issued.not_after.saturating_sub(third).max(not_before)
+    }
+}
+
+/// The end of a host's backoff.
+pub(super) fn retry_at(host: &Host) -> u64 {
+    let delay = (host.attempts as usize)
+        .checked_sub(1)
+        .map(|failed| BACKOFF[failed.min(BACKOFF.len() - 1)]);
+    delay.map_or(0, |minutes| host.attempted_unix + minutes * MINUTE)
+}
+
+/// Whether a host may get its first certificate. The nodes' own names always may.
+pub(super) fn may_add_host(acme: &Acme, host: &Host, now: u64) -> bool {
+    host.function.is_none() || is_below(&acme.first_certificates, NEW_HOSTS_MAX, now)
+}
+
+fn is_below(times: &[u64], (max, period): (usize, u64), now: u64) -> bool {
+    times.iter().filter(|time| **time + period > now).count() < max
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use pontoon_proto::id::FunctionId;
+    use pontoon_raft::catalog::acme::{Issued, Private};
+
+    const DAY: u64 = 24 * HOUR;
+
+    fn is_due(acme: &Acme, host: &Host, directory: &str, started: u64, now: u64) -> bool {
+        let facts = Facts {
+            acme,
+            directory,
+            started,
+            now,
+        };
+        facts.is_due(Some(host))
+    }
+
+    #[test]
+    fn o_acm_3_failing_host_is_validated_at_most_five_times_per_hour() {
+        let (mut host, mut orders) = (Host::default(), Vec::new());
+        for now in (DAY..3 * DAY).step_by(5) {
+            if is_due(&Acme::default(), &host, "ca", now, now) {
+                (host.attempts, host.attempted_unix) = (host.attempts + 1, now);
+                orders.push(now);
+            }
+        }
+        assert!(orders.windows(6).all(|six| six[5] - six[0] > HOUR));
+        assert_eq!(orders[1] - orders[0], 2 * MINUTE);
+        assert!(orders.windows(2).all(|two| two[1] - two[0] <= 6 * HOUR));
+    }
+
+    #[test]
+    fn o_acm_3_certificate_is_replaced_in_its_last_third_or_after_a_change_of_the_ca() {
+        let host = |attempted_unix| Host {
+            issued: Some(Issued {
+                directory: "ca".to_owned(),
+                chain: String::new(),
+                key: Private(String::new()),
+                not_before: DAY,
+                not_after: 91 * DAY,
+            }),
+            attempted_unix,
+            ..Host::default()
+        };
+        for (ordered, directory, started, now, expected) in [
+            (1, "ca", 2, 60, false),
+            (1, "ca", 2, 61, true),
+            (1, "other", 2, 3, true),
+            (1, "other", 0, 3, false),
+            // By a clock that is a year ahead, the new certificate has expired already.
+            (365, "ca", 2, 366, false),
+        ] {
+            let (host, acme) = (host(ordered * DAY), Acme::default());
+            let found = is_due(&acme, &host, directory, started * DAY, now * DAY);
+            assert_eq!(found, expected, "{directory} on day {now}");
+        }
+    }
+
+    #[test]
+    fn o_acm_3_new_function_hosts_and_all_orders_are_limited() {
+        let function = Host {
+            function: Some(FunctionId::from_random([1; 16])),
+            ..Host::default()
+        };
+        let mut acme = Acme {
+            first_certificates: vec![DAY; 40],
+            ..Acme::default()
+        };
+        assert!(!is_due(&acme, &function, "ca", 0, 7 * DAY));
+        assert!(is_due(&acme, &function, "ca", 0, 8 * DAY));
+        assert!(is_due(&acme, &Host::default(), "ca", 0, 7 * DAY));
+        acme.orders = vec![7 * DAY; 100];
+        assert!(!is_due(&acme, &Host::default(), "ca", 0, 7 * DAY + HOUR));
+    }
+}

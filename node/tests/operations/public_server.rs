@@ -1,0 +1,79 @@
+//! A server with public certificates and only port 443, and the installation of its sidecars.
+
+use super::getting_started::{Machines, commands};
+use crate::support::{python, skipped};
+use pontoon_net::text::shell_word;
+
+#[track_caller]
+fn assert_contains_all(output: &str, expected: &[&str]) {
+    for text in expected {
+        assert!(output.contains(text), "{text} is not in:\n{output}");
+    }
+}
+
+#[test]
+fn o_acm_1_o_acm_2_o_acm_4_o_ins_1_k_con_12_three_lines_serve_clients_that_trust_only_the_public_ca()
+ {
+    let Some(python) = python::interpreter() else {
+        return;
+    };
+    let (python, page) = (python.to_string_lossy(), commands("One server"));
+    let arguments = [&*python, &page].map(shell_word).join(" ");
+    let script = format!("pontoon/node/tests/machines/public-server {arguments}");
+    if std::process::Command::new("pebble")
+        .arg("-h")
+        .output()
+        .is_err()
+    {
+        return skipped("no pebble");
+    }
+    let Some(output) = Machines::run_on(4, &script) else {
+        return;
+    };
+    assert_contains_all(
+        &output,
+        &[
+            "TCP port 443 is open to the internet, and leads to port 8443",
+            "init: 75",
+            "the order for gw.example.com has failed, and it has no public certificate",
+            "gw.example.com has its certificate",
+            "Open TCP port 443 of gw.example.com",
+            "the node runs as pontoon",
+            "truncated: []",
+            "status 403: the worker token is invalid",
+            "the node has no binary for linux-riscv64",
+            r#"link: "id":"org/parrot""#,
+            "healthy: 3 nodes",
+            r#"after the renewal: streamed: {"told": "Hi""#,
+            r#"link after the renewal: "id":"org/parrot""#,
+            "stranger's orders: 0",
+            "keys in logs and exports: 0",
+        ],
+    );
+    if std::env::var_os("PONTOON_CHROMIUM").is_some() {
+        assert_eq!(
+            output.matches("chromium: org/parrot").count(),
+            2,
+            "{output}"
+        );
+    }
+}
+
+#[test]
+fn k_ops_3_service_is_checked_installed_upgraded_and_removed() {
+    let Some(output) = Machines::run("pontoon/node/tests/machines/sidecar-service") else {
+        return;
+    };
+    assert_contains_all(
+        &output,
+        &[
+            "without a worker: 69, and left: []",
+            "The sidecar runs as pontoon-worker",
+            "token: 600 root\n",
+            "in command lines: 0",
+            "Its sessions are kept",
+            "--user \"nobody-such\" does not exist",
+            "after uninstall: []",
+        ],
+    );
+}

@@ -1,0 +1,161 @@
+//! The certificates that the cluster gets from an ACME CA, and the orders that it has made for them (O-ACM).
+//!
+//! They are in the catalog so that one node orders, any node responds to the challenge, all serve the result, and the backoff
+//! survives restarts. Exports have none of this.
+
+use super::command::Reply;
+use super::valid::{self, ensure};
+use super::{Catalog, Outcome};
+use crate::machine::ISOLATION_FORMAT;
+use imbl::OrdMap;
+use pontoon_proto::id::FunctionId;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use std::sync::Arc;
+
+/// How many of the last orders and first certificates are remembered, for the CA's rate limits.
+const REMEMBERED: usize = 100;
+
+/// A text with a private key. `Debug` does not print it.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Private(pub String);
+
+impl fmt::Debug for Private {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Private(..)")
+    }
+}
+
+/// A certificate of the CA. Times are in seconds since 1970.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Issued {
+    /// The URL of the CA's directory.
+    pub directory: String,
+    /// The certificate and its intermediates, PEM.
+    pub chain: String,
+    /// Its key, PEM.
+    pub key: Private,
+    /// The beginning of its validity.
+    pub not_before: u64,
+    /// The end of its validity.
+    pub not_after: u64,
+}
+
+/// A host name that needs a certificate.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Host {
+    /// Set for the host of a function, whose deletion removes it.
+    pub function: Option<FunctionId>,
+    /// The last certificate, even if it has expired.
+    pub issued: Option<Issued>,
+    /// The SHA-256 of the key authorization, while the CA validates the host (RFC 8737 3).
+    pub challenge: Option<[u8; 32]>,
+    /// The number of orders since the last certificate, including one in flight.
+    pub attempts: u32,
+    /// When the last order began, in seconds since 1970.
+    pub attempted_unix: u64,
+    /// The error of the last order that has failed since the last certificate.
+    pub error: String,
+}
+
+/// All ACME records of a cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Acme {
+    /// The credentials of the account, as JSON, by the URL of the CA's directory.
+    pub accounts: OrdMap<String, Private>,
+    /// The hosts, by their names in lower case.
+    pub hosts: OrdMap<String, Arc<Host>>,
+    /// When the last orders began.
+    pub orders: Vec<u64>,
+    /// When the last hosts got their first certificate.
+    pub first_certificates: Vec<u64>,
+}
+
+/// A change of the records of one host.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Step {
+    /// The host of this function needs a certificate.
+    Want(FunctionId),
+    /// A node begins an order. It is rejected unless `after` is the host's last one, so that only one node does.
+    Order {
+        /// The host's `attempted_unix`, as the node knows it.
+        after: u64,
+        /// The node's wall clock, in seconds since 1970.
+        unix: u64,
+    },
+    /// The order has created an account.
+    Account {
+        /// The URL of the CA's directory.
+        directory: String,
+        /// The account's credentials.
+        credentials: Private,
+    },
+    /// The CA is about to validate the host.
+    Challenge([u8; 32]),
+    /// The order has succeeded.
+    Issued(Issued),
+    /// The order has failed.
+    Failed(String),
+}
+
+fn remember(times: &mut Vec<u64>, unix: u64) {
+    times.push(unix);
+    times.drain(..times.len().saturating_sub(REMEMBERED));
+}
+
+impl Acme {
+    pub(super) fn remove_function(&mut self, function: FunctionId) {
+        let hosts = self.hosts.iter();
+        let names = hosts.filter(|(_, host)| host.function == Some(function));
+        for name in names.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
+            self.hosts.remove(&name);
+        }
+    }
+}
+
+impl Catalog {
+    pub(super) fn acme_step(&mut self, name: String, step: Step) -> Outcome {
+        self.in_format(ISOLATION_FORMAT, "ACME certificates need")?;
+        valid::filled("a host", &name)?;
+        let known = self.records.acme.hosts.get(&name);
+        let mut host = known.map(|host| Host::clone(host)).unwrap_or_default();
+        match &step {
+            Step::Want(function) if self.function(*function).is_none() => {
+                return Err(Reply::NotFound(format!("there is no function {function}")));
+            }
+            Step::Want(_) => {}
+            Step::Order { after, unix } if *after != host.attempted_unix || unix <= after => {
+                return Err(Reply::Conflict(format!("another node orders for {name}")));
+            }
+            Step::Order { .. } => {}
+            _ => ensure(known.is_some(), || format!("{name} has no order"))?,
+        }
+        let acme = Arc::make_mut(&mut self.records.acme);
+        match step {
+            Step::Want(function) => host.function = Some(function),
+            Step::Order { unix, .. } => {
+                (host.attempts, host.attempted_unix) = (host.attempts.saturating_add(1), unix);
+                remember(&mut acme.orders, unix);
+            }
+            Step::Account {
+                directory,
+                credentials,
+            } => drop(acme.accounts.insert(directory, credentials)),
+            Step::Challenge(digest) => host.challenge = Some(digest),
+            Step::Issued(issued) => {
+                if host.issued.replace(issued).is_none() {
+                    remember(&mut acme.first_certificates, host.attempted_unix);
+                }
+                (host.challenge, host.attempts, host.error) = (None, 0, String::new());
+            }
+            Step::Failed(error) => (host.challenge, host.error) = (None, error),
+        }
+        acme.hosts.insert(name, Arc::new(host));
+        Ok(())
+    }
+
+    /// The ACME records. The pointer changes when they do.
+    pub fn acme(&self) -> &Arc<Acme> {
+        &self.records.acme
+    }
+}
