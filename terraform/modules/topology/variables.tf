@@ -145,8 +145,8 @@ variable "ports" {
     error_message = "No two listeners share a port: ${jsonencode(var.ports)}."
   }
   validation {
-    condition     = alltrue([for port in values(var.ports) : port >= 1024 && port <= 65535])
-    error_message = "Ports are between 1024 and 65535, because nodes run without privileges: ${jsonencode(var.ports)}."
+    condition     = alltrue([for port in values(var.ports) : port >= 1 && port <= 65535])
+    error_message = "Ports are between 1 and 65535: ${jsonencode(var.ports)}."
   }
 }
 

@@ -204,10 +204,10 @@ run "two_listeners_on_one_port" {
   expect_failures = [var.ports]
 }
 
-run "a_privileged_port" {
+run "a_port_out_of_range" {
   command = plan
   variables {
-    ports = { client_tls = 443 }
+    ports = { client_tls = 65536 }
   }
   expect_failures = [var.ports]
 }
