@@ -31,9 +31,13 @@ fix:
     cargo fmt --all
     cargo clippy --workspace --all-targets --fix --allow-dirty --allow-staged
 
-# The long checks: 2,000 seeds, planted bugs, chaos scenarios, the recipes, a local Terraform cluster, the Debian package.
+# The long checks: 2,000 seeds, planted bugs, chaos scenarios, the recipes, a local Terraform cluster, the Debian package, the aarch64 build.
 release-check *STEPS:
     .ci/release-check {{STEPS}}
+
+# Builds the binaries, archives, Debian packages, images and checksums of a release into target/release-files.
+release *STEPS:
+    deploy/release {{STEPS}}
 
 # What CI runs; changes nothing.
 verify:
