@@ -1,13 +1,15 @@
 //! The process that code runs in: the real one, or a simulated [`Host`] that shares its thread with others.
 //!
 //! A task belongs to the host that spawned it. [`clock`] and [`tasks`] use that host if there is one, and otherwise the
-//! operating system. [`Local`] replaces a `static` whose value must differ between hosts.
+//! operating system. [`Local`] replaces a `static` whose value must differ between hosts. [`platform`] has everything
+//! that depends on which operating system that is.
 //!
 //! `pontoon-raft` and `pontoon-net` both depend on this package, so that a simulated node is one host. `node/sim` runs
 //! the simulation.
 
 pub mod clock;
 mod local;
+pub mod platform;
 mod process;
 pub mod tasks;
 

@@ -1,18 +1,19 @@
 //! Raises the limit on file descriptors, and computes the share that client connections may use.
 
+use crate::platform;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Raises the soft limit to the hard one, and returns it; `None` for no limit.
+/// Raises the soft limit as far as the platform allows, and returns it; `None` for no limit.
 ///
 /// The soft limit is 1,024 on many machines for the sake of programs that use select(2); we don't.
 pub fn raise() -> Option<u64> {
-    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    let limit @ Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let raised = Rlimit {
-        current: maximum,
+        current: platform::open_files_max(limit),
         maximum,
     };
     match setrlimit(Resource::Nofile, raised) {
-        Ok(()) => maximum,
+        Ok(()) => raised.current,
         Err(error) => {
             tracing::warn!(%error, current, "cannot raise the open file limit");
             current

@@ -11,8 +11,8 @@
 //!   on open files.
 //! * The process: [`cores`] runs the threads that serve clients, [`drain`] and [`shutdown`] stop it gracefully, and
 //!   [`traces`] exports spans to a collector.
-//! * The machine: [`sock_diag`] lists its sockets, [`ports`] finds free ports, [`fingerprint`] detects changed files,
-//!   and [`text`] reads text files.
+//! * The machine: [`platform`] has what is specific to Linux, [`ports`] finds free ports, [`fingerprint`] detects
+//!   changed files, and [`text`] reads text files.
 //!
 //! [`on_wake`] makes the rare branches of a hot task cheap.
 //!
@@ -41,7 +41,6 @@ pub mod ports;
 pub mod random;
 pub mod rate;
 pub mod shutdown;
-pub mod sock_diag;
 pub mod socket;
 pub mod tasks;
 pub mod text;
@@ -50,4 +49,4 @@ pub mod traces;
 pub mod websocket;
 pub mod worker_token;
 
-pub use pontoon_host as host;
+pub use pontoon_host::{self as host, platform};

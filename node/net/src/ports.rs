@@ -2,12 +2,11 @@
 
 use crate::random;
 use parking_lot::Mutex;
-use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, socket_with, sockopt};
+use socket2::{Domain, Socket, Type};
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4, UdpSocket};
 use std::ops::RangeInclusive;
-use std::os::fd::OwnedFd;
 
 /// Where ports are drawn from unless another range is given: above those of common services, and below Linux's
 /// ephemeral ports, which begin at 32,768. So no outgoing connection takes a port before its server binds it.
@@ -81,15 +80,10 @@ pub fn is_free_for_tcp(port: u16) -> bool {
     probe(port).is_ok()
 }
 
-fn probe(port: u16) -> io::Result<OwnedFd> {
-    let socket = socket_with(
-        AddressFamily::INET,
-        SocketType::STREAM,
-        SocketFlags::CLOEXEC,
-        None,
-    )?;
-    sockopt::set_socket_reuseaddr(&socket, true)?;
-    bind(&socket, &SocketAddrV4::new(Ipv4Addr::LOCALHOST, port))?;
+fn probe(port: u16) -> io::Result<Socket> {
+    let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
+    socket.set_reuse_address(true)?;
+    socket.bind(&SocketAddrV4::new(Ipv4Addr::LOCALHOST, port).into())?;
     Ok(socket)
 }
 

@@ -10,9 +10,8 @@ use crate::seed::Seed;
 use crate::{Links, Site};
 use bytes::{Bytes, BytesMut};
 use parking_lot::{Mutex, MutexGuard};
-use pontoon_net::clock;
 use pontoon_net::socket::{self, TcpStream};
-use socket2::{SockFilter, SockRef};
+use pontoon_net::{clock, platform};
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -37,9 +36,6 @@ const QUEUE_PER_MS: usize = 64;
 
 /// How long the target may take to accept a connection.
 const DIAL_WITHIN: Duration = Duration::from_secs(10);
-
-/// A socket filter of one instruction, `BPF_RET | BPF_K` with 0: it keeps no byte of any packet (socket(7), SO_ATTACH_FILTER).
-const DROP_ALL: SockFilter = SockFilter::new(0x06, 0, 0, 0);
 
 /// Counters of the emulator.
 #[derive(Debug, Default)]
@@ -277,7 +273,7 @@ impl Emulator {
         }
         // Without the filter, this machine's kernel would go on acknowledging, and no TCP timeout could notice the fault.
         for socket in [&near, &far] {
-            let _or_closed = SockRef::from(socket).attach_filter(&[DROP_ALL]);
+            let _or_closed = platform::drop_packets(socket);
         }
         std::future::pending().await
     }

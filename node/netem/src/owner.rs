@@ -4,16 +4,15 @@
 //! the same user. A process that has ended meanwhile isn't found.
 
 use crate::Site;
-use pontoon_net::sock_diag;
+use pontoon_net::platform;
 use std::collections::HashMap;
 use std::net::SocketAddr;
-use std::os::unix::ffi::OsStrExt as _;
 use tokio::sync::Mutex;
 
 /// The sites of sockets, by inode.
 type Sockets = HashMap<u64, Site>;
 
-/// The socket owners from the last scan of `/proc`. A scan reads every descriptor, so all waiting connections share its
+/// The socket owners from the last scan. A scan reads every descriptor, so all waiting connections share its
 /// result.
 #[derive(Debug, Default)]
 pub(super) struct Owners(Mutex<Sockets>);
@@ -26,7 +25,7 @@ impl Owners {
         to: SocketAddr,
         processes: impl FnOnce() -> Vec<(u32, Site)>,
     ) -> Option<Site> {
-        let inode = sock_diag::connected(from, to).ok()??;
+        let inode = platform::dialing_socket(from, to)?;
         let mut known = self.0.lock().await;
         if !known.contains_key(&inode) {
             let processes = processes();
@@ -41,20 +40,9 @@ impl Owners {
 fn look(processes: &[(u32, Site)]) -> Sockets {
     let mut sockets = Sockets::new();
     for (pid, site) in processes {
-        let Ok(entries) = std::fs::read_dir(format!("/proc/{pid}/fd")) else {
-            continue;
-        };
-        let links = entries.flatten();
-        let links = links.filter_map(|entry| entry.path().read_link().ok());
-        sockets.extend(links.filter_map(|link| Some((inode(link.as_os_str().as_bytes())?, *site))));
+        sockets.extend(platform::sockets_of(*pid).map(|inode| (inode, *site)));
     }
     sockets
-}
-
-/// The inode in `socket:[4711]`.
-fn inode(link: &[u8]) -> Option<u64> {
-    let digits = link.strip_prefix(b"socket:[")?.strip_suffix(b"]")?;
-    std::str::from_utf8(digits).ok()?.parse().ok()
 }
 
 #[cfg(test)]

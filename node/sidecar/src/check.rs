@@ -377,6 +377,9 @@ impl Check<'_> {
         match selected {
             None => self.report("skipped", "BBR", "disabled by --no-bbr"),
             Some(Ok(())) => self.report("ok", "BBR", "in use"),
+            Some(Err(error)) if error.kind() == io::ErrorKind::Unsupported => {
+                self.report("skipped", "BBR", "not supported on this system");
+            }
             Some(Err(error)) => {
                 self.report(
                     "warning",

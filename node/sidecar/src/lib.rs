@@ -55,7 +55,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tunnel::{idle, readiness};
-use worker::{canary, drain_hook, health, health_poll, remote, supervisor};
+use worker::{canary, drain_hook, health, health_poll, remote};
 
 /// How often the worker's health is checked.
 const CHECK_EVERY: Duration = Duration::from_secs(2);
@@ -103,7 +103,7 @@ struct Counters {
 /// If the options are invalid, the nodes reject the key, or the worker is not healthy within `--worker-wait`.
 pub async fn run(options: Options) -> Result<(), Stop> {
     // Otherwise a worker that runs as the same user could read the key, and attach other workers with it.
-    supervisor::protect_memory().map_err(|error| Stop {
+    pontoon_net::platform::protect_memory().map_err(|error| Stop {
         code: 71,
         text: format!("cannot protect the sidecar's memory: {error}"),
     })?;

@@ -8,10 +8,10 @@
 //! other file systems a thread syncs the slot, concurrently with the next batch.
 
 use bytes::Bytes;
-use rustix::fs::OFlags;
+use pontoon_host::platform;
 use std::fs::{self, File};
 use std::io::{self, Write as _};
-use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
@@ -20,10 +20,6 @@ pub(crate) const SLOT: usize = 256 * 1024;
 
 /// Alignment of writes that bypass the page cache; no disk has larger blocks.
 const BLOCK: usize = 4096;
-
-/// File systems that overwrite in place: ext2 to ext4, and XFS (but for the first write after the
-/// file was copied by reference). `statfs(2)` has the numbers.
-const IN_PLACE: [u64; 2] = [0xef53, 0x5846_5342];
 
 /// The open file.
 pub(crate) struct SlotFile {
@@ -145,7 +141,7 @@ impl SlotFile {
 impl Open {
     fn new(path: &Path) -> io::Result<Self> {
         let file = File::options().read(true).write(true).open(path)?;
-        let way = match direct(path, &file) {
+        let way = match platform::open_direct(path, &file, BLOCK) {
             Some(direct) => Way::Direct(direct),
             None => synced(file.try_clone()?)?,
         };
@@ -175,35 +171,6 @@ fn synced(file: File) -> io::Result<Way> {
         done,
         under_way: false,
     })
-}
-
-/// Reopens the file for direct I/O; `None` if that would not suffice for durability.
-fn direct(path: &Path, file: &File) -> Option<File> {
-    let system = rustix::fs::fstatfs(file).ok()?;
-    if !IN_PLACE.contains(&(system.f_type as u64)) || is_buffered(file) {
-        return None;
-    }
-    let flags = OFlags::DIRECT.bits() as i32;
-    File::options()
-        .write(true)
-        .custom_flags(flags)
-        .open(path)
-        .ok()
-}
-
-/// Whether the kernel reports that even direct writes go through the page cache, as for encrypted files and journaled data.
-/// Kernels before Linux 6.1 don't report it.
-fn is_buffered(file: &File) -> bool {
-    use rustix::fs::{AtFlags, StatxFlags, statx};
-    let asked = StatxFlags::DIOALIGN;
-    match statx(file, "", AtFlags::EMPTY_PATH, asked) {
-        Ok(found) => {
-            let told = found.stx_mask & asked.bits() != 0;
-            let align = found.stx_dio_offset_align as usize;
-            told && (align == 0 || !BLOCK.is_multiple_of(align))
-        }
-        Err(_) => false,
-    }
 }
 
 /// Writes whole blocks from an aligned buffer.

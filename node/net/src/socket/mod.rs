@@ -10,11 +10,12 @@ pub use tcp::{TcpListener, TcpStream, TcpTimeouts};
 
 pub use tokio::net::{TcpStream as OsStream, UdpSocket, UnixListener, UnixStream};
 
-use crate::{clock, discovery};
+use crate::{clock, discovery, platform};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
+use std::collections::BTreeSet;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use std::time::Duration;
 
@@ -32,6 +33,14 @@ pub async fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
     match simulated::network() {
         Some(network) => network.resolve(address),
         None => discovery::resolve(address).await,
+    }
+}
+
+/// The sockets that listen on a port of this machine: the address and the inode of each.
+pub fn listeners(port: u16) -> BTreeSet<(IpAddr, u64)> {
+    match simulated::network() {
+        Some(network) => network.listeners(port),
+        None => platform::listeners(port),
     }
 }
 

@@ -1,8 +1,8 @@
 //! TCP sockets of the operating system or of a [`simulated`] network, as one type each.
 
 use super::simulated;
+use crate::platform;
 use rustix::net::sockopt;
-use socket2::SockRef;
 use std::future::poll_fn;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -172,19 +172,20 @@ impl TcpStream {
         }
         let socket = os_socket(address)?;
         if let Some(bytes) = max_segment {
-            SockRef::from(&socket).set_tcp_mss(bytes)?;
+            platform::set_max_segment(&socket, bytes)?;
         }
         socket.connect(address).await.map(Self::Os)
     }
 
     /// Tests whether a port accepts connections, without completing one. The last packet of the handshake is delayed, and a reset
-    /// is sent in its place. So the server sees nothing, and the queue of a busy one does not fill.
+    /// is sent in its place. So the server sees nothing, and the queue of a busy one does not fill. Other systems than Linux
+    /// complete the connection before the reset.
     pub async fn probe(address: SocketAddr) -> io::Result<()> {
         let stream = match simulated::network() {
             Some(network) => Self::Simulated(network.connect(address).await?),
             None => {
                 let socket = os_socket(address)?;
-                SockRef::from(&socket).set_tcp_quickack(false)?;
+                platform::delay_acks(&socket)?;
                 Self::Os(socket.connect(address).await?)
             }
         };
@@ -244,10 +245,11 @@ impl TcpStream {
     ///
     /// # Errors
     ///
-    /// `NotFound` if the kernel has not loaded BBR, `PermissionDenied` if this process may not select it.
+    /// `NotFound` if the kernel has not loaded BBR, `PermissionDenied` if this process may not select it, `Unsupported` on
+    /// other systems than Linux.
     pub fn select_bbr(&self) -> io::Result<()> {
         match self {
-            Self::Os(stream) => Ok(sockopt::set_tcp_congestion(stream, "bbr")?),
+            Self::Os(stream) => platform::select_bbr(stream),
             Self::Simulated(_) => Ok(()),
         }
     }
@@ -256,7 +258,7 @@ impl TcpStream {
     /// The connection works without them.
     pub fn tune_for_wan(&self, use_bbr: bool) {
         if let Self::Os(stream) = self {
-            let _or_unsupported = SockRef::from(stream).set_tcp_notsent_lowat(UNSENT_MAX);
+            let _or_unsupported = platform::limit_unsent(stream, UNSENT_MAX);
         }
         if use_bbr {
             let _or_not_allowed = self.select_bbr();
@@ -290,7 +292,7 @@ impl TcpStream {
             sockopt::set_tcp_keepcnt(stream, TcpTimeouts::PROBES)?;
         }
         if let Some(timeout) = timeouts.user_timeout {
-            sockopt::set_tcp_user_timeout(stream, timeout.as_millis() as u32)?;
+            platform::set_user_timeout(stream, timeout)?;
         }
         Ok(())
     }

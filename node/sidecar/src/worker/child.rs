@@ -3,10 +3,10 @@
 //! The exit of the child is noticed immediately, and the next child counts as another worker. It runs below a [`supervisor`],
 //! which exits only after all of the worker's descendants.
 
-use super::{processes, supervisor};
+use super::supervisor;
 use crate::Stop;
 use crate::credentials::{KEY_VARIABLE, TOKEN_VARIABLE};
-use pontoon_net::clock;
+use pontoon_net::{clock, platform};
 use pontoon_proto::backoff::Backoff;
 use rustix::process::{Pid, Signal, kill_process};
 use std::ffi::OsString;
@@ -72,11 +72,11 @@ impl Child {
             self.delay_restart().await;
         }
         self.kill_orphans().await;
-        self.unrelated = processes::children(std::process::id());
+        self.unrelated = platform::children(std::process::id());
         let mut command = Command::from(supervisor::own_command("supervise", &self.command));
         // The worker must not have the key, with which it could attach others.
         command.env_remove(KEY_VARIABLE).env_remove(TOKEN_VARIABLE);
-        let started = supervisor::adopt_orphans().and_then(|()| command.spawn());
+        let started = platform::adopt_orphans().and_then(|()| command.spawn());
         let child = started.map_err(|error| Stop {
             code: 71,
             text: format!("cannot start the worker: {error}"),

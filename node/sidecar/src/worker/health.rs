@@ -716,6 +716,22 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn k_hlt_1_worker_without_visible_sockets_is_checked_by_its_port() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        // This address reaches the listener, but no sockets are listed for it, as for every address on the portable platform.
+        let address = format!("0.0.0.0:{}", listener.local_addr().unwrap().port());
+        let mut probe = Probe::new(&target(&address), Check::Tcp, LONG, LastHeard::default());
+        probe.looked = true;
+        for _ in 0..2 {
+            assert_eq!(probe.check().await, Verdict::Alive { serving: true });
+        }
+        assert_eq!((&probe.found().sockets, probe.identity()), (&None, None));
+        assert!(probe.found().processes.is_empty());
+        rustix::net::shutdown(listener, rustix::net::Shutdown::Read).unwrap();
+        assert_eq!(probe.check().await, Verdict::Dead(REFUSES.to_owned()));
+    }
+
+    #[tokio::test]
     async fn k_hlt_1_unresponsive_worker_is_dead_only_after_the_timeout() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();

@@ -1,14 +1,13 @@
 //! `pontoon supervise`: the process between a sidecar and its worker, which ends all of the worker's descendants (K-END-2).
 //!
 //! A job can leave the worker's process group and session, as with `setsid` or tmux, but not its ancestry: as a subreaper
-//! (prctl(2)), this process inherits every orphan. It outlives a sidecar that is killed.
+//! (prctl(2)), this process inherits every orphan. It outlives a sidecar that is killed. Other systems than Linux have no
+//! subreapers, so there it ends only the worker's process group.
 
-use super::processes;
-use pontoon_net::clock;
+use pontoon_net::{clock, platform};
 use rustix::io::Errno;
 use rustix::process::{
-    DumpableBehavior, Pid, Signal, WaitOptions, getpid, getppid, kill_process, kill_process_group,
-    set_child_subreaper, set_dumpable_behavior, set_parent_process_death_signal, wait, waitpid,
+    Pid, Signal, WaitOptions, getppid, kill_process, kill_process_group, wait, waitpid,
 };
 use std::ffi::OsString;
 use std::io;
@@ -29,25 +28,15 @@ pub(crate) const CANARY_VARIABLE: &str = "PONTOON_CANARY";
 
 const KILL_POLL: Duration = Duration::from_millis(2);
 
-/// Builds a command that runs a hidden subcommand of this executable, even if an upgrade has replaced its file.
+/// Builds a command that runs a hidden subcommand of this executable.
 pub(crate) fn own_command(name: &str, command: &[OsString]) -> Command {
-    let mut own = Command::new("/proc/self/exe");
+    let mut own = Command::new(platform::own_executable());
     own.arg0("pontoon")
         .args([name, &std::process::id().to_string(), "--"])
         .args(command);
     // Signals from the terminal must only reach the sidecar, which stops the worker last.
     own.process_group(0);
     own
-}
-
-/// Keeps other processes of this user from reading this one's environment and memory. It also disables core dumps.
-pub(crate) fn protect_memory() -> io::Result<()> {
-    Ok(set_dumpable_behavior(DumpableBehavior::NotDumpable)?)
-}
-
-/// Makes this process the parent of its orphaned descendants.
-pub(crate) fn adopt_orphans() -> io::Result<()> {
-    Ok(set_child_subreaper(Some(getpid()))?)
 }
 
 /// Runs a worker until it exits, SIGTERM stops it, or `parent` exits, and then kills its descendants. Returns the worker's exit
@@ -64,8 +53,8 @@ pub async fn supervise(parent: u32, command: &[OsString]) -> io::Result<u8> {
     ]
     .map(signal);
     let (mut exits, mut stop, mut orphaned) = (exits?, stop?, orphaned?);
-    protect_memory()?;
-    adopt_orphans()?;
+    platform::protect_memory()?;
+    platform::adopt_orphans()?;
     follow_parent(parent, Signal::HUP)?;
     pontoon_net::log::start(pontoon_net::log::FILTER, pontoon_net::log::LogFormat::Text)
         .map_err(io::Error::other)?;
@@ -93,7 +82,7 @@ pub async fn supervise(parent: u32, command: &[OsString]) -> io::Result<u8> {
             _ = orphaned.recv() => break 128 + Signal::KILL.as_raw(),
         }
     };
-    let _or_gone = kill_process_group(worker, Signal::KILL);
+    platform::kill_group(worker, KILL_TIMEOUT).await;
     kill_descendants(&[]).await;
     Ok(code as u8)
 }
@@ -111,7 +100,7 @@ fn reap(worker: Pid) -> Option<i32> {
 pub(crate) async fn kill_descendants(spared: &[u32]) {
     let (deadline, mut spared) = (clock::now() + KILL_TIMEOUT, spared.to_vec());
     loop {
-        let mut children = processes::children(std::process::id());
+        let mut children = platform::children(std::process::id());
         children.retain(|child| !spared.contains(child));
         if children.is_empty() {
             return;
@@ -144,9 +133,9 @@ fn kill_child(child: u32) -> Result<(), Errno> {
     }
 }
 
-/// Asks the kernel to send `signal` when the parent exits.
+/// Has `signal` sent to this process when the parent exits.
 fn follow_parent(parent: u32, signal: Signal) -> io::Result<()> {
-    set_parent_process_death_signal(Some(signal))?;
+    platform::signal_on_parent_exit(parent, signal)?;
     // The parent may have exited before that call.
     let is_parent = getppid().is_some_and(|pid| u32::try_from(pid.as_raw_pid()) == Ok(parent));
     is_parent
@@ -154,7 +143,7 @@ fn follow_parent(parent: u32, signal: Signal) -> io::Result<()> {
         .ok_or_else(|| io::Error::other("the sidecar has exited"))
 }
 
-/// `pontoon leashed`: replaces this process with a command that the kernel kills if `parent`, its supervisor, is killed.
+/// `pontoon leashed`: replaces this process with a command that Linux kills if `parent`, its supervisor, is killed.
 ///
 /// Returns only on failure, with an exit code and the cause: the command can't be run, or the parent has exited.
 pub fn exec_with_parent(parent: u32, command: &[OsString]) -> (u8, String) {

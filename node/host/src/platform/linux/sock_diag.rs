@@ -47,7 +47,7 @@ const PIECE: usize = 32 * 1024;
 /// # Errors
 ///
 /// If the kernel does not support the request, or has neither the connection nor a listener at `from`. It reports both as `ENOENT`.
-pub fn connected(from: SocketAddr, to: SocketAddr) -> Result<Option<u64>, Errno> {
+pub(super) fn connected(from: SocketAddr, to: SocketAddr) -> Result<Option<u64>, Errno> {
     let family = if from.is_ipv4() { IPV4 } else { IPV6 };
     let kernel = ask(ONE, family, u32::MAX, [from, to])?;
     let mut buffer = [0; 512];
@@ -65,10 +65,7 @@ pub fn connected(from: SocketAddr, to: SocketAddr) -> Result<Option<u64>, Errno>
 /// # Errors
 ///
 /// If the kernel does not support the request, as in some sandboxes.
-pub fn listeners(port: u16) -> Result<BTreeSet<(IpAddr, u64)>, Errno> {
-    if let Some(network) = crate::socket::simulated::network() {
-        return Ok(network.listeners(port));
-    }
+pub(super) fn listeners(port: u16) -> Result<BTreeSet<(IpAddr, u64)>, Errno> {
     let mut found = BTreeSet::new();
     for family in [IPV4, IPV6] {
         let ends = [port, 0].map(|port| SocketAddr::from((Ipv4Addr::UNSPECIFIED, port)));

@@ -1,0 +1,14 @@
+//! The platform functions for Linux.
+
+mod files;
+mod options;
+mod processes;
+mod sock_diag;
+mod sockets;
+mod usage;
+
+pub use files::*;
+pub use options::*;
+pub use processes::*;
+pub use sockets::*;
+pub use usage::*;

@@ -1,0 +1,5 @@
+//! Everything that is specific to Linux.
+
+mod linux;
+
+pub use linux::*;
