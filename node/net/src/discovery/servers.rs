@@ -19,7 +19,7 @@ use trust_dns_resolver::config::{
 };
 use trust_dns_resolver::net::runtime::TokioRuntimeProvider;
 use trust_dns_resolver::proto::rr::{Name, RData, RecordType};
-use trust_dns_resolver::system_conf::parse_resolv_conf;
+use trust_dns_resolver::system_conf;
 
 /// The port of DNS, which `resolv.conf` can't name.
 pub(super) const PORT: u16 = 53;
@@ -119,7 +119,12 @@ pub(super) struct Servers {
 impl Servers {
     /// Reads the content of `/etc/resolv.conf`.
     fn parse(text: &[u8], port: u16) -> Result<Self, String> {
-        let (mut config, options) = parse_resolv_conf(text).map_err(|error| error.to_string())?;
+        #[cfg(not(target_vendor = "apple"))]
+        let parsed = system_conf::parse_resolv_conf(text);
+        // The resolver has no parser for macOS, but reads the settings from which macOS generates the file.
+        #[cfg(target_vendor = "apple")]
+        let (parsed, _generated) = (system_conf::read_system_conf(), text);
+        let (mut config, options) = parsed.map_err(|error| error.to_string())?;
         for server in &mut config.name_servers {
             server.connections = at_port(std::mem::take(&mut server.connections), port);
         }
