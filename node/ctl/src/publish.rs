@@ -322,7 +322,7 @@ mod tests {
                 }),
                 ..Default::default()
             },
-            url: url("[2001:db8::1]:10443"),
+            url: assumed_access("[2001:db8::1]:10443").url,
             worker_token: None,
             api_key: Some("key".to_owned()),
         };

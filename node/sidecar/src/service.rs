@@ -289,7 +289,8 @@ fn unit(
 [Unit]
 Description=Pontoon sidecar
 Wants=network-online.target
-After=network-online.target
+# A node on this machine stops later, so that the drain can end.
+After=network-online.target pontoon.service
 StartLimitIntervalSec=0
 
 [Service]

@@ -219,7 +219,7 @@ fn load(
         .map_err(|error| cert.problem(format!("can't be used: {error}")))?
         .with_no_client_auth()
         .with_cert_resolver(Arc::new(Resolver {
-            configured: certified.into(),
+            configured: certified,
             public: Arc::clone(public),
         }));
     config.alpn_protocols = vec![H2.to_vec(), HTTP1.to_vec(), CHALLENGE.to_vec()];
