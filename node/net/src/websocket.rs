@@ -352,6 +352,29 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn k_con_5_close_frame_follows_both_ends_a_close_or_an_abort() {
+        const END: &[u8] = b"\x82\x80\0\0\0\0";
+        const CLOSE: &[u8] = b"\x88\x80\0\0\0\0";
+        for (received, shuts_down, sent) in [
+            (END, true, &b"\x82\x00\x88\x02\x03\xe8"[..]),
+            (CLOSE, false, b"\x88\x02\x03\xe8"),
+            (END, false, b"\x88\x02\x03\xe9"),
+        ] {
+            let (mut client, server) = duplex(64);
+            let mut server = WebSocket::new(server, Role::Server);
+            client.write_all(received).await.unwrap();
+            assert_eq!(server.read(&mut [0; 16]).await.is_ok(), received == END);
+            if shuts_down {
+                server.shutdown().await.unwrap();
+            }
+            drop(server);
+            let mut frames = Vec::new();
+            client.read_to_end(&mut frames).await.unwrap();
+            assert_eq!(frames, sent);
+        }
+    }
+
+    #[tokio::test]
     async fn pings_are_answered_with_limited_memory() {
         let (mut proxy, client) = duplex(64);
         let mut client = WebSocket::new(client, Role::Client);

@@ -19,7 +19,7 @@ use super::tunnel::links::Links;
 use super::tunnel::routes::Routes;
 use super::tunnel::slots::{Decision, Fence, Slots};
 use super::worker::health::Found;
-use super::worker::{host, http, models};
+use super::worker::http;
 use crate::timeouts;
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
@@ -45,6 +45,9 @@ const ON_END_WITHIN: Duration = Duration::from_secs(5);
 
 /// Number of attempts for a POST to `--on-end`.
 const ON_END_TRIES: u32 = 3;
+
+/// The host for workers that reject public ones.
+pub(super) const LOCALHOST: &str = "localhost";
 
 /// The end reasons which mean that the session's slot was reassigned.
 const GIVEN_AWAY: [&str; 2] = ["preempted", "superseded"];
@@ -75,8 +78,8 @@ pub(super) struct Life {
     pub(super) callers: Callers,
     pub(super) links: Links,
     /// Whether its version has `--models`; set by the first welcome.
-    lists_models: OnceLock<bool>,
-    /// The result of [`host::detect`].
+    pub(super) lists_models: OnceLock<bool>,
+    /// Whether the worker accepts only [`LOCALHOST`], once that has been tested.
     pub(super) needs_localhost: OnceCell<bool>,
     started: Instant,
     /// The catalog incarnation that its fences belong to.
@@ -145,22 +148,8 @@ pub(super) struct Held {
 impl Life {
     /// The host that replaces the one in clients' requests.
     pub(super) fn host(&self) -> Option<&str> {
-        let detected = (self.needs_localhost.get() == Some(&true)).then_some(host::LOCALHOST);
+        let detected = (self.needs_localhost.get() == Some(&true)).then_some(LOCALHOST);
         self.settings.host.as_deref().or(detected)
-    }
-
-    /// Starts the checks that depend on the worker's version. It waits briefly until the host of the first call is known.
-    pub(super) async fn start_checks(self: &Arc<Self>, lists_models: bool) {
-        if self.lists_models.set(lists_models).is_err() {
-            return;
-        }
-        let (kind, life) = (tasks::Kind::Worker, Arc::clone(self));
-        if lists_models {
-            tasks::spawn(kind, "sidecar-models", models::run(life));
-            let _or_later = tokio::time::timeout(host::WELCOME_DELAY_MAX, host::detect(self)).await;
-        } else {
-            tasks::spawn(kind, "sidecar-host", host::warn(life));
-        }
     }
 
     /// A worker incarnation without sessions.

@@ -173,7 +173,6 @@ mod tests {
     use std::process::{Command, Stdio};
 
     #[tokio::test]
-    #[expect(clippy::zombie_processes, reason = "`kill_group` reaps it")]
     async fn k_end_2_worker_and_its_jobs_are_killed_by_process_group() {
         let script = "trap '' TERM; (echo started; sleep 20; echo survived) & wait";
         let mut worker = Command::new("/bin/sh")

@@ -288,7 +288,11 @@ impl<K: StreamEvents> Stream<'_, K> {
                 .end_and_confirm(id, 0, "gone", self.sender.clone());
         }
         self.learn(welcome.nodes.unwrap_or_default());
-        Box::pin(self.life.start_checks(welcome.lists_models)).await;
+        Box::pin(crate::worker::models::start(
+            self.life,
+            welcome.lists_models,
+        ))
+        .await;
         let bounded = |ms| Duration::from_millis(ms).clamp(TIMER_BOUNDS.0, TIMER_BOUNDS.1);
         let interval = bounded(welcome.ping_interval_ms);
         Ok(Timers {

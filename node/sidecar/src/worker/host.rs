@@ -1,13 +1,11 @@
 //! Notices a worker that rejects a public `Host` and accepts `localhost`, as Ollama and Jupyter do on loopback (K-MOD-2).
 
 use super::health::Found;
-use super::{http, models};
-use crate::life::Life;
+use super::http;
+use crate::life::{LOCALHOST, Life};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
-
-pub(crate) const LOCALHOST: &str = "localhost";
 
 /// Stands for the name that clients call. RFC 2606 reserves it.
 const PUBLIC: &str = "pontoon.example.com";
@@ -38,12 +36,12 @@ pub(crate) async fn needs_localhost(worker: &Found, path: &str) -> io::Result<bo
 }
 
 /// Decides [`Life::host`] for a version with `--models`, unless that is done. After an error the next call tries again.
-pub(crate) async fn detect(life: &Life) {
+pub(crate) async fn detect(life: &Life, path: &str) {
     if life.settings.host.is_some() {
         return;
     }
     let detect = async || {
-        let is_needed = needs_localhost(&life.worker, models::PATH).await?;
+        let is_needed = needs_localhost(&life.worker, path).await?;
         if is_needed {
             tracing::info!("{PROBLEM}: applying --host localhost");
         }

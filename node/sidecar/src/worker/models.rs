@@ -3,14 +3,15 @@
 use super::{host, http};
 use crate::life::Life;
 use ::http::StatusCode;
+use pontoon_net::tasks;
 use pontoon_proto::connect::printable;
 use pontoon_proto::{MODEL_LIST_BYTES_MAX, MODELS_MAX};
 use serde_json::Value;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
-pub(crate) const PATH: &str = "/v1/models";
+const PATH: &str = "/v1/models";
 
 /// The pause between the end of one poll and the start of the next.
 const PAUSE: Duration = Duration::from_secs(5);
@@ -26,8 +27,22 @@ const BODY_MAX: usize = 4 * MODEL_LIST_BYTES_MAX;
 /// Fields that are no reason to report a list: llama-server and vLLM put the current time or a new id into them.
 const VOLATILE: [&str; 2] = ["created", "permission"];
 
+/// Starts the checks that depend on the worker's version, once. It waits briefly until the host of the first call is known.
+pub(crate) async fn start(life: &Arc<Life>, lists_models: bool) {
+    if life.lists_models.set(lists_models).is_err() {
+        return;
+    }
+    let (kind, shared) = (tasks::Kind::Worker, Arc::clone(life));
+    if lists_models {
+        tasks::spawn(kind, "sidecar-models", run(shared));
+        let _or_later = timeout(host::WELCOME_DELAY_MAX, host::detect(life, PATH)).await;
+    } else {
+        tasks::spawn(kind, "sidecar-host", host::warn(shared));
+    }
+}
+
 /// Runs until the worker is dead. After a failed poll the last list stays in use.
-pub(crate) async fn run(life: Arc<Life>) {
+async fn run(life: Arc<Life>) {
     life.over.run_until_cancelled(poll(&life)).await;
 }
 
@@ -63,7 +78,7 @@ async fn poll(life: &Life) {
 }
 
 async fn fetch(life: &Life) -> Result<Vec<Value>, String> {
-    host::detect(life).await;
+    host::detect(life, PATH).await;
     let (worker, read) = (&life.worker, http::Read::Body(BODY_MAX));
     let host = life.host().unwrap_or(worker.target.host());
     let response = http::fetch(&worker.target, worker.speaks, host, PATH, read, TIMEOUT).await;

@@ -647,7 +647,30 @@ fn variant_order_is_stable() {
     assert_variant_order(&[
         SessionKey::Query("a".into()),
         SessionKey::Header("a".into()),
+        SessionKey::Path(1),
+        SessionKey::Subject,
     ]);
+    {
+        use crate::catalog::acme::{Issued, Private, Step};
+        let (text, key) = (String::new, || Private(String::new()));
+        assert_variant_order(&[
+            Step::Want(FunctionId(id(1))),
+            Step::Order { after: 0, unix: 1 },
+            Step::Account {
+                directory: text(),
+                credentials: key(),
+            },
+            Step::Challenge([0; 32]),
+            Step::Issued(Issued {
+                directory: text(),
+                chain: text(),
+                key: key(),
+                not_before: 0,
+                not_after: 1,
+            }),
+            Step::Failed(text()),
+        ]);
+    }
     assert_variant_order(&[
         SigningKeys::Discovery,
         SigningKeys::Uri("a".into()),
