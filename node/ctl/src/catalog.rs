@@ -1,4 +1,4 @@
-//! The arguments of `pontoon tenant`, `key`, `function` and `version`.
+//! The arguments of `pontoon tenant`, `key`, `function`, `version`, `apply`, `catalog`, `publish` and `link`.
 
 use super::args::{ApiArgs, ListArgs, Output};
 use super::values::{count, duration, lifetime, rate, weight};

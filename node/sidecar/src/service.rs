@@ -131,7 +131,7 @@ pub(super) fn install(options: &Options) -> Result<(), Stop> {
         .collect();
     let token = read_token(options.worker_token_file.as_deref())?;
     variables.extend(token.map(|token| (TOKEN_VARIABLE, token.expose())));
-    let (user, is_upgrade) = (User::of(options)?, service.unit.exists());
+    let user = User::of(options)?;
 
     let [staged, binary, environment] =
         ["pontoon.new", "pontoon", "environment"].map(|name| service.directory.join(name));
@@ -149,20 +149,10 @@ pub(super) fn install(options: &Options) -> Result<(), Stop> {
         let _or_absent = fs::remove_file(&staged);
         let _or_in_use = fs::remove_dir(&service.directory);
     })?;
-    if is_upgrade && service.systemctl("is-active").is_ok() {
-        say(if report.contains(check::IDENTIFIED) {
-            "Restarting the sidecar. Its sessions are kept."
-        } else {
-            "Restarting the sidecar. It can't keep sessions, because it runs the worker itself or can't identify the worker's process \
-             (see --user). Calls and sessions get up to --drain-timeout to end."
-        });
-    }
-
     let lines = variables
         .iter()
         .map(|(name, value)| format!("{name}=\"{}\"\n", escape(value, "\\\"$`")));
-    write(&environment, &lines.collect::<String>(), 0o600)?;
-    fs::rename(&staged, &binary).map_err(failed(&binary))?;
+    let lines: String = lines.collect();
     let has_group = |group: &&str| run("getent", &["group", group]).is_ok();
     let groups: Vec<&str> = GPU_GROUPS.into_iter().filter(has_group).collect();
     let directory = std::env::current_dir().unwrap_or_else(|_| "/".into());
@@ -174,6 +164,22 @@ pub(super) fn install(options: &Options) -> Result<(), Stop> {
         &arguments,
         options.drain_timeout,
     );
+    if service.systemctl("is-active").is_ok() {
+        let is_same = |path, new: &str| fs::read_to_string(path).is_ok_and(|old| old == new);
+        // Another user, token or number of slots may prevent the takeover (K-ATT-8).
+        let keeps_sessions = report.contains(check::IDENTIFIED)
+            && options.on_end.is_none()
+            && is_same(&service.unit, &text)
+            && is_same(&environment, &lines);
+        say(if keeps_sessions {
+            "Restarting the sidecar. Its sessions are kept."
+        } else {
+            "Restarting the sidecar. Its sessions may end, after up to --drain-timeout. They are kept if the options and the token \
+             are unchanged, and the sidecar identifies the worker's process (see --user) and has no --on-end."
+        });
+    }
+    write(&environment, &lines, 0o600)?;
+    fs::rename(&staged, &binary).map_err(failed(&binary))?;
     write(&service.unit, &text, 0o644)?;
     run("systemctl", &["daemon-reload"])?;
     service.systemctl("enable")?;

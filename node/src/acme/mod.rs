@@ -6,6 +6,8 @@
 mod order;
 mod schedule;
 
+pub use schedule::is_limited;
+
 use pontoon_net::tls::dial::Trust;
 use pontoon_net::tls::explain::date;
 use pontoon_net::tls::frontend::FrontendTls;
@@ -14,7 +16,7 @@ use pontoon_net::{clock, tasks};
 use pontoon_proto::admin as pb;
 use pontoon_proto::peer::Warning;
 use pontoon_raft::catalog::Catalog;
-use pontoon_raft::catalog::acme::{Acme, Host};
+use pontoon_raft::catalog::acme::{Acme, Host, Issued};
 use pontoon_raft::group::Group;
 use pontoon_raft::machine::ISOLATION_FORMAT;
 use std::collections::BTreeMap;
@@ -94,7 +96,11 @@ impl Settings {
                     cure: "wait, or use a wildcard certificate in tls.client_cert_file".to_owned(),
                 });
             }
-            (!host.error.is_empty()).then(|| Warning {
+            // The order was for another CA, which is no longer configured.
+            let is_current = |issued: &Issued| {
+                issued.directory == self.directory && now < schedule::last_third(issued)
+            };
+            (!host.error.is_empty() && !host.issued.as_ref().is_some_and(is_current)).then(|| Warning {
                 what: format!("the order for {name} has failed, and {state}: {}", host.error),
                 cure: format!(
                     "check that {name} resolves to the nodes, that their port 443 is open, and that they can reach {}; the next order \

@@ -18,7 +18,7 @@ use pontoon_raft::catalog::acme::{Issued, Private, Step};
 use pontoon_raft::catalog::command::{Command, Reply};
 use pontoon_raft::group::Group;
 use std::time::Duration;
-use tokio::time::{sleep, timeout};
+use tokio::time::{sleep, timeout_at};
 
 /// The timeout of a whole order. It is below the first backoff.
 const ORDER_TIMEOUT: Duration = Duration::from_secs(100);
@@ -51,11 +51,11 @@ pub(super) async fn run(
         settings,
         host,
     };
-    let unix = clock::unix_seconds();
+    let (unix, deadline) = (clock::unix_seconds(), clock::now() + ORDER_TIMEOUT);
     if !catalog.connected() || ordering.record(Step::Order { after, unix }).await.is_err() {
         return false;
     }
-    let result = timeout(ORDER_TIMEOUT, ordering.certificate()).await;
+    let result = timeout_at(deadline, ordering.certificate()).await;
     let step = match result.unwrap_or(Err(Error::Timeout(None))) {
         Ok(issued) => {
             let expires = clock::utc(issued.not_after);

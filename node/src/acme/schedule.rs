@@ -3,7 +3,7 @@
 //! Its limits are 5 failed validations per host and hour, 300 orders per 3 hours, 50 new certificates per registered domain and
 //! week, and 5 for one host per week. Ours are lower, because the domain may have other users.
 
-use pontoon_raft::catalog::acme::{Acme, Host};
+use pontoon_raft::catalog::acme::{Acme, Host, Issued};
 
 const MINUTE: u64 = 60;
 const HOUR: u64 = 60 * MINUTE;
@@ -50,8 +50,19 @@ impl Facts<'_> {
         } else {
             0
         };
-        is_other_ca || self.now >= issued.not_after.saturating_sub(third).max(not_before)
+        is_other_ca || self.now >= last_third(issued).max(not_before)
     }
+}
+
+/// The beginning of the last third of a certificate's validity.
+pub(super) fn last_third(issued: &Issued) -> u64 {
+    issued.not_after - issued.not_after.saturating_sub(issued.not_before) / 3
+}
+
+/// Whether a limit of the whole cluster holds back the next order for a host.
+pub fn is_limited(acme: &Acme, host: &Host, now: u64) -> bool {
+    !is_below(&acme.orders, ORDERS_MAX, now)
+        || host.issued.is_none() && !may_add_host(acme, host, now)
 }
 
 /// The end of a host's backoff.
@@ -75,7 +86,7 @@ fn is_below(times: &[u64], (max, period): (usize, u64), now: u64) -> bool {
 mod tests {
     use super::*;
     use pontoon_proto::id::FunctionId;
-    use pontoon_raft::catalog::acme::{Issued, Private};
+    use pontoon_raft::catalog::acme::Private;
 
     const DAY: u64 = 24 * HOUR;
 

@@ -12,6 +12,7 @@ use pontoon_proxy::auth::session_token::{
     LIFETIME_DEFAULT, LIFETIME_MAX, LinkBase, SUBJECT_MAX, SessionToken,
 };
 use pontoon_raft::catalog::Catalog;
+use pontoon_raft::catalog::acme::Issued;
 use pontoon_raft::catalog::command::{Command, Key, KeyKind, Role, TokenSecret};
 use tonic::{Request, Response, Status};
 
@@ -73,7 +74,7 @@ impl Context {
         };
         check_subject(&subject)?;
         let function = function(&catalog, key.map(AsRef::as_ref), &request.function)?;
-        if base.orders_certificates {
+        if base.orders_certificates && catalog.format() >= pontoon_raft::machine::ISOLATION_FORMAT {
             self.await_certificate(base, function).await?;
         }
         let token = SessionToken {
@@ -123,14 +124,23 @@ impl Context {
         let is_settled = |_: &u64| {
             let state = group.state();
             let host = state.acme().hosts.get(&name);
-            host.is_some_and(|host| host.issued.is_some() || !host.error.is_empty())
+            let is_valid = |issued: &Issued| issued.not_after > clock::unix_seconds();
+            host.is_some_and(|host| {
+                host.issued.as_ref().is_some_and(is_valid) || !host.error.is_empty()
+            })
         };
         let _or_pending = tokio::time::timeout(CERTIFICATE_WAIT, async {
             changed.wait_for(is_settled).await.is_ok()
         })
         .await;
-        match group.state().acme().hosts.get(&name) {
-            Some(host) if host.issued.is_some() => Ok(()),
+        let (state, now) = (group.state(), clock::unix_seconds());
+        match state.acme().hosts.get(&name) {
+            Some(host) if host.issued.as_ref().is_some_and(|one| one.not_after > now) => Ok(()),
+            Some(host) if crate::acme::is_limited(state.acme(), host, now) => {
+                Err(Status::failed_precondition(format!(
+                    "the order of a certificate for {name} waits for the CA's rate limits: retry later"
+                )))
+            }
             Some(host) if !host.error.is_empty() => Err(Status::failed_precondition(format!(
                 "the order of a certificate for {name} has failed: {}; check that *.{} resolves to the nodes, and see `pontoon \
                  cluster health` for the next order",

@@ -1,5 +1,5 @@
-//! Clusters of one to three nodes in one region, with plain HTTP/1.1 calls. They start faster than `pontoon dev`, and a test can
-//! change each node's configuration.
+//! Clusters of one to three nodes in one region, with admin commands, sidecars and plain HTTP/1.1 calls. They start faster than
+//! `pontoon dev`, and a test can change each node's configuration.
 
 use super::member::{ADMIN_TOKEN, Member, Settings, founders_at, free};
 use super::process::Process;

@@ -24,6 +24,9 @@ use trust_dns_resolver::system_conf;
 /// The port of DNS, which `resolv.conf` can't name.
 pub(super) const PORT: u16 = 53;
 
+/// A resolver reads this file only when it is created.
+const HOSTS: &str = "/etc/hosts";
+
 /// The timeout of one query to one server, and the number of attempts: a dial has a second or two in all.
 const SERVER_WITHIN: (Duration, usize) = (Duration::from_millis(500), 2);
 
@@ -45,9 +48,9 @@ pub(super) enum Source {
     },
 }
 
-/// The servers from the last read of the file, and its version at that time.
+/// The servers from the last read of the file, and the versions of that file and of [`HOSTS`] at that time.
 pub(super) struct Read {
-    version: Option<Fingerprint>,
+    version: [Option<Fingerprint>; 2],
     servers: Result<Servers, String>,
 }
 
@@ -72,7 +75,7 @@ impl Source {
             path: path.into(),
             port,
             read: Mutex::new(Read {
-                version: None,
+                version: [None, None],
                 servers: Err("file not found".to_owned()),
             }),
         }
@@ -85,7 +88,8 @@ impl Source {
             Self::File { path, port, read } => (path, *port, read),
         };
         let mut read = read.lock();
-        let version = std::fs::metadata(path).ok().map(Fingerprint::from);
+        let version = [path.as_path(), HOSTS.as_ref()]
+            .map(|path| std::fs::metadata(path).ok().map(Fingerprint::from));
         if version != read.version {
             read.version = version;
             let text = std::fs::read(path).map_err(|error| error.to_string());

@@ -1,4 +1,6 @@
-//! Serves stateless versions: runs each node's credit stream and lease, and dials the tunnels for its calls.
+//! Lets nodes send calls without a session to this worker, and dials the tunnels for them.
+//!
+//! A credit allows a node one call in flight. The node holds its credits under a lease, which it must renew.
 //!
 //! Each node that sends stateless calls has a credit stream, on which it learns how many it may have in flight
 //! ([`super::credits`]) and requests tunnels. A tunnel carries any number of calls, in sequence or, over HTTP/2,

@@ -23,7 +23,9 @@
     advice="put a build for $platform into the node's clients.installer_dir as pontoon-$platform, or install Pontoon here with cargo"
 
     # /tmp is often mounted noexec.
-    home=${XDG_DATA_HOME:-${HOME:-/var/tmp}/.local/share}/pontoon
+    own=${HOME:-$(getent passwd "$(id -u)" | cut -d : -f 6)}
+    [ -n "$own" ] || fail "set HOME to a directory that only you can write"
+    home=${XDG_DATA_HOME:-$own/.local/share}/pontoon
     mkdir -p "$home"
     work=$(mktemp -d "$home/install.XXXXXX")
     trap 'rm -rf "$work"' EXIT
@@ -54,7 +56,11 @@
     else
         command -v sudo >/dev/null || fail "installing a service needs root: run this as root"
         # sudo drops the environment, and logs its arguments. Only this user and root can enter the directory.
-        printf %s "$token" >"$work/token"
-        sudo "$work/pontoon" sidecar --install --worker-token-file "$work/token" "$@" </dev/null
+        for name in PONTOON_WORKER_TOKEN PONTOON_CA_FILE PONTOON_DNS SSL_CERT_FILE HTTPS_PROXY https_proxy NO_PROXY no_proxy PATH; do
+            value=$(printenv "$name" | sed "s/'/'\\\\''/g")
+            [ -z "$value" ] || printf "export %s='%s'\n" "$name" "$value"
+        done >"$work/environment"
+        # shellcheck disable=SC2016 # Root's shell expands them.
+        sudo sh -c '. "$0/environment"; PATH=$PATH:/usr/sbin:/sbin exec "$0/pontoon" sidecar --install "$@"' "$work" "$@" </dev/null
     fi
 }
