@@ -1,4 +1,5 @@
-//! The input mutator of the fuzz driver that has no coverage feedback. A seed determines all mutations.
+//! Randomly mutates fuzz inputs for `proto/tests/fuzz.rs`, the driver without coverage feedback. A seed determines all
+//! mutations.
 
 /// A small generator of random numbers (SplitMix64): good enough to choose mutations by.
 pub(crate) struct Random(pub(crate) u64);

@@ -1,5 +1,5 @@
-//! Parses HTTP/1.1 requests on the worker port, such as a sidecar's CONNECT, and defines the byte-exact rejections
-//! (contract K-CON-1, K-CON-2).
+//! Parses HTTP/1.1 requests on a node's worker port, such as a sidecar's CONNECT, and defines the byte-exact rejections
+//! (contract K-CON-1, K-CON-2). Also detects HTTP/2 by its preface, and has limits that nodes and sidecars share.
 //!
 //! Pure. The caller does the I/O, and keeps the bytes that follow the headers.
 
@@ -22,7 +22,7 @@ const PREFACE_START: &[u8] = PREFACE.split_at(4).0;
 /// found within 10 s (C-RSM-5).
 pub const GRACE_DEFAULT: Duration = Duration::from_secs(9);
 
-/// The longest round trip between a sidecar and a node that timeouts follow.
+/// Timeouts grow with the round trip between a sidecar and a node, up to this round trip.
 pub const ROUND_TRIP_MAX: Duration = Duration::from_secs(4);
 
 /// The maximum number of idle links between a sidecar and a node. Each costs about 1 KiB and a descriptor at both ends.

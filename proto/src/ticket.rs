@@ -1,4 +1,5 @@
-//! Tickets: the one-time secrets with which a sidecar opens one tunnel.
+//! Tickets, the single-use secrets that authenticate a sidecar's new link: their encoding, and the table in which a node issues
+//! and validates them.
 //!
 //! A ticket is (entry node, boot epoch, nonce). It is not signed, because only the process that issued it ever
 //! validates it. [`Table`] holds the outstanding tickets, each for one request id and one worker id, expires them by

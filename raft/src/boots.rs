@@ -1,4 +1,4 @@
-//! The current boot epoch of a running node, shared by its background tasks.
+//! Holds a running node's boot epoch for its background tasks, and increments and persists it after the node was declared lost.
 
 use crate::identity::{Identity, IdentityError};
 use pontoon_host::tasks::blocking_io;

@@ -24,7 +24,7 @@ use std::time::Duration;
 /// * 6 the slot of a session whose client has left may be reassigned, and the session lives until then; versions set how long
 ///   the slot is protected;
 /// * 7 trusts have restrictions and signing keys, sessions of private versions have owners, workers have keys, the
-///   cluster has an incarnation, versions have a grace period and an interface, a restarted sidecar takes over its worker,
+///   catalog incarnation is recorded, versions have a grace period and an interface, a restarted sidecar takes over its worker,
 ///   functions have aliases, sessions have names, and there are session tokens;
 /// * 8 an open has options instead of wrapping commands, private sessions sign their application's ids, functions have
 ///   epochs, users take turns in a directory's queues, versions have a per-user limit, retries and a switch for ejection,

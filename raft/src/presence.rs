@@ -1,5 +1,5 @@
-//! Node liveness in a directory. Each node announces its boot epoch, and starts a new one if it was declared lost. The leader
-//! declares unresponsive nodes lost.
+//! Tracks node liveness in each region's directory. Each node announces its boot epoch, and starts a new one if it was declared
+//! lost. The leader declares unresponsive nodes lost.
 
 use crate::boots::Boots;
 use crate::directory::Directory;

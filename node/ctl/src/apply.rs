@@ -1,4 +1,5 @@
-//! `pontoon apply` and `pontoon catalog show`. The node validates the file and computes the diff.
+//! `pontoon apply` and `pontoon catalog show`: uploads a declarative catalog file and prints the changes, or prints the catalog
+//! as such a file. The node validates the file and computes the diff.
 
 use super::exit::{Code, Failure};
 use super::nouns::{Apply, CatalogVerb, Output};

@@ -1,4 +1,4 @@
-//! Reads and writes the files of commands. Writes are atomic, and the path `-` means standard input or output.
+//! File input and output for CLI commands: size-limited reads, and atomic writes. The path `-` means standard input or output.
 
 use std::fs;
 use std::io::{self, Read, Write as _};

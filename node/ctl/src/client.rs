@@ -1,4 +1,5 @@
-//! Connects to the admin API, and explains errors.
+//! The CLI's connection to the admin API: reads the token, dials the first endpoint that responds, and converts connection and
+//! gRPC errors to messages with exit codes.
 
 use super::exit::{Code, Failure};
 use super::nouns::ApiArgs;

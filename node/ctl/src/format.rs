@@ -1,5 +1,5 @@
-//! Checks the cluster's stored format before a command uses a newer option. Older nodes ignore unknown fields, and would create
-//! a record without the requested access restrictions.
+//! Checks that the cluster's format (the version of its log entries) supports an option before a command uses it. Older nodes
+//! ignore unknown fields, and would create a record without the requested settings or access restrictions.
 
 use super::client::Client;
 use super::exit::{Code, Failure};

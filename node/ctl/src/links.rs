@@ -1,4 +1,4 @@
-//! Commands for session tokens: `pontoon link`, and the rotation of their secret.
+//! `pontoon link`, which creates a browser link with a session token, and the command that rotates the secret of those tokens.
 
 use super::client;
 use super::nouns::{ApiArgs, Link, Output};

@@ -1,4 +1,5 @@
-//! Commands for the cluster, its nodes and its regions, and for the audit log.
+//! `pontoon cluster`, `node`, `region` and `audit`: commands that show and change the cluster's membership, drain nodes, and
+//! list the audit log.
 
 use super::client;
 use super::exit::{Code, Failure};

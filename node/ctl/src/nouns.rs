@@ -1,4 +1,5 @@
-//! The arguments of `pontoon <noun> <verb>`.
+//! The clap definitions of `pontoon <noun> <verb>`: the list of nouns, and the verbs for the cluster, regions, nodes, groups,
+//! workers, sessions, contexts, auditing and debugging. `catalog` has the others.
 //!
 //! Every command that changes or removes something that exists has `--dry-run`. Secrets are never flag values, because
 //! other users of the machine can read those.

@@ -1,4 +1,5 @@
-//! Reads whole lists page by page. Nodes up to 0.2.0 return everything in the first response.
+//! Fetches all pages of the admin API's lists, such as tenants, keys and sessions. Nodes up to 0.2.0 return everything in the
+//! first response.
 
 use super::client::Client;
 use pontoon_proto::admin as pb;

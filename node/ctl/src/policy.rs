@@ -1,4 +1,5 @@
-//! Creates and changes versions with the settings from the command line.
+//! `pontoon version create` and `set`: sends a version's settings from the command line to the admin API, after checking that
+//! all nodes support them.
 
 use super::client::{self, Client};
 use super::exit::{Code, Failure};

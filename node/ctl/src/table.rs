@@ -1,4 +1,4 @@
-//! Formats records as aligned columns or JSON.
+//! Formats the output of CLI commands as aligned columns or JSON.
 //!
 //! A record is anything that serializes to an object. A column is a field's name or path (`policy.slots`); its heading
 //! is the last part in capitals.

@@ -1,4 +1,5 @@
-//! Selects the cluster that a command connects to, from its arguments or from a context in the user's contexts file.
+//! Selects the cluster that a command connects to, from its arguments or from a context (a saved set of endpoints and
+//! credentials). Also reads and writes the user's contexts file.
 //!
 //! The file stores the paths of tokens, never a token, so it is safe to copy and show.
 

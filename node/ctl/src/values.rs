@@ -1,4 +1,4 @@
-//! Parses the values of flags. Each error describes the expected form.
+//! Parses the values of CLI flags: weights, durations, regions, counts and rates. Each error describes the expected form.
 
 pub use pontoon_net::duration::parse as duration;
 use std::time::Duration;

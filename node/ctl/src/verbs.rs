@@ -1,4 +1,5 @@
-//! Runs the commands: sends a request to the admin API and formats the response.
+//! Dispatches each `pontoon <noun> <verb>` command, and implements those for groups, tenants, keys, functions and versions.
+//! Each sends requests to the admin API and formats the response.
 
 use super::client;
 use super::exit::Failure;

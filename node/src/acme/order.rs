@@ -1,4 +1,4 @@
-//! One order of a certificate (RFC 8555 7.4), with each step recorded in the catalog.
+//! Orders one TLS certificate from an ACME CA (RFC 8555 7.4), and records each step in the catalog.
 
 use super::Settings;
 use bytes::Bytes;

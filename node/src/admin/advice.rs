@@ -1,4 +1,4 @@
-//! The advice in error messages while the catalog has no leader: retry, or recover the catalog.
+//! Chooses the advice in the admin API's error messages while the catalog has no leader: retry, or recover the catalog.
 
 use super::{Context, view};
 use std::time::Duration;

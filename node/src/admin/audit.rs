@@ -1,4 +1,4 @@
-//! Lists the audit trail, filtered by time, actor and target.
+//! The admin request that lists the audit trail, filtered by time, actor and target.
 
 use super::Context;
 use pontoon_net::clock;

@@ -1,4 +1,4 @@
-//! `pontoon session end`: one session or stateless call, or all sessions and calls of a key or user (O-END-1).
+//! The admin request behind `pontoon session end`: ends one session or stateless call, or all those of a key or user (O-END-1).
 
 use super::access::Caller;
 use super::read::{parse, region_name};

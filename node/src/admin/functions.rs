@@ -1,4 +1,5 @@
-//! The status of each function in the whole cluster, for warnings, metrics and the console.
+//! Computes the cluster-wide status of each function, such as whether it is down or failing, for warnings, metrics and the
+//! console.
 //!
 //! The work grows with workers and traffic, not with the catalog.
 

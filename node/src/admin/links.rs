@@ -1,4 +1,5 @@
-//! Mints links for browsers (C-LNK-1), and rotates the secret of session tokens (C-TOK-4).
+//! Admin requests that create browser links, which are URLs with a session token (C-LNK-1), and rotate the secret of those
+//! tokens (C-TOK-4).
 
 use super::access::{Caller, bearer};
 use super::write::check_subject;

@@ -1,4 +1,5 @@
-//! The lists that can be paged, from this node's replicas.
+//! The admin API's paginated lists of tenants, keys, functions, versions, trusts, workers and sessions, read from this node's
+//! replicas.
 //!
 //! A page token names the last record of a page, so any node can continue a list, and a record that exists throughout appears
 //! exactly once.

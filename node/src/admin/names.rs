@@ -1,4 +1,5 @@
-//! Named sessions: finding one by its name, and releasing a function's names from their region.
+//! Admin API helpers for named sessions: resolves a session's name to its id, and releases the lock that ties a function's
+//! session names to one region.
 
 use super::{Context, GROUP_WAIT};
 use pontoon_proto::admin as pb;

@@ -1,4 +1,5 @@
-//! Reads the cluster, its nodes and its groups from this node's replicas, and one session from its home group.
+//! Read-only admin requests: the cluster, its nodes and its groups from this node's replicas, and one session from its home
+//! directory. Also parses the ids in requests.
 
 use super::{Context, GROUP_WAIT, drain, view};
 use pontoon_proto::admin as pb;

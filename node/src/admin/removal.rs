@@ -1,4 +1,4 @@
-//! Removes a node permanently, and reports how that changes each group's fault tolerance.
+//! The admin request that removes a node permanently, and reports how that changes each group's fault tolerance.
 
 use super::Context;
 use super::access::Caller;

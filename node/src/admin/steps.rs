@@ -12,7 +12,7 @@ use tonic::Status;
 /// The bytes of a file in one message, far below the 4 MiB that clients accept.
 pub(super) const PART: usize = 64 << 10;
 
-/// The number of commands and bytes in a step beyond which no group is added: as many commands as the log puts into one entry,
+/// The limits of a step, beyond which no group of commands is added: as many commands as the log puts into one entry,
 /// and a quarter of its bytes. The largest group, a function with 1,000 guests and 100 weighted versions, has about 200 KB.
 const STEP_COMMANDS: usize = 256;
 const STEP_BYTES: usize = 128 << 10;

@@ -1,4 +1,5 @@
-//! Creates, finds and changes versions. [`super::version_settings`] validates their settings.
+//! Admin requests that create, rename, update, activate and deactivate versions. [`super::version_settings`] validates their
+//! settings.
 
 use super::Context;
 use super::access::Caller;

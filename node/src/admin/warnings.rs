@@ -1,4 +1,5 @@
-//! The warnings of `pontoon cluster health` and the console: conditions that need attention although the nodes work.
+//! Computes the cluster-wide warnings of `pontoon cluster health` and the console, such as those about functions, workers, and
+//! settings on which nodes disagree.
 
 use super::{Context, FunctionStatus, function_statuses, trust};
 use pontoon_ctl::init::AGREED_SETTINGS;

@@ -1,4 +1,4 @@
-//! Drains and evicts workers.
+//! Admin requests that drain or evict a worker, by proposing a command to its region's directory.
 
 use super::access::Caller;
 use super::read::region_name;

@@ -1,5 +1,5 @@
-//! Writes to the catalog: proposes commands, and waits until the nodes have applied them. Also creates tenants, functions and
-//! keys, and revokes keys.
+//! The admin API's write path: proposes commands to the catalog, and waits until the nodes have applied them. Also has the
+//! requests that create tenants, functions and keys, and revoke keys.
 
 use super::access::Caller;
 

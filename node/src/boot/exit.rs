@@ -1,4 +1,5 @@
-//! The reasons for which a running node exits. Each function returns when its reason has occurred and the node may stop.
+//! Waits for the events that make a running node exit: a signal, a failed or full disk, an outdated data directory, or a second
+//! bootstrap of its cluster. Each function returns when the node may stop, after a drain if it needs one.
 
 use super::parts::Parts;
 use crate::admin;

@@ -1,4 +1,4 @@
-//! Records in the catalog when each key was last used.
+//! Periodically records in the catalog when each API key was last used.
 
 use pontoon_net::clock;
 use pontoon_proto::id::KeyId;

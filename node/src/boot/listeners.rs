@@ -1,4 +1,4 @@
-//! Binds all ports of a node.
+//! Binds the sockets of all of a node's ports at startup.
 
 use super::error::Error;
 use crate::config::Config;

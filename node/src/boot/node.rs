@@ -1,4 +1,4 @@
-//! One run of a node, from its validated configuration to its exit.
+//! The main sequence of a node: binds its ports, opens its data directory, joins the cluster, and serves until it has to exit.
 
 use super::error::Error;
 use super::listeners::Listeners;

@@ -1,4 +1,5 @@
-//! Keeps this node's record in the catalog current, and this node's table of the other nodes' addresses.
+//! A node's background task that keeps its record in the catalog current, updates its table of the other nodes' addresses, and
+//! detects that it has been removed or replaced.
 
 use super::addresses::{self, Addresses, Reachability};
 

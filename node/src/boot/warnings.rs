@@ -1,4 +1,4 @@
-//! A node's own warnings for `pontoon cluster health`: conditions that need attention although it works.
+//! Computes a node's own warnings for `pontoon cluster health`, such as an expiring certificate or a second cluster.
 
 use super::parts::Parts;
 use crate::config::Config;

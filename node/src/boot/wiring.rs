@@ -1,4 +1,4 @@
-//! Connects the parts of a node to each other, and starts serving.
+//! Builds the components of a node (`Parts`), connects them to each other, and starts their background tasks and servers.
 
 use super::drain::{self, DrainHandle, Work};
 use super::error::Error;

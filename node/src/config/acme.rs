@@ -1,4 +1,4 @@
-//! Validates `[acme]`.
+//! Validates the `[acme]` table of a node's configuration, which enables automatic TLS certificates for the client port.
 
 use super::raw::Raw;
 use super::{ConfigError, bad};

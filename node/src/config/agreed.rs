@@ -1,4 +1,4 @@
-//! Extracts the settings on which all nodes must agree, so that a call gets the same result at any node.
+//! Extracts the configuration values on which all nodes must agree, so that a call gets the same result at any node.
 
 use super::raw::Raw;
 use pontoon_ctl::init::AGREED_SETTINGS;

@@ -1,5 +1,5 @@
-//! Finds settings that are valid but probably mistakes. They are only warnings, because an error would keep a node from
-//! starting that has worked so far.
+//! Finds settings in a node's configuration that are valid but probably mistakes. They are only warnings, because an error
+//! would keep a node from starting that has worked so far.
 
 use super::Config;
 use crate::spelling;

@@ -1,4 +1,4 @@
-//! Validates `[webhook]`, which is notified when calls wait for a worker.
+//! Validates the `[webhook]` table of a node's configuration: the endpoint that is notified when calls wait for a worker.
 
 use super::raw;
 use super::{ConfigError, bad};

@@ -1,4 +1,5 @@
-//! The metrics of other nodes, functions, versions, workers and the disk, as this node sees them.
+//! Defines and renders the Prometheus metrics of nodes, functions, versions, workers, Raft latencies and the disk, as this node
+//! sees them.
 
 use crate::admin::FunctionStatus;
 use pontoon_net::metrics::{Histogram, header, sample};

@@ -1,4 +1,5 @@
-//! The webhook's messages, signed according to the Standard Webhooks specification 1.0.
+//! Builds the webhook messages that report calls waiting for a worker, and signs them according to the Standard Webhooks
+//! specification 1.0.
 
 use crate::ops::overview::VersionFacts;
 use base64::Engine as _;

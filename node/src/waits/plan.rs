@@ -1,5 +1,5 @@
-//! Schedules webhook messages: on each change of a version's queue length, periodically while it is non-empty, and
-//! after failures.
+//! Schedules the webhook messages that report calls waiting for a worker: on each change of a version's queue length,
+//! periodically while the queue is non-empty, and after failed deliveries.
 
 use crate::ops::overview::VersionFacts;
 use pontoon_proto::backoff::Backoff;

@@ -1,4 +1,4 @@
-//! Fuzz properties of keys (C-KEY-2): a text is accepted if and only if it can be minted.
+//! Fuzz properties of the API key parser (C-KEY-2): a text is accepted if and only if it could have been generated as a key.
 
 use super::decisions;
 use pontoon_proto::key::{self, Garbage, KeyClass, LEN, RANDOM_LEN};

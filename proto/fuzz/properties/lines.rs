@@ -1,4 +1,4 @@
-//! Converts fuzz inputs to headers, one per line, so that a corpus is readable and mutations stay meaningful.
+//! Converts fuzz inputs to HTTP headers, one per line, so that a corpus is readable and mutations stay meaningful.
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 

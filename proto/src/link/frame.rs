@@ -1,4 +1,5 @@
-//! The frames of a link. Each has a type byte, a 24-bit length and a payload. Numbers are big-endian, 64 bits each.
+//! Encodes and decodes the frames of a link, the connection between a sidecar and a node that carries a tunnel. Each frame has
+//! a type byte, a 24-bit length and a payload. Numbers are big-endian, 64 bits each.
 
 use super::{Violation, require};
 use bytes::{BufMut, Bytes};

@@ -1,4 +1,5 @@
-//! Detects a dead link with pings, and measures its round trip. `now` is the time since any fixed moment.
+//! Detects a dead link between a sidecar and a node with pings, and measures its round trip. Does no I/O: `now` is the time
+//! since any fixed moment.
 
 use super::frame::RoundTrip;
 use std::time::Duration;

@@ -176,7 +176,7 @@ fn see<M: Machine>(
     let founders = context.founders.iter();
     let founders = founders.map(|place| (*place, Standing::Member, 1));
     for (place, standing, life) in founders.chain(known) {
-        // What a node said a moment ago in a life that is over is no word of the one that it has now.
+        // Ignore heartbeats from an earlier life of the node, however recent: they don't describe its current replica.
         let heard = heard
             .get(&place.node)
             .filter(|heard| is_of_life(heard.member, place.node, life))

@@ -1,4 +1,4 @@
-//! Delays a group's return to `lan` timing after it had to switch to `wan`.
+//! Hysteresis for a group's Raft timeouts: delays its return to `lan` timing after it had to switch to `wan`.
 //!
 //! Each switch restarts every member of the group. On a busy machine, round trips jump above the limit and back within seconds.
 

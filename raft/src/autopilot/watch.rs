@@ -1,4 +1,5 @@
-//! Reports network observations to the catalog: dead nodes, and the distances between regions.
+//! The autopilot's periodic updates of the catalog: marks nodes as dead or alive, raises the entry format once all nodes
+//! support a newer one, and records the order of regions by round-trip time.
 
 use super::{Context, dated};
 use crate::catalog::Catalog;

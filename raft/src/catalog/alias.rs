@@ -1,4 +1,4 @@
-//! Aliases of functions, and the lookup of functions by name or alias.
+//! Stores the aliases of functions in the catalog, and looks functions up by name or alias.
 
 use super::command::{Function, Reply};
 use super::{Catalog, Indexes, Outcome, Records, valid};

@@ -1,4 +1,4 @@
-//! The methods and paths that a client key is limited to (`--allow`, C-KEY-8).
+//! Validates and stores the rules that limit a client key to certain HTTP methods and paths (`--allow`, C-KEY-8).
 
 use super::command::{KeyKind, Reply};
 use super::valid::{self, ensure};

@@ -1,4 +1,4 @@
-//! The audit trail of admin writes.
+//! The catalog's audit trail: records who made each admin write and from where, and keeps the newest 1,000 entries.
 
 use super::Catalog;
 use super::command::{Command, Effect, Origin, Reply, SETTINGS_FORMAT};

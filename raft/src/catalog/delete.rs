@@ -1,4 +1,5 @@
-//! Renames and deletes tenants, functions and versions. A record can be deleted only if nothing depends on it.
+//! The catalog commands that rename and delete tenants, functions and versions. A record can be deleted only if nothing depends
+//! on it.
 
 use super::command::{
     Entity, Function, Key, KeyKind, Limited, Reply, SETTINGS_FORMAT, Setting, Tenant,

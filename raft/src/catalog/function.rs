@@ -1,4 +1,4 @@
-//! Creates functions and versions, and activates or deactivates versions.
+//! The catalog commands that create functions and versions, and activate or deactivate versions.
 
 use super::command::{Function, Reply, Version, VersionState};
 use super::tenant::taken;

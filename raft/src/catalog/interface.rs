@@ -1,4 +1,5 @@
-//! The interface of a version: how its clients name a function and a session without Pontoon's own headers.
+//! Stores the *interface* of a version: the parts of a request, such as OpenAI's `model` field or a query parameter, that name
+//! its function and session in place of Pontoon's own headers.
 
 use super::command::Reply;
 use super::valid::{self, ensure};

@@ -1,4 +1,5 @@
-//! Creates and revokes keys, and records when they were used. Only the hash of a key's secret is stored.
+//! The catalog commands that create and revoke API keys, and record when they were used. Only the hash of a key's secret is
+//! stored.
 
 use super::command::{Effect, Key, KeyKind, KeyTimes, Reply, Role, SETTINGS_FORMAT};
 use super::tenant::taken;

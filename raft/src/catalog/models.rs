@@ -1,4 +1,5 @@
-//! The models of a version with `--models`: the operator's selection, and the list that each worker has reported (C-MOD).
+//! Stores the inference models that a version with `--models` serves: the operator's selection, and the list that each worker
+//! has reported (C-MOD).
 //!
 //! The lists are replicated so that every node routes by them, and so that a version without workers keeps its last ones.
 

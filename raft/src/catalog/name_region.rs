@@ -1,4 +1,4 @@
-//! The region in which a function's named sessions live.
+//! Locks a function's named sessions to one region, and moves or releases that lock.
 //!
 //! One directory can keep names unique; several could not without a round trip to all of them. So the first named call locks its
 //! function to a region. The lock is released only after that region's directory has confirmed that it has no names of the

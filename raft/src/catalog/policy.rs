@@ -1,4 +1,4 @@
-//! Changes to the slots and timeouts of an existing version.
+//! The catalog command that changes the slots and timeouts of an existing version.
 
 use super::command::{Reply, Version, VersionPolicy};
 use super::{Catalog, Outcome, valid};

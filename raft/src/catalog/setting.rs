@@ -1,4 +1,5 @@
-//! Numeric settings of versions, keys and tenants. They are stored beside the records, whose encoding can't change.
+//! Sets and reads the flags and numeric settings of versions, keys and tenants, such as a grace period or a suspension. The
+//! catalog stores them beside the records, whose encoding can't change.
 //!
 //! Each setting defaults to 0.
 

@@ -1,4 +1,5 @@
-//! Cluster-wide settings: the entry format, the catalog's timing and incarnation, and the autopilot switch.
+//! Reads and changes the catalog's cluster-wide settings: the entry format, the catalog's Raft timing, the catalog incarnation,
+//! and the autopilot switch.
 
 use super::audit::CLUSTER;
 use super::command::{Incarnation, RECORD_MAX, RECORDS_FORMAT, Reply};

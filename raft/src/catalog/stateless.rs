@@ -1,4 +1,5 @@
-//! Stateless versions: their workers keep no state between calls, so their calls have no sessions.
+//! Marks a version as stateless in the catalog, so that its calls have no sessions, and stores the affinity header that selects
+//! their worker.
 
 use super::command::{Reply, SETTINGS_FORMAT};
 use super::{Catalog, Outcome, valid};

@@ -1,4 +1,4 @@
-//! Creates tenants, the accounts that own functions and keys.
+//! The catalog command that creates a tenant, the account that owns functions and keys.
 
 use super::command::{Reply, Tenant};
 use super::{Catalog, Outcome, valid};

@@ -1,4 +1,4 @@
-//! The secret that signs session tokens. It is in no export.
+//! Stores and rotates the catalog's secret that signs session tokens. Exports don't contain it.
 
 use super::{Catalog, Outcome};
 use crate::machine::ACCESS_FORMAT;

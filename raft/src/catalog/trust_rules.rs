@@ -1,4 +1,5 @@
-//! The rules of a trust: the callers and functions that it is restricted to, and the source of its signing keys.
+//! The rules of a trust, which lets an external issuer authenticate a tenant's callers: the callers and functions that it is
+//! restricted to, and the source of its signing keys.
 
 use pontoon_proto::id::FunctionId;
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,4 @@
-//! The optional names of versions, which are unique within a function.
+//! Sets and looks up the optional names of versions in the catalog. They are unique within a function.
 
 use super::command::Reply;
 use super::{Catalog, Outcome, valid};

@@ -1,4 +1,5 @@
-//! Cluster bootstrap: derives the catalog's initial voters and the initial regions from the list of initial members.
+//! Cluster bootstrap: derives the catalog's initial voters and the initial regions from the list of initial members, and
+//! proposes those regions to the catalog.
 
 use super::replica::Wanted;
 use super::{Inner, Member, StartError};

@@ -1,6 +1,7 @@
-//! Access control in a directory: the owners of private sessions and the keys of workers.
+//! Access control in a directory: records the owners and credentials of sessions and the keys of workers, and admits or evicts
+//! workers.
 //!
-//! Both are kept beside the records of sessions and workers, whose stored form is fixed.
+//! These are kept beside the records of sessions and workers, whose stored form is fixed.
 
 use super::command::{
     AttachRefusal, Command, Credential, DrainReason, Effect, EnvelopeKey, Owner, Reply,

@@ -1,4 +1,5 @@
-//! The contact with a worker's sidecar: the grace period of an unreachable worker, and the takeover by a restarted sidecar.
+//! Tracks a directory's contact with each worker's sidecar: the grace period of an unreachable worker, and the takeover by a
+//! restarted sidecar.
 //!
 //! A worker is dead only if its sidecar reports that. If its last control stream ends in any other way, it is unreachable, and
 //! keeps its sessions for the grace period. That value comes with the attach, so the directory never reads the catalog.

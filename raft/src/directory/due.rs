@@ -1,4 +1,5 @@
-//! The keys of the deadline index, and the record of each node's ended boot epochs. `expiry` acts on them.
+//! Two types for a directory's timed cleanup, which `expiry` runs: `Due`, the kinds of work that have a deadline, and the
+//! record of a node's ended boot epochs.
 
 use crate::machine::Clock;
 use pontoon_proto::id::{NodeBoot, NodeId, RequestId, VersionId, WorkerId};
@@ -23,7 +24,7 @@ pub(super) enum Due {
     Leaving(WorkerId),
 }
 
-/// A node's ended boot epochs.
+/// A node's ended boot epochs. Unrelated to the *life* that counts its data directories.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Life {
     /// This boot epoch and all earlier ones have ended.

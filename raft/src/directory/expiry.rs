@@ -1,4 +1,5 @@
-//! Processes expired deadlines and cleans up after lost nodes, a limited amount per tick.
+//! A directory's timed cleanup: expires sessions and tombstones, ends the boot epochs of restarted or lost nodes, and sweeps
+//! their records, a limited amount per tick.
 //!
 //! All pending work is in one index, ordered by deadline. Work that is too large for one step (a lost node with 100,000
 //! sessions) has deadline 0, so each following tick continues it, at most [`super::TOUCHES_MAX`] sessions at a time.

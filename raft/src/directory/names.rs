@@ -1,4 +1,5 @@
-//! The names of sessions.
+//! A directory's index of named sessions: claims a name for a new session, finds a session by name, and retires a function's
+//! names when they leave this region.
 //!
 //! A name is unique within its function and tenant. That of a private session is unique within its owner too, and is found before
 //! one that is not private. The catalog says which region has a function's names ([`crate::catalog::NameRegion`]).

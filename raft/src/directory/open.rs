@@ -1,4 +1,5 @@
-//! Applies the options of an open. [`super::session`] creates the session itself.
+//! Applies the options of the command that opens a session: its name, owner and placement, and whether it may share an existing
+//! session. [`super::session`] creates the session itself.
 
 use super::Step;
 use super::command::{Open, OpenOptions, Reply, User};

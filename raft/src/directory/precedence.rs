@@ -1,4 +1,4 @@
-//! The order in which sessions without clients are preempted.
+//! The sort key that decides which session without a client is preempted first when a new session needs its slot.
 
 use crate::machine::Clock;
 use std::time::Duration;

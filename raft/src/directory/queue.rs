@@ -1,4 +1,5 @@
-//! Slot assignment: the fair queue of waiting opens, the choice of a worker, and preemption.
+//! Assigns worker slots to new sessions: the fair queue of waiting opens (requests for a session), the choice of a worker, and
+//! preemption.
 //!
 //! For each version, tenants take turns, and within a tenant its [users](super::users) do. A tenant's turn is the arrival
 //! number of its first waiting open, or the number drawn when it was last served, whichever is later. Both come from one

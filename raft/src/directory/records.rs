@@ -1,4 +1,5 @@
-//! Serializes a map as the sequence of its items, for `#[serde(with)]`. Keys must be in ascending order.
+//! Serializes the maps of a directory's snapshot as sequences of items, for `#[serde(with)]`. Deserializing rejects keys that
+//! are not in ascending order.
 
 use crate::maps::dense;
 use imbl::OrdMap;

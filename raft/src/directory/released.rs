@@ -1,6 +1,7 @@
-//! The opens of formats 6 and 7, which wrap `Open` in one command for each option.
+//! Converts the command that opens a session to and from its legacy form of entry formats 6 and 7, which wraps `Open` in one
+//! command for each option.
 //!
-//! Logs of releases contain them, and nodes write them until the cluster has format 8. They are translated when they are applied,
+//! Older logs contain that form, and nodes write it until the cluster has format 8. Commands are translated when they are applied,
 //! not when they are decoded: a leader must log a forwarded command in the form that its oldest follower reads.
 
 use super::command::{Command, Open, OpenOptions};

@@ -1,7 +1,7 @@
 //! The users within a tenant: their turns in a version's queue, and their per-user limit (C-QUE-1, C-QUE-2).
 //!
 //! A user is an [`Owner`] of one tenant on one version. Only opens from format 8 on name theirs. The records here exist while an open
-//! waits, or for the life of a session that was opened under a limit.
+//! waits, or until a session that was opened under a limit ends.
 
 use super::command::{EndReason, Owner};
 use super::queue::{QUEUE_MAX, QUEUE_TENANT_MAX};

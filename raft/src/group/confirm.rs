@@ -1,5 +1,6 @@
-//! ReadIndex (Raft dissertation, 6.4): the index that a replica must have applied to serve a read that starts now. The leader
-//! returns it once a quorum has acknowledged a heartbeat sent after the request. Leases are never used.
+//! Gets the read index for linearizable reads (Raft dissertation, 6.4): the index that a replica must have applied to serve a
+//! read that starts now. The leader returns it once a quorum has acknowledged a heartbeat sent after the request. Concurrent
+//! callers share one request. Leases are never used.
 
 use super::core::{Core, Refused};
 use super::read::Shared;
@@ -14,7 +15,7 @@ use std::sync::Weak;
 /// A request that concurrent callers share, and the task that executes it.
 type Question = (Shared<Result<u64, Refused>>, BoxFuture<'static, ()>);
 
-/// Creates `confirm` and `reads` for a core under construction.
+/// Creates a new core's two shared requests: `confirm` runs at the leader, and `reads` gets the index from the leader.
 pub(crate) fn questions(core: Weak<Core>) -> (Question, Question) {
     let leader = core.clone();
     let confirm = Shared::new(move || confirm(leader.clone()).boxed());

@@ -1,4 +1,4 @@
-//! The errors of a group.
+//! The errors of starting a Raft group, proposing to it, and reading from it.
 
 use crate::store::StoreError;
 use pontoon_proto::id::GroupId;

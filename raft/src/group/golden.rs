@@ -1,4 +1,4 @@
-//! Golden-file test of the consensus records: votes, marks, entries, batches and snapshot metadata.
+//! Golden-file test that pins the encoding of Raft's stored records: votes, log ids, entries, batches and snapshot metadata.
 
 use super::machine::Batch;
 use super::types::{self, Entry, LeaderId, Membership, Payload, Record, Vote, log_id};

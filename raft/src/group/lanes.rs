@@ -1,4 +1,5 @@
-//! The queue of commands to forward, and the limit of messages in flight to the leader. `forward` sends them.
+//! The queue of proposals that a follower forwards to its leader, and the semaphore that limits the messages in flight to that
+//! leader. `forward` sends them.
 
 use super::propose::{Proposal, QUEUE};
 use parking_lot::Mutex;

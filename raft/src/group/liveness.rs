@@ -1,4 +1,6 @@
-//! The result of a group's heartbeats: whether this node is connected, and at the leader, which nodes are alive. `beat` sends them.
+//! One node's view of a Raft group's health, derived from the heartbeats that `beat` sends: whether the node is connected to a
+//! quorum, has a vote, is lagging or is about to leave, and how many voters may fail. At the leader it also stores each node's
+//! last heartbeat, and computes that fault tolerance from them.
 
 use super::lag::Lag;
 use super::turns::Turns;
@@ -42,11 +44,11 @@ pub(super) struct State {
     pub(super) inherited: Option<(i32, Instant)>,
     /// The order in which nodes restart with another timing.
     pub(super) turns: Turns,
-    /// By the last response, this node has no vote.
+    /// According to the last response, this node has no vote.
     pub(super) no_vote: bool,
     /// Number of voters that may fail, by the last response.
     pub(super) tolerance: Option<i32>,
-    /// Another node reports that this node's number leads.
+    /// Another node reports this node's number as the leader.
     pub(super) claimed: bool,
     pub(super) lag: Lag,
     /// A leader has opened a replication stream to this process, or this process has led.

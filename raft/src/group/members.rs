@@ -1,4 +1,4 @@
-//! Reads and changes a group's membership at its leader.
+//! Operations at a Raft group's leader: reads the membership, changes its voters and learners, and transfers leadership.
 
 use super::core::Core;
 use super::types::{LeaderId, LogId, TypeConfig};

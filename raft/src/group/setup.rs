@@ -1,4 +1,4 @@
-//! The parameters with which a replica starts.
+//! The parameters with which a node starts its replica of a Raft group: identity, transport, timing, storage and initial state.
 
 use super::network::Transport;
 use super::types::Timing;

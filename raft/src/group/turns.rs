@@ -1,4 +1,4 @@
-//! The rolling restart of a group's replicas after a change of timing.
+//! The leader's record of whose turn it is in a rolling restart of a group's replicas, which follows a change of Raft timing.
 //!
 //! One node restarts at a time, so that no group loses two voters (H-28). A node that misses its turn can reach this group, but
 //! not the catalog that has the new timing. It is no longer waited for, and gets another turn when no other node needs one.

@@ -1,4 +1,5 @@
-//! The format of the file `identity`, which records the owner of a data directory.
+//! Encodes and decodes the file `identity`, which records the cluster and node that own a data directory, the boot epoch, and
+//! the replicas stored there.
 
 use crate::codec::{self, Role};
 use crate::maps::SortedMap;

@@ -1,4 +1,4 @@
-//! A persistent set of ids, grouped by owner and ordered by rank.
+//! An ordered set of ids with cheap clones, grouped by owner (such as a tenant's functions) and sorted by rank.
 
 use super::dense;
 use crate::machine::Clock;

@@ -1,4 +1,4 @@
-//! A small map: pairs in one vector, in key order.
+//! `SortedMap`: a map for few items, stored as one vector of pairs in key order.
 
 use serde::de::{Error as _, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};

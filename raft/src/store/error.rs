@@ -1,4 +1,4 @@
-//! The errors of the store, with their remedies.
+//! The errors of the Raft log store. Their messages include the remedy.
 
 use crate::codec::{Corrupt, VERSION};
 use pontoon_proto::id::GroupId;

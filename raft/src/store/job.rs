@@ -1,4 +1,4 @@
-//! The jobs of the storage thread, and their queue.
+//! The requests that Raft logs send to the storage thread (such as open, append, truncate and purge), and their queue.
 
 use super::error::StoreError;
 use bytes::Bytes;

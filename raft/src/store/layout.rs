@@ -1,7 +1,8 @@
-//! The key layout of one group's log in its tree.
+//! Maps a group's Raft log to keys and values of the storage engine. Splits entries into pieces for writing; on reading,
+//! reassembles them and detects gaps and corruption.
 //!
 //! ```text
-//! 0 name                 a mark: vote, purged, committed, tip
+//! 0 name                 a mark (a small named record): vote, purged, committed, tip
 //! 1 index(8) part(2)     a piece of the framed record of that entry, big endian
 //! ```
 //!

@@ -1,5 +1,5 @@
-//! The async handle of one group's log, which sends jobs to the storage thread. A *mark* is a small named record, such as the
-//! vote.
+//! `Log`, the async handle of one group's Raft log: sends appends, reads, truncations and purges to the storage thread. It also
+//! writes *marks*, which are small named records such as the vote.
 
 use super::job::{Done, Job, Jobs};
 use bytes::Bytes;

@@ -1,4 +1,5 @@
-//! The storage thread's state of one open log: its pending writes and its tip.
+//! The storage thread's state of one open Raft log: turns appends, truncations and purges into pending engine writes, and
+//! maintains the log's *tip*, its position and checksums.
 
 use super::durable::{Chain, Tip};
 use super::engine::{Tree, Write};

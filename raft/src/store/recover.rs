@@ -1,5 +1,5 @@
-//! Reads and verifies a group's log at startup: every record must be valid, none may be missing, and the result must match the
-//! tips.
+//! Reads and verifies a group's Raft log at startup: every record must be valid, none may be missing, and the result must match
+//! the recorded position and checksums (the *tips*).
 
 use super::durable::{Chain, Known, Tip};
 use super::engine::{Engine, Tree};

@@ -1,4 +1,5 @@
-//! The file with the two slots that record each log's durable position outside the engine.
+//! Reads and writes the slot file, whose two fixed-size records (*slots*) hold each log's durable position outside the storage
+//! engine, so that lost writes can be detected.
 //!
 //! A slot is written in place after its batch was acknowledged, and is durable before the next one is. A second `fdatasync`
 //! would cost as much as the engine's, because the device serializes flushes even across threads.

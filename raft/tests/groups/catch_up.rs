@@ -1,4 +1,4 @@
-//! Recovery of a lagging follower from faulty append streams, in simulated time.
+//! Tests that a lagging follower recovers from broken or incomplete append streams, in simulated time.
 
 use crate::world::ledger::write;
 use crate::world::{AppendFault, LONG, World, eventually, simulated};

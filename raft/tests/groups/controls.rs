@@ -1,4 +1,5 @@
-//! Tests of the checks themselves: each must pass on the real implementation, and catch a planted bug.
+//! Tests of the consistency checks themselves (lost writes, stale reads, diverging replicas): each must pass on the real
+//! implementation, and catch a planted bug.
 
 #![expect(
     clippy::unwrap_used,

@@ -1,4 +1,5 @@
-//! Tests of a group's guarantees on three nodes, with real storage or, if a test waits, in simulated time.
+//! Tests of a Raft group's guarantees on three nodes: linearizable reads, failover, batching, snapshots and quorum detection.
+//! They use real storage or, if a test waits, simulated time.
 
 use crate::world::ledger::{Command, Ledger, write};
 use crate::world::{CLUSTER, GROUP, LONG, World, eventually, simulated};

@@ -1,4 +1,5 @@
-//! Measures the cost of the slot file. A store with it and one without take turns, so that a busy machine affects both equally.
+//! Measures the latency that the slot file, which records each log's durable position, adds to appends. A store with it and one
+//! without take turns, so that a busy machine affects both equally.
 //!
 //! `cargo test --release -p pontoon-raft --test groups slots -- --ignored --nocapture`
 #![expect(

@@ -1,4 +1,4 @@
-//! `pontoon backup`, and the file that it writes (O-BAK-1).
+//! `pontoon backup`: saves a node's configuration and the catalog to one file. Also reads that file for a restore (O-BAK-1).
 //!
 //! The file is JSON: a warning, the format, one node's configuration and files, an export of the catalog, and a checksum. Admin keys
 //! are in the export, as hashes, so they work again after a restore.

@@ -1,4 +1,4 @@
-//! Renders a node's configuration file.
+//! Renders the TOML configuration file that `pontoon init` writes for a node, and derives its listen and advertised addresses.
 
 use serde::{Deserialize, Serialize};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};

@@ -1,4 +1,5 @@
-//! Creates files and directories without overwriting any, and removes them again if the set-up fails.
+//! Creates the files and filesystem directories of `pontoon init` without overwriting any, and removes them if the set-up
+//! fails.
 
 use crate::aside;
 use crate::exit::{Code, Failure};

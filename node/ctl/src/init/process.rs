@@ -1,4 +1,4 @@
-//! Starts the node on this machine, and waits until it is ready.
+//! Starts the local node for `pontoon init`, with systemd or as a child process, and waits until it is ready.
 
 use super::files::{self, Owner};
 use super::unit;

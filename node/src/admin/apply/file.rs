@@ -1,5 +1,5 @@
-//! The content of a catalog file, validated as far as that is possible without the catalog. `docs/guides/catalog-file.md`
-//! describes the format.
+//! Parses a catalog file, the TOML input of `pontoon apply`, and validates it as far as that is possible without the catalog.
+//! `docs/guides/catalog-file.md` describes the format.
 
 use super::table::{self, Error, Place, Table};
 use super::version;

@@ -1,4 +1,5 @@
-//! Writes a catalog as a catalog file. Records are sorted by name or hash, so that equal catalogs give equal files.
+//! `pontoon catalog show`: renders the catalog as a TOML file for `pontoon apply`. Records are sorted by name or hash, so that
+//! equal catalogs give equal files.
 
 use super::fields::{Record, own_functions};
 use super::table::quoted;

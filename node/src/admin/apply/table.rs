@@ -1,4 +1,5 @@
-//! Reads TOML tables key by key, and collects all errors with their positions. No error repeats a value, which may be a secret.
+//! Reads the TOML tables of a catalog file key by key, and collects all errors with their positions. No error repeats a value,
+//! which may be a secret.
 
 use super::pieces::{self, Piece};
 use pontoon_proto::admin as pb;

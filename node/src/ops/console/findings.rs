@@ -1,4 +1,4 @@
-//! Merges problems and warnings into the findings that the page lists.
+//! Groups the cluster's problems and warnings by their remedy, into the findings that the web console lists.
 
 use pontoon_ctl::findings::Problem;
 use serde::Serialize;

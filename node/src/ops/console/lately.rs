@@ -1,4 +1,4 @@
-//! Recent events for the page: the audit log, closed connections, and workers that have left.
+//! Gathers the web console's recent events: the audit log, closed connections, and workers that have left.
 
 use crate::admin;
 use pontoon_proto::admin as pb;

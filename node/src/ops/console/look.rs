@@ -1,4 +1,5 @@
-//! The console's snapshot of the cluster: totals, and size-limited lists of functions, nodes, workers and sessions.
+//! Builds the web console's snapshot of the cluster: totals, and searchable, size-limited lists of functions, nodes, workers
+//! and sessions.
 
 use super::findings::{self, Finding};
 use super::verdict::{Facts, Verdict};

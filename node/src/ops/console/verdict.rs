@@ -1,4 +1,4 @@
-//! The console's headline: whether calls are being served. Pure.
+//! Computes the web console's headline: whether calls are being served, and if not, why. Does no I/O.
 
 use serde::Serialize;
 

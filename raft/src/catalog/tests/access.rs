@@ -1,4 +1,4 @@
-//! Tests of the records of format 7: rules of trusts, private versions and the catalog incarnation.
+//! Tests of the catalog records that entry format 7 added: rules of trusts, private versions and the catalog incarnation.
 
 use super::rules::{World, key, refused};
 use super::trust::trust;

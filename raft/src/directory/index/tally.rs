@@ -1,4 +1,4 @@
-//! The number of sessions of each tenant and version, so that limits are checked without a scan.
+//! Counts a directory's sessions per tenant and per version, so that limits are checked without a scan.
 
 use imbl::OrdMap;
 use pontoon_proto::id::{TenantId, VersionId};

@@ -1,4 +1,4 @@
-//! Tests of opens that must avoid certain workers.
+//! Tests that a new session gets no slot on the workers that its `Open` command excludes.
 
 use super::script::{Ask, World, at, session, version, worker};
 use crate::directory::command::{Command, Leaving, OpenOptions, Reply};

@@ -1,4 +1,4 @@
-//! Tests that the state hash covers every bit of every record, and nothing else.
+//! Tests that a directory's state hash covers every bit of every record, and nothing else.
 
 use super::script::{Ask, World, at, session, worker};
 use crate::directory::Directory;

@@ -1,4 +1,5 @@
-//! A scripted test for each hazard that the directory guards against.
+//! A scripted test for each hazard (H-…) that the directory guards against: races, retried or reordered commands, node
+//! restarts, clock jumps and lost workers.
 
 use super::script::{Ask, REFUSED_LOST, World, at, session, version, worker};
 use crate::directory::TOUCHES_MAX;

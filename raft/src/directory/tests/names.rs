@@ -1,4 +1,4 @@
-//! Tests of named sessions.
+//! Tests of named sessions in a directory: uniqueness, private names, cancellation, and names that have left the region.
 
 use super::access::{ALICE, OLD, admit};
 use super::script::{Ask, World, session};

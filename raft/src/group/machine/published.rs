@@ -1,4 +1,4 @@
-//! Publishes a replica's state to lock-free readers, and notifies them of changes.
+//! Publishes a replica's state machine, applied index and next deadline to lock-free readers, and broadcasts its effects.
 
 use crate::machine::{Clock, Machine};
 use crate::wakes;
@@ -51,7 +51,7 @@ pub(crate) struct Published<M: Machine> {
     /// Counts state changes without effects: by a snapshot, or by the replay at startup. Subscribers to effects must reconcile
     /// when it changes.
     pub(crate) restored: watch::Sender<u64>,
-    /// Counts the group's generations in this process. Locked while publishing.
+    /// Counts the group's generations in this process; unrelated to worker and catalog incarnations. Locked while publishing.
     incarnation: Mutex<u64>,
     /// States before this index are not published.
     from: AtomicU64,

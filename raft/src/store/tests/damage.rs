@@ -1,4 +1,4 @@
-//! Tests that damage is detected when a log is opened, and that a wipe empties only that log.
+//! Tests that the store detects a damaged Raft log when it is opened, and that a wipe empties only that log.
 
 use super::*;
 use crate::store::durable::{Durable, Known, Tip};

@@ -1,4 +1,4 @@
-//! Golden-file tests of the store's records, and of the numbers of roles and marks.
+//! Golden-file tests that pin the encoding of the store's records, and the numbers that identify their types.
 
 use crate::codec::{Corrupt, Role, frame, unframe};
 use crate::golden::Golden;

@@ -1,4 +1,5 @@
-//! Plans keys and trusts.
+//! The part of the `pontoon apply` planner that compares a catalog file's keys and trusts (external token issuers and accounts)
+//! with the catalog, and emits the commands that create or update them.
 
 use super::{Outcome, Planner, free_id};
 use crate::admin::apply::fields::{Record, find_function};

@@ -1,4 +1,5 @@
-//! Plans functions and their versions.
+//! The part of the `pontoon apply` planner that compares a catalog file's functions and versions with the catalog, and emits
+//! the commands that create or update them, with their aliases, shares and weights.
 
 use super::{Outcome, Planner, free_id};
 use crate::admin::apply::fields::{self, Record};

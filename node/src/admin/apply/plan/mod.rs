@@ -1,4 +1,5 @@
-//! Turns a catalog file into commands. Each is tried on a copy of the catalog, so the catalog's own rules validate the file.
+//! The planner of `pontoon apply`: turns a catalog file into commands and a diff. Each command is tried on a copy of the
+//! catalog, so the catalog's own rules validate the file.
 //!
 //! [`functions`] plans functions and versions, [`access`] keys and trusts, and [`prune`] removals. Removals come before anything
 //! that refers to a function by name, so that nothing is left referring to a removed one.

@@ -1,5 +1,5 @@
-//! Plans the removal of records that belong to the file's tenants and are not in the file. Tenants and operators' keys are never
-//! removed.
+//! `pontoon apply --prune`: plans the removal of records that belong to the file's tenants and are not in the file. Tenants and
+//! operators' keys are never removed.
 
 use super::{Outcome, Planner};
 use crate::admin::apply::fields::Record;
