@@ -1,4 +1,5 @@
-//! The history of a run: the operations of clients with their outcomes, the faults with their evidence, and elections.
+//! The history of a `pontoon-chaos run`: the operations of clients with their outcomes, the faults with their evidence, and
+//! elections. Clients record it, the checks and the report query it, and it can be written to a file.
 
 use crate::error::Error;
 use parking_lot::{Mutex, MutexGuard};

@@ -1,4 +1,5 @@
-//! The format of scenario files (`chaos/scenarios/*.toml`): the cluster, the workload, the faults and the expected results.
+//! Parses and validates scenario files (`chaos/scenarios/*.toml`), which describe the cluster, the workload, the faults and the
+//! expected results of a run.
 //!
 //! Unknown keys, node names and region names are errors.
 

@@ -1,4 +1,4 @@
-//! `bench distance`: call latency and stream throughput between distant regions.
+//! `bench distance`: call latency, stream throughput and memory per open stream between distant regions.
 //!
 //! The worker is in the first of three regions, which are connected by emulated links. A caller in the second region is
 //! compared with one that reaches the worker over the same link without Pontoon.

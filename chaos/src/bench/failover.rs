@@ -1,4 +1,4 @@
-//! `bench failover`: the time without successful writes after the leader is killed.
+//! `bench failover`: the time without successful writes after a Raft leader is killed, in Pontoon and in etcd.
 //!
 //! A write starts every 5 ms, through the two remaining nodes in turn. The result is the time from the kill to the first
 //! acknowledgement of a write that started after it.

@@ -1,4 +1,5 @@
-//! Clients for durable writes, in a closed loop: each writes, waits for the acknowledgement, and writes again.
+//! The load generator of the write benchmarks: clients that open sessions in Pontoon, or put keys into etcd or NATS. Each
+//! writes, waits for the acknowledgement, records the latency, and writes again.
 
 use crate::cluster::directory::{Directory, Version};
 use crate::cluster::{etcd, nats};

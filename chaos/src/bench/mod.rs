@@ -1,4 +1,4 @@
-//! `pontoon-chaos bench`: one module per benchmark.
+//! `pontoon-chaos bench`: the options and output formats that all benchmarks share, and one module per benchmark.
 //!
 //! * [`cost`]: CPU and memory goals, compared with nginx, rathole and HAProxy.
 //! * [`calls`]: the cost of a proxied call.

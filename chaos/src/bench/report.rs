@@ -8,7 +8,7 @@ use std::fmt::Write as _;
 pub struct Goal {
     /// Its id, which stays the same between runs.
     pub id: &'static str,
-    /// What is measured.
+    /// The name of the measured quantity.
     pub what: String,
     /// The measured value.
     pub value: f64,

@@ -1,4 +1,4 @@
-//! Counts leader changes while no fault is injected. There should be none, idle or under load.
+//! Counts the Raft leader changes of a benchmark cluster while no fault is injected. There should be none, idle or under load.
 
 use super::load::{self, Client, Writer};
 use crate::cluster::NODES;

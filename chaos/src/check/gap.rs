@@ -1,4 +1,4 @@
-//! Checks that faults interrupt clients only for a limited time.
+//! Measures how long each fault interrupts the sessions of clients (a *gap*), and checks that against the scenario's limit.
 
 use super::Verdict;
 use crate::history::{History, Kind};

@@ -1,5 +1,5 @@
-//! Checks that a session without a client ends after its reconnect window: when a call needs its slot, or 10 minutes later
-//! (C-RSM-6).
+//! Checks that a session without a client is not kept too long. After its reconnect window it must end as soon as a call needs
+//! its slot, and otherwise 10 minutes later (C-RSM-6).
 
 use super::{Verdict, reject};
 use crate::history::{History, Kind, Op};

@@ -1,4 +1,4 @@
-//! Checks that the nodes' logs explain the fault to an operator.
+//! Checks that the nodes' logs contain the texts that a scenario expects, so that an operator could diagnose its fault.
 
 use super::{Verdict, reject};
 

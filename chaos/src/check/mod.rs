@@ -1,4 +1,5 @@
-//! The checks of `pontoon-chaos run`, one per file.
+//! The checks that `pontoon-chaos run` applies to the recorded history of a run, one per file. This file has their result type,
+//! and builders of example histories for their tests.
 //!
 //! Each check is a pure function. Its tests include a history that it must reject, because a check that has never failed
 //! proves nothing.

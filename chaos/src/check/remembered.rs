@@ -1,5 +1,5 @@
-//! Checks that workers keep session state: a session's sum includes every acknowledged operation, and otherwise only
-//! operations with an unknown outcome.
+//! Checks that workers keep session state. The demo worker sums the numbers that a session sends: each sum must include every
+//! acknowledged operation, and otherwise only operations with an unknown outcome.
 
 use super::{Verdict, reject};
 use crate::history::{History, Kind, Outcome};

@@ -1,4 +1,5 @@
-//! Checks for leaks: memory, file descriptors, tasks and connections must return to their levels before the run.
+//! Checks the resource usage of nodes and sidecars. Memory, file descriptors, tasks and connections must return to their levels
+//! before the run, and no node's peak memory may exceed the scenario's limit.
 
 use super::Verdict;
 

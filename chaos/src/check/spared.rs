@@ -1,4 +1,4 @@
-//! Checks the number of failed operations, for faults that should only delay responses.
+//! Checks that no more client operations failed than the scenario allows. It is for faults that should only delay responses.
 
 use super::Verdict;
 use crate::history::History;

@@ -1,4 +1,4 @@
-//! Checks that opens succeed again soon after a fault.
+//! Checks that clients can open new sessions again soon after each fault.
 
 use super::Verdict;
 use crate::history::{History, Kind};

@@ -1,4 +1,4 @@
-//! The admin API of a node: its client, and the calls that set up a function.
+//! A client for a node's admin API, and helpers that create tenants, functions, versions and keys with it.
 
 use crate::error::Error;
 use pontoon_proto::admin as pb;

@@ -1,4 +1,4 @@
-//! Counts the slots and sessions that are left after a run.
+//! Counts the workers, used slots and sessions that are left after a run, and lists and ends sessions through the admin API.
 
 use super::admin::timed;
 use super::world::World;

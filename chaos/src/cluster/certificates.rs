@@ -1,4 +1,4 @@
-//! Issues TLS certificates for nodes, which can be made to expire within seconds.
+//! Issues TLS certificates for nodes, which can be made to expire within seconds, and connects to nodes with TLS.
 //!
 //! `pontoon cert` counts in days and generates a new key each time. Here a node keeps its key, and its certificate is
 //! replaced by a rename. The node reloads it within 4 s.

@@ -1,4 +1,4 @@
-//! The configuration files of a cluster's nodes, and the secrets that they share.
+//! Generates the configuration files of a test cluster's nodes, and the join and admin tokens that they share.
 
 use super::admin::Token;
 use super::folder::write;

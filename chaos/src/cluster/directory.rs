@@ -1,4 +1,5 @@
-//! A client that proposes commands to a region's directory from outside the cluster, through any node, one command per message.
+//! A benchmark client that attaches fake workers, and opens and ends sessions. It proposes these commands straight to a
+//! region's directory (its Raft group) through any node, one command per message.
 //!
 //! Its workers have no process, and are attached at a node that isn't in the cluster. So no node declares them lost or
 //! requests tunnels from them, and only the directory is measured.

@@ -1,4 +1,5 @@
-//! A cluster of three etcd members, and a small client for it.
+//! The etcd cluster that benchmarks compare Pontoon with: starts, kills and restarts three members, and has a small gRPC
+//! client.
 //!
 //! The messages are those of etcd's `api/etcdserverpb/rpc.proto`, with the fields that are used here.
 

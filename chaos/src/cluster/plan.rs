@@ -30,7 +30,7 @@ pub struct Plan {
     pub names: bool,
     /// Gives nodes certificates.
     pub tls: bool,
-    /// Gives nodes disks that can lose their power.
+    /// Gives nodes disks that can simulate a power loss.
     pub power: bool,
     /// Turns the syncs of nodes into no-ops: a planted bug.
     pub skip_fsync: bool,

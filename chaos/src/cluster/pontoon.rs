@@ -1,4 +1,5 @@
-//! The Pontoon cluster for benchmarks: a [`World`] with three directly connected nodes in one region, all of them voters.
+//! The Pontoon cluster for benchmarks: a [`World`] with three directly connected nodes in one region, all of them voters. It
+//! can attach workers, kill and restart nodes, and wait for leaders and for equal replicas.
 
 use super::admin::timed;
 use super::directory::{Directory, GroupAddress};

@@ -1,4 +1,5 @@
-//! Child processes that log to a file and are killed when dropped.
+//! Child processes that log to a file and are killed when dropped. Also sends them signals, and reads their CPU time, memory,
+//! threads and open files.
 
 use crate::error::Error;
 use nix::time::clock_getcpuclockid;

@@ -1,4 +1,5 @@
-//! A running multi-region Pontoon cluster with workers and sidecars: real processes, connected by emulated links.
+//! [`World`]: a running multi-region Pontoon cluster of real processes, connected by emulated links. It starts and restarts
+//! nodes, workers and sidecars, creates their functions, waits until they are healthy, and reads their logs and metrics.
 //!
 //! A node advertises addresses of the [`Emulator`] instead of its own, and has a separate client port for each region. Admin
 //! and ops ports are reached directly, so that faults don't interfere with the checks. [`nodes`] starts the nodes.

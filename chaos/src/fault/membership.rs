@@ -1,4 +1,4 @@
-//! Faults of discovery and membership: wrong DNS records, expired certificates, node removal and voter moves.
+//! Injects the faults of discovery and membership: wrong DNS records, expired certificates, node removal and voter moves.
 
 use crate::cluster::admin::timed;
 use crate::cluster::certificates::VALID_FOR;

@@ -1,4 +1,4 @@
-//! The minimal sidecar: it copies bytes between two sockets, in both directions.
+//! A benchmark baseline in place of a sidecar: a TCP proxy that only copies bytes between two sockets, in both directions.
 
 use crate::net::{self, TcpStream};
 use std::net::SocketAddr;

@@ -1,5 +1,5 @@
-//! The echo worker. It responds with the request's body, frame by frame, and the trailer `grpc-status: 0`. If the request
-//! asks for [`tokens`], it streams those instead.
+//! The echo worker of the benchmarks, for HTTP/2 and HTTP/1.1. It responds with the request's body, frame by frame, and over
+//! HTTP/2 with the trailer `grpc-status: 0`. If the request asks for [`tokens`], it streams those instead.
 
 use super::LocalExecutor;
 use super::tokens::{self, TOKENS};

@@ -1,4 +1,4 @@
-//! The minimal node: it forwards HTTP/2 requests, with one worker connection per client connection.
+//! A benchmark baseline in place of a node: a minimal HTTP/2 proxy, with one worker connection per client connection.
 
 use super::LocalExecutor;
 use crate::net::{self, TcpStream};

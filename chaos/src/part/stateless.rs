@@ -1,4 +1,5 @@
-//! A stateless worker. It delays each call as requested, and reports how many calls it had concurrently.
+//! The worker of scenarios with stateless calls. It delays each call as requested, and reports how many calls it had
+//! concurrently.
 //!
 //! It logs the id of each call that it starts. On request it lies about its health: it alternates between `SERVING` and
 //! `NOT_SERVING`, and keeps serving.

@@ -1,4 +1,4 @@
-//! Imitates an LLM response: an endless stream of one token per second.
+//! The response with which the echo worker imitates an LLM: an endless stream of one token per second.
 
 use bytes::Bytes;
 use futures::stream;

@@ -1,4 +1,5 @@
-//! An echo worker with a few slots. Each call holds a slot for a fixed time, and further calls queue in the worker.
+//! The worker of `bench balance`: it echoes, and has a few slots. Each call holds a slot for a fixed time, and further calls
+//! queue in the worker.
 
 use super::{LocalExecutor, answer};
 use crate::net::TcpStream;

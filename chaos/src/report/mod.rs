@@ -1,4 +1,5 @@
-//! Writes the report of a run as a self-contained HTML file.
+//! Writes the report of a `pontoon-chaos run` as a self-contained HTML file: the results of the checks, charts, and tables of
+//! the faults, operations and failures.
 
 mod chart;
 mod elections;

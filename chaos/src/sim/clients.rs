@@ -1,5 +1,6 @@
-//! The clients of a simulation. They open, resume and delete sessions and make stateless calls, each over a new connection to
-//! a random node. They record what they see in the [`History`].
+//! The clients of a simulation. They open, resume and delete sessions and make stateless calls, each over a new connection to a
+//! random node, and record what they see in the [`History`]. They also check that reads of a directory are linearizable, and
+//! that no node accepts a link's ticket twice.
 
 use super::cuts::has_used_ticket;
 use super::deployment::{DEFAULT_WINDOW, Deployment, node_id};
@@ -32,7 +33,7 @@ const ABSORB_TIMEOUT: Duration = secs(5);
 /// The limits on the size of a message, in bytes, with their weights.
 const SIZES_BELOW: [(usize, usize); 3] = [(12, 100), (6, 20_000), (2, 3 * WINDOW_INITIAL)];
 
-/// The text from which messages are taken. No part of it repeats, so a misplaced byte shows.
+/// The text from which messages are taken. No part of it repeats, so a misplaced byte is detected.
 static TEXT: LazyLock<String> = LazyLock::new(|| {
     (1 << 60..)
         .take(WINDOW_INITIAL / 4)

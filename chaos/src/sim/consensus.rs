@@ -17,7 +17,7 @@ use std::time::Duration;
 /// The number and the generation of a group.
 pub(super) type GroupKey = (u32, u64);
 
-/// A node, and the number of its process.
+/// One process of a node: the node's id, and the number of the process.
 pub(super) type Incarnation = (NodeId, u64);
 
 /// An isolated node may still enter a new term for this time, because a received message may wait for the disk.

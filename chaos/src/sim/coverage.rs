@@ -1,4 +1,5 @@
-//! The counters of many runs, and the limits that keep a simulation from passing because nothing has happened.
+//! Sums up the event counters of many simulation runs, and checks them against limits, so that the simulation can't pass
+//! because too few faults, calls or hazards have occurred.
 
 use super::hazards::HAZARDS;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,4 +1,5 @@
-//! Cuts the links of sidecars at random bytes, by reset or silently: open ones, and new ones during their CONNECT or resume.
+//! A simulated fault: breaks the connections between sidecars and nodes (links) after a random number of bytes, by reset or by
+//! dropping packets. It affects open links, and new ones during their CONNECT or resume.
 
 use super::random::Random;
 use super::world::World;

@@ -1,4 +1,5 @@
-//! The system under test: nodes, workers with their sidecars, and sometimes a load balancer. The seed chooses its shape.
+//! Configures and starts the system that a simulation tests: nodes, workers with their sidecars, and sometimes a load balancer.
+//! The seed chooses its shape.
 
 use super::history::{CALL_HEADER, Deliveries, Delivery};
 use super::random::Random;

@@ -30,7 +30,7 @@ const OUTAGE_INTERVAL: Duration = secs(12);
 /// PING, and a TCP user timeout of 120 s. The PING's own timeout is longer after a large response.
 const VANISHED_CLIENT_KEPT: Duration = secs(135);
 
-/// A fault that lasts. Numbers are indexes of nodes or of instances.
+/// A fault with a duration. Numbers are indexes of nodes, or of workers with their sidecars.
 pub(super) enum Fault {
     NodeDown(usize),
     SidecarDown(usize),

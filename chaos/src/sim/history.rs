@@ -1,4 +1,5 @@
-//! Black-box checks at the end of a run: they compare what clients have seen with what workers have received.
+//! The record of a simulation's calls and sessions, and the black-box checks at the end of the run, which compare what clients
+//! have seen with what workers have received.
 
 use super::world::World;
 use pontoon_proto::head::REQUEST_ID;

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// The time limit of each check. The slowest recoveries take 30 s: a node drains, or probes a worker that it has set aside.
+/// The time limit of each check. The slowest recoveries take 30 s: a node drains, or probes a worker that it has been avoiding.
 pub(super) const LIMIT: Duration = secs(60);
 
 /// How long a node keeps a relay that its entry node has closed, if the sidecar is unresponsive: `LEFT_MAX` of the proxy's relays.

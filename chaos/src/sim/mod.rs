@@ -2,7 +2,7 @@
 //!
 //! A seed chooses the `deployment`, the load of the `clients`, the `faults`, the `cuts` of links and the actions of the
 //! `operator`. `consensus` and `replicas` check the nodes from inside during the run, `liveness` checks the recovery, and
-//! `history` checks what clients and workers have seen. Some runs end with a troubled `pool`.
+//! `history` checks what clients and workers have seen. Some runs end with an overloaded or faulty worker `pool`.
 //! `command` runs many seeds, and `coverage` checks that they did enough.
 //! `docs/internals/simulation.md` lists the checks.
 

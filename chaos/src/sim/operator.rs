@@ -1,4 +1,5 @@
-//! The operator's actions during faults, through the admin commands.
+//! A simulated operator who acts during faults: damages a disk, removes and re-adds a node, changes a region's fault tolerance,
+//! or recovers a region. It also checks that new keys work immediately at other nodes.
 //!
 //! A run has at most one [`Operation`], because placement tolerates only one lost disk, and a small or recovered group
 //! tolerates less.

@@ -1,4 +1,4 @@
-//! The random choices of a run.
+//! The seeded random number generator of a simulation run, with helpers for probabilities, durations and weighted choices.
 
 use pontoon_host::Host;
 use std::ops::Range;

@@ -1,4 +1,5 @@
-//! The checks of replicated state. A task in each node checks every state that its replicas publish.
+//! The simulation's checks of replicated state: replicas are equal at the same log index, applied entries are on enough disks,
+//! and a session keeps its binding and ends once. A task in each node checks every state that its replicas publish.
 
 use super::consensus::GroupKey;
 use super::deployment::node_id;

@@ -1,4 +1,5 @@
-//! The checks that a client makes of a single response.
+//! The checks that a simulated client makes of a single response: echoes are intact and complete, a linearizable read is not
+//! stale, and a used ticket is rejected.
 
 use super::consensus::GroupKey;
 use super::world::World;

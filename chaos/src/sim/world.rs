@@ -1,4 +1,4 @@
-//! The state that all parts of a run share: the simulation, the trace, the counters and the first failure.
+//! The state that all parts of a simulation run share: the simulator, the trace, the event counters and the first failed check.
 
 use super::random::Random;
 use super::{Bug, Verdict};

@@ -1,4 +1,5 @@
-//! Hostile clients, which send frames that no library does. They only attack the nodes and processes of a run.
+//! Hostile HTTP/2 clients that flood a port with bursts of raw frames, idle connections and headers that never finish. They
+//! only attack the nodes and processes of a run.
 
 use crate::error::Error;
 use crate::net;

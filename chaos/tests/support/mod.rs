@@ -1,4 +1,4 @@
-//! Helpers for this crate's integration tests.
+//! The helper with which this crate's integration tests report a check that the machine can't run.
 
 #![allow(dead_code, reason = "each test binary uses its own part of this")]
 #![allow(unreachable_pub, reason = "a module tree inside a test binary")]

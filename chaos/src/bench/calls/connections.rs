@@ -1,4 +1,5 @@
-//! Measures the rate and cost of short connections: each client connects, makes one call and closes, in a loop.
+//! Part of `bench calls`: measures the rate and cost of short connections, and evaluates their goals. Each client connects,
+//! makes one call and closes, in a loop.
 
 use super::load::{self, Caller, Endpoint, WARM};
 use super::systems::{BASELINE, Route, System};

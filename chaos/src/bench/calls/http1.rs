@@ -1,4 +1,5 @@
-//! Measures CPU time per call when both the client and the worker use HTTP/1.1, as OpenAI clients and most web servers do.
+//! Part of `bench calls`: measures the CPU time per call of Pontoon and nginx when both the client and the worker use HTTP/1.1,
+//! as OpenAI clients and most web servers do.
 
 use super::http1_client::Caller;
 use super::load;

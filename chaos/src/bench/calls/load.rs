@@ -1,4 +1,5 @@
-//! Clients that make gRPC calls over HTTP/2, in a closed loop or at a fixed rate.
+//! The load generator of the call benchmarks: a gRPC client over HTTP/2 for unary calls and streams, and the loops that drive
+//! clients and time their calls, either back to back (closed loop) or at a fixed rate (open loop).
 
 use crate::error::Error;
 use crate::net::{self, local};

@@ -1,4 +1,5 @@
-//! Measures memory per client connection, before and after its first call.
+//! Part of `bench calls`: measures a server's memory per client connection, before and after its first call, and evaluates the
+//! goals for it.
 
 use super::Options;
 use super::load;

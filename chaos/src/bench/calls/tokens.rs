@@ -1,5 +1,5 @@
-//! Measures the cost of many concurrent slow streams, like LLM responses: a prompt goes to the worker, which returns one
-//! token per second.
+//! Part of `bench calls`: measures a node's cost for many concurrent slow streams, like LLM responses. A prompt goes to the
+//! worker, which returns one token per second.
 
 use super::load::{self, Caller, failed};
 use super::systems::{Launcher, Route, System};
