@@ -1,4 +1,5 @@
-//! A function with a version and keys, created with the admin commands.
+//! A test fixture: creates a tenant, a function, a version and its keys with the admin commands, and builds the headers to call
+//! it.
 
 use crate::cluster::Cluster;
 use serde_json::Value;

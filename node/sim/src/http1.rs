@@ -1,4 +1,5 @@
-//! Single HTTP/1.1 requests of a simulated process, each over a new connection.
+//! A minimal HTTP/1.1 client for simulated processes, with a new connection for each request. Also reads values from metrics
+//! pages.
 
 use crate::machine::Process;
 use crate::secs;

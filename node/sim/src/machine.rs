@@ -1,4 +1,5 @@
-//! Simulated machines and their processes.
+//! Simulated machines, each with an IP address, and their processes, which a test can start, pause, terminate, kill or power
+//! off.
 
 use crate::log::Log;
 use crate::network::Network;

@@ -1,4 +1,5 @@
-//! A simulated node: its configuration, its disk, and the successive processes that run the real node code on them.
+//! A simulated node: its configuration, its disk, and the successive processes that run the real node code on them. Tests
+//! start, stop and kill it, run admin commands against it, and read its ops port.
 
 use crate::http1;
 use crate::machine::{Exit, Machine, Process};

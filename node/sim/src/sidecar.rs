@@ -1,4 +1,5 @@
-//! The real sidecar as a simulated process.
+//! Runs the real sidecar as a simulated process: builds its command line, starts it, waits until it is attached, and reads its
+//! ops port.
 
 use crate::cluster::Cluster;
 use crate::function::Function;

@@ -1,4 +1,4 @@
-//! Decides whether a packet gets from one machine to another, and how long it takes.
+//! Decides whether a simulated packet gets from one machine to another (partitions, firewalls), and how long it takes.
 
 use super::TcpConnection;
 use crate::millis;

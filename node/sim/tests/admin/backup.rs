@@ -1,4 +1,4 @@
-//! `pontoon cluster export` and `pontoon cluster import`.
+//! Tests of catalog backups: `pontoon cluster export`, periodic exports, and `pontoon cluster import` into a new cluster.
 
 use crate::admin::support::{assert_contains, create_key, error_text, fails, single_node, text};
 use pontoon_ctl::exit::Code;

@@ -1,4 +1,4 @@
-//! `pontoon cluster health` and the probes of the ops port.
+//! Tests of the problems that `pontoon cluster health` reports, and of the liveness and readiness probes of a node's ops port.
 
 use crate::admin::support::{assert_contains, await_log, deploy, fails};
 use pontoon_ctl::exit::Code;

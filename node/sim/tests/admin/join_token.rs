@@ -1,4 +1,4 @@
-//! Rotation of the join token in a running cluster.
+//! Tests that the join token, with which nodes authenticate each other, can be rotated by restarting one node at a time.
 
 use crate::admin::support::{assert_contains, await_log, deploy, start_rejected};
 use pontoon_sim::{Client, Cluster, Node, Sim, run};

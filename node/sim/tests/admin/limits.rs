@@ -1,4 +1,5 @@
-//! Rate limits and quotas for new sessions (C-ERR-8).
+//! Tests of the rate limits and quotas for new sessions (C-ERR-8): they apply across regions, and admin commands set and show
+//! them.
 
 use crate::admin::support::{
     HttpResponse, assert_contains, body, create_key, deploy, error_text, fails, header,

@@ -1,4 +1,5 @@
-//! Limits, timeouts and the PROXY protocol of the client listener.
+//! Tests of a node's client listener, with raw HTTP/2 frames: flood limits, timeouts, the PROXY protocol, and accepting clients
+//! while the node announces its shutdown.
 
 use crate::admin::support::{ONE_NODE, deploy, single_node};
 use pontoon_net::socket::TcpStream;

@@ -1,4 +1,4 @@
-//! Tests of the `list` and `show` commands for nodes, groups, sessions and catalog records.
+//! Tests of the `list` and `show` commands for nodes, groups, sessions and catalog records, and of `session end`.
 
 use crate::admin::support::{
     assert_contains, await_equal_replicas, await_groups, deploy, fails, rows, single_node, text,

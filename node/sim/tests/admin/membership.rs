@@ -1,4 +1,5 @@
-//! Commands that change nodes, regions, leaders and the autopilot.
+//! Tests of the admin commands that remove nodes and regions, transfer leadership and pause the autopilot, including their dry
+//! runs and rejections.
 
 use crate::admin::support::{
     assert_contains, await_exit, await_groups, await_log, fails, has_member, rows, single_node,

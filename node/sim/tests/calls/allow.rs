@@ -1,4 +1,5 @@
-//! Keys that are limited to methods and paths, and the requests of pages that have a session token.
+//! Tests of keys that `--allow` limits to certain methods and paths (C-KEY-8). Also tests browser requests with a session
+//! token: CORS allows their origin, and a token in a WebSocket subprotocol is hidden from the worker.
 
 use crate::calls::support::{App, Fixture, ONE_NODE, bearer_only, text, with_credential};
 use pontoon_sim::{Function, run};
@@ -76,7 +77,7 @@ fn c_cor_4_c_wsp_3_page_with_a_token_reads_the_response_and_hides_the_token() {
             reply.json()["headers"]["sec-websocket-protocol"],
             "realtime"
         );
-        // The worker's own key is not Pontoon's business.
+        // A key that is meant for the worker is forwarded unchanged.
         let foreign = ("sec-websocket-protocol", "openai-insecure-api-key.sk-1");
         let reply = fixture.get(0, "/", &app.headers(&[foreign])).await;
         assert_eq!(reply.json()["headers"][foreign.0], foreign.1);

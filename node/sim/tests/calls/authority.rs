@@ -1,4 +1,5 @@
-//! Tests of credentials that nodes validate with an external authorization service, the *authority*.
+//! Tests of credentials that nodes validate with an external authorization service, the *authority*: trusted accounts and their
+//! restrictions, outages of the service, and expiry of the nodes' own token.
 
 use crate::calls::support::{
     Authority, Fixture, INVALID_CREDENTIAL, NOT_AUTHORIZED, ONE_NODE, assert_took, with_credential,

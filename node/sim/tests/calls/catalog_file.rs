@@ -1,4 +1,5 @@
-//! `pontoon apply` and `pontoon catalog show` against a cluster. `node/src/admin/apply/tests.rs` tests the format.
+//! Tests of declarative configuration: `pontoon apply` loads a file of tenants, functions and keys into a cluster, and
+//! `pontoon catalog show` lists them. `node/src/admin/apply/tests.rs` tests the file format.
 
 use crate::calls::support::{Fixture, ONE_NODE, text};
 use pontoon_ctl::exit::{Code, Failure};

@@ -1,4 +1,5 @@
-//! Notes, warnings and audit entries of the commands that grant and withdraw access.
+//! Tests of the admin commands that grant and revoke access: their notes, warnings and audit entries, and that ids and names
+//! select the same records.
 
 use crate::calls::support::{Fixture, ONE_NODE, Provider, trust};
 use pontoon_sim::{Cluster, run, secs};

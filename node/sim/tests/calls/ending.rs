@@ -1,4 +1,5 @@
-//! `pontoon session end` for keys, subjects and stateless calls.
+//! Tests that `pontoon session end` ends the sessions and calls of a key or a subject at all nodes, or one stateless call by
+//! its id.
 
 use crate::calls::support::{
     Fixture, HOLD, NO_SESSION, NO_WORKER, bearer_only, text, with_credential,

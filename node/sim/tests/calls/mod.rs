@@ -1,4 +1,5 @@
-//! Calls as clients see them: sessions, placement, stateless functions, errors and access control.
+//! Simulated tests of calls as clients see them: sessions, placement, queueing, stateless functions, the OpenAI API, errors and
+//! access control. Each module is a topic, and `support` has their fixture and mocks.
 
 mod support;
 

@@ -1,4 +1,4 @@
-//! Versions with `--models`: calls go to the workers that list their model.
+//! Tests of routing by LLM model for versions with `--models`: calls go to the workers that list the requested model (C-MOD).
 
 use crate::calls::support::{Fixture, HOLD, Llm, ONE_NODE, Reply, bearer_only, text};
 use pontoon_sim::{Function, millis, run, secs};

@@ -1,4 +1,5 @@
-//! Requests that continue a stored object reach the worker that has it.
+//! Tests that an OpenAI API request that names an object stored on one worker, such as `previous_response_id`, is routed to
+//! that worker (C-OBJ).
 
 use crate::calls::support::{App, Fixture, HOLD, Llm, ONE_NODE, bearer_only, text};
 use bytes::Bytes;

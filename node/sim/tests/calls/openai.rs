@@ -1,4 +1,5 @@
-//! Versions with `--api openai`: routing by model, the model list, and errors as JSON.
+//! Tests of versions with `--api openai` (C-API): routing by the `model` in the body, the limits on buffering that body, the
+//! model list, errors as JSON, and restoring these settings from an export.
 
 use crate::calls::support::{
     App, Fixture, HOLD, NO_FUNCTION, NO_WORKER, ONE_NODE, Reply, assert_took, bearer_only, text,

@@ -1,4 +1,4 @@
-//! The number of round trips between regions that a call takes, as in `docs/guides/regions.md`.
+//! Tests how many round trips between regions it takes to open or resume a session, as `docs/guides/regions.md` states.
 
 use crate::calls::support::Fixture;
 use pontoon_sim::{Cluster, Function, Sim, millis, run, secs};

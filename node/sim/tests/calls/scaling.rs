@@ -1,4 +1,5 @@
-//! Changing a version's slots, packing sessions onto few workers, and draining a worker.
+//! Tests of the settings for scaling workers: changing a running version's slots and `--wait`, packing sessions onto few
+//! workers, and draining a worker.
 
 use crate::calls::support::{Fixture, HOLD, ONE_NODE, serve, text};
 use bytes::Bytes;

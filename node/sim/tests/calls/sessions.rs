@@ -1,4 +1,5 @@
-//! Opening, pinning, resuming and ending sessions.
+//! Tests of a session as its client sees it: opening it, resuming it at any node by header or cookie, pinning it to a
+//! connection, and its end (C-RID, C-PIN, C-RSM).
 
 use crate::calls::support::{
     Fixture, NO_SESSION, ONE_NODE, UNKNOWN_ID, any_version, cookie, set_cookies,

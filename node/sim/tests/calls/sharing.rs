@@ -1,4 +1,5 @@
-//! Functions that their owner shares with another tenant.
+//! Tests of `pontoon function share`, which lets another tenant (a guest) call a function: separate sessions, the guest's
+//! limits, and unsharing.
 
 use crate::calls::support::{
     ABSORB, Fixture, Headers, NO_FUNCTION, NO_SESSION, ONE_NODE, any_version, text, with_credential,

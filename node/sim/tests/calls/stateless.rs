@@ -1,4 +1,5 @@
-//! Tests of stateless versions: each call takes a free slot of any worker, or waits for one (C-ANY).
+//! Tests of stateless versions (C-ANY): each call takes a free slot of any worker, or waits for one. Also covers affinity
+//! headers, aborted calls, and workers that are killed or stopped.
 
 use crate::calls::support::{ABSORB, Fixture, HOLD, ONE_NODE, Reply, any_version, text};
 use bytes::Bytes;

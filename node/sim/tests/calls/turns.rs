@@ -1,4 +1,5 @@
 //! Tests of fair queueing: users take turns, `--per-user` limits their slots, and a queue timeout reports its reason (C-QUE).
+//! Also tests affinity and worker utilization when stateless calls arrive at several nodes (C-ANY).
 
 use crate::calls::support::{BOTH_KINDS, Fixture, NO_WORKER, ONE_NODE, Reply};
 use futures::future::join_all;

@@ -1,4 +1,4 @@
-//! The log fields and metrics from which usage is billed and functions are monitored.
+//! Tests the log fields and metrics from which usage is billed and functions are monitored.
 
 use crate::calls::support::{Fixture, NO_SESSION, ONE_NODE, UNKNOWN_ID};
 use pontoon_sim::{run, secs};

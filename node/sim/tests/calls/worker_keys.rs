@@ -1,4 +1,5 @@
-//! Workers whose key is revoked, expires or is rotated, and their eviction.
+//! Tests what happens to a worker and its sessions if its key is revoked, expires or is rotated, or an operator evicts it
+//! (K-ATT-4).
 
 use crate::calls::support::{Fixture, Key, NO_SESSION, NO_WORKER, ONE_NODE, Reply, text};
 use futures::future::{BoxFuture, join_all};
@@ -8,7 +9,7 @@ use std::time::Duration;
 
 const DRAINING: &str = "draining (key)";
 
-/// The limit of K-ATT-4.
+/// The time limit of K-ATT-4.
 const DRAINS_WITHIN: Duration = secs(10);
 
 /// A function with one HTTP/1.1 worker.

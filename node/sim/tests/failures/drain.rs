@@ -1,4 +1,5 @@
-//! Nodes that are drained by `pontoon node drain` or by SIGTERM (O-DRN-1).
+//! Tests of draining a node with `pontoon node drain` or SIGTERM (O-DRN-1): it hands over its Raft groups and sidecars, lets
+//! calls finish, and aborts the remaining streams at its deadline.
 
 use crate::failures::groups;
 use crate::failures::setup::{

@@ -1,4 +1,5 @@
-//! Nodes that fail, join, leave and lose their disks while clients call.
+//! Tests that sessions survive, and Raft groups get the right voters, while nodes fail, join, leave and lose their disks under
+//! load.
 
 use crate::failures::groups::{self, Group, Groups, number};
 use crate::failures::load::Load;

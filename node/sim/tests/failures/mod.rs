@@ -1,4 +1,4 @@
-//! Nodes and regions that fail, and clusters that change under load.
+//! Simulated tests of nodes and regions that fail, and of clusters that change under load.
 //!
 //! [`setup`], [`groups`] and [`load`] are helpers; each other module is a topic. Failures that need a real process or a real
 //! disk are in `node/tests/failures`.

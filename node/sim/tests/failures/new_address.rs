@@ -1,4 +1,5 @@
-//! A node restarts at another address under the same name, as a pod does in a rolling update (O-LIV-2).
+//! Tests that a node that restarts at another address under the same name, as a pod does in a rolling update, is not ready
+//! until its leaders reach it (O-LIV-2).
 //!
 //! The simulation has no DNS cache; `node/tests/failures/new_address.rs` tests that.
 

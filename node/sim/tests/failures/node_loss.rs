@@ -1,4 +1,5 @@
-//! Nodes that are killed: a directory's leader, an entry node, or all of them.
+//! Tests that acknowledged sessions survive, and stale state is cleared, when nodes are killed: a directory's leader, an entry
+//! node, or all of them.
 
 use crate::failures::groups;
 use crate::failures::setup::{

@@ -1,4 +1,5 @@
-//! Tests of a paused node that receives calls before its replicas have caught up.
+//! Tests that a node that was paused, and whose replicas lag, gives no stale responses: it serves no deleted session, and
+//! rejects no live session or new key.
 
 use crate::failures::setup::{
     NODE_LOST_AFTER, NOT_FOUND, Session, Setup, assert_between, assert_echoes, is_retryable,

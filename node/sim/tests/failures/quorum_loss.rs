@@ -1,4 +1,5 @@
-//! A directory without a quorum: open calls continue, sidecars confirm resumes, and opens are rejected.
+//! Tests of a region whose directory (its Raft group) has no quorum: calls in flight continue, sidecars confirm resumes, and
+//! new sessions are rejected.
 
 use crate::failures::groups;
 use crate::failures::setup::{

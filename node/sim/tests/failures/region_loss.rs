@@ -1,4 +1,5 @@
-//! The loss of a whole region whose group has all its voters there (`survive = "zone"`).
+//! Tests the loss of a whole region whose Raft group has all its voters there (`survive = "zone"`): its sessions are
+//! unavailable until it returns, or until an operator recovers the group elsewhere.
 
 use crate::failures::groups::{self, Groups, number};
 use crate::failures::setup::{

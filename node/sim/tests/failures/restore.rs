@@ -1,4 +1,5 @@
-//! A backup is restored into a new cluster with the same configuration, while the sidecars keep running (H-42).
+//! Tests that running sidecars serve calls again after a backup is restored into a new cluster with the same configuration
+//! (H-42).
 
 use crate::failures::setup::{NOT_FOUND, Setup, await_readiness};
 use pontoon_sim::{Cluster, Function, Node, Sidecar, Sim, run};

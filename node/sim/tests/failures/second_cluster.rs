@@ -1,4 +1,6 @@
 //! Tests that no second cluster survives if the only initial member (the founder) of a grown cluster loses its disk (H-41).
+//! Also tests joining through seed addresses without the founder (O-JOI-1), and health warnings about the nodes' settings
+//! (O-WRN-1).
 
 use crate::failures::groups;
 use crate::failures::setup::{await_readiness, block_peer_port, sorted_column, text};

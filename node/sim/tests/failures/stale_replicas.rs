@@ -1,4 +1,5 @@
-//! Nodes that may have missed a revocation: behind a leader that can't dial them, or without a quorum (C-KEY-5).
+//! Tests that a node stops accepting keys while its catalog replica may have missed a revocation, because its leader can't dial
+//! it or there is no quorum (C-KEY-5).
 
 use crate::failures::groups;
 use crate::failures::setup::{

@@ -1,4 +1,5 @@
-//! Tests of workers that lose their attachment to the nodes (K-ATT-5), or whose key is revoked (K-ATT-4).
+//! Tests of a worker that the nodes have declared lost and that attaches again under a new id (K-ATT-5), and of one whose key
+//! is revoked while its directory has no quorum (K-ATT-4).
 
 use crate::workers::fixture::{Fixture, ONE_NODE, PROMPTLY, worker_ports};
 use crate::workers::load_balancer::LoadBalancer;

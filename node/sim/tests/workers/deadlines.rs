@@ -1,4 +1,5 @@
-//! First calls to a remote worker whose deadlines pass while their sessions are being committed.
+//! Tests first calls to a worker in another region whose deadlines pass while their sessions are being committed: a call that
+//! is rejected as retryable has never run, and no call runs twice.
 
 use crate::workers::fixture::Fixture;
 use crate::workers::server::GatedServer;

@@ -1,4 +1,5 @@
-//! A test stream of numbered messages that a worker echoes, in each protocol that Pontoon forwards. It measures pauses.
+//! A test helper: echo workers for each protocol that Pontoon forwards, and a client stream that sends them numbered messages,
+//! checks the echoes, and measures pauses.
 
 use crate::workers::fixture::Fixture;
 use pontoon_net::clock;

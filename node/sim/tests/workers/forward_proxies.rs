@@ -1,4 +1,5 @@
-//! A sidecar never sends the password of `--proxy` to a proxy that it can't use, and never prints it (K-CON-1).
+//! Tests that a sidecar never sends the password of `--proxy` to a forward proxy that it can't use, and never prints it
+//! (K-CON-1).
 
 use crate::workers::fixture::offline_sidecar;
 use crate::workers::server::{RequestHeaders, listen, respond};

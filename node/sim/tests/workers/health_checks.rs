@@ -1,4 +1,5 @@
-//! A worker gets work only while it passes its health check, which may be on another port (K-HLT-1).
+//! Tests of the sidecar's health checks (K-HLT-1): a worker gets work only while it passes its check, which may be on another
+//! port, and an unresponsive worker is declared dead.
 
 use crate::workers::fixture::{Fixture, ONE_NODE, PROMPTLY, offline_sidecar};
 use crate::workers::http_client::session_of;

@@ -1,4 +1,4 @@
-//! A plain HTTP client that keeps its connection, and whose request bodies are streams.
+//! A plain (non-gRPC) HTTP client for the worker tests. It keeps its connection, and can stream request bodies.
 
 use crate::workers::fixture::Headers;
 use bytes::Bytes;

@@ -1,5 +1,5 @@
-//! A round-robin HTTP proxy in front of worker ports. Like nginx, it forwards gRPC but not CONNECT, and closes both directions of a
-//! connection when either ends.
+//! A mock ingress: a round-robin HTTP proxy in front of the nodes' worker ports. Like nginx, it forwards gRPC but not CONNECT,
+//! and closes both directions of a connection when either ends.
 
 use pontoon_net::socket::{TcpListener, TcpStream};
 use pontoon_net::tasks::{self, Kind};

@@ -1,4 +1,5 @@
-//! Sidecars behind an HTTP proxy (K-CON-5, K-CON-6).
+//! Tests of sidecars that reach the nodes through an HTTP reverse proxy (K-CON-5, K-CON-6): they fall back to WebSockets if it
+//! doesn't forward CONNECT, and aren't ready without working tunnels.
 
 use crate::workers::fixture::{
     Fixture, ONE_NODE, assert_echoes, close_stream, open_stream, worker_ports,

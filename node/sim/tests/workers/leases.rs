@@ -1,5 +1,6 @@
-//! Tests of the credit leases of stateless workers: if a node or relay hangs, a credit stream breaks, or its relay drains
-//! (K-CRD-1), and after a client error (C-ANY-6).
+//! Tests of the leases on credits, a sidecar's permissions for a node to send it stateless calls. No slot is lost or used twice
+//! if a node or relay hangs, the stream that grants credits breaks, or its relay drains (K-CRD-1), or after a client error
+//! (C-ANY-6).
 
 use crate::workers::fixture::{Fixture, ONE_NODE, PROMPTLY, Request, worker_ports};
 use crate::workers::server::GatedServer;
@@ -9,7 +10,7 @@ use pontoon_sim::{
 use std::time::Duration;
 use tonic::Code;
 
-/// The limit of K-CRD-1.
+/// The time limit of K-CRD-1.
 const RETURNED_WITHIN: Duration = secs(10);
 
 const CANCELLED: [&str; 2] = ["/held/cancelled-1", "/held/cancelled-2"];

@@ -9,7 +9,7 @@ use pontoon_sim::{Client, Cluster, Function, SUM, Sidecar, Sim, Worker, millis, 
 use serde_json::{Value, json};
 use std::time::Duration;
 
-/// The limit of C-RSM-5.
+/// The time limit of C-RSM-5.
 const NOT_FOUND_WITHIN: Duration = secs(10);
 
 /// The time for a few messages and commits within a region.

@@ -1,4 +1,5 @@
-//! Tests that reusing links saves dials, and that their buffers stay within the memory budget (K-CON-8).
+//! Tests that reusing links (the connections that sidecars dial to nodes) saves dials, and that their buffers stay within the
+//! memory budget (K-CON-8).
 
 use crate::workers::fixture::{Fixture, ONE_NODE, PROMPTLY, SIDECAR_TUNNELS, worker_ports};
 use crate::workers::server::{RequestHeaders, listen, respond};

@@ -1,4 +1,4 @@
-//! Workers, their sidecars, and the routes between them and the nodes.
+//! Simulated tests of workers, their sidecars, and the routes between them and the nodes.
 //!
 //! [`fixture`] starts the cluster of a test, and [`sessions`] has its common checks. [`server`] has scripted workers,
 //! [`http_client`] a client without gRPC, [`load_balancer`] a TCP proxy, and [`http_proxy`] an ingress. [`echo`] has

@@ -1,4 +1,5 @@
-//! The ops port of a sidecar, the reasons of closed tunnels, and traces in the log.
+//! Tests of a sidecar's probes and metrics, of the reasons that nodes report for closed tunnels and control streams, and of
+//! trace ids in the log.
 
 use crate::workers::fixture::{Fixture, ONE_NODE, PROMPTLY, text};
 use futures::future::join_all;

@@ -1,4 +1,5 @@
-//! Unreachable workers (K-ATT-6), and control streams on failing and slow paths (K-ATT-7).
+//! Tests of network outages between a sidecar and the nodes: an unreachable worker keeps its sessions for the grace period
+//! (K-ATT-6), and control streams are replaced on failed paths but kept on slow ones (K-ATT-7).
 
 use crate::workers::fixture::{Fixture, ONE_NODE, PROMPTLY, worker_ports};
 use crate::workers::load_balancer::LoadBalancer;

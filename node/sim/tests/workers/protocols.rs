@@ -1,4 +1,5 @@
-//! gRPC beside HTTP/1.1: on two ports of one worker (K-CON-9), and on different workers of one version (C-ANY-7).
+//! Tests that calls reach a server of the right protocol if gRPC and HTTP/1.1 are mixed: on two ports of one worker (K-CON-9),
+//! or on different workers of one version (C-ANY-7).
 
 use crate::workers::fixture::{Fixture, ONE_NODE, PROMPTLY, close_stream, open_stream};
 use crate::workers::http_client::session_of;
@@ -24,7 +25,7 @@ fn k_con_9_each_call_reaches_the_port_of_its_protocol() {
                 .attached(1)
                 .await;
 
-            // The second round finds parked tunnels, and sends remote calls speculatively.
+            // The second round finds idle tunnels, and sends remote calls speculatively.
             for node in fixture.nodes.iter().cycle().take(4) {
                 let id = fixture.client.sum(node, &function, &[]).await.session();
                 let session = [("nvcf-reqid", id.as_str())];

@@ -1,4 +1,5 @@
-//! Tests of relays: tunnels whose CONNECT arrives at a node other than the entry node.
+//! Tests of relays: if a sidecar dials a tunnel (CONNECT) at another node than the client's, that node forwards it. Covers
+//! large messages, invalid tickets, and nodes that stop or are killed.
 //!
 //! All nodes advertise an unreachable worker port, so a sidecar can dial only the addresses through which it is attached.
 

@@ -1,4 +1,5 @@
-//! A worker on another machine than its sidecar, which can't see its process (C-RSM-7, K-HLT-1).
+//! Tests how a sidecar detects the restart or death of a worker on another machine, whose process it can't see (C-RSM-7,
+//! K-HLT-1).
 
 use crate::workers::fixture::{Fixture, ONE_NODE};
 use crate::workers::http_client::session_of;

@@ -1,4 +1,5 @@
-//! Tests of a sidecar that stops or restarts while its worker's process keeps running (K-ATT-3, K-ATT-8).
+//! Tests of a sidecar that stops, restarts or runs twice while its worker's process keeps running: draining on SIGTERM, and
+//! handing sessions over to a successor or a standby (K-ATT-3, K-ATT-8).
 
 use crate::workers::fixture::{
     Fixture, ONE_NODE, PROMPTLY, UNREACHABLE, assert_echoes, close_stream, open_stream,

@@ -1,4 +1,5 @@
-//! Streams continue, byte for byte, when the network between a sidecar and the nodes fails (K-CON-8).
+//! Tests that streams continue, byte for byte, when the network or a relay between a sidecar and the nodes fails, and that they
+//! are reset if the outage exceeds the grace period (K-CON-8).
 
 use crate::workers::echo::{Echo, Protocol};
 use crate::workers::fixture::{Fixture, ONE_NODE, PROMPTLY, RELAYS_ACTIVE, worker_ports};

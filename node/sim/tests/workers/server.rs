@@ -1,4 +1,5 @@
-//! HTTP/1.1 servers that a test scripts: [`listen`] serves raw connections, and [`GatedServer`] holds requests.
+//! Mock HTTP/1.1 workers: [`listen`] serves raw connections with a test's own code, and [`GatedServer`] holds requests until
+//! the test releases them.
 
 use parking_lot::Mutex;
 use pontoon_net::socket::{TcpListener, TcpStream};

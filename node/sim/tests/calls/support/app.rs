@@ -1,4 +1,4 @@
-//! A web application as a worker. It responds with a description of the request.
+//! A mock web application that serves as a worker. It responds with a description of the request.
 //!
 //! Request headers control it: `x-respond: NAME=VALUE` adds a response header, `x-status` sets the status, and `x-hold` waits for
 //! [`App::release`].

@@ -1,4 +1,5 @@
-//! The fixture of the call tests: a settled cluster with a client, and helpers for common admin commands.
+//! The fixture of the call tests: a running cluster with a client, and helpers that create functions and keys, attach workers,
+//! make calls and inspect sessions.
 
 use super::{ABSORB, HOLD, Headers, Http, Reply, text, with_credential};
 use futures::future::BoxFuture;

@@ -1,4 +1,5 @@
-//! An LLM server as a worker: it lists its models, rejects others, and stores the responses that it creates.
+//! A mock OpenAI-compatible LLM server that serves as a worker: it lists its models, rejects others, and stores the responses
+//! that it creates.
 //!
 //! It holds a request with `x-hold` until [`Llm::release`].
 

@@ -1,4 +1,4 @@
-//! An HTTP server as a simulated process.
+//! Runs a request handler as an HTTP/1.1 and HTTP/2 server in a simulated process, for the mocks of the call tests.
 
 use http::{Request, Response};
 use hyper::body::{Body, Incoming};
