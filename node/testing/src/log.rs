@@ -1,4 +1,4 @@
-//! Captures what a thread logs.
+//! Captures a thread's log output, so that a test can assert on it.
 
 use parking_lot::Mutex;
 use std::io::Write;

@@ -1,4 +1,4 @@
-//! Certificates for tests: a CA in a temporary filesystem directory, and node certificates.
+//! Certificates for tests: a temporary CA, and the valid or expired node certificates that it issues.
 
 use pontoon_net::clock;
 use pontoon_net::tls::make::{self, Authority, Pair, Validity};

@@ -1,4 +1,4 @@
-//! Conformance checks for C-ERR: the exact status and text of each error, in the plain HTTP and gRPC formats.
+//! Conformance checks for error responses (C-ERR): the exact status and text of each error, in the plain HTTP and gRPC formats.
 
 use super::caller::{Ask, ask, h2, percent_decoded};
 use super::ids::STRANGER;

@@ -1,4 +1,4 @@
-//! The conformance suite: checks the client rows of the contract against real processes.
+//! The conformance suite: checks real processes against the client requirements ("rows") of `docs/reference/contract.md`.
 //!
 //! [`table`] lists the rows, and each section's module has their checks. [`worker`] is the echo worker behind the target.
 //! [`mutant`] violates rows on purpose, and [`mutants`] verifies that the checks detect that. `docs/internals/conformance.md`

@@ -1,5 +1,5 @@
-//! Mutation tests of the conformance table. Every check must pass through a transparent proxy and fail through its mutant, and
-//! a mutant must break only its own row.
+//! Tests that the conformance checks can fail. Every check must pass through a transparent proxy, and fail through its mutant:
+//! a proxy that violates the check's row of the contract, and no other row.
 
 use super::mutant::{Mutant, in_front};
 use super::table::{Row, Wires, can_be_judged, rows, sections};

@@ -1,4 +1,4 @@
-//! Runs the real client programs of `node/tests/clients` against the target, which is passed in `CASE_*` variables.
+//! Runs the real client programs of `node/tests/clients` against the deployment under test, which `CASE_*` variables describe.
 //!
 //! A program prints `ok NAME` or `not ok NAME` for each case, and exits with 0 if all passed.
 

@@ -1,4 +1,5 @@
-//! Conformance checks for C-PIN, C-ABS and C-RSM: opening, sharing, resuming and ending sessions.
+//! Conformance checks for sessions: pinning them to connections (C-PIN), opening and ending them with `x-nvcf-absorb`, which
+//! doesn't call the worker (C-ABS), and resuming them at any node (C-RSM).
 
 use super::caller::{Conn, ask};
 use super::ids::{STRANGER, open};

@@ -1,4 +1,5 @@
-//! The conformance table: maps each row of the contract to its check, and to a mutant that violates it.
+//! The conformance table: maps each requirement ("row") of the contract to its check and to a mutant that violates it, and runs
+//! the check of a row.
 //!
 //! A check is a function of a target, so it can run against the suite's cluster, another deployment, or a *mutant*: a proxy
 //! that violates exactly this row. A check that passes through its mutant proves nothing, and [`super::mutants`] detects those.

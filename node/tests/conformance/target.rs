@@ -1,4 +1,4 @@
-//! The system under test: its address, credentials and function, and the workers behind it.
+//! The deployment that the conformance suite tests: its address, credentials and function, and the workers behind it.
 //!
 //! By default the suite starts a development cluster, with the echo worker behind a sidecar. `PONTOON_TARGET` selects another
 //! deployment; see `docs/internals/conformance.md`.

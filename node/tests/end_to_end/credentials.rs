@@ -7,7 +7,7 @@ use pontoon_testing::{Algorithm, Ca, Issuer, Mood, SigningKey};
 use serde_json::Value;
 use std::fs;
 
-/// Opens a session of the demo function with an absorbed call, and ends it. Returns the response to the open.
+/// Opens a session of the demo function with `x-nvcf-absorb`, and ends it. Returns the response to the open.
 fn visit(cluster: &Cluster, region: &str, credential: &str) -> Answer {
     let address = cluster.client_address(region);
     let bearer = format!("Bearer {credential}");

@@ -1,4 +1,5 @@
-//! End-to-end tests of stateless versions that need several cores or a child process.
+//! End-to-end tests of stateless versions: each busy CPU core of a node gets its own tunnel to the worker, and options that
+//! only apply to sessions are rejected.
 
 use crate::support::client::Client;
 use crate::support::cluster::{Cluster, PONTOON};

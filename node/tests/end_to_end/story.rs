@@ -1,4 +1,6 @@
-//! Runs the walkthrough of `docs/get-started/first-steps.md` and the commands that `pontoon dev` prints, exactly as written.
+//! Tests a new user's first steps: runs the walkthrough of `docs/get-started/first-steps.md`, client snippets and the commands
+//! that `pontoon dev` prints, exactly as written. Also tests the built-in client, and the link faults and delays of
+//! `pontoon dev`.
 
 use crate::support::client::{Client, keys};
 use crate::support::cluster::{Cluster, PONTOON, RECOVERED_WITHIN, folder};

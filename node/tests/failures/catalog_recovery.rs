@@ -1,4 +1,5 @@
-//! `pontoon node recover-catalog`: a catalog that has permanently lost most of its voters continues from one node.
+//! Tests of `pontoon node recover-catalog`: a catalog that has permanently lost most of its voters continues from one node, and
+//! unsafe or interrupted recoveries are rejected.
 //!
 //! The command waits 5 s for each unreachable node, so independent invocations run concurrently.
 

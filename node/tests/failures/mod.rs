@@ -1,4 +1,4 @@
-//! Failures that need real processes, disks or DNS. All others are tested on simulated time, in `node/sim/tests`.
+//! Tests of failures that need real processes, disks or DNS. All others are tested on simulated time, in `node/sim/tests`.
 //!
 //! [`signals`] kills, pauses and terminates nodes, [`catalog_recovery`] runs `node recover-catalog` on their data,
 //! [`restore`] has a sidecar with a child process, [`new_address`] resolves the names of nodes that move, and [`dns`] queries the

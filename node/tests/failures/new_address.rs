@@ -1,4 +1,5 @@
-//! A node restarts at another address under the same DNS name, as a pod does in a rolling update (O-LIV-2).
+//! Tests that peers and sidecars find a node before its cached DNS record expires, if it restarts at another address under the
+//! same name, as a pod does in a rolling update (O-LIV-2).
 
 use crate::support::cluster::folder;
 use crate::support::gated_worker::GatedWorker;

@@ -1,4 +1,5 @@
-//! Nodes that receive SIGKILL, SIGSTOP and SIGTERM, with their logs on a real disk.
+//! Tests real node processes under signals: sessions survive SIGKILL, a leader is replaced during SIGSTOP, and SIGTERM lets
+//! calls finish.
 
 use crate::support::cluster::folder;
 use crate::support::gated_worker::GatedWorker;

@@ -1,4 +1,4 @@
-//! Operator tasks that need real processes, TLS or third-party programs. `node/sim/tests/admin` has the others.
+//! Tests of operator tasks that need real processes, TLS or third-party programs. `node/sim/tests/admin` has the others.
 //!
 //! * Starting clusters: [`starts`], [`getting_started`], [`guides`], and [`released`] with the data of older builds.
 //! * The command line: [`cli`], [`publish`], [`reports`], [`bad_input`], [`parser_memory`].

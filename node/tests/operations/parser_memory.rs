@@ -1,4 +1,5 @@
-//! A node rejects large input of the wrong kind within a memory cap.
+//! Tests that a node rejects large malformed input without using much memory: JSON request bodies, catalog files for
+//! `pontoon apply`, and exports for `pontoon cluster import`.
 
 use crate::support::cluster::{Cluster, folder};
 use crate::support::{cli, turn};

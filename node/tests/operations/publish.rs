@@ -1,4 +1,4 @@
-//! Set-up commands that are repeated or race: `publish`, and `create --if-not-exists`.
+//! Tests that `pontoon publish` and `create --if-not-exists` create no duplicates if they are repeated or run concurrently.
 
 use super::shared_tls_cluster;
 use crate::support::cli;

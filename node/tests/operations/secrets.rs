@@ -1,4 +1,4 @@
-//! Secrets stay out of the logs and the command lines of `pontoon dev` and its children.
+//! Tests that no secret appears in the logs or the command lines of `pontoon dev` and its child processes.
 
 use crate::support::client::{Client, keys};
 use crate::support::cluster::Cluster;

@@ -1,4 +1,5 @@
-//! A real Python gRPC client (`python/client.py`), driven from a test.
+//! Drives a real Python gRPC client (`python/client.py`) from a test: sends it commands to connect and call, and parses the
+//! results.
 
 use super::cluster::Cluster;
 use super::python;

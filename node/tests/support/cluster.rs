@@ -1,4 +1,5 @@
-//! A test cluster: runs `pontoon dev` as a child process, and reads its addresses and keys from the ready file.
+//! A test cluster: runs `pontoon dev` as a child process, and reads its addresses and keys from the JSON file that it writes
+//! when it is ready. Tests can run admin commands, kill and restart nodes, and print the logs after a failure.
 
 use super::process::{self, Process, is_alive, send};
 use super::{cli, wait};

@@ -1,4 +1,4 @@
-//! HAProxy as a plain TCP load balancer.
+//! Starts a real HAProxy as a plain TCP load balancer for a test.
 
 use super::process::Process;
 use super::{skipped, wait};

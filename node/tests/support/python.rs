@@ -31,7 +31,7 @@ fn prepare() -> Result<PathBuf, String> {
     let home = folder.join("python");
     let python = home.join("bin/python");
     let done = home.join("installed.txt");
-    // Test binaries may run at the same time: the first one makes it, the others wait.
+    // Test binaries may run at the same time: the first one creates the environment, and the others wait.
     let lock = File::create(folder.join("python.lock")).map_err(|error| error.to_string())?;
     lock.lock().map_err(|error| error.to_string())?;
     if fs::read_to_string(&done).is_ok_and(|installed| installed == wanted) {

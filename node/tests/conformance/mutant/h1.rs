@@ -1,4 +1,5 @@
-//! The HTTP/1.1 mutant proxy. It copies bytes, and may rewrite the first header block in each direction.
+//! The HTTP/1.1 side of a mutant: a proxy with a deliberate bug, which a conformance check must detect. It copies bytes, and
+//! may rewrite the first header block in each direction.
 
 use super::Mutant;
 use crate::conformance::caller::WITHIN;

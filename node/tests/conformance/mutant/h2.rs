@@ -1,4 +1,5 @@
-//! The HTTP/2 mutant proxy. It forwards each stream, and applies the mutant's bug to headers, bodies or trailers.
+//! The HTTP/2 side of a mutant: a proxy with a deliberate bug, which a conformance check must detect. It forwards each stream,
+//! and applies the bug to headers, bodies or trailers.
 
 use super::{Flaw, Mutant};
 use crate::conformance::caller::{WITHIN, h2 as wire};

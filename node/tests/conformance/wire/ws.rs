@@ -1,4 +1,4 @@
-//! WebSocket frames (RFC 6455, section 5), unfragmented: enough for both ends of an echo.
+//! Reads and writes unfragmented WebSocket frames (RFC 6455, section 5), for the conformance suite's client and echo worker.
 
 use std::io;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};

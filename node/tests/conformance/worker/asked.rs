@@ -1,4 +1,5 @@
-//! The echo worker's view of a request: parses its `x-echo-` instructions, and builds the response and the report.
+//! Request handling that the echo worker's HTTP/1.1 and HTTP/2 servers share: parses the `x-echo-` instruction headers, and
+//! builds the response with its report of what the worker received.
 
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, request};
 use serde_json::{Value, json};

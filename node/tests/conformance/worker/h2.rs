@@ -1,4 +1,5 @@
-//! The echo worker's HTTP/2 server.
+//! The HTTP/2 server of the conformance suite's echo worker. It echoes, streams, stalls or resets as the request's headers
+//! instruct.
 
 use super::Notes;
 use super::asked::{Asked, Body, message};

@@ -1,4 +1,4 @@
-//! Sidecars that reach the nodes through TCP load balancers: with TLS, with a shared advertised address, and across a
+//! Tests of sidecars that reach the nodes through TCP load balancers: with TLS, with a shared advertised address, and across a
 //! balancer's outage.
 
 use super::{NOWHERE, Stream, attached_at, relayed, shared, show};

@@ -1,4 +1,5 @@
-//! Stateless workers with more concurrent callers than slots, tested with the OpenAI and gRPC client libraries.
+//! Tests that a stateless worker never gets more concurrent calls than it has slots, with many callers that use the real OpenAI
+//! and gRPC client libraries.
 
 use super::ordinary::{attach, listens, serve};
 use super::{DOMAIN, shared};

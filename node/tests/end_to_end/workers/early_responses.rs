@@ -1,4 +1,5 @@
-//! Workers that reject an upload before it has ended, and then close their connection (C-FWD-11).
+//! Tests that a client gets the complete response of a worker that rejects an upload before it has ended, and then closes its
+//! connection (C-FWD-11). A truncated response must be an error (C-ERR-10).
 
 use super::fixtures::{
     PROTOCOLS, Protocol, RequestHeaders, Response, Upload, attach_to_first_node, listen, post,

@@ -1,4 +1,5 @@
-//! Workers that a test scripts byte by byte, and an HTTP client whose request body is a stream.
+//! Helpers for the worker tests: servers whose responses a test writes byte by byte, and an HTTP client that streams its
+//! request body.
 
 use crate::support::cluster::Cluster;
 use crate::support::process::Process;

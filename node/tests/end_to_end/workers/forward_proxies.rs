@@ -1,4 +1,5 @@
-//! Forward proxies in the environment that a sidecar can't use: it never sends them its password in clear text, and never prints it.
+//! Tests of a sidecar whose environment names a forward proxy that it doesn't support: it warns and connects directly, never
+//! contacts the proxy, and never prints its password (K-CON-1).
 
 use super::fixtures::{RequestHeaders, TIMEOUT, listen, respond};
 use super::shared;

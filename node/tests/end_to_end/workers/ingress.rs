@@ -1,4 +1,5 @@
-//! Sidecars behind nginx and HAProxy, with the configurations of `docs/guides/worker-networks.md` (K-CON-5).
+//! Tests that sidecars reach the nodes through nginx and HAProxy, with the configurations of `docs/guides/worker-networks.md`
+//! (K-CON-5).
 
 use super::fixtures::{RequestHeaders, TIMEOUT, listen, respond};
 use crate::support::cluster::{self, Cluster, PONTOON};

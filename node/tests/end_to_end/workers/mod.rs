@@ -1,4 +1,5 @@
-//! Workers and sidecars with real processes, third-party programs and TLS. `node/sim/tests/workers` has the other tests.
+//! Tests of workers and sidecars with real processes, third-party programs and TLS. This file has their shared cluster and
+//! helpers. `node/sim/tests/workers` has the other tests.
 //!
 //! The nodes of the shared cluster advertise an unreachable worker port, so a sidecar can dial only the addresses in `--nodes`.
 //! [`plain`] and [`balancers`] use HAProxy, and [`ingress`] also nginx.

@@ -1,4 +1,5 @@
-//! Unmodified Node.js and Python servers, with HAProxy between clients and nodes, and between sidecars and nodes.
+//! Tests that unmodified Node.js and Python servers serve HTTP, WebSockets and gRPC as workers, with HAProxy between clients
+//! and nodes, and between sidecars and nodes.
 
 use super::{Stream, relayed, shared};
 use crate::support::client::Client;

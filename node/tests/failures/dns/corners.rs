@@ -1,4 +1,4 @@
-//! Edge cases of the DNS service: unsupported and malformed queries, rate limiting, and idle TCP connections.
+//! Tests edge cases of the nodes' DNS service: unsupported and malformed queries, rate limiting, and idle TCP connections.
 
 use super::asking::receive;
 use super::asking::{ANSWER_WITHIN, connect, exchange, framed, next, question, says, tools};

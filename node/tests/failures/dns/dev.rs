@@ -1,4 +1,4 @@
-//! Runs the `dig` command that `pontoon dev` prints.
+//! Tests that the `dig` command that `pontoon dev` prints works, and lists the ports of the live nodes.
 
 use super::asking::tools;
 use super::world::SEEN_WITHIN;

@@ -1,4 +1,5 @@
-//! DNS failover: clients and sidecars that know only a DNS name keep working while regions and nodes fail, drain and return.
+//! Tests DNS failover: clients and sidecars that know only a DNS name keep working while regions and nodes fail, drain and
+//! return.
 
 use super::asking::{records, tools};
 use super::world::{SEEN_WITHIN, World, ZONE, home, ip};

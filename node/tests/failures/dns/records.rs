@@ -1,4 +1,5 @@
-//! Tests the records of each name in the zone, and how the client's location selects the region.
+//! Tests the records that the nodes' DNS service returns for each name in its zone, and how the client's location selects the
+//! region.
 
 use super::asking::{connect, data, framed, next, question, records, says, tools};
 use super::world::{REGIONS, World, ZONE, home, ip};
