@@ -1,4 +1,5 @@
-//! The state of each limit at this node, and the decision whether a session may begin.
+//! Checks a new session against the rate and concurrency limits of its tenant and version, and keeps this node's token buckets
+//! and pending opens for them.
 //!
 //! Pure: limits, counts and time in, the decision out. A limit without an entry has a full bucket and no pending opens.
 

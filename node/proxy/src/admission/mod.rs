@@ -1,4 +1,5 @@
-//! Admits new sessions and stateless calls: their limits (C-ERR-8), and in [`route`] their version and regions.
+//! Admission control: enforces the rate and concurrency limits on new sessions and stateless calls (C-ERR-8). [`route`] chooses
+//! their version and regions.
 //!
 //! Operators set limits on concurrency and rate in the catalog, per tenant and per version. Each node checks its own opens before
 //! it proposes them. It counts sessions in its replicas of all directories, and drains a bucket immediately for its own opens and

@@ -1,4 +1,5 @@
-//! A call's request for a worker.
+//! `CallRequest`, the authorized facts by which a call gets a worker: its caller, function, eligible versions and deadline. It
+//! is the input of admission, of opening a session, and of the balancer.
 
 use crate::auth::identity::Reach;
 use crate::tunnel::CallKind;

@@ -1,4 +1,4 @@
-//! Records which keys were used recently, so that operators can find unused ones.
+//! Records which API keys were used recently, so that operators can find unused ones.
 
 use parking_lot::Mutex;
 use pontoon_proto::id::KeyId;

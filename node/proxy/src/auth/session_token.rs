@@ -1,4 +1,5 @@
-//! Session tokens: credentials that a key mints for one function and one subject (C-TOK).
+//! Signs and verifies session tokens, the credentials that a key mints for one function and one subject (C-TOK). Also builds
+//! the browser links that contain them.
 //!
 //! A token is `pnt_t_` and, in base64url, its claims and an HMAC-SHA-256. The HMAC also covers the hash of the minting key, which
 //! the token does not contain. So any node verifies it from its catalog, and only while that key is known. Pure.

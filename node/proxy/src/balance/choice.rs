@@ -1,9 +1,9 @@
-//! Chooses the worker of a call (C-ANY-5, C-EJE). It reads no clock.
+//! Chooses the worker of a stateless call by load, distance and health (C-ANY-5, C-EJE). It reads no clock.
 //!
-//! A call takes the less busy of two of the nearest workers for which this node has credits. It may use a more distant worker
-//! once it has waited for as long as the additional round trip takes. While there are other workers, gRPC calls avoid those
-//! that only support HTTP/1.1, and all calls avoid ejected ones. A stalled worker is avoided while another one in its region
-//! has a free slot. All this applies among the workers that are [`Eligible`] for the call.
+//! A call takes the less busy of two of the nearest workers for which this node has credits (permits for one call each). It may
+//! use a more distant worker once it has waited for as long as the additional round trip takes. While there are other workers,
+//! gRPC calls avoid those that only support HTTP/1.1, and all calls avoid ejected ones. A stalled worker is avoided while
+//! another one in its region has a free slot. All this applies among the workers that are [`Eligible`] for the call.
 
 use super::queue::Need;
 use super::worker::Worker;

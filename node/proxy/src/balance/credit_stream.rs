@@ -1,4 +1,5 @@
-//! The node's end of a credit stream: it reports demand to a worker's sidecar, and receives credits (K-CRD-1).
+//! The node's end of a credit stream: it reports demand to a worker's sidecar, and receives credits, each of which permits one
+//! stateless call in flight (K-CRD-1).
 //!
 //! Credits are leased. The node sends its clock once a second, and each grant states until when, by that clock, calls may
 //! begin. If the lease expires, the stream counts as dead and is replaced; calls in flight continue. A sidecar of 0.2.0

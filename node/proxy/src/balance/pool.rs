@@ -1,4 +1,4 @@
-//! Matches the waiting calls of one version with its workers, at one node. It reads no clock.
+//! Matches the waiting stateless calls of one version with its workers, at one node. It reads no clock.
 //!
 //! Each worker's sidecar grants credits, each of which permits one call; see `credits.rs` of the sidecar. The pool gives them
 //! to calls in the order of the [`Queue`], by the rules of [`Choice`] and [`Shares`], and reports its demand to the sidecars.

@@ -1,4 +1,5 @@
-//! The per-user limit of a stateless version (C-QUE-2). Calls at this node count exactly, those at others as last reported.
+//! Counts each user's calls in flight, to enforce the per-user limit of a stateless version (C-QUE-2). Calls at this node count
+//! exactly, those at others as last reported.
 
 use super::queue::User;
 use std::collections::BTreeMap;

@@ -1,4 +1,5 @@
-//! Calls that take no slot, such as the model list of an LLM server whose slots are all in use (C-API-4).
+//! Finds a worker and a stream for cheap calls that bypass the slots, such as the model list of an LLM server whose slots are
+//! all in use (C-API-4).
 //!
 //! Each gets a tunnel of its own instead of a credit. The sidecar limits the number of these tunnels, for all nodes together.
 

@@ -1,4 +1,5 @@
-//! The shared state of one version's calls: its [`Pool`], the links to its workers, and the [`Slot`] that each call holds.
+//! Gives the stateless calls of one version their slots at this node. Wraps the version's [`Pool`] with a lock, the clock and
+//! the connections to its workers. A call waits here for a [`Slot`], opens its stream with it, and frees it on drop.
 
 use super::choice::mix;
 use super::pool::Pool;

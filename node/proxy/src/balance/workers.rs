@@ -1,4 +1,5 @@
-//! Lists the workers of a version from the directories of the regions where it may run.
+//! Lists the workers of a stateless version for the balancer, with their distance and health, from the directories of the
+//! regions where it may run.
 
 use super::worker::Known;
 use crate::admission;

@@ -1,5 +1,5 @@
-//! The state of one client connection: its pins, the sessions that it has joined, and the session cookies that it has
-//! received.
+//! The state that one client connection keeps between its calls: its pins (the sessions for calls without a request id), the
+//! sessions that it has joined, the cookies sent to it, its cached authorization, and its counts of open and cancelled calls.
 //!
 //! One lock per connection guards this state. It is never held across an await, and connections share no state.
 

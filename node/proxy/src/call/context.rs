@@ -1,5 +1,5 @@
-//! The state that all calls of a node share. The catalog, the sessions and the balancer are traits, which tests implement
-//! without a cluster.
+//! `Context`, the dependencies that all calls of a node share, such as the catalog, credential validators and sessions. The
+//! catalog, the sessions and the balancer are traits, which tests implement without a cluster.
 
 use super::connection::{Connection, Origin};
 use super::in_flight::InFlight;

@@ -1,4 +1,5 @@
-//! Renders errors as responses. This is the only place that turns a row of the `Fault` table into one.
+//! Renders the node's own errors as responses to clients. This is the only place that turns a row of the `Fault` table into
+//! one.
 //!
 //! Pure. There are three formats (C-ERR): gRPC's trailers-only response, gRPC-Web's, and plain HTTP.
 

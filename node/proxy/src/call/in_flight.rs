@@ -1,4 +1,4 @@
-//! The calls in flight at a node, so that an operator can find and end those of a key or user (O-END-1).
+//! A registry of the calls in flight at a node, so that an operator can find and end those of a key or user (O-END-1).
 
 use crate::auth::identity::Caller;
 use bytes::Bytes;

@@ -1,4 +1,5 @@
-//! Decides which workers of one version are ejected or stalled (C-EJE). It reads no clock.
+//! Outlier detection for the workers of one version (C-EJE): ejects those whose calls keep failing, makes those with stalled
+//! calls the last choice, and readmits both by a trial call. It reads no clock.
 //!
 //! ```text
 //! good ── five consecutive failures ──▶ ejected ── 10 s, doubling ──▶ one trial call ── success ──▶ good

@@ -1,4 +1,5 @@
-//! Exchanges worker problems between nodes in pings, and merges them for operators and for the worker's sidecar.
+//! Exchanges reports of failing, ejected and stalled workers between nodes in pings, and merges them for operators and for the
+//! worker's sidecar.
 //!
 //! Each node ejects based on its own calls. From other nodes it applies only what sidecars have reported: a failing
 //! `/health`, and canaries.

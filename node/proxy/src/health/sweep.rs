@@ -1,4 +1,5 @@
-//! The periodic pass over all workers: it finds stalled calls, applies the reports of sidecars, and publishes this node's report.
+//! The periodic health pass over all workers: it finds stalled calls, applies the reports of sidecars, and publishes this
+//! node's report.
 
 use super::reports::Problem;
 use super::worker::WorkerHealth;

@@ -1,4 +1,5 @@
-//! Reports one attempt of a call to the health of its worker.
+//! `Watch` follows one attempt of a call, and reports its waiting, output and success or failure to the passive health checking
+//! of its worker.
 
 use super::ejections::Failure;
 use super::reports::Problem;
@@ -29,7 +30,7 @@ impl fmt::Debug for HealthCell {
 #[derive(Clone, Copy)]
 enum Outcome {
     Pending,
-    /// `None` is a success. The worker is not known yet.
+    /// An attempt's failure, or `None` for a success. The worker is not known yet.
     Unreported(Option<Failure>),
     Reported,
 }

@@ -1,4 +1,5 @@
-//! The health of one worker, which its calls share. A call to a worker without failures takes no lock of its version.
+//! `WorkerHealth` collects the outcomes and the output of this node's calls to one worker, finds those that have stalled, and
+//! passes both to the ejection rules. A call to a worker without failures takes no lock of its version.
 
 use super::ejections::{Ejections, FAILURES, Failure, Record, StalledCall, Standing};
 use super::fleet::Fleet;

@@ -1,4 +1,5 @@
-//! A byte stream whose first bytes were already read.
+//! `Prefixed` wraps a byte stream, and returns bytes that were read ahead (as for protocol detection) before the rest.
+//! `ByteStream` is the trait of any stream that a tunnel can run over.
 
 use bytes::{Buf as _, Bytes};
 use std::io;

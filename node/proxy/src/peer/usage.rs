@@ -1,4 +1,4 @@
-//! Cluster-wide counts of stateless calls.
+//! Counts the stateless calls that are in flight or waiting across the cluster, per tenant, version, worker and user.
 //!
 //! The counts are not replicated. Nodes exchange them in pings, so those of other nodes are about a second old.
 

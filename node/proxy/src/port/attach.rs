@@ -1,4 +1,5 @@
-//! The handshake of a sidecar's control stream, from its hello to the welcome (K-ATT-1). [`super::control`] runs it after that.
+//! Attaches a sidecar: authenticates the hello on its new control stream, records the worker in the directory, and sends the
+//! welcome (K-ATT-1). [`super::control`] runs the stream after that.
 //!
 //! The order matters: the key, the hello, the registration, the release of stale sessions, and only then the proposal, because
 //! sessions are bound to the worker from its commit on.

@@ -74,7 +74,7 @@ pub(super) enum StreamEnd {
     Broken,
     /// The sidecar opened another stream to this node, because it suspected this one.
     Replaced,
-    /// The sidecar exits, and its worker lives on.
+    /// The sidecar exits, and its worker keeps running.
     SidecarStopped,
     /// The sidecar violated the protocol.
     SecondHello,

@@ -1,4 +1,5 @@
-//! Validates a sidecar's hello, and translates the directory's reply to its attach.
+//! Validates a sidecar's hello, the first message of its control stream. Builds the command that attaches its worker in the
+//! directory, and turns the reply into an acceptance or a rejection.
 
 use super::directories::{Directories, Grant, Unanswered};
 use super::links::Minimum;

@@ -1,4 +1,5 @@
-//! Idle links: those whose tunnel has ended, and those that were dialed in advance. `upstream::connect` opens tunnels on them.
+//! The node's pool of idle links: connections from sidecars whose tunnel has ended, or that were dialed in advance. Keeps them
+//! alive, refills the pool, and closes the surplus. `upstream::connect` opens tunnels on them.
 
 use super::WorkerPort;
 use super::nodes::Nodes;

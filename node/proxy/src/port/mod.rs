@@ -1,4 +1,4 @@
-//! The worker port: everything that sidecars connect to.
+//! The worker port: the node's listener for sidecars, which accepts their control streams and the links of their tunnels.
 //!
 //! [`accept`] dispatches new connections. A control stream goes through [`attach`] and [`hello`], then runs in [`control`] and
 //! is listed in [`sidecars`]. A tunnel begins with a [`request`] to the sidecar, whose CONNECT presents one of the [`tickets`].

@@ -1,4 +1,4 @@
-//! Proposes commands to a region's directory in the background.
+//! Proposes commands to a region's directory in the background, once or with retries.
 
 use super::directories::Directories;
 use crate::timeouts;

@@ -1,4 +1,5 @@
-//! Repairs differences between a directory and the sidecars that are attached here.
+//! Reconciles a directory with the sidecars that are attached to this node: asks them about the sessions of lost nodes,
+//! detaches workers whose control stream has closed, and drains those whose key is invalid.
 
 use super::{WorkerPort, key_watch, propose};
 use pontoon_proto::id::RegionId;

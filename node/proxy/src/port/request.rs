@@ -1,4 +1,5 @@
-//! Requests to a sidecar, passed through the nodes where it is attached: to dial a tunnel, to resume one, and to end a session.
+//! Asks a sidecar to dial a tunnel, to resume one, or to end a session. The request goes over its control stream, at this node
+//! or at another one where it is attached.
 
 use super::WorkerPort;
 use super::sidecars::end_session;

@@ -1,4 +1,5 @@
-//! The resumable tunnels of this node, by the secrets with which sidecars move them to new links (K-CON-8).
+//! A registry of this node's resumable tunnels by their secrets. A sidecar whose link has broken presents the secret on a new
+//! link, which is then handed to its tunnel (K-CON-8).
 //!
 //! A secret has the form of a ticket, so its CONNECT is relayed like any other. Unlike a ticket it works any number of times, and
 //! ends with its tunnel. A resume needs no control stream and no quorum.

@@ -1,4 +1,5 @@
-//! Tracks whether a tunnel that is used before it is confirmed reaches its worker.
+//! Tracks the outcome of a tunnel on which calls are sent before the sidecar has confirmed it: open, rejected or lost. After a
+//! rejection the worker has seen nothing, so the calls can be retried.
 
 use std::num::NonZeroU64;
 use std::sync::Arc;

@@ -1,5 +1,6 @@
-//! Relays a sidecar's CONNECT to the node that issued its ticket, if it arrived at another node. This lets workers and nodes
-//! sit behind plain TCP load balancers.
+//! Relays a tunnel between two nodes, if a sidecar's CONNECT arrives at another node than the one that issued its ticket:
+//! presents the CONNECT to the issuer, and copies bytes both ways. This lets workers and nodes sit behind plain TCP load
+//! balancers.
 //!
 //! ```text
 //! sidecar ══ CONNECT ══ relaying node ══ Relay (gRPC) ══ entry node ══ client

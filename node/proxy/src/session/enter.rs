@@ -1,4 +1,5 @@
-//! Reports to a session's directory that this node has a connection in it.
+//! Proposes `Enter`, which tells a session's directory that a client is connected to the session at this node. Proposes it
+//! again if the directory has dropped this node from the session.
 
 use super::Sessions;
 use super::local::LocalSession;

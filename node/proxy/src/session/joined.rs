@@ -1,4 +1,5 @@
-//! One client connection's membership in a session, with its tunnels.
+//! `JoinedSession`, one client connection's handle on a session. It gives calls their streams to the worker, dials and redials
+//! the tunnels for them, and leaves the session when it is dropped.
 
 use super::Sessions;
 use super::local::LocalSession;

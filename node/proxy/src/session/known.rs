@@ -1,4 +1,4 @@
-//! Records ended sessions and serves queries about a session's history (contract O-WHY-1).
+//! Records ended sessions in this node's event history, and serves the queries of `pontoon session explain` from it (O-WHY-1).
 
 use super::Sessions;
 use crate::telemetry::history::End;

@@ -1,4 +1,4 @@
-//! This node's membership in sessions.
+//! Opens, resumes and ends sessions for this node's clients, and reports their connections to the directories.
 //!
 //! [`open`] creates a session and [`resume`] joins an existing one; both yield a client connection's [`JoinedSession`].
 //! [`local`] counts those connections, and [`enter`] and [`leave`] report the first and the last to the directory. [`watch`]

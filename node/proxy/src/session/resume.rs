@@ -1,4 +1,5 @@
-//! Joins an existing session. [`plan`] decides how.
+//! Resumes a session by its id: looks it up, checks the caller's access, and joins it. [`plan`] decides whether the call must
+//! wait for the directory's confirmation.
 //!
 //! A binding is written once, so the local replica never names a wrong worker, and a session that it knows needs no read. "Not
 //! found" must be certain, because a client discards its id on it: it takes a tombstone or a linearizable read.

@@ -1,4 +1,4 @@
-//! Retries requests to a group that does not respond.
+//! Retries proposals and reads while a Raft group (the catalog or a directory) does not respond, and decides when to stop.
 //!
 //! An election is over in a moment, so it should not fail a call; a partitioned node should report that soon. Both look the same at
 //! first, so the age of the last heartbeat that a quorum confirmed decides ([`timeouts::OUTAGE`]).

@@ -1,4 +1,5 @@
-//! Applies the directories' effects to this node's sessions, and reconciles local state with the replicas.
+//! Applies the directories' *effects* (the events of committed commands) to this node's sessions, and reconciles local state
+//! with the replicas.
 //!
 //! Effects are only hints, which wake a queued open or close an ended session's tunnels immediately. Correctness rests on
 //! reconciliation. It runs every [`RECONCILE`], and after missed effects, a snapshot, an outage, or a new boot epoch.

@@ -1,4 +1,5 @@
-//! The handle of a tunnel, and the streams that calls take from it: many at a time over HTTP/2, one over HTTP/1.1.
+//! `Tunnel`, the handle of a running HTTP connection to a worker, and the `WorkerStream`s on which calls send their requests:
+//! many at a time over HTTP/2, one over HTTP/1.1.
 
 use super::state::TunnelState;
 use crate::io::pipe::Reader;

@@ -1,4 +1,5 @@
-//! The byte stream beneath a tunnel.
+//! `Transport`, the authenticated byte stream to a sidecar on which a tunnel runs, with what is known about it: the worker's
+//! protocol and host, the relay, and whether it is resumable.
 
 use crate::io::prefixed::Prefixed;
 use crate::relay::{DeliveryState, Relayed};

@@ -1,8 +1,8 @@
 //! Opens a tunnel on a link to the worker's sidecar: an idle one, or one that the sidecar dials now.
 //!
-//! On an idle link, a call follows the order immediately, so it costs no round trip of its own (K-CON-10). If that link is dead, only
-//! the sidecar can tell whether the call may be retried; the [`Keeper`] asks it. Some orders wait for the sidecar's confirmation
-//! instead, which takes one round trip. A dial takes two or three.
+//! On an idle link, a call immediately follows the *order* (the request for the tunnel), so it costs no round trip of its own
+//! (K-CON-10). If that link is dead, only the sidecar can tell whether the call may be retried; the [`Keeper`] asks it. Some
+//! orders wait for the sidecar's confirmation instead, which takes one round trip. A dial takes two or three.
 
 use super::Upstream;
 use super::keeper::Keeper;

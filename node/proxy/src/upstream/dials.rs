@@ -37,8 +37,8 @@ struct State {
 }
 
 impl State {
-    /// Until when the last success shows that the sidecar is only slow; `None` once that has passed. All dials that began at the
-    /// highest limit may time out, and only the next ones can succeed.
+    /// The time until which the last successful dial shows that the sidecar is slow rather than dead; `None` once that has
+    /// passed. All dials that began at the highest limit may time out, and only the next ones can succeed.
     fn alive_until(&self, timeout: Duration) -> Option<Instant> {
         Some(self.succeeded? + 2 * timeout).filter(|until| clock::now() < *until)
     }

@@ -1,4 +1,5 @@
-//! All tunnels of this node by session: in use, parked, or being dialed. A stateless tunnel is listed under its own id.
+//! A registry of this node's tunnels by session: in use, being dialed, or *parked* (kept idle for a client that may reconnect).
+//! Closes them when their session ends. A stateless tunnel is listed under its own id.
 
 use crate::port::Nodes;
 use crate::tunnel::close::CloseReason;

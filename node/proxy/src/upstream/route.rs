@@ -1,4 +1,5 @@
-//! Decides which routes to a session's worker are tried. Pure.
+//! Decides how a session gets a new tunnel to its worker. The purpose of the request determines which routes are tried: a
+//! parked tunnel, a node near the worker, or a link to the sidecar. Pure.
 
 use crate::relay::AttemptId;
 use crate::tunnel::CallKind;

@@ -1,4 +1,5 @@
-//! The tunnels to one worker from which calls take their streams.
+//! `TunnelSet`, a connection pool for one worker: gives a call a stream on an existing tunnel if one has capacity, and
+//! otherwise has another tunnel dialed.
 
 use crate::tunnel::{CallKind, Tunnel, TunnelError, WorkerStream};
 use parking_lot::Mutex;

@@ -1,4 +1,5 @@
-//! This node's tunnels to one stateless worker. Dials are requested over the credit stream, which `balance` runs.
+//! Gives stateless calls their streams to one worker, from this node's tunnels to it. New tunnels are requested over the credit
+//! stream (on which the sidecar grants call permits), which `balance` runs.
 
 use super::Upstream;
 use super::route::Reuse;

@@ -1,7 +1,8 @@
-//! Keeps tunnels and sidecars consistent with the directories.
+//! Watches the directories: closes the tunnels of ended sessions and evicted workers, and notifies their sidecars. Also runs
+//! the periodic sweeps of parked tunnels, idle links and worker keys.
 //!
-//! Effects are hints. After a lag, after a snapshot and every [`RECONCILE_INTERVAL`], this node's state is compared with the
-//! replica.
+//! Effects, the events of committed commands, are only hints. After a lag, after a snapshot and every [`RECONCILE_INTERVAL`],
+//! this node's state is compared with the replica.
 
 use super::Upstream;
 use crate::port::binding;

@@ -1,5 +1,5 @@
-//! The client of the *authority*: the API of NVIDIA Cloud Functions, which reports the account of a credential and the
-//! versions that it may call.
+//! Validates credentials with the API of NVIDIA Cloud Functions, the *authority*, which reports the account of a credential and
+//! the versions that it may call.
 //!
 //! Responses are cached briefly, so that a client's next calls need no request. An unreachable authority is reported as
 //! `Unchecked`, never as a rejection.

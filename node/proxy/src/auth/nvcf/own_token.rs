@@ -1,4 +1,5 @@
-//! Reads the token with which this node authenticates to the authority, and determines when it expires.
+//! Reads the token with which this node authenticates to the API of NVIDIA Cloud Functions (the *authority*), and determines
+//! when it expires.
 
 use jsonwebtoken::dangerous;
 use pontoon_net::text;

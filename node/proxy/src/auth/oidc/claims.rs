@@ -1,4 +1,5 @@
-//! The claims of a token, read before its signature is verified: they select the trusts whose keys may verify it.
+//! Parses the claims of a JWT before its signature is verified. Its issuer and audiences select the *trusts*, the tenants'
+//! configured identity providers, whose keys may verify it.
 
 use jsonwebtoken::dangerous;
 use pontoon_raft::catalog::command::Restrictions;

@@ -1,4 +1,5 @@
-//! Tests of the choice of a worker, of credits, and of the demand.
+//! Tests of the pool that balances stateless calls: worker choice, queueing, credits and their leases, and the demand that is
+//! reported to sidecars.
 
 use super::*;
 use crate::balance::queue::tests::need;

@@ -1,4 +1,4 @@
-//! The source and the sink of a body, over HTTP/2, HTTP/1.1 or an upgraded connection.
+//! `Source` reads a request or response body and `Sink` writes one, over HTTP/2, HTTP/1.1 or an upgraded connection.
 //!
 //! Both behave like an HTTP/2 stream: a source yields bytes and then trailers; a sink has capacity, accepts bytes, and can be
 //! reset. The other protocols approximate this as closely as they can.

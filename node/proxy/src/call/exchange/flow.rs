@@ -1,4 +1,5 @@
-//! Copies one direction of an exchange, body and trailers, from a source to a sink with backpressure.
+//! Copies the body and trailers of a request or response from a source to a sink, with backpressure. Also keeps the start of a
+//! request's body, so that it can be replayed for a retry.
 //!
 //! Flow-control credit is released to the source only once the sink has accepted the bytes, so a stalled reader stalls its
 //! writer (C-FWD-7). Data that can't be forwarded yet is still moved out of h2 and buffered here, limited by the source's

@@ -13,7 +13,7 @@ use std::sync::Arc;
 pub(crate) enum Counts {
     Nothing,
     Outcome,
-    /// Its output counts too, and it may stall.
+    /// Its output is tracked too, so that a stall is detected.
     OutcomeAndOutput,
 }
 

@@ -1,5 +1,6 @@
-//! Wraps an application's own session id in an envelope (C-APP). The worker sees its own value, and the client
-//! `<request id>.<value>`, so any node finds the session without stored state. Pure.
+//! Prefixes the session id that a worker issues in its own header with Pontoon's request id, and strips that *envelope* from
+//! requests (C-APP). The worker sees its own value, and the client `<request id>.<value>`, so any node finds the session
+//! without stored state. Pure.
 //!
 //! A private session's form is `<request id>.<signature>.<value>`. Its worker also serves other users, and would accept their
 //! values from anyone (C-APP-4).

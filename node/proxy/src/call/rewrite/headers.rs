@@ -1,5 +1,5 @@
-//! Rewrites response headers for the client (C-RSP), and has the helpers for both directions. Pure. [`super::request_head`]
-//! rewrites requests.
+//! Rewrites response headers for the client (C-RSP), such as the session id and its cookie. Also has the header helpers for
+//! both directions: list parsing, hop-by-hop headers and encoding. Pure. [`super::request_head`] rewrites requests.
 
 use http::HeaderMap;
 use http::header::{

@@ -1,4 +1,4 @@
-//! Enforces the methods and paths that a key is limited to (C-KEY-8). Pure.
+//! Checks a request against its key's allowlist of HTTP methods and paths (C-KEY-8). Pure.
 
 use http::{Method, request};
 use pontoon_raft::catalog::rule_covers;

@@ -1,4 +1,5 @@
-//! Classifies the requests of browsers by `Origin` and the Fetch Metadata headers, which pages can't set. Pure.
+//! Classifies the requests of browsers by `Origin` and the Fetch Metadata headers, which pages can't set: page navigation,
+//! embedded resource or cross-origin request. Decides whether a sign-in cookie may authenticate one. Pure.
 
 use crate::call::rewrite::request_head;
 use http::header::{ACCEPT, ORIGIN};

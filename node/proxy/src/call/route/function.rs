@@ -1,4 +1,5 @@
-//! Determines the function that a call is for (C-FUN). Pure.
+//! Determines the function that a call is for, by its `function-id` header, host or model (C-FUN). Also recognizes the paths
+//! that the node serves itself: the model list and token minting. Pure.
 
 use super::{admit, host, listed};
 use crate::auth::identity::Caller;

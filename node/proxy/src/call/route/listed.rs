@@ -1,4 +1,5 @@
-//! Finds the function of a model that workers have listed, and the entries of `GET /v1/models` (C-MOD). Pure.
+//! Resolves the `model` of an OpenAI request to a function, by function names, aliases and the model lists that workers report.
+//! Also builds the entries of `GET /v1/models` (C-MOD). Pure.
 
 use super::function;
 use crate::auth::identity::Caller;

@@ -1,4 +1,5 @@
-//! Classifies requests to LLM servers by their method and path. Pure.
+//! Classifies requests to LLM servers by their method and path: which stored object of OpenAI's API (such as a response or a
+//! file) they name, whether they need a model, and whether they may bypass the slots. Pure.
 
 use super::function::MODELS;
 use super::management;

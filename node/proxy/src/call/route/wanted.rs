@@ -1,5 +1,5 @@
-//! Decides which session a call asks for (C-RID-5): the token's session, `nvcf-reqid`, the session header, the name, the cookie or
-//! the pin. [`super::locate`] then finds it. Pure.
+//! Decides which session a call asks for (C-RID-5): the token's session, `nvcf-reqid`, the session header, the name, the cookie
+//! or the pin. [`super::locate`] then finds it. Also decides whether the call ends that session. Pure.
 
 use super::admit::Terms;
 use crate::auth::identity::Caller;

@@ -1,4 +1,5 @@
-//! Tests of session lookup: pins, request ids, cookies and absorbed calls.
+//! Tests of session lookup: pins, request ids, cookies, and absorbed calls (those that the node handles without forwarding
+//! them).
 
 use super::world::{Event, F, G, Plan, World, bounded, read, until};
 use futures::future::join_all;

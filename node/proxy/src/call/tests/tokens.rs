@@ -1,4 +1,5 @@
-//! Tests of calls with external credentials: an identity provider's tokens, and keys that the authority validates.
+//! Tests of calls with external credentials: an identity provider's tokens, and keys that NVIDIA Cloud Functions (the
+//! *authority*) validates.
 
 use super::world::{F, NEW, Plan, V, World};
 use crate::auth::nvcf::{self, Authority};

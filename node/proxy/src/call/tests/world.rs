@@ -91,7 +91,7 @@ pub(super) struct Record {
     alive: Arc<AtomicBool>,
 }
 
-/// An event in the life cycle of a session.
+/// An event in the lifecycle of a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Event {
     Opened(RequestId),

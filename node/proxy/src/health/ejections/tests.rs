@@ -1,4 +1,4 @@
-//! Tests of the rules for ejections and stalls.
+//! Tests of outlier detection: when failing or stalled workers are ejected, and when trial calls readmit them.
 
 use super::*;
 use Standing::{Ejected, Good, LastChoice, Trial};

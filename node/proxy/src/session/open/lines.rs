@@ -1,5 +1,5 @@
-//! Local wait queues (*lines*) for opens that no directory's queue can hold: their user is at the per-user limit, or only
-//! workers that they avoid have free slots.
+//! Local wait queues (*lines*) for new sessions (*opens*) that no directory's queue can hold: their user is at the per-user
+//! limit, or only workers that they avoid have free slots.
 //!
 //! They take turns as in a directory's queue (C-QUE-1). Each waits for the lock of its user, then of its tenant, then of its version,
 //! and these locks are fair. Only the holders poll the replicas.

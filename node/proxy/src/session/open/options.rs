@@ -1,4 +1,4 @@
-//! The options of an open: who may use the session, and how other calls find it.
+//! Builds the `OpenOptions` with which a new session is proposed to its directory: its owner, name, sharing and signing key.
 
 use crate::admission::CallRequest;
 use crate::auth::identity::Reach;

@@ -1,4 +1,4 @@
-//! Chooses the region and the version of an open's next attempt, and the workers that it avoids there.
+//! Chooses the region and the version for the next attempt to open a session, and the workers that it avoids there.
 //!
 //! Directories know neither the protocols nor the health of workers, so each open names those to avoid: ejected ones, stalled ones
 //! while another has a slot (C-EJE), and for gRPC those that only support HTTP/1.1 (C-ANY-7). A directory's queue would bind an open

@@ -1,4 +1,4 @@
-//! Waits for a slot in a directory's queue, which is per version and region.
+//! Makes a new session wait for a slot in a directory's queue, which is per version and region.
 //!
 //! If a slot becomes free in another region, or in another version that the call may use, the opens at the front of the queue
 //! move there.

@@ -1,4 +1,4 @@
-//! Calls per minute over the last hour. Pure: the minute is an argument.
+//! Keeps a function's call and failure counts per minute over the last hour. Pure: the minute is an argument.
 
 use pontoon_net::metrics::{BUCKETS, bucket};
 use pontoon_proto::peer as pb;

@@ -1,4 +1,5 @@
-//! The calls of each function, as its callers experience them: for `/metrics`, `cluster health` and the console.
+//! Counts the calls, failures and latencies of each function, as its callers experience them, for `/metrics`, `cluster health`
+//! and the console.
 //!
 //! Each node counts its own calls in memory. Pings carry the recent failures to the other nodes, and the console requests their
 //! [`history`]. [`render`] writes the metrics.

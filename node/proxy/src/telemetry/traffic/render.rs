@@ -1,4 +1,4 @@
-//! The metrics of calls by function.
+//! Writes each function's call counters and latency histograms for `/metrics`.
 
 use super::{Histograms, Status, Traffic};
 use pontoon_net::metrics::{Histogram, header, sample};

@@ -1,4 +1,4 @@
-//! Tunnels on links that a real sidecar has dialed in advance.
+//! Tests of tunnels on idle links: connections that a real sidecar has dialed in advance.
 
 use super::sidecar::{Sidecar, WITHIN, Worker, attached_at, call, settings, start};
 use super::{Group, Node, until};

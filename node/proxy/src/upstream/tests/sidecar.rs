@@ -1,4 +1,5 @@
-//! Tests of a real sidecar between real worker ports and an HTTP/2 worker, all on loopback.
+//! Tests of a real sidecar between real worker ports and an HTTP/2 worker, all on loopback: attaching, tunnels, session ends,
+//! fencing, restarts and drains.
 
 use super::{Group, KEY, Node, REGION, until};
 use crate::tunnel::{CallKind, Tunnel, TunnelError};

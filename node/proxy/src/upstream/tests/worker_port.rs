@@ -1,4 +1,4 @@
-//! The worker port without a real sidecar: CONNECTs, tickets, relays and messages on control streams.
+//! Tests of the worker port without a real sidecar: CONNECTs, tickets, relays and messages on control streams.
 
 use super::{Group, HOME, Node, end_message, target};
 use crate::io::prefixed::ByteStream;
