@@ -1,4 +1,5 @@
-//! `Life`, the state of one worker incarnation: its id, slots and tunnels.
+//! The state that a sidecar's tasks share during one worker incarnation (`Life`): the worker's id, slots, sessions and tunnels.
+//! Admits sessions to slots, ends them, and notifies the worker of each end.
 //!
 //! A worker incarnation begins when the worker is healthy, and ends when it dies or restarts, or when the nodes reject
 //! its id. All its sessions end with it, so that none continues on a restarted worker that has lost its state. One lock
@@ -531,7 +532,7 @@ impl Life {
         self.end_all().await;
     }
 
-    /// Ends all sessions. Returns when their tunnels are closed and, if the worker lives, `--on-end` has been sent for each.
+    /// Ends all sessions. Returns when their tunnels are closed and, if the worker is alive, `--on-end` has been sent for each.
     pub(super) async fn end_all(self: &Arc<Self>) {
         let ids: Vec<RequestId> = {
             let mut state = self.lock();

@@ -1,4 +1,4 @@
-//! The sidecar's own `/livez`, `/readyz` and `/metrics` (contract K-OPS-1).
+//! Serves the sidecar's own HTTP endpoints `/livez`, `/readyz` and `/metrics` (contract K-OPS-1).
 
 use super::Counters;
 use http::{Method, Response, StatusCode};

@@ -1,4 +1,5 @@
-//! Tracks the worker's stalled calls, which nodes report in their pings, and the canary runs that have passed.
+//! Tracks the worker's stalled calls, which nodes report in their pings, and when the `--canary` command, a test inference,
+//! last passed.
 //!
 //! Pure: times are durations since the worker incarnation began.
 

@@ -1,4 +1,5 @@
-//! The state of the nodes that send stateless calls: their credits, leases and pending grants.
+//! The sidecar's table of the nodes that send it stateless calls: their credits (permits for one call each), the leases on
+//! these, and the grant message that waits to be sent to each node.
 
 use super::credits::Credits;
 use parking_lot::{Mutex, MutexGuard};

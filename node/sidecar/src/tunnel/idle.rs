@@ -1,5 +1,6 @@
-//! Serves idle links. Each waits for the node's request to open a tunnel on it, which is validated like a request on a
-//! control stream. Only then does the sidecar connect to the worker. Data that follows the request waits in the socket.
+//! Serves idle links: connections to nodes that carry no tunnel yet, or no longer. Each waits for the node's request to open a
+//! tunnel on it, which is validated like a request on a control stream. Only then does the sidecar connect to the worker. Data
+//! that follows the request waits in the socket.
 
 use super::dial::{self, Dialed, FirstLink, NodeSide, TunnelRequest};
 use super::links::NodeLink;

@@ -1,4 +1,5 @@
-//! Handles the nodes' tunnel requests: validates each one, dials the tunnel, and reports failures to the node.
+//! Handles the nodes' requests to open or resume a tunnel, or to dial an idle link or a probe: validates each one, dials, and
+//! reports failures to the node.
 
 use super::dial::{self, Dialed, TunnelRequest};
 use super::slots::Fence;

@@ -1,4 +1,4 @@
-//! Records which pipelined opens have reached the worker (H-44).
+//! Records which pipelined tunnel opens have reached the worker, so that a retry never runs a call twice (H-44).
 //!
 //! A node sends a call right behind its `Open` frame. If no response arrives, only the sidecar can tell whether the call may be
 //! retried. An open that the node asks about before it arrives is cancelled, so that a late frame runs nothing. Pure.

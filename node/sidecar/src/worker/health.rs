@@ -26,10 +26,10 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Timeout of a check.
+/// Timeout of one health check.
 const WITHIN: Duration = Duration::from_secs(2);
 
-/// A cause of death.
+/// The reason that is reported for a dead worker whose port is closed.
 pub(crate) const REFUSES: &str = "the port refuses connections";
 
 /// Timeout for protocol detection, after which the worker is assumed to use HTTP/1.1.

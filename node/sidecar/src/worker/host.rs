@@ -1,4 +1,5 @@
-//! Notices a worker that rejects a public `Host` and accepts `localhost`, as Ollama and Jupyter do on loopback (K-MOD-2).
+//! Detects a worker that rejects a public `Host` header and accepts `localhost`, as Ollama and Jupyter do on loopback
+//! (K-MOD-2). Then applies `--host localhost` if its version has `--models`, and otherwise logs a warning.
 
 use super::health::Found;
 use super::http;
@@ -7,7 +8,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Stands for the name that clients call. RFC 2606 reserves it.
+/// A placeholder for the public host name that clients call. RFC 2606 reserves it.
 const PUBLIC: &str = "pontoon.example.com";
 
 pub(crate) const PROBLEM: &str =

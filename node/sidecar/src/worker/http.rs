@@ -1,4 +1,5 @@
-//! The sidecar's own HTTP requests, for health checks, models, `--on-end` and `--on-drain`. Over HTTP/1.1 each has its own connection.
+//! The HTTP client for the sidecar's own requests to its worker, for health checks, models, `--on-end` and `--on-drain`. Over
+//! HTTP/1.1 each has its own connection.
 
 use super::target::Target;
 use bytes::Bytes;

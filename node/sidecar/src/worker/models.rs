@@ -1,4 +1,4 @@
-//! Polls the worker's `GET /v1/models`, if its version has `--models` (K-MOD-1).
+//! Polls the worker's `GET /v1/models`, if its version has `--models`, so that the list can be reported to the nodes (K-MOD-1).
 
 use super::{host, http};
 use crate::life::Life;
@@ -16,7 +16,7 @@ const PATH: &str = "/v1/models";
 /// The pause between the end of one poll and the start of the next.
 const PAUSE: Duration = Duration::from_secs(5);
 
-/// The same while the worker has returned no list yet, at first.
+/// The initial pause between polls while the worker has returned no list yet.
 const FIRST_PAUSE: Duration = Duration::from_millis(500);
 
 const TIMEOUT: Duration = Duration::from_secs(10);

@@ -1,4 +1,5 @@
-//! Drives the sidecar's end of a resumable tunnel: replaces its link if that fails, and releases the link at the end.
+//! Drives the sidecar's end of a resumable tunnel: replaces its link if that fails, and releases the link at the end. Also
+//! detects a path that drops large packets.
 
 use super::redial::{Reason, Redial, Redialed};
 use super::{FirstLink, TunnelRequest};

@@ -1,4 +1,4 @@
-//! Dials another link for a tunnel, and decides when to abort the tunnel.
+//! Dials a replacement link for a resumable tunnel, with retries, and decides when to stop and abort the tunnel.
 //!
 //! The secret of a tunnel works any number of times, so addresses are tried concurrently, and the first link wins.
 

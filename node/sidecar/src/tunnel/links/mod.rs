@@ -1,4 +1,6 @@
-//! The state that all links of a worker share. `dial/keeper.rs` drives one tunnel, and `idle.rs` one idle link.
+//! Tracks a sidecar's links, its connections to nodes: registers resumable tunnels so that nodes can have them moved, limits
+//! concurrent redials, and collects the links that become idle. `dial/keeper.rs` drives one tunnel, and `idle.rs` one idle
+//! link.
 
 mod paths;
 
