@@ -1,4 +1,4 @@
-//! The process-wide memory budget for large flow-control windows, shared by all connections.
+//! The process-wide memory budget for large flow-control windows. Connections reserve bytes from it, and release them on drop.
 
 use pontoon_host::Local;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -1,4 +1,5 @@
-//! Timeouts and dates, on the clock of [`pontoon_host::clock`].
+//! Timeouts and idle timers that tolerate a pause of this process, and the formatting and parsing of UTC dates (RFC 3339). The
+//! time comes from [`pontoon_host::clock`].
 
 pub use pontoon_host::clock::{Instant, now, unix_ms, unix_seconds};
 

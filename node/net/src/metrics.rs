@@ -1,4 +1,5 @@
-//! The metrics of the process itself. The types and the text format are in [`pontoon_proto::metrics`].
+//! Writes the Prometheus metrics of the process itself: its build, tasks, memory, CPU time and open files. The types and the
+//! text format are in [`pontoon_proto::metrics`].
 
 pub use pontoon_proto::metrics::*;
 

@@ -1,4 +1,5 @@
-//! [`OnWake`] makes the rare branches of a hot task cheap.
+//! [`OnWake`] wraps a future so that it is polled only after its own wake-up. This makes the rarely ready `select!` branches of
+//! a busy task cheap.
 //!
 //! `select!` polls every branch whenever its task runs. A pending timer, `Notify` or cancellation token takes a lock or several atomic
 //! operations each time, and the tasks of a connection run several times for each call.

@@ -1,4 +1,5 @@
-//! Spawns tasks through [`pontoon_host::tasks`], each with a policy for panics.
+//! Spawns tasks through [`pontoon_host::tasks`], each with a policy for panics: log it, or end the process. Also has the
+//! executor for hyper and tonic.
 
 pub use pontoon_host::tasks::blocking;
 

@@ -1,4 +1,5 @@
-//! Reads text files, including those from Windows editors, which may have a byte-order mark or use UTF-16.
+//! Text helpers: reads files that may have a byte-order mark or use UTF-16, as from Windows editors; trims secrets; and quotes
+//! words for a POSIX shell.
 
 use std::io;
 use std::path::Path;

@@ -1,4 +1,5 @@
-//! The worker token: the nodes' addresses, the region, the CAs and the worker key in one word.
+//! Encodes and parses the worker token, one string with all that a sidecar needs to attach: the nodes' addresses, the region,
+//! the CAs and the worker key.
 //!
 //! The format is `pnt_j_`, then base64url of a protobuf message followed by the first 4 bytes of its SHA-256. It is
 //! not encrypted or signed: the worker key in it is the credential, and revoking that key revokes the token.

@@ -1,5 +1,5 @@
-//! One link, a connection between a sidecar and a node: its byte stream, its pings, and the frames sent while it has no
-//! tunnel.
+//! `Link`, a connection that a sidecar has dialed to a node, and that carries one tunnel at a time. Reads and writes its frames
+//! while it is idle, sends keepalives, and measures its round trip with pings.
 
 use super::Io;
 use crate::clock;

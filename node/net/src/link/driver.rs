@@ -1,4 +1,5 @@
-//! The driver of one end of a resumable tunnel: runs its timers, reports events, and switches it to new links.
+//! The driver of one end of a resumable tunnel: runs its timers, reports events, and switches it to a new link (a connection
+//! between sidecar and node) if the current one fails.
 
 use super::connection::{KEEPALIVE, Link};
 use super::state::{ACK_DELAY, Activity, Health, LastRead, Shared, Side, State};
@@ -19,7 +20,7 @@ use tokio::time::{Instant, Sleep, sleep};
 /// How often a tunnel with large buffers acknowledges and frees memory.
 const TICK: Duration = Duration::from_secs(1);
 
-/// The silence before a ping on a canary.
+/// The silence before a ping on a canary: the one tunnel that monitors its network path for all others.
 const CANARY_SILENCE: Duration = Duration::from_secs(1);
 
 /// The silence before a ping while a response is due. The peer responds to the ping with an ack.

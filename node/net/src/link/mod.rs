@@ -1,7 +1,9 @@
-//! The I/O of links and resumable tunnels, for nodes and sidecars. `pontoon_proto::link` has the protocol.
+//! The I/O of resumable tunnels: byte streams between a node and a sidecar that survive the loss of their connection, the
+//! *link*. `pontoon_proto::link` has the protocol.
 //!
 //! A [`Link`] is one connection. [`tunnel`] returns the two halves of one end of a tunnel: the application reads and writes the
-//! [`Stream`], and a keeper polls the [`Driver`] and replaces links that fail. [`drive`] runs both in one task.
+//! [`Stream`], and a background task, the *keeper*, polls the [`Driver`] and replaces links that fail. [`drive`] runs both in
+//! one task.
 
 mod connection;
 mod driver;

@@ -29,7 +29,7 @@ const BUFFERED_FREE: usize = 16 << 10;
 /// Data is acknowledged if more arrives this much later. So a slow stream needs no timer at its receiver.
 pub(super) const ACK_DELAY: Duration = Duration::from_millis(900);
 
-/// The rate that windows allow at most, in bytes per second.
+/// The maximum throughput that windows are sized for, in bytes per second.
 const RATE_MAX: f64 = 1e9;
 
 /// The window that a sender without credit may request on any path. The peer's scheduling delays acks even if the network

@@ -1,4 +1,5 @@
-//! Tests of whole tunnels over in-memory links that fail at chosen byte offsets, on paused time.
+//! Tests of resumable tunnels: data integrity, flow control and link reuse. The links are in memory and fail at chosen byte
+//! offsets, on paused time.
 
 use super::*;
 use pontoon_proto::link::{Frame, WINDOW_INITIAL};

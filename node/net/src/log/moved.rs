@@ -1,4 +1,4 @@
-//! Keeps the log filters of earlier releases working after modules have moved.
+//! Maps the old module paths in a log filter to the current ones, so that filters written for earlier releases keep working.
 
 /// Where the modules of version 0.1.0 are now, so that filters which name them still work. Longer names come first.
 const MOVED: [(&str, &str); 16] = [

@@ -1,4 +1,4 @@
-//! Keeps repeated problems out of the log: one line per problem, not one per connection attempt.
+//! Suppresses repeated log lines about the same peer or address: one line per problem, not one per connection attempt.
 
 use crate::clock;
 use parking_lot::Mutex;

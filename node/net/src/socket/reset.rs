@@ -1,4 +1,5 @@
-//! Remembers a connection reset that a write has consumed.
+//! Remembers that a write on a TCP socket has failed with a connection reset, so that reads report it too instead of a clean
+//! EOF.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,4 +1,5 @@
-//! Accepts TLS on a port that serves only HTTP/1.1, with either the node's certificate or the one for clients.
+//! Chooses the certificate of an HTTP/1.1 port such as the ops port (the node's own, or the one for clients), and performs the
+//! server's TLS handshake with it.
 
 use super::frontend::FrontendTls;
 use super::material::HTTP1;

@@ -1,4 +1,5 @@
-//! TLS connections from programs without a certificate: sidecars and operators' commands.
+//! The TLS client of programs without a certificate, sidecars and operators' commands: loads the CAs that they trust, and
+//! performs their handshakes with nodes and ingresses.
 //!
 //! The name or address that is dialed must be in the server's certificate. So the certificates of nodes behind a load
 //! balancer need its name, and those behind an SRV name its domain.

@@ -1,4 +1,4 @@
-//! Error texts for operators: what a failed handshake means, and what to do.
+//! Turns TLS handshake and certificate errors into texts for operators, with the cause and advice.
 //!
 //! Every text is about the other side ("its certificate ..."), so that it can follow a node's name or a caller's
 //! address.

@@ -1,4 +1,4 @@
-//! Issues certificates: a CA, and node certificates signed by it.
+//! Creates a cluster's CA, and issues and renews the node certificates that it signs.
 //!
 //! Keys are ECDSA P-256: fast, and supported by every current TLS library.
 

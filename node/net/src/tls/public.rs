@@ -1,4 +1,5 @@
-//! The certificates of public CAs that are selected by SNI, and the keys and challenges of their orders (RFC 8737).
+//! Certificates from public (ACME) CAs for the client port: stores them by host name for selection by SNI, and creates the
+//! keys, signing requests and TLS-ALPN-01 challenge certificates (RFC 8737) with which they are ordered.
 
 use super::material::provider;
 use rcgen::{CertificateParams, CustomExtension, DistinguishedName, KeyPair};
