@@ -1,4 +1,5 @@
-//! The emulator: a TCP proxy between all sites, with the delays and faults of their links.
+//! The network emulator: a TCP proxy that applies latency, loss and partitions to the connections between sites (nodes,
+//! sidecars and clients).
 //!
 //! ```text
 //! accept -> find the dialer's site -> wait until the link is open, and for a round trip -> dial the target
