@@ -1,4 +1,5 @@
-//! The process that code runs in: the real one, or a simulated [`Host`] that shares its thread with others.
+//! Abstracts the process that code runs in (its clock, tasks and statics), so that the same code runs in production and in the
+//! deterministic simulation. There, each simulated process is a [`Host`], and all share one thread.
 //!
 //! A task belongs to the host that spawned it. [`clock`] and [`tasks`] use that host if there is one, and otherwise the
 //! operating system. [`Local`] replaces a `static` whose value must differ between hosts. [`platform`] has everything

@@ -1,4 +1,4 @@
-//! `Local`, a static with a separate value for each simulated host.
+//! `Local`, a process-wide static that has a separate value in each simulated process (host).
 
 use crate::Host;
 use std::sync::OnceLock;

@@ -1,4 +1,5 @@
-//! A simulated process: its tasks can be paused (SIGSTOP) and killed (SIGKILL) between any two polls.
+//! `Host`, a simulated process with its own tasks, clock offsets, random numbers and statics. It can be paused (SIGSTOP) and
+//! killed (SIGKILL) between any two polls.
 
 use crate::tasks::Task;
 use parking_lot::Mutex;

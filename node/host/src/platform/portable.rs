@@ -1,4 +1,4 @@
-//! The platform functions for any Unix system, such as macOS.
+//! Fallbacks for the Linux-specific functions (sockets, processes, files, resource usage) on other Unix systems, such as macOS.
 //!
 //! They see no sockets or processes, so a sidecar checks a local worker as it checks a remote one. A worker is stopped by its
 //! process group. Socket options that only tune a connection succeed without effect.

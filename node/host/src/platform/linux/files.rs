@@ -1,4 +1,4 @@
-//! Direct I/O, and the limit on open files.
+//! Opens files for direct I/O (`O_DIRECT`) on file systems where that is durable, and determines the limit on open files.
 
 use rustix::fs::{AtFlags, OFlags, StatxFlags, statx};
 use rustix::process::Rlimit;

@@ -1,4 +1,5 @@
-//! The platform functions for Linux.
+//! The Linux implementation of the platform functions: direct I/O, socket options, process and socket lookup, and resource
+//! usage.
 
 mod files;
 mod options;

@@ -1,4 +1,4 @@
-//! The socket options that only Linux has, or that behave differently elsewhere (tcp(7)).
+//! Sets the TCP socket options that only Linux has, or that behave differently elsewhere (tcp(7)).
 
 use rustix::net::sockopt;
 use socket2::{SockFilter, SockRef};
