@@ -205,7 +205,7 @@ pub struct LostWorker {
 
 /// A period in which a fault made a worker or its sidecar unavailable.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Away {
+pub struct WorkerOutage {
     /// The worker's name.
     pub worker: String,
     /// The start of the fault.
@@ -235,7 +235,7 @@ pub struct History {
     /// Workers whose sessions may be lost.
     pub lost: Vec<LostWorker>,
     /// The periods in which workers were unavailable.
-    pub away: Vec<Away>,
+    pub away: Vec<WorkerOutage>,
     /// The times at which nodes were paused or unplugged.
     pub outages: Vec<Outage>,
     /// For the id of each stateless call, the worker incarnations that started it.

@@ -4,7 +4,7 @@
 mod support;
 
 use std::process::Command;
-use support::left_out;
+use support::report_skipped;
 
 /// Runs a scenario as a user does. Returns whether it has passed, and what it printed on stderr.
 fn run(scenario: &str, arguments: &[&str]) -> (bool, String) {
@@ -21,7 +21,7 @@ fn run(scenario: &str, arguments: &[&str]) -> (bool, String) {
 fn network_namespaces_leave_nothing_behind() {
     let (passed, errors) = run("unplugged", &["--set=workload.run_ms=50000"]);
     if errors.contains("needs root") {
-        return left_out(&errors);
+        return report_skipped(&errors);
     }
     assert!(
         passed && errors.contains("each node has a network namespace"),
@@ -41,7 +41,7 @@ fn s_4_disk_that_ignores_syncs_is_detected() {
     ];
     let (passed, errors) = run("minority_paused", &planted);
     if errors.contains("needs root") || errors.contains("leave libeatmydata1 out") {
-        return left_out(&errors);
+        return report_skipped(&errors);
     }
     assert!(
         !passed && errors.contains("BROKEN  all is well again"),

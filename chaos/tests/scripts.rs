@@ -14,7 +14,7 @@ use pontoon_chaos::error::Error;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::Duration;
-use support::left_out;
+use support::report_skipped;
 
 /// Maximum number of polls for an expected state, 50 ms apart.
 const LOOKS: u32 = 1_200;
@@ -114,7 +114,7 @@ fn scripts_pass_shellcheck() {
         .current_dir(scripts())
         .output()
     else {
-        left_out("shellcheck is not installed");
+        report_skipped("shellcheck is not installed");
         return;
     };
     let said = String::from_utf8_lossy(&output.stdout);
@@ -214,7 +214,7 @@ async fn kill_pause_and_drain_apply_and_undo() -> Result<(), Error> {
     becomes("one that serves", || stage().contains("serving")).await;
     world.wait_until_healthy(0).await?;
     if Command::new("jq").arg("--version").output().is_err() {
-        left_out("move-leader: jq is not installed");
+        report_skipped("move-leader: jq is not installed");
         return Ok(());
     }
     let said = done("move-leader", &["a"], &admin);
@@ -242,7 +242,7 @@ fn network(folder: &Path) -> Option<(Process, String)> {
 fn partition_and_slow_apply_and_undo() {
     let folder = tempfile::tempdir().unwrap();
     let Some((_network, ssh)) = network(folder.path()) else {
-        left_out("no network of one's own without root");
+        report_skipped("no network of one's own without root");
         return;
     };
     let host = [("PONTOON_SSH", &*ssh), ("PONTOON_DEV", "lo")];
@@ -301,7 +301,7 @@ fn partition_and_slow_apply_and_undo() {
         done("block-names", &["h", "--undo"], &host);
         assert!(!there(rules).contains("dport 53"));
     } else {
-        left_out("block-names: nft is not installed");
+        report_skipped("block-names: nft is not installed");
     }
 }
 
@@ -316,7 +316,7 @@ fn a_disk_is_filled_and_emptied() {
         .args(["-t", "tmpfs", "-o", "size=8m", "pontoon-chaos", at])
         .output();
     if !mounted.is_ok_and(|mounted| mounted.status.success()) {
-        left_out("no disk of one's own without root");
+        report_skipped("no disk of one's own without root");
         return;
     }
     let ssh = stand_in(folder.path(), "ssh", "");

@@ -312,7 +312,7 @@ const PACKAGES: &[&str] = &[
     "chaos/src",
 ];
 
-/// The sidecar's subdirectories. Each both defines and uses a part of the state in `life.rs`, so their files count as modules.
+/// The sidecar's subdirectories. Each both defines and uses a part of the state in `incarnation.rs`, so their files count as modules.
 const GROUPS: [&str; 4] = ["worker", "control", "tunnel", "stateless"];
 
 /// Maps each module of a package to the modules that it uses, by the first name after `crate::`. Ignores tests.

@@ -105,7 +105,7 @@ impl Watch {
     ) {
         let now = clock::now();
         if now.saturating_duration_since(self.looked) > PAUSED {
-            group.core().forget_heard();
+            group.core().reset_heartbeats();
         }
         self.looked = now;
         // Without a quorum, a dead node is indistinguishable from one on the other side of a partition.

@@ -106,7 +106,7 @@ fn without(mut spans: Spans, unusable: impl Iterator<Item = (u64, u64)>) -> Span
 mod tests {
     use super::super::example::{history, served};
     use super::*;
-    use crate::history::Away;
+    use crate::history::WorkerOutage;
 
     #[test]
     fn waiting_while_a_slot_is_free_is_rejected() {
@@ -117,7 +117,7 @@ mod tests {
         let mut history = history(vec![busy, waited]);
         assert!(idle(&history, 1, Some(5_000)).is_ok());
         assert!(idle(&history, 1, Some(4_999)).is_err());
-        history.away.push(Away {
+        history.away.push(WorkerOutage {
             worker: "u".to_owned(),
             from: 0,
             until: 9 * S,

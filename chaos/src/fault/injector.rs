@@ -8,7 +8,7 @@ use crate::cluster::process::Process;
 use crate::cluster::wait_for;
 use crate::cluster::world::World;
 use crate::error::Error;
-use crate::history::{Away, InjectedFault, LostWorker, Outage, Recorder};
+use crate::history::{InjectedFault, LostWorker, Outage, Recorder, WorkerOutage};
 use crate::part;
 use crate::scenario::{Harm, Survive};
 use crate::workload::flood;
@@ -38,7 +38,7 @@ pub struct Injector {
     /// Workers whose sessions may be lost.
     pub lost: Vec<LostWorker>,
     /// The periods in which workers were unavailable.
-    pub away: Vec<Away>,
+    pub away: Vec<WorkerOutage>,
     /// The times at which nodes were paused or unplugged.
     pub outages: Vec<Outage>,
     /// Number of nodes killed.
@@ -404,7 +404,7 @@ impl Injector {
     /// worker to be declared lost.
     fn record_return(&mut self, world: &World, worker: usize, harm: Harm, from: u64) {
         let now = self.record.now();
-        self.away.push(Away {
+        self.away.push(WorkerOutage {
             worker: world.workers[worker].name.clone(),
             from,
             until: now,

@@ -98,8 +98,8 @@ impl Part {
         let places = match self {
             Part::Work {
                 places, takes_ms, ..
-            } => work::Places::new(*places as usize, Duration::from_millis(*takes_ms)),
-            _ => work::Places::new(0, Duration::ZERO),
+            } => work::WorkerSlots::new(*places as usize, Duration::from_millis(*takes_ms)),
+            _ => work::WorkerSlots::new(0, Duration::ZERO),
         };
         let worker = stateless::Worker::new(match self {
             Part::Stateless { name, .. } => name,

@@ -19,14 +19,14 @@ use tokio::sync::Semaphore;
 pub(crate) const CALLS: &str = "x-calls-at-worker";
 
 /// The worker's slots, and the calls that hold or wait for one.
-pub(super) struct Places {
+pub(super) struct WorkerSlots {
     free: Semaphore,
     takes: Duration,
     /// Each call holds a clone, so the reference count gives the number of calls.
     calls: Rc<()>,
 }
 
-impl Places {
+impl WorkerSlots {
     pub(super) fn new(places: usize, takes: Duration) -> Rc<Self> {
         Rc::new(Self {
             free: Semaphore::new(places),
@@ -51,7 +51,7 @@ impl Places {
     }
 }
 
-pub(super) async fn serve(stream: TcpStream, places: Rc<Places>) {
+pub(super) async fn serve(stream: TcpStream, places: Rc<WorkerSlots>) {
     let answer = service_fn(|request| {
         let places = Rc::clone(&places);
         async move { places.work(request).await }

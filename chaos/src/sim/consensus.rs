@@ -18,7 +18,7 @@ use std::time::Duration;
 pub(super) type GroupKey = (u32, u64);
 
 /// One process of a node: the node's id, and the number of the process.
-pub(super) type Incarnation = (NodeId, u64);
+pub(super) type NodeProcess = (NodeId, u64);
 
 /// An isolated node may still enter a new term for this time, because a received message may wait for the disk.
 const ISOLATION_GRACE: Duration = secs(2);
@@ -52,7 +52,7 @@ struct State {
     /// The term and member of each committed entry, by group and index.
     committed: BTreeMap<(GroupKey, u64), (u64, u64)>,
     /// By group, term and member.
-    leaders: BTreeMap<(GroupKey, u64, u64), Incarnation>,
+    leaders: BTreeMap<(GroupKey, u64, u64), NodeProcess>,
     /// The index of the last membership.
     memberships: BTreeMap<GroupKey, u64>,
     /// The isolation of a replica, when it was first seen, and the term after [`ISOLATION_GRACE`].
@@ -77,7 +77,7 @@ impl Consensus {
     /// Checks a message of a leader.
     pub(super) fn check_append(
         &self,
-        sender: Incarnation,
+        sender: NodeProcess,
         group: GroupKey,
         request: &pb::AppendRequest,
     ) {
@@ -98,7 +98,7 @@ impl Consensus {
         }
     }
 
-    fn check_leader(&self, sender: Incarnation, group: GroupKey, vote: &pb::Vote) {
+    fn check_leader(&self, sender: NodeProcess, group: GroupKey, vote: &pb::Vote) {
         let pb::Vote { term, member, .. } = *vote;
         let previous = self
             .state

@@ -2,7 +2,7 @@
 //! (one-way partitions, lost and duplicated requests), and plants bugs.
 
 use super::Bug;
-use super::consensus::{Consensus, Incarnation};
+use super::consensus::{Consensus, NodeProcess};
 use super::random::Random;
 use super::world::World;
 use futures::future::{BoxFuture, ready};
@@ -107,7 +107,7 @@ impl Links {
 }
 
 struct Wrapper {
-    sender: Incarnation,
+    sender: NodeProcess,
     links: Arc<Links>,
     inner: Arc<dyn Transport>,
 }

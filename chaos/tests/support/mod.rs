@@ -4,7 +4,7 @@
 #![allow(unreachable_pub, reason = "a module tree inside a test binary")]
 
 /// Reports a check that is skipped on this machine. In CI, skipping fails the test.
-pub fn left_out(what: &str) {
+pub fn report_skipped(what: &str) {
     println!("left out: {what}");
     assert!(std::env::var_os("CI").is_none(), "left out: {what}");
 }

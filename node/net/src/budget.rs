@@ -38,9 +38,9 @@ pub(crate) fn is_half_free() -> bool {
 
 /// A reservation from the budget. Dropping it releases the bytes.
 #[derive(Debug, Default)]
-pub struct Booked(usize);
+pub struct BudgetReservation(usize);
 
-impl Booked {
+impl BudgetReservation {
     /// The size, in bytes.
     pub fn bytes(&self) -> usize {
         self.0
@@ -76,7 +76,7 @@ impl Booked {
     }
 }
 
-impl Drop for Booked {
+impl Drop for BudgetReservation {
     fn drop(&mut self) {
         self.set(0);
     }
@@ -90,7 +90,7 @@ mod tests {
     fn fifty_lasting_reservations_leave_room_for_another() {
         // A simulated host has its own budget, which isolates this test from others.
         pontoon_host::Host::new(1).enter(|| {
-            let mut reservations: Vec<_> = (0..51).map(|_| Booked::default()).collect();
+            let mut reservations: Vec<_> = (0..51).map(|_| BudgetReservation::default()).collect();
             let granted: Vec<_> = reservations
                 .iter_mut()
                 .map(|one| one.reserve(DEFAULT))

@@ -4,7 +4,7 @@
 //! ready one, that would reject all calls for as long as one stream lasts. So such a worker keeps serving while calls
 //! are in flight, and drains as soon as it is idle.
 
-use crate::life::Life;
+use crate::incarnation::WorkerIncarnation;
 use pontoon_net::drain::{Draining, Stage};
 use pontoon_net::{clock, random};
 use std::time::Duration;
@@ -26,18 +26,20 @@ const UNDRAIN_DELAY: (Duration, Duration) = (Duration::from_secs(1), Duration::f
 
 /// Waits for the drain to begin and then to end: no sessions are left, or the timeout has passed. If a successor could take over,
 /// only sessions with a client connection count.
-pub(crate) async fn run(life: &Life, drain: &mut Draining) {
+pub(crate) async fn run(incarnation: &WorkerIncarnation, drain: &mut Draining) {
     drain.reached(Stage::Draining).await;
-    let deadline = clock::now() + life.settings.drain_timeout;
+    let deadline = clock::now() + incarnation.settings.drain_timeout;
     // With `--on-end` the worker must be notified of each session's end, which no sidecar could do after a final stop.
-    let keeps_sessions = life.contact().restartable && life.settings.on_end.is_none();
-    life.drains.send_modify(|drains| drains.sidecar = true);
+    let keeps_sessions = incarnation.contact().restartable && incarnation.settings.on_end.is_none();
+    incarnation
+        .drains
+        .send_modify(|drains| drains.sidecar = true);
     let (mut quiet, mut undrain_at, mut was_draining) = (clock::now(), None, None);
     loop {
         let now = clock::now();
-        let mut is_needed = now + LAST_PHASE < deadline && is_needed(life, keeps_sessions);
+        let mut is_needed = now + LAST_PHASE < deadline && is_needed(incarnation, keeps_sessions);
         if was_draining == Some(true) {
-            let may_undrain = life
+            let may_undrain = incarnation
                 .contact()
                 .only_worker
                 .is_some_and(|only| only.may_undrain);
@@ -53,17 +55,17 @@ pub(crate) async fn run(life: &Life, drain: &mut Draining) {
             is_needed = undrain_at.take_if(|at| *at <= now).is_some();
         }
         if was_draining.replace(!is_needed) != Some(!is_needed) {
-            set_draining(life, !is_needed, keeps_sessions);
+            set_draining(incarnation, !is_needed, keeps_sessions);
         }
-        let connected = life.contact().connected_sessions;
-        if is_needed || connected.map_or_else(|| life.sessions() > 0, |count| count > 0) {
+        let connected = incarnation.contact().connected_sessions;
+        if is_needed || connected.map_or_else(|| incarnation.sessions() > 0, |count| count > 0) {
             quiet = now;
         }
         if now - quiet >= IDLE_BEFORE_EXIT {
             return;
         }
         if now >= deadline {
-            let sessions = life.sessions();
+            let sessions = incarnation.sessions();
             tracing::warn!(
                 sessions,
                 "the drain timeout has expired: aborting the remaining sessions"
@@ -71,32 +73,32 @@ pub(crate) async fn run(life: &Life, drain: &mut Draining) {
             return;
         }
         tokio::select! {
-            () = drain.reached(Stage::Stopped) => break set_draining(life, true, keeps_sessions),
+            () = drain.reached(Stage::Stopped) => break set_draining(incarnation, true, keeps_sessions),
             () = sleep(CHECK_EVERY) => {}
         }
     }
 }
 
 /// Whether the worker is its version's only one, has work in flight, and can take more without losing it at the exit.
-fn is_needed(life: &Life, keeps_sessions: bool) -> bool {
-    if life.settings.on_drain.is_some() || life.drains.borrow().operator {
+fn is_needed(incarnation: &WorkerIncarnation, keeps_sessions: bool) -> bool {
+    if incarnation.settings.on_drain.is_some() || incarnation.drains.borrow().operator {
         return false;
     }
     let (only, is_stateless) = {
-        let contact = life.contact();
+        let contact = incarnation.contact();
         (contact.only_worker, contact.is_stateless)
     };
     match only {
-        Some(_) if is_stateless => life.callers.lock().credits.active() > 0,
+        Some(_) if is_stateless => incarnation.callers.lock().credits.active() > 0,
         Some(only) => keeps_sessions && only.has_clients,
         None => false,
     }
 }
 
-fn set_draining(life: &Life, is_draining: bool, keeps_sessions: bool) {
+fn set_draining(incarnation: &WorkerIncarnation, is_draining: bool, keeps_sessions: bool) {
     if is_draining {
         tracing::info!(
-            sessions = life.sessions(),
+            sessions = incarnation.sessions(),
             "draining: no new sessions; a second signal ends the remaining ones"
         );
     } else {
@@ -104,7 +106,7 @@ fn set_draining(life: &Life, is_draining: bool, keeps_sessions: bool) {
             "stopping: no other worker is ready, so this one serves until no call is in flight; a second signal ends it now"
         );
     }
-    life.status.send_modify(|status| {
+    incarnation.status.send_modify(|status| {
         (status.draining, status.keeps_sessions) = (is_draining, keeps_sessions)
     });
 }

@@ -1,6 +1,6 @@
 //! The sidecar: a process beside a worker that attaches it to nodes and forwards its sessions through tunnels.
 //!
-//! [`life`] has the shared state of one worker incarnation, which lasts from one restart of the worker to the next:
+//! [`incarnation`] has the shared state of one worker incarnation, which lasts from one restart of the worker to the next:
 //!
 //! | module | role |
 //! | --- | --- |
@@ -16,8 +16,8 @@
 pub mod check;
 mod control;
 mod credentials;
+mod incarnation;
 mod leave;
-mod life;
 mod ops;
 pub mod options;
 mod service;
@@ -36,7 +36,7 @@ use control::selector::NodeSelector;
 use control::status::WorkerStatus;
 use futures::FutureExt as _;
 use futures::future::FusedFuture as _;
-use life::{Life, Origin};
+use incarnation::{Origin, WorkerIncarnation};
 use options::Settings;
 use pontoon_net::drain::{Drain, Draining, Stage};
 use pontoon_net::log::RepeatFilter;
@@ -255,7 +255,7 @@ async fn lives(
         }
         // The worker can't outlive the sidecar if it is its child process, or with `--recycle`.
         let outlives = settings.command.is_empty() && !settings.recycle;
-        let life = Arc::new(Life::new(
+        let incarnation = Arc::new(WorkerIncarnation::new(
             Arc::clone(settings),
             Arc::clone(counters),
             status,
@@ -264,23 +264,23 @@ async fn lives(
             origin,
         ));
         let attachment = Attachment::new(selector, attached.clone(), was_attached);
-        let ended = live(&life, &mut probe, child, drain, &attachment).await;
+        let ended = live(&incarnation, &mut probe, child, drain, &attachment).await;
         selector = attachment.successor(settings);
         attached.send_replace(0);
         // With `--recycle`, a process serves only one session.
-        let is_used = life.lock().first.is_some();
-        was_attached = matches!(ended, LifeEnd::Detached) && !is_used;
+        let is_used = incarnation.lock().first.is_some();
+        was_attached = matches!(ended, IncarnationEnd::Detached) && !is_used;
         origin = match ended {
-            LifeEnd::Redirected(id) => Origin::Takeover(id),
+            IncarnationEnd::Redirected(id) => Origin::Takeover(id),
             _ => Origin::Fresh,
         };
         survivor = match ended {
-            LifeEnd::Redirected(_) => Some(life.status.borrow().serving),
-            LifeEnd::Left => return Ok(()),
-            LifeEnd::Refused(stop) => return Err(stop),
-            LifeEnd::Detached if drain.stage() >= Stage::Draining => return Ok(()),
-            LifeEnd::Detached if !is_used => Some(life.status.borrow().serving),
-            LifeEnd::Hung if settings.command.is_empty() => {
+            IncarnationEnd::Redirected(_) => Some(incarnation.status.borrow().serving),
+            IncarnationEnd::Left => return Ok(()),
+            IncarnationEnd::Refused(stop) => return Err(stop),
+            IncarnationEnd::Detached if drain.stage() >= Stage::Draining => return Ok(()),
+            IncarnationEnd::Detached if !is_used => Some(incarnation.status.borrow().serving),
+            IncarnationEnd::Hung if settings.command.is_empty() => {
                 // Its health check still passes, so only a canary can detect its recovery.
                 let command = settings.canary.as_deref().unwrap_or_default();
                 tokio::select! {
@@ -289,7 +289,7 @@ async fn lives(
                 }
                 None
             }
-            LifeEnd::Detached | LifeEnd::Died | LifeEnd::Hung => {
+            IncarnationEnd::Detached | IncarnationEnd::Died | IncarnationEnd::Hung => {
                 child.stop().await;
                 probe.reset();
                 None
@@ -314,7 +314,7 @@ async fn start_worker(
 }
 
 /// How a worker incarnation ended.
-enum LifeEnd {
+enum IncarnationEnd {
     /// The sidecar was asked to stop, and has drained.
     Left,
     /// The nodes reject this sidecar.
@@ -331,15 +331,15 @@ enum LifeEnd {
 
 /// Serves one worker incarnation, from the first control stream to the end of the last tunnel.
 async fn live(
-    life: &Arc<Life>,
+    incarnation: &Arc<WorkerIncarnation>,
     probe: &mut Probe,
     child: &mut Child,
     drain: &mut Draining,
     attachment: &Attachment,
-) -> LifeEnd {
-    let settings = &life.settings;
-    let (worker, address) = (life.id, &settings.worker);
-    match life.status.borrow().serving {
+) -> IncarnationEnd {
+    let settings = &incarnation.settings;
+    let (worker, address) = (incarnation.id, &settings.worker);
+    match incarnation.status.borrow().serving {
         true => tracing::info!(%worker, %address, "the worker is healthy"),
         false => tracing::warn!(%worker, %address, "{NOT_SERVING}"),
     }
@@ -347,54 +347,57 @@ async fn live(
     tasks::spawn(
         tasks::Kind::Worker,
         "sidecar-links",
-        idle::run(Arc::clone(life)),
+        idle::run(Arc::clone(incarnation)),
     );
     tasks::spawn(
         tasks::Kind::Worker,
         "sidecar-readiness",
-        readiness::run(Arc::clone(life)),
+        readiness::run(Arc::clone(incarnation)),
     );
     tasks::spawn(
         tasks::Kind::Worker,
         "sidecar-drain-hook",
-        drain_hook::run(Arc::clone(life)),
+        drain_hook::run(Arc::clone(incarnation)),
     );
     tasks::spawn(
         tasks::Kind::Worker,
         "sidecar-health-poll",
-        health_poll::run(Arc::clone(life)),
+        health_poll::run(Arc::clone(incarnation)),
     );
-    let mut attach = pin!(attachment.run(life).fuse());
+    let mut attach = pin!(attachment.run(incarnation).fuse());
     let mut leaving = drain.clone();
     let (ended, cause) = tokio::select! {
         over = &mut attach => match over {
-            DetachReason::Refused(reason, text) => (LifeEnd::Refused(refused(reason, &text)), text),
-            DetachReason::Spent(text) => (LifeEnd::Detached, text),
-            DetachReason::Redirected(id) => return LifeEnd::Redirected(id),
-            DetachReason::DeathReported => (LifeEnd::Died, String::new()),
+            DetachReason::Refused(reason, text) => (IncarnationEnd::Refused(refused(reason, &text)), text),
+            DetachReason::Spent(text) => (IncarnationEnd::Detached, text),
+            DetachReason::Redirected(id) => return IncarnationEnd::Redirected(id),
+            DetachReason::DeathReported => (IncarnationEnd::Died, String::new()),
         },
-        cause = watch_worker(life, probe) => (LifeEnd::Died, cause),
-        cause = canary::run(life) => (LifeEnd::Hung, cause),
-        () = remote::refuses(life) => (LifeEnd::Died, health::REFUSES.to_owned()),
+        cause = watch_worker(incarnation, probe) => (IncarnationEnd::Died, cause),
+        cause = canary::run(incarnation) => (IncarnationEnd::Hung, cause),
+        () = remote::refuses(incarnation) => (IncarnationEnd::Died, health::REFUSES.to_owned()),
         exited = child.exited() => match exited {
-            Ok(cause) => (LifeEnd::Died, cause),
-            Err(stop) => (LifeEnd::Refused(stop), String::new()),
+            Ok(cause) => (IncarnationEnd::Died, cause),
+            Err(stop) => (IncarnationEnd::Refused(stop), String::new()),
         },
-        () = life.spent.cancelled() => (LifeEnd::Died, "its session has ended".to_owned()),
-        () = leave::run(life, &mut leaving) => (LifeEnd::Left, "the sidecar is stopping".to_owned()),
+        () = incarnation.spent.cancelled() => (IncarnationEnd::Died, "its session has ended".to_owned()),
+        () = leave::run(incarnation, &mut leaving) => (IncarnationEnd::Left, "the sidecar is stopping".to_owned()),
     };
-    let stopped = matches!(ended, LifeEnd::Left) && life.status.borrow().keeps_sessions;
-    life.status.send_modify(|status| status.stopped = stopped);
+    let stopped =
+        matches!(ended, IncarnationEnd::Left) && incarnation.status.borrow().keeps_sessions;
+    incarnation
+        .status
+        .send_modify(|status| status.stopped = stopped);
     match ended {
         _ if stopped => {
-            tracing::info!(%worker, sessions = life.held().len(), "stopping; sessions end unless another sidecar takes over within 8 s")
+            tracing::info!(%worker, sessions = incarnation.held().len(), "stopping; sessions end unless another sidecar takes over within 8 s")
         }
-        LifeEnd::Detached | LifeEnd::Hung => {
+        IncarnationEnd::Detached | IncarnationEnd::Hung => {
             tracing::warn!(%worker, cause, "closing this worker's sessions")
         }
         _ => tracing::info!(%worker, cause, "closing this worker's sessions"),
     }
-    if matches!(ended, LifeEnd::Refused(_)) {
+    if matches!(ended, IncarnationEnd::Refused(_)) {
         return ended;
     }
     let at_once = drain.reached(Stage::Stopped);
@@ -407,11 +410,14 @@ async fn live(
         };
         let die = async {
             match ended {
-                LifeEnd::Died => life.flush().await,
-                LifeEnd::Detached => life.end_all().await,
-                LifeEnd::Left | LifeEnd::Hung | LifeEnd::Refused(_) | LifeEnd::Redirected(_) => {}
+                IncarnationEnd::Died => incarnation.flush().await,
+                IncarnationEnd::Detached => incarnation.end_all().await,
+                IncarnationEnd::Left
+                | IncarnationEnd::Hung
+                | IncarnationEnd::Refused(_)
+                | IncarnationEnd::Redirected(_) => {}
             }
-            life.die(&cause).await;
+            incarnation.die(&cause).await;
         };
         tokio::join!(tell, die);
     };
@@ -469,7 +475,7 @@ async fn healthy(probe: &mut Probe, settings: &Settings) -> Result<bool, Stop> {
 }
 
 /// Checks the worker until it is dead, and keeps `serving` up to date; returns the cause of death.
-async fn watch_worker(life: &Arc<Life>, probe: &mut Probe) -> String {
+async fn watch_worker(incarnation: &Arc<WorkerIncarnation>, probe: &mut Probe) -> String {
     let mut check = interval(CHECK_EVERY);
     check.set_missed_tick_behavior(MissedTickBehavior::Delay);
     // Why the last check failed.
@@ -482,11 +488,11 @@ async fn watch_worker(life: &Arc<Life>, probe: &mut Probe) -> String {
         match probe.check().await {
             Verdict::Alive { serving } => {
                 silent = None;
-                if let Some(cause) = life.follow_processes(&probe.found().processes) {
+                if let Some(cause) = incarnation.follow_processes(&probe.found().processes) {
                     return cause;
                 }
-                life.lock().has_served |= serving;
-                let changed = life.status.send_if_modified(|status| {
+                incarnation.lock().has_served |= serving;
+                let changed = incarnation.status.send_if_modified(|status| {
                     std::mem::replace(&mut status.serving, serving) != serving
                 });
                 match serving {
@@ -496,7 +502,7 @@ async fn watch_worker(life: &Arc<Life>, probe: &mut Probe) -> String {
                 }
             }
             Verdict::Unreachable(cause) => {
-                if life
+                if incarnation
                     .status
                     .send_if_modified(|status| std::mem::take(&mut status.serving))
                 {

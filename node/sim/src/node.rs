@@ -355,7 +355,8 @@ impl Node {
                         steps.step();
                     }
                 });
-                let groups = Groups::start_over(identity, options, store, snapshot_every).await?;
+                let groups =
+                    Groups::start_with_store(identity, options, store, snapshot_every).await?;
                 state.lock().groups = Some(groups.clone());
                 Ok(groups)
             }

@@ -7,7 +7,7 @@ use pontoon_proto::grpc::strip_code;
 use pontoon_proto::id::NodeId;
 use pontoon_proto::peer::NodeState;
 use pontoon_proto::peer::node_state::Stage;
-use pontoon_raft::catalog::command::{Command, Node, Reply, Standing};
+use pontoon_raft::catalog::command::{Command, Node, NodeStatus, Reply};
 use std::time::Duration;
 use tonic::{Response, Status};
 
@@ -69,7 +69,7 @@ impl Context {
     fn others_are_ready(&self, except: NodeId) -> bool {
         let catalog = self.catalog();
         let others = catalog.nodes().filter(|node| node.at.node != except);
-        let mut standing = others.filter(|node| node.standing == Standing::Member);
+        let mut standing = others.filter(|node| node.standing == NodeStatus::Member);
         standing.any(|node| match self.state_of(node.at.node) {
             Some(state) => state.ready,
             // Older builds report no state.

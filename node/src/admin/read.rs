@@ -79,7 +79,7 @@ impl Context {
         };
         let state = self.state_of(node.at.node).unwrap_or_default();
         drain::fill_state(&mut view, &state);
-        if let Some(why) = self.peers.why_silent(node.at.node) {
+        if let Some(why) = self.peers.last_ping_error(node.at.node) {
             view.trouble = why;
         }
         view

@@ -3,7 +3,7 @@
 use pontoon_proto::admin as pb;
 use pontoon_proto::id::{NodeId, RegionId, RequestId, TenantId};
 use pontoon_raft::catalog::command::{
-    Function, Key, KeyKind, Limit, Limited, Region, Standing, Tenant, Version, VersionState,
+    Function, Key, KeyKind, Limit, Limited, NodeStatus, Region, Tenant, Version, VersionState,
 };
 use pontoon_raft::catalog::{Catalog, Regions};
 use pontoon_raft::directory::command::{Credential, DrainReason, EndReason};
@@ -21,7 +21,7 @@ pub(super) fn node_name(catalog: &Catalog, node: NodeId) -> String {
 pub(super) fn is_removed(catalog: &Catalog, node: NodeId) -> bool {
     catalog
         .node(node)
-        .is_some_and(|known| known.standing == Standing::Removed)
+        .is_some_and(|known| known.standing == NodeStatus::Removed)
 }
 
 pub(super) fn region(catalog: &Catalog, region: &Region) -> pb::Region {
@@ -51,11 +51,11 @@ pub(super) fn pace(pace: Pace) -> &'static str {
     }
 }
 
-pub(super) fn standing(standing: Standing) -> &'static str {
+pub(super) fn standing(standing: NodeStatus) -> &'static str {
     match standing {
-        Standing::Member => "member",
-        Standing::Dead => "dead",
-        Standing::Removed => "removed",
+        NodeStatus::Member => "member",
+        NodeStatus::Dead => "dead",
+        NodeStatus::Removed => "removed",
     }
 }
 

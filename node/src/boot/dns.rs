@@ -7,7 +7,7 @@ use crate::dns::{self, Counters, Member, Region, Snapshot, Sockets};
 use pontoon_net::drain::Draining;
 use pontoon_proto::id::NodeId;
 use pontoon_proxy::peer::Peers;
-use pontoon_raft::catalog::command::{Node, Standing};
+use pontoon_raft::catalog::command::{Node, NodeStatus};
 use std::sync::Arc;
 
 /// Starts the DNS server if it is configured.
@@ -29,9 +29,9 @@ fn observer(parts: &Parts, draining: Draining) -> dns::Observe {
         let (here, ready) = (cluster.at().node, ready());
         let regions = catalog.regions().filter(|region| !region.gone);
         let nodes = catalog.members().map(|node| Member {
-            says_ready: match node.at.node == here {
+            reported_ready: match node.at.node == here {
                 true => Some(ready),
-                false => says_ready(&peers, node.at.node),
+                false => reported_ready(&peers, node.at.node),
             },
             ..member(node)
         });
@@ -53,7 +53,7 @@ fn observer(parts: &Parts, draining: Draining) -> dns::Observe {
 }
 
 /// A node's readiness according to its last ping response. An older build reports none, and is ready while it responds.
-fn says_ready(peers: &Peers, node: NodeId) -> Option<bool> {
+fn reported_ready(peers: &Peers, node: NodeId) -> Option<bool> {
     match peers.state(node) {
         Some(state) => Some(state.ready),
         None => peers.rtt(node).map(|_| true),
@@ -67,7 +67,7 @@ fn member(node: &Node) -> Member {
         region: node.region,
         // In the order of `Service::ALL`.
         advertised: [&node.client, &node.worker, &node.peer, &node.admin].map(String::clone),
-        says_ready: None,
-        dead: node.standing == Standing::Dead,
+        reported_ready: None,
+        dead: node.standing == NodeStatus::Dead,
     }
 }

@@ -21,7 +21,7 @@ use pontoon_proxy::auth::nvcf::Expiry;
 use pontoon_proxy::peer::{Counted, Peers};
 use pontoon_proxy::telemetry::traffic::function_labels;
 use pontoon_raft::catalog::Catalog;
-use pontoon_raft::catalog::command::Standing;
+use pontoon_raft::catalog::command::NodeStatus;
 use pontoon_raft::cluster::Cluster;
 use pontoon_raft::directory::Directory;
 use pontoon_raft::directory::session::State;
@@ -225,7 +225,7 @@ fn overview(parts: &Parts) -> Arc<dyn Fn() -> Overview + Send + Sync> {
     Arc::new(move || {
         let catalog = cluster.catalog().state();
         let nodes = catalog.nodes();
-        let nodes = nodes.filter(|node| node.standing != Standing::Removed);
+        let nodes = nodes.filter(|node| node.standing != NodeStatus::Removed);
         let nodes = nodes.map(|node| NodeFacts {
             name: node.name.clone(),
             region: catalog

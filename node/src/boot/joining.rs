@@ -24,7 +24,7 @@ use pontoon_proto::peer as pb;
 use pontoon_proto::peer::NodeState;
 use pontoon_proxy::peer::{self, Handlers, Peers};
 use pontoon_proxy::telemetry::counters::Counters;
-use pontoon_raft::catalog::command::{Admission, Command, Node, Origin, Reply, Standing};
+use pontoon_raft::catalog::command::{Admission, Command, Node, NodeStatus, Origin, Reply};
 use pontoon_raft::cluster::Cluster;
 use pontoon_raft::identity::{Identity, IdentityError, Verdict, founded};
 use pontoon_raft::machine::FORMAT;
@@ -405,7 +405,7 @@ fn admission_of(
             folder,
             life: 0,
             format: request.format.try_into().unwrap_or(u16::MAX),
-            standing: Standing::Member,
+            standing: NodeStatus::Member,
         },
     })
 }

@@ -15,7 +15,7 @@ use pontoon_proto::id::NodeId;
 use pontoon_proto::peer::PingReply;
 use pontoon_proxy::peer::{LocalNode, PeerAddress, Peers};
 use pontoon_raft::catalog::command::{Held, Node};
-use pontoon_raft::catalog::recovery::{FOUNDED, Kinship, begun_from, kinship};
+use pontoon_raft::catalog::recovery::{FOUNDED, GenerationRelation, begun_from, kinship};
 use pontoon_raft::cluster::recovery::Survivor;
 use pontoon_raft::identity::Identity;
 use pontoon_raft::member::life_of;
@@ -196,7 +196,12 @@ fn check(survivor: &Survivor, answers: &BTreeMap<NodeId, PingReply>) -> Result<(
     let generations = survivor.catalog().generations();
     let present = generations.last().copied().unwrap_or(FOUNDED);
     let kinship = |said: &PingReply| kinship(present, &generations, &said.catalog_generations);
-    let later = |said: &&PingReply| matches!(kinship(said), Kinship::Later | Kinship::Foreign);
+    let later = |said: &&PingReply| {
+        matches!(
+            kinship(said),
+            GenerationRelation::Later | GenerationRelation::Foreign
+        )
+    };
     if let Some(said) = answers.values().find(later) {
         let from = said.catalog_generations.last().copied();
         let from = from.and_then(begun_from);
@@ -219,7 +224,7 @@ fn check(survivor: &Survivor, answers: &BTreeMap<NodeId, PingReply>) -> Result<(
         ));
     }
     let same = answers.values();
-    let same = same.filter(|said| kinship(said) == Kinship::Same);
+    let same = same.filter(|said| kinship(said) == GenerationRelation::Same);
     match same.max_by_key(|said| said.catalog_applied) {
         Some(most) if most.catalog_applied > survivor.last() => Err(format!(
             "node {} has a newer catalog, up to entry {}, and this node only up to entry {}: stop that node, and \

@@ -10,7 +10,7 @@ use pontoon_net::{clock, random};
 use pontoon_proto::id::{NodeBoot, NodeId};
 use pontoon_proxy::peer::{PeerAddress, Peers};
 use pontoon_raft::catalog::Catalog;
-use pontoon_raft::catalog::command::{Command, Incarnation, Node, Reply, Standing};
+use pontoon_raft::catalog::command::{Command, Incarnation, Node, NodeStatus, Reply};
 use pontoon_raft::cluster::Cluster;
 use pontoon_raft::machine::ACCESS_FORMAT;
 use pontoon_raft::member::FolderId;
@@ -152,11 +152,11 @@ impl Removal {
 /// The groups in which this node still votes, with the age of their last acknowledged heartbeat.
 fn needing(state: &Catalog, cluster: &Cluster) -> Vec<(String, Option<Duration>)> {
     let mut needing = Vec::new();
-    if cluster.catalog().needs_me() {
+    if cluster.catalog().is_own_node_voter() {
         needing.push(("catalog".to_owned(), cluster.catalog().beat_age()));
     }
     for (number, group) in cluster.regions() {
-        if group.needs_me() {
+        if group.is_own_node_voter() {
             let region = state.region(number);
             let name = region.map_or_else(|| number.to_string(), |region| region.name.clone());
             needing.push((name, group.beat_age()));
@@ -180,7 +180,7 @@ impl Ended {
         // A replica that is catching up replays the records of the node's earlier data directories, including removals.
         if record.life < life {
             None
-        } else if record.standing == Standing::Removed {
+        } else if record.standing == NodeStatus::Removed {
             Some(Ended::Removed)
         } else {
             (record.life > life || record.folder != folder).then_some(Ended::Replaced)
@@ -255,7 +255,7 @@ async fn announce(
         folder: identity.folder(),
         life,
         format: config.max_format,
-        standing: Standing::Member,
+        standing: NodeStatus::Member,
     };
     let put = cluster.catalog().propose(Command::PutNode(node), WITHIN);
     match put.await.map(|proposed| proposed.reply) {
@@ -334,7 +334,7 @@ mod tests {
 
     const FOLDER: FolderId = [2; 16];
 
-    fn record(life: u32, folder: FolderId, standing: Standing) -> Node {
+    fn record(life: u32, folder: FolderId, standing: NodeStatus) -> Node {
         Node {
             at: NodeBoot {
                 node: NodeId(1),
@@ -357,11 +357,11 @@ mod tests {
     #[test]
     fn rejoined_node_ignores_removal_of_its_earlier_data_directory() {
         let says = |life, folder, standing| Ended::of(&record(life, folder, standing), 2, FOLDER);
-        assert_eq!(says(1, [1; 16], Standing::Member), None);
-        assert_eq!(says(1, [1; 16], Standing::Removed), None);
-        assert_eq!(says(2, FOLDER, Standing::Dead), None);
-        assert_eq!(says(2, FOLDER, Standing::Removed), Some(Ended::Removed));
-        assert_eq!(says(2, [3; 16], Standing::Member), Some(Ended::Replaced));
-        assert_eq!(says(3, [3; 16], Standing::Member), Some(Ended::Replaced));
+        assert_eq!(says(1, [1; 16], NodeStatus::Member), None);
+        assert_eq!(says(1, [1; 16], NodeStatus::Removed), None);
+        assert_eq!(says(2, FOLDER, NodeStatus::Dead), None);
+        assert_eq!(says(2, FOLDER, NodeStatus::Removed), Some(Ended::Removed));
+        assert_eq!(says(2, [3; 16], NodeStatus::Member), Some(Ended::Replaced));
+        assert_eq!(says(3, [3; 16], NodeStatus::Member), Some(Ended::Replaced));
     }
 }

@@ -13,7 +13,7 @@ use pontoon_proxy::auth::key_uses::KeyUses;
 use pontoon_proxy::call::CatalogReplica;
 use pontoon_proxy::port::{Directories, Grant, KeyRefused, Unanswered};
 use pontoon_raft::catalog::Catalog;
-use pontoon_raft::catalog::command::{Command as CatalogCommand, KeyKind, Standing};
+use pontoon_raft::catalog::command::{Command as CatalogCommand, KeyKind, NodeStatus};
 use pontoon_raft::cluster::Cluster;
 use pontoon_raft::directory::Directory;
 use pontoon_raft::directory::command::{Command, Effect, Reply};
@@ -228,7 +228,7 @@ impl Directories for Replicas {
         let catalog = self.cluster.catalog().state();
         // Dead nodes are omitted, or sidecars would keep dialing them. They register again when they are back.
         let living = catalog.nodes();
-        let living = living.filter(|node| node.standing == Standing::Member);
+        let living = living.filter(|node| node.standing == NodeStatus::Member);
         living
             .map(|node| pb::NodeAddress {
                 name: node.name.clone(),

@@ -14,13 +14,13 @@ const SOCKET_PATH_MAX: usize = 104;
 
 /// A locked data directory. No other `pontoon dev` can use it until this is dropped.
 #[derive(Debug)]
-pub(super) struct Folder {
+pub(super) struct DevDataDir {
     pub(super) layout: Layout,
     pub(super) temporary: bool,
     lock: File,
 }
 
-impl Drop for Folder {
+impl Drop for DevDataDir {
     /// Unlocks explicitly, because a child that is being spawned holds a copy of the descriptor until it execs.
     fn drop(&mut self) {
         // Best effort: the lock ends with the last copy in any case.
@@ -28,7 +28,7 @@ impl Drop for Folder {
     }
 }
 
-impl Folder {
+impl DevDataDir {
     /// Opens and locks the data directory, or creates a temporary one.
     pub(super) fn open(wanted: Option<&Path>) -> Result<Self, Error> {
         let root = match wanted {
@@ -168,14 +168,14 @@ mod tests {
     fn data_directory_is_locked_while_in_use() {
         let parent = tempfile::tempdir().unwrap();
         let path = parent.path().join("a/b");
-        let folder = Folder::open(Some(&path)).unwrap();
-        let error = Folder::open(Some(&path)).unwrap_err().to_string();
+        let folder = DevDataDir::open(Some(&path)).unwrap();
+        let error = DevDataDir::open(Some(&path)).unwrap_err().to_string();
         assert!(
             error.contains("another `pontoon dev` is running on"),
             "{error}"
         );
         drop(folder);
-        assert!(Folder::open(Some(&path)).is_ok());
+        assert!(DevDataDir::open(Some(&path)).is_ok());
     }
 
     #[test]
@@ -187,14 +187,14 @@ mod tests {
             }
         });
         while !starts.is_finished() {
-            drop(Folder::open(Some(parent.path())).unwrap());
+            drop(DevDataDir::open(Some(parent.path())).unwrap());
         }
         starts.join().unwrap();
     }
 
     #[test]
     fn temporary_data_directory_is_removed() {
-        let folder = Folder::open(None).unwrap();
+        let folder = DevDataDir::open(None).unwrap();
         let socket = folder.socket().unwrap();
         assert!(folder.layout.root.join("logs").is_dir());
         folder.leave(&socket);

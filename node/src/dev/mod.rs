@@ -22,7 +22,7 @@ use crate::stdout;
 use children::{Children, Spec};
 use control::{Request, Verb};
 use distance::{Distance, Way};
-use folder::Folder;
+use folder::DevDataDir;
 use parking_lot::Mutex;
 use plan::{Layout, Node, Size, Worker};
 use pontoon_net::shutdown;
@@ -153,7 +153,7 @@ struct Dev {
 }
 
 async fn up(options: Options) -> Result<(), Error> {
-    let folder = Folder::open(options.data_dir.as_deref())?;
+    let folder = DevDataDir::open(options.data_dir.as_deref())?;
     let socket = folder.socket()?;
     let outcome = run_in(&folder, &socket, options).await;
     match &outcome {
@@ -181,7 +181,7 @@ impl From<Error> for Failure {
     }
 }
 
-async fn run_in(folder: &Folder, socket: &Path, options: Options) -> Result<(), Failure> {
+async fn run_in(folder: &DevDataDir, socket: &Path, options: Options) -> Result<(), Failure> {
     let program = std::env::current_exe()
         .map_err(|error| Error::new(format!("cannot find the path of this executable: {error}")))?;
     let mut layout = folder.layout.clone();
@@ -282,7 +282,7 @@ fn write_files(
 
 impl Dev {
     /// Starts all processes in order, and returns once the first call will succeed.
-    async fn start(&mut self, folder: &Folder, socket: &Path) -> Result<(), Error> {
+    async fn start(&mut self, folder: &DevDataDir, socket: &Path) -> Result<(), Error> {
         let began = pontoon_net::clock::now();
         for node in &self.nodes {
             self.spawn(&node.name, plan::node_arguments(&self.layout, node))?;

@@ -46,7 +46,7 @@ pub struct Member {
     /// The advertised addresses, indexed by [`Service`].
     pub advertised: [String; 4],
     /// The readiness that the node last reported. `None` while it is unresponsive.
-    pub says_ready: Option<bool>,
+    pub reported_ready: Option<bool>,
     /// The cluster has declared the node dead and replaced it in its Raft groups.
     pub dead: bool,
 }
@@ -102,7 +102,7 @@ impl Liveness {
             self.seen
                 .entry(node.number)
                 .or_default()
-                .update(now, node.says_ready, confirmed);
+                .update(now, node.reported_ready, confirmed);
         }
         let seen = &self.seen;
         let ready = |node: &Member| seen.get(&node.number)?.ready;
@@ -115,7 +115,7 @@ impl Liveness {
             name: node.name.clone(),
             region: node.region,
             ready: ready(node) == Some(true) && !node.dead,
-            is_silent: node.says_ready.is_none(),
+            is_silent: node.reported_ready.is_none(),
             endpoints: Service::ALL
                 .map(|service| self.endpoint(&node.advertised[service as usize], hosts)),
         });
@@ -201,9 +201,9 @@ fn why_unusable(address: IpAddr, local: bool) -> Option<&'static str> {
 
 impl Seen {
     /// `confirmed` is the send time of this node's last heartbeat that a quorum acknowledged.
-    fn update(&mut self, now: Duration, says_ready: Option<bool>, confirmed: Option<Duration>) {
-        if says_ready.is_some() {
-            (self.ready, self.silent_since) = (says_ready, None);
+    fn update(&mut self, now: Duration, reported_ready: Option<bool>, confirmed: Option<Duration>) {
+        if reported_ready.is_some() {
+            (self.ready, self.silent_since) = (reported_ready, None);
             return;
         }
         let since = *self.silent_since.get_or_insert(now);
@@ -229,26 +229,26 @@ mod tests {
 
     const S: Duration = Duration::from_secs(1);
 
-    fn member(number: u32, says_ready: Option<bool>) -> Member {
+    fn member(number: u32, reported_ready: Option<bool>) -> Member {
         Member {
             number: NodeId(number),
             name: format!("n{number}"),
             region: RegionId(1),
             advertised: Service::ALL.map(|_| format!("10.0.0.{number}:7")),
-            says_ready,
+            reported_ready,
             dead: false,
         }
     }
 
-    /// A snapshot of this node and a second one, which reports `says_ready`.
-    fn snapshot(says_ready: Option<bool>, beat_age: Option<Duration>) -> Snapshot {
+    /// A snapshot of this node and a second one, which reports `reported_ready`.
+    fn snapshot(reported_ready: Option<bool>, beat_age: Option<Duration>) -> Snapshot {
         Snapshot {
             own: Some(RegionId(1)),
             ready: true,
             beat_age,
             isolation: Isolation::None,
             regions: Vec::new(),
-            nodes: vec![member(1, Some(true)), member(2, says_ready)],
+            nodes: vec![member(1, Some(true)), member(2, reported_ready)],
         }
     }
 

@@ -113,7 +113,7 @@ async fn connection(
     places: &Semaphore,
 ) -> Result<(), probe::Refused> {
     // A client that never reads must not keep its permit.
-    socket::notice_vanished(&stream, VANISHED);
+    socket::detect_dead_peer(&stream, VANISHED);
     let beginning = probe::skip_header(&mut stream, trusted);
     let Ok(beginning) = tokio::time::timeout(HEAD_WITHIN, beginning).await else {
         return Ok(());

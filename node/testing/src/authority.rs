@@ -1,6 +1,6 @@
 //! A mock of an external authorization service on loopback: `nvcf.Proxy`, with credentials that the test defines.
 
-use crate::Mood;
+use crate::FailureMode;
 use pontoon_net::socket;
 use pontoon_net::tls::accept::{self, ClientAuth, Port};
 use pontoon_proto::nvcf::proxy_auth_response::FunctionVersion;
@@ -29,7 +29,7 @@ struct State {
     credentials: Mutex<BTreeMap<String, Holder>>,
     /// The versions that every credential may call.
     versions: Mutex<Vec<String>>,
-    mood: watch::Sender<Mood>,
+    mood: watch::Sender<FailureMode>,
     asked: Mutex<Vec<ProxyAuthRequest>>,
 }
 
@@ -42,7 +42,7 @@ impl AuthorityServer {
             token: Mutex::new(token.to_owned()),
             credentials: Mutex::default(),
             versions: Mutex::default(),
-            mood: watch::Sender::new(Mood::Well),
+            mood: watch::Sender::new(FailureMode::Well),
             asked: Mutex::default(),
         });
         let (tell, told) = mpsc::sync_channel(1);
@@ -88,7 +88,7 @@ impl AuthorityServer {
     }
 
     /// Sets the failure mode. While it is down, the service responds with UNAVAILABLE.
-    pub fn set(&self, mood: Mood) {
+    pub fn set(&self, mood: FailureMode) {
         self.state.mood.send_replace(mood);
     }
 
@@ -106,8 +106,11 @@ impl Proxy for Service {
     ) -> Result<Response<ProxyAuthResponse>, Status> {
         let state = &self.0;
         let mut mood = state.mood.subscribe();
-        let mood = *mood.wait_for(|mood| *mood != Mood::Silent).await.unwrap();
-        if mood == Mood::Down {
+        let mood = *mood
+            .wait_for(|mood| *mood != FailureMode::Silent)
+            .await
+            .unwrap();
+        if mood == FailureMode::Down {
             return Err(Status::unavailable("down"));
         }
         let shown = request.metadata().get("authorization");

@@ -51,7 +51,7 @@ enum Pair {
 
 /// The failure mode of a mock server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mood {
+pub enum FailureMode {
     /// It responds normally.
     Well,
     /// It closes each connection.
@@ -73,7 +73,7 @@ struct State {
     keys: Mutex<Vec<Value>>,
     /// If set, the JWK Set is served only to requests that accept this media type.
     media_type: Mutex<Option<&'static str>>,
-    mood: Mutex<Mood>,
+    mood: Mutex<FailureMode>,
     changed: Condvar,
     asked: Mutex<Vec<String>>,
     tls: Option<Arc<ServerConfig>>,
@@ -187,7 +187,7 @@ impl Issuer {
             url: url.clone(),
             keys: Mutex::new(keys.iter().map(|key| key.public()).collect()),
             media_type: Mutex::default(),
-            mood: Mutex::new(Mood::Well),
+            mood: Mutex::new(FailureMode::Well),
             changed: Condvar::new(),
             asked: Mutex::default(),
             tls,
@@ -223,7 +223,7 @@ impl Issuer {
     }
 
     /// Sets the failure mode.
-    pub fn set(&self, mood: Mood) {
+    pub fn set(&self, mood: FailureMode) {
         *self.state.mood.lock() = mood;
         self.state.changed.notify_all();
     }
@@ -244,15 +244,15 @@ impl State {
     fn serve(&self, stream: TcpStream) {
         let mood = *self.mood.lock();
         let served = match (mood, &self.tls) {
-            (Mood::Down, _) => Ok(()),
-            (Mood::Silent, _) => {
+            (FailureMode::Down, _) => Ok(()),
+            (FailureMode::Silent, _) => {
                 let mut mood = self.mood.lock();
-                let silent = |mood: &mut Mood| *mood == Mood::Silent;
+                let silent = |mood: &mut FailureMode| *mood == FailureMode::Silent;
                 self.changed.wait_while_for(&mut mood, silent, SILENCE);
                 Ok(())
             }
-            (Mood::Well, None) => self.answer(stream),
-            (Mood::Well, Some(config)) => {
+            (FailureMode::Well, None) => self.answer(stream),
+            (FailureMode::Well, Some(config)) => {
                 let connection = ServerConnection::new(Arc::clone(config)).unwrap();
                 self.answer(StreamOwned::new(connection, stream))
             }

@@ -14,6 +14,6 @@ mod tls;
 
 pub use authority::AuthorityServer;
 pub use group::single_node_cluster;
-pub use issuer::{Algorithm, Issuer, Mood, SigningKey};
+pub use issuer::{Algorithm, FailureMode, Issuer, SigningKey};
 pub use log::Log;
 pub use tls::{CLUSTER, Ca};

@@ -3,15 +3,15 @@
 use super::caller::{Conn, ask};
 use super::ids::open;
 use super::mutant::{Flaw, Mutant};
-use super::table::{Needs, Row, Wires, prove};
-use super::target::{Checked, Target};
+use super::table::{HttpVersions, Needs, Row, prove};
+use super::target::{CheckResult, Target};
 use crate::{check, ensure, same};
 use http::HeaderValue;
 
 pub const ROWS: &[Row] = &[
     Row {
         id: "C-RSP-1",
-        wires: Wires::Both,
+        wires: HttpVersions::Both,
         needs: Needs::Client,
         check: check!(every_answer),
         mutant: Mutant::Answer(|asked, answer| {
@@ -25,14 +25,14 @@ pub const ROWS: &[Row] = &[
     },
     Row {
         id: "C-RSP-2",
-        wires: Wires::Both,
+        wires: HttpVersions::Both,
         needs: Needs::Client,
         check: check!(cookie_once),
         mutant: Mutant::Flaw(Flaw::Fresh),
     },
     Row {
         id: "C-RSP-3",
-        wires: Wires::Both,
+        wires: HttpVersions::Both,
         needs: Needs::Client,
         check: check!(cleared),
         mutant: Mutant::Answer(|_, answer| {
@@ -48,7 +48,7 @@ pub const ROWS: &[Row] = &[
     },
 ];
 
-async fn every_answer(target: Target) -> Checked {
+async fn every_answer(target: Target) -> CheckResult {
     let mut conn = Conn::open(&target).await?;
     let call = target.ask("POST", "/every");
     let id = conn.ask(&call).await?.session()?;
@@ -72,7 +72,7 @@ async fn every_answer(target: Target) -> Checked {
     Ok(())
 }
 
-async fn cookie_once(target: Target) -> Checked {
+async fn cookie_once(target: Target) -> CheckResult {
     let mut conn = Conn::open(&target).await?;
     let call = target
         .ask("POST", "/cookie")
@@ -100,7 +100,7 @@ async fn cookie_once(target: Target) -> Checked {
     Ok(())
 }
 
-async fn cleared(target: Target) -> Checked {
+async fn cleared(target: Target) -> CheckResult {
     let id = open(&target).await?;
     let end = target
         .ask("DELETE", "/")

@@ -2,7 +2,7 @@
 //! h2load.
 
 use super::program::{Program, curl, python};
-use super::target::{Target, Wire};
+use super::target::{HttpVersion, Target};
 use crate::support::cluster::Cluster;
 use crate::support::python as environment;
 use std::process::Command;
@@ -24,7 +24,7 @@ fn c_fwd_5_interop_cases_pass_with_grpc_js() {
 
 #[test]
 fn c_pin_1_tritonclient_keeps_its_session_in_unary_calls_and_in_a_stream() {
-    let target = Target::shared(Wire::H2);
+    let target = Target::shared(HttpVersion::H2);
     let Some(own) = &target.world.own else {
         eprintln!("not judged: needs the demo function");
         return;
@@ -48,7 +48,7 @@ fn c_pin_1_tritonclient_keeps_its_session_in_unary_calls_and_in_a_stream() {
 
 #[test]
 fn c_lsn_1_curl_speaks_http_2_with_prior_knowledge() {
-    let target = Target::shared(Wire::H2);
+    let target = Target::shared(HttpVersion::H2);
     let body = "x".repeat(100_000);
     let Some(said) = curl(
         &target,
@@ -64,7 +64,7 @@ fn c_lsn_1_curl_speaks_http_2_with_prior_knowledge() {
 fn c_rsp_2_a_cookie_jar_of_curl_resumes_a_session() {
     let jar = super::target::folder().join("jar");
     let jar = jar.to_str().expect("a printable path");
-    let target = Target::shared(Wire::H2);
+    let target = Target::shared(HttpVersion::H2);
     let ask = || {
         curl(
             &target,
@@ -80,7 +80,7 @@ fn c_rsp_2_a_cookie_jar_of_curl_resumes_a_session() {
 
 #[test]
 fn c_lsn_3_h2load_runs_many_streams_without_a_failure() {
-    let target = Target::shared(Wire::H2);
+    let target = Target::shared(HttpVersion::H2);
     let Some(mut command) = super::program::tool("h2load", "nghttp2-client") else {
         return;
     };

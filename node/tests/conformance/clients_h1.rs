@@ -1,13 +1,13 @@
 //! Conformance tests with real clients over HTTP/1.1, WebSockets and TLS: curl, `ws`, Chromium, HAProxy, and grpcio with a CA.
 
 use super::program::{Program, curl, node, python, tool};
-use super::target::{Target, Wire, folder};
+use super::target::{HttpVersion, Target, folder};
 use crate::support::cluster::Cluster;
 use std::path::{Path, PathBuf};
 
 #[test]
 fn c_lsn_1_curl_speaks_http_1_1() {
-    let target = Target::shared(Wire::H1);
+    let target = Target::shared(HttpVersion::H1);
     let Some(said) = curl(&target, &["--http1.1", "-i", "--data-binary", "hello"]) else {
         return;
     };
@@ -17,7 +17,7 @@ fn c_lsn_1_curl_speaks_http_1_1() {
 
 #[test]
 fn c_lsn_1_curl_upgrades_to_h2c() {
-    let target = Target::shared(Wire::H1);
+    let target = Target::shared(HttpVersion::H1);
     let Some(said) = curl(&target, &["--http2", "-i"]) else {
         return;
     };
@@ -29,7 +29,7 @@ fn c_lsn_1_curl_upgrades_to_h2c() {
 fn c_rsp_2_a_cookie_jar_of_curl_resumes_a_session_over_http_1_1() {
     let jar = folder().join("jar");
     let jar = jar.to_str().expect("a printable path");
-    let target = Target::shared(Wire::H1);
+    let target = Target::shared(HttpVersion::H1);
     let ask = || curl(&target, &["--http1.1", "-i", "-b", jar, "-c", jar]);
     let (Some(first), Some(second)) = (ask(), ask()) else {
         return;
@@ -125,7 +125,7 @@ fn c_pin_1_users_behind_an_intermediary_proxy_get_separate_sessions() {
     let Some(mut command) = tool("haproxy", "haproxy") else {
         return;
     };
-    let target = Target::shared(Wire::H1);
+    let target = Target::shared(HttpVersion::H1);
     let free = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
     let listen = free.local_addr().expect("an address").to_string();
     drop(free);

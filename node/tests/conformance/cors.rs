@@ -1,16 +1,16 @@
 //! Conformance checks for C-COR: CORS preflights and response headers.
 
-use super::caller::{Ask, ask};
+use super::caller::{TestRequest, ask};
 use super::mutant::Mutant;
-use super::table::{Needs, Row, Wires, prove};
-use super::target::{Checked, Target};
+use super::table::{HttpVersions, Needs, Row, prove};
+use super::target::{CheckResult, Target};
 use crate::{check, ensure, same};
 use http::HeaderValue;
 
 pub const ROWS: &[Row] = &[
     Row {
         id: "C-COR-1",
-        wires: Wires::Both,
+        wires: HttpVersions::Both,
         needs: Needs::Client,
         check: check!(preflight),
         mutant: Mutant::Answer(|_, answer| {
@@ -20,7 +20,7 @@ pub const ROWS: &[Row] = &[
     },
     Row {
         id: "C-COR-2",
-        wires: Wires::Both,
+        wires: HttpVersions::Both,
         needs: Needs::Client,
         check: check!(answers),
         mutant: Mutant::Answer(|asked, answer| {
@@ -33,7 +33,7 @@ pub const ROWS: &[Row] = &[
     },
     Row {
         id: "C-COR-3",
-        wires: Wires::Both,
+        wires: HttpVersions::Both,
         needs: Needs::Client,
         check: check!(translated),
         mutant: Mutant::Answer(|_, response| {
@@ -59,8 +59,8 @@ const VARY: [&str; 3] = [
     "origin",
 ];
 
-async fn preflight(target: Target) -> Checked {
-    let asked = Ask::new("OPTIONS", "/any").with("access-control-request-method", "POST");
+async fn preflight(target: Target) -> CheckResult {
+    let asked = TestRequest::new("OPTIONS", "/any").with("access-control-request-method", "POST");
     let whole = asked.clone().with("origin", ORIGIN);
     let whole = whole.with(
         "access-control-request-headers",
@@ -96,11 +96,15 @@ async fn preflight(target: Target) -> Checked {
         ensure!(!said, "nothing but vary: {reply:?}");
     }
     // Without `access-control-request-method`, OPTIONS is an ordinary call.
-    let call = ask(&target, &Ask::new("OPTIONS", "/any").with("origin", ORIGIN)).await?;
+    let call = ask(
+        &target,
+        &TestRequest::new("OPTIONS", "/any").with("origin", ORIGIN),
+    )
+    .await?;
     call.refuses(401, "no authorization was passed in the metadata")
 }
 
-async fn answers(target: Target) -> Checked {
+async fn answers(target: Target) -> CheckResult {
     let call = target.ask("POST", "/cors").with("origin", ORIGIN);
     let ours = ask(&target, &call.clone().without("authorization")).await?;
     ours.refuses(401, "no authorization")?;
@@ -147,7 +151,7 @@ async fn answers(target: Target) -> Checked {
     Ok(())
 }
 
-async fn translated(target: Target) -> Checked {
+async fn translated(target: Target) -> CheckResult {
     const ALLOW_ORIGIN: &str = "access-control-allow-origin";
     let call = target.ask("POST", "/conformance.Echo/Any");
     let call = call.with("x-echo-header", "x-own: 1");

@@ -1,10 +1,10 @@
 //! Conformance checks for error responses (C-ERR): the exact status and text of each error, in the plain HTTP and gRPC formats.
 
-use super::caller::{Ask, ask, h2, percent_decoded};
+use super::caller::{TestRequest, ask, h2, percent_decoded};
 use super::ids::STRANGER;
 use super::mutant::{Flaw, Mutant};
-use super::table::{Needs, Row, Wires, prove};
-use super::target::{Behind, Checked, Target, Wire};
+use super::table::{HttpVersions, Needs, Row, prove};
+use super::target::{CheckResult, HttpVersion, Target, WorkerKind};
 use crate::{check, ensure, same};
 use http::HeaderValue;
 use rustix::process::Signal;
@@ -25,7 +25,7 @@ macro_rules! fault {
     ($id:literal, $needs:ident, $check:ident, $mutant:expr) => {
         Row {
             id: $id,
-            wires: Wires::Both,
+            wires: HttpVersions::Both,
             needs: Needs::$needs,
             check: check!($check),
             mutant: $mutant,
@@ -62,14 +62,14 @@ pub const ROWS: &[Row] = &[
     fault!("C-ERR-7", Cluster, no_worker, blurred!(504)),
     Row {
         id: "C-ERR-9",
-        wires: Wires::H2,
+        wires: HttpVersions::H2,
         needs: Needs::Cluster,
         check: check!(tunnel_lost_before),
         mutant: blurred!(502),
     },
     Row {
         id: "C-ERR-9/retry",
-        wires: Wires::H2,
+        wires: HttpVersions::H2,
         needs: Needs::Client,
         check: check!(refused_once),
         mutant: Mutant::Request(|request| {
@@ -83,14 +83,14 @@ pub const ROWS: &[Row] = &[
     },
     Row {
         id: "C-ERR-10",
-        wires: Wires::H2,
+        wires: HttpVersions::H2,
         needs: Needs::Cluster,
         check: check!(tunnel_lost_behind),
         mutant: Mutant::Flaw(Flaw::Clean),
     },
     Row {
         id: "C-ERR-14",
-        wires: Wires::H2,
+        wires: HttpVersions::H2,
         needs: Needs::Client,
         check: check!(connect),
         mutant: blurred!(501),
@@ -107,7 +107,13 @@ pub const ROWS: &[Row] = &[
 ];
 
 /// Checks that a request gets the same error as plain HTTP and as gRPC.
-async fn both(target: &Target, call: &Ask, code: u8, status: u16, text: &str) -> Checked {
+async fn both(
+    target: &Target,
+    call: &TestRequest,
+    code: u8,
+    status: u16,
+    text: &str,
+) -> CheckResult {
     let plain = ask(target, call).await?;
     plain.refuses(status, text)?;
     ensure!(
@@ -127,7 +133,7 @@ async fn both(target: &Target, call: &Ask, code: u8, status: u16, text: &str) ->
     Ok(())
 }
 
-async fn no_credential(target: Target) -> Checked {
+async fn no_credential(target: Target) -> CheckResult {
     let text = "no authorization was passed in the metadata";
     let call = target.ask("POST", "/fault").without("authorization");
     both(&target, &call, 16, 401, text).await?;
@@ -150,7 +156,7 @@ async fn no_credential(target: Target) -> Checked {
     Ok(())
 }
 
-async fn unknown_credential(target: Target) -> Checked {
+async fn unknown_credential(target: Target) -> CheckResult {
     let call = target.ask("POST", "/fault").without("authorization");
     for unknown in ["Bearer x", "Bearer 0123456789abcdef0123456789abcdef"] {
         let call = call.clone().with("authorization", unknown);
@@ -159,9 +165,9 @@ async fn unknown_credential(target: Target) -> Checked {
     Ok(())
 }
 
-async fn not_allowed(target: Target) -> Checked {
+async fn not_allowed(target: Target) -> CheckResult {
     let own = target.world.own_cluster()?;
-    let other = own.function("not-allowed", &["--slots", "1"], Behind::Nobody);
+    let other = own.function("not-allowed", &["--slots", "1"], WorkerKind::Nobody);
     let tenant = &other.function.tenant;
     let only = [
         "key",
@@ -175,13 +181,13 @@ async fn not_allowed(target: Target) -> Checked {
     let made = own.admin(&["function", "create", "out-of-bounds", "--tenant", tenant]);
     let key = own.admin(&[&only[..], &[&other.function.function]].concat());
     let secret = key["secret"].as_str().ok_or("a secret")?;
-    let call = Ask::new("POST", "/fault")
+    let call = TestRequest::new("POST", "/fault")
         .with("authorization", &format!("Bearer {secret}"))
         .with("function-id", made["id"].as_str().ok_or("an id")?);
     both(&target, &call, 7, 403, "not authorized to invoke function").await
 }
 
-async fn malformed(target: Target) -> Checked {
+async fn malformed(target: Target) -> CheckResult {
     let call = target.ask("POST", "/fault").without("function-version-id");
     let none = call.clone().without("function-id");
     let text = "no function-id was passed in the metadata";
@@ -203,7 +209,7 @@ async fn malformed(target: Target) -> Checked {
     Ok(())
 }
 
-async fn no_function(target: Target) -> Checked {
+async fn no_function(target: Target) -> CheckResult {
     let call = target.ask("POST", "/fault").without("function-version-id");
     let text = "function not found";
     let version = call.clone().with("function-version-id", STRANGER);
@@ -212,15 +218,15 @@ async fn no_function(target: Target) -> Checked {
     both(&target, &function, 5, 404, text).await
 }
 
-async fn no_session(target: Target) -> Checked {
+async fn no_session(target: Target) -> CheckResult {
     let text = "no existing session found";
     let call = target.ask("POST", "/fault");
     both(&target, &call.with("nvcf-reqid", STRANGER), 5, 404, text).await?;
     let own = target.world.own_cluster()?;
-    let other = own.function("curious", &["--slots", "10"], Behind::Nobody);
+    let other = own.function("curious", &["--slots", "10"], WorkerKind::Nobody);
     let id = super::ids::open(&target).await?;
     let foreign = target
-        .ask_of(&other.function, "POST", "/fault")
+        .request_for(&other.function, "POST", "/fault")
         .with("nvcf-reqid", &id);
     both(&target, &foreign, 5, 404, text).await?;
     let there = ask(&target, &target.ask("POST", "/on").with("nvcf-reqid", &id)).await?;
@@ -228,18 +234,18 @@ async fn no_session(target: Target) -> Checked {
     Ok(())
 }
 
-async fn no_worker(target: Target) -> Checked {
+async fn no_worker(target: Target) -> CheckResult {
     let own = target.world.own_cluster()?;
     let text = "failed to establish link to worker";
     let brief = own.function(
         "brief",
         &["--slots", "1", "--wait", "700ms"],
-        Behind::Nobody,
+        WorkerKind::Nobody,
     );
     let began = pontoon_net::clock::now();
     both(
         &target,
-        &target.ask_of(&brief.function, "POST", "/fault"),
+        &target.request_for(&brief.function, "POST", "/fault"),
         4,
         504,
         text,
@@ -249,8 +255,8 @@ async fn no_worker(target: Target) -> Checked {
         began.elapsed() >= Duration::from_millis(1300),
         "two waits of 700 ms"
     );
-    let patient = own.function("patient", &["--slots", "1"], Behind::Nobody);
-    let call = target.ask_of(&patient.function, "POST", "/fault");
+    let patient = own.function("patient", &["--slots", "1"], WorkerKind::Nobody);
+    let call = target.request_for(&patient.function, "POST", "/fault");
     let began = pontoon_net::clock::now();
     both(&target, &call.with("grpc-timeout", "500m"), 4, 504, text).await?;
     let took = began.elapsed();
@@ -262,13 +268,13 @@ async fn no_worker(target: Target) -> Checked {
 }
 
 /// Kills the sidecar while a call waits for its response headers.
-async fn tunnel_lost_before(target: Target) -> Checked {
+async fn tunnel_lost_before(target: Target) -> CheckResult {
     let own = target.world.own_cluster()?;
     for grpc in [false, true] {
         let name = format!("lost-{grpc}-{}", target.address);
         let victim = own.victim(&name, &["--slots", "4"]);
         let call = target
-            .ask_of(&victim.function, "POST", "/lost")
+            .request_for(&victim.function, "POST", "/lost")
             .with("x-echo-hold", "1");
         let call = call.with("x-echo-tag", "lost").body("x");
         let call = if grpc { call.grpc() } else { call };
@@ -295,7 +301,7 @@ async fn tunnel_lost_before(target: Target) -> Checked {
 }
 
 /// Polls until `holds` returns true, for at most 10 s.
-pub async fn until(what: &str, holds: impl Fn() -> bool) -> Checked {
+pub async fn until(what: &str, holds: impl Fn() -> bool) -> CheckResult {
     let mut ticks = tokio::time::interval(Duration::from_millis(20));
     for _ in 0..500 {
         if holds() {
@@ -306,7 +312,7 @@ pub async fn until(what: &str, holds: impl Fn() -> bool) -> Checked {
     Err(format!("waited 10 s in vain: {what}"))
 }
 
-async fn refused_once(target: Target) -> Checked {
+async fn refused_once(target: Target) -> CheckResult {
     let tag = format!("refused-{}", uuid::Uuid::new_v4());
     let call = target.ask("POST", "/refused").with("x-echo-refuse", "1");
     let reply = ask(&target, &call.with("x-echo-tag", &tag)).await;
@@ -316,11 +322,11 @@ async fn refused_once(target: Target) -> Checked {
     Ok(())
 }
 
-async fn tunnel_lost_behind(target: Target) -> Checked {
+async fn tunnel_lost_behind(target: Target) -> CheckResult {
     let own = target.world.own_cluster()?;
     let victim = own.victim(&format!("behind-{}", target.address), &["--slots", "4"]);
     let call = target
-        .ask_of(&victim.function, "POST", "/behind")
+        .request_for(&victim.function, "POST", "/behind")
         .with("x-echo-mirror", "1");
     let conn = h2::Conn::open(&target.address).await?;
     let mut open = conn.begin(&call, false).await?;
@@ -349,7 +355,7 @@ async fn tunnel_lost_behind(target: Target) -> Checked {
     }
 }
 
-async fn connect(target: Target) -> Checked {
+async fn connect(target: Target) -> CheckResult {
     let mut call = target.ask("CONNECT", "");
     call.authority = "example.com:443".to_owned();
     let conn = h2::Conn::open(&target.address).await?;
@@ -358,14 +364,14 @@ async fn connect(target: Target) -> Checked {
     conn.ask(&call.grpc()).await?.fails(12, "not supported")
 }
 
-async fn forms(target: Target) -> Checked {
+async fn forms(target: Target) -> CheckResult {
     let text = "no authorization was passed in the metadata";
     for kind in [
         "application/grpc",
         "application/grpc+proto",
         "application/grpc+json",
     ] {
-        let call = Ask::new("POST", "/forms").with("content-type", kind);
+        let call = TestRequest::new("POST", "/forms").with("content-type", kind);
         let reply = ask(&target, &call).await?;
         reply.fails(16, text)?;
         same!(reply.header("cache-control"), "no-store", "{kind}");
@@ -376,7 +382,7 @@ async fn forms(target: Target) -> Checked {
         "application/grpc-web-text",
         "application/grpc-web-text+proto",
     ] {
-        let call = Ask::new("POST", "/forms").with("content-type", kind);
+        let call = TestRequest::new("POST", "/forms").with("content-type", kind);
         let reply = ask(&target, &call).await?;
         same!(reply.status, 200, "{kind}");
         same!(reply.header("content-type"), kind, "{kind}");
@@ -389,11 +395,11 @@ async fn forms(target: Target) -> Checked {
         ensure!(reply.body.is_empty(), "no body in {kind}: {reply:?}");
     }
     for kind in ["application/json", "application/grpcx", "text/html"] {
-        let call = Ask::new("POST", "/forms").with("content-type", kind);
+        let call = TestRequest::new("POST", "/forms").with("content-type", kind);
         ask(&target, &call).await?.refuses(401, text)?;
     }
-    if target.wire == Wire::H2 {
-        let head = ask(&target, &Ask::new("HEAD", "/forms")).await?;
+    if target.wire == HttpVersion::H2 {
+        let head = ask(&target, &TestRequest::new("HEAD", "/forms")).await?;
         ensure!(
             head.status == 401 && head.body.is_empty(),
             "HEAD has no body: {head:?}"

@@ -2,8 +2,8 @@
 
 use super::caller::ask;
 use super::mutant::Mutant;
-use super::table::{Needs, Row, Wires, prove};
-use super::target::{Checked, Target};
+use super::table::{HttpVersions, Needs, Row, prove};
+use super::target::{CheckResult, Target};
 use crate::support::raw::frame;
 use crate::{check, ensure, same};
 use pontoon_net::socket;
@@ -12,7 +12,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 pub const ROWS: &[Row] = &[Row {
     id: "C-LSN-3/floods",
-    wires: Wires::H2,
+    wires: HttpVersions::H2,
     needs: Needs::Client,
     check: check!(floods),
     mutant: Mutant::Elsewhere(
@@ -87,7 +87,7 @@ fn goaway(mut bytes: &[u8]) -> Option<u32> {
 /// ENHANCE_YOUR_CALM.
 const CALM: Option<u32> = Some(11);
 
-async fn floods(target: Target) -> Checked {
+async fn floods(target: Target) -> CheckResult {
     let ping = |_| frame(6, 0, 0, &[7; 8]);
     let settings = |_| frame(4, 0, 0, &[]);
     // One HEADERS without END_HEADERS, and then endless CONTINUATION frames.

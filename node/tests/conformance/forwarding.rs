@@ -1,9 +1,9 @@
 //! Conformance checks for C-FWD: the headers, bodies and trailers that are forwarded between client and worker.
 
-use super::caller::{Ask, Conn, Report, ask, h2};
+use super::caller::{Conn, Report, TestRequest, ask, h2};
 use super::mutant::{Flaw, Mutant};
-use super::table::{Needs, Row, Wires, prove};
-use super::target::{Behind, Checked, Target, Wire};
+use super::table::{HttpVersions, Needs, Row, prove};
+use super::target::{CheckResult, HttpVersion, Target, WorkerKind};
 use super::worker::asked::message;
 use crate::{check, ensure, same};
 use futures::future::try_join_all;
@@ -12,7 +12,7 @@ use http::HeaderValue;
 pub const ROWS: &[Row] = &[
     Row {
         id: "C-FWD-1",
-        wires: Wires::Both,
+        wires: HttpVersions::Both,
         needs: Needs::Client,
         check: check!(headers),
         mutant: Mutant::Request(|request| {
@@ -24,7 +24,7 @@ pub const ROWS: &[Row] = &[
     },
     Row {
         id: "C-FWD-2",
-        wires: Wires::Both,
+        wires: HttpVersions::Both,
         needs: Needs::Cluster,
         check: check!(credentials),
         mutant: Mutant::Request(|request| {
@@ -34,7 +34,7 @@ pub const ROWS: &[Row] = &[
     },
     Row {
         id: "C-FWD-3",
-        wires: Wires::Both,
+        wires: HttpVersions::Both,
         needs: Needs::Cluster,
         check: check!(introduction),
         mutant: Mutant::Report(|report| {
@@ -45,7 +45,7 @@ pub const ROWS: &[Row] = &[
     },
     Row {
         id: "C-FWD-4",
-        wires: Wires::Both,
+        wires: HttpVersions::Both,
         needs: Needs::Client,
         check: check!(unchanged),
         mutant: Mutant::Request(|request| {
@@ -62,7 +62,7 @@ pub const ROWS: &[Row] = &[
     },
     Row {
         id: "C-FWD-4/body",
-        wires: Wires::Both,
+        wires: HttpVersions::Both,
         needs: Needs::Client,
         check: check!(bodies),
         mutant: Mutant::Body(|bytes| {
@@ -74,7 +74,7 @@ pub const ROWS: &[Row] = &[
     },
     Row {
         id: "C-FWD-5",
-        wires: Wires::H2,
+        wires: HttpVersions::H2,
         needs: Needs::Client,
         check: check!(kinds),
         mutant: Mutant::Trailers(|trailers| {
@@ -85,21 +85,21 @@ pub const ROWS: &[Row] = &[
     },
     Row {
         id: "C-FWD-5/early",
-        wires: Wires::H2,
+        wires: HttpVersions::H2,
         needs: Needs::Client,
         check: check!(early),
         mutant: Mutant::Flaw(Flaw::Patient),
     },
     Row {
         id: "C-FWD-5/at-once",
-        wires: Wires::H2,
+        wires: HttpVersions::H2,
         needs: Needs::Client,
         check: check!(at_once),
         mutant: Mutant::Flaw(Flaw::Single),
     },
     Row {
         id: "C-FWD-9",
-        wires: Wires::Both,
+        wires: HttpVersions::Both,
         needs: Needs::Client,
         check: check!(forwarded),
         mutant: Mutant::Request(|request| {
@@ -112,11 +112,11 @@ pub const ROWS: &[Row] = &[
     },
 ];
 
-async fn report(target: &Target, call: &Ask) -> Result<Report, String> {
+async fn report(target: &Target, call: &TestRequest) -> Result<Report, String> {
     ask(target, call).await?.report()
 }
 
-async fn headers(target: Target) -> Checked {
+async fn headers(target: Target) -> CheckResult {
     let call = target
         .ask("POST", "/headers")
         .with("x-mine", "one")
@@ -147,7 +147,7 @@ async fn headers(target: Target) -> Checked {
             "{gone} is for one connection: {seen:?}"
         );
     }
-    if target.wire == Wire::H2 {
+    if target.wire == HttpVersion::H2 {
         let seen = report(&target, &target.ask("POST", "/te").with("te", "trailers")).await?;
         same!(seen.all("te"), ["trailers"], "te: trailers stays");
     } else {
@@ -164,7 +164,7 @@ async fn headers(target: Target) -> Checked {
     Ok(())
 }
 
-async fn credentials(target: Target) -> Checked {
+async fn credentials(target: Target) -> CheckResult {
     let id = super::ids::open(&target).await?;
     let cookie = format!("theme=dark; nvcf-request-id={id}; lang=de");
     let seen = report(&target, &target.ask("POST", "/own").with("cookie", &cookie)).await?;
@@ -182,9 +182,9 @@ async fn credentials(target: Target) -> Checked {
     let open = own.function(
         "forwards",
         &["--slots", "200", "--forward-credentials"],
-        Behind::Echo,
+        WorkerKind::Echo,
     );
-    let call = target.ask_of(&open.function, "POST", "/open");
+    let call = target.request_for(&open.function, "POST", "/open");
     let seen = report(&target, &call).await?;
     same!(
         seen.all("authorization"),
@@ -194,7 +194,7 @@ async fn credentials(target: Target) -> Checked {
     Ok(())
 }
 
-async fn introduction(target: Target) -> Checked {
+async fn introduction(target: Target) -> CheckResult {
     let own = target.world.own_cluster()?;
     let mut call = target.ask("POST", "/introduction").with("x-mine", "kept");
     let ours = [
@@ -216,7 +216,7 @@ async fn introduction(target: Target) -> Checked {
     Ok(())
 }
 
-async fn unchanged(target: Target) -> Checked {
+async fn unchanged(target: Target) -> CheckResult {
     for path in [
         "/",
         "/a//b/../c?x=1&x=%20%2F&empty=",
@@ -249,7 +249,7 @@ async fn unchanged(target: Target) -> Checked {
     Ok(())
 }
 
-async fn bodies(target: Target) -> Checked {
+async fn bodies(target: Target) -> CheckResult {
     // Labeled as gzip but not compressed: the proxy must not decode the body.
     let mut bytes: Vec<u8> = (0..300_000_u32).map(|at| (at * 7 % 251) as u8).collect();
     bytes.extend_from_slice(&[0x1f, 0x8b, 0, 0]);
@@ -275,7 +275,7 @@ async fn bodies(target: Target) -> Checked {
     reply.report().map(|_| ())
 }
 
-async fn kinds(target: Target) -> Checked {
+async fn kinds(target: Target) -> CheckResult {
     let call = target.ask("POST", "/conformance.Echo/Any").grpc();
     let trailers = call.clone().with("x-echo-trailer", "x-after: kept");
     let trailers = trailers
@@ -343,7 +343,7 @@ async fn kinds(target: Target) -> Checked {
 }
 
 /// Messages one by one in both directions, and a half-close at the end.
-async fn ping_pong(target: &Target, call: &Ask) -> Checked {
+async fn ping_pong(target: &Target, call: &TestRequest) -> CheckResult {
     let conn = h2::Conn::open(&target.address).await?;
     let mut open = conn
         .begin(&call.clone().with("x-echo-mirror", "1"), false)
@@ -377,7 +377,7 @@ async fn ping_pong(target: &Target, call: &Ask) -> Checked {
     Ok(())
 }
 
-async fn early(target: Target) -> Checked {
+async fn early(target: Target) -> CheckResult {
     let call = target.ask("POST", "/early");
     let reply = ask(&target, &call.with("x-echo-informational", "103")).await?;
     let codes: Vec<u16> = reply.early.iter().map(|(code, _)| *code).collect();
@@ -390,7 +390,7 @@ async fn early(target: Target) -> Checked {
     Ok(())
 }
 
-async fn at_once(target: Target) -> Checked {
+async fn at_once(target: Target) -> CheckResult {
     let conn = h2::Conn::open(&target.address).await?;
     let call = target.ask("POST", "/at-once").grpc();
     conn.ask(&call).await?;
@@ -421,7 +421,7 @@ async fn at_once(target: Target) -> Checked {
     Ok(())
 }
 
-async fn forwarded(target: Target) -> Checked {
+async fn forwarded(target: Target) -> CheckResult {
     let mut call = target.ask("POST", "/forwarded");
     let names = [
         "forwarded",

@@ -1,14 +1,14 @@
 //! Conformance checks for C-HLT: the info and health endpoints on the client port.
 
-use super::caller::{Ask, ask};
+use super::caller::{TestRequest, ask};
 use super::mutant::Mutant;
-use super::table::{Needs, Row, Wires, prove};
-use super::target::{Checked, Target};
+use super::table::{HttpVersions, Needs, Row, prove};
+use super::target::{CheckResult, Target};
 use crate::{check, ensure, same};
 
 pub const ROWS: &[Row] = &[Row {
     id: "C-HLT",
-    wires: Wires::Both,
+    wires: HttpVersions::Both,
     needs: Needs::Client,
     check: check!(health),
     mutant: Mutant::Request(|request| {
@@ -19,24 +19,24 @@ pub const ROWS: &[Row] = &[Row {
     }),
 }];
 
-async fn health(target: Target) -> Checked {
-    let info = ask(&target, &Ask::new("GET", "/info")).await?;
+async fn health(target: Target) -> CheckResult {
+    let info = ask(&target, &TestRequest::new("GET", "/info")).await?;
     let parsed: serde_json::Value = serde_json::from_slice(&info.body)
         .map_err(|error| format!("info is JSON ({error}): {info:?}"))?;
     for field in ["service", "version", "commit"] {
         ensure!(parsed[field].is_string(), "info says its {field}: {parsed}");
     }
-    let posted = ask(&target, &Ask::new("POST", "/info")).await?;
+    let posted = ask(&target, &TestRequest::new("POST", "/info")).await?;
     same!(posted.status, 405, "info takes GET only");
     ensure!(
         posted.header("allow").contains("GET"),
         "and says so: {posted:?}"
     );
-    let well = ask(&target, &Ask::new("GET", "/health")).await?;
+    let well = ask(&target, &TestRequest::new("GET", "/health")).await?;
     same!(well.status, 200, "health");
-    let asked = Ask::new("POST", "/grpc.health.v1.Health/Check").grpc();
+    let asked = TestRequest::new("POST", "/grpc.health.v1.Health/Check").grpc();
     let asked = asked.body(vec![0; 5]);
-    if target.wire == super::target::Wire::H2 {
+    if target.wire == super::target::HttpVersion::H2 {
         let well = ask(&target, &asked).await?;
         same!(well.body, [0, 0, 0, 0, 2, 8, 1], "gRPC health says serving");
         same!(well.meta("grpc-status"), "0", "gRPC health");

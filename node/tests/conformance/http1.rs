@@ -1,10 +1,10 @@
 //! Conformance checks for HTTP/1.1 (C-LSN-1, C-LSN-3, C-FWD-5, C-FWD-6): upgrades, limits and message framing, partly on raw
 //! sockets.
 
-use super::caller::{Ask, Conn, ask};
+use super::caller::{Conn, TestRequest, ask};
 use super::mutant::Mutant;
-use super::table::{Needs, Row, Wires, prove};
-use super::target::{Behind, Checked, Target};
+use super::table::{HttpVersions, Needs, Row, prove};
+use super::target::{CheckResult, Target, WorkerKind};
 use super::wire::base64;
 use crate::{check, ensure, same};
 use http::HeaderValue;
@@ -15,28 +15,28 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 pub const ROWS: &[Row] = &[
     Row {
         id: "C-LSN-1/h1",
-        wires: Wires::H1,
+        wires: HttpVersions::H1,
         needs: Needs::Client,
         check: check!(plain),
         mutant: Mutant::AnswerText(|text| text.replace("HTTP/1.1 200", "HTTP/1.1 505")),
     },
     Row {
         id: "C-LSN-1/h2c",
-        wires: Wires::H1,
+        wires: HttpVersions::H1,
         needs: Needs::Client,
         check: check!(upgrade_to_h2),
         mutant: Mutant::RequestText(|text| text.replace("h2c", "h3c")),
     },
     Row {
         id: "C-LSN-3/h1",
-        wires: Wires::H1,
+        wires: HttpVersions::H1,
         needs: Needs::Client,
         check: check!(limits),
         mutant: Mutant::AnswerText(|text| text.replace("HTTP/1.1 431", "HTTP/1.1 400")),
     },
     Row {
         id: "C-FWD-5/h1",
-        wires: Wires::H1,
+        wires: HttpVersions::H1,
         needs: Needs::Client,
         check: check!(bodies),
         mutant: Mutant::RequestText(|text| {
@@ -45,7 +45,7 @@ pub const ROWS: &[Row] = &[
     },
     Row {
         id: "C-FWD-5/h1-worker",
-        wires: Wires::H2,
+        wires: HttpVersions::H2,
         needs: Needs::Cluster,
         check: check!(old_worker),
         mutant: Mutant::Answer(|_, answer| {
@@ -55,7 +55,7 @@ pub const ROWS: &[Row] = &[
     },
     Row {
         id: "C-ERR-10/h1",
-        wires: Wires::H1,
+        wires: HttpVersions::H1,
         needs: Needs::Client,
         check: check!(broken),
         mutant: Mutant::AnswerText(|text| {
@@ -110,7 +110,7 @@ pub fn header_of(head: &str, name: &str) -> Option<String> {
 }
 
 /// Serializes the request line and headers, followed by the raw header lines in `more`.
-pub fn text_of(ask: &Ask, more: &str) -> String {
+pub fn text_of(ask: &TestRequest, more: &str) -> String {
     let mut text = format!(
         "{} {} HTTP/1.1\r\nHost: {}\r\n",
         ask.method, ask.path, ask.authority
@@ -121,7 +121,7 @@ pub fn text_of(ask: &Ask, more: &str) -> String {
     format!("{text}{more}\r\n")
 }
 
-async fn plain(target: Target) -> Checked {
+async fn plain(target: Target) -> CheckResult {
     let mut conn = Conn::open(&target).await?;
     let call = target.ask("POST", "/plain").body("hello");
     for _ in 0..3 {
@@ -146,7 +146,7 @@ async fn plain(target: Target) -> Checked {
     Ok(())
 }
 
-async fn upgrade_to_h2(target: Target) -> Checked {
+async fn upgrade_to_h2(target: Target) -> CheckResult {
     let settings = base64(&[0, 3, 0, 0, 0, 100]).replace('=', "");
     let upgrade = format!(
         "Connection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nHTTP2-Settings: {settings}\r\n"
@@ -202,7 +202,7 @@ async fn upgrade_to_h2(target: Target) -> Checked {
     Ok(())
 }
 
-async fn limits(target: Target) -> Checked {
+async fn limits(target: Target) -> CheckResult {
     let large = target
         .ask("GET", "/large")
         .with("x-wide", &"w".repeat(80 << 10));
@@ -249,7 +249,7 @@ async fn limits(target: Target) -> Checked {
     Ok(())
 }
 
-async fn bodies(target: Target) -> Checked {
+async fn bodies(target: Target) -> CheckResult {
     let call = target.ask("POST", "/bodies").with("te", "trailers");
     let trailers = call.clone().with("x-echo-trailer", "x-after: kept");
     // Over HTTP/1.1, only trailers announced in the headers are forwarded.
@@ -293,11 +293,11 @@ async fn bodies(target: Target) -> Checked {
     Ok(())
 }
 
-async fn old_worker(target: Target) -> Checked {
+async fn old_worker(target: Target) -> CheckResult {
     let own = target.world.own_cluster()?;
-    let old = own.function("only-h1", &["--slots", "200"], Behind::OnlyH1);
+    let old = own.function("only-h1", &["--slots", "200"], WorkerKind::OnlyH1);
     let call = target
-        .ask_of(&old.function, "POST", "/old-worker")
+        .request_for(&old.function, "POST", "/old-worker")
         .body("hello");
     let reply = ask(&target, &call).await?;
     same!(reply.status, 200, "a worker that speaks HTTP/1.1 only");
@@ -308,7 +308,7 @@ async fn old_worker(target: Target) -> Checked {
     Ok(())
 }
 
-async fn broken(target: Target) -> Checked {
+async fn broken(target: Target) -> CheckResult {
     let call = target.ask("POST", "/broken").with("x-echo-messages", "10");
     let call = call
         .with("x-echo-size", "1000")

@@ -2,8 +2,8 @@
 
 use super::caller::{Conn, Reply, ask};
 use super::mutant::Mutant;
-use super::table::{Needs, Row, Wires, prove};
-use super::target::{Checked, Target};
+use super::table::{HttpVersions, Needs, Row, prove};
+use super::target::{CheckResult, Target};
 use crate::{check, ensure, same};
 use http::{HeaderName, HeaderValue};
 
@@ -15,7 +15,7 @@ pub const STRANGER: &str = "67e55044-10b1-426f-9247-bb680e5fe0c8";
 pub const ROWS: &[Row] = &[
     Row {
         id: "C-RID-1",
-        wires: Wires::Both,
+        wires: HttpVersions::Both,
         needs: Needs::Client,
         check: check!(sources),
         mutant: Mutant::Request(|request| {
@@ -27,7 +27,7 @@ pub const ROWS: &[Row] = &[
     },
     Row {
         id: "C-RID-2",
-        wires: Wires::Both,
+        wires: HttpVersions::Both,
         needs: Needs::Client,
         check: check!(spellings),
         mutant: Mutant::Request(|request| {
@@ -42,7 +42,7 @@ pub const ROWS: &[Row] = &[
     },
     Row {
         id: "C-RID-3",
-        wires: Wires::Both,
+        wires: HttpVersions::Both,
         needs: Needs::Client,
         check: check!(strangers),
         mutant: Mutant::Request(|request| {
@@ -55,7 +55,7 @@ pub const ROWS: &[Row] = &[
     },
     Row {
         id: "C-RID-4",
-        wires: Wires::Both,
+        wires: HttpVersions::Both,
         needs: Needs::Client,
         check: check!(over_the_pin),
         mutant: Mutant::Request(|request| {
@@ -80,7 +80,7 @@ async fn named(target: &Target, headers: &[(&str, &str)]) -> Result<Reply, Strin
     ask(target, &call).await
 }
 
-async fn sources(target: Target) -> Checked {
+async fn sources(target: Target) -> CheckResult {
     let (one, two) = (open(&target).await?, open(&target).await?);
     ensure!(one != two, "two connections have two sessions");
     let cookie = format!("theme=dark; nvcf-request-id={two}");
@@ -93,7 +93,7 @@ async fn sources(target: Target) -> Checked {
     Ok(())
 }
 
-async fn spellings(target: Target) -> Checked {
+async fn spellings(target: Target) -> CheckResult {
     let id = open(&target).await?;
     let uuid: uuid::Uuid = id.parse().map_err(|_| format!("{id} is no UUID"))?;
     same!(
@@ -121,7 +121,7 @@ async fn spellings(target: Target) -> Checked {
     Ok(())
 }
 
-async fn strangers(target: Target) -> Checked {
+async fn strangers(target: Target) -> CheckResult {
     for stranger in [
         STRANGER,
         "00000000-0000-0000-0000-000000000000",
@@ -134,7 +134,7 @@ async fn strangers(target: Target) -> Checked {
     Ok(())
 }
 
-async fn over_the_pin(target: Target) -> Checked {
+async fn over_the_pin(target: Target) -> CheckResult {
     let other = open(&target).await?;
     let mut conn = Conn::open(&target).await?;
     let call = target.ask("POST", "/pinned");

@@ -1,16 +1,16 @@
 //! Conformance checks for C-KEY: the format of credentials, and the order in which a request is validated.
 
-use super::caller::{Ask, ask};
+use super::caller::{TestRequest, ask};
 use super::mutant::Mutant;
-use super::table::{Needs, Row, Wires, prove};
-use super::target::{Checked, Target};
+use super::table::{HttpVersions, Needs, Row, prove};
+use super::target::{CheckResult, Target};
 use crate::{check, ensure};
 use http::HeaderValue;
 
 pub const ROWS: &[Row] = &[
     Row {
         id: "C-KEY-1",
-        wires: Wires::Both,
+        wires: HttpVersions::Both,
         needs: Needs::Client,
         check: check!(order),
         mutant: Mutant::Answer(|asked, answer| {
@@ -22,7 +22,7 @@ pub const ROWS: &[Row] = &[
     },
     Row {
         id: "C-KEY-2",
-        wires: Wires::Both,
+        wires: HttpVersions::Both,
         needs: Needs::Client,
         check: check!(minted),
         mutant: Mutant::Request(|request| {
@@ -36,8 +36,8 @@ pub const ROWS: &[Row] = &[
     },
 ];
 
-async fn order(target: Target) -> Checked {
-    let nothing = Ask::new("POST", "/order").with("nvcf-reqid", "no");
+async fn order(target: Target) -> CheckResult {
+    let nothing = TestRequest::new("POST", "/order").with("nvcf-reqid", "no");
     let reply = ask(&target, &nothing).await?;
     reply.refuses(401, "no authorization was passed in the metadata")?;
     let nothing = nothing
@@ -49,7 +49,7 @@ async fn order(target: Target) -> Checked {
     ask(&target, &unknown)
         .await?
         .refuses(401, "invalid credential")?;
-    let bad = Ask::new("POST", "/order").with("authorization", &target.world.bearer);
+    let bad = TestRequest::new("POST", "/order").with("authorization", &target.world.bearer);
     let bad = bad
         .with("function-version-id", "no")
         .with("nvcf-reqid", "no");
@@ -60,12 +60,12 @@ async fn order(target: Target) -> Checked {
         .await?
         .refuses(400, "malformed function-id")?;
     // Health and info are served before any validation. So are preflights, which have their own row.
-    let info = ask(&target, &Ask::new("GET", "/info")).await?;
+    let info = ask(&target, &TestRequest::new("GET", "/info")).await?;
     ensure!(info.status == 200, "info needs no credential: {info:?}");
     Ok(())
 }
 
-async fn minted(target: Target) -> Checked {
+async fn minted(target: Target) -> CheckResult {
     let key = &target.world.key;
     let plain = key
         .chars()

@@ -2,8 +2,8 @@
 
 use super::caller::{ask, h2};
 use super::mutant::{Flaw, Mutant};
-use super::table::{Needs, Row, Wires, prove};
-use super::target::{Checked, Target};
+use super::table::{HttpVersions, Needs, Row, prove};
+use super::target::{CheckResult, Target};
 use crate::{check, ensure, same};
 use pontoon_net::socket;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use tokio::io::AsyncReadExt;
 pub const ROWS: &[Row] = &[
     Row {
         id: "C-LSN-1/h2",
-        wires: Wires::H2,
+        wires: HttpVersions::H2,
         needs: Needs::Client,
         check: check!(prior_knowledge),
         mutant: Mutant::Answer(|_, answer| {
@@ -22,35 +22,35 @@ pub const ROWS: &[Row] = &[
     },
     Row {
         id: "C-LSN-3/head",
-        wires: Wires::H2,
+        wires: HttpVersions::H2,
         needs: Needs::Client,
         check: check!(large_heads),
         mutant: Mutant::Flaw(Flaw::Broad),
     },
     Row {
         id: "C-LSN-3/reset",
-        wires: Wires::H2,
+        wires: HttpVersions::H2,
         needs: Needs::Client,
         check: check!(rapid_reset),
         mutant: Mutant::Flaw(Flaw::Lingers),
     },
     Row {
         id: "C-LSN-3/mute",
-        wires: Wires::H2,
+        wires: HttpVersions::H2,
         needs: Needs::Client,
         check: check!(mute),
         mutant: Mutant::Elsewhere("a mutant greets what is behind it, so nobody is mute there"),
     },
     Row {
         id: "C-LSN-4",
-        wires: Wires::H2,
+        wires: HttpVersions::H2,
         needs: Needs::Client,
         check: check!(idle),
         mutant: Mutant::Flaw(Flaw::Lingers),
     },
 ];
 
-async fn prior_knowledge(target: Target) -> Checked {
+async fn prior_knowledge(target: Target) -> CheckResult {
     let reply = ask(&target, &target.ask("POST", "/prior-knowledge")).await?;
     same!(reply.status, 200, "HTTP/2 with prior knowledge");
     same!(
@@ -61,7 +61,7 @@ async fn prior_knowledge(target: Target) -> Checked {
     Ok(())
 }
 
-async fn large_heads(target: Target) -> Checked {
+async fn large_heads(target: Target) -> CheckResult {
     let conn = h2::Conn::open(&target.address).await?;
     let within = target
         .ask("POST", "/head")
@@ -89,7 +89,7 @@ async fn large_heads(target: Target) -> Checked {
     Ok(())
 }
 
-async fn rapid_reset(target: Target) -> Checked {
+async fn rapid_reset(target: Target) -> CheckResult {
     let conn = h2::Conn::open(&target.address).await?;
     let call = target.ask("POST", "/reset").with("x-echo-hold", "1");
     for _ in 0..5000 {
@@ -114,7 +114,7 @@ async fn rapid_reset(target: Target) -> Checked {
     Ok(())
 }
 
-async fn mute(target: Target) -> Checked {
+async fn mute(target: Target) -> CheckResult {
     let dialed = socket::dial(&target.address, Duration::from_secs(5)).await;
     let mut stream = dialed.map_err(|error| error.to_string())?;
     let mut buffer = [0; 64];
@@ -140,7 +140,7 @@ async fn mute(target: Target) -> Checked {
     Ok(())
 }
 
-async fn idle(target: Target) -> Checked {
+async fn idle(target: Target) -> CheckResult {
     let conn = h2::Conn::open(&target.address).await?;
     same!(
         conn.ask(&target.ask("POST", "/idle")).await?.status,

@@ -1,7 +1,7 @@
 //! Conformance test for C-LSN-2: the memory of nodes and sidecars stays flat while they forward large bodies.
 
 use super::caller::h2;
-use super::target::{Checked, Target, Wire, full_size, run};
+use super::target::{CheckResult, HttpVersion, Target, full_size, run};
 use crate::support::cluster::Cluster;
 use crate::support::process::{descendants, send};
 use crate::{ensure, same};
@@ -42,7 +42,7 @@ fn carriers(cluster: &Cluster) -> Vec<u32> {
     nodes.chain(sidecars).collect()
 }
 
-async fn streamed(target: &Target, mib: u64, framed: bool, pids: &[u32]) -> Checked {
+async fn streamed(target: &Target, mib: u64, framed: bool, pids: &[u32]) -> CheckResult {
     let before: Vec<u64> = pids.iter().map(|pid| resident(*pid)).collect();
     let conn = h2::Conn::open(&target.address).await?;
     let call = target.ask("POST", "/endless").with("x-echo-digest", "1");
@@ -87,7 +87,7 @@ async fn streamed(target: &Target, mib: u64, framed: bool, pids: &[u32]) -> Chec
 
 #[test]
 fn c_lsn_2_memory_stays_flat_during_a_large_unary_call_and_a_long_stream() {
-    let target = Target::undisturbed(Wire::H2);
+    let target = Target::undisturbed(HttpVersion::H2);
     let pids = target
         .world
         .own
@@ -113,7 +113,7 @@ fn c_lsn_2_memory_stays_flat_during_a_large_unary_call_and_a_long_stream() {
 }
 
 /// Applies a timeout that allows for 2 GiB on a slow machine.
-async fn within_bound(crossing: impl Future<Output = Checked>) -> Checked {
+async fn within_bound(crossing: impl Future<Output = CheckResult>) -> CheckResult {
     let bound = Duration::from_secs(300);
     let crossed = tokio::time::timeout(bound, crossing).await;
     crossed.unwrap_or_else(|_| Err(format!("not across within {bound:?}")))

@@ -2,8 +2,8 @@
 //! a proxy that violates the check's row of the contract, and no other row.
 
 use super::mutant::{Mutant, in_front};
-use super::table::{Row, Wires, can_be_judged, rows, sections};
-use super::target::{Checked, Target, Wire, run};
+use super::table::{HttpVersions, Row, can_be_checked, rows, sections};
+use super::target::{CheckResult, HttpVersion, Target, run};
 use futures::StreamExt;
 use futures::stream;
 use pontoon_net::tasks::blocking;
@@ -17,24 +17,24 @@ const WITHIN: Duration = Duration::from_secs(90);
 const AT_ONCE: usize = 8;
 
 /// Runs a check. `None` if it has no result within [`WITHIN`].
-async fn result(row: &Row, target: Target) -> Option<Checked> {
+async fn result(row: &Row, target: Target) -> Option<CheckResult> {
     tokio::time::timeout(WITHIN, (row.check)(target)).await.ok()
 }
 
-async fn bounded(row: &Row, target: Target) -> Checked {
+async fn bounded(row: &Row, target: Target) -> CheckResult {
     let result = result(row, target).await;
     result.unwrap_or_else(|| Err(format!("not done within {WITHIN:?}")))
 }
 
 /// Starts the target before any concurrent work, because its startup blocks.
 fn begin() {
-    Target::shared(Wire::H2);
+    Target::shared(HttpVersion::H2);
 }
 
 /// Runs a row's check through the control and through its mutant. Returns the problems found.
 async fn judge(row: &'static Row) -> Vec<String> {
     let target = Target::shared(row.wire());
-    if !can_be_judged(row, &target) {
+    if !can_be_checked(row, &target) {
         return Vec::new();
     }
     if let Mutant::Elsewhere(why) = row.mutant {
@@ -210,7 +210,7 @@ fn mutant_breaks_only_its_own_row() {
     }
     let judged = stream::iter(pairs).map(|(row, other)| async move {
         let target = Target::shared(other.wire());
-        if !can_be_judged(other, &target) || row.wire() != other.wire() {
+        if !can_be_checked(other, &target) || row.wire() != other.wire() {
             return None;
         }
         let mutant = in_front(&target, row.mutant).await;
@@ -233,10 +233,12 @@ fn every_http_1_1_check_fails_through_its_mutant() {
 #[test]
 fn version_independent_rows_hold_over_http_1_1() {
     begin();
-    let both = rows().into_iter().filter(|row| row.wires == Wires::Both);
+    let both = rows()
+        .into_iter()
+        .filter(|row| row.wires == HttpVersions::Both);
     let judged = stream::iter(both).map(|row| async move {
-        let target = Target::shared(Wire::H1);
-        if !can_be_judged(row, &target) {
+        let target = Target::shared(HttpVersion::H1);
+        if !can_be_checked(row, &target) {
             return None;
         }
         let error = bounded(row, target).await.err()?;

@@ -3,8 +3,8 @@
 use super::caller::{ask, h2};
 use super::faults::until;
 use super::mutant::{Flaw, Mutant};
-use super::table::{Needs, Row, Wires, prove};
-use super::target::{Checked, Target, full_size};
+use super::table::{HttpVersions, Needs, Row, prove};
+use super::target::{CheckResult, Target, full_size};
 use super::worker::asked::message;
 use crate::{check, ensure, same};
 use bytes::Bytes;
@@ -13,21 +13,21 @@ use std::time::Duration;
 pub const ROWS: &[Row] = &[
     Row {
         id: "C-FWD-7",
-        wires: Wires::H2,
+        wires: HttpVersions::H2,
         needs: Needs::Client,
         check: check!(stalled),
         mutant: Mutant::Flaw(Flaw::Eager),
     },
     Row {
         id: "C-FWD-8",
-        wires: Wires::H2,
+        wires: HttpVersions::H2,
         needs: Needs::Client,
         check: check!(gone),
         mutant: Mutant::Flaw(Flaw::Deaf),
     },
     Row {
         id: "C-LSN-2",
-        wires: Wires::H2,
+        wires: HttpVersions::H2,
         needs: Needs::Client,
         check: check!(large),
         mutant: Mutant::Flaw(Flaw::Bounded),
@@ -41,7 +41,7 @@ const IN_FLIGHT_MAX: u64 = 32 << 20;
 /// The chunk size of an endless body.
 const PIECE: usize = 64 << 10;
 
-async fn stalled(target: Target) -> Checked {
+async fn stalled(target: Target) -> CheckResult {
     // The worker never reads, so backpressure must stop the client's writes.
     let conn = h2::Conn::open(&target.address).await?;
     let call = target.ask("POST", "/stall").with("x-echo-stall", "1");
@@ -145,7 +145,7 @@ enum Leaves {
     Closes,
 }
 
-async fn gone(target: Target) -> Checked {
+async fn gone(target: Target) -> CheckResult {
     for way in [
         Leaves::ResetsBeforeTheAnswer,
         Leaves::ResetsBehindIt,
@@ -157,7 +157,7 @@ async fn gone(target: Target) -> Checked {
 }
 
 /// Checks that the worker learns of a cancelled call. `node/sim` tests that this takes at most 1 s.
-async fn is_told(target: &Target, way: Leaves) -> Checked {
+async fn is_told(target: &Target, way: Leaves) -> CheckResult {
     let worker = &target.world.worker;
     let tag = format!("gone-{}", uuid::Uuid::new_v4());
     let held = match way {
@@ -183,7 +183,7 @@ async fn is_told(target: &Target, way: Leaves) -> Checked {
     told.map_err(|_| format!("the worker is not told of a client that {way:?}"))
 }
 
-async fn large(target: Target) -> Checked {
+async fn large(target: Target) -> CheckResult {
     let conn = h2::Conn::open(&target.address).await?;
     let call = target.ask("POST", "/large").with("x-echo-digest", "1");
     let mut open = conn.begin(&call, false).await?;

@@ -2,7 +2,7 @@
 //!
 //! A program prints `ok NAME` or `not ok NAME` for each case, and exits with 0 if all passed.
 
-use super::target::{Target, Wire};
+use super::target::{HttpVersion, Target};
 use crate::support::node::folder;
 use crate::support::python as environment;
 use crate::support::{self, skipped};
@@ -23,7 +23,7 @@ pub struct Program {
 impl Program {
     /// Points `command` at this run's target. Variables that are set later override these.
     pub fn new(name: &str, mut command: Command) -> Program {
-        let target = Target::shared(Wire::H2);
+        let target = Target::shared(HttpVersion::H2);
         for proxy in ["http_proxy", "https_proxy", "HTTP_PROXY", "HTTPS_PROXY"] {
             command.env_remove(proxy);
         }

@@ -4,8 +4,8 @@
 use super::caller::{Conn, ask};
 use super::ids::{STRANGER, open};
 use super::mutant::{Flaw, Mutant};
-use super::table::{Needs, Row, Wires, prove};
-use super::target::{Behind, Checked, Target};
+use super::table::{HttpVersions, Needs, Row, prove};
+use super::target::{CheckResult, Target, WorkerKind};
 use crate::{check, ensure, same};
 use futures::future::try_join_all;
 use http::HeaderValue;
@@ -13,14 +13,14 @@ use http::HeaderValue;
 pub const ROWS: &[Row] = &[
     Row {
         id: "C-PIN-1",
-        wires: Wires::Both,
+        wires: HttpVersions::Both,
         needs: Needs::Client,
         check: check!(pinned),
         mutant: Mutant::Flaw(Flaw::Shared),
     },
     Row {
         id: "C-PIN-1/never",
-        wires: Wires::Both,
+        wires: HttpVersions::Both,
         needs: Needs::Cluster,
         check: check!(never_pinned),
         mutant: Mutant::Request(|request| {
@@ -31,7 +31,7 @@ pub const ROWS: &[Row] = &[
     },
     Row {
         id: "C-PIN-1/subject",
-        wires: Wires::Both,
+        wires: HttpVersions::Both,
         needs: Needs::Cluster,
         check: check!(subjects),
         mutant: Mutant::Answer(|_, answer| {
@@ -42,14 +42,14 @@ pub const ROWS: &[Row] = &[
     },
     Row {
         id: "C-PIN-2",
-        wires: Wires::H2,
+        wires: HttpVersions::H2,
         needs: Needs::Client,
         check: check!(racing),
         mutant: Mutant::Flaw(Flaw::Fresh),
     },
     Row {
         id: "C-PIN-3",
-        wires: Wires::Both,
+        wires: HttpVersions::Both,
         needs: Needs::Client,
         check: check!(after_the_end),
         mutant: Mutant::Answer(|asked, answer| {
@@ -61,7 +61,7 @@ pub const ROWS: &[Row] = &[
     },
     Row {
         id: "C-PIN-4",
-        wires: Wires::Both,
+        wires: HttpVersions::Both,
         needs: Needs::Client,
         check: check!(absorbed_apart),
         mutant: Mutant::Request(|request| {
@@ -71,7 +71,7 @@ pub const ROWS: &[Row] = &[
     },
     Row {
         id: "C-ABS-1",
-        wires: Wires::Both,
+        wires: HttpVersions::Both,
         needs: Needs::Client,
         check: check!(absorbed),
         mutant: Mutant::Request(|request| {
@@ -83,7 +83,7 @@ pub const ROWS: &[Row] = &[
     },
     Row {
         id: "C-ABS-2",
-        wires: Wires::Both,
+        wires: HttpVersions::Both,
         needs: Needs::Client,
         check: check!(deleted),
         mutant: Mutant::Answer(|asked, answer| {
@@ -95,7 +95,7 @@ pub const ROWS: &[Row] = &[
     },
     Row {
         id: "C-ABS-3",
-        wires: Wires::Both,
+        wires: HttpVersions::Both,
         needs: Needs::Client,
         check: check!(asked_after),
         mutant: Mutant::Request(|request| {
@@ -105,7 +105,7 @@ pub const ROWS: &[Row] = &[
     },
     Row {
         id: "C-RSM-1",
-        wires: Wires::Both,
+        wires: HttpVersions::Both,
         needs: Needs::Cluster,
         check: check!(anywhere),
         mutant: Mutant::Answer(|asked, answer| {
@@ -118,7 +118,7 @@ pub const ROWS: &[Row] = &[
     },
     Row {
         id: "C-RSM-2",
-        wires: Wires::Both,
+        wires: HttpVersions::Both,
         needs: Needs::Cluster,
         check: check!(at_once),
         mutant: Mutant::Answer(|asked, answer| {
@@ -130,7 +130,7 @@ pub const ROWS: &[Row] = &[
     },
     Row {
         id: "C-RSM-3",
-        wires: Wires::Both,
+        wires: HttpVersions::Both,
         needs: Needs::Client,
         check: check!(shared),
         mutant: Mutant::Answer(|asked, answer| {
@@ -142,7 +142,7 @@ pub const ROWS: &[Row] = &[
     },
 ];
 
-async fn pinned(target: Target) -> Checked {
+async fn pinned(target: Target) -> CheckResult {
     let mut one = Conn::open(&target).await?;
     let mut two = Conn::open(&target).await?;
     let call = target.ask("POST", "/pinned");
@@ -164,22 +164,22 @@ async fn pinned(target: Target) -> Checked {
     Ok(())
 }
 
-async fn never_pinned(target: Target) -> Checked {
+async fn never_pinned(target: Target) -> CheckResult {
     let own = target.world.own_cluster()?;
     let never = own.function(
         "never-pinned",
         &["--slots", "200", "--pin", "never"],
-        Behind::Echo,
+        WorkerKind::Echo,
     );
     let mut conn = Conn::open(&target).await?;
-    let call = target.ask_of(&never.function, "POST", "/never");
+    let call = target.request_for(&never.function, "POST", "/never");
     let one = conn.ask(&call).await?.session()?;
     let two = conn.ask(&call).await?.session()?;
     ensure!(one != two, "every call without an id opens a session");
     Ok(())
 }
 
-async fn subjects(target: Target) -> Checked {
+async fn subjects(target: Target) -> CheckResult {
     let other = target.world.own_cluster()?.second_key()?;
     let mut conn = Conn::open(&target).await?;
     let call = target.ask("POST", "/subjects");
@@ -196,7 +196,7 @@ async fn subjects(target: Target) -> Checked {
     Ok(())
 }
 
-async fn racing(target: Target) -> Checked {
+async fn racing(target: Target) -> CheckResult {
     let conn = super::caller::h2::Conn::open(&target.address).await?;
     let call = target.ask("POST", "/racing");
     let replies = try_join_all((0..10).map(|_| conn.ask(&call))).await?;
@@ -212,7 +212,7 @@ async fn racing(target: Target) -> Checked {
     Ok(())
 }
 
-async fn end(target: &Target, id: &str) -> Checked {
+async fn end(target: &Target, id: &str) -> CheckResult {
     let end = target
         .ask("DELETE", "/")
         .with("x-nvcf-absorb", "true")
@@ -222,7 +222,7 @@ async fn end(target: &Target, id: &str) -> Checked {
     Ok(())
 }
 
-async fn after_the_end(target: Target) -> Checked {
+async fn after_the_end(target: Target) -> CheckResult {
     let mut conn = Conn::open(&target).await?;
     let call = target.ask("POST", "/first");
     let first = conn.ask(&call).await?.session()?;
@@ -238,7 +238,7 @@ async fn after_the_end(target: Target) -> Checked {
     Ok(())
 }
 
-async fn absorbed_apart(target: Target) -> Checked {
+async fn absorbed_apart(target: Target) -> CheckResult {
     let mut conn = Conn::open(&target).await?;
     let call = target.ask("POST", "/apart");
     let absorb = call.clone().with("x-nvcf-absorb", "true");
@@ -253,7 +253,7 @@ async fn absorbed_apart(target: Target) -> Checked {
     Ok(())
 }
 
-async fn absorbed(target: Target) -> Checked {
+async fn absorbed(target: Target) -> CheckResult {
     let mut conn = Conn::open(&target).await?;
     let absorb = target
         .ask("POST", "/absorbed")
@@ -295,7 +295,7 @@ async fn absorbed(target: Target) -> Checked {
     Ok(())
 }
 
-async fn deleted(target: Target) -> Checked {
+async fn deleted(target: Target) -> CheckResult {
     let id = open(&target).await?;
     end(&target, &id).await?;
     let again = target
@@ -313,7 +313,7 @@ async fn deleted(target: Target) -> Checked {
         .refuses(404, "no existing session found")
 }
 
-async fn asked_after(target: Target) -> Checked {
+async fn asked_after(target: Target) -> CheckResult {
     let id = open(&target).await?;
     let after = target.ask("POST", "/after").with("x-nvcf-absorb", "true");
     let alive = ask(&target, &after.clone().with("nvcf-reqid", &id)).await?;
@@ -324,7 +324,7 @@ async fn asked_after(target: Target) -> Checked {
 }
 
 /// Checks that the session resumes at every node.
-async fn through_all(target: &Target, id: &str) -> Checked {
+async fn through_all(target: &Target, id: &str) -> CheckResult {
     for node in &target.world.own_cluster()?.cluster.ready().nodes {
         let there = target.at(&node.client);
         let call = there.ask("POST", "/through").with("nvcf-reqid", id);
@@ -335,7 +335,7 @@ async fn through_all(target: &Target, id: &str) -> Checked {
     Ok(())
 }
 
-async fn anywhere(target: Target) -> Checked {
+async fn anywhere(target: Target) -> CheckResult {
     let id = open(&target).await?;
     through_all(&target, &id).await?;
     // Resume at the entry node too, on a new connection. Only this call passes through a mutant.
@@ -348,7 +348,7 @@ async fn anywhere(target: Target) -> Checked {
     Ok(())
 }
 
-async fn at_once(target: Target) -> Checked {
+async fn at_once(target: Target) -> CheckResult {
     let nodes = &target.world.own_cluster()?.cluster.ready().nodes;
     let far = &nodes.last().ok_or("no node")?.client;
     for _ in 0..10 {
@@ -363,7 +363,7 @@ async fn at_once(target: Target) -> Checked {
     Ok(())
 }
 
-async fn shared(target: Target) -> Checked {
+async fn shared(target: Target) -> CheckResult {
     let mut first = Conn::open(&target).await?;
     let id = first.ask(&target.ask("POST", "/first")).await?.session()?;
     let mut second = Conn::open(&target).await?;

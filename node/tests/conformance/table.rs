@@ -5,17 +5,17 @@
 //! that violates exactly this row. A check that passes through its mutant proves nothing, and [`super::mutants`] detects those.
 
 use super::mutant::Mutant;
-use super::target::{Checked, Target, Wire, run};
+use super::target::{CheckResult, HttpVersion, Target, run};
 use crate::support::cluster::LogsOnPanic;
 use std::future::Future;
 use std::pin::Pin;
 
 /// An async check of one row against a target.
-pub type Check = fn(Target) -> Pin<Box<dyn Future<Output = Checked> + Send>>;
+pub type Check = fn(Target) -> Pin<Box<dyn Future<Output = CheckResult> + Send>>;
 
 /// The HTTP versions over which a row is checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Wires {
+pub enum HttpVersions {
     H2,
     H1,
     Both,
@@ -33,7 +33,7 @@ pub enum Needs {
 /// One row, or a named part of one: `C-LSN-1/h2`.
 pub struct Row {
     pub id: &'static str,
-    pub wires: Wires,
+    pub wires: HttpVersions,
     pub needs: Needs,
     pub check: Check,
     pub mutant: Mutant,
@@ -101,17 +101,17 @@ impl Row {
     }
 
     /// The HTTP version that the row's own test uses.
-    pub fn wire(&self) -> Wire {
-        if self.wires == Wires::H1 {
-            Wire::H1
+    pub fn wire(&self) -> HttpVersion {
+        if self.wires == HttpVersions::H1 {
+            HttpVersion::H1
         } else {
-            Wire::H2
+            HttpVersion::H2
         }
     }
 }
 
 /// Whether a row can be checked against this target. Prints a notice if not.
-pub fn can_be_judged(row: &Row, target: &Target) -> bool {
+pub fn can_be_checked(row: &Row, target: &Target) -> bool {
     let can = row.needs == Needs::Client || target.world.own.is_some();
     if !can {
         eprintln!("not judged: {} needs a cluster of the suite's own", row.id);
@@ -130,7 +130,7 @@ pub fn prove(id: &str) {
         .own
         .as_ref()
         .map(|own| own.cluster.logs_on_panic());
-    if !can_be_judged(row, &target) {
+    if !can_be_checked(row, &target) {
         return;
     }
     if let Err(wrong) = run((row.check)(target)) {

@@ -3,7 +3,7 @@
 //! By default the suite starts a development cluster, with the echo worker behind a sidecar. `PONTOON_TARGET` selects another
 //! deployment; see `docs/internals/conformance.md`.
 
-use super::caller::{Ask, h2};
+use super::caller::{TestRequest, h2};
 use super::worker::EchoWorker;
 use crate::support::cluster::{self, Cluster, PONTOON};
 use crate::support::process::Process;
@@ -17,14 +17,14 @@ use std::time::Duration;
 use tokio::runtime::Runtime;
 
 /// The result of a check. The error describes the violation.
-pub type Checked = Result<(), String>;
+pub type CheckResult = Result<(), String>;
 
 /// The timeout for a worker to attach.
 const ATTACHED_WITHIN: Duration = Duration::from_secs(30);
 
 /// The HTTP version that a check uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Wire {
+pub enum HttpVersion {
     H2,
     H1,
 }
@@ -34,18 +34,18 @@ pub enum Wire {
 pub struct Target {
     /// `host:port`.
     pub address: String,
-    pub wire: Wire,
+    pub wire: HttpVersion,
     pub world: &'static World,
 }
 
 impl Target {
     /// The target that `PONTOON_TARGET` names, or else the suite's shared cluster.
-    pub fn shared(wire: Wire) -> Target {
+    pub fn shared(wire: HttpVersion) -> Target {
         Self::of(World::shared(), wire)
     }
 
     /// As [`Target::shared`], but starts a cluster that no other test uses. For checks that measure its processes.
-    pub fn undisturbed(wire: Wire) -> Target {
+    pub fn undisturbed(wire: HttpVersion) -> Target {
         let world = match environment("PONTOON_TARGET") {
             Some(_) => World::shared(),
             None => Box::leak(Box::new(World::of(Box::leak(Box::new(Cluster::start()))))),
@@ -53,7 +53,7 @@ impl Target {
         Self::of(world, wire)
     }
 
-    fn of(world: &'static World, wire: Wire) -> Target {
+    fn of(world: &'static World, wire: HttpVersion) -> Target {
         Target {
             address: world.address.clone(),
             wire,
@@ -62,8 +62,8 @@ impl Target {
     }
 
     /// A request with the credential and ids of the target's function.
-    pub fn ask(&self, method: &str, path: &str) -> Ask {
-        let ask = Ask::new(method, path)
+    pub fn ask(&self, method: &str, path: &str) -> TestRequest {
+        let ask = TestRequest::new(method, path)
             .with("authorization", &self.world.bearer)
             .with("function-id", &self.world.function);
         match &self.world.version {
@@ -73,8 +73,8 @@ impl Target {
     }
 
     /// A request with the credential and ids of another function.
-    pub fn ask_of(&self, function: &Function, method: &str, path: &str) -> Ask {
-        Ask::new(method, path)
+    pub fn request_for(&self, function: &Function, method: &str, path: &str) -> TestRequest {
+        TestRequest::new(method, path)
             .with("authorization", &function.bearer)
             .with("function-id", &function.function)
             .with("function-version-id", &function.version)
@@ -167,7 +167,7 @@ impl World {
     /// Waits until a sidecar has found the worker, and a call reaches it.
     async fn answers(&self) {
         let mut ticks = tokio::time::interval(Duration::from_millis(500));
-        let call = Ask::new("GET", "/first")
+        let call = TestRequest::new("GET", "/first")
             .with("authorization", &self.bearer)
             .with("function-id", &self.function);
         let mut last = String::new();
@@ -227,7 +227,7 @@ impl Own {
         &self,
         name: &'static str,
         policy: &[&str],
-        worker: Behind,
+        worker: WorkerKind,
     ) -> &'static Attached {
         tokio::task::block_in_place(|| {
             let mut others = self.others.lock();
@@ -235,15 +235,15 @@ impl Own {
                 return *found;
             }
             let function = Function::create(self.cluster, name, policy);
-            let echo = listening("127.0.0.1:0", worker == Behind::OnlyH1);
+            let echo = listening("127.0.0.1:0", worker == WorkerKind::OnlyH1);
             let attached = match worker {
-                Behind::Nobody => Attached {
+                WorkerKind::Nobody => Attached {
                     function,
                     sidecar: None,
                     worker: echo,
                 },
-                Behind::Echo => attach(self.cluster, name, function, echo, "grpc"),
-                Behind::OnlyH1 => attach(self.cluster, name, function, echo, "tcp"),
+                WorkerKind::Echo => attach(self.cluster, name, function, echo, "grpc"),
+                WorkerKind::OnlyH1 => attach(self.cluster, name, function, echo, "tcp"),
             };
             let attached: &'static Attached = Box::leak(Box::new(attached));
             others.insert(name, attached);
@@ -288,7 +288,7 @@ impl Own {
 
 /// The kind of worker that serves a function.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Behind {
+pub enum WorkerKind {
     Nobody,
     Echo,
     OnlyH1,

@@ -4,8 +4,8 @@ use super::caller::Report;
 use super::http1::{Raw, header_of, text_of};
 use super::ids::{STRANGER, open};
 use super::mutant::{Flaw, Mutant};
-use super::table::{Needs, Row, Wires, prove};
-use super::target::{Checked, Target};
+use super::table::{HttpVersions, Needs, Row, prove};
+use super::target::{CheckResult, Target};
 use super::wire::{accept_of, ws};
 use crate::{check, ensure, same};
 use ::h2::ext::Protocol;
@@ -17,28 +17,28 @@ const KEY: &str = "dGhlIHNhbXBsZSBub25jZQ==";
 pub const ROWS: &[Row] = &[
     Row {
         id: "C-WSP-1",
-        wires: Wires::H1,
+        wires: HttpVersions::H1,
         needs: Needs::Client,
         check: check!(items),
         mutant: Mutant::RequestText(|text| text.replace("FUNCTION-ID.", "x-function-id.")),
     },
     Row {
         id: "C-WSP-2",
-        wires: Wires::H1,
+        wires: HttpVersions::H1,
         needs: Needs::Client,
         check: check!(selection),
         mutant: Mutant::AnswerText(|text| without(&text, "sec-websocket-protocol")),
     },
     Row {
         id: "C-RID-1/item",
-        wires: Wires::H1,
+        wires: HttpVersions::H1,
         needs: Needs::Client,
         check: check!(resumed),
         mutant: Mutant::RequestText(|text| text.replace("nvcf-reqid.", "nvcf-nothing.")),
     },
     Row {
         id: "C-PIN-4/websocket",
-        wires: Wires::H1,
+        wires: HttpVersions::H1,
         needs: Needs::Client,
         check: check!(own_session),
         mutant: Mutant::AnswerText(|text| {
@@ -54,21 +54,21 @@ pub const ROWS: &[Row] = &[
     },
     Row {
         id: "C-FWD-6",
-        wires: Wires::H1,
+        wires: HttpVersions::H1,
         needs: Needs::Client,
         check: check!(echoes),
         mutant: Mutant::AnswerText(|text| without(&text, "sec-websocket-accept")),
     },
     Row {
         id: "C-ERR-6/websocket",
-        wires: Wires::H1,
+        wires: HttpVersions::H1,
         needs: Needs::Client,
         check: check!(refusals),
         mutant: Mutant::AnswerText(|text| text.replace("HTTP/1.1 404", "HTTP/1.1 403")),
     },
     Row {
         id: "C-LSN-6",
-        wires: Wires::H2,
+        wires: HttpVersions::H2,
         needs: Needs::Client,
         check: check!(extended_connect),
         mutant: Mutant::Flaw(Flaw::Patient),
@@ -92,7 +92,7 @@ fn own_items(target: &Target) -> String {
 
 /// A handshake with these values of `Sec-WebSocket-Protocol`.
 fn handshake(path: &str, protocols: &[&str], more: &str) -> String {
-    let ask = super::caller::Ask::new("GET", path);
+    let ask = super::caller::TestRequest::new("GET", path);
     let mut head = format!(
         "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
          Sec-WebSocket-Key: {KEY}\r\n{more}"
@@ -124,7 +124,7 @@ async fn upgraded(
     Ok((raw, head, Report(report)))
 }
 
-async fn items(target: Target) -> Checked {
+async fn items(target: Target) -> CheckResult {
     let (key, function) = (&target.world.key, &target.world.function);
     let one = own_items(&target);
     upgraded(&target, "/", &[&one], "").await?;
@@ -157,7 +157,7 @@ async fn items(target: Target) -> Checked {
     Ok(())
 }
 
-async fn selection(target: Target) -> Checked {
+async fn selection(target: Target) -> CheckResult {
     let ours = own_items(&target);
     let function = format!("function-id.{}", target.world.function);
     let (_raw, head, seen) = upgraded(&target, "/", &[&ours], "").await?;
@@ -216,7 +216,7 @@ async fn selection(target: Target) -> Checked {
     Ok(())
 }
 
-async fn resumed(target: Target) -> Checked {
+async fn resumed(target: Target) -> CheckResult {
     let (one, two) = (open(&target).await?, open(&target).await?);
     let item = format!("{}, nvcf-reqid.{one}", own_items(&target));
     let (_raw, head, seen) = upgraded(&target, "/", &[&item], "").await?;
@@ -247,7 +247,7 @@ async fn resumed(target: Target) -> Checked {
     Ok(())
 }
 
-async fn own_session(target: Target) -> Checked {
+async fn own_session(target: Target) -> CheckResult {
     let ours = own_items(&target);
     let mut ids = Vec::new();
     for _ in 0..3 {
@@ -267,7 +267,7 @@ async fn own_session(target: Target) -> Checked {
     Ok(())
 }
 
-async fn echoes(target: Target) -> Checked {
+async fn echoes(target: Target) -> CheckResult {
     let (mut raw, head, seen) =
         upgraded(&target, "/chat?room=1", &[&own_items(&target)], "").await?;
     let accept = header_of(&head, "sec-websocket-accept");
@@ -303,7 +303,7 @@ async fn echoes(target: Target) -> Checked {
     Ok(())
 }
 
-async fn refusals(target: Target) -> Checked {
+async fn refusals(target: Target) -> CheckResult {
     let ours = own_items(&target);
     let gone = format!("{ours}, nvcf-reqid.{STRANGER}");
     for (protocols, status) in [
@@ -334,7 +334,7 @@ async fn refusals(target: Target) -> Checked {
     Ok(())
 }
 
-async fn extended_connect(target: Target) -> Checked {
+async fn extended_connect(target: Target) -> CheckResult {
     let conn = super::caller::h2::Conn::open(&target.address).await?;
     conn.allows_extended_connect().await?;
     let items = own_items(&target);

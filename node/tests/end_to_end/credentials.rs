@@ -3,7 +3,7 @@
 use crate::support::cluster::{self, Cluster};
 use crate::support::raw::{self, Answer};
 use crate::support::{ops, turn};
-use pontoon_testing::{Algorithm, Ca, Issuer, Mood, SigningKey};
+use pontoon_testing::{Algorithm, Ca, FailureMode, Issuer, SigningKey};
 use serde_json::Value;
 use std::fs;
 
@@ -116,7 +116,7 @@ fn c_key_3_an_identity_providers_tokens_open_sessions_on_every_node_while_they_a
     issuer.publish(vec![second.clone()]);
     let later = second.sign(&issuer.claims("bob", "calls"));
     assert_eq!(visit(&cluster, "us-east", &later).status, 200);
-    issuer.set(Mood::Down);
+    issuer.set(FailureMode::Down);
     assert_eq!(visit(&cluster, "us-east", &later).status, 200);
     let another = second.sign(&issuer.claims("carol", "calls"));
     assert_eq!(visit(&cluster, "us-east", &another).status, 200);

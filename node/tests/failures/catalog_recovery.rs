@@ -205,7 +205,7 @@ fn interrupted_recovery_must_be_repeated_before_the_node_starts() {
     let (_turn, folder) = (turn(), folder());
     let settings = stopped_node(&folder);
     fs::write(settings.data().join("recovering-catalog"), "").expect("a data directory");
-    let error = settings.start("n1", &folder).is_refused(1);
+    let error = settings.start("n1", &folder).await_rejection(1);
     assert!(
         error.contains("run `pontoon node recover-catalog` again"),
         "{error}"

@@ -123,7 +123,7 @@ fn o_liv_2_a_sidecar_finds_a_moved_node_before_the_ttl_ends() {
     let settings = advertising(resolving(settings, &dns), "worker", &name);
     let node = small_cluster::start(&folder, std::slice::from_ref(&settings)).remove(0);
     let function = create_function(&node, "web", &["--stateless", "--wait", "2s"]);
-    let mut command = Sidecar::knowing(
+    let mut command = Sidecar::command_with_nodes(
         &[&name],
         "web",
         REGION,

@@ -2,7 +2,7 @@
 
 use crate::support::client::{Client, keys};
 use crate::support::cluster::{self, Cluster};
-use crate::support::process::{Life, descendants};
+use crate::support::process::{ProcessIdentity, descendants};
 use crate::support::{cli, turn, wait};
 use rustix::process::Signal;
 use std::time::Duration;
@@ -11,13 +11,13 @@ use std::time::Duration;
 const GONE_WITHIN: Duration = Duration::from_secs(20);
 
 #[track_caller]
-fn nothing_is_left(lives: &[Life]) {
+fn nothing_is_left(lives: &[ProcessIdentity]) {
     assert!(
         lives.len() >= 9,
         "three nodes, sidecars and workers: {lives:?}"
     );
     wait::until(GONE_WITHIN, "every process has ended", || {
-        lives.iter().all(|life| !life.goes_on()).then_some(())
+        lives.iter().all(|life| !life.is_running()).then_some(())
     });
 }
 

@@ -16,7 +16,7 @@ const STANDS_WITHIN: Duration = Duration::from_secs(45);
 
 /// One group, as a node sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Seen {
+pub struct GroupView {
     pub leader: String,
     pub voters: BTreeSet<String>,
     pub learners: BTreeSet<String>,
@@ -42,10 +42,10 @@ fn names(value: &Value) -> BTreeSet<String> {
 }
 
 /// All groups by name, as a node sees them. Returns `None` if it doesn't respond.
-pub fn seen(admin: &str, token: &str) -> Option<BTreeMap<String, Seen>> {
+pub fn seen(admin: &str, token: &str) -> Option<BTreeMap<String, GroupView>> {
     let groups = cli::try_ask(admin, token, &["group", "list"])?;
     let all = groups.as_array()?.iter().map(|group| {
-        let seen = Seen {
+        let seen = GroupView {
             leader: group["leader"].as_str().unwrap_or_default().to_owned(),
             voters: names(&group["voters"]),
             learners: names(&group["learners"]),
@@ -66,8 +66,8 @@ pub fn settle(
     admin: &str,
     token: &str,
     what: &str,
-    is_so: impl Fn(&BTreeMap<String, Seen>) -> bool,
-) -> BTreeMap<String, Seen> {
+    is_so: impl Fn(&BTreeMap<String, GroupView>) -> bool,
+) -> BTreeMap<String, GroupView> {
     let mut last = None;
     let found = wait::within(SETTLED_WITHIN, || {
         last = seen(admin, token);

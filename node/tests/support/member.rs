@@ -204,7 +204,7 @@ impl Member {
 
     /// Waits until a node that its cluster rejects exits with `code`. Returns its last line, the error message.
     #[track_caller]
-    pub fn is_refused(&self, code: i32) -> String {
+    pub fn await_rejection(&self, code: i32) -> String {
         let status = wait::within(REFUSED_WITHIN, || self.process.ended());
         let output = self.process.output();
         let Some(status) = status else {

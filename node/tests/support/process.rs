@@ -104,23 +104,23 @@ fn as_pid(pid: u32) -> Pid {
 
 /// Identifies a process by pid and start time, because pids are reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Life {
+pub struct ProcessIdentity {
     /// The process id.
     pub pid: u32,
     /// The start time, in clock ticks since the machine booted.
     pub started: u64,
 }
 
-impl Life {
+impl ProcessIdentity {
     /// Whether this process is still running.
-    pub fn goes_on(self) -> bool {
+    pub fn is_running(self) -> bool {
         state(self.pid).is_some_and(|(_, state, started)| state != 'Z' && started == self.started)
     }
 }
 
 /// All descendants of a process.
-pub fn descendants(pid: u32) -> Vec<Life> {
-    let mut children: BTreeMap<u32, Vec<Life>> = BTreeMap::new();
+pub fn descendants(pid: u32) -> Vec<ProcessIdentity> {
+    let mut children: BTreeMap<u32, Vec<ProcessIdentity>> = BTreeMap::new();
     for entry in fs::read_dir("/proc").expect("/proc").flatten() {
         let Some(pid) = entry
             .file_name()
@@ -133,7 +133,7 @@ pub fn descendants(pid: u32) -> Vec<Life> {
             children
                 .entry(parent)
                 .or_default()
-                .push(Life { pid, started });
+                .push(ProcessIdentity { pid, started });
         }
     }
     let mut found = Vec::new();

@@ -119,7 +119,7 @@ pub fn create_function(node: &Member, name: &str, policy: &[&str]) -> Function {
 pub fn sidecar(nodes: &[Settings], name: &str, worker: &str, function: &Function) -> Command {
     let ports: Vec<String> = nodes.iter().map(|node| node.address("worker")).collect();
     let ports: Vec<&str> = ports.iter().map(String::as_str).collect();
-    Sidecar::knowing(&ports, name, REGION, worker, &function.worker_key)
+    Sidecar::command_with_nodes(&ports, name, REGION, worker, &function.worker_key)
 }
 
 /// Starts a sidecar, and waits until a node lists its worker as ready.

@@ -36,6 +36,6 @@ pub fn within<T>(bound: Duration, mut look: impl FnMut() -> Option<T>) -> Option
 }
 
 /// Blocks the thread to emulate a slow link. Never use it to wait for an event.
-pub fn hold_up(span: Duration) {
+pub fn emulate_delay(span: Duration) {
     std::thread::sleep(span);
 }

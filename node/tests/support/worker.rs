@@ -180,7 +180,13 @@ pub struct Sidecar {
 
 impl Sidecar {
     /// The command for a sidecar that is given only these node addresses.
-    pub fn knowing(nodes: &[&str], name: &str, region: &str, worker: &str, key: &str) -> Command {
+    pub fn command_with_nodes(
+        nodes: &[&str],
+        name: &str,
+        region: &str,
+        worker: &str,
+        key: &str,
+    ) -> Command {
         let mut command = Command::new(PONTOON);
         command
             .args(["sidecar", "--name", name, "--region", region])
@@ -202,7 +208,7 @@ impl Sidecar {
         let own = nodes.iter().filter(|node| node.region == region);
         let others = nodes.iter().filter(|node| node.region != region);
         let all: Vec<&str> = own.chain(others).map(|node| &*node.worker).collect();
-        Self::knowing(&all, name, region, worker, key)
+        Self::command_with_nodes(&all, name, region, worker, key)
     }
 
     /// Starts a sidecar, and waits until its worker is ready and attached at two nodes.

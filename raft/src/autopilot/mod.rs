@@ -9,10 +9,10 @@ mod plan;
 mod quiet;
 pub(crate) mod watch;
 
-pub(crate) use quiet::Quiet;
+pub(crate) use quiet::LanHysteresis;
 
 use crate::catalog::Catalog;
-use crate::catalog::command::{self as catalog, Standing};
+use crate::catalog::command::{self as catalog, NodeStatus};
 use crate::group::Group;
 use crate::group::liveness::CONNECTED;
 use crate::group::members::{Change, Members};
@@ -20,7 +20,7 @@ use crate::machine::Machine;
 use crate::maps::SortedMap;
 use crate::member::{Pace, Survive, is_of_life, node_of};
 use crate::placement::{self, Distance, NodeLocation};
-use plan::{Seat, Step, View};
+use plan::{NodeView, Step, View};
 use pontoon_host::clock;
 use pontoon_proto::id::{GroupId, NodeId, RegionId};
 use std::collections::BTreeSet;
@@ -39,7 +39,7 @@ const LAN_MAX: Duration = Duration::from_millis(25);
 /// Round-trip time above which `lan` timing is unsafe. Between the two limits, the timing stays unchanged.
 const LAN_LIMIT: Duration = Duration::from_millis(30);
 
-/// How long a node must have led a group before it shortens the timing. After a switch to `wan`, [`Quiet`] applies too.
+/// How long a node must have led a group before it shortens the timing. After a switch to `wan`, [`LanHysteresis`] applies too.
 const SHORTEN_AFTER: Duration = Duration::from_secs(10);
 
 /// Maximum time for a member to restart in its turn before it counts as lost. Loading a million sessions takes 6 s on a busy
@@ -68,7 +68,11 @@ pub(crate) struct Target {
 }
 
 /// Takes at most one step, if this node leads the group.
-pub(crate) async fn step<M: Machine>(group: &Group<M>, context: &Context<'_>, quiet: &mut Quiet) {
+pub(crate) async fn step<M: Machine>(
+    group: &Group<M>,
+    context: &Context<'_>,
+    quiet: &mut LanHysteresis,
+) {
     let core = group.core();
     let state = context.catalog.state();
     let led = core.leading().map(|since| clock::now() - since);
@@ -165,7 +169,7 @@ fn see<M: Machine>(
     let heard = core.heartbeats()?;
     let target = target(group.id(), state)?;
     let now = clock::now();
-    let mut seats: SortedMap<NodeId, Seat> = SortedMap::default();
+    let mut seats: SortedMap<NodeId, NodeView> = SortedMap::default();
     let known = state.nodes().map(|node| {
         let place = NodeLocation {
             node: node.at.node,
@@ -174,7 +178,7 @@ fn see<M: Machine>(
         (place, node.standing, node.life)
     });
     let founders = context.founders.iter();
-    let founders = founders.map(|place| (*place, Standing::Member, 1));
+    let founders = founders.map(|place| (*place, NodeStatus::Member, 1));
     for (place, standing, life) in founders.chain(known) {
         // Ignore heartbeats from an earlier life of the node, however recent: they don't describe its current replica.
         let heard = heard
@@ -186,7 +190,7 @@ fn see<M: Machine>(
             true => core.beats.leaving(),
             false => heard.is_some_and(|(.., leaving)| leaving),
         };
-        let seat = Seat {
+        let seat = NodeView {
             region: place.region,
             standing,
             heard: heard.map(|(member, pace, _)| (member, pace)),
@@ -198,7 +202,7 @@ fn see<M: Machine>(
         };
         seats.insert(place.node, seat);
     }
-    let here = |seat: &Seat| seat.standing != Standing::Removed;
+    let here = |seat: &NodeView| seat.standing != NodeStatus::Removed;
     let places: Vec<NodeLocation> = seats
         .iter()
         .filter(|(_, seat)| here(seat))

@@ -4,7 +4,7 @@
 //! safe, transfer leadership if this node is leaving, drop obsolete learners, add new ones, move voters, switch to `lan`
 //! timing, and move leadership to the home region.
 
-use crate::catalog::command::Standing;
+use crate::catalog::command::NodeStatus;
 use crate::maps::SortedMap;
 use crate::member::{Pace, node_of};
 use crate::placement::{Placement, failure_tolerance};
@@ -27,7 +27,7 @@ pub(crate) struct View {
     /// Which of the learners and voters have nearly all entries.
     pub(crate) caught_up: BTreeSet<u64>,
     /// All nodes of the cluster, removed ones included.
-    pub(crate) seats: SortedMap<NodeId, Seat>,
+    pub(crate) seats: SortedMap<NodeId, NodeView>,
     /// The desired placement, without dead nodes.
     pub(crate) desired: Placement,
     /// The placement if no node were dead.
@@ -42,9 +42,9 @@ pub(crate) struct View {
 
 /// The leader's view of one node.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Seat {
+pub(crate) struct NodeView {
     pub(crate) region: RegionId,
-    pub(crate) standing: Standing,
+    pub(crate) standing: NodeStatus,
     /// The member id and timing from its heartbeat, if that is recent.
     pub(crate) heard: Option<(u64, Pace)>,
     /// The node is about to leave, and leads only if no other voter can.
@@ -112,7 +112,7 @@ impl View {
         let other = |member: &&u64| {
             let node = node_of(**member);
             let seat = self.seats.get(&node);
-            let seat = seat.filter(|seat| seat.standing == Standing::Member);
+            let seat = seat.filter(|seat| seat.standing == NodeStatus::Member);
             let heard = seat.and_then(|seat| seat.heard);
             heard.is_some_and(|(heard, pace)| heard == **member && pace != self.pace)
                 && !self.overdue.contains(&node)
@@ -158,10 +158,10 @@ impl View {
             None => true,
             Some(seat) => {
                 let superseded = seat.heard.is_some_and(|(heard, _)| heard > **member);
-                let must_hear = seat.standing == Standing::Removed
+                let must_hear = seat.standing == NodeStatus::Removed
                     && self.home.is_none()
                     && self.lives(**member);
-                seat.standing != Standing::Member && !must_hear || superseded
+                seat.standing != NodeStatus::Member && !must_hear || superseded
             }
         };
         self.learners.iter().find(gone).copied().map(Step::Drop)
@@ -173,9 +173,9 @@ impl View {
         self.seats
             .values()
             .filter(|seat| match seat.standing {
-                Standing::Member => true,
-                Standing::Removed => self.home.is_none(),
-                Standing::Dead => false,
+                NodeStatus::Member => true,
+                NodeStatus::Removed => self.home.is_none(),
+                NodeStatus::Dead => false,
             })
             .filter_map(|seat| seat.heard)
             .map(|(member, _)| member)
@@ -231,7 +231,7 @@ impl View {
     /// The current member ids of the desired voters. A voter stays until the node that replaces it has sent a heartbeat.
     fn wanted(&self, voters: &BTreeSet<u64>) -> BTreeSet<u64> {
         let now: SortedMap<NodeId, u64> = voters.iter().map(|one| (node_of(*one), *one)).collect();
-        let removed = |node: &NodeId| self.standing(node) == Standing::Removed;
+        let removed = |node: &NodeId| self.standing(node) == NodeStatus::Removed;
         let mut absent = match self.desired.voters.len() < self.intended.voters.len() {
             true => self.refilled(now.keys().copied().collect()),
             false => self.desired.voters.clone(),
@@ -251,7 +251,7 @@ impl View {
         let away = |member: u64| match self.seats.get(&node_of(member)) {
             _ if self.lives(member) => 0,
             // Excludes a member whose node has rejoined under a new id.
-            Some(seat) if seat.standing == Standing::Member && seat.heard.is_none() => 1,
+            Some(seat) if seat.standing == NodeStatus::Member && seat.heard.is_none() => 1,
             _ => 2,
         };
         for (most, near) in [(0, true), (1, true), (0, false), (2, true), (2, false)] {
@@ -290,7 +290,7 @@ impl View {
             let voters = voters.iter().copied();
             voters.filter(move |node| self.standing(node) == standing)
         };
-        let mut nodes: BTreeSet<NodeId> = of(Standing::Member).collect();
+        let mut nodes: BTreeSet<NodeId> = of(NodeStatus::Member).collect();
         let size = self.intended.voters.len().max(nodes.len());
         let fill = |nodes: &mut BTreeSet<NodeId>, with: &mut dyn Iterator<Item = NodeId>| {
             for node in with {
@@ -306,14 +306,14 @@ impl View {
                 fill(&mut nodes, &mut std::iter::once(*node));
             }
         }
-        fill(&mut nodes, &mut of(Standing::Dead));
+        fill(&mut nodes, &mut of(NodeStatus::Dead));
         nodes
     }
 
     /// A node's standing in the catalog. Unknown nodes count as removed.
-    fn standing(&self, node: &NodeId) -> Standing {
+    fn standing(&self, node: &NodeId) -> NodeStatus {
         let seat = self.seats.get(node);
-        seat.map_or(Standing::Removed, |seat| seat.standing)
+        seat.map_or(NodeStatus::Removed, |seat| seat.standing)
     }
 
     /// The voters to remove: unresponsive ones first, the leader last.
@@ -338,13 +338,13 @@ impl View {
         let meant = self.intended.voters.len() / 2 + 1;
         tolerance(to) >= tolerance(from).min(tolerance(wanted)).max(0)
             && copies(to) >= copies(from).min(meant)
-            && (!self.outlives_regions(from)
-                || self.outlives_regions(to)
-                || !self.outlives_regions(wanted))
+            && (!self.tolerates_region_loss(from)
+                || self.tolerates_region_loss(to)
+                || !self.tolerates_region_loss(wanted))
     }
 
     /// Whether no region has half of the voters or more.
-    fn outlives_regions(&self, set: &BTreeSet<u64>) -> bool {
+    fn tolerates_region_loss(&self, set: &BTreeSet<u64>) -> bool {
         let mut held: SortedMap<RegionId, usize> = SortedMap::default();
         for member in set {
             if let Some(seat) = self.seats.get(&node_of(*member)) {
@@ -393,7 +393,7 @@ impl View {
             };
             let soon_enough = |pace| pace == self.pace || pace == Pace::Wan;
             **member != self.me
-                && seat.standing == Standing::Member
+                && seat.standing == NodeStatus::Member
                 && seat
                     .heard
                     .is_some_and(|(heard, pace)| heard == **member && soon_enough(pace))

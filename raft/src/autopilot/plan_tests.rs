@@ -17,11 +17,11 @@ fn set(nodes: &[u32]) -> BTreeSet<u64> {
 /// Three regions of three healthy nodes: 1-3, 4-6, 7-9. Node 1 leads, and all nodes outside `voters` are learners.
 fn world(home: Option<u16>, survive: Survive, voters: &[u32]) -> View {
     let region = |node: u32| RegionId(((node - 1) / 3 + 1) as u16);
-    let seats: SortedMap<NodeId, Seat> = (1..=9)
+    let seats: SortedMap<NodeId, NodeView> = (1..=9)
         .map(|node| {
-            let seat = Seat {
+            let seat = NodeView {
                 region: region(node),
-                standing: Standing::Member,
+                standing: NodeStatus::Member,
                 heard: Some((m(node), Pace::Wan)),
                 leaving: false,
                 near: Some(true),
@@ -54,7 +54,7 @@ impl View {
         let members: Vec<NodeLocation> = self
             .seats
             .iter()
-            .filter(|(_, seat)| seat.standing != Standing::Removed)
+            .filter(|(_, seat)| seat.standing != NodeStatus::Removed)
             .map(|(node, seat)| NodeLocation {
                 node: *node,
                 region: seat.region,
@@ -63,14 +63,14 @@ impl View {
         let dead = self
             .seats
             .iter()
-            .filter(|(_, seat)| seat.standing == Standing::Dead)
+            .filter(|(_, seat)| seat.standing == NodeStatus::Dead)
             .map(|(node, _)| *node)
             .collect();
         self.desired = desired(self.home, survive, &members, &dead, &[]);
         self.intended = desired(self.home, survive, &members, &BTreeSet::new(), &[]);
     }
 
-    fn seat(&mut self, node: u32) -> &mut Seat {
+    fn seat(&mut self, node: u32) -> &mut NodeView {
         self.seats.get_mut(&NodeId(node)).unwrap()
     }
 
@@ -180,7 +180,7 @@ fn h_28_region_to_zone_switches_to_lan_only_after_voters_have_moved() {
 #[test]
 fn a_dead_voter_is_replaced_and_a_region_never_gets_a_majority_by_it() {
     let mut view = world(Some(1), Survive::Region, &[1, 2, 4, 5, 7]);
-    view.seat(5).standing = Standing::Dead;
+    view.seat(5).standing = NodeStatus::Dead;
     view.seat(5).heard = None;
     view.place(Survive::Region);
     assert_eq!(view.settle(), [vec![1, 2, 4, 6, 7]]);
@@ -216,7 +216,7 @@ fn h_30_voter_stays_until_its_replacement_responds() {
 fn h_30_dead_voter_stays_until_its_replacement_responds() {
     for voters in [&[1, 4, 7][..], &[1, 2, 4, 5, 7]] {
         let mut view = world(None, Survive::Region, voters);
-        view.seat(7).standing = Standing::Dead;
+        view.seat(7).standing = NodeStatus::Dead;
         view.seat(7).heard = None;
         view.place(Survive::Region);
         let now: BTreeSet<NodeId> = voters.iter().copied().map(NodeId).collect();
@@ -246,7 +246,7 @@ fn dead_voters_without_replacement_do_not_shrink_the_group() {
         let mut view = world(Some(1), Survive::Region, voters);
         view.seats.retain(|node, _| voters.contains(&node.0));
         view.learners.clear();
-        view.seat(7).standing = Standing::Dead;
+        view.seat(7).standing = NodeStatus::Dead;
         view.seat(7).heard = None;
         view.place(Survive::Region);
         assert_eq!(next(&view), None, "{voters:?}");
@@ -259,13 +259,13 @@ fn voters_of_a_lost_region_are_replaced_up_to_each_regions_share() {
     view.seats.retain(|node, _| ![3, 6, 9].contains(&node.0));
     view.learners = set(&[8]);
     for dead in [4, 5] {
-        view.seat(dead).standing = Standing::Dead;
+        view.seat(dead).standing = NodeStatus::Dead;
         view.seat(dead).heard = None;
     }
     view.place(Survive::Region);
     assert_eq!(view.settle(), [vec![1, 2, 4, 7, 8]], "it can lose one more");
     for back in [4, 5] {
-        view.seat(back).standing = Standing::Member;
+        view.seat(back).standing = NodeStatus::Member;
         view.seat(back).heard = Some((m(back), Pace::Wan));
     }
     view.place(Survive::Region);
@@ -285,7 +285,7 @@ fn h_28_node_that_misses_its_restart_turn_is_not_waited_for() {
     assert_eq!(next(&view), None);
     assert_eq!(spare_turn(&view), Some(NodeId(8)));
     view.overdue.clear();
-    view.seat(8).standing = Standing::Removed;
+    view.seat(8).standing = NodeStatus::Removed;
     assert_eq!(next(&view), Some(Step::Drop(m(8))));
 }
 
@@ -339,7 +339,7 @@ fn h_30_group_without_fault_tolerance_is_still_repaired() {
     let mut view = world(None, Survive::Region, &[1, 4, 7]);
     view.seats.retain(|node, _| [1, 2, 4, 7].contains(&node.0));
     view.learners = set(&[2]);
-    view.seat(7).standing = Standing::Dead;
+    view.seat(7).standing = NodeStatus::Dead;
     view.seat(7).heard = None;
     view.place(Survive::Region);
     assert_eq!(view.settle(), [vec![1, 2, 4]]);
@@ -366,7 +366,7 @@ fn a_node_that_lost_its_log_votes_again_as_another_member() {
 #[test]
 fn removed_leader_transfers_leadership_and_is_dropped() {
     let mut view = world(Some(1), Survive::Region, &[1, 2, 4, 5, 7]);
-    view.seat(1).standing = Standing::Removed;
+    view.seat(1).standing = NodeStatus::Removed;
     view.place(Survive::Region);
     assert_eq!(next(&view), Some(Step::HandOver(m(2))));
     view.me = m(2);
@@ -378,7 +378,7 @@ fn removed_leader_transfers_leadership_and_is_dropped() {
 #[test]
 fn removed_node_stays_a_catalog_learner_until_it_exits() {
     let mut view = world(None, Survive::Region, &[1, 2, 4, 5, 7]);
-    view.seat(9).standing = Standing::Removed;
+    view.seat(9).standing = NodeStatus::Removed;
     view.place(Survive::Region);
     view.settle();
     assert!(view.learners.contains(&m(9)));
@@ -390,7 +390,7 @@ fn removed_node_stays_a_catalog_learner_until_it_exits() {
 fn only_the_catalog_adds_a_removed_node_that_still_runs() {
     for (home, is_added) in [(None, true), (Some(1), false)] {
         let mut view = world(home, Survive::Region, &[1, 2, 4, 5, 7]);
-        view.seat(9).standing = Standing::Removed;
+        view.seat(9).standing = NodeStatus::Removed;
         view.learners.remove(&m(9));
         view.place(Survive::Region);
         view.settle();
@@ -436,7 +436,7 @@ proptest! {
         let mut view = world(Some(1), survive, &voters);
         view.me = *view.voters[0].first().unwrap();
         for node in &dead {
-            view.seat(*node).standing = Standing::Dead;
+            view.seat(*node).standing = NodeStatus::Dead;
             view.seat(*node).heard = None;
         }
         // These nodes are back or new, and have sent no heartbeat to this group yet.
@@ -452,14 +452,14 @@ proptest! {
         prop_assume!(quorum && !gone(&node_of(view.me).0));
         let history = view.settle();
         let rest: Vec<u32> = view.voters[0].iter().map(|one| node_of(*one).0).collect();
-        let outlives_regions = |set: &[u32]| {
+        let tolerates_region_loss = |set: &[u32]| {
             let held = |region| set.iter().filter(|node| (**node - 1) / 3 == region).count();
             (0..3).all(|region| 2 * held(region) < set.len())
         };
         let mut before = voters.clone();
         for after in history {
-            if dead.is_empty() && !zone && outlives_regions(&before) {
-                prop_assert!(outlives_regions(&after), "{before:?} -> {after:?}");
+            if dead.is_empty() && !zone && tolerates_region_loss(&before) {
+                prop_assert!(tolerates_region_loss(&after), "{before:?} -> {after:?}");
             }
             let least = tolerance(&before).min(tolerance(&rest));
             prop_assert!(tolerance(&after) >= least, "{before:?} -> {after:?}");

@@ -11,13 +11,13 @@ const QUIET_FOR: Duration = Duration::from_secs(600);
 
 /// Tracks one group's timing on one node.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Quiet {
+pub(crate) struct LanHysteresis {
     pace: Option<Pace>,
     /// The start of the quiet period. `None` unless this process has seen the switch to `wan`: a new group needs no wait.
     since: Option<Instant>,
 }
 
-impl Quiet {
+impl LanHysteresis {
     /// Records the group's timing, and whether this node leads it and has measured round trips that fit `lan`. Returns whether the
     /// group may use `lan`.
     pub(super) fn observe(&mut self, now: Instant, pace: Pace, fits_lan: bool) -> bool {
@@ -38,7 +38,7 @@ mod tests {
 
     #[test]
     fn lan_returns_after_ten_quiet_minutes() {
-        let (mut quiet, start) = (Quiet::default(), clock::now());
+        let (mut quiet, start) = (LanHysteresis::default(), clock::now());
         for (second, pace, fits_lan, is_allowed) in [
             (0, Pace::Wan, true, true),
             (10, Pace::Lan, false, true),

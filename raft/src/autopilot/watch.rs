@@ -3,7 +3,7 @@
 
 use super::{Context, dated};
 use crate::catalog::Catalog;
-use crate::catalog::command::{Command, Node, Reply, Standing};
+use crate::catalog::command::{Command, Node, NodeStatus, Reply};
 use crate::directory::Directory;
 use crate::group::Group;
 use crate::group::liveness::CONNECTED;
@@ -33,12 +33,12 @@ pub(crate) async fn mark(catalog: &Group<Catalog>, dead_after: Duration) {
             return;
         };
         let dead = match node.standing {
-            Standing::Member => silent >= dead_after,
+            NodeStatus::Member => silent >= dead_after,
             // Two consecutive heartbeats: the same limit that defines "connected" elsewhere.
-            Standing::Dead => silent >= CONNECTED,
-            Standing::Removed => continue,
+            NodeStatus::Dead => silent >= CONNECTED,
+            NodeStatus::Removed => continue,
         };
-        if dead == (node.standing == Standing::Dead) {
+        if dead == (node.standing == NodeStatus::Dead) {
             continue;
         }
         // The catalog rejects dead nodes in a second region, so don't waste an entry.
@@ -72,7 +72,7 @@ pub(crate) async fn mark(catalog: &Group<Catalog>, dead_after: Duration) {
     // A removed node still votes until it has been replaced.
     let reads = |node: &&Arc<Node>| {
         let silent = catalog.silent_for(node.at.node);
-        node.standing != Standing::Removed || silent.is_some_and(|silent| silent < CONNECTED)
+        node.standing != NodeStatus::Removed || silent.is_some_and(|silent| silent < CONNECTED)
     };
     let oldest = state.nodes().filter(reads).map(|node| node.format).min();
     let oldest = oldest.unwrap_or(0);

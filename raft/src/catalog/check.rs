@@ -2,8 +2,8 @@
 
 use super::audit::AUDIT_MAX;
 use super::command::{
-    KeyKind, LIMITS_FORMAT, Limit, Limited, Node, ROUTES_FORMAT, Region, SETTINGS_FORMAT,
-    SHARES_FORMAT, Spill, Standing,
+    KeyKind, LIMITS_FORMAT, Limit, Limited, Node, NodeStatus, ROUTES_FORMAT, Region,
+    SETTINGS_FORMAT, SHARES_FORMAT, Spill,
 };
 use super::limit::LIMITS_MAX;
 use super::{Catalog, Indexes, Routing};
@@ -43,7 +43,7 @@ pub(super) fn check(catalog: &Catalog) -> Result<(), String> {
         first.is_some_and(|first| first.at.node == node.at.node)
     };
     ensure(catalog.members().all(found), "two nodes share a name")?;
-    let dead = |node: &&Arc<Node>| node.standing == Standing::Dead;
+    let dead = |node: &&Arc<Node>| node.standing == NodeStatus::Dead;
     let mut dead = catalog.nodes().filter(dead).map(|node| node.region);
     let first = dead.next();
     ensure(

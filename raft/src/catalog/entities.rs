@@ -226,12 +226,12 @@ pub struct Node {
     /// The newest entry format that its build reads.
     pub format: u16,
     /// Its membership status. Set by the cluster, never by the node.
-    pub standing: Standing,
+    pub standing: NodeStatus,
 }
 
 /// A node's membership status.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Standing {
+pub enum NodeStatus {
     /// It may vote.
     #[default]
     Member,

@@ -2,7 +2,7 @@
 
 use super::audit::CLUSTER;
 use super::command::{
-    Admission, Effect, FirstVoter, LIVES_FORMAT, Node, Region, Reply, Skipped, Standing,
+    Admission, Effect, FirstVoter, LIVES_FORMAT, Node, NodeStatus, Region, Reply, Skipped,
 };
 use super::{Catalog, Outcome, valid};
 use crate::member::boot_before;
@@ -75,7 +75,7 @@ impl Catalog {
             boot: boot_before(node.life),
         };
         node.folder = folder;
-        node.standing = Standing::Member;
+        node.standing = NodeStatus::Member;
         node.region = match born {
             Some(number) => number,
             None => {
@@ -105,9 +105,9 @@ impl Catalog {
         })?;
         super::region::number_in_range(node.region)?;
         node_texts(&node)?;
-        node.standing = Standing::Member;
+        node.standing = NodeStatus::Member;
         if let Some(known) = self.node(id) {
-            if known.standing == Standing::Removed {
+            if known.standing == NodeStatus::Removed {
                 return Err(Reply::Refused(format!(
                     "node {} was removed from the cluster: to use this machine again, give it an \
                      empty data directory",
@@ -164,16 +164,16 @@ impl Catalog {
     ) -> Outcome {
         let known = self.known(id)?.clone();
         let standing = match (known.standing, dead) {
-            (Standing::Removed, _) => return Ok(()),
-            (_, true) => Standing::Dead,
-            (_, false) => Standing::Member,
+            (NodeStatus::Removed, _) => return Ok(()),
+            (_, true) => NodeStatus::Dead,
+            (_, false) => NodeStatus::Member,
         };
         if standing == known.standing {
             return Ok(());
         }
         if let Some(other) = self
             .nodes()
-            .find(|one| one.standing == Standing::Dead && one.region != known.region)
+            .find(|one| one.standing == NodeStatus::Dead && one.region != known.region)
             && dead
         {
             return Err(Reply::Refused(format!(
@@ -203,12 +203,12 @@ impl Catalog {
         effects: &mut Vec<Effect>,
     ) -> Outcome {
         let known = self.known(id)?.clone();
-        if known.standing == Standing::Removed {
+        if known.standing == NodeStatus::Removed {
             return Ok(());
         }
         let others = self
             .members()
-            .filter(|one| one.at.node != id && one.standing == Standing::Member);
+            .filter(|one| one.at.node != id && one.standing == NodeStatus::Member);
         if others.count() == 0 {
             return Err(Reply::Refused(format!(
                 "node {} is the last live node: a cluster needs at least one",
@@ -217,7 +217,7 @@ impl Catalog {
         }
         self.log(index, actor, format!("remove node {} ({id})", known.name));
         let removed = Node {
-            standing: Standing::Removed,
+            standing: NodeStatus::Removed,
             ..Node::clone(&known)
         };
         self.records.nodes.insert(id, Arc::new(removed));
@@ -228,7 +228,7 @@ impl Catalog {
     /// All nodes that were not removed, by number.
     pub fn members(&self) -> impl Iterator<Item = &Arc<Node>> {
         self.nodes()
-            .filter(|node| node.standing != Standing::Removed)
+            .filter(|node| node.standing != NodeStatus::Removed)
     }
 
     fn known(&self, id: NodeId) -> Result<&Arc<Node>, Reply> {

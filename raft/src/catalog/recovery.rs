@@ -43,7 +43,7 @@ pub fn begun_from(generation: u64) -> Option<NodeId> {
 
 /// The relation of another node's catalog history to this node's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kinship {
+pub enum GenerationRelation {
     /// The histories are not known to differ.
     Same,
     /// The other catalog was recovered from this one, so this node must follow it.
@@ -56,20 +56,20 @@ pub enum Kinship {
 
 /// Compares two catalogs by their lists of generations, oldest first. `mine` is empty if the replica has not caught up, and
 /// knows only its `present` generation. `theirs` is empty if the other build does not report generations.
-pub fn kinship(present: u64, mine: &[u64], theirs: &[u64]) -> Kinship {
+pub fn kinship(present: u64, mine: &[u64], theirs: &[u64]) -> GenerationRelation {
     let Some(other) = theirs.last() else {
-        return Kinship::Same;
+        return GenerationRelation::Same;
     };
     if *other == present {
-        Kinship::Same
+        GenerationRelation::Same
     } else if theirs.contains(&present) {
-        Kinship::Later
+        GenerationRelation::Later
     } else if mine.is_empty() {
-        Kinship::Same
+        GenerationRelation::Same
     } else if mine.contains(other) {
-        Kinship::Earlier
+        GenerationRelation::Earlier
     } else {
-        Kinship::Foreign
+        GenerationRelation::Foreign
     }
 }
 

@@ -1,7 +1,7 @@
 //! The catalog's region records: creates, configures, recovers and removes regions.
 
 use super::audit::CLUSTER;
-use super::command::{Effect, FirstVoter, Region, Reply, Standing};
+use super::command::{Effect, FirstVoter, NodeStatus, Region, Reply};
 use super::tenant::taken;
 use super::{Catalog, Outcome, valid};
 use crate::member::{Pace, Survive};
@@ -248,7 +248,7 @@ impl Catalog {
     /// The nodes that are marked as dead, whose votes are reassigned.
     pub fn dead(&self) -> BTreeSet<NodeId> {
         self.nodes()
-            .filter(|node| node.standing == Standing::Dead)
+            .filter(|node| node.standing == NodeStatus::Dead)
             .map(|node| node.at.node)
             .collect()
     }

@@ -3,7 +3,7 @@
 
 use super::replica::Wanted;
 use super::{Inner, presence, watch_nodes};
-use crate::catalog::command::{Region, Standing};
+use crate::catalog::command::{NodeStatus, Region};
 use crate::directory::Directory;
 use crate::group::{Group, GroupError};
 use crate::machine::Machine;
@@ -140,7 +140,7 @@ impl Inner {
     async fn keep(&self, region: &Region, group: &Group<Directory>) -> Result<(), GroupError> {
         let reborn = group.generation() < region.generation;
         let paced = region.pace != group.pace() && group.has_turn();
-        if !reborn && !paced && !group.ended() && !self.is_to_be_revived(group) {
+        if !reborn && !paced && !group.ended() && !self.needs_restart(group) {
             return Ok(());
         }
         let wanted = self.wanted(region);
@@ -158,8 +158,8 @@ impl Inner {
     }
 
     /// Whether only this replica has failed. If the store fails, all replicas do, and only a new process can continue.
-    fn is_to_be_revived<M: Machine>(&self, group: &Group<M>) -> bool {
-        self.keeper.store.failure().is_none() && group.is_to_be_revived()
+    fn needs_restart<M: Machine>(&self, group: &Group<M>) -> bool {
+        self.keeper.store.failure().is_none() && group.needs_restart()
     }
 
     /// Restarts the catalog's replica if it has failed, if it is this node's turn to change timing, or if there is a new
@@ -173,7 +173,7 @@ impl Inner {
             false
         });
         let later = later.filter(|later| later.generation > self.catalog.generation());
-        if !paced && later.is_none() && !self.is_to_be_revived(&self.catalog) {
+        if !paced && later.is_none() && !self.needs_restart(&self.catalog) {
             return;
         }
         let known = self.keeper.catalog_generation();
@@ -237,5 +237,5 @@ impl Inner {
 pub(super) fn is_removed(state: &crate::catalog::Catalog, node: NodeId) -> bool {
     state
         .node(node)
-        .is_some_and(|node| node.standing == Standing::Removed)
+        .is_some_and(|node| node.standing == NodeStatus::Removed)
 }

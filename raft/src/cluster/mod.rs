@@ -116,7 +116,7 @@ struct Inner {
     options: Options,
     founders: Vec<NodeLocation>,
     boots: Arc<Boots>,
-    keeper: replica::Keeper,
+    keeper: replica::ReplicaStarter,
     registry: Registry,
     catalog: Group<Catalog>,
     regions: ArcSwap<SortedMap<RegionId, Group<Directory>>>,
@@ -147,13 +147,13 @@ impl Cluster {
             let store = blocking_io(move || Ok(Store::open(&path)))
                 .await
                 .map_err(StoreError::Engine)??;
-            Self::start_over(identity, options, store, replica::SNAPSHOT_EVERY).await
+            Self::start_with_store(identity, options, store, replica::SNAPSHOT_EVERY).await
         }
         .boxed()
     }
 
     /// Like `start`, with an open store and a custom number of entries between snapshots.
-    pub fn start_over(
+    pub fn start_with_store(
         identity: Arc<Identity>,
         options: Options,
         store: Store,
@@ -175,7 +175,7 @@ impl Cluster {
         identity.set_opened(store.written());
         let boots = Arc::new(Boots::new(identity.clone()));
         let known_nodes: Vec<NodeId> = options.members.iter().map(|member| member.node).collect();
-        let keeper = replica::Keeper {
+        let keeper = replica::ReplicaStarter {
             me,
             life,
             identity,
@@ -449,7 +449,7 @@ impl Inner {
 /// The autopilot of all groups that this node leads.
 async fn pilot(inner: Weak<Inner>) {
     let mut orders: SortedMap<RegionId, autopilot::watch::Order> = SortedMap::default();
-    let mut quiet: SortedMap<GroupId, autopilot::Quiet> = SortedMap::default();
+    let mut quiet: SortedMap<GroupId, autopilot::LanHysteresis> = SortedMap::default();
     let mut ordered = clock::now();
     loop {
         wakes::pause(autopilot::EVERY).await;

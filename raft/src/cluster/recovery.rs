@@ -5,7 +5,7 @@
 //! file, and no node starts with the data directory until the recovery has been repeated.
 
 use super::StartError;
-use super::replica::{Found, Keeper, SNAPSHOT_EVERY, Wanted};
+use super::replica::{Found, ReplicaStarter, SNAPSHOT_EVERY, Wanted};
 use crate::boots::Boots;
 use crate::catalog::Catalog;
 use crate::catalog::command::{Command, FirstVoter, Held, Node, Recovery, Reply};
@@ -31,7 +31,7 @@ const WITHIN: Duration = Duration::from_secs(30);
 
 /// The catalog replica in a stopped node's data directory, which stays locked while this exists.
 pub struct Survivor {
-    keeper: Keeper,
+    keeper: ReplicaStarter,
     found: Stored<Catalog>,
 }
 
@@ -54,7 +54,7 @@ impl Survivor {
         let store = blocking_io(move || Ok(Store::open(&path)));
         let store = store.await.map_err(StoreError::Engine)??;
         let identity = Arc::new(identity);
-        let keeper = Keeper {
+        let keeper = ReplicaStarter {
             me,
             life,
             boots: Arc::new(Boots::new(identity.clone())),
@@ -138,10 +138,15 @@ impl Survivor {
         generations: &'a [u64],
         actor: &'a str,
     ) -> BoxFuture<'a, Result<u64, StartError>> {
-        self.go_on(held, generations, actor).boxed()
+        self.start_next_generation(held, generations, actor).boxed()
     }
 
-    async fn go_on(self, held: Held, generations: &[u64], actor: &str) -> Result<u64, StartError> {
+    async fn start_next_generation(
+        self,
+        held: Held,
+        generations: &[u64],
+        actor: &str,
+    ) -> Result<u64, StartError> {
         let Survivor { keeper, found } = self;
         let (node, life) = (keeper.me, keeper.life);
         let known = found.state.generations().into_iter();

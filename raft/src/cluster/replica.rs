@@ -8,7 +8,7 @@ use crate::boots::Boots;
 use crate::catalog::command::FirstVoter;
 use crate::catalog::recovery::FOUNDED;
 use crate::group::network::Transport;
-use crate::group::{Birth, Group, GroupError, Setup, Timing};
+use crate::group::{Group, GroupError, InitRole, Setup, Timing};
 use crate::identity::{Identity, IdentityError, Replica};
 use crate::machine::Machine;
 use crate::member::{Pace, member};
@@ -44,7 +44,7 @@ pub(super) struct Wanted {
 }
 
 /// Starts replicas.
-pub(super) struct Keeper {
+pub(super) struct ReplicaStarter {
     pub(super) me: NodeId,
     pub(super) life: u32,
     pub(super) identity: Arc<Identity>,
@@ -78,7 +78,7 @@ impl std::fmt::Display for Found {
     }
 }
 
-impl Keeper {
+impl ReplicaStarter {
     /// Starts a group's replica.
     pub(super) async fn start<M: Machine>(
         &self,
@@ -86,7 +86,7 @@ impl Keeper {
         empty: M,
     ) -> Result<Group<M>, GroupError> {
         let setup = self.prepare(wanted).await?;
-        let seed = setup.birth == Birth::Seed;
+        let seed = setup.birth == InitRole::Seed;
         let group = Group::start(setup, empty).await?;
         self.started(wanted, group.clone(), seed).await?;
         Ok(group)
@@ -100,7 +100,7 @@ impl Keeper {
     ) -> Result<(), GroupError> {
         group.pause().await;
         let setup = self.prepare(wanted).await?;
-        let seed = setup.birth == Birth::Seed;
+        let seed = setup.birth == InitRole::Seed;
         group.restart(setup).await?;
         self.started(wanted, group.clone(), seed).await
     }
@@ -196,9 +196,9 @@ impl Keeper {
             }
         }
         let birth = if seed && keep && older {
-            Birth::Seed
+            InitRole::Seed
         } else if first && damages == 0 && keep && (!wanted.seeded || !holds) {
-            Birth::First {
+            InitRole::First {
                 voters: wanted
                     .voters
                     .iter()
@@ -207,12 +207,12 @@ impl Keeper {
                 stands_first: wanted.stands_first == Some(self.me),
             }
         } else {
-            Birth::Later
+            InitRole::Later
         };
         Ok(self.setup(wanted, damages, birth))
     }
 
-    fn setup(&self, wanted: &Wanted, damages: u32, birth: Birth) -> Setup {
+    fn setup(&self, wanted: &Wanted, damages: u32, birth: InitRole) -> Setup {
         Setup {
             id: wanted.id,
             generation: wanted.generation,

@@ -24,9 +24,9 @@ pub(super) enum Due {
     Leaving(WorkerId),
 }
 
-/// A node's ended boot epochs. Unrelated to the *life* that counts its data directories.
+/// A node's ended boot epochs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Life {
+pub struct EndedBoots {
     /// This boot epoch and all earlier ones have ended.
     pub over: u64,
     /// The time at which the newest of them ended.
@@ -35,7 +35,7 @@ pub struct Life {
     pub sweeping: bool,
 }
 
-impl Life {
+impl EndedBoots {
     /// Whether this boot epoch has ended.
     pub(super) fn ended(&self, at: NodeBoot) -> bool {
         at.boot <= self.over

@@ -6,7 +6,7 @@
 
 use super::command::Account;
 use super::command::{Binding, Effect, EndReason, Reply};
-use super::due::{Due, Life};
+use super::due::{Due, EndedBoots};
 use super::index::Stake;
 use super::session::{State, TOMBSTONE};
 use super::worker::LOST_MEMORY;
@@ -102,12 +102,12 @@ impl Step<'_> {
         if life.ended(at) {
             return;
         }
-        let life = Life {
+        let life = EndedBoots {
             over: at.boot,
             over_at: self.now(),
             sweeping: self.state.indexes.stakes.first(at).is_some(),
         };
-        self.state.put_life(at.node, life);
+        self.state.put_ended_boots(at.node, life);
         self.effects.push(Effect::BootOver { at });
     }
 
@@ -147,9 +147,9 @@ impl Step<'_> {
                 }
             }
         }
-        self.state.put_life(
+        self.state.put_ended_boots(
             node,
-            Life {
+            EndedBoots {
                 sweeping: false,
                 ..life
             },
@@ -177,7 +177,7 @@ impl Step<'_> {
                     })
                 }),
             });
-            self.bury(id, reason, binding);
+            self.write_tombstone(id, reason, binding);
             if let Some(turn) = session.turn() {
                 self.pass_turn(session.version, session.tenant, turn);
             }
@@ -185,7 +185,12 @@ impl Step<'_> {
     }
 
     /// Writes a tombstone for an id.
-    pub(super) fn bury(&mut self, id: RequestId, reason: EndReason, binding: Option<Binding>) {
+    pub(super) fn write_tombstone(
+        &mut self,
+        id: RequestId,
+        reason: EndReason,
+        binding: Option<Binding>,
+    ) {
         let until = self.now().after(TOMBSTONE);
         self.state.put_tomb(
             id,

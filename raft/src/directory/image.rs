@@ -13,7 +13,7 @@ use super::records::{self, Item};
 use super::session::Session;
 use super::users::{Line, UserId, Users};
 use super::worker::Worker;
-use super::{Directory, Life, Tomb};
+use super::{Directory, EndedBoots, Tomb};
 use crate::machine::{Clock, FORMAT};
 use crate::maps::SortedMap;
 use imbl::OrdMap;
@@ -34,7 +34,7 @@ pub(super) struct Image {
     pub(super) sessions: OrdMap<RequestId, Arc<Session>>,
     #[serde(with = "records")]
     pub(super) workers: OrdMap<WorkerId, Arc<Worker>>,
-    pub(super) lives: SortedMap<NodeId, Life>,
+    pub(super) lives: SortedMap<NodeId, EndedBoots>,
     #[serde(with = "records")]
     pub(super) tombs: OrdMap<RequestId, Tomb>,
     #[serde(with = "records")]

@@ -16,7 +16,7 @@ pub(super) use slots::Slots;
 pub(super) use stakes::{Stake, Stakes};
 pub(super) use tally::Tally;
 
-use super::due::{Due, Life};
+use super::due::{Due, EndedBoots};
 use super::precedence::Precedence;
 use super::session::{Session, State};
 use super::worker::Worker;
@@ -404,7 +404,7 @@ impl Indexes {
     }
 
     /// Updates the indexes after a node's boot epoch has ended, or its sweep has finished.
-    pub(super) fn life_changed(&mut self, node: NodeId, life: Life) {
+    pub(super) fn ended_boots_changed(&mut self, node: NodeId, life: EndedBoots) {
         let due = (Clock(0), Due::Node(node));
         if life.sweeping {
             self.due.insert(due);

@@ -33,7 +33,7 @@ mod tests;
 
 pub use read::RecentEnd;
 
-pub use due::Life;
+pub use due::EndedBoots;
 pub use session::{Hold, Session, State};
 pub use worker::Worker;
 
@@ -82,7 +82,7 @@ pub struct Directory {
     arrivals: u64,
     sessions: OrdMap<RequestId, Arc<Session>>,
     workers: OrdMap<WorkerId, Arc<Worker>>,
-    lives: SortedMap<NodeId, Life>,
+    lives: SortedMap<NodeId, EndedBoots>,
     tombs: OrdMap<RequestId, Tomb>,
     /// Permanently lost workers, with the expiry time of each record.
     lost: OrdMap<WorkerId, Clock>,
@@ -331,9 +331,9 @@ impl Directory {
         self.indexes.worker_changed(before.as_deref(), None);
     }
 
-    fn put_life(&mut self, node: NodeId, life: Life) {
+    fn put_ended_boots(&mut self, node: NodeId, life: EndedBoots) {
         self.lives.insert(node, life);
-        self.indexes.life_changed(node, life);
+        self.indexes.ended_boots_changed(node, life);
     }
 
     fn put_tomb(&mut self, id: RequestId, tomb: Tomb) {

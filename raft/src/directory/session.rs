@@ -26,7 +26,7 @@ pub use super::command::Leaving;
 use super::command::{Binding, Effect, EndReason, Reply, User};
 use super::precedence::{PREEMPT_AFTER, Precedence};
 use super::users::UserId;
-use super::{Directory, Found, Life, SESSIONS_MAX, Step};
+use super::{Directory, EndedBoots, Found, SESSIONS_MAX, Step};
 use crate::machine::Clock;
 use crate::maps::SortedMap;
 use pontoon_proto::id::{FunctionId, NodeBoot, NodeId, RequestId, TenantId, VersionId};
@@ -288,7 +288,7 @@ impl Session {
 
     /// The hold that began when the last boot epoch in which it was entered ended. `None` if an entry is still valid, or the
     /// session is not bound.
-    pub(super) fn lost_hold(&self, lives: &SortedMap<NodeId, Life>) -> Option<Hold> {
+    pub(super) fn lost_hold(&self, lives: &SortedMap<NodeId, EndedBoots>) -> Option<Hold> {
         if !self.is_entered() {
             return None;
         }
@@ -307,7 +307,11 @@ impl Session {
     }
 
     /// A copy of the session without the entries of ended boot epochs; `None` if it has no such entry.
-    pub(super) fn settled(&self, lives: &SortedMap<NodeId, Life>, format: u16) -> Option<Session> {
+    pub(super) fn settled(
+        &self,
+        lives: &SortedMap<NodeId, EndedBoots>,
+        format: u16,
+    ) -> Option<Session> {
         let over = |at: NodeBoot| lives.get(&at.node).is_some_and(|life| life.ended(at));
         if !self.entries.iter().any(|entry| over(entry.at())) {
             return None;
@@ -340,7 +344,7 @@ impl Session {
     }
 
     /// The end of the window that began with the loss of a node at which it was entered.
-    fn lost_until(&self, lives: &SortedMap<NodeId, Life>) -> Clock {
+    fn lost_until(&self, lives: &SortedMap<NodeId, EndedBoots>) -> Clock {
         let inside = self.entries.iter().filter(|entry| entry.inside);
         let lost = inside.filter_map(|entry| {
             let life = lives
@@ -525,7 +529,7 @@ impl Step<'_> {
                 self.serve(version);
             }
             Found::Ended(_) => {}
-            Found::Unknown => self.bury(id, EndReason::Cancelled, None),
+            Found::Unknown => self.write_tombstone(id, EndReason::Cancelled, None),
         }
         Reply::Done
     }

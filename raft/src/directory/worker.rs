@@ -12,7 +12,7 @@
 //! immediately, while ticks sweep them. [`super::contact`] has the grace period.
 
 use super::command::{AttachRefusal, Command, DrainReason, Effect, EndReason, Reply};
-use super::{Life, Step};
+use super::{EndedBoots, Step};
 use crate::machine::{Clock, SLOTS_MAX};
 use crate::maps::SortedMap;
 use pontoon_proto::id::{FunctionId, NodeBoot, NodeId, VersionId, WorkerId};
@@ -94,7 +94,7 @@ impl Worker {
     /// A copy of the worker without the attachments of ended boot epochs; `None` if it has no such attachment.
     pub(super) fn settled(
         &self,
-        lives: &SortedMap<NodeId, Life>,
+        lives: &SortedMap<NodeId, EndedBoots>,
         grace: Duration,
     ) -> Option<Worker> {
         let mut next = self.clone();

@@ -114,7 +114,7 @@ impl Core {
     }
 
     /// Resets the record of heartbeats, after a pause in which none could be received.
-    pub(crate) fn forget_heard(&self) {
+    pub(crate) fn reset_heartbeats(&self) {
         self.beats.lock().leading = None;
     }
 

@@ -5,12 +5,12 @@
 use super::core::Core;
 use super::error::GroupError;
 use super::lanes::Forwards;
-use super::liveness::Beats;
+use super::liveness::HeartbeatTracker;
 use super::log::{GroupLog, invalid};
-use super::machine::{Applier, Published, Pulse, Replica, Typed};
+use super::machine::{Applier, MachineTimes, Published, Replica, Typed};
 use super::peer::{Origin, Peers};
 use super::propose::{self, Proposer};
-use super::setup::{Birth, Setup};
+use super::setup::{InitRole, Setup};
 use super::succession::Successor;
 use super::types::{self, TypeConfig};
 use super::{beat, confirm, election_hold, forward};
@@ -30,7 +30,7 @@ use tokio::sync::{mpsc, watch};
 /// A type-erased state machine.
 pub(crate) struct Untyped {
     applier: Box<dyn Applier>,
-    pulse: Arc<Pulse>,
+    pulse: Arc<MachineTimes>,
     tick: Bytes,
 }
 
@@ -52,7 +52,7 @@ impl Untyped {
 pub(crate) fn begin(
     setup: Setup,
     machine: Untyped,
-    beats: Arc<Beats>,
+    beats: Arc<HeartbeatTracker>,
 ) -> BoxFuture<'static, Result<Arc<Core>, GroupError>> {
     recover(setup, machine, beats).boxed()
 }
@@ -60,7 +60,7 @@ pub(crate) fn begin(
 async fn recover(
     setup: Setup,
     machine: Untyped,
-    beats: Arc<Beats>,
+    beats: Arc<HeartbeatTracker>,
 ) -> Result<Arc<Core>, GroupError> {
     let group = setup.id;
     let files = |source| GroupError::Files { group, source };
@@ -75,9 +75,11 @@ async fn recover(
         }
         None => None,
     };
-    log.give_way(snapshot).await.map_err(files)?;
-    if setup.birth == Birth::Seed {
-        log.seize(setup.member).await.map_err(files)?;
+    log.discard_if_behind_snapshot(snapshot)
+        .await
+        .map_err(files)?;
+    if setup.birth == InitRole::Seed {
+        log.force_single_voter(setup.member).await.map_err(files)?;
     }
     let pristine = log.is_pristine();
     let replayed_upto = log.last().map(|last| last.index);
@@ -115,7 +117,7 @@ async fn recover(
         beats,
     );
     core.loops.spawn(election_hold::run(raft, vote_syncs));
-    if let Birth::First {
+    if let InitRole::First {
         voters,
         stands_first,
     } = birth
@@ -147,8 +149,8 @@ fn assemble(
     log: GroupLog,
     snapshots: Snapshots,
     origin: Origin,
-    (pulse, kind, tick): (Arc<Pulse>, u8, Bytes),
-    beats: Arc<Beats>,
+    (pulse, kind, tick): (Arc<MachineTimes>, u8, Bytes),
+    beats: Arc<HeartbeatTracker>,
 ) -> Arc<Core> {
     let (queue, proposals) = mpsc::channel(propose::QUEUE);
     let proposer = Proposer::new(raft.clone(), proposals, pulse, kind, tick, setup.format);

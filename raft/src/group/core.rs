@@ -3,7 +3,7 @@
 //! The typed handle and the RPC handlers share one [`Core`]. It deals only in encoded commands and replies.
 
 use super::lanes::Forwards;
-use super::liveness::Beats;
+use super::liveness::HeartbeatTracker;
 use super::log::GroupLog;
 use super::machine::Replica;
 use super::network::Transport;
@@ -67,7 +67,7 @@ pub(crate) struct Core {
     /// Nodes to ask for the leader while no leader contacts this replica.
     pub(crate) known_nodes: Arc<ArcSwap<Vec<NodeId>>>,
     pub(crate) hint: Mutex<Option<Hint>>,
-    pub(crate) beats: Arc<Beats>,
+    pub(crate) beats: Arc<HeartbeatTracker>,
     pub(crate) log: GroupLog,
     /// Number of proposal attempts that got no response from a leader.
     pub(crate) misses: watch::Sender<u64>,

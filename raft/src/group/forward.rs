@@ -145,7 +145,7 @@ async fn send(
     mut batch: Vec<Proposal>,
     permit: Option<OwnedSemaphorePermit>,
 ) {
-    batch.retain(Proposal::sets_out);
+    batch.retain(Proposal::mark_sent);
     let frame = |proposal: &Proposal| codec::frame(Role::Command, core.kind, 0, &proposal.command);
     let commands: Result<Vec<Bytes>, _> = batch.iter().map(frame).collect();
     let (false, Ok(commands)) = (batch.is_empty(), commands) else {

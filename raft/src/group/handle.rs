@@ -4,7 +4,7 @@ use super::begin::{self, Untyped};
 use super::core::Core;
 use super::current::Current;
 use super::error::{GroupError, ProposeError, Unavailable};
-use super::liveness::Beats;
+use super::liveness::HeartbeatTracker;
 use super::machine::Published;
 use super::setup::Setup;
 use super::types::LogId;
@@ -43,7 +43,7 @@ struct Inner<M: Machine> {
     id: GroupId,
     current: Current,
     published: Arc<Published<M>>,
-    beats: Arc<Beats>,
+    beats: Arc<HeartbeatTracker>,
     empty: M,
     commits: Arc<Histogram>,
 }
@@ -58,7 +58,7 @@ impl<M: Machine> Group<M> {
     /// Recovers the replica from its snapshot and log, and starts it. `machine` is the empty state.
     pub async fn start(setup: Setup, machine: M) -> Result<Self, GroupError> {
         let published = Arc::new(Published::new(&machine));
-        let beats = Arc::<Beats>::default();
+        let beats = Arc::<HeartbeatTracker>::default();
         let id = setup.id;
         let core = begin(setup, machine.clone(), &published, &beats).await?;
         Ok(Self(Arc::new(Inner {
@@ -77,7 +77,7 @@ impl<M: Machine> Group<M> {
         if setup.generation != self.generation() {
             match setup.shown_from {
                 0 => self.0.published.reset(&self.0.empty),
-                from => self.0.published.go_on(from),
+                from => self.0.published.start_next_generation(from),
             }
             self.0.beats.forget();
         }
@@ -129,7 +129,7 @@ impl<M: Machine> Group<M> {
 
     /// Whether the replica has failed and may be restarted, for example after a snapshot could not be written or read. The
     /// cause may persist, so restarts are rate-limited.
-    pub(crate) fn is_to_be_revived(&self) -> bool {
+    pub(crate) fn needs_restart(&self) -> bool {
         let core = self.core();
         core.stopped() && core.began.elapsed() >= REVIVED_AFTER
     }
@@ -276,7 +276,7 @@ impl<M: Machine> Group<M> {
 
     /// Whether this node is a voter according to its replica, unless the leader reports otherwise. A replica that was dropped
     /// from the group gets no entries, so it would consider itself a voter forever.
-    pub fn needs_me(&self) -> bool {
+    pub fn is_own_node_voter(&self) -> bool {
         self.status().votes && !self.0.beats.no_vote()
     }
 
@@ -362,7 +362,7 @@ async fn begin<M: Machine>(
     setup: Setup,
     machine: M,
     published: &Arc<Published<M>>,
-    beats: &Arc<Beats>,
+    beats: &Arc<HeartbeatTracker>,
 ) -> Result<Arc<Core>, GroupError> {
     let machine = Untyped::new(machine, published).map_err(|why| GroupError::Files {
         group: setup.id,

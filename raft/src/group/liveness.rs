@@ -22,7 +22,7 @@ pub(crate) const CONNECTED: Duration = Duration::from_secs(3);
 
 /// One node's view of the heartbeats of one group.
 #[derive(Debug, Default)]
-pub(crate) struct Beats {
+pub(crate) struct HeartbeatTracker {
     state: Mutex<State>,
     /// This node is about to leave, and should not lead.
     leaving: AtomicBool,
@@ -102,7 +102,7 @@ pub(crate) fn spare(voters: &[BTreeSet<u64>], is_alive: impl Fn(u64) -> bool) ->
     spare.min().unwrap_or(-1).max(-1)
 }
 
-impl Beats {
+impl HeartbeatTracker {
     /// The age of this node's last confirmed heartbeat.
     pub(crate) fn age(&self) -> Option<Duration> {
         let confirmed_at = self.lock().confirmed_at?;

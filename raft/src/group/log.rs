@@ -183,7 +183,10 @@ impl GroupLog {
 
     /// Discards the log if the snapshot is newer, even from another term. This follows a crash between installing a snapshot
     /// and purging the log. The snapshot is committed, so such a log has no committed entry that the snapshot lacks.
-    pub(crate) async fn give_way(&mut self, snapshot: Option<LogId>) -> io::Result<()> {
+    pub(crate) async fn discard_if_behind_snapshot(
+        &mut self,
+        snapshot: Option<LogId>,
+    ) -> io::Result<()> {
         let (purged, last) = {
             let shared = self.lock();
             (shared.purged, shared.last)
@@ -202,7 +205,7 @@ impl GroupLog {
 
     /// For a recovery: appends a membership in which `member` is the only voter. Committed entries stay, and uncommitted ones
     /// may become committed. The old voters are fenced by the group's generation, not by this.
-    pub(crate) async fn seize(&self, member: u64) -> io::Result<()> {
+    pub(crate) async fn force_single_voter(&self, member: u64) -> io::Result<()> {
         let (last, vote) = {
             let shared = self.lock();
             (shared.last, shared.vote)

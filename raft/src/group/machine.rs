@@ -8,7 +8,7 @@ mod published;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use published::{Published, Pulse};
+pub(crate) use published::{MachineTimes, Published};
 
 use super::log::invalid;
 use super::types::{self, LogId, Payload, Replies, SnapshotMeta, StoredMembership, TypeConfig};
@@ -72,15 +72,15 @@ pub(crate) struct Typed<M: Machine> {
     /// The state has unpublished changes that no effect reports.
     silent: bool,
     /// The group's generation, as [`Published`] counts them.
-    incarnation: u64,
+    generation_count: u64,
     published: Arc<Published<M>>,
 }
 
 impl<M: Machine> Typed<M> {
     pub(crate) fn new(machine: M, published: Arc<Published<M>>) -> Self {
-        let incarnation = *published.incarnation();
+        let generation_count = *published.generation_count();
         Self {
-            incarnation,
+            generation_count,
             machine,
             effects: Vec::new(),
             fresh: Vec::new(),
@@ -125,8 +125,8 @@ impl<M: Machine> Applier for Typed<M> {
     fn publish(&mut self, index: u64, replaying: bool) {
         let published = &self.published;
         // A stopped replica still applies its queued entries, but must not publish them into a newer generation.
-        let incarnation = published.incarnation();
-        if *incarnation != self.incarnation || published.is_old(index) {
+        let generation_count = published.generation_count();
+        if *generation_count != self.generation_count || published.is_old(index) {
             return;
         }
         published.show(&self.machine, index);

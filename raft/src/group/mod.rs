@@ -48,5 +48,5 @@ pub mod types;
 
 pub use error::{GroupError, ProposeError, Unavailable};
 pub use handle::{Group, Proposed, Status};
-pub use setup::{Birth, Setup};
+pub use setup::{InitRole, Setup};
 pub use types::Timing;

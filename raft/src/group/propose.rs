@@ -5,7 +5,7 @@
 //! leadership. If that ends, commands that were already proposed have an unknown outcome, and the others definitely had no
 //! effect. The same loop proposes ticks while the state machine has deadlines.
 
-use super::machine::{Batch, Pulse, Replica};
+use super::machine::{Batch, MachineTimes, Replica};
 use super::types::{LeaderId, Record, Replies, TypeConfig};
 use crate::codec::{self, Role};
 use crate::machine::Clock;
@@ -108,7 +108,7 @@ impl Proposal {
     }
 
     /// Marks the command as sent; its outcome is then unknown until it gets a reply. Returns false if it was already cancelled.
-    pub(super) fn sets_out(&self) -> bool {
+    pub(super) fn mark_sent(&self) -> bool {
         self.ticket.settle(Ticket::PROPOSED)
     }
 
@@ -232,7 +232,7 @@ impl Stamper {
 pub(crate) struct Proposer {
     pub(crate) raft: Raft<TypeConfig, Replica>,
     pub(crate) queue: mpsc::Receiver<Proposal>,
-    pub(crate) pulse: Arc<Pulse>,
+    pub(crate) pulse: Arc<MachineTimes>,
     /// [`crate::machine::Machine::KIND`].
     pub(crate) kind: u8,
     /// The encoded tick.
@@ -254,7 +254,7 @@ impl Proposer {
     pub(crate) fn new(
         raft: Raft<TypeConfig, Replica>,
         queue: mpsc::Receiver<Proposal>,
-        pulse: Arc<Pulse>,
+        pulse: Arc<MachineTimes>,
         kind: u8,
         tick: Bytes,
         format: Arc<AtomicU16>,
@@ -286,7 +286,7 @@ impl Proposer {
                     None => return,
                     proposal => proposal,
                 },
-                () = time_to_look(&self.raft, &self.pulse) => None,
+                () = wait_for_tick(&self.raft, &self.pulse) => None,
             };
             let mut batch: Vec<Proposal> = first.into_iter().collect();
             batch.extend(self.due_tick());
@@ -362,7 +362,7 @@ impl Proposer {
             bytes += proposal.command.len();
             batch.push(proposal);
         }
-        batch.retain(Proposal::sets_out);
+        batch.retain(Proposal::mark_sent);
         if batch.is_empty() {
             return;
         }
@@ -415,7 +415,7 @@ impl Proposer {
 }
 
 /// Returns when a tick may be due. A follower, or a leader without deadlines, waits until that changes.
-async fn time_to_look(raft: &Raft<TypeConfig, Replica>, pulse: &Pulse) {
+async fn wait_for_tick(raft: &Raft<TypeConfig, Replica>, pulse: &MachineTimes) {
     pulse.has_due().await;
     let mut server = raft.server_metrics();
     while server.borrow_watched().state != ServerState::Leader {

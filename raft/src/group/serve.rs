@@ -99,9 +99,7 @@ impl Registry {
             return Err(Refused::NotHere);
         }
         if envelope.to_member != 0 && envelope.to_member != core.member {
-            return Err(Refused::Foreign(
-                "it is for another incarnation of this replica",
-            ));
+            return Err(Refused::Foreign("it is for another member id of this node"));
         }
         Ok(core.clone())
     }

@@ -42,7 +42,7 @@ pub struct Setup {
     /// The store for the log.
     pub store: Store,
     /// This node's role in initializing the group.
-    pub birth: Birth,
+    pub birth: InitRole,
     /// The log index from which readers see this generation instead of the previous one; 0 for immediately.
     pub shown_from: u64,
     /// Nodes that may know the leader.
@@ -51,7 +51,7 @@ pub struct Setup {
 
 /// A node's role in initializing a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Birth {
+pub enum InitRole {
     /// An initial voter. If it has no data of the group yet, it initializes the group with exactly these voters.
     First {
         /// The initial voters, including this member.

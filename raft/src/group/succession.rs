@@ -4,7 +4,7 @@
 //! immediately. Each voter that sees one drops the lease, and they campaign one after another, to avoid split votes. They use
 //! pre-votes: if the leader is alive and only some can't reach it, the others still honor its lease, and nothing changes.
 
-use super::liveness::Beats;
+use super::liveness::HeartbeatTracker;
 use super::machine::Replica;
 use super::network::Transport;
 use super::types::{Timing, TypeConfig};
@@ -31,7 +31,7 @@ pub(super) struct Successor {
     pub(super) transport: Arc<dyn Transport>,
     pub(super) timing: Timing,
     pub(super) member: u64,
-    pub(super) beats: Arc<Beats>,
+    pub(super) beats: Arc<HeartbeatTracker>,
 }
 
 impl Successor {

@@ -292,11 +292,15 @@ async fn log_of_an_older_term_is_discarded_for_a_newer_snapshot() {
             .await
             .unwrap();
         // A snapshot that is older than the log changes nothing.
-        log.give_way(None).await.unwrap();
-        log.give_way(Some(log_id(2, 1, 19))).await.unwrap();
+        log.discard_if_behind_snapshot(None).await.unwrap();
+        log.discard_if_behind_snapshot(Some(log_id(2, 1, 19)))
+            .await
+            .unwrap();
         assert_eq!(log.last(), Some(log_id(2, 1, 25)));
         let snapshot = log_id(3, 1, 19);
-        log.give_way(Some(snapshot)).await.unwrap();
+        log.discard_if_behind_snapshot(Some(snapshot))
+            .await
+            .unwrap();
         for _opened in 0..2 {
             let state = log.get_log_state().await.unwrap();
             assert_eq!(state.last_log_id, Some(snapshot));

@@ -118,41 +118,41 @@ pub(crate) enum Found {
 
 /// The reason why the slot file must not be modified.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Alien {
+pub(crate) enum IncompatibleSlots {
     /// See [`StoreError::Future`].
     Future(u8),
     /// See [`StoreError::Foreign`].
     Foreign,
 }
 
-impl Alien {
+impl IncompatibleSlots {
     /// Converts this to an error about the file at `path`.
     pub(crate) fn of_file(self, path: &Path) -> StoreError {
         let path = path.display().to_string();
         match self {
-            Alien::Future(version) => StoreError::Future {
+            IncompatibleSlots::Future(version) => StoreError::Future {
                 what: path,
                 version,
             },
-            Alien::Foreign => StoreError::Foreign { path },
+            IncompatibleSlots::Foreign => StoreError::Foreign { path },
         }
     }
 }
 
 /// Reads both slots.
-pub(crate) fn read(slots: &[Bytes; 2]) -> Result<Found, Alien> {
+pub(crate) fn read(slots: &[Bytes; 2]) -> Result<Found, IncompatibleSlots> {
     let is_empty = |slot: &Bytes| slot.iter().all(|byte| *byte == 0);
     if slots.iter().all(is_empty) {
         return Ok(Found::Nothing);
     }
     if !slots.iter().any(|slot| slot.starts_with(&MAGIC)) {
-        return Err(Alien::Foreign);
+        return Err(IncompatibleSlots::Foreign);
     }
     let [zero, one] = slots.each_ref().map(read_one);
     for slot in [&zero, &one] {
         match slot {
             Err(Corrupt::Version(version)) if *version > VERSION => {
-                return Err(Alien::Future(*version));
+                return Err(IncompatibleSlots::Future(*version));
             }
             _ => {}
         }

@@ -57,7 +57,7 @@ pub(super) fn put(writes: &mut Vec<Write>, index: u64, record: &Bytes) {
 
 /// An error from reading a log's entries.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Flaw {
+pub(super) enum EntryReadError {
     /// A record is invalid.
     #[error("entry {index} is invalid: {why}")]
     Record {
@@ -92,7 +92,7 @@ pub(super) fn entries(
     from: u64,
     to: Option<u64>,
     each: &mut dyn FnMut(u64, Bytes) -> bool,
-) -> Result<u64, Flaw> {
+) -> Result<u64, EntryReadError> {
     let mut joiner = Joiner::default();
     let mut next = from;
     let mut flaw = None;
@@ -106,7 +106,7 @@ pub(super) fn entries(
             }
             Ok(Some((index, _))) => {
                 let why = format!("it is missing; the next one is {index}");
-                flaw = Some(Flaw::Order { index: next, why });
+                flaw = Some(EntryReadError::Order { index: next, why });
             }
             Err(found) => flaw = Some(found),
         }
@@ -117,10 +117,10 @@ pub(super) fn entries(
     if let Some(flaw) = flaw {
         return Err(flaw);
     }
-    scanned.map_err(|error| Flaw::Engine { index: next, error })?;
+    scanned.map_err(|error| EntryReadError::Engine { index: next, error })?;
     if more && joiner.want > 0 {
         let why = "its end is missing".into();
-        return Err(Flaw::Order {
+        return Err(EntryReadError::Order {
             index: joiner.index,
             why,
         });
@@ -139,22 +139,23 @@ struct Joiner {
 
 impl Joiner {
     /// Takes the next piece; returns a record when it is complete.
-    fn take(&mut self, key: &[u8], value: &[u8]) -> Result<Option<(u64, Bytes)>, Flaw> {
+    fn take(&mut self, key: &[u8], value: &[u8]) -> Result<Option<(u64, Bytes)>, EntryReadError> {
         let Some((index, part)) = index_of(key) else {
             let why = format!("an unknown key {key:02x?}");
-            return Err(Flaw::Order {
+            return Err(EntryReadError::Order {
                 index: self.index,
                 why,
             });
         };
         if self.want == 0 {
-            let header = Header::read(value).map_err(|why| Flaw::Record { index, why })?;
+            let header =
+                Header::read(value).map_err(|why| EntryReadError::Record { index, why })?;
             self.want = HEADER + header.len;
             (self.index, self.parts) = (index, 0);
         }
         if (index, part) != (self.index, self.parts) {
             let why = format!("chunk {} is missing", self.parts);
-            return Err(Flaw::Order {
+            return Err(EntryReadError::Order {
                 index: self.index,
                 why,
             });
@@ -167,7 +168,7 @@ impl Joiner {
         self.want = 0;
         let record = Bytes::from(std::mem::take(&mut self.bytes));
         codec::unframe_at(Role::Entry, 0, index, &record)
-            .map_err(|why| Flaw::Record { index, why })?;
+            .map_err(|why| EntryReadError::Record { index, why })?;
         Ok(Some((index, record)))
     }
 }

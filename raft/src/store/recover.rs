@@ -5,7 +5,7 @@ use super::durable::{Chain, Known, Tip};
 use super::engine::{Engine, Tree};
 use super::error::StoreError;
 use super::job::Recovered;
-use super::layout::{self, BEYOND, END, ENTRIES, Flaw};
+use super::layout::{self, BEYOND, END, ENTRIES, EntryReadError};
 use super::log::{COMMITTED, PURGED, TIP, VOTE};
 use super::open::OpenLog;
 use crate::codec::{self, Role};
@@ -164,13 +164,13 @@ fn read_tip(record: &Bytes, group: GroupId) -> Result<Tip, StoreError> {
     Tip::read(record).map_err(|why| StoreError::of_record(group, 0, "the tip", why))
 }
 
-fn of(group: GroupId, flaw: Flaw) -> StoreError {
+fn of(group: GroupId, flaw: EntryReadError) -> StoreError {
     match flaw {
-        Flaw::Record { index, why } => {
+        EntryReadError::Record { index, why } => {
             StoreError::of_record(group, index, &format!("entry {index}"), why)
         }
-        Flaw::Order { index, why } => StoreError::Damaged { group, index, why },
-        Flaw::Engine { index, error } => StoreError::of_engine(group, index, error),
+        EntryReadError::Order { index, why } => StoreError::Damaged { group, index, why },
+        EntryReadError::Engine { index, error } => StoreError::of_engine(group, index, error),
     }
 }
 

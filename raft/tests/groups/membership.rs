@@ -4,7 +4,7 @@
 use crate::world::nodes::{Nodes, group_id};
 use crate::world::{LONG, eventually, simulated};
 use pontoon_proto::id::{FunctionId, NodeId, RegionId, VersionId, WorkerId};
-use pontoon_raft::catalog::command::{Command, Reply, Standing};
+use pontoon_raft::catalog::command::{Command, NodeStatus, Reply};
 use pontoon_raft::directory::command as directory;
 use pontoon_raft::member::node_of;
 use pontoon_raft::member::{Pace, Survive};
@@ -28,7 +28,7 @@ async fn s_8_a_voter_that_lost_its_disk_comes_back_as_another_member_and_votes_a
         assert!(nodes.running[&3].at().boot > boot);
         // The node is listed as a voter throughout: first as the lost member, then as the new one.
         eventually("the new member votes", || async {
-            nodes.group(3, 1).needs_me().then_some(())
+            nodes.group(3, 1).is_own_node_voter().then_some(())
         })
         .await;
         nodes.voters(1, &[1, 2, 3]).await;
@@ -81,7 +81,7 @@ async fn new_node_is_a_learner_until_it_replaces_a_dead_voter() {
         nodes.down(3).await;
         nodes.voters(1, &[1, 2, 4]).await;
         let state = nodes.running[&1].catalog().state();
-        assert_eq!(state.node(NodeId(3)).unwrap().standing, Standing::Dead);
+        assert_eq!(state.node(NodeId(3)).unwrap().standing, NodeStatus::Dead);
         let audit: Vec<String> = state.audit().map(|one| one.what.clone()).collect();
         assert!(
             audit.iter().any(|what| what == "mark node node-3 dead"),
@@ -348,7 +348,7 @@ async fn node_removed_while_down_learns_that_it_has_no_vote() {
     simulated(async {
         let mut nodes = Nodes::start(&THREE).await;
         nodes.voters(1, &[1, 2, 3]).await;
-        assert!(nodes.group(3, 1).needs_me());
+        assert!(nodes.group(3, 1).is_own_node_voter());
         nodes.down(3).await;
         let remove = Command::RemoveNode {
             node: NodeId(3),
@@ -365,7 +365,7 @@ async fn node_removed_while_down_learns_that_it_has_no_vote() {
         nodes.up(3).await;
         eventually("it hears it from the leader", || async {
             let group = nodes.running[&3].region(RegionId(1))?;
-            (group.connected() && !group.needs_me()).then_some(())
+            (group.connected() && !group.is_own_node_voter()).then_some(())
         })
         .await;
         assert!(nodes.group(3, 1).status().voters.contains(&NodeId(3)));

@@ -20,7 +20,7 @@ use pontoon_proto::peer as pb;
 use pontoon_raft::cluster::Cluster;
 use pontoon_raft::group::network::{Transport, Unreachable};
 use pontoon_raft::group::serve::{Refused, Registry};
-use pontoon_raft::group::{Birth, Group, Setup, Timing};
+use pontoon_raft::group::{Group, InitRole, Setup, Timing};
 use pontoon_raft::member::Pace;
 use pontoon_raft::member::member;
 use pontoon_raft::store::Store;
@@ -582,7 +582,7 @@ pub fn setup(
         snapshot_every: 100_000,
         data_dir: dir.into(),
         store: store.clone(),
-        birth: Birth::First {
+        birth: InitRole::First {
             voters: voters.iter().map(|node| member(*node, 1, 0)).collect(),
             stands_first: node == NodeId(1),
         },

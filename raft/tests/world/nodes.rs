@@ -2,7 +2,7 @@
 
 use super::{CLUSTER, LONG, Net, Port, Turn, eventually, simulated_store, turn};
 use pontoon_proto::id::{GroupId, NodeBoot, NodeId, RegionId, RequestId};
-use pontoon_raft::catalog::command::{self as catalog, Admission, Node, Standing};
+use pontoon_raft::catalog::command::{self as catalog, Admission, Node, NodeStatus};
 use pontoon_raft::cluster::{Cluster, Member, Options};
 use pontoon_raft::directory::Directory;
 use pontoon_raft::directory::command::{Command, Reply};
@@ -143,7 +143,7 @@ impl Nodes {
         let options = self.options(node);
         let starting = if pontoon_host::is_simulated() {
             let store = simulated_store(self.disks.entry(number).or_default());
-            Cluster::start_over(identity, options, store, 20_000)
+            Cluster::start_with_store(identity, options, store, 20_000)
         } else {
             Cluster::start(identity, options)
         };
@@ -210,7 +210,7 @@ impl Nodes {
             folder: identity.folder(),
             life: identity.settled().map_or(0, |(_, life)| life),
             format: FORMAT,
-            standing: Standing::Member,
+            standing: NodeStatus::Member,
         }
     }
 

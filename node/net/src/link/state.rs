@@ -4,7 +4,7 @@
 //! buffer, and the driver is still woken for everything.
 
 use super::connection::Link;
-use crate::budget::{self, Booked};
+use crate::budget::{self, BudgetReservation};
 use crate::clock;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -135,9 +135,9 @@ pub(super) struct State {
     backlogged_since: Option<Instant>,
 
     /// For the bytes kept beyond [`KEPT_FREE`].
-    send_budget: Booked,
+    send_budget: BudgetReservation,
     /// For the growth of the receive window, or for the unread bytes beyond [`BUFFERED_FREE`] if those are more.
-    receive_budget: Booked,
+    receive_budget: BudgetReservation,
 }
 
 /// Requests to the driver.
@@ -180,8 +180,8 @@ impl Shared {
             written_at: now,
             is_write_blocked: false,
             backlogged_since: None,
-            send_budget: Booked::default(),
-            receive_budget: Booked::default(),
+            send_budget: BudgetReservation::default(),
+            receive_budget: BudgetReservation::default(),
         };
         Self {
             state: Mutex::new(state),

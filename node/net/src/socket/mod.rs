@@ -132,7 +132,7 @@ fn cannot_listen(what: &str, address: &str, error: &io::Error) -> io::Error {
 ///
 /// The kernel also counts data that a full window holds back as unacknowledged (tcp(7), TCP_USER_TIMEOUT), so this also
 /// disconnects a peer that reads nothing for that long.
-pub fn notice_vanished(stream: &TcpStream, within: Duration) {
+pub fn detect_dead_peer(stream: &TcpStream, within: Duration) {
     let part = |fifths: u64| Duration::from_secs((within.as_secs() * fifths / 5).max(1));
     let timeouts = TcpTimeouts {
         keepalive: Some((part(2), part(1))),
@@ -226,7 +226,7 @@ mod tests {
         let listener = listen("a test", "127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let stream = dial(&address, Duration::from_secs(5)).await.unwrap();
-        notice_vanished(&stream, Duration::from_secs(25));
+        detect_dead_peer(&stream, Duration::from_secs(25));
         let stream = stream.into_os().unwrap();
         assert!(sockopt::socket_keepalive(&stream).unwrap());
         let silent = sockopt::tcp_keepidle(&stream).unwrap();

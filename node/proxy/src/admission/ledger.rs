@@ -16,7 +16,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// One limit that a new session has to pass.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Gate {
+pub(super) struct LimitCheck {
     /// The tenant or version.
     pub(super) of: Limited,
     pub(super) limit: Limit,
@@ -45,7 +45,7 @@ pub(super) struct Ledger {
 
 impl Ledger {
     /// Whether a gate lets one more session through.
-    pub(super) fn check(&mut self, gate: &Gate, now: Duration) -> Result<(), Rejection> {
+    pub(super) fn check(&mut self, gate: &LimitCheck, now: Duration) -> Result<(), Rejection> {
         let tenant = matches!(gate.of, Limited::Tenant(_));
         let pending = self.pending.get(&gate.of).copied().unwrap_or(0);
         if let Some(limit) = gate.limit.sessions
@@ -81,7 +81,7 @@ impl Ledger {
     }
 
     /// Lets one session through all of these gates, or through none of them.
-    pub(super) fn admit(&mut self, gates: &[Gate], now: Duration) -> Result<(), Rejection> {
+    pub(super) fn admit(&mut self, gates: &[LimitCheck], now: Duration) -> Result<(), Rejection> {
         for gate in gates {
             self.check(gate, now)?;
         }
@@ -153,9 +153,9 @@ mod tests {
         Limited::Version(VersionId::from_random([2; 16]))
     }
 
-    fn gate(of: Limited, sessions: Option<u64>, rate: Option<Rate>, live: u64) -> Gate {
+    fn gate(of: Limited, sessions: Option<u64>, rate: Option<Rate>, live: u64) -> LimitCheck {
         let limit = Limit { sessions, rate };
-        Gate { of, limit, live }
+        LimitCheck { of, limit, live }
     }
 
     const SLOW: Rate = Rate {

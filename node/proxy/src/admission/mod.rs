@@ -16,7 +16,7 @@ pub use request::{CallRequest, Eligible};
 
 use crate::peer::{Counted, Usage};
 use crate::telemetry::metrics::Metrics;
-use ledger::{Gate, Ledger, Rejection};
+use ledger::{Ledger, LimitCheck, Rejection};
 use parking_lot::{Mutex, MutexGuard};
 use pontoon_net::{clock, random, tasks};
 use pontoon_proto::fault::{Fault, retry_after};
@@ -142,7 +142,7 @@ impl Limiter {
         }
     }
 
-    fn gate(&self, catalog: &Catalog, of: Limited) -> Option<Gate> {
+    fn gate(&self, catalog: &Catalog, of: Limited) -> Option<LimitCheck> {
         let limit = catalog.limit(of);
         if limit.sessions.is_none() && limit.rate.is_none() {
             return None;
@@ -151,7 +151,7 @@ impl Limiter {
             Some(_) => count_sessions(&self.cluster, of) + self.usage.elsewhere(of.into()),
             None => 0,
         };
-        Some(Gate { of, limit, live })
+        Some(LimitCheck { of, limit, live })
     }
 
     fn now(&self) -> Duration {
@@ -294,7 +294,7 @@ impl Admission {
         let tenant = Limited::Tenant(self.tenant);
         let first = self.version.is_none().then_some(tenant);
         let wanted = first.into_iter().chain([Limited::Version(version)]);
-        let gates: Vec<Gate> = wanted
+        let gates: Vec<LimitCheck> = wanted
             .filter_map(|of| self.limiter.gate(&catalog, of))
             .collect();
         if !gates.is_empty() {

@@ -1,6 +1,6 @@
 //! Defines the authenticated caller and its permissions, and validates keys against the catalog.
 //!
-//! Pure. A key that this replica doesn't know may just have been created on another node. So [`Judged::Unknown`] is not a
+//! Pure. A key that this replica doesn't know may just have been created on another node. So [`KeyValidation::Unknown`] is not a
 //! rejection: it must be confirmed by a linearizable read of the catalog (H-7).
 
 use super::nvcf::Approval;
@@ -53,7 +53,7 @@ enum Credential {
 
 /// The result of validating a key against this replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Judged {
+pub(crate) enum KeyValidation {
     /// The key is valid.
     Caller(Caller),
     /// The key is definitely rejected: malformed, revoked, expired, or not a client key.
@@ -284,12 +284,12 @@ impl Caller {
 }
 
 /// Validates a key against this replica. `unix_now` is the wall clock in seconds.
-pub(crate) fn judge(catalog: &Catalog, credential: &str, unix_now: u64) -> Judged {
+pub(crate) fn validate_key(catalog: &Catalog, credential: &str, unix_now: u64) -> KeyValidation {
     if key::check(credential).is_err() {
-        return Judged::Refused(Rejected::invalid("malformed key"));
+        return KeyValidation::Refused(Rejected::invalid("malformed key"));
     }
     match catalog.key_by_hash(&key::hash(credential)) {
-        None => Judged::Unknown,
+        None => KeyValidation::Unknown,
         Some(key) => validate_known(key, unix_now),
     }
 }
@@ -321,20 +321,20 @@ fn covers(scope: &[FunctionId], function: FunctionId) -> bool {
     scope.is_empty() || scope.contains(&function)
 }
 
-fn validate_known(key: &Arc<Key>, unix_now: u64) -> Judged {
+fn validate_known(key: &Arc<Key>, unix_now: u64) -> KeyValidation {
     if key.revoked {
-        return Judged::Refused(Rejected::invalid("revoked key"));
+        return KeyValidation::Refused(Rejected::invalid("revoked key"));
     }
     if key.has_expired(unix_now) {
-        return Judged::Refused(Rejected::invalid("expired key"));
+        return KeyValidation::Refused(Rejected::invalid("expired key"));
     }
     match &key.kind {
-        KeyKind::Client { tenant, .. } => Judged::Caller(Caller {
+        KeyKind::Client { tenant, .. } => KeyValidation::Caller(Caller {
             tenant: *tenant,
             owner: key_owner(key),
             credential: Credential::Key(key.clone()),
         }),
-        KeyKind::Worker { .. } | KeyKind::Admin(_) => Judged::Refused(Rejected {
+        KeyKind::Worker { .. } | KeyKind::Admin(_) => KeyValidation::Refused(Rejected {
             fault: Fault::NotAuthorized,
             reason: Some("not a client key"),
         }),
@@ -373,16 +373,19 @@ mod tests {
     fn c_err_2_malformed_key_is_rejected_and_wellformed_key_is_unknown() {
         let catalog = Catalog::new();
         assert_eq!(
-            judge(&catalog, "garbage", 0),
-            Judged::Refused(Rejected::invalid("malformed key"))
+            validate_key(&catalog, "garbage", 0),
+            KeyValidation::Refused(Rejected::invalid("malformed key"))
         );
         let stranger = key::mint(key::KeyClass::Client, [3; key::RANDOM_LEN]);
-        assert_eq!(judge(&catalog, stranger.expose(), 0), Judged::Unknown);
+        assert_eq!(
+            validate_key(&catalog, stranger.expose(), 0),
+            KeyValidation::Unknown
+        );
     }
 
     #[test]
     fn c_err_2_revoked_and_expired_keys_are_rejected() {
-        let refused = |reason| Judged::Refused(Rejected::invalid(reason));
+        let refused = |reason| KeyValidation::Refused(Rejected::invalid(reason));
         let revoked = Key {
             revoked: true,
             ..client(vec![])
@@ -398,13 +401,13 @@ mod tests {
         );
         assert!(matches!(
             validate_known(&ends.into(), 99),
-            Judged::Caller(_)
+            KeyValidation::Caller(_)
         ));
     }
 
     #[test]
     fn c_err_3_keys_of_other_kinds_and_scopes_may_not_invoke() {
-        let refused = Judged::Refused(Rejected {
+        let refused = KeyValidation::Refused(Rejected {
             fault: Fault::NotAuthorized,
             reason: Some("not a client key"),
         });
@@ -420,11 +423,11 @@ mod tests {
 
         let one = FunctionId::from_random([5; 16]);
         let other = FunctionId::from_random([6; 16]);
-        let Judged::Caller(scoped) = validate_known(&client(vec![one]).into(), 0) else {
+        let KeyValidation::Caller(scoped) = validate_known(&client(vec![one]).into(), 0) else {
             panic!("a client key is a caller");
         };
         assert!(scoped.may_invoke(one) && !scoped.may_invoke(other));
-        let Judged::Caller(free) = validate_known(&client(vec![]).into(), 0) else {
+        let KeyValidation::Caller(free) = validate_known(&client(vec![]).into(), 0) else {
             panic!("a client key is a caller");
         };
         assert!(free.may_invoke(other));

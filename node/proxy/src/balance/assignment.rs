@@ -2,7 +2,7 @@
 
 use super::Balancer;
 use super::pool::Counts;
-use super::queue::Need;
+use super::queue::QueuedCall;
 use super::unslotted::Unslotted;
 use super::version::{Slot, Version};
 use crate::admission::{Admission, CallRequest};
@@ -180,9 +180,9 @@ impl Assignment {
         }
     }
 
-    fn need(&self, request: &CallRequest, affinity: Option<u64>) -> Need {
+    fn need(&self, request: &CallRequest, affinity: Option<u64>) -> QueuedCall {
         let (user, kind) = ((request.tenant, request.owner), request.kind);
-        Need {
+        QueuedCall {
             user,
             kind,
             affinity,

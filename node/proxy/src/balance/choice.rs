@@ -5,10 +5,10 @@
 //! gRPC calls avoid those that only support HTTP/1.1, and all calls avoid ejected ones. A stalled worker is avoided while
 //! another one in its region has a free slot. All this applies among the workers that are [`Eligible`] for the call.
 
-use super::queue::Need;
+use super::queue::QueuedCall;
 use super::worker::Worker;
 use crate::admission::Eligible;
-use crate::health::Standing;
+use crate::health::HealthState;
 use crate::tunnel::CallKind;
 use pontoon_proto::id::WorkerId;
 use pontoon_raft::catalog::Models;
@@ -80,14 +80,14 @@ impl<'a> Choice<'a> {
         let is_skipped = self.except == Some(id)
             || (self.among.as_ref()).is_some_and(|among| among.binary_search(&id).is_err())
             || (self.skips_http1 && worker.is_http1)
-            || (self.skips_ejected && worker.known.standing == Standing::Ejected);
+            || (self.skips_ejected && worker.known.standing == HealthState::Ejected);
         worker.known.open && !is_skipped
     }
 
     fn is_last_choice(&self, worker: &Worker) -> bool {
         match worker.known.standing {
-            Standing::Trial => self.except.is_some(),
-            standing => standing == Standing::LastChoice,
+            HealthState::Trial => self.except.is_some(),
+            standing => standing == HealthState::LastChoice,
         }
     }
 
@@ -146,7 +146,7 @@ impl<'a> Choice<'a> {
             Some(best).filter(|_| !self.usable().any(is_awaited))?
         } else if let Some(trial) = near
             .clone()
-            .find(|(_, worker)| worker.known.standing == Standing::Trial)
+            .find(|(_, worker)| worker.known.standing == HealthState::Trial)
         {
             trial
         } else if packs {
@@ -166,7 +166,7 @@ impl<'a> Choice<'a> {
     }
 
     /// The next time at which a waiting call may use another worker, if nothing else changes.
-    pub(super) fn next_change(&self, need: &Need, since: Instant) -> Option<Instant> {
+    pub(super) fn next_change(&self, need: &QueuedCall, since: Instant) -> Option<Instant> {
         let times = self.usable().flat_map(|(_, worker)| {
             let farther = since + (worker.known.away - self.nearest);
             [

@@ -4,11 +4,11 @@
 //! to calls in the order of the [`Queue`], by the rules of [`Choice`] and [`Shares`], and reports its demand to the sidecars.
 
 use super::choice::{self, Choice, Workers, rank};
-use super::queue::{Need, Place, Queue, User};
+use super::queue::{Place, Queue, QueuedCall, User};
 use super::shares::Shares;
 use super::worker::{Credit, Known, Worker};
 use crate::admission::Eligible;
-use crate::health::Standing;
+use crate::health::HealthState;
 use crate::tunnel::CallKind;
 use pontoon_proto::fault::{Fault, retry_after};
 use pontoon_proto::id::{NodeId, WorkerId};
@@ -30,7 +30,7 @@ const IDLE_TRIPS: u32 = 2;
 pub(super) struct Pool<T> {
     workers: Workers,
     queue: Queue<T>,
-    pace: Pace,
+    pace: ServiceRate,
     pub(super) shares: Shares,
     /// Calls go to the busiest worker with a credit, so that other workers become idle.
     pub(super) packs: bool,
@@ -41,7 +41,7 @@ pub(super) struct Pool<T> {
 
 /// An estimate of the rate at which waiting calls are served.
 #[derive(Debug, Default)]
-struct Pace {
+struct ServiceRate {
     /// The time at which the last call was served, if the queue has not been empty since.
     last: Option<Instant>,
     /// The moving average of the interval between served calls. `count` is the number of samples.
@@ -49,7 +49,7 @@ struct Pace {
     count: u32,
 }
 
-impl Pace {
+impl ServiceRate {
     fn served(&mut self, now: Instant, more_wait: bool) {
         if let Some(last) = self.last {
             let interval = now.saturating_duration_since(last);
@@ -95,7 +95,7 @@ impl<T> Default for Pool<T> {
         Self {
             workers: BTreeMap::new(),
             queue: Queue::default(),
-            pace: Pace::default(),
+            pace: ServiceRate::default(),
             shares: Shares::default(),
             packs: false,
             models: None,
@@ -107,7 +107,7 @@ impl<T> Default for Pool<T> {
 /// Calls.
 impl<T> Pool<T> {
     /// A credit for a new call, if it need not wait.
-    pub(super) fn take(&mut self, need: &Need, random: u64, now: Instant) -> Option<Credit> {
+    pub(super) fn take(&mut self, need: &QueuedCall, random: u64, now: Instant) -> Option<Credit> {
         if self.has_waiting() || self.shares.room(need.user) == 0 {
             return None;
         }
@@ -125,7 +125,7 @@ impl<T> Pool<T> {
     /// retry that no worker may serve.
     pub(super) fn wait(
         &mut self,
-        need: Need,
+        need: QueuedCall,
         left: Duration,
         now: Instant,
         waiter: T,
@@ -231,14 +231,19 @@ impl<T> Pool<T> {
     }
 
     /// The next time at which a call that has waited since `since` may use another worker.
-    pub(super) fn next_change(&self, need: &Need, since: Instant, now: Instant) -> Option<Instant> {
+    pub(super) fn next_change(
+        &self,
+        need: &QueuedCall,
+        since: Instant,
+        now: Instant,
+    ) -> Option<Instant> {
         self.choice(need, now).next_change(need, since)
     }
 
     /// A random one of the nearest workers among these, whether or not it has a free slot.
     pub(super) fn any_worker(
         &self,
-        need: &Need,
+        need: &QueuedCall,
         among: impl Fn(WorkerId) -> bool,
         random: u64,
         now: Instant,
@@ -246,7 +251,7 @@ impl<T> Pool<T> {
         let order = |(id, worker): &(WorkerId, &Worker)| {
             (
                 worker.known.away,
-                worker.known.standing != Standing::Good,
+                worker.known.standing != HealthState::Good,
                 rank(random, *id),
             )
         };
@@ -305,7 +310,7 @@ impl<T> Pool<T> {
         }
     }
 
-    fn choice(&self, need: &Need, now: Instant) -> Choice<'_> {
+    fn choice(&self, need: &QueuedCall, now: Instant) -> Choice<'_> {
         let among = choice::eligible(&self.workers, self.models.as_deref(), &need.eligible);
         Choice::new(&self.workers, among, need.kind, need.except, now)
     }
@@ -322,7 +327,7 @@ impl<T> Pool<T> {
     fn selective_choice<'a>(
         &'a self,
         choices: &Choices<'a>,
-        need: &'a Need,
+        need: &'a QueuedCall,
         now: Instant,
     ) -> Choice<'a> {
         if need.except.is_some() {

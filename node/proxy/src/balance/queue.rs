@@ -15,7 +15,7 @@ pub(super) type User = (TenantId, Owner);
 
 /// The properties of a call on which its turn and its worker depend.
 #[derive(Clone, Debug)]
-pub(super) struct Need {
+pub(super) struct QueuedCall {
     pub(super) user: User,
     pub(super) kind: CallKind,
     /// Calls with the same value prefer the same worker.
@@ -35,7 +35,7 @@ pub(super) struct Place {
 #[derive(Debug)]
 pub(super) struct Call<T> {
     pub(super) place: Place,
-    pub(super) need: Need,
+    pub(super) need: QueuedCall,
     pub(super) since: Instant,
     waiter: T,
 }
@@ -95,7 +95,7 @@ impl<T> Queue<T> {
             .is_some()
     }
 
-    pub(super) fn push(&mut self, need: Need, since: Instant, waiter: T) -> Place {
+    pub(super) fn push(&mut self, need: QueuedCall, since: Instant, waiter: T) -> Place {
         (self.last, self.len) = (self.last + 1, self.len + 1);
         let (user @ (id, owner), number) = (need.user, self.last);
         let tenant = self.tenants.entry(id).or_insert_with(|| {
@@ -209,8 +209,8 @@ pub(super) mod tests {
     use super::*;
     use pontoon_net::clock;
 
-    pub(in crate::balance) fn need(tenant: u8, owner: u8) -> Need {
-        Need {
+    pub(in crate::balance) fn need(tenant: u8, owner: u8) -> QueuedCall {
+        QueuedCall {
             user: (TenantId::from_random([tenant; 16]), Owner([owner; 16])),
             kind: CallKind::Plain,
             affinity: None,
@@ -256,7 +256,7 @@ pub(super) mod tests {
     #[test]
     fn c_any_6_a_full_queue_rejects_the_user_with_the_most_calls() {
         let (mut queue, now) = (Queue::default(), clock::now());
-        let mut fill = |need: Need| {
+        let mut fill = |need: QueuedCall| {
             std::iter::from_fn(|| {
                 queue
                     .make_room(need.user, 0)

@@ -3,7 +3,7 @@
 
 use super::choice::mix;
 use super::pool::Pool;
-use super::queue::{Need, Place, User};
+use super::queue::{Place, QueuedCall, User};
 use super::worker::Credit;
 use crate::peer::{Counted, CountedCall, Usage};
 use crate::tunnel::{CallKind, Tunnel, TunnelError, WorkerStream};
@@ -85,7 +85,7 @@ impl Version {
     }
 
     /// A slot for a call, if it need not wait.
-    pub(super) fn take(self: &Arc<Self>, need: &Need) -> Option<Slot> {
+    pub(super) fn take(self: &Arc<Self>, need: &QueuedCall) -> Option<Slot> {
         let mut pool = self.lock();
         if pool.shares.limit.is_some() {
             pool.shares
@@ -104,7 +104,7 @@ impl Version {
     /// [`Pool::wait`].
     pub(super) async fn wait<G>(
         self: &Arc<Self>,
-        need: Need,
+        need: QueuedCall,
         deadline: Instant,
         waits: impl FnOnce() -> G,
     ) -> Result<Slot, Fault> {

@@ -1,7 +1,7 @@
 //! The state of one worker at one node: its credits, its calls and its health. It reads no clock.
 
 use super::queue::User;
-use crate::health::Standing;
+use crate::health::HealthState;
 use pontoon_proto::id::{NodeId, RegionId, WorkerId};
 use pontoon_proto::worker::Grant;
 use std::time::Duration;
@@ -28,7 +28,7 @@ pub(super) struct Known {
     pub(super) away: Duration,
     /// The round-trip time from those nodes to its sidecar.
     pub(super) round_trip: Duration,
-    pub(super) standing: Standing,
+    pub(super) standing: HealthState,
 }
 
 /// The permission for one call at a worker.
@@ -180,8 +180,8 @@ impl Worker {
         self.stream.idle -= 1;
         self.stream.active += 1;
         // A worker on trial gets only one call.
-        if self.known.standing == Standing::Trial {
-            self.known.standing = Standing::LastChoice;
+        if self.known.standing == HealthState::Trial {
+            self.known.standing = HealthState::LastChoice;
         }
         Credit {
             worker,

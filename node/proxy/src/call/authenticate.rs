@@ -5,7 +5,7 @@
 //! which all concurrent callers share (H-7).
 
 use super::context::Context;
-use crate::auth::identity::{self, Caller, Judged};
+use crate::auth::identity::{self, Caller, KeyValidation};
 use crate::auth::nvcf::Authority;
 use crate::auth::oidc::{Claims, Rejected, Signer};
 use crate::auth::session_token::Unverified;
@@ -115,10 +115,12 @@ pub(super) async fn by_session_token<J: SessionService>(
 
 async fn by_key<J: SessionService>(cx: &Context<J>, key: &str) -> Result<Caller, Rejected> {
     let now = clock::unix_seconds();
-    let judged = known(cx, |catalog| match identity::judge(catalog, key, now) {
-        Judged::Caller(caller) => Some(Ok(caller)),
-        Judged::Refused(rejected) => Some(Err(rejected)),
-        Judged::Unknown => None,
+    let judged = known(cx, |catalog| {
+        match identity::validate_key(catalog, key, now) {
+            KeyValidation::Caller(caller) => Some(Ok(caller)),
+            KeyValidation::Refused(rejected) => Some(Err(rejected)),
+            KeyValidation::Unknown => None,
+        }
     });
     let caller = judged
         .await?
@@ -236,7 +238,7 @@ async fn by_authority<J: SessionService>(
         }
         Some(_) => "the caller matches no subject of the trust",
         None => {
-            authority.note_stranger(&approval.account);
+            authority.log_untrusted_account(&approval.account);
             "no tenant trusts the caller's account"
         }
     };

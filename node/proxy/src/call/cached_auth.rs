@@ -2,7 +2,7 @@
 
 use super::route::admit::{self, Terms};
 use super::route::function::Route;
-use crate::auth::identity::{self, Caller, Judged};
+use crate::auth::identity::{self, Caller, KeyValidation};
 use pontoon_proto::head::Head;
 use pontoon_proto::id::{FunctionId, VersionId};
 use pontoon_raft::catalog::Catalog;
@@ -63,7 +63,8 @@ impl CachedAuth {
         unix_now: u64,
     ) -> Option<Self> {
         let credential = head.credential.ok()?;
-        let Judged::Caller(caller) = identity::judge(catalog, credential, unix_now) else {
+        let KeyValidation::Caller(caller) = identity::validate_key(catalog, credential, unix_now)
+        else {
             return None;
         };
         Some(Self {
@@ -182,7 +183,7 @@ mod tests {
         let said = headers(&key, &function.to_string());
         let head = Head::read(&said);
         let (target, terms) = {
-            let Judged::Caller(caller) = identity::judge(&catalog, &key, 99) else {
+            let KeyValidation::Caller(caller) = identity::validate_key(&catalog, &key, 99) else {
                 panic!("a valid key");
             };
             (

@@ -3,7 +3,7 @@
 //!
 //! One lock per connection guards this state. It is never held across an await, and connections share no state.
 
-use super::rewrite::introduction::{Introduced, Introduction};
+use super::rewrite::introduction::{IdentityHeaders, IdentityValues};
 use crate::admission::CallRequest;
 use crate::auth::identity::Reach;
 use crate::call::Limits;
@@ -101,20 +101,20 @@ struct State<M: SessionHandle> {
     cookies_given: BTreeSet<RequestId>,
     cached_auth: Option<Arc<CachedAuth>>,
     /// The cached identity headers of the last call.
-    introduction: Option<Arc<Introduction>>,
+    introduction: Option<Arc<IdentityHeaders>>,
     /// Open calls of any kind.
     calls: usize,
     /// The time at which the connection last became idle.
     idle_since: Instant,
     /// When the next sweep is due.
     sweep_at: Instant,
-    given_up: GivenUp,
+    given_up: AbandonedCalls,
 }
 
 /// The number of calls that the client abandoned, minus those that completed, in the current period of
 /// [`Limits::RESETS_WITHIN`]. Opening and resetting a stream is almost free for a client, but costs the node a whole call
 /// (CVE-2023-44487).
-struct GivenUp {
+struct AbandonedCalls {
     count: u32,
     since: Instant,
 }
@@ -159,7 +159,7 @@ impl<M: SessionHandle> Connection<M> {
                 calls: 0,
                 idle_since: now,
                 sweep_at: now,
-                given_up: GivenUp {
+                given_up: AbandonedCalls {
                     count: 0,
                     since: now,
                 },
@@ -276,10 +276,10 @@ impl<M: SessionHandle> Connection<M> {
     }
 
     /// Returns the identity headers for a call, from the cache if the previous call had the same.
-    pub(super) fn introduce(&self, call: &Introduced<'_>) -> Arc<Introduction> {
+    pub(super) fn introduce(&self, call: &IdentityValues<'_>) -> Arc<IdentityHeaders> {
         let mut state = self.state();
         let known = state.introduction.take().filter(|known| known.says(call));
-        let known = known.unwrap_or_else(|| Arc::new(Introduction::new(call)));
+        let known = known.unwrap_or_else(|| Arc::new(IdentityHeaders::new(call)));
         Arc::clone(state.introduction.insert(known))
     }
 
@@ -471,7 +471,7 @@ impl<M: SessionHandle> OpenCall<M> {
         let mut state = self.0.state();
         let count = &mut state.given_up;
         if now >= count.since + Limits::RESETS_WITHIN {
-            *count = GivenUp {
+            *count = AbandonedCalls {
                 count: 0,
                 since: now,
             };

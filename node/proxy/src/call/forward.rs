@@ -5,7 +5,7 @@ use super::exchange::verdict::Counts;
 use super::exchange::{End, Exchange};
 use super::prepare::Prepared;
 use super::rewrite::grpc_web::GrpcWeb;
-use super::rewrite::introduction::Introduced;
+use super::rewrite::introduction::IdentityValues;
 use super::rewrite::request_head::{self, CallInfo, CredentialSource};
 use super::rewrite::worker_host::WorkerHost;
 use super::route::locate::{Backend, CallError, Located};
@@ -289,7 +289,7 @@ impl<J: SessionService> Call<'_, J> {
     ) -> Result<(Request<()>, WorkerStream), Fault> {
         let (cx, parts, version) = (self.cx, self.parts, call.located.version);
         let stream = stream.ok_or(Fault::Internal)?;
-        let introduced = Introduced::of(&call.caller, &call.terms, version, &cx.region);
+        let introduced = IdentityValues::of(&call.caller, &call.terms, version, &cx.region);
         let info = CallInfo {
             session: call.located.id,
             introduction: self.connection.introduce(&introduced),

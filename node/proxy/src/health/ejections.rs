@@ -33,7 +33,7 @@ const TRIAL_PASSES_AFTER: Duration = Duration::from_secs(30);
 
 /// A worker's eligibility for new calls and sessions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Standing {
+pub enum HealthState {
     /// The next call should go there, to find out whether it has recovered.
     Trial,
     /// It gets its normal share of calls.
@@ -136,17 +136,17 @@ pub(super) struct StalledCall {
 }
 
 impl Record {
-    pub(super) fn standing(&self, now: Instant) -> Standing {
+    pub(super) fn standing(&self, now: Instant) -> HealthState {
         let waits = |ejection: Ejection| now < ejection.until || self.trial.is_some();
         if self.is_unhealthy || self.ejection.is_some_and(waits) {
-            return Standing::Ejected;
+            return HealthState::Ejected;
         }
         match self.stall {
             Some(stall) if now < stall.last + STALL_TRIAL_AFTER || self.trial.is_some() => {
-                Standing::LastChoice
+                HealthState::LastChoice
             }
-            None if self.ejection.is_none() => Standing::Good,
-            _ => Standing::Trial,
+            None if self.ejection.is_none() => HealthState::Good,
+            _ => HealthState::Trial,
         }
     }
 
@@ -180,9 +180,9 @@ impl Ejections {
     pub(super) fn choose(&mut self, id: WorkerId, now: Instant) {
         if let Some(record) = self.0.get_mut(&id) {
             let is_due = match record.standing(now) {
-                Standing::Trial => true,
-                Standing::LastChoice => record.ejection.is_some(),
-                Standing::Good | Standing::Ejected => false,
+                HealthState::Trial => true,
+                HealthState::LastChoice => record.ejection.is_some(),
+                HealthState::Good | HealthState::Ejected => false,
             };
             if is_due {
                 record.trial = Some(Trial {

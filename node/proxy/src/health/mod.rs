@@ -3,7 +3,7 @@
 //!
 //! Each attempt of a call has a [`Watch`], which reports its outcome and its [`output`] to its worker's
 //! [`WorkerHealth`]. [`ejections`] decides for all workers of a version, and worker selection uses the resulting
-//! [`Standing`]. Once a second, [`sweep`] finds stalled calls, and exchanges [`reports`] with the other nodes. None of
+//! [`HealthState`]. Once a second, [`sweep`] finds stalled calls, and exchanges [`reports`] with the other nodes. None of
 //! this state is replicated.
 
 mod ejections;
@@ -15,7 +15,7 @@ mod watch;
 mod worker;
 
 pub(crate) use ejections::Failure;
-pub use ejections::Standing;
+pub use ejections::HealthState;
 pub use fleet::{Facts, Fleet};
 pub(crate) use output::OutputFilter;
 pub use reports::{Problem, Reports};
@@ -73,8 +73,8 @@ impl Health {
         Some(Arc::clone(by_id.entry(id).or_insert_with(new)))
     }
 
-    /// The workers of a version whose standing is not [`Standing::Good`].
-    pub(crate) fn suspects(&self, version: VersionId) -> Vec<(WorkerId, Standing)> {
+    /// The workers of a version whose standing is not [`HealthState::Good`].
+    pub(crate) fn suspects(&self, version: VersionId) -> Vec<(WorkerId, HealthState)> {
         let versions = self.versions.lock();
         let version = versions.get(&version).map(|workers| &workers.version);
         version.map_or_else(Vec::new, |version| version.suspects(clock::now()))

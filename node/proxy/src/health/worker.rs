@@ -1,7 +1,7 @@
 //! `WorkerHealth` collects the outcomes and the output of this node's calls to one worker, finds those that have stalled, and
 //! passes both to the ejection rules. A call to a worker without failures takes no lock of its version.
 
-use super::ejections::{Ejections, FAILURES, Failure, Record, StalledCall, Standing};
+use super::ejections::{Ejections, FAILURES, Failure, HealthState, Record, StalledCall};
 use super::fleet::Fleet;
 use parking_lot::Mutex;
 use pontoon_net::clock;
@@ -42,13 +42,13 @@ impl VersionHealth {
         Self { shared, ejections }
     }
 
-    pub(super) fn suspects(&self, now: Instant) -> Vec<(WorkerId, Standing)> {
+    pub(super) fn suspects(&self, now: Instant) -> Vec<(WorkerId, HealthState)> {
         let ejections = self.ejections.lock();
         let standings = ejections
             .iter()
             .map(|(id, record)| (id, record.standing(now)));
         standings
-            .filter(|(_, standing)| *standing != Standing::Good)
+            .filter(|(_, standing)| *standing != HealthState::Good)
             .collect()
     }
 }
@@ -102,7 +102,7 @@ impl WorkerHealth {
         }
     }
 
-    pub(crate) fn standing(&self) -> Standing {
+    pub(crate) fn standing(&self) -> HealthState {
         let standing = self.if_suspect(|all| Some(all.get(self.id)?.standing(clock::now())));
         standing.flatten().unwrap_or_default()
     }

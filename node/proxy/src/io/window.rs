@@ -10,7 +10,7 @@
 use bytes::Buf;
 use h2::FlowControl;
 use parking_lot::{Mutex, MutexGuard};
-use pontoon_net::budget::Booked;
+use pontoon_net::budget::BudgetReservation;
 use pontoon_net::clock;
 use pontoon_net::http2::{CONNECTION_WINDOW, STREAM_WINDOW};
 use std::collections::BTreeMap;
@@ -209,7 +209,7 @@ pub(crate) struct Window {
     /// The current stream window.
     stream: u32,
     /// The connection's part of the process-wide budget.
-    booked: Booked,
+    booked: BudgetReservation,
     /// The measurement in progress: its start, and the bytes forwarded by then.
     trip: Option<(Instant, u64)>,
     /// The next measurement is due once this many bytes have been received.
@@ -235,7 +235,7 @@ impl Window {
         Self {
             held,
             stream: STREAM_WINDOW,
-            booked: Booked::default(),
+            booked: BudgetReservation::default(),
             trip: None,
             due_after: FIRST,
             due: now,

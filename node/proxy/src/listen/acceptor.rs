@@ -84,7 +84,7 @@ impl Acceptor {
         };
         let Some(tls) = &self.tls else {
             let protocol = self.detect(&mut stream, &mut read, peer).await?;
-            socket::notice_vanished(&stream, vanished_within(protocol));
+            socket::detect_dead_peer(&stream, vanished_within(protocol));
             return Ok(Accepted {
                 stream: Box::new(Prefixed::new(read.freeze(), stream)),
                 origin,
@@ -110,7 +110,7 @@ impl Acceptor {
                 self.detect(&mut stream, &mut read, peer).await?
             }
         };
-        socket::notice_vanished(stream.get_ref().0, vanished_within(protocol));
+        socket::detect_dead_peer(stream.get_ref().0, vanished_within(protocol));
         Ok(Accepted {
             stream: Box::new(Prefixed::new(read.freeze(), stream)),
             origin,

@@ -8,7 +8,7 @@ use super::{PeerAddress, Peers};
 use parking_lot::{Mutex, MutexGuard};
 use pontoon_proto::id::NodeId;
 use pontoon_proto::peer::PingReply;
-use pontoon_raft::catalog::recovery::{Kinship, begun_from, kinship};
+use pontoon_raft::catalog::recovery::{GenerationRelation, begun_from, kinship};
 use pontoon_raft::cluster::LaterCatalog;
 use std::collections::BTreeSet;
 use tonic::Status;
@@ -49,13 +49,13 @@ impl Catalogs {
         }
         let theirs = &said.catalog_generations;
         let kinship = kinship(known.present, &known.generations, theirs);
-        if let (Kinship::Later, Some(generation)) = (kinship, theirs.last()) {
+        if let (GenerationRelation::Later, Some(generation)) = (kinship, theirs.last()) {
             known.later = Some(LaterCatalog {
                 generation: *generation,
                 applied: said.catalog_applied,
             });
         }
-        if kinship != Kinship::Foreign {
+        if kinship != GenerationRelation::Foreign {
             known.foreign.remove(&of);
         } else if known.foreign.insert(of) {
             let begun = |generation: Option<&u64>| {

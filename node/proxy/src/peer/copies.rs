@@ -38,7 +38,7 @@ pub(super) struct Copies {
 
 #[derive(Default)]
 struct Known {
-    folders: BTreeMap<NodeId, Folder>,
+    folders: BTreeMap<NodeId, PeerAges>,
     /// The peers that have seen no newer copy of this node's data directory.
     asked: BTreeSet<NodeId>,
     /// The peers that could not be checked, and are exempt.
@@ -46,7 +46,7 @@ struct Known {
 }
 
 /// The ages that a peer has reported for its data directory.
-struct Folder {
+struct PeerAges {
     now: FolderAge,
     /// The last age that its previous process reported.
     before: Option<FolderAge>,
@@ -84,7 +84,7 @@ impl Copies {
             true => heard.before,
             false => Some(heard.now),
         });
-        known.folders.insert(of, Folder { now, before });
+        known.folders.insert(of, PeerAges { now, before });
         before
     }
 

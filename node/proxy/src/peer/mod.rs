@@ -259,8 +259,8 @@ impl Peers {
     }
 
     /// The error of the last ping to a node; `None` if the ping succeeded.
-    pub fn why_silent(&self, node: NodeId) -> Option<String> {
-        self.0.pings.why_silent(node)
+    pub fn last_ping_error(&self, node: NodeId) -> Option<String> {
+        self.0.pings.last_ping_error(node)
     }
 
     /// Tells a node to drain within the time `drain`, or to resume serving if that is `None`.

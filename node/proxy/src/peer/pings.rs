@@ -125,7 +125,7 @@ impl Pings {
     }
 
     /// The error of the last ping to a node; `None` if the ping succeeded.
-    pub(super) fn why_silent(&self, node: NodeId) -> Option<String> {
+    pub(super) fn last_ping_error(&self, node: NodeId) -> Option<String> {
         let missed = self.missed.lock();
         missed.get(&node).map(|(_, why)| why.clone())
     }

@@ -85,12 +85,12 @@ async fn call(over: Channel, question: Question) -> Result<Answer, Status> {
 #[derive(Debug)]
 pub(super) struct QuestionStream {
     questions: mpsc::Sender<pb::Question>,
-    askers: Arc<Mutex<Askers>>,
+    askers: Arc<Mutex<PendingRequests>>,
 }
 
 /// The callers that wait for a response, by request number.
 #[derive(Debug, Default)]
-struct Askers {
+struct PendingRequests {
     last: u64,
     waiting: BTreeMap<u64, oneshot::Sender<Answer>>,
     /// The response stream has ended.
@@ -101,7 +101,7 @@ impl QuestionStream {
     async fn open(over: Channel) -> Result<Self, Status> {
         let (questions, queue) = mpsc::channel(QUEUE);
         let asked = raft_client(over).ask(ReceiverStream::new(queue)).await?;
-        let askers = Arc::<Mutex<Askers>>::default();
+        let askers = Arc::<Mutex<PendingRequests>>::default();
         let receiving = receive(asked.into_inner(), askers.clone());
         tasks::spawn(tasks::Kind::Worker, "answers", receiving);
         Ok(Self { questions, askers })
@@ -131,7 +131,7 @@ impl QuestionStream {
     }
 }
 
-async fn receive(mut answers: Streaming<pb::Answer>, askers: Arc<Mutex<Askers>>) {
+async fn receive(mut answers: Streaming<pb::Answer>, askers: Arc<Mutex<PendingRequests>>) {
     while let Ok(Some(answer)) = answers.message().await {
         let asker = lock(&askers).waiting.remove(&answer.number);
         if let (Some(asker), Some(answer)) = (asker, answer.answer) {
@@ -144,7 +144,7 @@ async fn receive(mut answers: Streaming<pb::Answer>, askers: Arc<Mutex<Askers>>)
     askers.waiting.clear();
 }
 
-fn lock(askers: &Mutex<Askers>) -> MutexGuard<'_, Askers> {
+fn lock(askers: &Mutex<PendingRequests>) -> MutexGuard<'_, PendingRequests> {
     askers.lock()
 }
 

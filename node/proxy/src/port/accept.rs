@@ -192,7 +192,7 @@ async fn serve_connection(
             // A busy worker may ignore HTTP/2 probes, but its kernel acknowledges them. An HTTP/1.1 worker may read nothing for
             // minutes, which this timeout would mistake for a dead path.
             if protocol == Some(Speaks::Http2) && !is_link {
-                socket::notice_vanished(stream.socket(), USER_TIMEOUT);
+                socket::detect_dead_peer(stream.socket(), USER_TIMEOUT);
             }
             let issuer = Ticket::parse(&ticket).map(|ticket| ticket.issuer.node);
             if let Some(entry) = issuer.filter(|issuer| *issuer != port.at().node) {

@@ -110,7 +110,7 @@ async fn attach<'a>(
     if let Some(predecessor) = takeover::predecessor(directories, &hello).await? {
         return Ok(Attached::Redirected(predecessor));
     }
-    takeover::check_no_twin(directories, &hello)?;
+    takeover::reject_duplicate_sidecar(directories, &hello)?;
     let stream = NewStream {
         id: hello.stream,
         live: &hello.live_streams,

@@ -253,7 +253,7 @@ impl WorkerPort {
             };
             let (is_unreachable, cause) = dialed.as_ref().err().cloned().unwrap_or_default();
             let window = RelayWindow::over(entry.and_then(|node| port.nodes.distance(node)));
-            relay::say_answer(&outgoing, cause, is_unreachable, &window);
+            relay::send_first_frame(&outgoing, cause, is_unreachable, &window);
             if let (Some(permit), Ok((id, mut transport))) = (permit, dialed) {
                 let relayed = Relayed::new(frames, outgoing, request.window, window);
                 permit.run(&port, id, &mut transport.stream, relayed).await;

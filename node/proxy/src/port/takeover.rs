@@ -55,7 +55,7 @@ pub(super) async fn predecessor(
 }
 
 /// Rejects a sidecar that must stand by. From format 8 on, the directory also decides between two that start together.
-pub(super) fn check_no_twin(
+pub(super) fn reject_duplicate_sidecar(
     directories: &dyn Directories,
     hello: &AcceptedHello,
 ) -> Result<(), Rejection> {

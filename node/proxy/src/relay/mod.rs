@@ -126,7 +126,7 @@ pub(crate) fn answer<T>(
 ) -> Frames {
     let (outgoing, answers) = outgoing_frames();
     let refused = judged.as_ref().err().map_or("", |refused| refused);
-    say_answer(&outgoing, refused.to_owned(), false, &ours);
+    send_first_frame(&outgoing, refused.to_owned(), false, &ours);
     if let Ok(judged) = judged {
         take(judged, Relayed::new(frames, outgoing, theirs, ours));
     }
@@ -140,7 +140,12 @@ pub(crate) fn outgoing_frames() -> (Outgoing, Frames) {
 }
 
 /// Sends the first response frame. An empty `refused` accepts the relay.
-pub(crate) fn say_answer(outgoing: &Outgoing, refused: String, no_way: bool, ours: &RelayWindow) {
+pub(crate) fn send_first_frame(
+    outgoing: &Outgoing,
+    refused: String,
+    no_way: bool,
+    ours: &RelayWindow,
+) {
     let answer = RelayAnswer {
         refused,
         window: ours.frames(),
@@ -216,11 +221,11 @@ pub(crate) async fn carry(
         let (reset, all_read) = (ResetLatch::default(), CancellationToken::new());
         let up = async {
             let _when_done = all_read.drop_guard_ref();
-            ascend(read_below, &mut above.writing, &mut from_worker, &reset).await
+            copy_to_entry(read_below, &mut above.writing, &mut from_worker, &reset).await
         };
         let down = async {
-            let ended = descend(&mut above.reading, write_below, &mut to_worker).await;
-            if let Err((Broke::Writing, error)) = &ended {
+            let ended = copy_to_sidecar(&mut above.reading, write_below, &mut to_worker).await;
+            if let Err((CopyFailure::Writing, error)) = &ended {
                 // The sidecar may have sent a response before it closed.
                 reset.write_failed(error);
                 let _or_late = tokio::time::timeout(LAST_BYTES_WITHIN, all_read.cancelled()).await;
@@ -258,49 +263,51 @@ pub(crate) async fn carry(
 }
 
 /// The operation that failed while copying in one direction.
-enum Broke {
+enum CopyFailure {
     Reading,
     Writing,
 }
 
-impl Broke {
+impl CopyFailure {
     /// The relay's end after an error in the direction from the sidecar to the entry node.
     fn going_up(self) -> End {
         match self {
-            Broke::Reading => End::SidecarBroke,
-            Broke::Writing => End::EntryBroke,
+            CopyFailure::Reading => End::SidecarBroke,
+            CopyFailure::Writing => End::EntryBroke,
         }
     }
 
     /// The relay's end after an error in the direction from the entry node to the sidecar.
     fn going_down(self) -> End {
         match self {
-            Broke::Reading => End::EntryBroke,
-            Broke::Writing => End::SidecarBroke,
+            CopyFailure::Reading => End::EntryBroke,
+            CopyFailure::Writing => End::SidecarBroke,
         }
     }
 }
 
 /// Copies bytes from the sidecar to the entry node, counts them in `moved`, and forwards the EOF.
-async fn ascend(
+async fn copy_to_entry(
     mut from: impl AsyncRead + Unpin,
     to: &mut Writing,
     moved: &mut u64,
     reset: &ResetLatch,
-) -> Result<(), (Broke, io::Error)> {
+) -> Result<(), (CopyFailure, io::Error)> {
     let (mut buffer, mut room) = (BytesMut::new(), DATA_USUAL);
     loop {
         buffer.reserve(room);
         let mut piece = (&mut from).take(DATA_MAX as u64);
         let n = piece.read_buf(&mut buffer).await;
-        let n = n.map_err(|error| (Broke::Reading, error))?;
+        let n = n.map_err(|error| (CopyFailure::Reading, error))?;
         if n == 0 {
-            reset.check_eof().map_err(|error| (Broke::Reading, error))?;
+            reset
+                .check_eof()
+                .map_err(|error| (CopyFailure::Reading, error))?;
             to.finish();
             return Ok(());
         }
         let sent = to.send(buffer.split().freeze()).await;
-        sent.map_err(|error| (Broke::Writing, error))?;
+        sent.map_err(|error| (CopyFailure::Writing, error))?;
         *moved += n as u64;
         room = if n >= room {
             (n * 2).min(DATA_MAX)
@@ -311,13 +318,13 @@ async fn ascend(
 }
 
 /// The same from the entry node to the sidecar.
-async fn descend(
+async fn copy_to_sidecar(
     from: &mut Reading,
     mut to: impl AsyncWrite + Unpin,
     moved: &mut u64,
-) -> Result<(), (Broke, io::Error)> {
-    let writing = |error| (Broke::Writing, error);
-    let reading = |error| (Broke::Reading, error);
+) -> Result<(), (CopyFailure, io::Error)> {
+    let writing = |error| (CopyFailure::Writing, error);
+    let reading = |error| (CopyFailure::Reading, error);
     while let Some(piece) = from.next().await.map_err(reading)? {
         to.write_all(&piece).await.map_err(writing)?;
         to.flush().await.map_err(writing)?;

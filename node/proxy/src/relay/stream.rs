@@ -8,7 +8,7 @@ use super::delivery::{DeliveryState, Rejection};
 use bytes::{Buf as _, Bytes};
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
-use pontoon_net::budget::Booked;
+use pontoon_net::budget::BudgetReservation;
 use pontoon_net::tasks;
 use pontoon_proto::peer::relay_frame::Frame;
 use pontoon_proto::peer::{RelayFinished, RelayFrame};
@@ -54,14 +54,14 @@ pub(crate) type Outgoing = mpsc::Sender<RelayFrame>;
 
 /// This node's receive window for one relay, in data frames.
 #[derive(Debug)]
-pub(crate) struct RelayWindow(Booked);
+pub(crate) struct RelayWindow(BudgetReservation);
 
 impl RelayWindow {
     /// Sizes the window for a round trip, as far as the memory budget for windows allows.
     pub(crate) fn over(distance: Option<Duration>) -> Self {
         let ms = distance.unwrap_or_default().as_millis() as usize;
         let more = (ms * WINDOW_PER_MS).min(WINDOW_MAX - WINDOW);
-        let mut booked = Booked::default();
+        let mut booked = BudgetReservation::default();
         booked.reserve(more * DATA_USUAL);
         Self(booked)
     }

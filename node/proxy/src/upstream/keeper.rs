@@ -146,7 +146,7 @@ impl Keeper {
                         state.delivery.reject(Rejection::Unreachable);
                         self.driver.fail(&reset("the sidecar has rejected the tunnel"));
                     }
-                    Event::Down => waiting = Some(request.until_hopeless().map(Some).boxed()),
+                    Event::Down => waiting = Some(request.until_unresumable().map(Some).boxed()),
                     Event::Move if waiting.is_none() => waiting = Some(request.ask().boxed()),
                     Event::Move | Event::Overdue => {}
                 },
@@ -205,7 +205,7 @@ impl Request<'_> {
     }
 
     /// Returns when a suspended tunnel can't be resumed any more.
-    async fn until_hopeless(self) -> io::Error {
+    async fn until_unresumable(self) -> io::Error {
         let ask = async {
             if !matches!(self.handle.suspended(), Some((_, io::ErrorKind::TimedOut))) {
                 sleep(ASK_AFTER).await;

@@ -126,7 +126,7 @@ impl Upstream {
             Ok(Ok(())) => {
                 if let Some(speculative) = speculative {
                     speculative.keep();
-                    self.straighten(&tunnel);
+                    self.move_to_direct_link(&tunnel);
                 }
                 Ok(tunnel)
             }

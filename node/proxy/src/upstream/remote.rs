@@ -181,12 +181,12 @@ impl Upstream {
                 request.kind,
             )
             .await?;
-        self.straighten(&tunnel);
+        self.move_to_direct_link(&tunnel);
         Some(tunnel)
     }
 
     /// Moves a tunnel through a remote node to a direct link, if its client stays for [`DIRECT_AFTER`].
-    pub(super) fn straighten(self: &Arc<Self>, tunnel: &Tunnel) {
+    pub(super) fn move_to_direct_link(self: &Arc<Self>, tunnel: &Tunnel) {
         let (upstream, state) = (Arc::clone(self), Arc::clone(&tunnel.state));
         tasks::spawn(tasks::Kind::Worker, "direct link", async move {
             sleep(DIRECT_AFTER).await;

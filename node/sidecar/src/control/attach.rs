@@ -5,7 +5,7 @@ use super::known_nodes;
 use super::outage::OutageLog;
 use super::selector::{KnownNode, NodeSelector, Outcome, StreamId};
 use super::stream::{self, StreamEnd, StreamEvents};
-use crate::life::Life;
+use crate::incarnation::WorkerIncarnation;
 use crate::options::Settings;
 use futures::StreamExt as _;
 use futures::future::OptionFuture;
@@ -112,10 +112,10 @@ impl Attachment {
     }
 
     /// Attaches, and stays attached until the worker has died or the nodes reject it.
-    pub(crate) async fn run(&self, life: &Arc<Life>) -> DetachReason {
+    pub(crate) async fn run(&self, incarnation: &Arc<WorkerIncarnation>) -> DetachReason {
         let mut streams = FuturesUnordered::new();
         let mut attached = self.attached.subscribe();
-        let mut status = life.status.subscribe();
+        let mut status = incarnation.status.subscribe();
         let mut welcomed_ever = self.was_attached;
         let (mut outage, mut is_standby) = (OutageLog::default(), false);
         loop {
@@ -128,18 +128,18 @@ impl Attachment {
             }
             if !over {
                 let is_connected = self.lock().is_connected();
-                outage.update(is_connected, life);
+                outage.update(is_connected, incarnation);
             }
             let mut pause = self.lock().changes_in(self.now());
             if !over && let Some((address, stream)) = self.dial() {
                 pause = Some(STAGGER);
                 streams.push(async move {
-                    let ended = stream::run((&address, stream), life, self).await;
+                    let ended = stream::run((&address, stream), incarnation, self).await;
                     (address, stream, ended)
                 });
             }
             {
-                let (selector, mut routes) = (self.lock(), life.routes());
+                let (selector, mut routes) = (self.lock(), incarnation.routes());
                 routes.attached_through(selector.reached());
                 routes.avoid(selector.leavers());
             }
@@ -151,7 +151,7 @@ impl Attachment {
                         StreamEnd::Refused(Reason::Replaced, text) => return DetachReason::Refused(Reason::Replaced, text),
                         StreamEnd::Standby if !std::mem::replace(&mut is_standby, true) => {
                             tracing::info!("standing by: another sidecar serves this worker process, and this one takes over when that one exits");
-                            life.lock().succession = Succession::Seeking;
+                            incarnation.lock().succession = Succession::Seeking;
                         }
                         StreamEnd::Redirected(id) if !welcomed_ever || is_standby => return DetachReason::Redirected(id),
                         // A rejection after the first attachment is not fatal: open sessions continue.

@@ -1,6 +1,6 @@
 //! Logs one line when a sidecar loses contact with all nodes, and one when contact is restored.
 
-use crate::life::Life;
+use crate::incarnation::WorkerIncarnation;
 use pontoon_net::clock;
 use tokio::time::Instant;
 
@@ -15,11 +15,16 @@ pub(crate) enum OutageLog {
 
 impl OutageLog {
     /// Logs a change.
-    pub(crate) fn update(&mut self, is_connected: bool, life: &Life) {
-        let survivors = || (life.held().len(), life.counters.tunnels_open.get());
+    pub(crate) fn update(&mut self, is_connected: bool, incarnation: &WorkerIncarnation) {
+        let survivors = || {
+            (
+                incarnation.held().len(),
+                incarnation.counters.tunnels_open.get(),
+            )
+        };
         match (*self, is_connected) {
             (Self::Connected, false) => {
-                let ((sessions, tunnels), grace) = (survivors(), life.grace());
+                let ((sessions, tunnels), grace) = (survivors(), incarnation.grace());
                 tracing::warn!(
                     sessions,
                     tunnels,

@@ -4,7 +4,7 @@
 use super::known_nodes;
 use super::selector::{KnownNode, StreamId};
 use super::status::WorkerStatus;
-use crate::life::{Life, message};
+use crate::incarnation::{WorkerIncarnation, message};
 use crate::timeouts;
 use crate::transport::ConnectOptions;
 use pontoon_net::clock;
@@ -75,11 +75,11 @@ pub(crate) enum StreamEnd {
 /// Attaches to one node, and stays until the stream ends.
 pub(crate) async fn run(
     (address, id): (&str, StreamId),
-    life: &Arc<Life>,
+    incarnation: &Arc<WorkerIncarnation>,
     events: &impl StreamEvents,
 ) -> StreamEnd {
-    let serving = life.status.borrow().serving;
-    let (number, sender, mut inbound) = match attach(address, life, serving).await {
+    let serving = incarnation.status.borrow().serving;
+    let (number, sender, mut inbound) = match attach(address, incarnation, serving).await {
         Ok(attached) => attached,
         Err(cause) => return StreamEnd::Lost(cause),
     };
@@ -87,7 +87,7 @@ pub(crate) async fn run(
         address,
         id,
         number,
-        life,
+        incarnation,
         events,
         sender,
         drained: None,
@@ -100,26 +100,29 @@ pub(crate) async fn run(
         Ok(timers) => stream.serve(&mut inbound, timers).await,
         Err(ended) => ended,
     };
-    life.quorums().ended(id);
+    incarnation.quorums().ended(id);
     ended
 }
 
 /// A stream's entry in the shared [`Contact`](super::contact::Contact). Dropping it removes the entry.
 struct StreamNumber<'a> {
-    life: &'a Life,
+    incarnation: &'a WorkerIncarnation,
     value: u64,
     round_trip: Duration,
 }
 
 impl StreamNumber<'_> {
     fn set_round_trip(&mut self, round_trip: Duration) {
-        self.round_trip = self.life.contact().set_round_trip(self.value, round_trip);
+        self.round_trip = self
+            .incarnation
+            .contact()
+            .set_round_trip(self.value, round_trip);
     }
 }
 
 impl Drop for StreamNumber<'_> {
     fn drop(&mut self) {
-        self.life.contact().close(self.value);
+        self.incarnation.contact().close(self.value);
     }
 }
 
@@ -135,11 +138,11 @@ type Inbound = Streaming<NodeMessage>;
 
 async fn attach<'a>(
     address: &str,
-    life: &'a Arc<Life>,
+    incarnation: &'a Arc<WorkerIncarnation>,
     serving: bool,
 ) -> Result<(StreamNumber<'a>, mpsc::Sender<SidecarMessage>, Inbound), String> {
-    let settings = &life.settings;
-    let within = life.dial_timeout(timeouts::CONTROL_DIAL);
+    let settings = &incarnation.settings;
+    let within = incarnation.dial_timeout(timeouts::CONTROL_DIAL);
     let transport = &settings.transport;
     let options = ConnectOptions {
         http2: true,
@@ -159,15 +162,15 @@ async fn attach<'a>(
     .await
     .map_err(|_| "connection timed out".to_owned())??;
     let (sender, receiver) = mpsc::channel(QUEUE);
-    let (value, live_streams) = life.contact().open();
+    let (value, live_streams) = incarnation.contact().open();
     let mut number = StreamNumber {
-        life,
+        incarnation,
         value,
         round_trip: Duration::ZERO,
     };
-    let (succession, connected) = (life.lock().succession, clock::now());
+    let (succession, connected) = (incarnation.lock().succession, clock::now());
     let hello = Hello {
-        worker_id: life.id.to_bytes().to_vec().into(),
+        worker_id: incarnation.id.to_bytes().to_vec().into(),
         version_id: settings
             .version
             .map(|version| version.to_bytes().to_vec())
@@ -175,19 +178,23 @@ async fn attach<'a>(
             .into(),
         slots: settings.slots,
         region: settings.region.clone(),
-        held: life.held(),
+        held: incarnation.held(),
         name: settings.name.clone(),
         build: env!("CARGO_PKG_VERSION").to_owned(),
         idle_links: settings.spares.unwrap_or(1),
         idle_links_by_slots: settings.spares.is_none(),
         stateless: !settings.recycle,
         not_serving: !serving,
-        incarnation: life.incarnation(),
-        instance: life.instance,
+        incarnation: incarnation.catalog_incarnation(),
+        instance: incarnation.instance,
         stream: value,
         live_streams,
         handshake_us: began.elapsed().as_micros() as u64,
-        process: life.process.map(Vec::from).unwrap_or_default().into(),
+        process: incarnation
+            .process
+            .map(Vec::from)
+            .unwrap_or_default()
+            .into(),
         succession: succession.into(),
         host: rustix::system::uname()
             .nodename()
@@ -218,7 +225,7 @@ struct Stream<'a, K> {
     address: &'a str,
     id: StreamId,
     number: StreamNumber<'a>,
-    life: &'a Arc<Life>,
+    incarnation: &'a Arc<WorkerIncarnation>,
     events: &'a K,
     sender: mpsc::Sender<SidecarMessage>,
     reported: WorkerStatus,
@@ -256,7 +263,7 @@ impl<K: StreamEvents> Stream<'_, K> {
             Err(status) => return Err(StreamEnd::Lost(printable(status.message()))),
         };
         if !self
-            .life
+            .incarnation
             .settle_succession(welcome.inherited, welcome.generation)
         {
             return Err(StreamEnd::Lost(
@@ -266,30 +273,30 @@ impl<K: StreamEvents> Stream<'_, K> {
         if !self.events.welcomed(self.id, &welcome.node_name) {
             return Err(StreamEnd::Unneeded);
         }
-        self.life.quorums().said(self.id, false);
+        self.incarnation.quorums().said(self.id, false);
         // The node may request a tunnel immediately, and this address is known to reach it.
-        self.life.routes().attached(self.address);
+        self.incarnation.routes().attached(self.address);
         tracing::info!(
             node = welcome.node_name,
             address = self.address,
             "attached to a node"
         );
-        self.life.raise(welcome.generation);
-        self.life.contact().set_grace_ms(welcome.grace_ms);
-        self.life.contact().restartable |= welcome.restartable;
-        self.life.contact().is_stateless = welcome.stateless;
-        self.life.join_incarnation(&welcome.incarnation);
+        self.incarnation.raise(welcome.generation);
+        self.incarnation.contact().set_grace_ms(welcome.grace_ms);
+        self.incarnation.contact().restartable |= welcome.restartable;
+        self.incarnation.contact().is_stateless = welcome.stateless;
+        self.incarnation.join_catalog(&welcome.incarnation);
         for id in welcome
             .let_go
             .iter()
             .filter_map(|id| RequestId::from_slice(id))
         {
-            self.life
+            self.incarnation
                 .end_and_confirm(id, 0, "gone", self.sender.clone());
         }
         self.learn(welcome.nodes.unwrap_or_default());
         Box::pin(crate::worker::models::start(
-            self.life,
+            self.incarnation,
             welcome.lists_models,
         ))
         .await;
@@ -307,7 +314,7 @@ impl<K: StreamEvents> Stream<'_, K> {
 
     /// A suspect stream stays in use, but another one is dialed and may replace it.
     fn set_suspect(&self, is_suspect: bool) {
-        self.life
+        self.incarnation
             .contact()
             .set_suspect(self.number.value, is_suspect);
         self.events.set_suspect(self.id, is_suspect);
@@ -315,7 +322,7 @@ impl<K: StreamEvents> Stream<'_, K> {
 
     /// Handles messages until the stream ends.
     async fn serve(&mut self, inbound: &mut Inbound, timers: Timers) -> StreamEnd {
-        let mut status = self.life.status.subscribe();
+        let mut status = self.incarnation.status.subscribe();
         let mut holding = interval(HOLDING_EVERY);
         holding.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut late, mut silence) = (self.timer(timers.suspect), self.timer(timers.close));
@@ -353,7 +360,7 @@ impl<K: StreamEvents> Stream<'_, K> {
                     self.report(&now);
                 }
                 _ = holding.tick() => {
-                    let held = self.life.held();
+                    let held = self.incarnation.held();
                     self.send(Message::Holding(Holding { held }));
                     // Retries status changes that found the queue full.
                     let now = status.borrow().clone();
@@ -424,33 +431,36 @@ impl<K: StreamEvents> Stream<'_, K> {
     /// Handles a message; returns how the stream ended, if it did.
     fn handle(&mut self, received: node_message::Message) -> Option<StreamEnd> {
         use node_message::Message as From;
-        self.life.record_contact();
+        self.incarnation.record_contact();
         match received {
             From::Ping(ping) => {
-                self.life.quorums().said(self.id, ping.no_quorum);
-                self.life.join_incarnation(&ping.incarnation);
-                self.life.contact().set_grace_ms(ping.grace_ms);
-                self.life.contact().connected_sessions = ping.connected_sessions;
-                self.life.contact().only_worker = ping.only_worker;
+                self.incarnation.quorums().said(self.id, ping.no_quorum);
+                self.incarnation.join_catalog(&ping.incarnation);
+                self.incarnation.contact().set_grace_ms(ping.grace_ms);
+                self.incarnation.contact().connected_sessions = ping.connected_sessions;
+                self.incarnation.contact().only_worker = ping.only_worker;
                 self.note_drain(ping.drained);
-                self.life.stalls().on_ping(&ping, self.life.age());
+                self.incarnation
+                    .stalls()
+                    .on_ping(&ping, self.incarnation.age());
                 if ping.round_trip_us != 0 {
                     self.number
                         .set_round_trip(Duration::from_micros(ping.round_trip_us));
                 }
                 self.send(Message::Pong(Pong {
                     nonce: ping.nonce,
-                    resumed_tunnels: self.life.counters.tunnels_resumed.get(),
-                    canary_passed_ms: self.life.stalls().passed_ms(self.life.age()),
+                    resumed_tunnels: self.incarnation.counters.tunnels_resumed.get(),
+                    canary_passed_ms: self.incarnation.stalls().passed_ms(self.incarnation.age()),
                 }));
             }
-            From::OpenTunnel(open) => self.life.open_tunnel(open, self.sender.clone()),
+            From::OpenTunnel(open) => self.incarnation.open_tunnel(open, self.sender.clone()),
             From::OpenWithoutQuorum(open) => {
-                self.life.open_without_quorum(open, self.sender.clone());
+                self.incarnation
+                    .open_without_quorum(open, self.sender.clone());
             }
-            From::ResumeTunnel(request) => self.life.resume_tunnel(request, &self.sender),
-            From::EndSession(end) => self.life.end_session(&end, self.sender.clone()),
-            From::Forget(forget) => self.life.forget(forget, &self.sender),
+            From::ResumeTunnel(request) => self.incarnation.resume_tunnel(request, &self.sender),
+            From::EndSession(end) => self.incarnation.end_session(&end, self.sender.clone()),
+            From::Forget(forget) => self.incarnation.forget(forget, &self.sender),
             From::Refused(refused) => {
                 let reason = refused.reason();
                 return Some(StreamEnd::Refused(reason, printable(&refused.text)));
@@ -467,7 +477,7 @@ impl<K: StreamEvents> Stream<'_, K> {
     fn note_drain(&mut self, drained: Option<bool>) {
         if let Some(is_drained) = drained
             && self.drained.replace(is_drained) != drained
-            && self.life.drains.send_if_modified(|drains| {
+            && self.incarnation.drains.send_if_modified(|drains| {
                 std::mem::replace(&mut drains.operator, is_drained) != is_drained
             })
         {
@@ -481,7 +491,7 @@ impl<K: StreamEvents> Stream<'_, K> {
     }
 
     fn learn(&self, nodes: NodeList) {
-        let transport = &self.life.settings.transport;
+        let transport = &self.incarnation.settings.transport;
         let known = nodes.nodes.into_iter().map(|node| KnownNode {
             address: match transport.may_dial(&node.worker) {
                 true => node.worker,
@@ -491,7 +501,7 @@ impl<K: StreamEvents> Stream<'_, K> {
             region: Some(node.region),
         });
         let known: Vec<KnownNode> = known.collect();
-        known_nodes::store(&self.life.settings, &known);
+        known_nodes::store(&self.incarnation.settings, &known);
         self.events.learn(known);
     }
 

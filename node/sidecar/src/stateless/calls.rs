@@ -23,7 +23,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
-use crate::life::Life;
+use crate::incarnation::WorkerIncarnation;
 use crate::tunnel::dial::{self, Dialed, NodeConnection, TunnelRequest};
 use pontoon_net::{clock, messages, tasks};
 use pontoon_proto::connect::printable;
@@ -49,8 +49,8 @@ const RENEWAL_LATE: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Handles a node's request for a credit stream.
-pub(crate) fn lend(life: &Arc<Life>, request: OpenTunnel) {
-    let mut state = life.callers.lock();
+pub(crate) fn handle_credit_request(incarnation: &Arc<WorkerIncarnation>, request: OpenTunnel) {
+    let mut state = incarnation.callers.lock();
     let id = request.lease.map(|lease| lease.id);
     if let Some(known) = id.and_then(|id| state.leases.get(&id)) {
         // Requests that pass through other nodes may be duplicated and reordered.
@@ -63,11 +63,11 @@ pub(crate) fn lend(life: &Arc<Life>, request: OpenTunnel) {
     let (sender, requests) = watch::channel(request);
 
     let node = Caller {
-        life: Arc::clone(life),
+        incarnation: Arc::clone(incarnation),
         number: state.next_number(),
         lease: id,
         tunnels: TaskTracker::new(),
-        reset: life.over.child_token(),
+        reset: incarnation.over.child_token(),
         renewed: Notify::new(),
     };
     let lease = Lease {
@@ -81,25 +81,29 @@ pub(crate) fn lend(life: &Arc<Life>, request: OpenTunnel) {
 
 /// The permission to open a tunnel for stateless calls.
 pub(crate) struct CallTunnel {
-    life: Arc<Life>,
+    incarnation: Arc<WorkerIncarnation>,
     reset: CancellationToken,
     /// Count it as open, for its node and for the worker.
     tokens: [TaskTrackerToken; 2],
 }
 
 /// Admits a tunnel under a lease; `None` if that has ended.
-pub(crate) fn admit(life: &Arc<Life>, lease: u64) -> Option<CallTunnel> {
-    let state = life.callers.lock();
+pub(crate) fn admit(incarnation: &Arc<WorkerIncarnation>, lease: u64) -> Option<CallTunnel> {
+    let state = incarnation.callers.lock();
     let lease = state.leases.get(&lease)?;
-    Some(CallTunnel::new(life, &lease.tunnels, &lease.reset))
+    Some(CallTunnel::new(incarnation, &lease.tunnels, &lease.reset))
 }
 
 impl CallTunnel {
-    fn new(life: &Arc<Life>, tunnels: &TaskTracker, reset: &CancellationToken) -> Self {
+    fn new(
+        incarnation: &Arc<WorkerIncarnation>,
+        tunnels: &TaskTracker,
+        reset: &CancellationToken,
+    ) -> Self {
         Self {
-            life: Arc::clone(life),
+            incarnation: Arc::clone(incarnation),
             reset: reset.child_token(),
-            tokens: [tunnels.token(), life.callers.tunnels.token()],
+            tokens: [tunnels.token(), incarnation.callers.tunnels.token()],
         }
     }
 
@@ -115,14 +119,15 @@ impl CallTunnel {
         up: BoxFuture<'_, Result<Dialed<'_>, String>>,
     ) -> Result<Option<u64>, String> {
         let Self {
-            life,
+            incarnation,
             reset,
             tokens,
         } = self;
         let mut permit = None;
         let up = async {
             if order.unslotted {
-                let free = clock::within(timeouts::DIAL, life.callers.unslotted.acquire()).await;
+                let free =
+                    clock::within(timeouts::DIAL, incarnation.callers.unslotted.acquire()).await;
                 permit = Some(free.ok_or("too many calls without a slot are in flight")?);
             }
             up.await
@@ -135,14 +140,15 @@ impl CallTunnel {
             delivered = count;
             drop((tokens, permit));
         };
-        up.forward(&life, order, (None, &reset), closed).await;
+        up.forward(&incarnation, order, (None, &reset), closed)
+            .await;
         Ok(delivered)
     }
 }
 
 /// One node that sends calls.
 struct Caller {
-    life: Arc<Life>,
+    incarnation: Arc<WorkerIncarnation>,
     number: u64,
     /// The id of its lease.
     lease: Option<u64>,
@@ -183,9 +189,9 @@ impl Caller {
 
     /// Applies `change` to the state, and grants any credits that it has freed.
     fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
-        let mut state = self.life.callers.lock();
+        let mut state = self.incarnation.callers.lock();
         let result = change(&mut state);
-        state.settle(self.life.age());
+        state.settle(self.incarnation.age());
         result
     }
 
@@ -204,10 +210,10 @@ impl Caller {
             // Tunnels resume by themselves, while a new credit stream needs a control stream first.
             let silence = node
                 .filter(|_| !self.tunnels.is_empty())
-                .and_then(|node| self.life.links.silence_of(node));
+                .and_then(|node| self.incarnation.links.silence_of(node));
             since = silence.map_or(since, |silence| since.max(clock::now() - silence));
             if since.elapsed() >= timeouts::RECLAIM_AFTER
-                && self.life.has_lost_node(since, Duration::ZERO)
+                && self.incarnation.has_lost_node(since, Duration::ZERO)
             {
                 return;
             }
@@ -221,7 +227,7 @@ impl Caller {
             return;
         };
         let resumed = async {
-            while self.life.links.has_suspended(issuer.node) {
+            while self.incarnation.links.has_suspended(issuer.node) {
                 sleep(POLL_INTERVAL).await;
             }
         };
@@ -257,10 +263,10 @@ impl Caller {
             stream: mut node,
             ahead: mut read,
             ..
-        } = dial::dial_node(&self.life, &order)
+        } = dial::dial_node(&self.incarnation, &order)
             .await
             .map_err(io::Error::other)?;
-        let mut status = self.life.status.subscribe();
+        let mut status = self.incarnation.status.subscribe();
         let open = status.borrow_and_update().takes_work();
         let filled = self.update(|state| {
             state.credits.set_open(open);
@@ -286,7 +292,7 @@ impl Caller {
                     None => return Ok(()),
                 },
                 () = filled.notified() => {
-                    let grant = self.life.callers.lock().take(self.number);
+                    let grant = self.incarnation.callers.lock().take(self.number);
                     if let Some(grant) = grant {
                         messages::send(&mut node, &grant).await?;
                     }
@@ -300,7 +306,7 @@ impl Caller {
     }
 
     fn on_demand(&self, demand: Demand, confirmed_ms: &mut u64) {
-        self.life.record_contact();
+        self.incarnation.record_contact();
         self.update(|state| {
             let abandoned = demand
                 .abandoned
@@ -309,7 +315,9 @@ impl Caller {
             abandoned
                 .filter_map(|id| state.resets.get(&id))
                 .for_each(CancellationToken::cancel);
-            state.credits.hear(self.number, &demand, self.life.age());
+            state
+                .credits
+                .hear(self.number, &demand, self.incarnation.age());
             if self.lease.is_some()
                 && demand.sent_ms.saturating_sub(*confirmed_ms) >= CONFIRM_EVERY_MS
             {
@@ -329,7 +337,7 @@ impl Caller {
         let id = RequestId::from_slice(&open.request_id)?;
         Some(TunnelRequest {
             slot: None,
-            ..TunnelRequest::new(&self.life, id, open)
+            ..TunnelRequest::new(&self.incarnation, id, open)
         })
     }
 
@@ -338,20 +346,21 @@ impl Caller {
         let Some(order) = self.order(open) else {
             return;
         };
-        let (life, number) = (Arc::clone(&self.life), self.number);
-        let tunnel = CallTunnel::new(&life, &self.tunnels, &self.reset);
+        let (incarnation, number) = (Arc::clone(&self.incarnation), self.number);
+        let tunnel = CallTunnel::new(&incarnation, &self.tunnels, &self.reset);
         // A link carries resets and the number of delivered bytes itself.
         if !order.is_link {
-            life.callers
+            incarnation
+                .callers
                 .lock()
                 .resets
                 .insert(order.id, tunnel.reset.clone());
         }
         tasks::spawn(tasks::Kind::Worker, "sidecar-call-tunnel", async move {
             let carried = tunnel
-                .carry(&order, Box::pin(dial::dial(&life, &order)))
+                .carry(&order, Box::pin(dial::dial(&incarnation, &order)))
                 .await;
-            let mut state = life.callers.lock();
+            let mut state = incarnation.callers.lock();
             state.resets.remove(&order.id);
             match carried {
                 Ok(Some(delivered)) if !order.is_link => {
@@ -365,7 +374,7 @@ impl Caller {
                 }
                 Ok(_) => {}
                 Err(cause) => {
-                    life.counters.dials_failed.add();
+                    incarnation.counters.dials_failed.add();
                     tracing::warn!(cause, "cannot open a tunnel for calls");
                     state.tell(number, |told| told.failed.push(order.ticket));
                 }

@@ -22,15 +22,15 @@ pub(crate) struct Attempt(AtomicU8);
 impl Attempt {
     /// Call this before the first bytes go to the worker. Returns false if the attempt was cancelled.
     pub(crate) fn begin(&self) -> bool {
-        self.become_or_be(BEGUN)
+        self.try_transition(BEGUN)
     }
 
     /// Cancels the attempt, so that none of its bytes reach the worker. Returns false if it has already begun.
     fn give_up(&self) -> bool {
-        self.become_or_be(GIVEN_UP)
+        self.try_transition(GIVEN_UP)
     }
 
-    fn become_or_be(&self, state: u8) -> bool {
+    fn try_transition(&self, state: u8) -> bool {
         let (was, is) = (Ordering::AcqRel, Ordering::Acquire);
         let before = self.0.compare_exchange(WAITS, state, was, is);
         before.is_ok() || before == Err(state)

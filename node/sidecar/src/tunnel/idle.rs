@@ -4,7 +4,7 @@
 
 use super::dial::{self, Dialed, FirstLink, NodeSide, TunnelRequest};
 use super::links::NodeLink;
-use crate::life::Life;
+use crate::incarnation::WorkerIncarnation;
 use crate::stateless::calls;
 use bytes::Bytes;
 use futures::FutureExt;
@@ -21,38 +21,47 @@ use tokio::time::timeout;
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Serves the idle links of a worker until it is dead.
-pub(crate) async fn run(life: Arc<Life>) {
-    while let Some(links) = life.over.run_until_cancelled(life.links.released()).await {
+pub(crate) async fn run(incarnation: Arc<WorkerIncarnation>) {
+    while let Some(links) = incarnation
+        .over
+        .run_until_cancelled(incarnation.links.released())
+        .await
+    {
         for link in links {
-            let serve = serve(Arc::clone(&life), link);
+            let serve = serve(Arc::clone(&incarnation), link);
             tasks::spawn(tasks::Kind::Worker, "sidecar-link", serve);
         }
     }
 }
 
-async fn serve(life: Arc<Life>, mut idle: NodeLink) {
-    let counted = life.counters.spares_open.enter();
-    let open = match life.over.run_until_cancelled(next_order(&mut idle)).await {
+async fn serve(incarnation: Arc<WorkerIncarnation>, mut idle: NodeLink) {
+    let counted = incarnation.counters.spares_open.enter();
+    let open = match incarnation
+        .over
+        .run_until_cancelled(next_order(&mut idle))
+        .await
+    {
         Some(Ok(open)) => open,
         Some(Err(error)) => return tracing::debug!(%error, "an idle link has ended"),
         None => return,
     };
     drop(counted);
-    let order = match life.addressed(&open) {
-        Ok(id) => TunnelRequest::new(&life, id, &open),
+    let order = match incarnation.addressed(&open) {
+        Ok(id) => TunnelRequest::new(&incarnation, id, &open),
         Err(cause) => return reject(idle, cause).await,
     };
     let carried = match open.lease {
-        Some(lease) => match calls::admit(&life, lease.id) {
+        Some(lease) => match calls::admit(&incarnation, lease.id) {
             Some(admitted) => admitted
-                .carry(&order, join(&life, &order, idle).boxed())
+                .carry(&order, join(&incarnation, &order, idle).boxed())
                 .await
                 .map(drop),
             None => return reject(idle, "the lease has expired").await,
         },
-        None => match life.admit(order.id, &open) {
+        None => match incarnation.admit(order.id, &open) {
             Ok(Some(admitted)) => {
-                life.carry(admitted, &order, join(&life, &order, idle).boxed())
+                incarnation
+                    .carry(admitted, &order, join(&incarnation, &order, idle).boxed())
                     .await
             }
             Ok(None) => return reject(idle, "the secret is in use").await,
@@ -77,14 +86,14 @@ async fn next_order(idle: &mut NodeLink) -> io::Result<OpenTunnel> {
 
 /// Connects to the worker, and confirms the tunnel.
 async fn join<'a>(
-    life: &'a Life,
+    incarnation: &'a WorkerIncarnation,
     order: &TunnelRequest,
     mut idle: NodeLink,
 ) -> Result<Dialed<'a>, String> {
     let prepare = async {
         let secret = order.secret.ok_or("the tunnel request has no secret")?;
-        let registration = life.links.register(secret, &order.urls)?;
-        Ok::<_, String>((registration, dial::dial_worker(life, order).await?))
+        let registration = incarnation.links.register(secret, &order.urls)?;
+        Ok::<_, String>((registration, dial::dial_worker(incarnation, order).await?))
     };
     let (registration, worker) = match prepare.await {
         Ok(prepared) => prepared,
@@ -100,10 +109,13 @@ async fn join<'a>(
     let id = order
         .pipelined
         .map(|number| (registration.secret.issuer, number));
-    let rejection = if order.slot.is_some_and(|slot| !life.offer(order.id, slot)) {
+    let rejection = if order
+        .slot
+        .is_some_and(|slot| !incarnation.offer(order.id, slot))
+    {
         Some("the session has ended")
     } else {
-        id.filter(|id| !life.links.pipelined.lock().begin(*id))
+        id.filter(|id| !incarnation.links.pipelined.lock().begin(*id))
             .map(|_| "the node has cancelled the tunnel")
     };
     if let Some(cause) = rejection {

@@ -3,7 +3,7 @@
 
 use super::dial::{self, Dialed, TunnelRequest};
 use super::slots::Fence;
-use crate::life::{Admitted, Life, Reply, message};
+use crate::incarnation::{Admitted, Reply, WorkerIncarnation, message};
 use crate::stateless::calls;
 
 use futures::future::BoxFuture;
@@ -16,7 +16,7 @@ use std::sync::Arc;
 /// The error for a session whose slot is still in use by its predecessor.
 const BUSY: &str = "a call of the slot's previous session is still in flight";
 
-impl Life {
+impl WorkerIncarnation {
     fn try_open(self: &Arc<Self>, open: &OpenTunnel, reply: &Reply) -> Result<(), &'static str> {
         let id = self.addressed(open)?;
         let order = TunnelRequest::new(self, id, open);
@@ -29,17 +29,17 @@ impl Life {
             return Ok(());
         }
         if open.credits > 0 {
-            calls::lend(self, open.clone());
+            calls::handle_credit_request(self, open.clone());
             return Ok(());
         }
         let Some(admitted) = self.admit(id, open)? else {
             return Ok(());
         };
-        let (life, reply, index) = (Arc::clone(self), reply.clone(), open.binding_index);
+        let (incarnation, reply, index) = (Arc::clone(self), reply.clone(), open.binding_index);
         tasks::spawn(tasks::Kind::Worker, "sidecar-tunnel", async move {
-            let up = Box::pin(dial::dial(&life, &order));
-            if let Err(cause) = life.carry(admitted, &order, up).await {
-                life.counters.dials_failed.add();
+            let up = Box::pin(dial::dial(&incarnation, &order));
+            if let Err(cause) = incarnation.carry(admitted, &order, up).await {
+                incarnation.counters.dials_failed.add();
                 tracing::warn!(session = %order.id, cause, "cannot open a tunnel");
                 let failed = DialFailed {
                     request_id: order.id.to_bytes().to_vec().into(),
@@ -156,10 +156,10 @@ impl Life {
 
     /// Handles a node's request for a link without a tunnel.
     fn dial_idle_link(self: &Arc<Self>, order: TunnelRequest) {
-        let life = Arc::clone(self);
+        let incarnation = Arc::clone(self);
         tasks::spawn(tasks::Kind::Worker, "sidecar-idle-link", async move {
-            match dial::dial_node(&life, &order).await {
-                Ok(connection) => life.links.release(connection.into_link()),
+            match dial::dial_node(&incarnation, &order).await {
+                Ok(connection) => incarnation.links.release(connection.into_link()),
                 Err(cause) => tracing::info!(cause, "cannot dial an idle link"),
             }
         });
@@ -167,9 +167,9 @@ impl Life {
 
     /// Handles a node's request to test whether this sidecar can reach it.
     fn probe(self: &Arc<Self>, order: TunnelRequest) {
-        let life = Arc::clone(self);
+        let incarnation = Arc::clone(self);
         tasks::spawn(tasks::Kind::Worker, "sidecar-probe", async move {
-            if let Err(cause) = dial::probe(&life, &order).await {
+            if let Err(cause) = dial::probe(&incarnation, &order).await {
                 tracing::warn!(
                     cause,
                     "the connection test that a node requested has failed"

@@ -3,7 +3,7 @@
 //! A firewall or proxy that begins to reject tunnels may keep forwarding the control streams. The sidecar then stays attached,
 //! because its open tunnels work, but is not ready. The probe also switches an address to WebSockets if only those pass.
 
-use crate::life::Life;
+use crate::incarnation::WorkerIncarnation;
 use crate::timeouts;
 use crate::transport::ConnectOptions;
 use futures::future::join_all;
@@ -16,43 +16,55 @@ use tokio::time::sleep;
 const INTERVAL: Duration = Duration::from_secs(2);
 
 /// Runs until the worker is dead.
-pub(crate) async fn run(life: Arc<Life>) {
-    life.over.run_until_cancelled(watch(&life)).await;
-    life.counters.is_blocked.store(false, Ordering::Relaxed);
+pub(crate) async fn run(incarnation: Arc<WorkerIncarnation>) {
+    incarnation
+        .over
+        .run_until_cancelled(watch(&incarnation))
+        .await;
+    incarnation
+        .counters
+        .is_blocked
+        .store(false, Ordering::Relaxed);
 }
 
-async fn watch(life: &Life) {
+async fn watch(incarnation: &WorkerIncarnation) {
     let mut is_blocked = false;
     loop {
         if !is_blocked {
-            life.links.dial_failed.notified().await;
+            incarnation.links.dial_failed.notified().await;
         }
-        let result = probe(life).await;
+        let result = probe(incarnation).await;
         if result.is_ok() && std::mem::take(&mut is_blocked) {
-            life.counters.is_blocked.store(false, Ordering::Relaxed);
+            incarnation
+                .counters
+                .is_blocked
+                .store(false, Ordering::Relaxed);
             tracing::info!("tunnels can be opened again");
         }
-        let ended = life.age();
+        let ended = incarnation.age();
         sleep(INTERVAL).await;
         // Without any message from a node this is an outage, which is reported elsewhere.
-        let has_contact = !life.contact().lasted_since(ended).is_zero();
+        let has_contact = !incarnation.contact().lasted_since(ended).is_zero();
         if let Err(cause) = result
             && has_contact
             && !is_blocked
-            && probe(life).await.is_err()
+            && probe(incarnation).await.is_err()
         {
             is_blocked = true;
-            life.counters.is_blocked.store(true, Ordering::Relaxed);
+            incarnation
+                .counters
+                .is_blocked
+                .store(true, Ordering::Relaxed);
             tracing::warn!(cause, "attached, but not ready: no tunnel can be opened");
         }
     }
 }
 
 /// Probes the addresses through which the sidecar is attached. One success is enough, because nodes relay.
-async fn probe(life: &Life) -> Result<(), String> {
-    let addresses = life.routes().attached_addresses().to_vec();
-    let options = ConnectOptions::new(life.dial_timeout(timeouts::CONNECT));
-    let transport = &life.settings.transport;
+async fn probe(incarnation: &WorkerIncarnation) -> Result<(), String> {
+    let addresses = incarnation.routes().attached_addresses().to_vec();
+    let options = ConnectOptions::new(incarnation.dial_timeout(timeouts::CONNECT));
+    let transport = &incarnation.settings.transport;
     let probes = addresses
         .iter()
         .map(|address| transport.verify_now(address, options));

@@ -5,7 +5,7 @@
 
 use super::supervisor;
 use crate::credentials::{KEY_VARIABLE, TOKEN_VARIABLE};
-use crate::life::Life;
+use crate::incarnation::WorkerIncarnation;
 use pontoon_net::clock;
 use rustix::process::{Pid, Signal, kill_process};
 use std::process::Stdio;
@@ -20,21 +20,22 @@ const REPEAT_AFTER: Duration = Duration::from_secs(5);
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Runs canaries during stalls. Returns the cause once the worker is dead; never without `--canary`.
-pub(crate) async fn run(life: &Life) -> String {
-    let Some(command) = &life.settings.canary else {
+pub(crate) async fn run(incarnation: &WorkerIncarnation) -> String {
+    let Some(command) = &incarnation.settings.canary else {
         return std::future::pending().await;
     };
-    let (dead_after, mut has_warned) = (life.settings.silence, false);
+    let (dead_after, mut has_warned) = (incarnation.settings.silence, false);
     loop {
-        while !life.stalls().is_stalled(life.age()) {
+        while !incarnation.stalls().is_stalled(incarnation.age()) {
             sleep(CHECK_INTERVAL).await;
         }
         tracing::warn!("calls have stalled: running the canary");
-        let began = life.age();
+        let began = incarnation.age();
         let is_dead = async {
-            while life.stalls().is_stalled(life.age()) {
-                let is_overdue = life.stalls().silence(began, life.age()) >= dead_after;
-                if is_overdue && life.stalls().is_complete() {
+            while incarnation.stalls().is_stalled(incarnation.age()) {
+                let is_overdue =
+                    incarnation.stalls().silence(began, incarnation.age()) >= dead_after;
+                if is_overdue && incarnation.stalls().is_complete() {
                     return true;
                 }
                 if is_overdue && !std::mem::replace(&mut has_warned, true) {
@@ -50,7 +51,7 @@ pub(crate) async fn run(life: &Life) -> String {
             biased;
             () = repeat(command, Duration::MAX) => {
                 tracing::info!("the canary has passed");
-                life.stalls().pass(life.age());
+                incarnation.stalls().pass(incarnation.age());
             }
             is_dead = is_dead => if is_dead {
                 return format!("calls have stalled, and no canary has passed within {dead_after:?}");

@@ -3,7 +3,7 @@
 //! The hook is level-triggered: a failed request is retried until the worker has the current state.
 
 use super::http;
-use crate::life::Life;
+use crate::incarnation::WorkerIncarnation;
 use ::http::{Method, Uri};
 use pontoon_net::log::RepeatFilter;
 use pontoon_proto::backoff::Backoff;
@@ -14,14 +14,17 @@ use std::time::Duration;
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs until the worker incarnation ends.
-pub(crate) async fn run(life: Arc<Life>) {
-    if let Some(url) = &life.settings.on_drain {
-        life.over.run_until_cancelled(notify(&life, url)).await;
+pub(crate) async fn run(incarnation: Arc<WorkerIncarnation>) {
+    if let Some(url) = &incarnation.settings.on_drain {
+        incarnation
+            .over
+            .run_until_cancelled(notify(&incarnation, url))
+            .await;
     }
 }
 
-async fn notify(life: &Life, url: &Uri) {
-    let mut drains = life.drains.subscribe();
+async fn notify(incarnation: &WorkerIncarnation, url: &Uri) {
+    let mut drains = incarnation.drains.subscribe();
     let failures: RepeatFilter = RepeatFilter::default();
     // The last reason that was sent. It counts even if the request failed, because the worker may have received it.
     let mut sent = None;
@@ -36,8 +39,8 @@ async fn notify(life: &Life, url: &Uri) {
         } else {
             Method::DELETE
         };
-        let json =
-            serde_json::json!({ "worker_id": life.id.to_string(), "reason": reason }).to_string();
+        let json = serde_json::json!({ "worker_id": incarnation.id.to_string(), "reason": reason })
+            .to_string();
         let mut backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(10));
         while drains.borrow().reason() == reason {
             let cause = match http::send_json(method.clone(), url, json.clone(), TIMEOUT).await {

@@ -122,7 +122,7 @@ enum Finding {
 }
 
 /// The result of detecting the worker's address and protocol.
-enum Look {
+enum ProbeOutcome {
     Known,
     Unreachable(io::Error),
     /// The worker accepts connections, but doesn't respond.
@@ -175,7 +175,7 @@ pub(crate) struct Probe {
     looked: bool,
     /// The start of protocol detection, which times out after `SILENT_MAX`.
     silent_since: Option<Instant>,
-    kept: Option<Kept>,
+    kept: Option<KeptConnection>,
     /// All processes that have the listening sockets.
     owners: Vec<u32>,
     /// Whether there was only one owner at the first response. If so, that process accepts connections itself.
@@ -199,7 +199,7 @@ enum Loading {
 }
 
 /// The HTTP/2 connection that stays open.
-struct Kept {
+struct KeptConnection {
     sender: SendRequest<Bytes>,
     /// Resolves when the connection closes.
     closed: oneshot::Receiver<()>,
@@ -310,15 +310,15 @@ impl Probe {
         self.accepted = self.kept.is_some();
         if !self.looked {
             match self.look().await {
-                Look::Known => self.looked = true,
+                ProbeOutcome::Known => self.looked = true,
                 // The worker may start in a moment, so the next check repeats the detection.
-                Look::Unreachable(error) => {
+                ProbeOutcome::Unreachable(error) => {
                     return match unreachable(&error) {
                         Finding::Failed(cause) => Verdict::Unsure(cause),
                         _ => Verdict::Dead(REFUSES.to_owned()),
                     };
                 }
-                Look::Silent => {
+                ProbeOutcome::Silent => {
                     let cause =
                         "the worker accepts connections, but its protocol is not detected yet";
                     return Verdict::Unsure(cause.to_owned());
@@ -466,19 +466,19 @@ impl Probe {
     }
 
     /// Detects which of the worker's addresses responds, and its protocol.
-    async fn look(&mut self) -> Look {
+    async fn look(&mut self) -> ProbeOutcome {
         let dial = |speaks| self.target.dial(WITHIN, speaks);
         let connection = match dial(Speaks::Http2).await {
             Ok(connection) => connection,
-            Err(error) if !self.target.has_tls() => return Look::Unreachable(error),
+            Err(error) if !self.target.has_tls() => return ProbeOutcome::Unreachable(error),
             // A TLS server may reject a protocol that it doesn't support, or it may have just begun to listen.
             Err(_) => match (dial(Speaks::Http1).await, dial(Speaks::Http2).await) {
-                (Err(error), _) => return Look::Unreachable(error),
+                (Err(error), _) => return ProbeOutcome::Unreachable(error),
                 (Ok(_), Ok(connection)) => connection,
                 (Ok(connection), Err(_)) => {
                     self.found.target = self.target.pinned(&connection);
                     self.found.speaks = Speaks::Http1;
-                    return Look::Known;
+                    return ProbeOutcome::Known;
                 }
             },
         };
@@ -490,17 +490,17 @@ impl Probe {
                 // Some HTTP/1.1 servers close without a response, but so does any process that is killed.
                 Err(_) => match dial(Speaks::Http2).await {
                     Ok(again) => protocol::detect(again).await.unwrap_or(Some(Speaks::Http1)),
-                    Err(error) => return Look::Unreachable(error),
+                    Err(error) => return ProbeOutcome::Unreachable(error),
                 },
             },
         };
         let since = *self.silent_since.get_or_insert_with(clock::now);
         self.found.speaks = match spoken {
             Some(speaks) => speaks,
-            None if since.elapsed() < SILENT_MAX => return Look::Silent,
+            None if since.elapsed() < SILENT_MAX => return ProbeOutcome::Silent,
             None => Speaks::Http1,
         };
-        Look::Known
+        ProbeOutcome::Known
     }
 
     async fn ask(&mut self) -> Finding {
@@ -564,7 +564,7 @@ impl Probe {
             let _how = connection.await;
             drop(close);
         });
-        let kept = Kept {
+        let kept = KeptConnection {
             sender: sender.clone(),
             closed,
         };

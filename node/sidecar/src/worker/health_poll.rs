@@ -4,7 +4,7 @@
 //! check, with a long timeout and a pause after each.
 
 use super::http::{self, HealthPath};
-use crate::life::Life;
+use crate::incarnation::WorkerIncarnation;
 use ::http::StatusCode;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,12 +16,15 @@ const PAUSE: Duration = Duration::from_secs(10);
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs until the worker is dead.
-pub(crate) async fn run(life: Arc<Life>) {
-    life.over.run_until_cancelled(poll(&life)).await;
+pub(crate) async fn run(incarnation: Arc<WorkerIncarnation>) {
+    incarnation
+        .over
+        .run_until_cancelled(poll(&incarnation))
+        .await;
 }
 
-async fn poll(life: &Life) {
-    let (worker, mut known) = (&life.worker, None);
+async fn poll(incarnation: &WorkerIncarnation) {
+    let (worker, mut known) = (&incarnation.worker, None);
     loop {
         sleep(PAUSE).await;
         let path = match known.or_else(|| worker.health_path.get().copied()) {
@@ -42,7 +45,7 @@ async fn poll(life: &Life) {
             Ok(StatusCode::SERVICE_UNAVAILABLE) => true,
             _ => continue,
         };
-        let changed = life.status.send_if_modified(|status| {
+        let changed = incarnation.status.send_if_modified(|status| {
             std::mem::replace(&mut status.is_failing, is_failing) != is_failing
         });
         if changed && is_failing {

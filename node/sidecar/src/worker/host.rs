@@ -3,7 +3,7 @@
 
 use super::health::Found;
 use super::http;
-use crate::life::{LOCALHOST, Life};
+use crate::incarnation::{LOCALHOST, WorkerIncarnation};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,26 +36,26 @@ pub(crate) async fn needs_localhost(worker: &Found, path: &str) -> io::Result<bo
     Ok(rejects(PUBLIC).await? && !rejects(LOCALHOST).await?)
 }
 
-/// Decides [`Life::host`] for a version with `--models`, unless that is done. After an error the next call tries again.
-pub(crate) async fn detect(life: &Life, path: &str) {
-    if life.settings.host.is_some() {
+/// Decides [`WorkerIncarnation::host`] for a version with `--models`, unless that is done. After an error the next call tries again.
+pub(crate) async fn detect(incarnation: &WorkerIncarnation, path: &str) {
+    if incarnation.settings.host.is_some() {
         return;
     }
     let detect = async || {
-        let is_needed = needs_localhost(&life.worker, path).await?;
+        let is_needed = needs_localhost(&incarnation.worker, path).await?;
         if is_needed {
             tracing::info!("{PROBLEM}: applying --host localhost");
         }
         io::Result::Ok(is_needed)
     };
-    let _or_later = life.needs_localhost.get_or_try_init(detect).await;
+    let _or_later = incarnation.needs_localhost.get_or_try_init(detect).await;
 }
 
 /// Logs the problem for other versions. Only workers that the default health check has sent a request are tested.
-pub(crate) async fn warn(life: Arc<Life>) {
-    if life.settings.host.is_none()
-        && life.worker.health_path.get().is_some()
-        && let Ok(true) = needs_localhost(&life.worker, http::HEALTH_PATH).await
+pub(crate) async fn warn(incarnation: Arc<WorkerIncarnation>) {
+    if incarnation.settings.host.is_none()
+        && incarnation.worker.health_path.get().is_some()
+        && let Ok(true) = needs_localhost(&incarnation.worker, http::HEALTH_PATH).await
     {
         tracing::warn!("{PROBLEM}: {ADVICE}");
     }

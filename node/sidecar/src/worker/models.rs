@@ -1,7 +1,7 @@
 //! Polls the worker's `GET /v1/models`, if its version has `--models`, so that the list can be reported to the nodes (K-MOD-1).
 
 use super::{host, http};
-use crate::life::Life;
+use crate::incarnation::WorkerIncarnation;
 use ::http::StatusCode;
 use pontoon_net::tasks;
 use pontoon_proto::connect::printable;
@@ -28,28 +28,31 @@ const BODY_MAX: usize = 4 * MODEL_LIST_BYTES_MAX;
 const VOLATILE: [&str; 2] = ["created", "permission"];
 
 /// Starts the checks that depend on the worker's version, once. It waits briefly until the host of the first call is known.
-pub(crate) async fn start(life: &Arc<Life>, lists_models: bool) {
-    if life.lists_models.set(lists_models).is_err() {
+pub(crate) async fn start(incarnation: &Arc<WorkerIncarnation>, lists_models: bool) {
+    if incarnation.lists_models.set(lists_models).is_err() {
         return;
     }
-    let (kind, shared) = (tasks::Kind::Worker, Arc::clone(life));
+    let (kind, shared) = (tasks::Kind::Worker, Arc::clone(incarnation));
     if lists_models {
         tasks::spawn(kind, "sidecar-models", run(shared));
-        let _or_later = timeout(host::WELCOME_DELAY_MAX, host::detect(life, PATH)).await;
+        let _or_later = timeout(host::WELCOME_DELAY_MAX, host::detect(incarnation, PATH)).await;
     } else {
         tasks::spawn(kind, "sidecar-host", host::warn(shared));
     }
 }
 
 /// Runs until the worker is dead. After a failed poll the last list stays in use.
-async fn run(life: Arc<Life>) {
-    life.over.run_until_cancelled(poll(&life)).await;
+async fn run(incarnation: Arc<WorkerIncarnation>) {
+    incarnation
+        .over
+        .run_until_cancelled(poll(&incarnation))
+        .await;
 }
 
-async fn poll(life: &Life) {
+async fn poll(incarnation: &WorkerIncarnation) {
     let (mut last, mut has_warned, mut pause) = (None, false, FIRST_PAUSE);
     loop {
-        match fetch(life).await {
+        match fetch(incarnation).await {
             Ok(mut entries) => {
                 let texts: Arc<[String]> = entries.iter().map(Value::to_string).collect();
                 for entry in entries.iter_mut().filter_map(Value::as_object_mut) {
@@ -57,13 +60,14 @@ async fn poll(life: &Life) {
                 }
                 if last.as_ref() != Some(&entries) {
                     tracing::info!(count = texts.len(), "the worker has listed its models");
-                    life.status
+                    incarnation
+                        .status
                         .send_modify(|status| status.models = Some(texts));
                 }
                 (last, has_warned, pause) = (Some(entries), false, PAUSE);
             }
             // A worker that is loading its model returns 503.
-            Err(cause) if !has_warned && life.status.borrow().serving => {
+            Err(cause) if !has_warned && incarnation.status.borrow().serving => {
                 has_warned = true;
                 tracing::warn!(
                     cause = printable(&cause),
@@ -77,10 +81,10 @@ async fn poll(life: &Life) {
     }
 }
 
-async fn fetch(life: &Life) -> Result<Vec<Value>, String> {
-    host::detect(life, PATH).await;
-    let (worker, read) = (&life.worker, http::Read::Body(BODY_MAX));
-    let host = life.host().unwrap_or(worker.target.host());
+async fn fetch(incarnation: &WorkerIncarnation) -> Result<Vec<Value>, String> {
+    host::detect(incarnation, PATH).await;
+    let (worker, read) = (&incarnation.worker, http::Read::Body(BODY_MAX));
+    let host = incarnation.host().unwrap_or(worker.target.host());
     let response = http::fetch(&worker.target, worker.speaks, host, PATH, read, TIMEOUT).await;
     let response = response.map_err(|error| error.to_string())?;
     if response.status() != StatusCode::OK {

@@ -3,7 +3,7 @@
 //! Its port refuses connections while it restarts, which can fall between two health checks. So the port is probed while the
 //! worker has sessions. An idle connection would show a restart sooner, but would block a server that takes one at a time.
 
-use crate::life::Life;
+use crate::incarnation::WorkerIncarnation;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use pontoon_net::clock;
@@ -19,16 +19,16 @@ const INTERVAL: Duration = Duration::from_millis(190);
 const TIMEOUT: Duration = Duration::from_millis(900);
 
 /// Returns when the worker's port refuses a connection; never for a local worker.
-pub(crate) async fn refuses(life: &Life) {
-    let address = life.worker.target.socket_address();
-    let Some(address) = address.filter(|_| life.worker.sockets.is_none()) else {
+pub(crate) async fn refuses(incarnation: &WorkerIncarnation) {
+    let address = incarnation.worker.target.socket_address();
+    let Some(address) = address.filter(|_| incarnation.worker.sockets.is_none()) else {
         return std::future::pending().await;
     };
     let (mut ticks, mut probes) = (interval(INTERVAL), FuturesUnordered::new());
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
-            _ = ticks.tick() => if life.lock().slots.len() > 0 {
+            _ = ticks.tick() => if incarnation.lock().slots.len() > 0 {
                 probes.push(clock::within(TIMEOUT, TcpStream::probe(address)));
             },
             Some(probed) = probes.next() => if matches!(probed, Some(Err(error)) if error.kind() == ErrorKind::ConnectionRefused) {

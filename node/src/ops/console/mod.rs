@@ -1,28 +1,28 @@
 //! The web console: a live, read-only page that shows the cluster (contract O-CON-1).
 //!
-//! The page, its style and its scripts are beside this file, and embedded in the binary. They fetch JSON: [`look`] has
-//! the cluster's state with its [`verdict`], [`graphs`] the calls of the last hour, [`lately`] recent events, and
-//! `explain` the history of one session. Each response has a size limit, whatever the cluster's size. [`door`] controls
+//! The page, its style and its scripts are beside this file, and embedded in the binary. They fetch JSON: [`snapshot`] has
+//! the cluster's state with its [`verdict`], [`graphs`] the calls of the last hour, [`recent`] recent events, and
+//! `explain` the history of one session. Each response has a size limit, whatever the cluster's size. [`access`] controls
 //! access.
 
-mod door;
+mod access;
 mod findings;
 mod graphs;
-mod lately;
-mod look;
+mod recent;
+mod snapshot;
 mod verdict;
 
 use crate::admin;
+use access::{AccessPolicy, Verdict};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
-use door::{Door, Verdict};
 use graphs::Graphs;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, Uri, header, request};
 use http_body_util::Full;
-use lately::Lately;
-use look::{Look, Searches};
+use recent::RecentEvents;
 use serde::Serialize;
+use snapshot::{ClusterSnapshot, Searches};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -68,9 +68,9 @@ const LATELY_FRESH: Duration = Duration::from_secs(5);
 /// The console of one node.
 pub struct Console {
     admin: admin::Context,
-    door: Door,
-    look: Shared<Look>,
-    lately: Shared<Lately>,
+    access: AccessPolicy,
+    snapshot: Shared<ClusterSnapshot>,
+    recent: Shared<RecentEvents>,
     /// Cached with the search that selected their functions.
     graphs: Shared<(String, Graphs)>,
 }
@@ -82,15 +82,15 @@ impl Console {
     /// Creates a console that shows the admin API's data. It requires a token unless the node is `on_loopback`, without
     /// TLS.
     pub fn new(admin: admin::Context, on_loopback: bool) -> Self {
-        let door = Door {
+        let access = AccessPolicy {
             has_tls: admin.peers.tls().is_some(),
             is_open: on_loopback,
         };
         Self {
             admin,
-            door,
-            look: Mutex::default(),
-            lately: Mutex::default(),
+            access,
+            snapshot: Mutex::default(),
+            recent: Mutex::default(),
             graphs: Mutex::default(),
         }
     }
@@ -116,7 +116,7 @@ impl Console {
         }
         let host = head.headers.get(header::HOST);
         let host = host.and_then(|host| host.to_str().ok()).unwrap_or_default();
-        match self.door.decide(host, secure) {
+        match self.access.decide(host, secure) {
             Verdict::Enter => {}
             Verdict::Elsewhere => {
                 return text(
@@ -148,11 +148,12 @@ impl Console {
         let asked = |key| asked.get(key).map_or("", String::as_str);
         match path {
             "/console/look" => {
-                let look = shared(&self.look, FRESH, Look::at(&self.admin)).await;
-                look.map_or_else(
+                let snapshot =
+                    shared(&self.snapshot, FRESH, ClusterSnapshot::at(&self.admin)).await;
+                snapshot.map_or_else(
                     |status| failure(&status),
-                    |look| {
-                        json(&look.page(
+                    |snapshot| {
+                        json(&snapshot.page(
                             &self.admin,
                             &Searches {
                                 functions: asked("functions"),
@@ -168,8 +169,13 @@ impl Console {
                 .await
                 .map_or_else(|status| failure(&status), |graphs| json(&graphs.1)),
             "/console/lately" => {
-                let lately = shared(&self.lately, LATELY_FRESH, Lately::gather(&self.admin)).await;
-                lately.map_or_else(|status| failure(&status), |lately| json(&*lately))
+                let recent = shared(
+                    &self.recent,
+                    LATELY_FRESH,
+                    RecentEvents::gather(&self.admin),
+                )
+                .await;
+                recent.map_or_else(|status| failure(&status), |recent| json(&*recent))
             }
             "/console/explain" => {
                 let told = self.admin.explain_session(asked("id").trim()).await;
@@ -185,7 +191,7 @@ impl Console {
             .await
             .take_if(|(_, last)| last.0 != search);
         let gather = async {
-            let functions = shared(&self.look, FRESH, Look::at(&self.admin))
+            let functions = shared(&self.snapshot, FRESH, ClusterSnapshot::at(&self.admin))
                 .await?
                 .function_ids(search);
             Ok((

@@ -1,6 +1,6 @@
 //! The HTTP/1.1 transport of the conformance client.
 
-use super::{Ask, Reply, WITHIN};
+use super::{Reply, TestRequest, WITHIN};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Request};
 use http_body_util::{BodyExt, Full};
@@ -29,7 +29,7 @@ impl Conn {
     }
 
     /// Sends a request and reads the whole response.
-    pub async fn ask(&mut self, ask: &Ask) -> Result<Reply, String> {
+    pub async fn ask(&mut self, ask: &TestRequest) -> Result<Reply, String> {
         let said = |error: hyper::Error| format!("HTTP/1.1: {error:?}");
         let mut request = request(ask)?;
         let early = Arc::new(Mutex::new(Vec::new()));
@@ -58,7 +58,7 @@ impl Conn {
     }
 }
 
-fn request(ask: &Ask) -> Result<Request<Body>, String> {
+fn request(ask: &TestRequest) -> Result<Request<Body>, String> {
     let map = |pairs: &[(String, String)]| -> Result<HeaderMap, String> {
         let mut map = HeaderMap::new();
         for (name, value) in pairs {

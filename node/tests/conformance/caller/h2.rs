@@ -1,6 +1,6 @@
 //! The HTTP/2 transport of the conformance client, with access to individual streams.
 
-use super::{Ask, Reply, WITHIN};
+use super::{Reply, TestRequest, WITHIN};
 pub use crate::conformance::worker::send_all as send;
 use ::h2::client::{ResponseFuture, SendRequest};
 use ::h2::{RecvStream, SendStream};
@@ -68,7 +68,7 @@ impl Conn {
     }
 
     /// Sends the request headers. If `ends` is set, they end the stream.
-    pub async fn begin(&self, ask: &Ask, ends: bool) -> Result<Open, String> {
+    pub async fn begin(&self, ask: &TestRequest, ends: bool) -> Result<Open, String> {
         let mut sender = self.sender.clone().ready().await.map_err(said)?;
         let request = request(ask)?;
         let (answer, out) = sender.send_request(request, ends).map_err(said)?;
@@ -76,7 +76,7 @@ impl Conn {
     }
 
     /// Sends a request and reads the whole response.
-    pub async fn ask(&self, ask: &Ask) -> Result<Reply, String> {
+    pub async fn ask(&self, ask: &TestRequest) -> Result<Reply, String> {
         let ends = ask.body.is_empty() && ask.trailers.is_empty();
         let Open { mut out, answer } = self.begin(ask, ends).await?;
         let sending = async {
@@ -109,7 +109,7 @@ fn map(pairs: &[(String, String)]) -> Result<HeaderMap, String> {
     Ok(map)
 }
 
-fn request(ask: &Ask) -> Result<Request<()>, String> {
+fn request(ask: &TestRequest) -> Result<Request<()>, String> {
     let uri = match ask.method.as_str() {
         "CONNECT" => ask.authority.clone(),
         _ => format!("http://{}{}", ask.authority, ask.path),
@@ -180,7 +180,7 @@ impl Conn {
     /// Waits for a server that allows extended CONNECT (RFC 8441, section 3).
     pub async fn allows_extended_connect(&self) -> Result<(), String> {
         // After one complete exchange, the server's SETTINGS have arrived.
-        let probe = Ask::new("GET", "/info");
+        let probe = TestRequest::new("GET", "/info");
         self.ask(&probe).await?;
         if self.sender.is_extended_connect_protocol_enabled() {
             return Ok(());

@@ -1,11 +1,11 @@
 //! The conformance suite's HTTP client. It sends requests exactly as specified, and exposes every part of the response.
 //!
-//! [`Ask`] is a request, [`Reply`] a complete response, and [`Conn`] a connection. [`h2`] and [`h1`] are the transports.
+//! [`TestRequest`] is a request, [`Reply`] a complete response, and [`Conn`] a connection. [`h2`] and [`h1`] are the transports.
 
 mod h1;
 pub mod h2;
 
-use crate::conformance::target::{Checked, Target, Wire};
+use crate::conformance::target::{CheckResult, HttpVersion, Target};
 use http::HeaderMap;
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ pub const WITHIN: Duration = Duration::from_secs(40);
 
 /// A request.
 #[derive(Clone, Debug)]
-pub struct Ask {
+pub struct TestRequest {
     pub method: String,
     pub path: String,
     pub authority: String,
@@ -23,10 +23,10 @@ pub struct Ask {
     pub trailers: Vec<(String, String)>,
 }
 
-impl Ask {
+impl TestRequest {
     /// A request without headers or body.
-    pub fn new(method: &str, path: &str) -> Ask {
-        Ask {
+    pub fn new(method: &str, path: &str) -> TestRequest {
+        TestRequest {
             method: method.to_owned(),
             path: path.to_owned(),
             authority: "conformance.test".to_owned(),
@@ -37,31 +37,31 @@ impl Ask {
     }
 
     /// Appends a header.
-    pub fn with(mut self, name: &str, value: &str) -> Ask {
+    pub fn with(mut self, name: &str, value: &str) -> TestRequest {
         self.headers.push((name.to_owned(), value.to_owned()));
         self
     }
 
     /// Removes all headers of this name.
-    pub fn without(mut self, name: &str) -> Ask {
+    pub fn without(mut self, name: &str) -> TestRequest {
         self.headers.retain(|(own, _)| own != name);
         self
     }
 
     /// Adds the headers of a gRPC call.
-    pub fn grpc(self) -> Ask {
+    pub fn grpc(self) -> TestRequest {
         self.with("content-type", "application/grpc")
             .with("te", "trailers")
     }
 
     /// Sets the body.
-    pub fn body(mut self, body: impl Into<Vec<u8>>) -> Ask {
+    pub fn body(mut self, body: impl Into<Vec<u8>>) -> TestRequest {
         self.body = body.into();
         self
     }
 
     /// Appends a trailer.
-    pub fn trailer(mut self, name: &str, value: &str) -> Ask {
+    pub fn trailer(mut self, name: &str, value: &str) -> TestRequest {
         self.trailers.push((name.to_owned(), value.to_owned()));
         self
     }
@@ -133,7 +133,7 @@ impl Reply {
     }
 
     /// Checks that this is an error response in the plain HTTP format.
-    pub fn refuses(&self, status: u16, text: &str) -> Checked {
+    pub fn refuses(&self, status: u16, text: &str) -> CheckResult {
         let said = self.text();
         if self.status == status && said.starts_with(text) {
             return Ok(());
@@ -142,7 +142,7 @@ impl Reply {
     }
 
     /// Checks that this is an error response in the gRPC format: trailers-only, or its HTTP/1.1 equivalent.
-    pub fn fails(&self, code: u8, text: &str) -> Checked {
+    pub fn fails(&self, code: u8, text: &str) -> CheckResult {
         let message = percent_decoded(&self.header("grpc-message"));
         let same = self.header("grpc-status") == code.to_string() && message.starts_with(text);
         if same && self.status == 200 && self.ended_with_headers && self.body.is_empty() {
@@ -204,13 +204,13 @@ impl Conn {
     /// Connects to the target, with the target's HTTP version.
     pub async fn open(target: &Target) -> Result<Conn, String> {
         Ok(match target.wire {
-            Wire::H2 => Conn::H2(h2::Conn::open(&target.address).await?),
-            Wire::H1 => Conn::H1(h1::Conn::open(&target.address).await?),
+            HttpVersion::H2 => Conn::H2(h2::Conn::open(&target.address).await?),
+            HttpVersion::H1 => Conn::H1(h1::Conn::open(&target.address).await?),
         })
     }
 
     /// Sends a request and reads the whole response, with a timeout.
-    pub async fn ask(&mut self, ask: &Ask) -> Result<Reply, String> {
+    pub async fn ask(&mut self, ask: &TestRequest) -> Result<Reply, String> {
         let exchange = async {
             match self {
                 Conn::H2(conn) => conn.ask(ask).await,
@@ -223,6 +223,6 @@ impl Conn {
 }
 
 /// Sends one request on a new connection.
-pub async fn ask(target: &Target, ask: &Ask) -> Result<Reply, String> {
+pub async fn ask(target: &Target, ask: &TestRequest) -> Result<Reply, String> {
     Conn::open(target).await?.ask(ask).await
 }

@@ -7,7 +7,7 @@
 mod h1;
 mod h2;
 
-use crate::conformance::target::{Target, Wire};
+use crate::conformance::target::{HttpVersion, Target};
 use http::{HeaderMap, request, response};
 use pontoon_net::socket;
 use pontoon_net::tasks::{self, Kind};
@@ -77,8 +77,8 @@ pub async fn in_front(target: &Target, mutant: Mutant) -> Target {
             tasks::spawn(Kind::Worker, "mutant connection", async move {
                 // The check detects any error here.
                 match wire {
-                    Wire::H2 => h2::serve(stream, &behind, mutant, shared).await.ok(),
-                    Wire::H1 => h1::serve(stream, &behind, mutant).await.ok(),
+                    HttpVersion::H2 => h2::serve(stream, &behind, mutant, shared).await.ok(),
+                    HttpVersion::H1 => h1::serve(stream, &behind, mutant).await.ok(),
                 };
             });
         }

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 /// A received request. Its headers tell the worker what to do.
-pub struct Asked {
+pub struct ReceivedRequest {
     pub method: String,
     pub path: String,
     pub authority: String,
@@ -49,11 +49,11 @@ pub fn message(payload: &[u8]) -> Vec<u8> {
     framed
 }
 
-impl Asked {
+impl ReceivedRequest {
     /// Converts an HTTP/2 request.
-    pub fn from_h2(parts: &request::Parts) -> Asked {
+    pub fn from_h2(parts: &request::Parts) -> ReceivedRequest {
         let authority = parts.uri.authority().map(ToString::to_string);
-        Asked {
+        ReceivedRequest {
             method: parts.method.to_string(),
             path: parts
                 .uri

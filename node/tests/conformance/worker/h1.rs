@@ -1,7 +1,7 @@
 //! The echo worker's HTTP/1.1 and WebSocket server. It uses raw sockets, so that no library adds or normalizes anything.
 
 use super::Notes;
-use super::asked::{Asked, Body, message};
+use super::asked::{Body, ReceivedRequest, message};
 use crate::conformance::wire::{accept_of, ws};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use pontoon_net::socket::TcpStream;
@@ -41,7 +41,7 @@ fn header<'a>(headers: &'a HeaderMap, name: &str) -> &'a str {
         .unwrap_or_default()
 }
 
-async fn head(stream: &mut Stream) -> io::Result<Option<Asked>> {
+async fn head(stream: &mut Stream) -> io::Result<Option<ReceivedRequest>> {
     let mut bytes = Vec::new();
     while !bytes.ends_with(b"\r\n\r\n") {
         if stream.read_until(b'\n', &mut bytes).await? == 0 || bytes.len() > HEAD_MAX {
@@ -57,7 +57,7 @@ async fn head(stream: &mut Stream) -> io::Result<Option<Asked>> {
         let value = HeaderValue::from_bytes(found.value).map_err(io::Error::other)?;
         headers.append(name, value);
     }
-    Ok(Some(Asked {
+    Ok(Some(ReceivedRequest {
         method: parsed.method.unwrap_or_default().to_owned(),
         path: parsed.path.unwrap_or_default().to_owned(),
         authority: header(&headers, "host").to_owned(),
@@ -67,7 +67,7 @@ async fn head(stream: &mut Stream) -> io::Result<Option<Asked>> {
     }))
 }
 
-async fn exchange(asked: &Asked, stream: &mut Stream, notes: &Notes) -> io::Result<()> {
+async fn exchange(asked: &ReceivedRequest, stream: &mut Stream, notes: &Notes) -> io::Result<()> {
     if !asked.told("hold").is_empty() {
         let gone = stream.read(&mut [0; 1]).await?;
         return if gone == 0 {
@@ -106,7 +106,7 @@ async fn exchange(asked: &Asked, stream: &mut Stream, notes: &Notes) -> io::Resu
 }
 
 /// The status line and headers of a response, without the framing header.
-fn opening(asked: &Asked) -> String {
+fn opening(asked: &ReceivedRequest) -> String {
     let answer = asked.head();
     let mut head = format!("HTTP/1.1 {} Echo\r\n", answer.status().as_u16());
     for (name, value) in answer.headers() {
@@ -119,7 +119,7 @@ fn opening(asked: &Asked) -> String {
 }
 
 async fn answer(
-    asked: &Asked,
+    asked: &ReceivedRequest,
     stream: &mut Stream,
     taken: &Body,
     trailers: Option<&HeaderMap>,
@@ -206,7 +206,7 @@ async fn line(stream: &mut Stream) -> io::Result<String> {
     Ok(line.trim_end().to_owned())
 }
 
-async fn websocket(asked: &Asked, stream: &mut Stream) -> io::Result<()> {
+async fn websocket(asked: &ReceivedRequest, stream: &mut Stream) -> io::Result<()> {
     let mut head =
         "HTTP/1.1 101 Switching Protocols\r\nupgrade: websocket\r\nconnection: Upgrade\r\n"
             .to_owned();

@@ -2,7 +2,7 @@
 //! instruct.
 
 use super::Notes;
-use super::asked::{Asked, Body, message};
+use super::asked::{Body, ReceivedRequest, message};
 use ::h2::server::{self, SendResponse};
 use ::h2::{Reason, RecvStream, SendStream};
 use bytes::Bytes;
@@ -30,7 +30,7 @@ pub(super) async fn serve(stream: TcpStream, notes: Arc<Notes>) -> io::Result<()
         let (request, respond) = accepted.map_err(io::Error::other)?;
         let notes = Arc::clone(&notes);
         tasks::spawn(Kind::Worker, "echo stream", async move {
-            let asked = Asked::from_h2(&request_parts(&request));
+            let asked = ReceivedRequest::from_h2(&request_parts(&request));
             notes.add(asked.tag(), "began");
             let end = match exchange(&asked, request.into_body(), respond, &notes).await {
                 Ok(()) => "ended".to_owned(),
@@ -54,7 +54,7 @@ fn request_parts(request: &Request<RecvStream>) -> http::request::Parts {
 }
 
 async fn exchange(
-    asked: &Asked,
+    asked: &ReceivedRequest,
     mut body: RecvStream,
     mut respond: SendResponse<Bytes>,
     notes: &Notes,
@@ -137,7 +137,7 @@ async fn exchange(
     finish(asked, out).await
 }
 
-async fn finish(asked: &Asked, mut out: SendStream<Bytes>) -> Step<()> {
+async fn finish(asked: &ReceivedRequest, mut out: SendStream<Bytes>) -> Step<()> {
     if asked.is_grpc_web() {
         send(&mut out, asked.web_trailers()).await?;
         return out.send_data(Bytes::new(), true);
@@ -151,7 +151,7 @@ async fn finish(asked: &Asked, mut out: SendStream<Bytes>) -> Step<()> {
 }
 
 async fn mirror(
-    asked: &Asked,
+    asked: &ReceivedRequest,
     mut body: RecvStream,
     mut respond: SendResponse<Bytes>,
     notes: &Notes,

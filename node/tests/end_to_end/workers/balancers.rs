@@ -36,7 +36,7 @@ fn k_att_1_k_con_3_tls_of_sidecars_and_clients_passes_through_a_load_balancer() 
     let function = Function::create(&cluster, "sealed", &["--slots", "16"]);
     let beside = |name: &str| {
         let key = &function.worker_key;
-        Sidecar::knowing(&[&workers], name, "us-east", &worker.address, key)
+        Sidecar::command_with_nodes(&[&workers], name, "us-east", &worker.address, key)
     };
     let mut command = beside("sealed");
     let _sidecar = Process::start("sealed-sidecar", &logs, command.arg("--ca-file").arg(&ca));
@@ -70,7 +70,7 @@ fn k_att_1_k_con_3_tls_of_sidecars_and_clients_passes_through_a_load_balancer() 
         );
         let stream = Stream::open(&client, &channel, &keys);
         stream.echoes("more");
-        stream.ends_well();
+        stream.assert_ends_ok();
     }
     assert!(relayed(&cluster) > 0.0, "nothing was relayed");
     // TLS is end to end, so a sidecar verifies the node's certificate through the balancer.
@@ -99,7 +99,7 @@ fn k_att_2_sidecar_attaches_to_two_nodes_that_advertise_the_same_balancer() {
     let function = Function::create(&cluster, "fronted", &["--slots", "16"]);
     let worker = Worker::demo("fronted", &logs);
     let key = &function.worker_key;
-    let mut command = Sidecar::knowing(&[&front], "fronted", HOME, &worker.address, key);
+    let mut command = Sidecar::command_with_nodes(&[&front], "fronted", HOME, &worker.address, key);
     let _sidecar = Process::start("fronted-sidecar", &logs, &mut command);
     attached(&cluster, "fronted", 2);
     wait::until(RECOVERED_WITHIN, "its own region is among them", || {
@@ -139,7 +139,8 @@ fn k_att_2_c_rsm_1_sidecar_fails_over_to_another_regions_balancer_and_returns() 
     };
     let function = Function::create(cluster, "homing", &["--slots", "16", "--window", "60s"]);
     let key = &function.worker_key;
-    let mut command = Sidecar::knowing(&[&near, &far], "homing", HOME, &worker.address, key);
+    let mut command =
+        Sidecar::command_with_nodes(&[&near, &far], "homing", HOME, &worker.address, key);
     let _sidecar = Process::start("homing-sidecar", &logs, &mut command);
     let is_home = |at: &[String]| at.iter().any(|name| name.starts_with(HOME));
     let at_home = |what: &str| {

@@ -67,7 +67,7 @@ fn k_end_2_detached_job_ends_with_its_worker_its_supervisor_or_its_sidecar() {
         wait::until(
             TIMEOUT,
             &format!("all have ended after {signal:?} to process {victim}"),
-            || (!is_alive(worker) && !is_alive(job) && !below.goes_on()).then_some(()),
+            || (!is_alive(worker) && !is_alive(job) && !below.is_running()).then_some(()),
         );
     }
 }

@@ -83,7 +83,7 @@ pub(super) fn attach_to_first_node(
 ) -> Process {
     let node = &cluster.ready().nodes[0];
     let key = &function.worker_key;
-    let mut command = Sidecar::knowing(&[&node.worker], name, &node.region, worker, key);
+    let mut command = Sidecar::command_with_nodes(&[&node.worker], name, &node.region, worker, key);
     command.args(["--health", "tcp"]);
     if !node.client_tls.is_empty() {
         command.arg("--ca-file").arg(cluster.ca());

@@ -25,7 +25,7 @@ fn serve(stream: TcpStream) -> io::Result<()> {
 
 /// A sidecar without the proxy variables of the test's own environment.
 fn sidecar(node: &str, name: &str, key: &str) -> Command {
-    let mut command = Sidecar::knowing(&[node], name, "us-east", &listen(serve), key);
+    let mut command = Sidecar::command_with_nodes(&[node], name, "us-east", &listen(serve), key);
     // Names below `localhost` need no DNS server (RFC 6761), so this one doesn't exist.
     command.args(["--dns", &free()]);
     for variable in ["HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "NO_PROXY"] {

@@ -114,7 +114,8 @@ fn k_hlt_1_untrusted_health_port_is_reported() {
     readiness.set(true);
     readiness.listen_with_tls(&trusted);
     let (worker, health) = (readiness.listen(), readiness.listen_with_tls(&untrusted));
-    let mut command = Sidecar::knowing(&[&free()], "untrusted", "us-east", &worker, "pnt_w_unused");
+    let mut command =
+        Sidecar::command_with_nodes(&[&free()], "untrusted", "us-east", &worker, "pnt_w_unused");
     command.args([
         "--worker-wait",
         "2",

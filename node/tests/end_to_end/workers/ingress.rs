@@ -120,7 +120,8 @@ fn k_con_5_sidecars_serve_through_the_documented_ingresses() {
     let function = Function::create(&cluster, "ingress", &["--slots", "16"]);
     let sidecar = |name: &str, nodes: &str, function: &Function| {
         let region = &cluster.ready().nodes[0].region;
-        let mut command = Sidecar::knowing(&[nodes], name, region, &worker, &function.worker_key);
+        let mut command =
+            Sidecar::command_with_nodes(&[nodes], name, region, &worker, &function.worker_key);
         command
             .env("SSL_CERT_FILE", &public_ca)
             .env_remove("SSL_CERT_DIR");

@@ -115,7 +115,7 @@ impl Stream<'_> {
 
     /// Half-closes the stream, and asserts that the worker ends it with OK.
     #[track_caller]
-    pub fn ends_well(&self) {
+    pub fn assert_ends_ok(&self) {
         self.client
             .run(json!({"do": "stream_finish", "stream": self.name}));
         let end = self.next();

@@ -131,7 +131,7 @@ fn c_rsm_7_k_hlt_1_unmodified_python_servers_are_workers() {
             // A short-lived child process of the worker must not end the session.
             let keys = function.keys(&[("nvcf-reqid", id)]);
             assert_eq!(told(&exchange(node, "GET", "/fork", &keys))["count"], 9);
-            wait::hold_up(Duration::from_secs(3));
+            wait::emulate_delay(Duration::from_secs(3));
             assert_eq!(
                 told(&exchange(node, "GET", "/", &keys))["count"],
                 10,

@@ -101,7 +101,7 @@ fn c_fwd_6_k_con_4_a_plain_node_server_serves_curl_and_websockets_through_load_b
     let worker = Worker::run("plain-node", &logs, serves.arg("plain_worker.js"));
     let function = Function::create(cluster, "plain-node", &["--slots", "64", "--window", "60s"]);
     let key = &function.worker_key;
-    let mut command = Sidecar::knowing(
+    let mut command = Sidecar::command_with_nodes(
         &[&fronts.workers],
         "plain-node",
         "us-west",
@@ -196,7 +196,7 @@ fn c_fwd_5_k_con_4_a_plain_python_server_serves_all_kinds_of_calls_through_load_
         &["--slots", "64", "--window", "60s"],
     );
     let key = &function.worker_key;
-    let mut command = Sidecar::knowing(
+    let mut command = Sidecar::command_with_nodes(
         &[&fronts.workers],
         "plain-python",
         "us-east",
@@ -236,7 +236,7 @@ fn c_fwd_5_k_con_4_a_plain_python_server_serves_all_kinds_of_calls_through_load_
         assert_eq!(call.json()["count"], 3, "one memory");
     }
     for stream in &streams {
-        stream.ends_well();
+        stream.assert_ends_ok();
     }
     assert!(relayed(cluster) > before, "nothing was relayed");
 }

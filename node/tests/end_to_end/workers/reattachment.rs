@@ -6,7 +6,7 @@ use super::{is_gone, shared};
 use crate::support::cluster::PONTOON;
 use crate::support::ended::SessionEnds;
 use crate::support::member::free;
-use crate::support::process::{Life, Process, descendants};
+use crate::support::process::{Process, ProcessIdentity, descendants};
 use crate::support::worker::{Function, Sidecar, attached, find, text};
 use crate::support::{raw, wait};
 use std::io;
@@ -61,7 +61,7 @@ struct Supervised {
     sidecar: Process,
     /// The worker's id and process before the outage.
     id: String,
-    process: Life,
+    process: ProcessIdentity,
 }
 
 impl Supervised {
@@ -69,7 +69,8 @@ impl Supervised {
         let cluster = shared();
         let function = Function::create(cluster, name, &[&["--slots", "4"], policy].concat());
         let (address, key) = (free(), &function.worker_key);
-        let mut command = Sidecar::knowing(&[&uplink.address], name, "us-east", &address, key);
+        let mut command =
+            Sidecar::command_with_nodes(&[&uplink.address], name, "us-east", &address, key);
         command.args(options);
         command.args(["--", PONTOON, "demo-worker", "--listen", &address]);
         let logs = cluster.data().join("logs");
@@ -112,7 +113,7 @@ impl Supervised {
     #[track_caller]
     fn survives(&self) -> bool {
         wait::until(TIMEOUT, self.name, || self.has_new_id().then_some(()));
-        let survives = self.process.goes_on();
+        let survives = self.process.is_running();
         self.call();
         assert_eq!(self.sidecar.ended(), None, "{}", self.name);
         survives

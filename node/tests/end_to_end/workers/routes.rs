@@ -25,7 +25,7 @@ struct Proxy {
 impl Proxy {
     fn forward(&self, sidecar: &TcpStream) -> io::Result<()> {
         if self.is_slow.load(Ordering::SeqCst) {
-            wait::hold_up(HANDSHAKE_DELAY);
+            wait::emulate_delay(HANDSHAKE_DELAY);
         }
         let node = TcpStream::connect(self.node.get().ok_or(io::ErrorKind::NotConnected)?)?;
         node.set_nodelay(true)?;
@@ -59,7 +59,7 @@ fn k_con_3_tls_tunnel_is_relayed_if_its_node_is_unreachable_but_not_if_it_is_slo
     let attach = |name: &str| {
         let function = Function::create(&cluster, name, &["--slots", "16"]);
         let relays = [&*nodes[0].worker, &*nodes[1].worker];
-        let mut command = Sidecar::knowing(
+        let mut command = Sidecar::command_with_nodes(
             &relays,
             name,
             &nodes[2].region,

@@ -30,7 +30,7 @@ pub(super) fn admission(name: &str, region: &str, folder: u8, founder: Option<u3
             folder: [0; 16],
             life: 0,
             format: LIVES_FORMAT,
-            standing: Standing::Member,
+            standing: NodeStatus::Member,
         },
     }
 }

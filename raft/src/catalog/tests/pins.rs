@@ -38,7 +38,7 @@ fn node() -> Node {
         folder: [9; 16],
         life: 1,
         format: 1,
-        standing: Standing::Dead,
+        standing: NodeStatus::Dead,
     }
 }
 
@@ -683,5 +683,5 @@ fn variant_order_is_stable() {
     ]);
     assert_variant_order(&[issuer(), Voucher::Account("a".into())]);
     assert_variant_order(&[Skipped::Nodes, Skipped::Lives, Skipped::Regions]);
-    assert_variant_order(&[Standing::Member, Standing::Dead, Standing::Removed]);
+    assert_variant_order(&[NodeStatus::Member, NodeStatus::Dead, NodeStatus::Removed]);
 }

@@ -3,7 +3,7 @@
 use super::members::{admission, founded};
 use super::rules::World;
 use crate::catalog::command::*;
-use crate::catalog::recovery::{FOUNDED, Kinship, begun_from, kinship, next_generation};
+use crate::catalog::recovery::{FOUNDED, GenerationRelation, begun_from, kinship, next_generation};
 use crate::machine::Machine as _;
 use pontoon_proto::id::{NodeId, RegionId};
 use std::collections::BTreeSet;
@@ -121,18 +121,18 @@ fn kinship_distinguishes_ancestors_descendants_and_forks() {
     recover(&mut one, 3, Held::default());
     let later = one.state.generations();
     let of = |mine: &[u64], theirs: &[u64]| kinship(*mine.last().unwrap(), mine, theirs);
-    assert_eq!(of(&[FOUNDED], &first), Kinship::Later);
-    assert_eq!(of(&first, &[FOUNDED]), Kinship::Earlier);
-    assert_eq!(of(&first, &later), Kinship::Later);
-    assert_eq!(of(&later, &first), Kinship::Earlier);
+    assert_eq!(of(&[FOUNDED], &first), GenerationRelation::Later);
+    assert_eq!(of(&first, &[FOUNDED]), GenerationRelation::Earlier);
+    assert_eq!(of(&first, &later), GenerationRelation::Later);
+    assert_eq!(of(&later, &first), GenerationRelation::Earlier);
     for catalog in [&first, &later] {
-        assert_eq!(of(&other, catalog), Kinship::Foreign);
-        assert_eq!(of(catalog, &other), Kinship::Foreign);
+        assert_eq!(of(&other, catalog), GenerationRelation::Foreign);
+        assert_eq!(of(catalog, &other), GenerationRelation::Foreign);
     }
     // A build that reports no generations, and a replica that has not caught up.
-    assert_eq!(of(&first, &[]), Kinship::Same);
-    assert_eq!(kinship(first[1], &[], &later), Kinship::Later);
-    assert_eq!(kinship(first[1], &[], &other), Kinship::Same);
+    assert_eq!(of(&first, &[]), GenerationRelation::Same);
+    assert_eq!(kinship(first[1], &[], &later), GenerationRelation::Later);
+    assert_eq!(kinship(first[1], &[], &other), GenerationRelation::Same);
     let begun = later.iter().map(|generation| begun_from(*generation));
     assert!(begun.eq([None, Some(NodeId(1)), Some(NodeId(3))]));
 }

@@ -59,7 +59,7 @@ impl Indexes {
         }
         indexes.fill_queues(image);
         for (&node, &life) in image.lives.iter() {
-            indexes.life_changed(node, life);
+            indexes.ended_boots_changed(node, life);
         }
         for (&id, &until) in &image.lost {
             indexes.moved(Due::Lost(id), None, Some(until));

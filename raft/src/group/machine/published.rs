@@ -14,14 +14,14 @@ const EFFECTS: usize = 8192;
 
 /// The state's clock and next deadline, which the untyped proposer needs for timestamps and ticks.
 #[derive(Debug)]
-pub(crate) struct Pulse {
+pub(crate) struct MachineTimes {
     clock: AtomicU64,
     due: AtomicU64,
     /// Whether there is a deadline.
     has_due: watch::Sender<bool>,
 }
 
-impl Pulse {
+impl MachineTimes {
     /// The clock of the last applied entry.
     pub(crate) fn clock(&self) -> Clock {
         Clock(self.clock.load(Ordering::Acquire))
@@ -47,12 +47,12 @@ pub(crate) struct Published<M: Machine> {
     pub(crate) state: ArcSwap<M>,
     pub(crate) effects: broadcast::Sender<M::Effect>,
     pub(crate) applied: Arc<watch::Sender<u64>>,
-    pub(crate) pulse: Arc<Pulse>,
+    pub(crate) pulse: Arc<MachineTimes>,
     /// Counts state changes without effects: by a snapshot, or by the replay at startup. Subscribers to effects must reconcile
     /// when it changes.
     pub(crate) restored: watch::Sender<u64>,
-    /// Counts the group's generations in this process; unrelated to worker and catalog incarnations. Locked while publishing.
-    incarnation: Mutex<u64>,
+    /// Counts the group's generations in this process. Locked while publishing.
+    generation_count: Mutex<u64>,
     /// States before this index are not published.
     from: AtomicU64,
 }
@@ -64,38 +64,38 @@ impl<M: Machine> Published<M> {
             state: ArcSwap::from_pointee(machine.clone()),
             effects: broadcast::channel(EFFECTS).0,
             applied: Arc::new(watch::channel(0).0),
-            pulse: Arc::new(Pulse {
+            pulse: Arc::new(MachineTimes {
                 clock: AtomicU64::new(machine.clock().0),
                 due: AtomicU64::new(due),
                 has_due: watch::Sender::new(due != u64::MAX),
             }),
             restored: watch::channel(0).0,
-            incarnation: Mutex::new(0),
+            generation_count: Mutex::new(0),
             from: AtomicU64::new(0),
         }
     }
 
     /// Locks the number of the published generation, which excludes other publishers.
-    pub(super) fn incarnation(&self) -> MutexGuard<'_, u64> {
-        self.incarnation.lock()
+    pub(super) fn generation_count(&self) -> MutexGuard<'_, u64> {
+        self.generation_count.lock()
     }
 
     /// Publishes this state for a new generation, whose indices are unrelated to the previous one's. Later updates from the old
     /// replica are ignored.
     pub(crate) fn reset(&self, machine: &M) {
-        let mut incarnation = self.incarnation();
-        *incarnation += 1;
+        let mut generation_count = self.generation_count();
+        *generation_count += 1;
         self.from.store(0, Ordering::Release);
         self.show(machine, 0);
-        drop(incarnation);
+        drop(generation_count);
         self.restored.send_modify(|count| *count += 1);
     }
 
     /// Switches to a generation that continues the previous one. Readers see the old state until the new replica has applied
     /// `from`.
-    pub(crate) fn go_on(&self, from: u64) {
-        let mut incarnation = self.incarnation();
-        *incarnation += 1;
+    pub(crate) fn start_next_generation(&self, from: u64) {
+        let mut generation_count = self.generation_count();
+        *generation_count += 1;
         self.from.store(from, Ordering::Release);
         self.applied.send_replace(0);
     }

@@ -125,7 +125,7 @@ fn old_generation_is_visible_until_its_successor_catches_up() {
     let mut first = Typed::new(Sum(0), published.clone());
     apply(&mut first, 1..=4, true);
     first.publish(4, false);
-    published.go_on(6);
+    published.start_next_generation(6);
     first.publish(4, false);
     assert_eq!(*published.applied.borrow(), 0, "no index of before counts");
 

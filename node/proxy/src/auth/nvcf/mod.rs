@@ -178,7 +178,7 @@ impl Authority {
     }
 
     /// Logs that no tenant trusts a caller's account. Repetitions are suppressed.
-    pub(crate) fn note_stranger(&self, account: &str) {
+    pub(crate) fn log_untrusted_account(&self, account: &str) {
         if self.0.problems.is_new(account, "stranger") {
             tracing::warn!(
                 account,
@@ -365,7 +365,7 @@ fn refusal(status: &Status) -> Option<Fault> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use pontoon_testing::{AuthorityServer, Mood};
+    use pontoon_testing::{AuthorityServer, FailureMode};
     use std::fs;
 
     const FUNCTION: FunctionId = FunctionId(uuid::Uuid::from_u128(1));
@@ -407,7 +407,7 @@ mod tests {
         assert_eq!(other.as_ref(), Ok(&approval));
         assert_eq!((&*approval.account, &*approval.subject), ("nca-1", "alice"));
         assert_eq!(*approval.versions, [VERSION, OTHER]);
-        world.server.set(Mood::Down);
+        world.server.set(FailureMode::Down);
         assert_eq!(ask(None).await, Ok(approval));
         assert_eq!(ask(Some(OTHER)).await, Err(Fault::Unchecked));
         assert_eq!(world.server.asked().len(), 1);
@@ -427,12 +427,12 @@ mod tests {
             world.server.know("nvapi-bad", Err(code));
             assert_eq!(ask("nvapi-bad").await, Err(fault), "{code:?}");
         }
-        for mood in [Mood::Down, Mood::Silent] {
+        for mood in [FailureMode::Down, FailureMode::Silent] {
             world.server.set(mood);
             let asked = clock::now();
             assert_eq!(ask("nvapi-alice").await, Err(Fault::Unchecked));
             assert!(asked.elapsed() < Duration::from_secs(3), "{mood:?}");
-            world.server.set(Mood::Well);
+            world.server.set(FailureMode::Well);
             assert!(ask("nvapi-alice").await.is_ok());
         }
     }

@@ -4,7 +4,7 @@ use super::{Claims, Rejected, Signer, Tokens, public_keys};
 use pontoon_net::clock;
 use pontoon_proto::fault::Fault;
 use pontoon_raft::catalog::command::{Restrictions, SigningKeys};
-use pontoon_testing::{Algorithm, Issuer, Mood, SigningKey};
+use pontoon_testing::{Algorithm, FailureMode, Issuer, SigningKey};
 use serde_json::{Value, json};
 use std::sync::Arc;
 use std::time::Duration;
@@ -176,7 +176,7 @@ async fn unknown_key_triggers_a_fetch_that_drops_withdrawn_keys() {
 async fn c_err_19_a_provider_that_is_down_stops_only_tokens_whose_key_is_not_known() {
     let world = World::new();
     let claims = world.issuer.claims("alice", "calls");
-    world.issuer.set(Mood::Down);
+    world.issuer.set(FailureMode::Down);
     let [known, ..] = &world.keys;
     assert_eq!(
         world.subject(&known.sign(&claims)).await,
@@ -190,7 +190,7 @@ async fn c_err_19_a_provider_that_is_down_stops_only_tokens_whose_key_is_not_kno
         world.subject(&known.sign(&claims)).await.as_deref(),
         Ok("alice")
     );
-    world.issuer.set(Mood::Silent);
+    world.issuer.set(FailureMode::Silent);
     let later = world.issuer.claims("bob", "calls");
     assert_eq!(
         world.subject(&known.sign(&later)).await.as_deref(),
@@ -239,7 +239,7 @@ async fn c_key_3_known_keys_still_verify_after_idle_time_if_the_provider_is_down
     let world = World::new();
     let token = world.keys[1].sign(&world.issuer.claims("alice", "calls"));
     assert_eq!(world.subject(&token).await.as_deref(), Ok("alice"));
-    world.issuer.set(Mood::Down);
+    world.issuer.set(FailureMode::Down);
     idle_for_minutes(11).await;
     assert_eq!(world.subject(&token).await.as_deref(), Ok("alice"));
 }

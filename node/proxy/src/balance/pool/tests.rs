@@ -13,7 +13,7 @@ fn worker(number: u8) -> WorkerId {
     WorkerId::from_random([number; 16])
 }
 
-fn plain() -> Need {
+fn plain() -> QueuedCall {
     need(1, 1)
 }
 
@@ -49,7 +49,7 @@ impl Test {
                 open: true,
                 away: MS * *away,
                 round_trip: Duration::ZERO,
-                standing: Standing::Good,
+                standing: HealthState::Good,
             };
             (worker(number as u8), known)
         };
@@ -71,12 +71,12 @@ impl Test {
             .apply(worker(number), &grant, self.epoch, self.now);
     }
 
-    fn take(&mut self, need: Need) -> Option<Credit> {
+    fn take(&mut self, need: QueuedCall) -> Option<Credit> {
         // This random number makes the pool compare the first two workers.
         self.pool.take(&need, 1 << 32, self.now)
     }
 
-    fn wait(&mut self, need: Need, call: &'static str) {
+    fn wait(&mut self, need: QueuedCall, call: &'static str) {
         self.pool.wait(need, LONG, self.now, call).unwrap();
     }
 
@@ -293,8 +293,8 @@ fn k_crd_1_calls_in_flight_are_carried_across_streams_until_they_end() {
     }
 }
 
-fn with_affinity(affinity: u64) -> Need {
-    Need {
+fn with_affinity(affinity: u64) -> QueuedCall {
+    QueuedCall {
         affinity: Some(affinity),
         ..plain()
     }
@@ -348,7 +348,7 @@ fn c_any_5_a_call_waits_for_the_credit_of_its_worker_only_while_a_slot_is_free_t
 fn c_any_7_grpc_call_waits_for_an_http2_worker_and_blocks_no_other_call() {
     let (mut t, grpc) = (
         Test::new(&[0, 0]),
-        Need {
+        QueuedCall {
             kind: CallKind::Grpc,
             ..plain()
         },
@@ -369,14 +369,14 @@ fn c_any_7_grpc_call_waits_for_an_http2_worker_and_blocks_no_other_call() {
 #[test]
 fn c_eje_2_calls_leave_the_region_rather_than_use_an_ejected_worker() {
     let mut t = Test::new(&[0, 80]);
-    t.worker(0).known.standing = Standing::Ejected;
+    t.worker(0).known.standing = HealthState::Ejected;
     t.apply(0, grant(4, 0));
     t.wait(plain(), "call");
     assert_eq!([0, 1].map(|number| t.demand(number).waiting), [0, 1]);
     assert_eq!(t.serve(), None);
     t.worker(1).known.open = false;
     assert_eq!(t.serve(), Some(("call", worker(0))));
-    let retry = Need {
+    let retry = QueuedCall {
         except: Some(worker(1)),
         ..plain()
     };
@@ -389,7 +389,7 @@ fn c_eje_2_calls_leave_the_region_rather_than_use_an_ejected_worker() {
 #[test]
 fn c_eje_3_a_call_waits_for_the_credit_of_a_free_slot_in_the_region_of_a_stalled_worker() {
     let mut t = Test::new(&[0, 0, 80]);
-    t.worker(0).known.standing = Standing::LastChoice;
+    t.worker(0).known.standing = HealthState::LastChoice;
     [(0, 4), (1, 0), (2, 4)]
         .into_iter()
         .for_each(|(number, credits)| t.apply(number, grant(credits, 0)));

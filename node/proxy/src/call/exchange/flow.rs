@@ -250,7 +250,7 @@ impl Flow {
     }
 
     /// Whether only the source's end of stream is outstanding.
-    pub(crate) fn is_sated(&self) -> bool {
+    pub(crate) fn awaits_only_eof(&self) -> bool {
         self.sated && !self.done
     }
 

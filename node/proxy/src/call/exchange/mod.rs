@@ -432,7 +432,7 @@ impl Exchange {
         let both = poll_fn(|cx| {
             let carried = self.poll_both(cx, &mut listens);
             self.watch_progress();
-            if carried.is_pending() && self.down.as_ref().is_some_and(Flow::is_sated) {
+            if carried.is_pending() && self.down.as_ref().is_some_and(Flow::awaits_only_eof) {
                 let wait = end_timer.get_or_insert_with(|| Box::pin(sleep(END_OF_STREAM_TIMEOUT)));
                 return wait.as_mut().poll(cx).map(|()| Carried::Whole);
             }
@@ -485,7 +485,7 @@ impl Exchange {
         if let Some(up) = self.up.as_mut().filter(|_| *listens) {
             match up.poll(cx) {
                 // A client that has the whole response need not finish its request.
-                Poll::Ready(Err(Stop::Source(_))) if down.is_done() || down.is_sated() => {
+                Poll::Ready(Err(Stop::Source(_))) if down.is_done() || down.awaits_only_eof() => {
                     *listens = false;
                 }
                 Poll::Ready(Err(Stop::Source(failure))) => {

@@ -18,7 +18,7 @@ pub(crate) const NAMES: [&str; 6] = [
 
 /// The values of the identity headers.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Introduced<'a> {
+pub(crate) struct IdentityValues<'a> {
     /// `nvcf-ncaid`.
     pub tenant: TenantId,
     /// `nvcf-sub`.
@@ -33,7 +33,7 @@ pub(crate) struct Introduced<'a> {
     pub region: &'a str,
 }
 
-impl<'a> Introduced<'a> {
+impl<'a> IdentityValues<'a> {
     /// The values for a call that runs on this version, and entered at a node of this region.
     pub(crate) fn of(
         caller: &'a Caller,
@@ -54,16 +54,16 @@ impl<'a> Introduced<'a> {
 
 /// The encoded identity headers. A connection caches them, because most of its calls have the same.
 #[derive(Debug)]
-pub(crate) struct Introduction {
+pub(crate) struct IdentityHeaders {
     ids: (TenantId, FunctionId, VersionId),
     subject: String,
     function_name: String,
     headers: [Option<(HeaderName, HeaderValue)>; NAMES.len()],
 }
 
-impl Introduction {
+impl IdentityHeaders {
     /// Encodes the headers.
-    pub(crate) fn new(of: &Introduced<'_>) -> Self {
+    pub(crate) fn new(of: &IdentityValues<'_>) -> Self {
         let (tenant, function) = (of.tenant.to_string(), of.function.to_string());
         let said = [
             &tenant[..],
@@ -88,7 +88,7 @@ impl Introduction {
     }
 
     /// Whether the headers have these values. The region is not compared, because it is always this node's.
-    pub(crate) fn says(&self, this: &Introduced<'_>) -> bool {
+    pub(crate) fn says(&self, this: &IdentityValues<'_>) -> bool {
         self.ids == (this.tenant, this.function, this.version)
             && self.subject == this.subject
             && self.function_name == this.function_name

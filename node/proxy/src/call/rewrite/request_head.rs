@@ -2,7 +2,7 @@
 
 use super::forwarded;
 use super::headers::{hop_by_hop, items, name_session, put, value, with_hyphens};
-use super::introduction::{self, Introduction};
+use super::introduction::{self, IdentityHeaders};
 use crate::call::Origin;
 use http::header::{
     AUTHORIZATION, CONNECTION, COOKIE, HOST, HeaderName, HeaderValue, SEC_WEBSOCKET_PROTOCOL, TE,
@@ -31,7 +31,7 @@ pub(crate) struct CallInfo {
     /// The session.
     pub session: RequestId,
     /// The identity headers.
-    pub introduction: Arc<Introduction>,
+    pub introduction: Arc<IdentityHeaders>,
     /// Whether credentials reach the worker.
     pub forward_credentials: bool,
     /// The client, if its address is forwarded to the worker (C-FWD-9).
@@ -317,13 +317,13 @@ fn set(headers: &mut HeaderMap, name: &'static str, text: &str) {
 
 #[cfg(test)]
 mod tests {
-    use super::super::introduction::Introduced;
+    use super::super::introduction::IdentityValues;
     use super::*;
 
     const ID: &str = "67e55044-10b1-826f-9247-bb680e5fe0c8";
 
-    fn introduced() -> Introduced<'static> {
-        Introduced {
+    fn introduced() -> IdentityValues<'static> {
+        IdentityValues {
             tenant: "11111111-1111-4111-8111-111111111111".parse().unwrap(),
             subject: "alice",
             function: "22222222-2222-4222-8222-222222222222".parse().unwrap(),
@@ -336,7 +336,7 @@ mod tests {
     fn call_info() -> CallInfo {
         CallInfo {
             session: ID.parse().unwrap(),
-            introduction: Arc::new(Introduction::new(&introduced())),
+            introduction: Arc::new(IdentityHeaders::new(&introduced())),
             forward_credentials: false,
             client: None,
             tls: false,
@@ -345,9 +345,9 @@ mod tests {
         }
     }
 
-    fn introduced_as(of: &Introduced<'_>) -> CallInfo {
+    fn introduced_as(of: &IdentityValues<'_>) -> CallInfo {
         CallInfo {
-            introduction: Arc::new(Introduction::new(of)),
+            introduction: Arc::new(IdentityHeaders::new(of)),
             ..call_info()
         }
     }
@@ -372,7 +372,7 @@ mod tests {
 
     #[test]
     fn c_fwd_3_non_ascii_name_is_percent_encoded() {
-        let call = introduced_as(&Introduced {
+        let call = introduced_as(&IdentityValues {
             function_name: "größe 100%",
             ..introduced()
         });
@@ -576,7 +576,7 @@ mod tests {
             let all: Vec<_> = out.headers().get_all(name).iter().collect();
             assert_eq!(all, [value], "{name}");
         }
-        let odd = introduced_as(&Introduced {
+        let odd = introduced_as(&IdentityValues {
             subject: "a\r\nx: y",
             ..introduced()
         });

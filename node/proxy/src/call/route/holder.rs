@@ -11,7 +11,7 @@ use crate::auth::identity::Caller;
 use crate::auth::recent::{Hash, Recent};
 use crate::call::Call;
 use crate::call::exchange::pending_response;
-use crate::call::rewrite::introduction::Introduced;
+use crate::call::rewrite::introduction::IdentityValues;
 use crate::call::rewrite::request_head::{self, CallInfo};
 use crate::call::rewrite::worker_host::WorkerHost;
 use crate::session::SessionService;
@@ -222,7 +222,7 @@ impl<J: SessionService> Call<'_, J> {
         Candidate { terms, version, .. }: Candidate<'_>,
         path: &str,
     ) -> Option<Request<()>> {
-        let introduced = Introduced::of(caller, terms, version.id, &self.cx.region);
+        let introduced = IdentityValues::of(caller, terms, version.id, &self.cx.region);
         let info = CallInfo {
             session: RequestId::from_random(random::bytes()),
             introduction: self.connection.introduce(&introduced),

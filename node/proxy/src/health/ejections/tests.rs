@@ -1,7 +1,7 @@
 //! Tests of outlier detection: when failing or stalled workers are ejected, and when trial calls readmit them.
 
 use super::*;
-use Standing::{Ejected, Good, LastChoice, Trial};
+use HealthState::{Ejected, Good, LastChoice, Trial};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -28,7 +28,7 @@ impl Version {
         }
     }
 
-    fn standing(&self, worker: u8) -> Standing {
+    fn standing(&self, worker: u8) -> HealthState {
         self.all
             .get(id(worker))
             .map_or(Good, |record| record.standing(self.now))

@@ -8,7 +8,7 @@ use super::Sessions;
 use super::http1::WORKERS_MAX;
 use crate::admission::route::{self, Candidate};
 use crate::admission::{self, CallRequest};
-use crate::health::Standing;
+use crate::health::HealthState;
 use crate::tunnel::CallKind;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::{VersionId, WorkerId};
@@ -103,7 +103,7 @@ impl Sessions {
         worker: WorkerId,
     ) -> bool {
         self.suspects(version)
-            .contains(&(worker, Standing::Ejected))
+            .contains(&(worker, HealthState::Ejected))
             && !matches!(self.others(request, Avoid::Http1AndEjected, 0), Others::Any)
     }
 
@@ -129,7 +129,7 @@ impl Sessions {
                 avoided = self.0.http1_workers.of(version.id, &state);
             }
             if avoid == Avoid::Http1AndEjected {
-                avoided.extend(self.with_standing(Standing::Ejected, version.id, &state));
+                avoided.extend(self.with_standing(HealthState::Ejected, version.id, &state));
             }
             has_avoided |= !avoided.is_empty();
             if group.connected() && state.has_worker_except(version.id, &avoided) {
@@ -167,7 +167,7 @@ impl Sessions {
         let (state, version) = (group.state(), version.id);
         let is_free = |id: &WorkerId| !avoid.contains(id) && state.free_slots_at(*id) > 0;
         let trial = self
-            .with_standing(Standing::Trial, version, &state)
+            .with_standing(HealthState::Trial, version, &state)
             .into_iter()
             .find(is_free);
         if let Some(trial) = trial.and_then(|id| self.port().health.worker(id)) {
@@ -177,7 +177,7 @@ impl Sessions {
             *avoid = others.map(|one| one.id).take(WORKERS_MAX).collect();
             return trial.choose();
         }
-        let mut more = self.with_standing(Standing::LastChoice, version, &state);
+        let mut more = self.with_standing(HealthState::LastChoice, version, &state);
         if !more.is_empty() {
             more.extend(&*avoid);
             if state.has_slot_except(version, &more) {
@@ -189,7 +189,7 @@ impl Sessions {
     /// The workers of a version in one directory that have this standing.
     fn with_standing(
         &self,
-        wanted: Standing,
+        wanted: HealthState,
         version: VersionId,
         state: &Directory,
     ) -> BTreeSet<WorkerId> {
@@ -199,7 +199,7 @@ impl Sessions {
         found.map(|(id, _)| id).take(WORKERS_MAX).collect()
     }
 
-    fn suspects(&self, version: VersionId) -> Vec<(WorkerId, Standing)> {
+    fn suspects(&self, version: VersionId) -> Vec<(WorkerId, HealthState)> {
         let mut suspects = self.port().health.suspects(version);
         // Avoiding workers needs format 7, which is also the format that introduced links.
         suspects.retain(|_| self.port().supports_links());

@@ -3,7 +3,7 @@
 
 use super::redial::{Reason, Redial, Redialed};
 use super::{FirstLink, TunnelRequest};
-use crate::life::Life;
+use crate::incarnation::WorkerIncarnation;
 use crate::timeouts;
 use crate::tunnel::links::{NodeLink, Registration};
 use futures::FutureExt;
@@ -17,13 +17,17 @@ use tokio::time::Instant;
 
 /// Runs until the tunnel has closed.
 pub(super) async fn keep(
-    life: &Life,
+    incarnation: &WorkerIncarnation,
     order: &TunnelRequest,
     registration: Registration<'_>,
     mut driver: Driver,
     first: FirstLink,
 ) {
-    let (links, handle, secret) = (&life.links, driver.handle().clone(), &registration.secret);
+    let (links, handle, secret) = (
+        &incarnation.links,
+        driver.handle().clone(),
+        &registration.secret,
+    );
     registration.start(handle.clone());
     let join = |address| links.paths.join((address, secret.issuer.node), &handle);
     let (mut address, mut round_trip, mut member) = match first {
@@ -35,7 +39,7 @@ pub(super) async fn keep(
         }
         FirstLink::Unconfirmed(address) => {
             driver.suspend();
-            let smoothed = life.round_trip();
+            let smoothed = incarnation.round_trip();
             (
                 address,
                 RoundTrip {
@@ -89,7 +93,7 @@ pub(super) async fn keep(
                 let Some(is_detour) = resumed.take() else {
                     continue;
                 };
-                life.counters.tunnels_resumed.add();
+                incarnation.counters.tunnels_resumed.add();
                 tracing::debug!(session = %order.id, %address, "a tunnel was resumed");
                 if !is_detour {
                     continue;
@@ -115,7 +119,7 @@ pub(super) async fn keep(
             }
         };
         if matches!(reason, Reason::Silent(_) | Reason::Requested)
-            && let Err(error) = stall.check(life, &handle, &address)
+            && let Err(error) = stall.check(incarnation, &handle, &address)
         {
             driver.fail(&error);
             continue;
@@ -124,7 +128,7 @@ pub(super) async fn keep(
         let mut urls = registration.urls();
         urls.push(address.to_string());
         let dial = Redial {
-            life,
+            incarnation,
             order: order.for_resume(secret, urls),
             current: address.clone(),
             round_trip: round_trip.smoothed,
@@ -145,13 +149,23 @@ struct Stall {
 
 impl Stall {
     /// Call this before each resume of an unresponsive link. Fails if smaller segments have not helped.
-    fn check(&mut self, life: &Life, tunnel: &Handle, address: &str) -> io::Result<()> {
+    fn check(
+        &mut self,
+        incarnation: &WorkerIncarnation,
+        tunnel: &Handle,
+        address: &str,
+    ) -> io::Result<()> {
         let offset = tunnel.stalled_at();
         let Some((_, since)) = self.at.filter(|(at, _)| Some(*at) == offset) else {
             (self.at, self.resumes) = (offset.map(|at| (at, clock::now())), 0);
             return Ok(());
         };
-        if self.resumes >= 2 && !life.links.has_small_mtu.swap(true, Ordering::Relaxed) {
+        if self.resumes >= 2
+            && !incarnation
+                .links
+                .has_small_mtu
+                .swap(true, Ordering::Relaxed)
+        {
             tracing::warn!(
                 address,
                 "connections to the node work, but large packets do not arrive: the path's MTU is probably smaller than \

@@ -5,7 +5,7 @@ mod keeper;
 mod redial;
 mod splice;
 
-use crate::life::Life;
+use crate::incarnation::WorkerIncarnation;
 use futures::future::BoxFuture;
 use pontoon_net::on_wake::OnWake;
 
@@ -82,24 +82,24 @@ pub(crate) struct TunnelRequest {
 }
 
 impl TunnelRequest {
-    pub(crate) fn new(life: &Life, id: RequestId, open: &OpenTunnel) -> Self {
+    pub(crate) fn new(incarnation: &WorkerIncarnation, id: RequestId, open: &OpenTunnel) -> Self {
         let has_session =
             !open.probe && !open.idle_link && open.credits == 0 && open.lease.is_none();
         let secret = Ticket::parse(&open.resume);
         Self {
             id,
-            worker: life.id,
+            worker: incarnation.id,
             ticket: open.ticket.clone(),
             urls: open.urls.clone(),
-            speaks: match life.settings.grpc_worker {
+            speaks: match incarnation.settings.grpc_worker {
                 Some(_) => Speaks::Http1AndGrpc,
-                None => life.worker.speaks,
+                None => incarnation.worker.speaks,
             },
             is_grpc: open.grpc,
             slot: has_session.then_some(open.slot),
             is_link: open.idle_link || secret.is_some(),
             unslotted: open.unslotted,
-            instance: open.pipelining.then_some(life.instance),
+            instance: open.pipelining.then_some(incarnation.instance),
             pipelined: open.pipelined.map(|open| open.number),
             secret,
         }
@@ -190,13 +190,13 @@ impl<'a> Dialed<'a> {
     /// The future is boxed, so that it holds no copy of its arguments.
     pub(crate) fn forward(
         self,
-        life: &'a Life,
+        incarnation: &'a WorkerIncarnation,
         order: &'a TunnelRequest,
         (attempt, cut): (Option<&'a Attempt>, &'a CancellationToken),
         closed: impl FnOnce(Option<u64>) + Send + 'a,
     ) -> BoxFuture<'a, ()> {
         let copy = move |node| {
-            let splice = splice::splice(life, node, self.worker, order.id, attempt);
+            let splice = splice::splice(incarnation, node, self.worker, order.id, attempt);
             let (splice, cancelled) = (splice.boxed(), OnWake::new(cut.cancelled()));
             let delivered = async move {
                 tokio::select! {
@@ -211,7 +211,7 @@ impl<'a> Dialed<'a> {
             NodeSide::Link(registration, first) => {
                 let (stream, driver) = link::tunnel(link::Side::Sidecar);
                 let handle = driver.handle().clone();
-                let keeper = keeper::keep(life, order, registration, driver, first).boxed();
+                let keeper = keeper::keep(incarnation, order, registration, driver, first).boxed();
                 link::drive(handle, copy(NodeStream::resumable(stream)), keeper).boxed()
             }
             NodeSide::Plain(node) => copy(NodeStream::plain(node.stream, node.ahead)).boxed(),
@@ -220,8 +220,11 @@ impl<'a> Dialed<'a> {
 }
 
 /// Opens a tunnel and closes it immediately, to test the connection.
-pub(crate) async fn probe(life: &Life, order: &TunnelRequest) -> Result<(), String> {
-    dial(life, order).await.map(drop)
+pub(crate) async fn probe(
+    incarnation: &WorkerIncarnation,
+    order: &TunnelRequest,
+) -> Result<(), String> {
+    dial(incarnation, order).await.map(drop)
 }
 
 /// Connects to both sides: first to the worker, so that no CONNECT is sent while it can't be reached.
@@ -229,12 +232,15 @@ pub(crate) async fn probe(life: &Life, order: &TunnelRequest) -> Result<(), Stri
 /// # Errors
 ///
 /// Which side failed, and why.
-pub(crate) async fn dial<'a>(life: &'a Life, order: &TunnelRequest) -> Result<Dialed<'a>, String> {
-    let worker = dial_worker(life, order).await?;
-    let register = |secret| life.links.register(secret, &order.urls);
+pub(crate) async fn dial<'a>(
+    incarnation: &'a WorkerIncarnation,
+    order: &TunnelRequest,
+) -> Result<Dialed<'a>, String> {
+    let worker = dial_worker(incarnation, order).await?;
+    let register = |secret| incarnation.links.register(secret, &order.urls);
     let registration = order.secret.map(register).transpose()?;
     let mut unconfirmed = None;
-    let dialed = try_routes_in_time(life, order, &mut unconfirmed).await;
+    let dialed = try_routes_in_time(incarnation, order, &mut unconfirmed).await;
     let node = match (dialed, registration, unconfirmed) {
         (Ok(node), None, _) => NodeSide::Plain(Box::new(node)),
         (Ok(node), Some(registration), _) => NodeSide::Link(
@@ -251,22 +257,33 @@ pub(crate) async fn dial<'a>(life: &'a Life, order: &TunnelRequest) -> Result<Di
 }
 
 /// Connects to the worker. If several processes share its main port, all connections of a session go to one of them.
-pub(crate) async fn dial_worker(life: &Life, order: &TunnelRequest) -> Result<Connection, String> {
-    if let Some(port) = life.settings.grpc_worker.as_ref().filter(|_| order.is_grpc) {
+pub(crate) async fn dial_worker(
+    incarnation: &WorkerIncarnation,
+    order: &TunnelRequest,
+) -> Result<Connection, String> {
+    if let Some(port) = incarnation
+        .settings
+        .grpc_worker
+        .as_ref()
+        .filter(|_| order.is_grpc)
+    {
         return port
             .dial_in_turn(timeouts::DIAL, Speaks::Http2)
             .await
             .map_err(of_worker);
     }
-    clock::within(timeouts::DIAL, dial_process(life, order.session()))
+    clock::within(timeouts::DIAL, dial_process(incarnation, order.session()))
         .await
         .ok_or_else(|| "connection to the worker timed out".to_owned())?
 }
 
-async fn dial_process(life: &Life, session: Option<RequestId>) -> Result<Connection, String> {
-    let mut stream = dial_any(life).await?;
+async fn dial_process(
+    incarnation: &WorkerIncarnation,
+    session: Option<RequestId>,
+) -> Result<Connection, String> {
+    let mut stream = dial_any(incarnation).await?;
     let Some(id) = session else { return Ok(stream) };
-    let (processes, mut wanted) = life.processes(id);
+    let (processes, mut wanted) = incarnation.processes(id);
     if processes.len() < 2 {
         return Ok(stream);
     }
@@ -279,14 +296,14 @@ async fn dial_process(life: &Life, session: Option<RequestId>) -> Result<Connect
         let Some(process) = accepted_by(socket, &processes, wanted.is_none()).await else {
             return Ok(stream);
         };
-        let has_it = life.settle(id, process);
+        let has_it = incarnation.settle(id, process);
         if has_it == process {
             return Ok(stream);
         }
         wanted = Some(has_it);
         others.push(stream);
         sleep(timeouts::PROCESS_DELAY_STEP * attempt).await;
-        stream = dial_any(life).await?;
+        stream = dial_any(incarnation).await?;
     }
     Err(format!(
         "{} processes share the worker's port, and the one that owns the session does not accept connections",
@@ -311,9 +328,9 @@ async fn accepted_by(stream: &TcpStream, among: &[u32], may_wait: bool) -> Optio
     }
 }
 
-async fn dial_any(life: &Life) -> Result<Connection, String> {
-    let worker = &life.worker;
-    let speaks = match life.settings.grpc_worker {
+async fn dial_any(incarnation: &WorkerIncarnation) -> Result<Connection, String> {
+    let worker = &incarnation.worker;
+    let speaks = match incarnation.settings.grpc_worker {
         Some(_) => Speaks::Http1,
         None => worker.speaks,
     };
@@ -335,10 +352,10 @@ fn of_worker(error: io::Error) -> String {
 
 /// Connects to the node, within [`timeouts::DIAL`].
 pub(crate) async fn dial_node(
-    life: &Life,
+    incarnation: &WorkerIncarnation,
     order: &TunnelRequest,
 ) -> Result<NodeConnection, String> {
-    try_routes_in_time(life, order, &mut None).await
+    try_routes_in_time(incarnation, order, &mut None).await
 }
 
 /// Notifies on drop. A node's timeout is shorter than the sidecar's, so a dial that hangs is usually cancelled.
@@ -351,13 +368,13 @@ impl Drop for ReportFailure<'_> {
 }
 
 async fn try_routes_in_time(
-    life: &Life,
+    incarnation: &WorkerIncarnation,
     order: &TunnelRequest,
     unconfirmed: &mut Option<Arc<str>>,
 ) -> Result<NodeConnection, String> {
-    let mut report = ReportFailure(Some(&life.links.dial_failed));
-    let dial = try_routes(life, order, unconfirmed);
-    let dialed = clock::within(life.dial_timeout(timeouts::DIAL), dial).await;
+    let mut report = ReportFailure(Some(&incarnation.links.dial_failed));
+    let dial = try_routes(incarnation, order, unconfirmed);
+    let dialed = clock::within(incarnation.dial_timeout(timeouts::DIAL), dial).await;
     let connection = dialed.ok_or("timed out opening the tunnel")??;
     report.0.take();
     Ok(connection)
@@ -366,12 +383,12 @@ async fn try_routes_in_time(
 /// Tries the routes in order: the next one when the previous one has failed or its head start is over. Only one CONNECT is in
 /// flight at a time, because a ticket works once. `unconfirmed` is the address of the last one that the node may have accepted.
 async fn try_routes(
-    life: &Life,
+    incarnation: &WorkerIncarnation,
     order: &TunnelRequest,
     unconfirmed: &mut Option<Arc<str>>,
 ) -> Result<NodeConnection, String> {
     let started = clock::now();
-    let routes = life.routes().order(life.age(), &order.urls);
+    let routes = incarnation.routes().order(incarnation.age(), &order.urls);
     let accepted: Vec<_> = routes.iter().map(|_| AtomicBool::new(false)).collect();
     let mut waiting = routes.iter().zip(&accepted);
     let mut dialed: Vec<&String> = Vec::new();
@@ -383,7 +400,7 @@ async fn try_routes(
             dialed.push(address);
             dials.push(async move {
                 let began = clock::now();
-                let reached = reach(life, address, order.speaks, accepted);
+                let reached = reach(incarnation, address, order.speaks, accepted);
                 (address, began, reached.await)
             });
         } else if dials.is_empty() {
@@ -399,13 +416,16 @@ async fn try_routes(
         dialed.retain(|other| *other != url);
         let connected = match reached {
             Ok(stream) => {
-                life.routes().reached(url);
-                if order.slot.is_some_and(|slot| !life.offer(order.id, slot)) {
+                incarnation.routes().reached(url);
+                if order
+                    .slot
+                    .is_some_and(|slot| !incarnation.offer(order.id, slot))
+                {
                     *unconfirmed = None;
                     return Err("the session has ended".to_owned());
                 }
                 let earlier = unconfirmed.replace(url.as_str().into());
-                let connected = connect(life, stream, url, order).await;
+                let connected = connect(incarnation, stream, url, order).await;
                 // 504 is a relay's timeout.
                 if connected
                     .as_ref()
@@ -418,14 +438,14 @@ async fn try_routes(
                 connected
             }
             Err(error) => {
-                life.routes().failed(life.age(), url);
+                incarnation.routes().failed(incarnation.age(), url);
                 Err(error)
             }
         };
         match connected {
             Ok(tunnel) => {
-                let mut routes = life.routes();
-                let (now, node) = (life.age(), order.urls.first());
+                let mut routes = incarnation.routes();
+                let (now, node) = (incarnation.age(), order.urls.first());
                 let node = node.map_or("", String::as_str);
                 // Dials that began earlier were slower; later ones had too little time to tell.
                 for slow in dialed.into_iter().take(ahead) {
@@ -456,21 +476,21 @@ async fn head_start_over((route, accepted): (&Route, &AtomicBool)) {
 
 /// Connects to a node's worker port, with TLS where it is configured. Sets `accepted` before the handshake.
 async fn reach(
-    life: &Life,
+    incarnation: &WorkerIncarnation,
     url: &str,
     speaks: Speaks,
     accepted: &AtomicBool,
 ) -> io::Result<Stream> {
     let options = ConnectOptions {
         accepted: Some(accepted),
-        max_segment: life
+        max_segment: incarnation
             .links
             .has_small_mtu
             .load(Ordering::Relaxed)
             .then_some(SMALL_SEGMENT),
-        ..ConnectOptions::new(life.dial_timeout(timeouts::CONNECT))
+        ..ConnectOptions::new(incarnation.dial_timeout(timeouts::CONNECT))
     };
-    let stream = life.settings.transport.connect(url, options).await?;
+    let stream = incarnation.settings.transport.connect(url, options).await?;
     socket::keep_alive(stream.socket())?;
     if speaks == Speaks::Http2 {
         socket::set_user_timeout(stream.socket())?;
@@ -480,27 +500,27 @@ async fn reach(
 
 /// Sends CONNECT, and waits for the response.
 async fn connect(
-    life: &Life,
+    incarnation: &WorkerIncarnation,
     stream: Stream,
     url: &str,
     order: &TunnelRequest,
 ) -> io::Result<NodeConnection> {
     let response = clock::within(
-        life.dial_timeout(timeouts::CONNECT_RESPONSE),
-        exchange(life, stream, url, order),
+        incarnation.dial_timeout(timeouts::CONNECT_RESPONSE),
+        exchange(incarnation, stream, url, order),
     )
     .await;
     response.unwrap_or_else(|| Err(io::Error::new(io::ErrorKind::TimedOut, "CONNECT timed out")))
 }
 
 async fn exchange(
-    life: &Life,
+    incarnation: &WorkerIncarnation,
     mut stream: Stream,
     url: &str,
     order: &TunnelRequest,
 ) -> io::Result<NodeConnection> {
-    let authority = life.settings.transport.authority(url);
-    let host = life.host();
+    let authority = incarnation.settings.transport.authority(url);
+    let host = incarnation.host();
     let host = host.map_or(String::new(), |host| format!("X-Worker-Host: {host}\r\n"));
     let link = if order.is_link { "X-Link: 1\r\n" } else { "" };
     let head = format!(
@@ -526,7 +546,7 @@ async fn exchange(
                 code => {
                     let code = code.unwrap_or(0);
                     if let Some(slot) = order.slot.filter(|_| REJECTED.contains(&code)) {
-                        life.retract(order.id, slot);
+                        incarnation.retract(order.id, slot);
                     }
                     return Err(io::Error::other(Status(code)));
                 }

@@ -3,7 +3,7 @@
 //! The secret of a tunnel works any number of times, so addresses are tried concurrently, and the first link wins.
 
 use super::{Status, TunnelRequest, connect, reach};
-use crate::life::Life;
+use crate::incarnation::WorkerIncarnation;
 use crate::timeouts;
 use crate::tunnel::links::NodeLink;
 use crate::tunnel::routes::Route;
@@ -48,7 +48,7 @@ pub(super) type Redialed = io::Result<Option<(NodeLink, bool)>>;
 
 /// The dial of one link.
 pub(super) struct Redial<'a> {
-    pub(super) life: &'a Life,
+    pub(super) incarnation: &'a WorkerIncarnation,
     /// With the tunnel's secret as its ticket.
     pub(super) order: TunnelRequest,
     /// The address of the current link.
@@ -77,13 +77,15 @@ impl Redial<'_> {
             Reason::Closed(_) | Reason::Detour => None,
         };
         let routes = || {
-            self.life
-                .routes()
-                .order_for_resume(self.life.age(), &self.order.urls, avoid)
+            self.incarnation.routes().order_for_resume(
+                self.incarnation.age(),
+                &self.order.urls,
+                avoid,
+            )
         };
         match self.reason {
             Reason::Closed(since) | Reason::Silent(since) => {
-                self.until_hopeless(since, routes).await.map(Some)
+                self.until_unresumable(since, routes).await.map(Some)
             }
             Reason::Requested => Ok(self
                 .round(routes())
@@ -102,7 +104,7 @@ impl Redial<'_> {
 
     /// Redials until the tunnel is resumed or lost. Starts a round at least once a second, so that a lost SYN does not
     /// delay the next.
-    async fn until_hopeless(
+    async fn until_unresumable(
         &self,
         since: Instant,
         routes: impl Fn() -> Vec<Route>,
@@ -114,7 +116,7 @@ impl Redial<'_> {
         loop {
             tokio::select! {
                 biased;
-                () = self.life.over.cancelled() => return reset("the worker is dead"),
+                () = self.incarnation.over.cancelled() => return reset("the worker is dead"),
                 Some(round) = rounds.next() => match round {
                     Ok(dialed) => return Ok(dialed),
                     Err(Failure { is_unknown: true, .. }) => return reset("the entry node has closed the tunnel"),
@@ -127,7 +129,7 @@ impl Redial<'_> {
                 () = sleep_until(next) => {
                     // A paused process continues with its streams (H-10).
                     let waits = is_paused && since.elapsed() < timeouts::NODE_PAUSED;
-                    if !waits && self.life.has_lost_node(since, 8 * self.round_trip) {
+                    if !waits && self.incarnation.has_lost_node(since, 8 * self.round_trip) {
                         return Err(io::Error::new(io::ErrorKind::TimedOut, "the entry node is unreachable"));
                     }
                     if rounds.len() < ROUNDS_MAX { rounds.push(self.round(routes())); }
@@ -177,14 +179,15 @@ impl Redial<'_> {
     }
 
     async fn attempt(&self, address: &str) -> Result<NodeLink, Attempt> {
-        let _permit = self.life.links.redials.acquire().await;
-        let (life, order, accepted) = (self.life, &self.order, AtomicBool::new(false));
-        let stream = reach(life, address, order.speaks, &accepted).await;
+        let _permit = self.incarnation.links.redials.acquire().await;
+        let (incarnation, order, accepted) =
+            (self.incarnation, &self.order, AtomicBool::new(false));
+        let stream = reach(incarnation, address, order.speaks, &accepted).await;
         let stream = stream.map_err(|error| match accepted.into_inner() {
             true if error.kind() == io::ErrorKind::TimedOut => Attempt::NoResponse,
             _ => Attempt::NotReached(error.kind()),
         })?;
-        let connected = connect(life, stream, address, order).await;
+        let connected = connect(incarnation, stream, address, order).await;
         connected
             .map(super::NodeConnection::into_link)
             .map_err(|error| match Status::of(&error) {

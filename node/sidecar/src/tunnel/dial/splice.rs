@@ -1,6 +1,6 @@
 //! Copies a tunnel's bytes between the node and the worker without parsing them, and propagates half-closes and resets.
 
-use crate::life::Life;
+use crate::incarnation::WorkerIncarnation;
 use crate::tunnel::attempts::Attempt;
 use crate::worker::target::{self, Connection};
 use bytes::BytesMut;
@@ -74,7 +74,7 @@ enum Broken {
 ///
 /// A worker may respond and close before it has the whole request. That response is still delivered.
 pub(super) async fn splice(
-    life: &Life,
+    incarnation: &WorkerIncarnation,
     NodeStream {
         stream: mut node,
         ahead,
@@ -83,7 +83,7 @@ pub(super) async fn splice(
     id: RequestId,
     attempt: Option<&Attempt>,
 ) -> u64 {
-    let counters = &life.counters;
+    let counters = &incarnation.counters;
     counters.tunnels_opened.add();
     let _open = counters.tunnels_open.enter();
     let started = clock::now();

@@ -20,7 +20,7 @@ use uuid::Uuid;
 const ROWS: usize = 100;
 
 /// A snapshot of the whole cluster, from this node's replicas. With 1,000 workers it takes a few milliseconds.
-pub(super) struct Look {
+pub(super) struct ClusterSnapshot {
     cluster: pb::Cluster,
     unix_ms: u64,
     seen: Seen,
@@ -128,9 +128,9 @@ struct SessionRow {
     tenant: String,
 }
 
-impl Look {
+impl ClusterSnapshot {
     /// Takes a snapshot.
-    pub(super) async fn at(admin: &admin::Context) -> Result<Look, Status> {
+    pub(super) async fn at(admin: &admin::Context) -> Result<ClusterSnapshot, Status> {
         let catalog = admin.catalog();
         let mut nodes = admin.list_nodes().nodes;
         nodes.retain(|node| node.standing != "removed");
@@ -156,7 +156,7 @@ impl Look {
             functions(admin, &catalog),
             findings::merge(seen.problems(None)),
         );
-        Ok(Look {
+        Ok(ClusterSnapshot {
             verdict: verdict(&seen, &functions, problems.len()),
             functions,
             regions: regions(admin, &catalog, &cluster, &seen),

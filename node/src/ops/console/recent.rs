@@ -20,7 +20,7 @@ const DEPARTED_FOR_MS: u64 = 3_600_000;
 const STREAMS_MAX: u32 = 1_000;
 
 #[derive(Serialize)]
-pub(super) struct Lately {
+pub(super) struct RecentEvents {
     audit: Vec<pb::Audit>,
     closes: Vec<pb::Close>,
     departed: Vec<Departed>,
@@ -38,7 +38,7 @@ struct Departed {
     reason: String,
 }
 
-impl Lately {
+impl RecentEvents {
     pub(super) async fn gather(admin: &admin::Context) -> Result<Self, Status> {
         let request = pb::ListClosesRequest {
             limit: ROWS,

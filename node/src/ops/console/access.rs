@@ -13,7 +13,7 @@ use std::net::IpAddr;
 
 /// The parts of the node's configuration that decide access to the console.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Door {
+pub(super) struct AccessPolicy {
     /// The ops port also supports TLS.
     pub(super) has_tls: bool,
     /// All of the node's ports are on loopback, so every client is on its machine.
@@ -29,7 +29,7 @@ pub(super) enum Verdict {
     Elsewhere,
 }
 
-impl Door {
+impl AccessPolicy {
     /// Decides access by the request's `Host`, and whether it came over TLS.
     pub(super) fn decide(self, host: &str, secure: bool) -> Verdict {
         match (is_local(host), self.is_open) {
@@ -80,17 +80,32 @@ mod tests {
 
     #[test]
     fn o_con_1_remote_access_needs_a_token_and_tls_if_available() {
-        let door = |has_tls, is_open| Door { has_tls, is_open };
-        for (door, host, secure, wanted) in [
-            (door(false, true), "localhost:1", false, Verdict::Enter),
-            (door(false, true), "evil.example", false, Verdict::Elsewhere),
-            (door(true, false), "localhost:1", false, Verdict::ShowToken),
-            (door(true, false), "10.0.0.1:1", false, Verdict::OverTls),
-            (door(true, false), "10.0.0.1:1", true, Verdict::ShowToken),
-            (door(false, false), "10.0.0.1:1", false, Verdict::ShowToken),
+        let access = |has_tls, is_open| AccessPolicy { has_tls, is_open };
+        for (access, host, secure, wanted) in [
+            (access(false, true), "localhost:1", false, Verdict::Enter),
+            (
+                access(false, true),
+                "evil.example",
+                false,
+                Verdict::Elsewhere,
+            ),
+            (
+                access(true, false),
+                "localhost:1",
+                false,
+                Verdict::ShowToken,
+            ),
+            (access(true, false), "10.0.0.1:1", false, Verdict::OverTls),
+            (access(true, false), "10.0.0.1:1", true, Verdict::ShowToken),
+            (
+                access(false, false),
+                "10.0.0.1:1",
+                false,
+                Verdict::ShowToken,
+            ),
         ] {
             assert_eq!(
-                door.decide(host, secure),
+                access.decide(host, secure),
                 wanted,
                 "{door:?} {host} {secure}"
             );

@@ -1,4 +1,4 @@
-//! The state that a sidecar's tasks share during one worker incarnation (`Life`): the worker's id, slots, sessions and tunnels.
+//! The state that a sidecar's tasks share during one worker incarnation (`WorkerIncarnation`): the worker's id, slots, sessions and tunnels.
 //! Admits sessions to slots, ends them, and notifies the worker of each end.
 //!
 //! A worker incarnation begins when the worker is healthy, and ends when it dies or restarts, or when the nodes reject
@@ -57,7 +57,7 @@ const GIVEN_AWAY: [&str; 2] = ["preempted", "superseded"];
 pub(super) type Reply = mpsc::Sender<SidecarMessage>;
 
 /// The shared state of one worker incarnation.
-pub(super) struct Life {
+pub(super) struct WorkerIncarnation {
     pub(super) id: WorkerId,
     /// Distinguishes this sidecar from others with the same worker id: its start time, and 16 random bits.
     pub(super) instance: u64,
@@ -84,7 +84,7 @@ pub(super) struct Life {
     pub(super) needs_localhost: OnceCell<bool>,
     started: Instant,
     /// The catalog incarnation that its fences belong to.
-    incarnation: OnceLock<Bytes>,
+    catalog_incarnation: OnceLock<Bytes>,
     routes: Mutex<Routes>,
     quorums: Mutex<Quorums>,
     contact: Mutex<Contact>,
@@ -146,7 +146,7 @@ pub(super) struct Held {
     process: Option<u32>,
 }
 
-impl Life {
+impl WorkerIncarnation {
     /// The host that replaces the one in clients' requests.
     pub(super) fn host(&self) -> Option<&str> {
         let detected = (self.needs_localhost.get() == Some(&true)).then_some(LOCALHOST);
@@ -192,7 +192,7 @@ impl Life {
             callers: Callers::default(),
             links: Links::default(),
             started: clock::now(),
-            incarnation: OnceLock::new(),
+            catalog_incarnation: OnceLock::new(),
             routes: Mutex::default(),
             quorums: Mutex::default(),
             state: Mutex::new(state),
@@ -336,16 +336,16 @@ impl Life {
 
     /// Records the catalog incarnation of a node that has accepted this worker, if it reports one. Only the first is
     /// kept.
-    pub(super) fn join_incarnation(&self, incarnation: &[u8]) {
+    pub(super) fn join_catalog(&self, incarnation: &[u8]) {
         if !incarnation.is_empty() {
-            self.incarnation
+            self.catalog_incarnation
                 .get_or_init(|| Bytes::copy_from_slice(incarnation));
         }
     }
 
     /// The recorded catalog incarnation; empty if there is none.
-    pub(super) fn incarnation(&self) -> Bytes {
-        self.incarnation.get().cloned().unwrap_or_default()
+    pub(super) fn catalog_incarnation(&self) -> Bytes {
+        self.catalog_incarnation.get().cloned().unwrap_or_default()
     }
 
     /// The open sessions, as reported to nodes.
@@ -559,21 +559,21 @@ impl Life {
             let now = clock::now();
             state.handovers.begin(slot, finishes, done.clone(), now);
         }
-        let (life, reason) = (Arc::clone(self), reason.to_owned());
+        let (incarnation, reason) = (Arc::clone(self), reason.to_owned());
         tasks::spawn(tasks::Kind::Worker, "sidecar-let-go", async move {
             tokio::select! {
                 () = held.tunnels.closed() => {}
-                () = life.over.cancelled() => {
+                () = incarnation.over.cancelled() => {
                     held.tunnels.cut(false);
                     held.tunnels.closed().await;
                 }
             }
-            life.counters.sessions_ended.add();
-            life.tell_worker(id, &reason).await;
-            life.lock().ending.remove(&id);
+            incarnation.counters.sessions_ended.add();
+            incarnation.tell_worker(id, &reason).await;
+            incarnation.lock().ending.remove(&id);
             done.cancel();
-            if life.settings.recycle {
-                life.spent.cancel();
+            if incarnation.settings.recycle {
+                incarnation.spent.cancel();
             }
         });
     }
