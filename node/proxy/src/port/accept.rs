@@ -27,7 +27,7 @@ use pontoon_proto::worker::worker_server::WorkerServer;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::io::{AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
@@ -215,7 +215,7 @@ async fn serve_connection(
             let Ok(waiter) = port.tickets.present(&ticket, id, worker) else {
                 return respond(stream, &Refusal::InvalidAuth.answer()).await;
             };
-            let responded = stream.write_all(connect::CONNECTED.as_bytes()).await;
+            let responded = confirm(&mut stream).await;
             // The tunnel of a broken link is resumed.
             if !is_link {
                 responded?;
@@ -235,6 +235,13 @@ async fn serve_connection(
         }
         Some(Parsed::Incomplete) => Ok(()),
     }
+}
+
+/// Sends the response that accepts a CONNECT. TLS buffers it if the socket is not yet known to be writable, and nothing else is
+/// written until the sidecar has received it.
+pub(super) async fn confirm(stream: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
+    stream.write_all(connect::CONNECTED.as_bytes()).await?;
+    stream.flush().await
 }
 
 /// Reads the first request, or the first one inside its WebSocket. Also returns the bytes that were read from that stream.
@@ -288,4 +295,16 @@ async fn respond(mut stream: Stream, text: &str) -> io::Result<()> {
     let _or_timed_out =
         tokio::time::timeout(LINGER.0, tokio::io::copy(&mut rest, &mut tokio::io::sink())).await;
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn k_con_12_response_to_a_connect_does_not_stay_in_a_buffer() {
+        let mut stream = tokio::io::BufWriter::new(Vec::new());
+        confirm(&mut stream).await.unwrap();
+        assert_eq!(stream.get_ref(), connect::CONNECTED.as_bytes());
+    }
 }

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use pontoon_net::metrics::GaugeGuard;
 use pontoon_net::tls::Stream;
 use pontoon_net::{clock, tasks, traces};
-use pontoon_proto::connect::{self, Refusal, Speaks};
+use pontoon_proto::connect::{Refusal, Speaks};
 use pontoon_proto::id::{NodeId, RegionId, RequestId, WorkerId};
 use pontoon_proto::peer::{Envelope, RelayOpen, RelayReach};
 use pontoon_proto::ticket;
@@ -26,7 +26,6 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::io::AsyncWriteExt as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -197,7 +196,7 @@ impl AcceptedRelay {
         port: &Arc<WorkerPort>,
         mut stream: Prefixed<Stream>,
     ) -> io::Result<()> {
-        if let Err(error) = stream.write_all(connect::CONNECTED.as_bytes()).await {
+        if let Err(error) = super::accept::confirm(&mut stream).await {
             self.relayed.reset();
             return Err(error);
         }

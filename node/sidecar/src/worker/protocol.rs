@@ -41,6 +41,7 @@ pub(crate) async fn detect(
 async fn answers_preface(mut stream: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<bool> {
     let asks = [&PREFACE[..], EMPTY_SETTINGS].concat();
     stream.write_all(&asks).await?;
+    stream.flush().await?;
     let mut head = [0; HEAD];
     stream.read_exact(&mut head).await?;
     // Checks the frame type and the stream id, where an HTTP/1.1 status line has text.

@@ -533,6 +533,7 @@ async fn exchange(
     );
     let sent = clock::now();
     stream.write_all(head.as_bytes()).await?;
+    stream.flush().await?;
     let mut read = BytesMut::with_capacity(1024);
     let length = loop {
         if stream.read_buf(&mut read).await? == 0 {
