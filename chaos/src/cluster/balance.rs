@@ -22,12 +22,17 @@ pub struct Balance {
     pub examples: Vec<String>,
 }
 
+/// Whether a worker takes calls. A fault that breaks its connections may eject it, and without further calls it has no trial.
+pub(super) fn is_in_service(worker: &pb::Worker) -> bool {
+    matches!(&*worker.state, "ready" | "ejected")
+}
+
 impl World {
     /// Counts slots and sessions in the replicas of one node.
     pub async fn balance(&self, node: usize) -> Result<Balance, Error> {
         let mut balance = Balance::default();
         for worker in self.list_workers(node).await? {
-            balance.ready += usize::from(worker.state == "ready");
+            balance.ready += usize::from(is_in_service(&worker));
             balance.slots += worker.slots_used;
         }
         for session in self.list_sessions(node).await? {

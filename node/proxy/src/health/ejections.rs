@@ -194,7 +194,15 @@ impl Ejections {
     }
 
     /// A call is sent to the worker. Returns whether it is the trial call.
-    pub(super) fn begin(&mut self, id: WorkerId) -> bool {
+    ///
+    /// After an ejection, a call of an existing session may be the trial, because no new work may come for a long time.
+    pub(super) fn begin(&mut self, id: WorkerId, now: Instant) -> bool {
+        let is_due = |record: &Record| {
+            record.ejection.is_some() && record.standing(now) == HealthState::Trial
+        };
+        if self.0.get(&id).is_some_and(is_due) {
+            self.choose(id, now);
+        }
         let trial = self.0.get_mut(&id).and_then(|record| record.trial.as_mut());
         trial.is_some_and(|trial| !std::mem::replace(&mut trial.has_call, true))
     }

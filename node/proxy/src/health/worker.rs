@@ -135,7 +135,7 @@ impl WorkerHealth {
 
     /// A call is sent. Returns whether it is the trial call.
     pub(super) fn begin(&self) -> bool {
-        self.if_suspect(|all| all.begin(self.id)) == Some(true)
+        self.if_suspect(|all| all.begin(self.id, clock::now())) == Some(true)
     }
 
     pub(super) fn succeed(&self, is_trial: bool) {

@@ -37,7 +37,7 @@ impl Version {
     /// Sends a call there, and returns whether it is the trial.
     fn call(&mut self, worker: u8) -> bool {
         self.all.choose(id(worker), self.now);
-        self.all.begin(id(worker))
+        self.all.begin(id(worker), self.now)
     }
 
     fn fail(&mut self, worker: u8, calls: u32) {
@@ -109,6 +109,18 @@ fn c_eje_1_trial_is_repeated_without_a_call_and_passed_by_a_long_one() {
     version.now += TRIAL_PASSES_AFTER;
     version.all.refresh(id(1), Some(true), false, version.now);
     assert_eq!(version.standing(1), Good);
+}
+
+#[test]
+fn c_eje_1_call_of_an_existing_session_is_the_trial_once_that_is_due() {
+    let mut version = Version::new(2);
+    version.fail(1, 5);
+    assert!(!version.all.begin(id(1), version.now + 9 * SECOND));
+    version.now += 10 * SECOND;
+    assert!(version.all.begin(id(1), version.now));
+    assert!(!version.all.begin(id(1), version.now));
+    version.all.succeed(id(1), true);
+    assert!(version.all.get(id(1)).is_none());
 }
 
 #[test]
