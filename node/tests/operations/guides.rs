@@ -7,7 +7,7 @@
 //! * A `python` or `js` block that starts with a file name in a comment is saved under that name.
 //! * The text after `# prints: ` must appear in the script's output, in the order of the page.
 //!
-//! The only changes to a page's text are the addresses in [`addresses`].
+//! Each page has a copy of `docs/examples`. The only changes to pages and examples are the addresses in [`addresses`].
 
 use crate::support::cluster::{Cluster, PONTOON, folder};
 use crate::support::member::free;
@@ -92,12 +92,17 @@ fn parser(line: &str) -> Option<String> {
     is_command.then(|| command.replace('$', "x"))
 }
 
-fn pages() -> Vec<PathBuf> {
+/// The files in a directory of the manual.
+fn files(directory: &str) -> impl Iterator<Item = PathBuf> {
     let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs");
-    let mut pages: Vec<PathBuf> = ["get-started", "guides"]
-        .iter()
-        .flat_map(|directory| fs::read_dir(docs.join(directory)).expect("a directory of pages"))
-        .map(|entry| entry.expect("a readable entry").path())
+    let entries = fs::read_dir(docs.join(directory)).expect("a directory of the manual");
+    let paths = entries.map(|entry| entry.expect("a readable entry").path());
+    paths.filter(|path| path.is_file())
+}
+
+fn pages() -> Vec<PathBuf> {
+    let mut pages: Vec<PathBuf> = files("get-started")
+        .chain(files("guides"))
         .filter(|path| path.extension().is_some_and(|extension| extension == "md"))
         .collect();
     pages.sort_by_key(|path| (path.ends_with(LAST_PAGE), path.clone()));
@@ -150,15 +155,23 @@ fn commands_of_the_guides_run_as_written() {
     let (ready, addresses) = (cluster.ready(), addresses(&cluster, &home));
     let admin = format!("http://{}", ready.node("us-west-1").admin);
 
+    let read = |file: &Path| {
+        let text = fs::read_to_string(file).expect("a readable file");
+        let replace =
+            |text: String, (documented, actual): &(&str, String)| text.replace(documented, actual);
+        addresses.iter().fold(text, replace)
+    };
+
     let mut checked = 0;
     for page in pages() {
-        let mut text = fs::read_to_string(&page).expect("a readable page");
-        for (documented, actual) in &addresses {
-            text = text.replace(documented, actual);
-        }
-        let script = Script::new(&text, page.ends_with(PARSED_PAGE));
+        let script = Script::new(&read(&page), page.ends_with(PARSED_PAGE));
         let directory = home.join(page.file_name().expect("a name"));
-        fs::create_dir(&directory).expect("a new directory");
+        let examples = directory.join("docs/examples");
+        fs::create_dir_all(&examples).expect("a new directory");
+        for file in files("examples") {
+            let copy = examples.join(file.file_name().expect("a name"));
+            fs::write(copy, read(&file)).expect("a writable directory");
+        }
         for (name, content) in &script.files {
             fs::write(directory.join(name), content).expect("a writable directory");
         }
@@ -193,6 +206,18 @@ fn commands_of_the_guides_run_as_written() {
         }
     }
     assert!(checked >= 10, "only {checked} outputs were checked");
+}
+
+/// Docker can't run here, so only the sidecar's command line is checked.
+#[test]
+fn sidecar_of_the_compose_example_parses() {
+    let compose = include_str!("../../../docs/examples/compose.yaml");
+    let mut lines = compose.lines().map(str::trim);
+    let arguments = lines.find_map(|line| line.strip_prefix("command: "));
+    let arguments = arguments.expect("a command").split(' ');
+    let help = cli::run(Command::new(PONTOON).args(arguments).arg("--help"));
+    assert!(help.contains("pontoon sidecar"), "{help}");
+    assert!(compose.contains(concat!("pontoon:", env!("CARGO_PKG_VERSION"))));
 }
 
 #[test]
