@@ -20,7 +20,7 @@ pub struct Scenario {
     /// Whether `suite` runs it alone, because it saturates the machine or tolerates no failed operation.
     #[serde(default)]
     pub alone: bool,
-    /// The values of `--set` with which `suite` shortens it.
+    /// The overrides, as for `--set`, that `suite` applies for a short run.
     #[serde(default)]
     pub short: Vec<String>,
     /// The cluster.

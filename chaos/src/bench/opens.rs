@@ -2,7 +2,7 @@
 //!
 //! Pontoon opens sessions, etcd puts 256 bytes, and NATS puts 256 bytes into a key-value bucket with three replicas and every
 //! write synced. All clusters run concurrently and take turns under load. The idle ones use a few percent of a core,
-//! whichever cluster is being measured.
+//! whichever cluster is being measured. [`check_durability`] verifies that acknowledged opens survive a crash.
 
 use super::disk::{self, Disk};
 use super::load::{self, Client, Writer};

@@ -1,4 +1,4 @@
-//! `pontoon worker`: lists, drains and evicts workers.
+//! `pontoon worker`: lists, drains, undrains and evicts workers, and shows why their tunnels and control streams closed.
 
 use super::client::{self, Client};
 use super::exit::{Code, Failure};

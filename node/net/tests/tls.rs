@@ -1,4 +1,4 @@
-//! Tests of certificate files: the errors for invalid ones, reloading after a change, and the log messages about both.
+//! Tests of TLS: the errors for invalid certificate files, reloading and its log messages, and whether a TLS port accepts plaintext.
 
 use pontoon_net::clock;
 use pontoon_net::tls::make::Validity;

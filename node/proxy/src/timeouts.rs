@@ -15,10 +15,10 @@ const fn ms(duration: Duration) -> u128 {
 
 // Sessions.
 
-/// One proposal or read, if the caller has an alternative. A WAN election (1.6 s and two round trips) fits twice.
+/// The timeout of a Raft proposal or read that has a fallback. A WAN election (1.6 s and two round trips) fits twice.
 pub(crate) const GROUP: Duration = Duration::from_secs(4);
 
-/// The silence after which a group is not merely electing a leader. A failover across the world takes 2 s and two round
+/// The time without a leader after which a group counts as down. A failover across the world takes 2 s and two round
 /// trips, and up to three times as long on a busy machine. The last heartbeat before it may be a second old.
 pub(crate) const OUTAGE: Duration = Duration::from_secs(7);
 

@@ -12,7 +12,7 @@ const CACHE_ENTRIES: usize = 4096;
 /// The keys that were used since the last `take`.
 #[derive(Debug)]
 pub struct KeyUses {
-    /// The lock-free cache: half of the id of the last key that mapped to each entry.
+    /// The lock-free cache: 64 bits of the id of the last key that mapped to each entry.
     last: Box<[AtomicU64]>,
     used: Mutex<BTreeSet<KeyId>>,
 }

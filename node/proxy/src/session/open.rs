@@ -1,9 +1,10 @@
-//! Opens a new session.
+//! Opens a session for a call, or joins the existing one if the call names or shares it. A session may also start held, without a call.
 //!
-//! An open draws its version by weight, if its function has weights. Then it tries the regions where that version may run: first
-//! one with a free slot (replicas hint, the group decides), otherwise one [`queue`], from which it moves if a slot frees elsewhere.
+//! If the function has weights, an open picks a version at random by them. Then it tries the regions where that version may run.
+//! It prefers one in which the local replica shows a free slot, and that region's Raft group confirms the slot. Otherwise it waits in
+//! one region's [`queue`], and moves if a slot becomes free elsewhere.
 //! Its [`placement`] may make it wait in this node's [`lines`] first.
-//! It tries a second region only after the first has rejected it or confirmed its cancel (H-13), or two groups could bind one call.
+//! It tries a second region only after the first has rejected it or confirmed its cancel (H-13), or one call could get two workers.
 //! It is complete once its first tunnel is up; until then a client learns its id only from the response to a speculative call.
 
 mod http1;

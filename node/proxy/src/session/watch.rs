@@ -1,5 +1,6 @@
 //! Applies the directories' *effects* (the events of committed commands) to this node's sessions, and reconciles local state
-//! with the replicas.
+//! with the replicas. It also logs and records ended sessions, notes when a version has no free slot, and starts the watchers of
+//! session limits.
 //!
 //! Effects are only hints, which wake a queued open or close an ended session's tunnels immediately. Correctness rests on
 //! reconciliation. It runs every [`RECONCILE`], and after missed effects, a snapshot, an outage, or a new boot epoch.

@@ -4,7 +4,7 @@
 //! have several streams, dialed one at a time. A connection that reaches an already attached node is closed, and
 //! retried with backoff.
 //!
-//! A suspect stream stays in use but does not count, so a replacement is dialed. Without any working stream, the addresses that
+//! A stream that misses pings stays in use but does not count as attached, so a replacement is dialed. Without any working stream, the addresses that
 //! worked last are also redialed at a fixed rate, however many attempts still hang.
 //!
 //! Pure: callers pass the time as a duration since any fixed moment.

@@ -1,4 +1,4 @@
-//! `--on-drain`: notifies the worker when it gets no more new sessions, and when it gets them again.
+//! `--on-drain`: notifies the worker when its drain starts, and when that is cancelled.
 //!
 //! The hook is level-triggered: a failed request is retried until the worker has the current state.
 

@@ -107,7 +107,7 @@ mod tests {
             assert_eq!(
                 access.decide(host, secure),
                 wanted,
-                "{door:?} {host} {secure}"
+                "{access:?} {host} {secure}"
             );
         }
     }

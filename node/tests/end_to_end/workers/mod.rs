@@ -3,7 +3,7 @@
 //!
 //! The nodes of the shared cluster advertise an unreachable worker port, so a sidecar can dial only the addresses in `--nodes`.
 //! [`plain`] and [`balancers`] use HAProxy, and [`ingress`] also nginx.
-//! [`ordinary`] and [`crowds`] use unmodified servers and clients.
+//! [`ordinary`] and [`crowds`] call unmodified third-party servers: with one client, and with many concurrent ones.
 //!
 //! [`early_responses`] and [`truncation`] test how the kernel closes connections, with the scripted workers of [`fixtures`].
 //! [`health_checks`] and [`routes`] need TLS, [`reattachment`] and [`canary`] child processes, and [`forward_proxies`] environment variables.

@@ -1,4 +1,5 @@
-//! Routes stateless calls. Their workers keep nothing between calls, so each goes to any worker with a free slot.
+//! Routes stateless calls. Their workers keep nothing between calls, so the balancer may pick any worker with a free slot.
+//! If the call has an affinity header, the balancer gets its hash, and prefers the same worker for it.
 //!
 //! Such a call has a request id like any other, in the worker's request, the response and the log. The id identifies no
 //! session.
