@@ -3,9 +3,7 @@
 //! Results go to stdout, everything else to stderr. Every process that a command starts ends with it, even after Ctrl-C
 //! and errors.
 
-use crate::bench::{
-    balance, calls, cost, distance, failover, floods, idle, opens, pause, sessions,
-};
+use crate::bench::{balance, calls, cost, distance, failover, floods, idle, llm, opens, sessions};
 use crate::error::Error;
 use crate::part::Part;
 use crate::{run, sim, suite};
@@ -56,8 +54,8 @@ enum Bench {
     Sessions(sessions::Options),
     /// Call latency and stream throughput between distant regions
     Distance(distance::Options),
-    /// Time to the first token after a pause, with a distant worker, compared with nginx and rathole
-    Pause(pause::Options),
+    /// Time to the first token, CPU and memory of LLM calls over TLS to a distant worker, compared with nginx and rathole
+    Llm(llm::Options),
     /// Durable session opens per second on three nodes, compared with writes to etcd and NATS
     Opens(opens::Options),
     /// Latency of a client's calls while hostile clients flood the node
@@ -175,7 +173,7 @@ async fn perform(command: Command) -> Result<Option<String>, Error> {
             Command::Bench(Bench::Balance(options)) => balance::run(&options).await,
             Command::Bench(Bench::Sessions(options)) => sessions::run(&options).await,
             Command::Bench(Bench::Distance(options)) => distance::run(&options).await,
-            Command::Bench(Bench::Pause(options)) => pause::run(&options).await,
+            Command::Bench(Bench::Llm(options)) => llm::run(&options).await,
             Command::Bench(Bench::Opens(options)) => opens::run(&options).await,
             Command::Bench(Bench::Floods(options)) => floods::run(&options).await,
             Command::Bench(Bench::Failover(options)) => failover::run(&options).await,

@@ -1,11 +1,11 @@
 //! `pontoon-chaos bench`: the options and output formats that all benchmarks share, and one module per benchmark.
 //!
+//! * [`llm`]: LLM calls over TLS to a distant worker, compared with nginx and rathole.
 //! * [`cost`]: CPU and memory goals, compared with nginx, rathole and HAProxy.
 //! * [`calls`]: the cost of a proxied call.
 //! * [`balance`]: load balancing across workers.
 //! * [`sessions`]: the latency of opening and resuming sessions.
 //! * [`distance`]: latency and throughput between distant regions.
-//! * [`pause`]: the first call after an idle period.
 //! * [`floods`]: the latency of calls during a flood.
 //! * [`opens`]: durable writes per second.
 //! * [`failover`]: the time without a leader.
@@ -22,10 +22,10 @@ pub mod distance;
 pub mod failover;
 pub mod floods;
 pub mod idle;
+pub mod llm;
 pub mod load;
 mod numbers;
 pub mod opens;
-pub mod pause;
 pub mod report;
 pub mod sessions;
 mod steady;

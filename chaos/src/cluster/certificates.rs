@@ -78,6 +78,7 @@ impl Certificates {
             node_name(node, &self.cluster),
             dns::host_name(node),
             at.to_string(),
+            "localhost".to_owned(),
         ];
         let mut params = valid_for(validity);
         let named = CertificateParams::new(names).map_err(failed)?;

@@ -237,6 +237,8 @@ impl Setup<'_> {
         config.dns.servers = self.dns.iter().map(|dns| dns.address()).collect();
         if let Some(certificates) = self.certificates {
             config.tls = certificates.config(&config.name);
+            config.tls.client_cert_file = config.tls.cert_file.clone();
+            config.tls.client_key_file = config.tls.key_file.clone();
         }
         // A node rejects cleartext on addresses other than loopback, which a name may resolve to, unless `insecure` is set.
         let beyond_loopback = self.dns.is_some() || self.plan.namespaces;

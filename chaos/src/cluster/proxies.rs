@@ -1,11 +1,12 @@
-//! Starts HAProxy, nginx or Envoy for comparison. Each has one thread, no access log, and allows as many streams as the load
-//! opens.
+//! Starts HAProxy, nginx or Envoy for comparison. Each has one thread, and allows as many streams as the load opens. Only
+//! [`start_public_nginx`] has TLS and an access log.
 
 use super::folder::{Folder, write};
 use super::process::Process;
 use super::{debian, pypi};
 use crate::error::Error;
 use crate::net::local;
+use pontoon::config::raw::Tls;
 use std::path::Path;
 
 /// A proxy.
@@ -37,7 +38,7 @@ impl Proxy {
                 haproxy(listen, to),
             ),
             Proxy::Nginx => {
-                let config = nginx(listen, to, &inside.to_string());
+                let config = nginx(listen, to, &inside.to_string(), None);
                 ("nginx", debian::binary(home, debian::NGINX).await?, config)
             }
             Proxy::Envoy => (
@@ -67,6 +68,24 @@ impl Proxy {
     }
 }
 
+/// Starts nginx as on a public server: with TLS 1.3, the node's certificate in `tls`, and an access log.
+pub async fn start_public_nginx(
+    home: &Path,
+    folder: &Folder,
+    (listen, to): (u16, u16),
+    tls: &Tls,
+) -> Result<Process, Error> {
+    let (program, file) = (
+        debian::binary(home, debian::NGINX).await?,
+        folder.path().join("nginx.conf"),
+    );
+    let files = tls.cert_file.as_deref().zip(tls.key_file.as_deref());
+    let inside = folder.path().display().to_string();
+    write(&file, &nginx(listen, &[to], &inside, files))?;
+    let arguments = ["-c", &file.display().to_string(), "-e", "stderr"];
+    Process::start("nginx", folder.path(), &program, arguments)
+}
+
 fn haproxy(listen: u16, to: &[u16]) -> String {
     let servers = to
         .iter()
@@ -92,7 +111,14 @@ backend workers
     )
 }
 
-fn nginx(listen: u16, to: &[u16], folder: &str) -> String {
+fn nginx(listen: u16, to: &[u16], folder: &str, tls: Option<(&Path, &Path)>) -> String {
+    let public = tls.map_or_else(String::new, |(certificate, key)| {
+        format!(
+            " ssl; ssl_protocols TLSv1.3; ssl_certificate {}; ssl_certificate_key {}; access_log {folder}/access.log",
+            certificate.display(),
+            key.display()
+        )
+    });
     // With its default buffers, nginx writes a message of 64 KiB into a file.
     let pass = "proxy_pass http://worker; proxy_http_version 1.1; proxy_set_header Connection \"\";
       client_body_buffer_size 128k; proxy_buffer_size 64k; proxy_buffers 4 64k; proxy_busy_buffers_size 128k;";
@@ -122,7 +148,7 @@ http {{
     keepalive_requests 1000000000;
   }}
   server {{
-    listen {};
+    listen {}{public};
     location / {{ {pass} }}
   }}
 }}

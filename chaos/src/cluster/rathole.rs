@@ -6,7 +6,7 @@ use crate::error::Error;
 use crate::net::local;
 use std::path::Path;
 
-/// The ports of a tunnel over plain TCP.
+/// The settings of a tunnel.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Rathole {
     /// The server's port for callers.
@@ -16,6 +16,8 @@ pub(crate) struct Rathole {
     /// The port that the rathole client dials to reach `control`.
     pub(crate) dialed: u16,
     pub(crate) worker: u16,
+    /// Whether the tunnel uses Noise instead of plain TCP.
+    pub(crate) encrypted: bool,
 }
 
 impl Rathole {
@@ -27,15 +29,21 @@ impl Rathole {
     ) -> Result<[Process; 2], Error> {
         let [listen, control, dialed, worker] =
             [self.listen, self.control, self.dialed, self.worker].map(local);
+        // The cipher is rathole's default. This pattern needs no keys in the configuration.
+        let transport = if self.encrypted {
+            r#"type = "noise", noise = { pattern = "Noise_XX_25519_ChaChaPoly_BLAKE2s" }"#
+        } else {
+            r#"type = "tcp""#
+        };
         let config = format!(
             r#"[server]
 bind_addr = "{control}"
-transport = {{ type = "tcp", tcp = {{ nodelay = true }} }}
+transport = {{ {transport}, tcp = {{ nodelay = true }} }}
 services.worker = {{ token = "bench", bind_addr = "{listen}", nodelay = true }}
 
 [client]
 remote_addr = "{dialed}"
-transport = {{ type = "tcp", tcp = {{ nodelay = true }} }}
+transport = {{ {transport}, tcp = {{ nodelay = true }} }}
 services.worker = {{ token = "bench", local_addr = "{worker}", nodelay = true }}
 "#
         );

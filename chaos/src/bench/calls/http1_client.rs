@@ -9,6 +9,9 @@ use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::pki_types::ServerName;
 
 /// A client's connection.
 pub(in crate::bench) struct Caller {
@@ -20,9 +23,14 @@ pub(in crate::bench) struct Caller {
 impl Caller {
     pub(in crate::bench) async fn connect(endpoint: &Endpoint) -> Result<Self, Error> {
         let stream = net::dial(local(endpoint.port)).await.map_err(failed)?;
-        let made = http1::handshake(TokioIo::new(stream)).await;
-        let (sender, connection) = made.map_err(failed)?;
-        load::drive(connection);
+        let sender = match &endpoint.tls {
+            None => handshake(stream).await?,
+            Some(tls) => {
+                let name = ServerName::try_from("localhost").map_err(failed)?;
+                let connected = TlsConnector::from(tls.clone()).connect(name, stream).await;
+                handshake(connected.map_err(failed)?).await?
+            }
+        };
         let mut headers = endpoint.headers.clone();
         let host = local(endpoint.port).to_string();
         headers.insert("host", HeaderValue::from_str(&host).map_err(failed)?);
@@ -47,6 +55,15 @@ impl Caller {
             false => Err(Error(format!("the response status is {}", head.status))),
         }
     }
+}
+
+async fn handshake(
+    stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+) -> Result<SendRequest<Full<Bytes>>, Error> {
+    let made = http1::handshake(TokioIo::new(stream)).await;
+    let (sender, connection) = made.map_err(failed)?;
+    load::drive(connection);
+    Ok(sender)
 }
 
 impl Calls for Caller {

@@ -224,6 +224,7 @@ impl Launcher {
                     control,
                     dialed: control,
                     worker,
+                    encrypted: false,
                 };
                 hops.extend(rathole.start(self.rathole.as_deref(), &folder)?);
                 endpoint = plain(port);

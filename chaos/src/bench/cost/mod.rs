@@ -6,7 +6,7 @@
 mod churn;
 mod idle;
 mod instructions;
-mod traffic;
+pub(super) mod traffic;
 pub mod worker;
 
 use super::CommonOptions;

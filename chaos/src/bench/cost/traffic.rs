@@ -219,13 +219,13 @@ async fn tokens(system: &System, span: Duration) -> Result<Sample, Error> {
 }
 
 /// Endless event streams, which are being read.
-pub(super) struct EventStreams {
+pub(in crate::bench) struct EventStreams {
     bytes: Arc<AtomicUsize>,
     readers: JoinSet<Result<Infallible, Error>>,
 }
 
 impl EventStreams {
-    pub(super) async fn open(endpoint: &Endpoint, count: u32) -> Result<Self, Error> {
+    pub(in crate::bench) async fn open(endpoint: &Endpoint, count: u32) -> Result<Self, Error> {
         let mut endpoint = endpoint.clone();
         endpoint
             .headers
@@ -240,7 +240,7 @@ impl EventStreams {
     }
 
     /// The number of tokens that arrive in the next `span`.
-    pub(super) async fn count(&mut self, span: Duration) -> Result<u64, Error> {
+    pub(in crate::bench) async fn count(&mut self, span: Duration) -> Result<u64, Error> {
         self.bytes.store(0, Ordering::Relaxed);
         if let Ok(Some(ended)) = tokio::time::timeout(span, self.readers.join_next()).await {
             ended.map_err(failed)??;
