@@ -68,6 +68,10 @@ fn start_ingress(program: &str, cluster: &Cluster, folder: &Path) -> (Process, S
     }
     let path = folder.join(format!("{program}.conf"));
     fs::write(&path, config).expect("a writable directory");
+    if program == "haproxy" {
+        // HAProxy ignores a directive in the wrong section, with only a warning.
+        cli::run(Command::new(program).args(["-c", "-dW", "-f"]).arg(&path));
+    }
     let mut command = Command::new(program);
     match program {
         "nginx" => command
