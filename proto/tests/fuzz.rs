@@ -4,7 +4,7 @@
 //! starts from those, on any toolchain. Here an input counts as new if the parser made a new decision, and new inputs
 //! are mutated further.
 //!
-//! `PONTOON_FUZZ_SECONDS` is how long each parser is tried: 10 in CI, else 1. `PONTOON_SEED` repeats a
+//! `PONTOON_FUZZ_SECONDS` is how long each parser is tried: 10 with `CI=true`, else 1. `PONTOON_SEED` repeats a
 //! run, `PONTOON_FUZZ_INPUT` checks the one input in that file; a failure prints the whole command.
 
 #[path = "../fuzz/mutate.rs"]

@@ -194,8 +194,8 @@ pub enum KeyVerb {
         #[arg(long, value_name = "DURATION", value_parser = lifetime)]
         expires_in: Option<Duration>,
         /// Route all calls with this client key to one session at a time, for clients that use several
-        /// connections for one conversation. The function's versions must be restricted to one region: see
-        /// `version regions`.
+        /// connections for one conversation. In a cluster with several regions, restrict the function's
+        /// versions to one: see `version regions`.
         #[arg(long)]
         one_session: bool,
         /// Let this client key mint session tokens and links, for a backend that must keep its key out of browsers.

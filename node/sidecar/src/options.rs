@@ -65,13 +65,13 @@ pub struct Options {
     /// Name of the worker in lists. A second sidecar with the same name and worker process stands by [default: its address]
     #[arg(long, value_name = "NAME")]
     pub name: Option<String>,
-    /// Health check for the worker: auto (any response, once GET /health has stopped returning 503), grpc,
-    /// grpc:SERVICE, http:/PATH (a 2xx) or tcp. On another port: http://HOST:PORT/PATH, https://HOST:PORT/PATH
+    /// Health check for the worker: auto (any response; a 503 from GET /health delays the start, and later ejects the worker),
+    /// grpc, grpc:SERVICE, http:/PATH (a 2xx) or tcp. On another port: http://HOST:PORT/PATH, https://HOST:PORT/PATH
     /// (needs --worker-ca-file) or grpc://HOST:PORT[/SERVICE]
     #[arg(long, value_name = "HOW", default_value = "auto")]
     pub health: String,
-    /// Time after which a worker is considered dead if it accepts connections, but responds to no health check
-    /// and sends no data, or if no --canary passes
+    /// Time after which a worker is considered dead if it is unreachable, if it responds to no health check and sends
+    /// no data, or if no --canary passes
     #[arg(long, value_name = "DURATION", default_value = "300s", value_parser = duration::or_seconds)]
     pub dead_after: Duration,
     /// Shell command that makes one small inference, such as a curl line. It runs only after calls have stalled, and takes no

@@ -11,7 +11,7 @@ use pontoon_raft::catalog::command::{Command, Node, NodeStatus, Reply};
 use std::time::Duration;
 use tonic::{Response, Status};
 
-/// The default deadline of a drain, the same as for SIGTERM.
+/// The deadline of a drain whose request names none.
 const DEADLINE: Duration = Duration::from_secs(30);
 
 /// The longest deadline.
