@@ -2,8 +2,13 @@
 
 use parking_lot::Mutex;
 use std::io::Write;
-use std::sync::Arc;
-use tracing::subscriber::DefaultGuard;
+use std::sync::{Arc, LazyLock};
+use tracing::Dispatch;
+use tracing::subscriber::{DefaultGuard, NoSubscriber};
+
+/// While only one dispatcher exists, tracing asks the thread that first reaches a log statement whether it is enabled, and
+/// caches that for all threads. So a test without a subscriber could disable a statement for one that captures it.
+static SECOND_DISPATCHER: LazyLock<Dispatch> = LazyLock::new(|| Dispatch::new(NoSubscriber::new()));
 
 /// Everything that a thread has logged since [`Log::start`].
 #[derive(Clone, Default)]
@@ -12,6 +17,7 @@ pub struct Log(Arc<Mutex<Vec<u8>>>);
 impl Log {
     /// Captures this thread's log until the guard is dropped.
     pub fn start() -> (Self, DefaultGuard) {
+        LazyLock::force(&SECOND_DISPATCHER);
         let log = Self::default();
         let writer = log.clone();
         let subscriber = tracing_subscriber::fmt()
