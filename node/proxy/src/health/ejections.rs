@@ -25,6 +25,10 @@ const EJECTED_FOR: Backoff = Backoff::new(Duration::from_secs(10), Duration::fro
 /// The time from the last stalled call to a trial call.
 const STALL_TRIAL_AFTER: Duration = Duration::from_secs(300);
 
+/// The pause after a trial call that has not readmitted its worker. A worker that is due gets the next call, so without a
+/// pause a hung one would get every call of a client with a short timeout.
+const TRIAL_PAUSE: Duration = Duration::from_secs(10);
+
 /// A trial whose call has not begun after this time is repeated. The open of its session may have gone to another worker.
 const TRIAL_BEGINS_WITHIN: Duration = Duration::from_secs(5);
 
@@ -90,6 +94,8 @@ pub(super) struct Record {
     ejection: Option<Ejection>,
     pub(super) stall: Option<Stall>,
     trial: Option<Trial>,
+    /// The end of the last trial call.
+    trial_ended: Option<Instant>,
     /// Its `/health` fails, and its version ejects workers.
     pub(super) is_unhealthy: bool,
     /// It is not ready, so it is neither among the version's workers nor among the ejected ones.
@@ -141,11 +147,14 @@ impl Record {
         if self.is_unhealthy || self.ejection.is_some_and(waits) {
             return HealthState::Ejected;
         }
+        let must_wait =
+            self.trial.is_some() || self.trial_ended.is_some_and(|at| now < at + TRIAL_PAUSE);
         match self.stall {
-            Some(stall) if now < stall.last + STALL_TRIAL_AFTER || self.trial.is_some() => {
+            Some(stall) if now < stall.last + STALL_TRIAL_AFTER || must_wait => {
                 HealthState::LastChoice
             }
             None if self.ejection.is_none() => HealthState::Good,
+            None if must_wait => HealthState::Ejected,
             _ => HealthState::Trial,
         }
     }
@@ -156,6 +165,10 @@ impl Record {
 
     fn needs_output(&self) -> bool {
         self.failures.is_some_and(|failures| failures.include_stall)
+    }
+
+    fn end_trial(&mut self, now: Instant) {
+        (self.trial, self.trial_ended) = (None, Some(now));
     }
 
     fn reset(&mut self) {
@@ -207,20 +220,19 @@ impl Ejections {
         trial.is_some_and(|trial| !std::mem::replace(&mut trial.has_call, true))
     }
 
-    /// The trial call has ended without a verdict, so the next call is another trial.
-    pub(super) fn cancel_trial(&mut self, id: WorkerId) {
-        self.update(id, |record| record.trial = None);
+    /// The trial call has ended without a verdict. Another one is due after [`TRIAL_PAUSE`].
+    pub(super) fn cancel_trial(&mut self, id: WorkerId, now: Instant) {
+        self.update(id, |record| record.end_trial(now));
     }
 
     /// A call has ended without a failure. While the worker is ejected, only the trial call counts.
-    pub(super) fn succeed(&mut self, id: WorkerId, is_trial: bool) {
+    pub(super) fn succeed(&mut self, id: WorkerId, is_trial: bool, now: Instant) {
         self.update(id, |record| {
             if !record.needs_output() && (is_trial || record.ejection.is_none()) {
-                let trial = record.trial.filter(|_| !is_trial);
-                record.reset();
-                record.trial = trial;
-            } else if is_trial {
-                record.trial = None;
+                (record.failures, record.ejection) = (None, None);
+            }
+            if is_trial {
+                record.end_trial(now);
             }
         });
     }
@@ -233,29 +245,48 @@ impl Ejections {
         policy: impl FnOnce() -> Option<Policy>,
         now: Instant,
     ) {
-        let ejected = self.ejected();
         let record = self.0.entry(id).or_default();
+        let count = record
+            .failures
+            .map_or(1, |before| before.count.saturating_add(1));
         record.failures = Some(Failures {
-            count: record
-                .failures
-                .map_or(1, |before| before.count.saturating_add(1)),
+            count,
             last: failure,
             at: now,
             include_stall: record.needs_output() || failure == Failure::Stall,
         });
-        record.trial.take_if(|_| is_trial);
-        let has_room = |policy: Policy| policy.ejects && ejected < policy.ready / 2;
-        let repeats = match record.ejection {
+        if is_trial {
+            record.end_trial(now);
+        }
+        let previous = record.ejection;
+        let repeats = match previous {
             Some(ejection) if is_trial => ejection.repeats.saturating_add(1),
-            None if record.failures.is_some_and(|all| all.count >= FAILURES)
-                && policy().is_some_and(has_room) =>
-            {
-                0
-            }
+            None if count >= FAILURES && policy().is_some_and(|one| self.make_room(one, now)) => 0,
             _ => return,
         };
         let until = now + EJECTED_FOR.delay(repeats);
-        record.ejection = Some(Ejection { until, repeats });
+        self.update(id, |record| {
+            record.ejection = Some(Ejection { until, repeats });
+        });
+    }
+
+    /// Returns whether one more worker may be ejected. At the limit, it lifts an ejection whose trial is due, because a remote
+    /// worker, or one with a rare model, may get no trial call for days.
+    fn make_room(&mut self, policy: Policy, now: Instant) -> bool {
+        if !policy.ejects {
+            return false;
+        }
+        let is_due = |record: &&mut Record| {
+            record.ejection.is_some()
+                && !record.is_absent
+                && record.standing(now) != HealthState::Ejected
+        };
+        if self.ejected() == policy.ready / 2
+            && let Some(record) = self.0.values_mut().find(is_due)
+        {
+            record.ejection = None;
+        }
+        self.ejected() < policy.ready / 2
     }
 
     /// Records the calls that have stalled together. If all workers stall, the calls are probably just slow.
@@ -285,7 +316,7 @@ impl Ejections {
                     now,
                 );
             } else if call.is_trial {
-                self.cancel_trial(call.worker);
+                self.cancel_trial(call.worker, now);
             }
         }
     }
@@ -300,8 +331,8 @@ impl Ejections {
         });
     }
 
-    /// A canary has passed at this time.
-    pub(super) fn pass_canary(&mut self, id: WorkerId, at: Instant) {
+    /// Clears a stall that precedes `at`, the time of a passed canary or of output at another node.
+    pub(super) fn clear_stall(&mut self, id: WorkerId, at: Instant) {
         self.update(id, |record| {
             record.stall = record.stall.filter(|stall| stall.last >= at)
         });
@@ -328,7 +359,7 @@ impl Ejections {
             if !has_call && now >= since + TRIAL_BEGINS_WITHIN {
                 record.trial = None;
             } else if has_call && now >= since + TRIAL_PASSES_AFTER {
-                record.trial = None;
+                record.end_trial(now);
                 if !record.needs_output() {
                     record.reset();
                 }

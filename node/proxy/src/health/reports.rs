@@ -1,8 +1,8 @@
 //! Exchanges reports of failing, ejected and stalled workers between nodes in pings, and merges them for operators and for the
 //! worker's sidecar.
 //!
-//! Each node ejects based on its own calls. From other nodes it applies only what sidecars have reported: a failing
-//! `/health`, and canaries.
+//! Each node ejects based on its own calls. From other nodes it applies only a failing `/health`, and the canaries and
+//! output that clear a stall.
 
 use super::ejections::{FAILURES, Record};
 use parking_lot::Mutex;

@@ -91,11 +91,9 @@ impl Health {
         policy.inspect(|policy| ejections.stall(&stalled, *policy, now));
         for (worker, sidecar, _, facts) in &affected {
             let other = elsewhere.get(&worker.id);
-            if let Some(at) = sidecar
-                .canary_passed
-                .max(other.and_then(|other| other.canary_passed))
-            {
-                ejections.pass_canary(worker.id, at);
+            let worked_elsewhere = other.and_then(|other| other.canary_passed.max(other.output));
+            if let Some(at) = sidecar.canary_passed.max(worked_elsewhere) {
+                ejections.clear_stall(worker.id, at);
             }
             let is_unhealthy =
                 sidecar.is_unhealthy || other.is_some_and(|other| other.is_unhealthy);

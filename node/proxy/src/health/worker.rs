@@ -139,11 +139,11 @@ impl WorkerHealth {
     }
 
     pub(super) fn succeed(&self, is_trial: bool) {
-        self.if_suspect(|all| all.succeed(self.id, is_trial));
+        self.if_suspect(|all| all.succeed(self.id, is_trial, clock::now()));
     }
 
     pub(super) fn cancel_trial(&self) {
-        self.if_suspect(|all| all.cancel_trial(self.id));
+        self.if_suspect(|all| all.cancel_trial(self.id, clock::now()));
     }
 
     pub(super) fn fail(&self, failure: Failure, is_trial: bool) {

@@ -57,6 +57,21 @@ fn c_eje_3_a_stalled_worker_gets_only_the_calls_for_which_no_other_slot_is_free(
     }
 }
 
+#[test]
+fn c_eje_3_output_at_another_node_clears_a_stall() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &Cluster::ONE_REGION).await;
+        let (function, [only]) = fixture.pool::<1>(&["--slots", "2", "--stateless"]).await;
+        only.worker.set_condition(Condition::Hung);
+        successes(&fixture, &function, 1, 22).await;
+        assert!(field(&only, "problem").await.starts_with("no output"));
+        only.worker.set_condition(Condition::Good);
+        assert_eq!(fixture.post(0, &function.headers(&[])).await.status, 200);
+        sim.advance(secs(6)).await;
+        assert_eq!(field(&only, "problem").await, "");
+    });
+}
+
 async fn stalled_calls(sidecar: &Sidecar) -> String {
     let id = field(sidecar, "id").await;
     format!(

@@ -50,7 +50,7 @@ impl Version {
 
     fn succeed(&mut self, worker: u8) {
         let is_trial = self.call(worker);
-        self.all.succeed(id(worker), is_trial);
+        self.all.succeed(id(worker), is_trial, self.now);
     }
 
     fn stall(&mut self, workers: &[u8]) {
@@ -92,7 +92,9 @@ fn c_eje_1_ejection_doubles_with_each_failed_trial_until_one_succeeds() {
     }
     assert!(version.call(1) && !version.call(1));
     assert_eq!(version.standing(1), Ejected);
-    version.all.cancel_trial(id(1));
+    version.all.cancel_trial(id(1), version.now);
+    assert_eq!(version.standing(1), Ejected);
+    version.now += TRIAL_PAUSE;
     version.succeed(1);
     assert!(version.all.get(id(1)).is_none());
 }
@@ -119,7 +121,7 @@ fn c_eje_1_call_of_an_existing_session_is_the_trial_once_that_is_due() {
     version.now += 10 * SECOND;
     assert!(version.all.begin(id(1), version.now));
     assert!(!version.all.begin(id(1), version.now));
-    version.all.succeed(id(1), true);
+    version.all.succeed(id(1), true, version.now);
     assert!(version.all.get(id(1)).is_none());
 }
 
@@ -148,6 +150,40 @@ fn c_eje_2_at_most_half_of_the_workers_are_ejected() {
 }
 
 #[test]
+fn c_eje_2_worker_that_gets_no_trial_makes_room_for_a_failing_one() {
+    let mut version = Version::new(2);
+    version.fail(1, 5);
+    version.now += 10 * SECOND;
+    version.fail(2, 5);
+    assert_eq!([1, 2].map(|one| version.standing(one)), [Good, Ejected]);
+    version.now += 10 * SECOND;
+    version.succeed(2);
+    version.fail(1, 1);
+    assert_eq!([1, 2].map(|one| version.standing(one)), [Ejected, Good]);
+}
+
+#[test]
+fn c_eje_3_trial_without_output_is_repeated_only_after_a_pause() {
+    let endings: [fn(&mut Version); 3] = [
+        |version| version.fail(1, 1),
+        |version| version.succeed(1),
+        |version| {
+            assert!(version.call(1));
+            version.all.cancel_trial(id(1), version.now);
+        },
+    ];
+    let mut version = Version::new(2);
+    version.stall(&[1]);
+    version.now += STALL_TRIAL_AFTER;
+    for end in endings {
+        assert_eq!(version.standing(1), Trial);
+        end(&mut version);
+        assert_eq!(version.standing(1), LastChoice);
+        version.now += TRIAL_PAUSE;
+    }
+}
+
+#[test]
 fn k_hlt_3_unhealthy_worker_gets_no_trial_and_takes_the_place_of_a_failing_one() {
     let mut version = Version::new(2);
     version.fail(2, 5);
@@ -165,14 +201,14 @@ fn c_eje_3_stall_ends_only_with_output_or_a_later_canary() {
     let mut version = Version::new(2);
     version.stall(&[1; 9]);
     version.succeed(1);
-    version.all.pass_canary(id(1), version.now - SECOND);
+    version.all.clear_stall(id(1), version.now - SECOND);
     version.now += STALL_TRIAL_AFTER - SECOND;
     assert_eq!(version.standing(1), LastChoice);
     version.now += SECOND;
     assert_eq!(version.standing(1), Trial);
     version.stall(&[1]);
     assert_eq!(version.standing(1), LastChoice);
-    version.all.pass_canary(id(1), version.now + SECOND);
+    version.all.clear_stall(id(1), version.now + SECOND);
     assert_eq!(version.standing(1), Good);
     version.stall(&[1]);
     version.all.output(id(1));
