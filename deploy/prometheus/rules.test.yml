@@ -204,7 +204,7 @@ tests:
               summary: Function llm of tenant acme has no ready worker, and its calls fail.
               runbook: docs/alerts.md#pontoonfunctiondown
 
-  - name: a function pages if nearly all of its calls fail in its workers
+  - name: a function pages if nearly all of its calls fail although it has workers
     interval: 15s
     input_series:
       - series: pontoon_function_calls_total{job="pontoon", tenant="acme", function="llm", function_id="1", status="worker_error"}
@@ -217,6 +217,20 @@ tests:
         values: 0+5x60
       - series: pontoon_function_calls_total{job="pontoon", tenant="acme", function="once", function_id="3", status="worker_error"}
         values: 0x6 1x54
+      - series: pontoon_function_calls_total{job="pontoon", tenant="acme", function="resets", function_id="4", status="unavailable"}
+        values: 0+5x60
+      - series: pontoon_function_calls_total{job="pontoon", tenant="acme", function="down", function_id="5", status="unavailable"}
+        values: 0+5x60
+      - series: pontoon_function_workers_ready{job="pontoon", tenant="acme", function="llm", function_id="1"}
+        values: 1x60
+      - series: pontoon_function_workers_ready{job="pontoon", tenant="acme", function="half", function_id="2"}
+        values: 1x60
+      - series: pontoon_function_workers_ready{job="pontoon", tenant="acme", function="once", function_id="3"}
+        values: 1x60
+      - series: pontoon_function_workers_ready{job="pontoon", tenant="acme", function="resets", function_id="4"}
+        values: 1x60
+      - series: pontoon_function_workers_ready{job="pontoon", tenant="acme", function="down", function_id="5"}
+        values: 0x60
     alert_rule_test:
       - alertname: PontoonFunctionFails
         eval_time: 6m
@@ -225,7 +239,11 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page, job: pontoon, tenant: acme, function: llm, function_id: "1"}
             exp_annotations:
-              summary: More than 90 % of the calls to function llm of tenant acme fail in its workers.
+              summary: More than 90 % of the calls to function llm of tenant acme fail.
+              runbook: docs/alerts.md#pontoonfunctionfails
+          - exp_labels: {severity: page, job: pontoon, tenant: acme, function: resets, function_id: "4"}
+            exp_annotations:
+              summary: More than 90 % of the calls to function resets of tenant acme fail.
               runbook: docs/alerts.md#pontoonfunctionfails
 
   - name: a stall needs 15 minutes and three calls, and an ejection 15 minutes

@@ -46,19 +46,20 @@ groups:
           summary: Function {{ $labels.function }} of tenant {{ $labels.tenant }} has no ready worker, and its calls fail.
           runbook: docs/alerts.md#pontoonfunctiondown
 
-      # A client's own errors say nothing about the workers, so they count neither way.
+      # A client's own errors say nothing about the workers, so they count neither way. A lost worker connection is `unavailable`.
       - alert: PontoonFunctionFails
         expr: |
           sum by (job, tenant, function, function_id) (
-            rate(pontoon_function_calls_total{status="worker_error", function_id!=""}[5m])
+            rate(pontoon_function_calls_total{status=~"worker_error|unavailable", function_id!=""}[5m])
           ) > 0.9 * sum by (job, tenant, function, function_id) (
-            rate(pontoon_function_calls_total{status=~"worker_error|ok"}[5m])
+            rate(pontoon_function_calls_total{status=~"worker_error|unavailable|ok"}[5m])
           )
+            and max by (job, tenant, function, function_id) (max_over_time(pontoon_function_workers_ready[5m])) > 0
         for: 6m
         labels:
           severity: page
         annotations:
-          summary: More than 90 % of the calls to function {{ $labels.function }} of tenant {{ $labels.tenant }} fail in its workers.
+          summary: More than 90 % of the calls to function {{ $labels.function }} of tenant {{ $labels.tenant }} fail.
           runbook: docs/alerts.md#pontoonfunctionfails
 
       - alert: PontoonWorkerStalled
