@@ -251,6 +251,7 @@ impl Parts {
         });
         let context = call::Context {
             catalog: Arc::new(self.replicas.clone()),
+            tls: self.peers.tls().cloned(),
             tokens: Tokens::new(self.config.clear_text),
             authority: self.authority.clone(),
             sessions: self.sessions.clone(),

@@ -30,7 +30,9 @@ struct Cli {
 #[derive(clap::Subcommand, Debug)]
 enum Command {
     /// Set up a cluster: configuration, certificates, an admin key and a context. Overwrites nothing
-    #[command(after_help = "Example:\n  pontoon init --host gw.example.com --acme you@example.com --start")]
+    #[command(
+        after_help = "Example:\n  pontoon init --host gw.example.com --acme you@example.com --start"
+    )]
     Init(init::Options),
     /// Run a whole cluster on this machine: three regions, a demo function and its API key
     #[command(after_help = "Examples:\n  \

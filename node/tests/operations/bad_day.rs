@@ -2,7 +2,7 @@
 
 use crate::support::cluster::{self, Cluster};
 use crate::support::process::send;
-use crate::support::{cli, skipped, small_cluster, turn, wait};
+use crate::support::{cli, raw, skipped, small_cluster, turn, wait};
 use pontoon_net::clock;
 use pontoon_net::tls::make::{self, Authority, Validity};
 use rustix::process::Signal;
@@ -114,6 +114,10 @@ fn health_reports_a_full_disk_and_an_expired_certificate() {
         &cluster,
         "node eu-central-1 reports an error: its certificate expired on",
     );
+    let client = cluster.now().node("eu-central-1").client.clone();
+    for path in ["/health", "/.pontoon/region"] {
+        assert_eq!(raw::exchange(&client, "GET", path, &[]).status, 503);
+    }
 }
 
 /// The rate limit is a part of the process's log subscriber, which the simulation replaces.

@@ -18,6 +18,8 @@ use crate::telemetry::counters::Counters;
 use crate::telemetry::log_limiter::LogLimiter;
 use futures::future::BoxFuture;
 use http::HeaderMap;
+use pontoon_net::clock;
+use pontoon_net::tls::Tls;
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::Command;
 use std::sync::Arc;
@@ -26,6 +28,8 @@ use std::sync::Arc;
 pub struct Context<J: SessionService> {
     /// This node's replica of the catalog.
     pub catalog: Arc<dyn CatalogReplica>,
+    /// The node's own certificate, if it uses TLS.
+    pub tls: Option<Tls>,
     /// Verifies the tokens of identity providers.
     pub tokens: Tokens,
     /// The external authority that validates all other credentials, if one is configured.
@@ -67,6 +71,12 @@ pub struct Context<J: SessionService> {
 }
 
 impl<J: SessionService> Context<J> {
+    /// Whether clients should use another node: this one's replicas are stale, or its certificate has expired.
+    pub(super) fn is_unhealthy(&self) -> bool {
+        let is_expired = |tls: &Tls| tls.expiry().node <= clock::unix_seconds();
+        self.catalog.stale().is_some() || self.tls.as_ref().is_some_and(is_expired)
+    }
+
     /// The origin of a call: the connection's peer, or the client that a trusted load balancer reports.
     pub(super) fn origin(&self, connection: &Connection<J::Handle>, headers: &HeaderMap) -> Origin {
         let peer = connection.origin;

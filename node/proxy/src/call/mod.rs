@@ -103,14 +103,19 @@ pub(crate) fn serve<J: SessionService>(
     tasks::boxed(|| async move {
         let _gauge = gauge;
         let mut exchange = Exchange::new(body, responder, connection.held.clone());
-        let is_stale = || cx.catalog.stale().is_some();
+        let is_unhealthy = || cx.is_unhealthy();
         let ending = if local::watches_health(&parts) {
-            Box::pin(local::watch_health(&mut exchange, &mut draining, is_stale)).await;
+            Box::pin(local::watch_health(
+                &mut exchange,
+                &mut draining,
+                is_unhealthy,
+            ))
+            .await;
             Ending::Here
         } else if let Some((response, trailers)) = local::answer(
             &parts,
             cx.commit,
-            || draining.stage() == Stage::Serving && !is_stale(),
+            || draining.stage() == Stage::Serving && !is_unhealthy(),
             || cx.catalog.is_withdrawn(),
         ) {
             exchange.answer(response, trailers);

@@ -115,11 +115,11 @@ pub(super) fn watches_health(request: &request::Parts) -> bool {
     method == Some("Watch") && !names_a_function(request)
 }
 
-/// Reports the node's health until it drains or its replicas are stale. That ends the call, so that the client goes elsewhere.
+/// Reports the node's health until it drains or becomes unhealthy. That ends the call, so that the client goes elsewhere.
 pub(super) async fn watch_health(
     exchange: &mut Exchange,
     draining: &mut Draining,
-    is_stale: impl Fn() -> bool,
+    is_unhealthy: impl Fn() -> bool,
 ) {
     let mut head = Response::new(());
     let headers = head.headers_mut();
@@ -132,15 +132,15 @@ pub(super) async fn watch_health(
         let message = Bytes::from_static(message);
         poll_fn(|cx| Poll::Ready(sink.send(cx, message.clone(), false))).await
     };
-    if draining.stage() == Stage::Serving && !is_stale() {
+    if draining.stage() == Stage::Serving && !is_unhealthy() {
         let _or_gone = say(SERVING).await;
-        let becomes_stale = async {
-            while !is_stale() {
+        let becomes_unhealthy = async {
+            while !is_unhealthy() {
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
         };
         tokio::select! {
-            () = becomes_stale => {}
+            () = becomes_unhealthy => {}
             () = draining.reached(Stage::Leaving) => {}
             () = exchange.client_leaves() => return,
         }

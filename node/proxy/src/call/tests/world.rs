@@ -511,6 +511,7 @@ impl World {
             cookies: CookiePolicy::default(),
             balancers: Proxies::default(),
             function_domain: None,
+            tls: None,
             link_base: None,
             bootstrap: None,
             buffers: crate::call::BufferBudget::new(crate::call::BUFFER_BYTES),
