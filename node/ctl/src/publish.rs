@@ -18,6 +18,9 @@ use serde::Serialize;
 use std::path::Path;
 use std::time::Duration;
 
+/// How long `publish` waits for the responding node to appear in the list of nodes.
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(3);
+
 /// The default grace period of `publish` and of catalog files. `version create` keeps the shorter one of earlier releases.
 pub const GRACE: Duration = Duration::from_secs(60);
 
@@ -107,8 +110,16 @@ async fn nodes(
     responder: &str,
     region: Option<&str>,
 ) -> Result<Vec<pb::Node>, Failure> {
-    let mut nodes = into_reply(api, client.list_nodes(pb::ListNodesRequest {}).await)?.nodes;
-    nodes.retain(|node| node.standing != "removed" && !node.worker.is_empty());
+    // A node of a new cluster registers its addresses a moment after the cluster is healthy.
+    let deadline = clock::now() + REGISTRATION_TIMEOUT;
+    let mut nodes = loop {
+        let mut nodes = into_reply(api, client.list_nodes(pb::ListNodesRequest {}).await)?.nodes;
+        nodes.retain(|node| node.standing != "removed" && !node.worker.is_empty());
+        if nodes.iter().any(|node| node.name == responder) || clock::now() >= deadline {
+            break nodes;
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    };
     let own = nodes.iter().find(|node| node.name == responder);
     let Some(region) = region
         .or(own.map(|node| node.region.as_str()))
