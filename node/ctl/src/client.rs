@@ -41,7 +41,7 @@ pub(super) type Client = AdminClient;
 /// [`Code::Usage`] if an endpoint or the token is malformed or missing, [`Code::Unreachable`] if no node responds.
 pub(super) async fn connect(api: &ApiArgs) -> Result<Client, Failure> {
     let target = Target::of(api)?;
-    let token = token(&target)?;
+    let token = authorization(&target)?;
     let mut failures = Vec::new();
     for one in target.nodes() {
         match connect_to(&one, token.clone()).await {
@@ -193,7 +193,15 @@ fn connect_failure(endpoint: &str, cause: String) -> Failure {
     )
 }
 
-fn token(to: &Target) -> Result<MetadataValue<Ascii>, Failure> {
+fn authorization(to: &Target) -> Result<MetadataValue<Ascii>, Failure> {
+    let value = MetadataValue::try_from(format!("Bearer {}", token(to)?));
+    let mut value = value.map_err(|error| Failure::new(Code::Bug, error.to_string()))?;
+    value.set_sensitive(true);
+    Ok(value)
+}
+
+/// The admin token of a target: printable ASCII.
+pub(crate) fn token(to: &Target) -> Result<String, Failure> {
     let (text, from) = match &to.token_file {
         Some(path) => {
             let text = text::read(path).map_err(|error| {
@@ -217,11 +225,7 @@ fn token(to: &Target) -> Result<MetadataValue<Ascii>, Failure> {
     // Errors never repeat the text, which may be some other secret.
     Some(text::secret(&text))
         .filter(|text| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic()))
-        .and_then(|text| MetadataValue::try_from(format!("Bearer {text}")).ok())
-        .map(|mut value| {
-            value.set_sensitive(true);
-            value
-        })
+        .map(str::to_owned)
         .ok_or_else(|| {
             Failure::new(
                 Code::Usage,

@@ -10,7 +10,7 @@ use crate::nouns::Backup;
 use crate::reply::{CommandResult, note};
 use crate::table::show;
 use crate::target::Target;
-use crate::{EXPORT_MAX, aside, export};
+use crate::{EXPORT_MAX, aside, client, export};
 use pontoon_net::text;
 use pontoon_proto::{admin as pb, key};
 use serde::{Deserialize, Serialize};
@@ -107,7 +107,8 @@ pub(crate) async fn run(options: Backup) -> CommandResult {
     let directory = options.dir.clone().or_else(of_context).ok_or_else(|| {
         usage("--dir is missing: give the directory that `pontoon init` has written. Without TLS, use `pontoon cluster export`".to_owned())
     })?;
-    let node = Source::read(&directory)?;
+    let mut node = Source::read(&directory)?;
+    node.keep_admin_token(&client::token(&target)?);
     let is_this_cluster = |ca: &str| {
         ca.contains(node.file("tls.ca_file").trim()) || node.file("tls.ca_file").contains(ca.trim())
     };

@@ -71,6 +71,8 @@ pub(super) struct Cluster {
     pub(super) members: Vec<Member>,
     pub(super) seeds: Vec<Seed>,
     pub(super) admin_token_sha256: Option<String>,
+    /// The initial members bootstrap the cluster together when they first connect.
+    pub(super) bootstraps: bool,
     /// Further settings, by table. The value of a key that ends in `_file` is a name in the node's directory.
     pub(super) settings: Table,
 }
@@ -246,8 +248,7 @@ fn founding(node: &Node, cluster: &Cluster) -> String {
         .members
         .iter()
         .any(|member| member.name == node.name);
-    let is_founder = cluster.members.len() > 1 && cluster.admin_token_sha256.is_some();
-    let admission = match (is_member, is_founder) {
+    let admission = match (is_member, cluster.bootstraps) {
         (false, _) => Some("join = true"),
         (true, false) => Some(
             "# With an empty data directory, this node waits for its cluster and never bootstraps a new one.\nbootstrap = false",

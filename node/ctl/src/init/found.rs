@@ -78,6 +78,7 @@ pub(super) async fn restored(options: &Options, directory: &Path, backup: &Path)
     if let Ok(key) = text::read(&directory.join("ca/ca.key")) {
         source.add_ca_key(key);
     }
+    source.drop_expired_client_certificate(clock::unix_seconds());
     let defaults = Defaults {
         // Without the CA's key, the node keeps its certificate.
         name: source.get("name").filter(|_| !source.has_ca_key()),
@@ -88,29 +89,18 @@ pub(super) async fn restored(options: &Options, directory: &Path, backup: &Path)
         ..Defaults::default()
     };
     let nodes = options.nodes(&defaults)?;
-    let mut settings = source.settings();
+    // On the old machine, the DNS server keeps its address.
+    let dns_ip = source.get("dns_service.listen");
+    let dns_ip = dns_ip.map(|listen: SocketAddr| listen.ip());
+    let dns_ip = dns_ip.filter(|ip| is_local(*ip));
+    let mut settings = source.settings(dns_ip.unwrap_or(nodes[0].private_ip));
     settings
         .get_mut("cluster")
         .and_then(toml::Value::as_table_mut)
         .map(|cluster| cluster.remove("max_format"));
-    if let (Some(mut dns), Some(listen)) = (
-        source.get::<toml::Table>("dns_service"),
-        source.get::<SocketAddr>("dns_service.listen"),
-    ) {
-        let ip = if is_local(listen.ip()) {
-            listen.ip()
-        } else {
-            nodes[0].private_ip
-        };
-        dns.insert(
-            "listen".to_owned(),
-            SocketAddr::new(ip, listen.port()).to_string().into(),
-        );
-        settings.insert("dns_service".to_owned(), dns.into());
-    }
     let cluster = Cluster {
         name: source.require("cluster.name")?,
-        admin_token_sha256: source.get("cluster.admin_token_sha256"),
+        admin_token_sha256: source.admin_token_sha256.clone(),
         settings,
         ..Cluster::default()
     };
@@ -206,6 +196,7 @@ async fn run(options: &Options, directory: &Path, mut plan: Plan) -> CommandResu
     }
     if !is_single {
         plan.cluster.admin_token_sha256 = Some(token_hash);
+        plan.cluster.bootstraps = true;
         for node in &plan.nodes {
             report += &node_files::prepare_remote(
                 &mut files,

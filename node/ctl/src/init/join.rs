@@ -23,7 +23,7 @@ use std::time::Duration;
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) async fn run(options: &Options, directory: &Path) -> CommandResult {
-    let source = Source::read(directory)?;
+    let mut source = Source::read(directory)?;
     let members: Vec<Member> = source.require("cluster.members")?;
     let mut contexts = Contexts::read(&target::path())?;
     let is_this_cluster = |target: &&mut Target| {
@@ -38,7 +38,11 @@ pub(super) async fn run(options: &Options, directory: &Path) -> CommandResult {
         .values_mut()
         .filter(is_this_cluster)
         .collect();
-    let listed = list_nodes(targets.first().map(|target| &**target)).await;
+    let context = targets.first().map(|target| &**target);
+    let listed = list_nodes(context).await;
+    if let Some(token) = context.and_then(|target| client::token(target).ok()) {
+        source.keep_admin_token(&token);
+    }
     let mut known = known_nodes(&source, directory, &listed);
     require_reachable(&known)?;
     let numbers = known
@@ -87,13 +91,14 @@ pub(super) async fn run(options: &Options, directory: &Path) -> CommandResult {
     let mut cluster = Cluster {
         name: source.require("cluster.name")?,
         members,
-        settings: source.settings(),
+        admin_token_sha256: source.admin_token_sha256.clone(),
         ..Cluster::default()
     };
     let secrets = source.secrets()?;
     let gets_ca_key = !options.offline_ca;
     let (mut files, mut report) = (NewFiles::default(), String::new());
     for node in &nodes {
+        cluster.settings = source.settings(node.private_ip);
         let siblings = nodes
             .iter()
             .filter(|other| other.name != node.name)
@@ -119,6 +124,9 @@ pub(super) async fn run(options: &Options, directory: &Path) -> CommandResult {
         contexts.write(&target::path())?;
     }
     files.keep();
+    if listed.is_empty() && options.name.is_none() {
+        report += "If the cluster already has a node of that name, delete the directory, and choose a name with --name.\n";
+    }
     if secrets
         .files
         .iter()

@@ -5,8 +5,11 @@ use super::config::{AGREED_SETTINGS, Member, Ports, Seed};
 use super::node_files::Secrets;
 use super::options::usage;
 use crate::exit::Failure;
+use crate::reply::note;
 use pontoon_net::text;
 use pontoon_net::tls::make::{self, Authority};
+use pontoon_net::tls::public::Certified;
+use pontoon_proto::key;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -63,6 +66,8 @@ pub(super) struct Source {
     config: String,
     /// The content of each file, by the key that names it.
     files: BTreeMap<String, String>,
+    /// `cluster.admin_token_sha256`, if that token is still in use.
+    pub(super) admin_token_sha256: Option<String>,
 }
 
 /// The directories of the nodes that were prepared in `directory`, in the order of their names.
@@ -83,6 +88,12 @@ impl Source {
         let own = own.or_else(|| prepared(directory).into_iter().next()).ok_or_else(|| {
             usage(format!("{} has no cluster: give the directory that `pontoon init` has written with --dir", directory.display()))
         })?;
+        if own != directory {
+            note(&format!(
+                "using the configuration in {}: if you have changed those of the nodes since, run this on a node, with --dir /etc/pontoon",
+                own.display()
+            ));
+        }
         let mut source = Self::config_in(&own)?;
         // The paths in a prepared or copied directory are those on the node's own machine.
         let locate = |path: PathBuf| {
@@ -105,11 +116,20 @@ impl Source {
                 )));
             }
         }
-        let mut ca_keys = [directory.join("ca/ca.key"), own.join("ca.key")]
+        let ca_keys = [directory.join("ca/ca.key"), own.join("ca.key")]
             .into_iter()
             .chain(source.get(CA_KEY));
-        if let Some(path) = ca_keys.find(|path| path.exists()) {
-            source.files.insert(CA_KEY.to_owned(), read(&path)?);
+        for path in ca_keys.filter(|path| path.exists()) {
+            // The key of a replaced CA may still be there.
+            let key = read(&path)?;
+            if Authority::find(source.file("tls.ca_file"), &key).is_ok() {
+                source.add_ca_key(key);
+                break;
+            }
+            note(&format!(
+                "ignoring {}, which is not the key of this cluster's CA",
+                path.display()
+            ));
         }
         Ok(source)
     }
@@ -124,6 +144,7 @@ impl Source {
         Ok(Self {
             config,
             files: BTreeMap::new(),
+            admin_token_sha256: None,
         })
     }
 
@@ -151,9 +172,29 @@ impl Source {
         self.files.contains_key(CA_KEY)
     }
 
-    /// Adds the CA's key that was kept offline.
     pub(super) fn add_ca_key(&mut self, key: String) {
-        self.files.entry(CA_KEY.to_owned()).or_insert(key);
+        self.files.insert(CA_KEY.to_owned(), key);
+    }
+
+    /// Keeps the configuration's admin token if it is `token`, which the operator uses. Any other one may have been retired on
+    /// the nodes, and copying it would make it valid again.
+    pub(super) fn keep_admin_token(&mut self, token: &str) {
+        let hash = hex::encode(key::hash(token));
+        let configured = self.get::<String>("cluster.admin_token_sha256");
+        self.admin_token_sha256 = configured.filter(|own| own.eq_ignore_ascii_case(&hash));
+    }
+
+    /// Drops a separate certificate for clients that has expired by `now`, because a node would not start with it.
+    pub(super) fn drop_expired_client_certificate(&mut self, now: u64) {
+        let keys = ["tls.client_cert_file", "tls.client_key_file"];
+        let [chain, key] = keys.map(|key| self.file(key));
+        let is_expired = Certified::parse(chain, key).is_ok_and(|(_, valid)| valid.end <= now);
+        if is_expired && chain != self.file("tls.cert_file") {
+            note(
+                "the certificate for clients has expired, so the node uses its own: name a new one in tls.client_cert_file",
+            );
+            self.files.retain(|key, _| !keys.contains(&key.as_str()));
+        }
     }
 
     /// The node's public host.
@@ -213,12 +254,14 @@ impl Source {
             .collect()
     }
 
-    /// The settings that a new node gets, as [`super::config::Cluster::settings`].
-    pub(super) fn settings(&self) -> Table {
+    /// The settings that a new node at `private_ip` gets, as [`super::config::Cluster::settings`].
+    pub(super) fn settings(&self, private_ip: IpAddr) -> Table {
         let tables = COPIED_TABLES
             .into_iter()
             .filter_map(|name| Some((name.to_owned(), self.get(name)?)));
-        let mut settings: Table = tables.collect();
+        let dns_service = self.dns_service(private_ip);
+        let dns_service = dns_service.map(|table| ("dns_service".to_owned(), table.into()));
+        let mut settings: Table = tables.chain(dns_service).collect();
         let values = AGREED_SETTINGS
             .into_iter()
             .chain(COPIED_KEYS)
@@ -233,6 +276,17 @@ impl Source {
             }
         }
         settings
+    }
+
+    /// The table of the DNS server, if the node has one. It listens on `private_ip`, unless it listened on all addresses.
+    fn dns_service(&self, private_ip: IpAddr) -> Option<Table> {
+        let mut listen: SocketAddr = self.get("dns_service.listen")?;
+        if !listen.ip().is_unspecified() {
+            listen.set_ip(private_ip);
+        }
+        let mut table: Table = self.get("dns_service")?;
+        table.insert("listen".to_owned(), listen.to_string().into());
+        Some(table)
     }
 
     /// Those of [`OPTIONAL_FILES`] that a new node gets. A certificate for clients that is the node's own is not among them.
@@ -292,3 +346,6 @@ fn read(path: &Path) -> Result<String, Failure> {
     };
     text.map_err(|error| usage(format!("cannot read {}: {error}", path.display())))
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,78 @@
+//! Tests of the keys, tokens and settings that a new or restored node takes from an existing one.
+
+use super::*;
+use pontoon_net::clock;
+use pontoon_net::tls::make::{Pair, Validity};
+use std::fs;
+use tempfile::TempDir;
+
+const DAY: u64 = 86_400;
+
+const PRIVATE_IP: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 4));
+
+/// A self-signed certificate that is valid for 30 days.
+fn certificate() -> Pair {
+    make::authority("main", Validity::of_days(clock::unix_seconds(), 30)).unwrap()
+}
+
+/// A node's directory whose CA's key is `ca.key`, with a separate certificate for clients.
+fn directory() -> TempDir {
+    let directory = TempDir::new().unwrap();
+    let (root, hash) = (directory.path().display(), hex::encode(key::hash("first")));
+    let config = format!(
+        "[cluster]\njoin_token_file = '{root}/node.key'\nadmin_token_sha256 = '{hash}'\n\
+         [tls]\nca_file = '{root}/ca.pem'\ncert_file = '{root}/node.pem'\nkey_file = '{root}/node.key'\n\
+         client_cert_file = '{root}/site.pem'\nclient_key_file = '{root}/site.key'\n\
+         [dns_service]\nlisten = '10.0.0.1:53'\nzone = 'gw.test'\n"
+    );
+    fs::write(directory.path().join("node.toml"), config).unwrap();
+    for name in ["ca", "node", "site"] {
+        let Pair { cert, key } = certificate();
+        fs::write(directory.path().join(format!("{name}.pem")), cert).unwrap();
+        fs::write(directory.path().join(format!("{name}.key")), key).unwrap();
+    }
+    directory
+}
+
+fn source() -> Source {
+    Source::read(directory().path()).unwrap()
+}
+
+#[test]
+fn o_bak_1_key_of_a_replaced_ca_is_ignored() {
+    let directory = directory();
+    let path = directory.path();
+    fs::create_dir(path.join("ca")).unwrap();
+    fs::write(path.join("ca/ca.key"), certificate().key).unwrap();
+    let secrets = Source::read(path).unwrap().secrets().unwrap();
+    assert!(secrets.issuer.is_some());
+    fs::remove_file(path.join("ca.key")).unwrap();
+    assert!(!Source::read(path).unwrap().has_ca_key());
+}
+
+#[test]
+fn o_bak_1_admin_token_is_kept_only_while_the_operator_uses_it() {
+    let mut source = source();
+    source.keep_admin_token("second");
+    assert_eq!(source.admin_token_sha256, None);
+    source.keep_admin_token("first");
+    assert!(source.admin_token_sha256.is_some());
+}
+
+#[test]
+fn o_bak_1_client_certificate_is_dropped_once_it_has_expired() {
+    let mut source = source();
+    for (days, files) in [(29, 2), (31, 0)] {
+        source.drop_expired_client_certificate(clock::unix_seconds() + days * DAY);
+        assert_eq!(source.secrets().unwrap().files.len(), files);
+        assert_eq!(source.settings(PRIVATE_IP).contains_key("tls"), files > 0);
+    }
+}
+
+#[test]
+fn dns_server_of_a_new_node_listens_on_its_address() {
+    let settings = source().settings(PRIVATE_IP);
+    let value = |key: &str| settings["dns_service"][key].as_str();
+    assert_eq!(value("listen"), Some("10.0.0.4:53"));
+    assert_eq!(value("zone"), Some("gw.test"));
+}
