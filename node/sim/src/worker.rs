@@ -225,6 +225,7 @@ impl Worker {
     async fn respond(self, request: Request<Incoming>) -> Result<Response<Body>, hyper::Error> {
         let status = match request.uri().path() {
             SUM | ECHO => return self.call(request).await,
+            path if path.starts_with("/inference.") => return self.call(request).await,
             Self::HEALTH if self.state.lock().is_unhealthy => StatusCode::SERVICE_UNAVAILABLE,
             Self::HEALTH => StatusCode::OK,
             Self::ENDED => {

@@ -15,6 +15,7 @@ use super::Call;
 use super::rewrite::{caching, cors, envelope, headers};
 use super::route::wanted::Ends;
 use crate::admission::CallRequest;
+use crate::health::is_grpc_probe;
 use crate::relay::AttemptId;
 use crate::session::SessionHandle as _;
 use crate::session::SessionService;
@@ -334,7 +335,10 @@ impl<J: SessionService> Call<'_, J> {
         }
         let counts = if call.request.unslotted {
             Counts::Nothing
-        } else if call.upgrade.is_some() || parts.method == Method::GET {
+        } else if call.upgrade.is_some()
+            || parts.method == Method::GET
+            || is_grpc_probe(parts.uri.path())
+        {
             Counts::Outcome
         } else {
             Counts::OutcomeAndOutput

@@ -279,7 +279,7 @@ impl Ejections {
         let is_due = |record: &&mut Record| {
             record.ejection.is_some()
                 && !record.is_absent
-                && record.standing(now) != HealthState::Ejected
+                && record.standing(now) == HealthState::Trial
         };
         if self.ejected() == policy.ready / 2
             && let Some(record) = self.0.values_mut().find(is_due)

@@ -17,7 +17,7 @@ mod worker;
 pub(crate) use ejections::Failure;
 pub use ejections::HealthState;
 pub use fleet::{Facts, Fleet};
-pub(crate) use output::OutputFilter;
+pub(crate) use output::{OutputFilter, is_grpc_probe};
 pub use reports::{Problem, Reports};
 pub(crate) use watch::{HealthCell, Watch};
 pub(crate) use worker::WorkerHealth;

@@ -78,6 +78,22 @@ fn scan(line: &mut Line, mut data: &[u8]) -> bool {
     false
 }
 
+/// Whether a path is a gRPC method for health or metadata. Like a `GET`, it succeeds on a hung server, or waits on an idle one.
+pub(crate) fn is_grpc_probe(path: &str) -> bool {
+    const KSERVE: [&str; 6] = [
+        "ServerLive",
+        "ServerReady",
+        "ServerMetadata",
+        "ModelReady",
+        "ModelMetadata",
+        "ModelConfig",
+    ];
+    let method = path.strip_prefix("/inference.GRPCInferenceService/");
+    path.starts_with("/grpc.health.")
+        || path.starts_with("/grpc.reflection.")
+        || method.is_some_and(|method| KSERVE.contains(&method))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -137,6 +137,23 @@ fn c_eje_3_stalls_eject_from_an_openai_version_unless_all_workers_stall() {
 }
 
 #[test]
+fn c_eje_3_grpc_probes_do_not_stall() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let (function, [hung]) = fixture.pool::<1>(&["--slots", "2", "--stateless"]).await;
+        hung.worker.set_condition(Condition::Hung);
+        for (method, stalls) in [("ModelReady", false), ("ModelInfer", true)] {
+            let path = format!("/inference.GRPCInferenceService/{method}");
+            let http = fixture.http(0).await;
+            let call = http.send("POST", &path, &function.headers(&[]));
+            assert!(timeout(secs(22), call).await.is_err());
+            sim.advance(secs(1)).await;
+            assert_eq!(!field(&hung, "problem").await.is_empty(), stalls);
+        }
+    });
+}
+
+#[test]
 fn c_eje_3_get_request_does_not_count_as_a_stall() {
     run(async |sim| {
         let fixture = Fixture::start(&sim, &ONE_NODE).await;

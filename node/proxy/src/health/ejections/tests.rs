@@ -163,6 +163,16 @@ fn c_eje_2_worker_that_gets_no_trial_makes_room_for_a_failing_one() {
 }
 
 #[test]
+fn c_eje_2_hung_worker_makes_no_room_for_the_only_other_one() {
+    let mut version = Version::new(2);
+    version.policy.counts_stalls = true;
+    version.stall(&[1; 5]);
+    version.now += 10 * SECOND;
+    version.fail(2, 5);
+    assert_eq!([1, 2].map(|one| version.standing(one)), [LastChoice, Good]);
+}
+
+#[test]
 fn c_eje_3_trial_without_output_is_repeated_only_after_a_pause() {
     let endings: [fn(&mut Version); 3] = [
         |version| version.fail(1, 1),
