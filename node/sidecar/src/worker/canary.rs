@@ -7,7 +7,7 @@ use super::supervisor;
 use crate::credentials::{KEY_VARIABLE, TOKEN_VARIABLE};
 use crate::incarnation::WorkerIncarnation;
 use pontoon_net::clock;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, kill_process};
 use std::process::Stdio;
 use std::time::Duration;
 use tokio::process::{Child, Command};
@@ -80,7 +80,7 @@ struct Running(Child);
 impl Drop for Running {
     fn drop(&mut self) {
         let pid = self.0.id().and_then(|id| Pid::from_raw(id as i32));
-        let _or_gone = pid.map(|pid| kill_process(pid, Signal::HUP));
+        let _or_gone = pid.map(|pid| kill_process(pid, supervisor::ABORT));
     }
 }
 

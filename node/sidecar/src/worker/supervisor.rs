@@ -26,6 +26,9 @@ pub(crate) const KILL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Set in the environment of a canary, whose start is not logged.
 pub(crate) const CANARY_VARIABLE: &str = "PONTOON_CANARY";
 
+/// Makes a supervisor kill its worker and exit. Not SIGHUP, which operators send to every `pontoon` process to reload certificates.
+pub(crate) const ABORT: Signal = Signal::USR2;
+
 const KILL_POLL: Duration = Duration::from_millis(2);
 
 /// Builds a command that runs a hidden subcommand of this executable.
@@ -46,16 +49,17 @@ pub(crate) fn own_command(name: &str, command: &[OsString]) -> Command {
 ///
 /// If the worker could not be started.
 pub async fn supervise(parent: u32, command: &[OsString]) -> io::Result<u8> {
+    let _ignored = signal(SignalKind::hangup())?;
     let [exits, stop, orphaned] = [
         SignalKind::child(),
         SignalKind::terminate(),
-        SignalKind::hangup(),
+        SignalKind::from_raw(ABORT.as_raw()),
     ]
     .map(signal);
     let (mut exits, mut stop, mut orphaned) = (exits?, stop?, orphaned?);
     platform::protect_memory()?;
     platform::adopt_orphans()?;
-    follow_parent(parent, Signal::HUP)?;
+    follow_parent(parent, ABORT)?;
     pontoon_net::log::start(pontoon_net::log::FILTER, pontoon_net::log::LogFormat::Text)
         .map_err(io::Error::other)?;
     let worker = Pid::from_child(&own_command("leashed", command).spawn()?);

@@ -73,6 +73,15 @@ fn k_end_2_detached_job_ends_with_its_worker_its_supervisor_or_its_sidecar() {
 }
 
 #[test]
+fn k_end_2_supervisor_ignores_sighup() {
+    let script = "trap 'echo stopped 1; exit' TERM; echo pids $PPID; tail -f /dev/null & wait";
+    let sidecar = start(&mut Command::new(PONTOON), script);
+    send(printed(&sidecar, "pids ")[0], Signal::HUP);
+    send(sidecar.pid(), Signal::TERM);
+    assert_eq!(printed(&sidecar, "stopped "), [1]);
+}
+
+#[test]
 fn k_end_2_worker_of_the_same_user_cannot_read_the_sidecars_environment_or_memory() {
     // Root can read everything, and another user may not be able to reach the build directory or our PATH.
     let directory = tempfile::tempdir().expect("a temporary directory");
