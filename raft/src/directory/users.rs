@@ -183,6 +183,13 @@ impl Directory {
         sessions.filter(|session| !session.is_takeable()).count() as u32
     }
 
+    /// As [`Self::slots_of_user`], without the opens that are still queued.
+    pub fn bound_slots_of_user(&self, version: VersionId, tenant: TenantId, owner: Owner) -> u32 {
+        let sessions = self.limited((version, tenant, owner));
+        let bound = sessions.filter(|session| session.waiting().is_none());
+        bound.filter(|session| !session.is_takeable()).count() as u32
+    }
+
     fn limited(&self, user: UserId) -> impl Iterator<Item = &Session> {
         let all = (user, RequestId(Uuid::nil()))..=(user, RequestId(Uuid::max()));
         let ids = self.access.users.sessions.range(all);

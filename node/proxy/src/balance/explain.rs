@@ -32,7 +32,14 @@ impl Balancer {
         }
         let is_limited = |id: &VersionId| match self.find(*id) {
             Some(version) => version.lock().shares.room((request.tenant, request.owner)) == 0,
-            None => admission::sessions_left(cluster, request, *id, None) == Some(0),
+            None => {
+                let held = cluster.regions().into_iter().map(|(_, group)| {
+                    let state = group.state();
+                    state.bound_slots_of_user(*id, request.tenant, request.owner)
+                });
+                let limit = cluster.catalog().state().per_user(*id);
+                limit.is_some_and(|limit| held.sum::<u32>() >= limit)
+            }
         };
         let is_connected = |id: &VersionId| {
             self.find(*id)

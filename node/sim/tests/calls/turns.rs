@@ -50,6 +50,21 @@ fn c_que_1_another_user_overtakes_a_flood_at_any_node() {
 }
 
 #[test]
+fn c_que_3_user_without_a_slot_is_not_told_of_its_limit() {
+    for kind in BOTH_KINDS {
+        run(async |sim| {
+            let fixture = Fixture::start(&sim, &Cluster::ONE_REGION).await;
+            let policy = ["--slots", "1", "--per-user", "1", "--wait", "3s", kind];
+            let (function, [sidecar]) = fixture.pool::<1>(&policy).await;
+            let colleague = fixture.with_key(&function, &["--subject", "bob"]).await;
+            let _held = fixture.hold(0, &function, &sidecar.worker).await;
+            let reply = fixture.post(0, &colleague.headers(&[])).await;
+            assert_reason(&reply, "all slots busy");
+        });
+    }
+}
+
+#[test]
 fn c_que_2_a_user_holds_at_most_its_limit_at_all_nodes() {
     for kind in BOTH_KINDS {
         run(async |sim| {

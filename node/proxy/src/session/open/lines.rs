@@ -27,6 +27,9 @@ const SLOT_POLL: Duration = Duration::from_millis(20);
 /// shares.
 const LIMIT_POLL: Duration = Duration::from_millis(100);
 
+/// A user with fewer waiting opens is admitted to full lines, so that another user's flood doesn't lock it out.
+const LIGHT_USER: u32 = QUEUE_TENANT_MAX / 10;
+
 /// gRPC calls have their own lines, because they avoid other workers.
 type Key = (VersionId, bool, Option<TenantId>, Option<Owner>);
 
@@ -62,14 +65,14 @@ fn keys(request: &CallRequest) -> Option<[Key; 3]> {
 }
 
 impl Lines {
-    /// `None` if the lines are full. A user without a waiting open is admitted even then, up to twice the limits.
+    /// `None` if the lines are full. A [`LIGHT_USER`] is admitted even then, up to twice the limits.
     fn join(&self, keys: [Key; 3]) -> Option<Member<'_>> {
         let mut all = self.0.lock();
         let [version, tenant, user] = keys.map(|key| {
             all.get(&key)
                 .map_or(0, |line| Arc::strong_count(line) as u32 - 1)
         });
-        let factor = if user == 0 { 2 } else { 1 };
+        let factor = if user < LIGHT_USER { 2 } else { 1 };
         (version < QUEUE_MAX * factor && tenant < QUEUE_TENANT_MAX * factor).then(|| Member {
             all: self,
             keys,
@@ -178,5 +181,27 @@ impl Sessions {
                 sleep(SLOT_POLL).await;
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn c_que_1_full_lines_reject_the_flooder_and_admit_a_colleague() {
+        let (lines, version) = (Lines::default(), VersionId::from_random([1; 16]));
+        let tenant = Some(TenantId::from_random([2; 16]));
+        let join = |owner| {
+            let keys = [
+                (None, None),
+                (tenant, None),
+                (tenant, Some(Owner([owner; 16]))),
+            ];
+            lines.join(keys.map(|(tenant, owner)| (version, false, tenant, owner)))
+        };
+        let flood: Vec<_> = (0..2 * QUEUE_TENANT_MAX).filter_map(|_| join(1)).collect();
+        let burst: Vec<_> = (0..6).filter_map(|_| join(2)).collect();
+        assert_eq!((flood.len(), burst.len()), (QUEUE_TENANT_MAX as usize, 6));
     }
 }
