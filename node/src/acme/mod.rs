@@ -20,6 +20,9 @@ use pontoon_raft::catalog::acme::{Acme, Host, Issued};
 use pontoon_raft::group::Group;
 use pontoon_raft::machine::ISOLATION_FORMAT;
 use std::collections::BTreeMap;
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -70,7 +73,7 @@ impl Settings {
         self.hosts.iter().map(describe).collect()
     }
 
-    /// The hosts whose last order has failed, or that can't be ordered for.
+    /// The hosts whose last order has failed, whose certificate has expired, or that can't be ordered for.
     pub fn warnings(&self, catalog: &Catalog) -> Vec<Warning> {
         if catalog.format() < ISOLATION_FORMAT && catalog.format_supported() < ISOLATION_FORMAT {
             return vec![Warning {
@@ -96,6 +99,13 @@ impl Settings {
                     cure: "wait, or use a wildcard certificate in tls.client_cert_file".to_owned(),
                 });
             }
+            let has_expired = host.issued.as_ref().is_some_and(|one| one.not_after <= now);
+            if has_expired && host.error.is_empty() {
+                return Some(Warning {
+                    what: format!("{name} has not been renewed, and {state}"),
+                    cure: "check the nodes' clocks, and that the catalog has a quorum".to_owned(),
+                });
+            }
             // The order was for another CA, which is no longer configured.
             let is_current = |issued: &Issued| {
                 issued.directory == self.directory && now < schedule::last_third(issued)
@@ -114,6 +124,13 @@ impl Settings {
             .filter_map(warn)
             .take(WARNINGS_MAX)
             .collect()
+    }
+}
+
+/// Makes the data directory private, because the catalog holds the certificates' keys.
+pub fn protect(data_dir: &Path) {
+    if let Err(error) = fs::set_permissions(data_dir, Permissions::from_mode(0o700)) {
+        tracing::warn!(%error, "cannot make the data directory private: check that other users can't read it");
     }
 }
 

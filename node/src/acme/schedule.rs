@@ -18,6 +18,9 @@ const ORDERS_MAX: (usize, u64) = (100, 3 * HOUR);
 /// The same for the first certificates of function hosts.
 const NEW_HOSTS_MAX: (usize, u64) = (40, 7 * 24 * HOUR);
 
+/// An order that is dated further ahead was made by a wrong clock, and delays nothing.
+const CLOCK_SKEW_MAX: u64 = HOUR;
+
 pub(super) struct Facts<'a> {
     pub(super) acme: &'a Acme,
     /// The CA of this node's configuration.
@@ -34,7 +37,8 @@ impl Facts<'_> {
             return false;
         }
         let Some(host) = host else { return true };
-        if self.now < retry_at(host) {
+        let is_misdated = host.attempted_unix > self.now + CLOCK_SKEW_MAX;
+        if self.now < retry_at(host) && !is_misdated {
             return false;
         }
         let Some(issued) = &host.issued else {
@@ -45,7 +49,7 @@ impl Facts<'_> {
             && (host.attempts > 0 || self.started > host.attempted_unix);
         // The second term prevents a loop if this node's clock is ahead.
         let third = issued.not_after.saturating_sub(issued.not_before) / 3;
-        let not_before = if host.attempts == 0 {
+        let not_before = if host.attempts == 0 && !is_misdated {
             host.attempted_unix + third
         } else {
             0
@@ -134,6 +138,9 @@ mod tests {
             (1, "other", 0, 3, false),
             // By a clock that is a year ahead, the new certificate has expired already.
             (365, "ca", 2, 366, false),
+            // That clock was corrected.
+            (365, "ca", 2, 60, false),
+            (365, "ca", 2, 61, true),
         ] {
             let (host, acme) = (host(ordered * DAY), Acme::default());
             let found = is_due(&acme, &host, directory, started * DAY, now * DAY);

@@ -191,6 +191,9 @@ impl Parts {
             listeners.client_tls.as_ref(),
         );
         let (to_worker_port, shared) = tokio::sync::mpsc::channel(SHARED_MAX);
+        if self.config.acme.is_some() {
+            crate::acme::protect(&self.config.data_dir);
+        }
         if let Some(front) = &self.clients.front {
             crate::acme::start(self.cluster.catalog(), front, self.config.acme.clone());
             if self.config.listen.client_tls_sidecars {

@@ -19,7 +19,7 @@ pontoon call --endpoint https://$C --request-id $(awk '{ print $6 }' response) -
 ";
 
 /// The systemd unit keys that may differ from Terraform's, because a package has no image, volume or secrets manager.
-const OWN: [&str; 10] = [
+const OWN: [&str; 11] = [
     "After",
     "Description",
     "Documentation",
@@ -29,6 +29,7 @@ const OWN: [&str; 10] = [
     "Group",
     "InaccessiblePaths",
     "StateDirectory",
+    "StateDirectoryMode",
     "SupplementaryGroups",
 ];
 

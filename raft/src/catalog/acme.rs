@@ -124,7 +124,7 @@ impl Catalog {
                 return Err(Reply::NotFound(format!("there is no function {function}")));
             }
             Step::Want(_) => {}
-            Step::Order { after, unix } if *after != host.attempted_unix || unix <= after => {
+            Step::Order { after, unix } if *after != host.attempted_unix || unix == after => {
                 return Err(Reply::Conflict(format!("another node orders for {name}")));
             }
             Step::Order { .. } => {}

@@ -18,6 +18,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
+use toml::Value;
 
 /// How long the cluster may take to list its nodes.
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -40,7 +41,10 @@ pub(super) async fn run(options: &Options, directory: &Path) -> CommandResult {
         .collect();
     let context = targets.first().map(|target| &**target);
     let listed = list_nodes(context).await;
-    if let Some(token) = context.and_then(|target| client::token(target).ok()) {
+    // The list proves that the cluster still accepts the token.
+    if !listed.is_empty()
+        && let Some(token) = context.and_then(|target| client::token(target).ok())
+    {
         source.keep_admin_token(&token);
     }
     let mut known = known_nodes(&source, directory, &listed);
@@ -99,6 +103,9 @@ pub(super) async fn run(options: &Options, directory: &Path) -> CommandResult {
     let (mut files, mut report) = (NewFiles::default(), String::new());
     for node in &nodes {
         cluster.settings = source.settings(node.private_ip);
+        if let Some(Value::Table(acme)) = cluster.settings.get_mut("acme") {
+            acme.insert("hosts".to_owned(), source.acme_hosts(&node.host).into());
+        }
         let siblings = nodes
             .iter()
             .filter(|other| other.name != node.name)

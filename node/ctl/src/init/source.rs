@@ -67,6 +67,7 @@ pub(super) struct Source {
     /// The content of each file, by the key that names it.
     files: BTreeMap<String, String>,
     /// `cluster.admin_token_sha256`, if that token is still in use.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) admin_token_sha256: Option<String>,
 }
 
@@ -276,6 +277,21 @@ impl Source {
             }
         }
         settings
+    }
+
+    /// The `acme.hosts` of a new node: the cluster's names, which must be renewed even after this node is gone, and `own`.
+    pub(super) fn acme_hosts(&self, own: &str) -> Vec<String> {
+        let members = self.get::<Vec<Value>>("cluster.members");
+        let is_first_server = members.is_some_and(|members| members.len() == 1)
+            && self.get("cluster.join") != Some(true);
+        let mut hosts: Vec<String> = self
+            .get("acme.hosts")
+            .unwrap_or(Vec::from_iter(self.host()));
+        // Only the name of a first server is that of the cluster.
+        hosts.retain(|host| (is_first_server || Some(host) != self.host().as_ref()) && host != own);
+        hosts.push(own.to_owned());
+        hosts.retain(|host| super::is_public_name(host));
+        hosts
     }
 
     /// The table of the DNS server, if the node has one. It listens on `private_ip`, unless it listened on all addresses.

@@ -76,3 +76,24 @@ fn dns_server_of_a_new_node_listens_on_its_address() {
     assert_eq!(value("listen"), Some("10.0.0.4:53"));
     assert_eq!(value("zone"), Some("gw.test"));
 }
+
+#[test]
+fn o_acm_1_new_node_renews_the_name_of_the_cluster_and_its_own() {
+    let first = "cluster.members = [{}]\nadvertise.client = 'gw.test:443'";
+    let joined = "cluster = { members = [{}], join = true }\nadvertise.client = 'two.test:443'\n\
+                  acme.hosts = ['gw.test', 'two.test']";
+    let one_of_two = "cluster.members = [{}, {}]\nadvertise.client = 'one.test:443'";
+    for (config, own, expected) in [
+        (first, "new.test", "gw.test new.test"),
+        (first, "gw.test", "gw.test"),
+        (first, "10.0.0.4", "gw.test"),
+        (joined, "new.test", "gw.test new.test"),
+        (one_of_two, "new.test", "new.test"),
+    ] {
+        let source = Source {
+            config: config.to_owned(),
+            ..source()
+        };
+        assert_eq!(source.acme_hosts(own).join(" "), expected);
+    }
+}
