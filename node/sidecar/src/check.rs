@@ -70,17 +70,22 @@ struct Check<'a> {
 ///
 /// # Errors
 ///
-/// The first step that failed, with its exit code.
-pub async fn run(settings: &Settings, print: fn(&str)) -> Result<(), Stop> {
+/// The first step that failed, with its exit code. With `any_node`, nodes may fail if one passes.
+pub async fn run(settings: &Settings, any_node: bool, print: fn(&str)) -> Result<(), Stop> {
     let mut check = Check {
         settings,
         print,
         first_failure: None,
     };
+    let mut has_node = false;
     for address in &settings.nodes {
         print(&format!("node {address}"));
         let result = check.node(address).await;
+        has_node |= result.is_ok();
         check.conclude(address, result);
+    }
+    if any_node && has_node && check.first_failure.take().is_some() {
+        print("Some nodes have failed the check. The sidecar uses the others.");
     }
     print(&format!("worker {}", settings.worker));
     let result = check.worker().await;

@@ -120,16 +120,17 @@ pub async fn run(options: Options) -> Result<(), Stop> {
     }
     let (watch_parent, is_check, is_install) =
         (options.exit_with_stdin, options.check, options.install);
+    let any_node = options.any_node;
     pontoon_net::budget::set_limit(options.window_bytes);
     if !options.dns.is_empty() {
         pontoon_net::discovery::set_servers(&options.dns);
     }
     let settings = options.settings()?;
     if is_check {
-        return check::run(&settings, service::say).await;
+        return check::run(&settings, any_node, service::say).await;
     }
     if is_install {
-        check::run(&settings, service::say).await?;
+        check::run(&settings, true, service::say).await?;
         service::say("This machine has no systemd, so the sidecar runs in the foreground.");
     }
     let transport = &settings.transport;

@@ -118,6 +118,9 @@ pub struct Options {
     /// options, 69 a network step or the worker failed, 77 the key was rejected
     #[arg(long)]
     pub check: bool,
+    /// With --check: one node that passes is enough, as for --install
+    #[arg(long, hide = true, requires = "check")]
+    pub any_node: bool,
     /// Run --check, and install or upgrade a systemd service with these options. Without systemd, run in the foreground
     #[arg(long, conflicts_with_all = ["check", "exit_with_stdin"])]
     pub install: bool,
@@ -510,6 +513,7 @@ mod tests {
             no_bbr: false,
             window_bytes: 0,
             check: false,
+            any_node: false,
             nodes: vec!["127.0.0.1:10086".to_owned()],
             region: Some("us-east".to_owned()),
             worker_token_file: None,

@@ -19,7 +19,7 @@ const DEFAULT_USER: &str = "pontoon-worker";
 const GPU_GROUPS: [&str; 2] = ["video", "render"];
 
 /// The variables that the service keeps, besides its token.
-const KEPT_VARIABLES: [&str; 9] = [
+const KEPT_VARIABLES: [&str; 11] = [
     "PATH",
     KEY_VARIABLE,
     "PONTOON_CA_FILE",
@@ -27,6 +27,8 @@ const KEPT_VARIABLES: [&str; 9] = [
     "SSL_CERT_FILE",
     "HTTPS_PROXY",
     "https_proxy",
+    "ALL_PROXY",
+    "all_proxy",
     "NO_PROXY",
     "no_proxy",
 ];
@@ -232,7 +234,9 @@ fn run_check(
     user: &User,
 ) -> Result<String, Stop> {
     let mut command = Command::new(binary);
-    command.args(["sidecar", "--check"]).args(arguments);
+    command
+        .args(["sidecar", "--check", "--any-node"])
+        .args(arguments);
     command.env_clear().envs(variables.iter().cloned());
     let output = command
         .uid(user.uid)
@@ -305,6 +309,7 @@ User={user}
 Group={group}
 SupplementaryGroups={groups}
 StateDirectory={name}
+StateDirectoryMode=0700
 Environment=\"HOME={home}\"
 EnvironmentFile={files}/environment
 WorkingDirectory=-{directory}
@@ -314,8 +319,8 @@ KillMode=mixed
 TimeoutStopSec={timeout}
 Restart=on-failure
 RestartSec=2
-# 64: wrong usage. 78: another sidecar has replaced this one, or the nodes reject it permanently.
-RestartPreventExitStatus=64 78
+# 64: wrong usage. 77: the token is no longer valid. 78: another sidecar has replaced this one, or the nodes reject it permanently.
+RestartPreventExitStatus=64 77 78
 LimitNOFILE=1048576
 NoNewPrivileges=yes
 

@@ -107,8 +107,10 @@ impl Sidecar {
             let served = async {
                 match (options.check, options.settings()?) {
                     (true, settings) => {
-                        pontoon_sidecar::check::run(&settings, |line| tracing::info!("{line}"))
-                            .await
+                        pontoon_sidecar::check::run(&settings, false, |line| {
+                            tracing::info!("{line}")
+                        })
+                        .await
                     }
                     (false, settings) => pontoon_sidecar::serve_until_signal(settings).await,
                 }

@@ -52,11 +52,11 @@
         exec "$home/pontoon" sidecar --install "$@" </dev/null
     fi
     if [ "$(id -u)" -eq 0 ]; then
-        "$work/pontoon" sidecar --install "$@" </dev/null
+        PATH=$PATH:/usr/sbin:/sbin "$work/pontoon" sidecar --install "$@" </dev/null
     else
         command -v sudo >/dev/null || fail "installing a service needs root: run this as root"
         # sudo drops the environment, and logs its arguments. Only this user and root can enter the directory.
-        for name in PONTOON_WORKER_TOKEN PONTOON_CA_FILE PONTOON_DNS SSL_CERT_FILE HTTPS_PROXY https_proxy NO_PROXY no_proxy PATH; do
+        for name in PONTOON_WORKER_TOKEN PONTOON_CA_FILE PONTOON_DNS SSL_CERT_FILE HTTPS_PROXY https_proxy ALL_PROXY all_proxy NO_PROXY no_proxy PATH; do
             value=$(printenv "$name" | sed "s/'/'\\\\''/g")
             [ -z "$value" ] || printf "export %s='%s'\n" "$name" "$value"
         done >"$work/environment"
