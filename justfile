@@ -12,10 +12,10 @@ dev *ARGS:
 test *ARGS:
     cargo test --workspace {{ARGS}}
 
-# Measures one thing beside the systems that do the same: calls, sessions, opens, idle. docs/benchmarks.md has more.
+# Benchmarks the binary of the packages beside comparable systems: llm, cost, calls and others. docs/benchmarks.md has more.
 bench NAME *ARGS:
-    cargo build --profile dist -p pontoon --features jemalloc
-    cargo run --release -p pontoon-chaos -- bench {{NAME}} --pontoon "${CARGO_TARGET_DIR:-target}/dist/pontoon" {{ARGS}}
+    deploy/release binary "$(uname -m)"
+    cargo run --profile checked -p pontoon-chaos -- bench {{NAME}} --pontoon "${CARGO_TARGET_DIR:-target}/release-files/pontoon-linux-$(uname -m)" {{ARGS}}
 
 # Real nodes and sidecars under random faults, on simulated time. docs/internals/simulation.md has more.
 sim *ARGS:

@@ -88,8 +88,8 @@ pub async fn run(options: &Options) -> Result<String, Error> {
         }
         eprintln!("{} sidecars", options.sidecars);
         let began = clock::now();
-        for _ in 1..options.sidecars {
-            sidecars.push(cluster.attach(worker, 1)?);
+        for number in 1..options.sidecars {
+            sidecars.push(cluster.attach_as(&format!("worker-{number}"), worker, 1)?);
         }
         wait_until_attached(&cluster, options.sidecars).await?;
         attached = Some(began.elapsed().as_secs_f64());

@@ -83,6 +83,9 @@ pub(super) fn save(folder: &Path, config: &Raw) -> Result<(), Error> {
     // `--pontoon` may name a release that rejects these keys. The values are their defaults.
     let text = text
         .replace("worker_bbr = true\n", "")
+        .replace("client_tls_sidecars = false\n", "")
+        .replace("installer = false\n", "")
+        .replace("[acme]\n", "")
         .replace(&format!("buffer_bytes = {BUFFER_BYTES}\n"), "");
     write(&path(folder, &config.name), &text)
 }

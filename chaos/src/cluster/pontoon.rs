@@ -112,6 +112,11 @@ impl Pontoon {
 
     /// Starts a sidecar for a worker of the function.
     pub fn attach(&self, worker: u16, slots: u32) -> Result<Process, Error> {
+        self.attach_as(&worker.to_string(), worker, slots)
+    }
+
+    /// The same with a name. Sidecars that share a worker need different names, or all but one stand by.
+    pub fn attach_as(&self, name: &str, worker: u16, slots: u32) -> Result<Process, Error> {
         let attached = self
             .world
             .nodes
@@ -120,14 +125,14 @@ impl Pontoon {
         let nodes = attached.map(|node| node.listen.worker.to_string());
         let flags = vec![
             ("--worker", local(worker).to_string()),
+            ("--name", name.to_owned()),
             ("--nodes", nodes.collect::<Vec<_>>().join(",")),
             ("--region", REGION.to_owned()),
             ("--slots", slots.to_string()),
             ("--spare-tunnels", self.options.spares.to_string()),
             ("--health", "tcp".to_owned()),
         ];
-        self.world
-            .start_sidecar_with(Site::Sidecar(0), &worker.to_string(), flags)
+        self.world.start_sidecar_with(Site::Sidecar(0), name, flags)
     }
 
     /// Total number of control streams, as reported by each node.
