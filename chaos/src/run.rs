@@ -152,7 +152,8 @@ fn plan(scenario: &Scenario, namespaces: bool) -> Result<Plan, Error> {
     let mut round_trips = Vec::new();
     for round_trip in &topology.round_trip {
         let [one, other] = &round_trip.between;
-        let (one, other) = (scenario.region(one)?, scenario.region(other)?);
+        let one = scenario.region(one)?;
+        let other = scenario.region(other)?;
         round_trips.push((one, other, Duration::from_millis(round_trip.ms)));
     }
     Ok(Plan {
@@ -201,7 +202,8 @@ impl RunResult {
         faults: &[Planned],
         world: &mut World,
     ) -> Result<Self, Error> {
-        let (seed, workers) = (Seed::new(scenario.seed), world.workers.len());
+        let seed = Seed::new(scenario.seed);
+        let workers = world.workers.len();
         let before = warm_up(scenario, world, &seed).await?;
         let record = Recorder::default();
         let elections = ElectionWatch::start(world.ops(), &record);
@@ -529,7 +531,8 @@ async fn resources(world: &World) -> Resources {
         sum.threads += process.threads().unwrap_or_default();
     }
     // Without a response, assume the worst.
-    (sum.gauges, sum.tasks) = (u64::MAX, u64::MAX);
+    sum.gauges = u64::MAX;
+    sum.tasks = u64::MAX;
     for _ in 0..20 {
         let counted = (
             world.sum_metrics(GAUGES).await,
@@ -539,7 +542,8 @@ async fn resources(world: &World) -> Resources {
         );
         if let (Some(gauges), Some(relays), Some(spares), Some(tasks)) = counted {
             // A relayed link keeps its relay while it is idle.
-            (sum.gauges, sum.tasks) = (gauges + relays.saturating_sub(spares), tasks);
+            sum.gauges = gauges + relays.saturating_sub(spares);
+            sum.tasks = tasks;
             break;
         }
         tokio::time::sleep(Duration::from_millis(250)).await;
@@ -577,7 +581,8 @@ fn latencies(history: &History, kind: Kind) -> String {
     let (took, others) = history.latencies(kind);
     let at = |share: usize| took.get(took.len() * share / 100).copied().unwrap_or(0) as f64 / 1e3;
     let name = format!("{kind:?}").to_lowercase();
-    let (median, most) = (at(50), at(99));
+    let median = at(50);
+    let most = at(99);
     format!(
         "{name:8} {:6} ok, {others:4} failed; median {median:.1} ms, 99 % {most:.1} ms",
         took.len()

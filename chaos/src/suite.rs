@@ -140,7 +140,8 @@ async fn run_one(options: &Options, path: &Path, scenario: &Scenario) -> Result<
     } else {
         Outcome::Failed
     };
-    let (name, seconds) = (name(path), began.elapsed().as_secs());
+    let name = name(path);
+    let seconds = began.elapsed().as_secs();
     eprintln!(
         "{:8}{name} with seed {} in {seconds} s",
         format!("{outcome:?}").to_lowercase(),

@@ -33,7 +33,8 @@ fn script(name: &str, words: &[&str], environment: &[(&str, &str)]) -> Output {
 /// Runs a script that must succeed, and returns its standard output.
 fn done(name: &str, words: &[&str], environment: &[(&str, &str)]) -> String {
     let output = script(name, words, environment);
-    let (out, err) = (&output.stdout, &output.stderr);
+    let out = &output.stdout;
+    let err = &output.stderr;
     let [out, err] = [out, err].map(|text| String::from_utf8_lossy(text).into_owned());
     assert!(output.status.success(), "{name} {words:?}: {out}{err}");
     out

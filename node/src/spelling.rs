@@ -14,7 +14,8 @@ fn is_typo(name: &str, known: &str) -> bool {
     if name.replace('-', "") == known.replace('-', "") {
         return true;
     }
-    let (words, meant) = (name.split('-'), known.split('-'));
+    let words = name.split('-');
+    let meant = known.split('-');
     if words.clone().count() != meant.clone().count() {
         return false;
     }

@@ -322,7 +322,8 @@ fn uses(package: &str, sources: &[Source]) -> BTreeMap<String, BTreeSet<String>>
         let Some(path) = source.path.strip_prefix(&format!("{package}/")) else {
             continue;
         };
-        let (mut path, mut code) = (path, source.code(false));
+        let mut path = path;
+        let mut code = source.code(false);
         for group in GROUPS.iter().filter(|_| package == "node/sidecar/src") {
             path = path.strip_prefix(&format!("{group}/")).unwrap_or(path);
             code = code.replace(&format!("::{group}::"), "::");
@@ -366,7 +367,9 @@ fn uses(package: &str, sources: &[Source]) -> BTreeMap<String, BTreeSet<String>>
 
 /// Splits a `use` group into its top-level items.
 fn top_level(group: &str) -> Vec<&str> {
-    let (mut depth, mut from, mut items) = (0, 0, Vec::new());
+    let mut depth = 0;
+    let mut from = 0;
+    let mut items = Vec::new();
     for (at, c) in group.char_indices() {
         match c {
             '{' => depth += 1,
@@ -554,7 +557,8 @@ fn every_contract_error_has_a_troubleshooting_section() {
     let read = |name: &str| {
         fs::read_to_string(root().join("docs").join(name)).unwrap_or_else(|_| panic!("docs/{name}"))
     };
-    let (contract, help) = (read("reference/contract.md"), read("troubleshooting.md"));
+    let contract = read("reference/contract.md");
+    let help = read("troubleshooting.md");
     let sections: BTreeMap<&str, &str> = help
         .split("\n## ")
         .filter_map(|section| section.split_once(':'))

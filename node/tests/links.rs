@@ -73,7 +73,8 @@ fn anchors(page: &str) -> BTreeSet<String> {
         let kept = |c: &char| c.is_alphanumeric() || "-_ ".contains(*c);
         let slug: String = title.chars().filter(kept).collect();
         let slug = slug.replace(' ', "-");
-        let (mut anchor, mut repeats) = (slug.clone(), 0);
+        let mut anchor = slug.clone();
+        let mut repeats = 0;
         while !anchors.insert(anchor) {
             repeats += 1;
             anchor = format!("{slug}-{repeats}");
@@ -134,7 +135,8 @@ fn check(from: &Path, link: &str) -> Option<&'static str> {
 
 #[test]
 fn links_and_references_resolve() {
-    let (mut checked, mut broken) = (0, Vec::new());
+    let mut checked = 0;
+    let mut broken = Vec::new();
     for (name, text) in tracked_files() {
         let (from, targets) = match name.as_str() {
             // The test below has examples.

@@ -172,7 +172,8 @@ impl Caller {
     }
 
     fn raw(&self, path: &'static str, request: Request<Written>) -> Answer<Bytes> {
-        let (mut grpc, request) = (self.grpc(), self.authorize(request));
+        let mut grpc = self.grpc();
+        let request = self.authorize(request);
         Box::pin(async move {
             ready(&mut grpc).await?;
             grpc.unary(request, PathAndQuery::from_static(path), Raw)
@@ -190,7 +191,8 @@ impl Caller {
         Q: Message + 'static,
         R: Message + Default + 'static,
     {
-        let (mut grpc, request) = (self.grpc(), self.authorize(request));
+        let mut grpc = self.grpc();
+        let request = self.authorize(request);
         Box::pin(async move {
             ready(&mut grpc).await?;
             let codec = ProstCodec::<Q, R>::default();
@@ -223,7 +225,8 @@ impl Caller {
         Q: Message + 'static,
         R: Message + Default + 'static,
     {
-        let (mut grpc, request) = (self.grpc(), self.authorize(request));
+        let mut grpc = self.grpc();
+        let request = self.authorize(request);
         Box::pin(async move {
             ready(&mut grpc).await?;
             let codec = ProstCodec::<Q, R>::default();

@@ -129,8 +129,10 @@ fn v1(bytes: &[u8]) -> Result<Header, Malformed> {
     let mut words = line.split(' ');
     let mut word = || words.next().ok_or(Malformed::Line);
     let family = word()?;
-    let (from, to) = (word()?, word()?);
-    let (from_port, to_port) = (port(word()?)?, port(word()?)?);
+    let from = word()?;
+    let to = word()?;
+    let from_port = port(word()?)?;
+    let to_port = port(word()?)?;
     if words.next().is_some() {
         return Err(Malformed::Line);
     }
@@ -139,7 +141,8 @@ fn v1(bytes: &[u8]) -> Result<Header, Malformed> {
         "TCP6" => text.parse::<Ipv6Addr>().map(IpAddr::from).ok(),
         _ => None,
     };
-    let (from, to) = (address(from), address(to));
+    let from = address(from);
+    let to = address(to);
     let (Some(from), Some(to)) = (from, to) else {
         return Err(Malformed::Line);
     };
@@ -290,8 +293,10 @@ mod tests {
         };
         let digit = if from.is_ipv4() { 4 } else { 6 };
         if version == 1 {
-            let (a, b) = (from.ip(), to.ip());
-            let (p, q) = (from.port(), to.port());
+            let a = from.ip();
+            let b = to.ip();
+            let p = from.port();
+            let q = to.port();
             return format!("PROXY TCP{digit} {a} {b} {p} {q}\r\n").into_bytes();
         }
         let mut rest = octets(from.ip());

@@ -313,39 +313,40 @@ mod tests {
     }
 
     proptest! {
-        #[test]
-        fn a_ticket_reads_back_as_it_was_written(node: u32, boot: u64, nonce: [u8; 16]) {
-            let ticket = Ticket { issuer: NodeBoot { node: NodeId(node), boot }, nonce };
-            let text = ticket.encode();
-            prop_assert!(text.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_'));
-            prop_assert_eq!(Ticket::parse(&text), Some(ticket));
-        }
+            #[test]
+            fn a_ticket_reads_back_as_it_was_written(node: u32, boot: u64, nonce: [u8; 16]) {
+                let ticket = Ticket { issuer: NodeBoot { node: NodeId(node), boot }, nonce };
+                let text = ticket.encode();
+                prop_assert!(text.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_'));
+                prop_assert_eq!(Ticket::parse(&text), Some(ticket));
+            }
 
-        #[test]
-        fn one_changed_character_is_noticed(nonce: [u8; 16], at in 0usize..68, with in 0usize..16) {
-            let text = Ticket { issuer: ISSUER, nonce }.encode();
-            let mut other = text.clone();
-            other.replace_range(at..=at, &format!("{with:x}"));
-            prop_assume!(other != text);
-            prop_assert_eq!(Ticket::parse(&other), None);
-        }
+            #[test]
+            fn one_changed_character_is_noticed(nonce: [u8; 16], at in 0usize..68, with in 0usize..16) {
+                let text = Ticket { issuer: ISSUER, nonce }.encode();
+                let mut other = text.clone();
+                other.replace_range(at..=at, &format!("{with:x}"));
+                prop_assume!(other != text);
+                prop_assert_eq!(Ticket::parse(&other), None);
+            }
 
-        #[test]
-        fn k_con_3_ticket_works_once_before_expiry_and_only_for_its_session_and_worker(
-            tries in proptest::collection::vec((0u64..20_000, 0u8..3, 0u8..3), 1..12),
-        ) {
-            let mut table = Table::new(ISSUER);
-            let ticket = table.mint(Duration::ZERO, [9; 16], id(0), worker(0)).unwrap();
-            let (mut now, mut used) = (0, false);
-            for (step, n, w) in tries {
-                now += step;
-                let good = n == 0 && w == 0 && !used && now <= 30_000;
-                let verdict = present(&mut table, now, ticket, n, Some(w)).verdict;
-                prop_assert_eq!(verdict.is_ok(), good);
-                used |= good;
+            #[test]
+            fn k_con_3_ticket_works_once_before_expiry_and_only_for_its_session_and_worker(
+                tries in proptest::collection::vec((0u64..20_000, 0u8..3, 0u8..3), 1..12),
+            ) {
+                let mut table = Table::new(ISSUER);
+                let ticket = table.mint(Duration::ZERO, [9; 16], id(0), worker(0)).unwrap();
+                let mut now = 0;
+    let mut used = false;
+                for (step, n, w) in tries {
+                    now += step;
+                    let good = n == 0 && w == 0 && !used && now <= 30_000;
+                    let verdict = present(&mut table, now, ticket, n, Some(w)).verdict;
+                    prop_assert_eq!(verdict.is_ok(), good);
+                    used |= good;
+                }
             }
         }
-    }
 
     #[test]
     fn garbage_is_not_a_ticket() {

@@ -36,10 +36,8 @@ impl Trace {
             return None;
         }
         let [_flags] = from_lower_hex(&known[53..])?;
-        let (trace, span) = (
-            from_lower_hex(&known[3..35])?,
-            from_lower_hex(&known[36..52])?,
-        );
+        let trace = from_lower_hex(&known[3..35])?;
+        let span = from_lower_hex(&known[36..52])?;
         let zero = trace == [0; 16] || span == [0; 8];
         (!zero).then_some(Trace { trace, span })
     }
@@ -104,7 +102,8 @@ mod tests {
 
     #[test]
     fn o_log_1_invalid_traceparent_is_ignored() {
-        let (id, span) = (&GOOD[3..35], &GOOD[36..52]);
+        let id = &GOOD[3..35];
+        let span = &GOOD[36..52];
         for wrong in [
             "",
             "00",

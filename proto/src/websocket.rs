@@ -152,7 +152,8 @@ impl Decoder {
 
     /// Consumes all of `bytes`, moves their stream data to the front, and returns its length. Ignores bytes after the end.
     pub fn decode(&mut self, bytes: &mut [u8]) -> usize {
-        let (mut read, mut written) = (0, 0);
+        let mut read = 0;
+        let mut written = 0;
         while self.end.is_none() {
             let Some(payload) = &mut self.payload else {
                 if read == bytes.len() {
@@ -258,7 +259,8 @@ mod tests {
     ];
 
     fn decode(role: Role, bytes: &[u8]) -> (Vec<u8>, Decoder) {
-        let (mut decoder, mut bytes) = (Decoder::new(role), bytes.to_vec());
+        let mut decoder = Decoder::new(role);
+        let mut bytes = bytes.to_vec();
         let length = decoder.decode(&mut bytes);
         bytes.truncate(length);
         (bytes, decoder)

@@ -198,7 +198,8 @@ impl Header {
     }
 
     fn expect(&self, role: Role, machine: u8) -> Result<(), Corrupt> {
-        let (found, wanted) = ((self.role, self.machine), (role as u8, machine));
+        let found = (self.role, self.machine);
+        let wanted = (role as u8, machine);
         if found == wanted {
             Ok(())
         } else {

@@ -664,7 +664,8 @@ mod tests {
             let refused = open(present, old);
             assert!(matches!(refused, Err(IdentityError::OtherCluster { .. })));
         };
-        let (second, third) = ([2; 16], [3; 16]);
+        let second = [2; 16];
+        let third = [3; 16];
         drop(settled(dir.path()));
         for (old, new) in [(A, second), (second, third), (third, A)] {
             refuses(new, None);

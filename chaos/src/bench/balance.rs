@@ -202,7 +202,8 @@ impl System {
         let span = Duration::from_millis(span_ms);
         let message = load::message(16);
         let calls = (0..callers as usize).map(|number| {
-            let (entry, message) = (&self.entries[number % self.entries.len()], &message);
+            let entry = &self.entries[number % self.entries.len()];
+            let message = &message;
             async move {
                 let mut caller = Caller::connect(entry).await?;
                 caller.crowds(message, span).await

@@ -114,7 +114,8 @@ async fn measure(options: &Options, rtt_ms: u64) -> Result<Row, Error> {
     let home = options.common.home()?;
     let program = program(options.common.pontoon.clone())?;
     let world = World::start(&home, &program, &plan(Duration::from_millis(rtt_ms))).await?;
-    let (near, far) = (endpoint(&world, 0)?, endpoint(&world, 1)?);
+    let near = endpoint(&world, 0)?;
+    let far = endpoint(&world, 1)?;
     let mut took: [Vec<f64>; STEPS.len()] = std::array::from_fn(|_| Vec::new());
     for _ in 0..options.rounds {
         for (seen, us) in took.iter_mut().zip(round(&near, &far).await?) {
@@ -128,8 +129,10 @@ async fn measure(options: &Options, rtt_ms: u64) -> Result<Row, Error> {
         far: true,
         ..Endpoint::default()
     };
-    let (from, to) = (Some(Site::Clients(1)), Site::Sidecar(0));
-    let (at, worker) = (crate::net::local(straight.port), world.workers[0].address());
+    let from = Some(Site::Clients(1));
+    let to = Site::Sidecar(0);
+    let at = crate::net::local(straight.port);
+    let worker = world.workers[0].address();
     let listening = world.emulator.listen(at, from, to, worker, &mut links);
     listening.await.map_err(load::failed)?;
     let straight_mb_per_second = throughput(&straight, options).await?;
@@ -206,10 +209,12 @@ async fn throughput(endpoint: &Endpoint, options: &Options) -> Result<f64, Error
 /// Opens `streams` streams and exchanges one message on each. Returns the growth of the node's memory in MiB.
 async fn hold(world: &World, endpoint: &Endpoint, streams: u32) -> Result<f64, Error> {
     let node = &world.nodes[1].process;
-    let (before, message) = (node.memory(), load::message(STREAMED));
+    let before = node.memory();
+    let message = load::message(STREAMED);
     let streams = streams as usize;
     let connections = (0..streams).step_by(SHARING).map(|from| {
-        let (here, message) = (SHARING.min(streams - from), &message);
+        let here = SHARING.min(streams - from);
+        let message = &message;
         async move {
             let caller = Caller::join(endpoint, None).await?;
             let opened = (0..here).map(|_| {

@@ -102,7 +102,8 @@ pub async fn run(options: &Options) -> Result<String, Error> {
             Etcd::start(&home, &program, Timing::FAST).await?,
         ));
     }
-    let (mut of_ours, mut of_theirs) = (Vec::new(), Vec::new());
+    let mut of_ours = Vec::new();
+    let mut of_theirs = Vec::new();
     for kill in 1..=options.kills {
         eprintln!("kill {kill} of {}", options.kills);
         of_ours.push(ours.outage().await?);
@@ -258,7 +259,8 @@ fn goals(rows: &[Row], changes: &[steady::Changes]) -> Vec<Goal> {
         ]);
     }
     goals.extend(changes.iter().map(|seen| {
-        let (minutes, clients) = (seen.minutes, seen.clients);
+        let minutes = seen.minutes;
+        let clients = seen.clients;
         let what = format!("leader changes in {minutes} min, {clients} clients");
         Goal::at_most("P-11", what, seen.changes as f64, 0.0)
     }));

@@ -70,7 +70,8 @@ pub async fn run(options: &Options) -> Result<String, Error> {
     let words = ["part", "echo", &local(worker).to_string()].map(str::to_owned);
     let _worker = Process::start("echo", folder.path(), &own, words)?;
     let mut rows = Vec::new();
-    let (mut attached, mut back) = (None, None);
+    let mut attached = None;
+    let mut back = None;
     for (timing, wide) in [("lan", false), ("wan", true)] {
         eprintln!("idle, timing = {timing}");
         let start = pontoon::Options {

@@ -105,7 +105,8 @@ pub async fn run(options: &Options) -> Result<String, Error> {
     });
     let certificates = world.certificates.as_ref();
     let certificates = certificates.ok_or_else(|| failed("the node has no certificate"))?;
-    let (node, tls) = (&world.nodes[0], Arc::new(certificates.client_config()?));
+    let node = &world.nodes[0];
+    let tls = Arc::new(certificates.client_config()?);
     let endpoint = |port| {
         Ok::<_, Error>(Endpoint {
             tls: Some(Arc::clone(&tls)),
@@ -116,7 +117,9 @@ pub async fn run(options: &Options) -> Result<String, Error> {
         endpoint: endpoint(node.listen.client_tls.port())?,
         hops: vec![&node.process, &world.workers[0].sidecar],
     }];
-    let (folder, mut links, mut chain) = (Folder::inside(&home)?, JoinSet::new(), Vec::new());
+    let folder = Folder::inside(&home)?;
+    let mut links = JoinSet::new();
+    let mut chain = Vec::new();
     if options.common.wants(Other::Nginx) && options.common.wants(Other::Rathole) {
         let mut ports = Ports::default();
         let port = ports.take()?;
@@ -127,7 +130,8 @@ pub async fn run(options: &Options) -> Result<String, Error> {
             worker: world.workers[0].address().port(),
             encrypted: true,
         };
-        let (from, to) = (local(rathole.dialed), local(rathole.control));
+        let from = local(rathole.dialed);
+        let to = local(rathole.control);
         let emulator = &world.emulator;
         let listening = emulator.listen(from, Some(MACHINE), SERVER, to, &mut links);
         listening.await.map_err(failed)?;

@@ -112,7 +112,8 @@ pub async fn closed_loop(
     for client in clients {
         running.spawn(one(client, from, until));
     }
-    let (mut back, mut all) = (Vec::new(), Writes::default());
+    let mut back = Vec::new();
+    let mut all = Writes::default();
     while let Some(ended) = running.join_next().await {
         let (client, seen) = ended.map_err(|error| Error(error.to_string()))?;
         back.push(client);

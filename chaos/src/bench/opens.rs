@@ -229,7 +229,8 @@ impl System {
             Ok::<_, Error>((after.0.saturating_sub(before.0), after.1 - before.1))
         };
         let (written, watched) = tokio::join!(writing, watching);
-        let ((back, seen), (cpu, entries)) = (written?, watched?);
+        let (back, seen) = written?;
+        let (cpu, entries) = watched?;
         self.clients.extend(back);
         if let Some(error) = &seen.error {
             eprintln!("{}: {} writes failed: {error}", self.name, seen.errors);
@@ -315,7 +316,8 @@ fn goals(rows: &[Row]) -> Vec<Goal> {
         }
     }
     if let (Some(ours), Some(theirs)) = (find("pontoon", 1), find("nats", 1)) {
-        let (what, value) = ("p50 at 1 client / nats", ours.p50_us / theirs.p50_us);
+        let what = "p50 at 1 client / nats";
+        let value = ours.p50_us / theirs.p50_us;
         goals.push(Goal::at_most("P-5", what, value, 1.0));
     }
     goals

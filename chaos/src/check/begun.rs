@@ -32,20 +32,24 @@ pub fn begun(history: &History, slots: u32) -> Verdict {
             None => may_be_in_flight(lost, op),
         });
         if !excused {
-            let (id, at, outcome) = (&op.session, op.end / 1_000, &op.outcome);
+            let id = &op.session;
+            let at = op.end / 1_000;
+            let outcome = &op.outcome;
             wrong.push(format!(
                 "no lost worker had {id:?}, which failed at {at} ms: {outcome:?}"
             ));
         }
     }
-    let (failed, lost) = (failed.len(), history.lost.len());
+    let failed = failed.len();
+    let lost = history.lost.len();
     if failed > lost * slots as usize {
         wrong.push(format!(
             "{failed} calls failed, and the {lost} lost workers have {slots} slots each"
         ));
     }
     reject(&wrong)?;
-    let (begun, at_nodes) = (history.begun.len(), at_nodes.len());
+    let begun = history.begun.len();
+    let at_nodes = at_nodes.len();
     Ok(format!(
         "{begun} calls were begun, once each; {failed} failed with {lost} lost workers of {slots} slots, and {at_nodes} with unresponsive nodes"
     ))
@@ -66,7 +70,9 @@ mod tests {
             ("b-1", 5 * S, false),
         ] {
             let mut history = history(vec![op("a", Kind::Open, at, failed(14))]);
-            let (node, from, until) = (node.to_owned(), S, 15 * S);
+            let node = node.to_owned();
+            let from = S;
+            let until = 15 * S;
             history.outages.push(Outage { node, from, until });
             assert_eq!(begun(&history, 1).is_ok(), is_excused, "{at}");
         }

@@ -9,7 +9,9 @@ use std::collections::BTreeSet;
 pub fn crowded(history: &History, slots: u32) -> Verdict {
     let answered = history.ops.iter().filter(|op| op.ok());
     let answered: BTreeSet<&str> = answered.map(|op| &*op.session).collect();
-    let (mut wrong, mut aborted, mut seen) = (Vec::new(), Vec::new(), BTreeSet::new());
+    let mut wrong = Vec::new();
+    let mut aborted = Vec::new();
+    let mut seen = BTreeSet::new();
     let mut was_full = false;
     for Op { served, end, .. } in &history.ops {
         let Some(Served {

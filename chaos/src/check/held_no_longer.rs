@@ -19,7 +19,8 @@ const WAITED: u64 = 5_000_000;
 pub fn held_no_longer(history: &History, expired: usize) -> Verdict {
     let has_waited = |op: &&Op| expired > 0 && op.kind == Kind::Open && op.end - op.start >= WAITED;
     let waited: Vec<&Op> = history.ops.iter().filter(has_waited).collect();
-    let (mut wrong, mut ended) = (Vec::new(), 0);
+    let mut wrong = Vec::new();
+    let mut ended = 0;
     for (session, ops) in history.sessions() {
         let mut left = None;
         for op in &ops {

@@ -62,7 +62,8 @@ pub fn idle(history: &History, slots: u32, idle_ms: Option<u64>) -> Verdict {
             }
         }
     }
-    let (idle, whose) = (longest.0 / 1_000, longest.1);
+    let idle = longest.0 / 1_000;
+    let whose = longest.1;
     let figures = format!("the longest wait beside a free slot took {idle} ms: a call to {whose}");
     match idle_ms.is_some_and(|most| idle > most) {
         true => Err(figures),
@@ -73,7 +74,9 @@ pub fn idle(history: &History, slots: u32, idle_ms: Option<u64>) -> Verdict {
 /// The intervals in which fewer than `slots` calls are in flight.
 fn free(mut changes: Vec<(u64, i64)>, slots: i64) -> Spans {
     changes.sort_unstable();
-    let (mut spans, mut active, mut from) = (Vec::new(), 0, Some(0));
+    let mut spans = Vec::new();
+    let mut active = 0;
+    let mut from = Some(0);
     for (at, change) in changes {
         active += change;
         match (active < slots, from) {

@@ -89,7 +89,8 @@ impl State {
 
 /// Checks that the operations of each session are linearizable.
 pub fn linear(history: &History) -> Verdict {
-    let (mut wrong, mut steps) = (Vec::new(), 0);
+    let mut wrong = Vec::new();
+    let mut steps = 0;
     for (session, ops) in history.sessions() {
         let mut session_steps = steps_of(history, &ops);
         session_steps.sort_by_key(|step| step.start);
@@ -306,39 +307,40 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(2_000))]
-        /// A result of -1 is an unknown outcome, 0 is NOT_FOUND, and any other is a sum.
-        #[test]
-        fn search_agrees_with_stateright_on_small_histories(ops in small()) {
-            let mut steps = Vec::new();
-            // (time, 0 for a return and 1 for a call, thread): at equal times, returns sort before calls.
-            let mut events = Vec::new();
-            for (thread, (kind, start, length, said)) in ops.iter().enumerate() {
-                let (start, end) = (start * 2, (start + length) * 2);
-                let known = match (kind, said) {
-                    (_, -1) => None,
-                    (Kind::Release, _) => Some((Act::End, Ret::Ended)),
-                    (_, 0) => Some((Act::NotFound, Ret::NotFound)),
-                    (_, sum) => Some((Act::Add(1, 0, *sum), Ret::Sum(0, *sum))),
-                };
-                let unknown = if *kind == Kind::Release { Act::End } else { Act::Perhaps };
-                let act = known.as_ref().map_or(unknown, |(act, _)| *act);
-                steps.push(Step { start: start + 1, end: known.as_ref().map(|_| end), act });
-                events.push((start + 1, 1, thread, None));
-                if let Some((_, ret)) = known {
-                    events.push((end, 0, thread, Some(ret)));
+            #![proptest_config(ProptestConfig::with_cases(2_000))]
+            /// A result of -1 is an unknown outcome, 0 is NOT_FOUND, and any other is a sum.
+            #[test]
+            fn search_agrees_with_stateright_on_small_histories(ops in small()) {
+                let mut steps = Vec::new();
+                // (time, 0 for a return and 1 for a call, thread): at equal times, returns sort before calls.
+                let mut events = Vec::new();
+                for (thread, (kind, start, length, said)) in ops.iter().enumerate() {
+                    let end = (start + length) * 2;
+    let start = start * 2;
+                    let known = match (kind, said) {
+                        (_, -1) => None,
+                        (Kind::Release, _) => Some((Act::End, Ret::Ended)),
+                        (_, 0) => Some((Act::NotFound, Ret::NotFound)),
+                        (_, sum) => Some((Act::Add(1, 0, *sum), Ret::Sum(0, *sum))),
+                    };
+                    let unknown = if *kind == Kind::Release { Act::End } else { Act::Perhaps };
+                    let act = known.as_ref().map_or(unknown, |(act, _)| *act);
+                    steps.push(Step { start: start + 1, end: known.as_ref().map(|_| end), act });
+                    events.push((start + 1, 1, thread, None));
+                    if let Some((_, ret)) = known {
+                        events.push((end, 0, thread, Some(ret)));
+                    }
                 }
-            }
-            events.sort_by_key(|event| (event.0, event.1, event.2));
-            steps.sort_by_key(|step| step.start);
-            let mut tester = LinearizabilityTester::new(Spec(State::default()));
-            for (_, _, thread, ret) in events {
-                match ret {
-                    None => { tester.on_invoke(thread, ops[thread].0).unwrap(); }
-                    Some(ret) => { tester.on_return(thread, ret).unwrap(); }
+                events.sort_by_key(|event| (event.0, event.1, event.2));
+                steps.sort_by_key(|step| step.start);
+                let mut tester = LinearizabilityTester::new(Spec(State::default()));
+                for (_, _, thread, ret) in events {
+                    match ret {
+                        None => { tester.on_invoke(thread, ops[thread].0).unwrap(); }
+                        Some(ret) => { tester.on_return(thread, ret).unwrap(); }
+                    }
                 }
+                prop_assert_eq!(search(&steps).is_ok(), tester.is_consistent());
             }
-            prop_assert_eq!(search(&steps).is_ok(), tester.is_consistent());
         }
-    }
 }

@@ -5,7 +5,8 @@ use crate::history::{History, Kind};
 
 /// Checks every NOT_FOUND.
 pub fn not_found(history: &History) -> Verdict {
-    let (mut wrong, mut right) = (Vec::new(), 0);
+    let mut wrong = Vec::new();
+    let mut right = 0;
     for (session, ops) in history.sessions() {
         for op in ops.iter().filter(|op| op.not_found()) {
             let released = ops

@@ -5,7 +5,10 @@ use crate::history::{History, Kind};
 
 /// Checks the last response in each acknowledged session.
 pub fn not_lost(history: &History) -> Verdict {
-    let (mut wrong, mut kept, mut excused, mut expired) = (Vec::new(), 0, 0, 0);
+    let mut wrong = Vec::new();
+    let mut kept = 0;
+    let mut excused = 0;
+    let mut expired = 0;
     for (session, ops) in history.sessions() {
         let acknowledged = ops.iter().any(|op| op.kind == Kind::Open && op.ok());
         let Some(last) = ops.iter().rfind(|op| op.kind != Kind::Release) else {

@@ -5,7 +5,8 @@ use crate::history::{History, Kind};
 
 /// Checks the responses after the end of each session.
 pub fn not_resurrected(history: &History) -> Verdict {
-    let (mut wrong, mut over) = (Vec::new(), 0);
+    let mut wrong = Vec::new();
+    let mut over = 0;
     for (session, ops) in history.sessions() {
         let ends = ops
             .iter()

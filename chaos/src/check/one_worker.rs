@@ -6,7 +6,8 @@ use std::collections::BTreeSet;
 
 /// Checks the worker names in the responses of each session.
 pub fn one_worker(history: &History) -> Verdict {
-    let (mut wrong, mut sessions) = (Vec::new(), 0);
+    let mut wrong = Vec::new();
+    let mut sessions = 0;
     for (session, ops) in history.sessions() {
         let workers = ops.iter().filter_map(|op| match &op.outcome {
             Outcome::Ok { worker, .. } if !worker.is_empty() => Some(worker.as_str()),

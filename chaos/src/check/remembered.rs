@@ -6,7 +6,8 @@ use crate::history::{History, Kind, Outcome};
 
 /// Checks the sum in every response.
 pub fn remembered(history: &History) -> Verdict {
-    let (mut wrong, mut sums) = (Vec::new(), 0);
+    let mut wrong = Vec::new();
+    let mut sums = 0;
     let ops = history.ops.iter().filter(|op| op.kind != Kind::Release);
     for op in ops {
         let Outcome::Ok { sum, .. } = op.outcome else {
@@ -33,7 +34,8 @@ mod tests {
     fn sum_outside_its_range_is_rejected() {
         for (sum, good) in [(4, false), (5, true), (7, true), (8, false)] {
             let mut call = op("s", Kind::Call, 0, ok("w/1", sum));
-            (call.least, call.most) = (5, 7);
+            call.least = 5;
+            call.most = 7;
             assert_eq!(remembered(&history(vec![call])).is_ok(), good, "{sum}");
         }
     }

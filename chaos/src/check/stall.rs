@@ -43,7 +43,8 @@ pub fn stalls(history: &History) -> Vec<u64> {
 pub fn stall(mut stalls: Vec<u64>, stall_ms: Option<u64>) -> Verdict {
     stalls.sort_unstable();
     let at = |share: usize| stalls.get(share).copied().unwrap_or(0) / 1_000;
-    let (median, longest) = (at(stalls.len() / 2), at(stalls.len().saturating_sub(1)));
+    let median = at(stalls.len() / 2);
+    let longest = at(stalls.len().saturating_sub(1));
     let figures = format!(
         "longest time without an open per fault: median {median} ms, longest {longest} ms of {}",
         stalls.len()

@@ -6,7 +6,8 @@ use crate::history::History;
 /// Checks that at least `wanted` sessions ended with their worker, and that their clients got NOT_FOUND within `within_ms`.
 pub fn told(history: &History, wanted: usize, within_ms: Option<u64>) -> Verdict {
     let sessions = history.sessions();
-    let (mut took, mut untold) = (Vec::new(), 0);
+    let mut took = Vec::new();
+    let mut untold = 0;
     for ops in sessions.values() {
         let Some(lost) = history.worker_lost_at(ops) else {
             continue;

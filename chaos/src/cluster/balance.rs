@@ -36,7 +36,8 @@ impl World {
             balance.slots += worker.slots_used;
         }
         for session in self.list_sessions(node).await? {
-            let (id, state) = (&session.request_id, &session.state);
+            let id = &session.request_id;
+            let state = &session.state;
             if balance.examples.len() < 3 {
                 let at = session.entered_at.join(", ");
                 balance

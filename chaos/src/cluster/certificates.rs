@@ -138,7 +138,8 @@ impl Certificates {
 fn valid_for(validity: Duration) -> CertificateParams {
     let now = date_time_ymd(1970, 1, 1) + Duration::from_secs(unix_seconds());
     let mut params = CertificateParams::default();
-    (params.not_before, params.not_after) = (now - VALID_SINCE, now + validity);
+    params.not_before = now - VALID_SINCE;
+    params.not_after = now + validity;
     params
 }
 
@@ -157,7 +158,8 @@ mod tests {
         let at = IpAddr::from([127, 0, 0, 1]);
         let read = |end: &str| std::fs::read(folder.path().join(end)).unwrap();
         made.issue("a-1", at, VALID_FOR).unwrap();
-        let (cert, key) = (read("a-1.pem"), read("a-1.key"));
+        let cert = read("a-1.pem");
+        let key = read("a-1.key");
         made.issue("a-1", at, Duration::from_secs(1)).unwrap();
         assert_ne!(read("a-1.pem"), cert);
         assert_eq!(read("a-1.key"), key);

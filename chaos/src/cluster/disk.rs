@@ -113,7 +113,8 @@ pub(crate) fn write_unsynced(folder: &Path) -> Result<(), Error> {
 /// All files below `folder`, with their contents.
 fn files(folder: &Path) -> Result<BTreeMap<PathBuf, Vec<u8>>, Error> {
     let failed = |error: std::io::Error| Error::file("read", folder, &error);
-    let (mut found, mut folders) = (BTreeMap::new(), vec![folder.to_owned()]);
+    let mut found = BTreeMap::new();
+    let mut folders = vec![folder.to_owned()];
     while let Some(folder) = folders.pop() {
         for entry in std::fs::read_dir(&folder).map_err(failed)? {
             let path = entry.map_err(failed)?.path();
@@ -148,7 +149,8 @@ pub(crate) fn fill(folder: &Path) -> Result<String, Error> {
     let path = folder.join(FILLER);
     let failed = |error: std::io::Error| Error::file("write", &path, &error);
     let mut file = File::create(&path).map_err(failed)?;
-    let (block, mut bytes) = (vec![1; 4096], 0);
+    let block = vec![1; 4096];
+    let mut bytes = 0;
     loop {
         match file.write(&block) {
             Ok(0) => break,
@@ -199,7 +201,8 @@ pub(crate) fn flip_bit(folder: &Path, seed: &mut Seed) -> Result<String, Error> 
     if used.is_empty() {
         return Err(Error(format!("{} is empty", path.display())));
     }
-    let (at, bit) = (used[seed.below(used.len())], seed.below(8));
+    let at = used[seed.below(used.len())];
+    let bit = seed.below(8);
     file.seek(SeekFrom::Start(at as u64)).map_err(failed)?;
     file.write_all(&[bytes[at] ^ (1 << bit)]).map_err(failed)?;
     file.sync_all().map_err(failed)?;

@@ -55,7 +55,8 @@ impl DnsServer {
             hosts,
             ..State::default()
         });
-        let (mut task, serving) = (JoinSet::new(), Arc::clone(&state));
+        let mut task = JoinSet::new();
+        let serving = Arc::clone(&state);
         task.spawn(async move {
             let mut query = [0; 512];
             loop {

@@ -103,7 +103,8 @@ impl Namespaces {
 
 /// Creates a namespace that lasts as long as the returned process.
 async fn create(folder: &Path, site: Site) -> Result<Process, Error> {
-    let (near, name) = (cable(site), format!("network-{}", cable(site)));
+    let near = cable(site);
+    let name = format!("network-{}", cable(site));
     let words = [
         "--net",
         "sh",

@@ -58,7 +58,8 @@ impl Nats {
             .iter()
             .map(|(_, _, route)| format!("nats://{}", local(*route)));
         let routes = routes.collect::<Vec<_>>().join(", ");
-        let (mut processes, mut ports) = (Vec::new(), Vec::new());
+        let mut processes = Vec::new();
+        let mut ports = Vec::new();
         for (name, client, route) in planned {
             let config = format!(
                 "server_name: {name}\nlisten: \"{}\"\nping_interval: \"1h\"\n\
@@ -256,7 +257,8 @@ impl Connection {
 
     fn encode(&mut self, request: Request, out: &mut BytesMut) {
         self.asked += 1;
-        let (subject, length) = (request.subject, request.payload.len());
+        let subject = request.subject;
+        let length = request.payload.len();
         let head = format!("PUB {subject} {}.{} {length}\r\n", self.inbox, self.asked);
         out.extend_from_slice(head.as_bytes());
         out.extend_from_slice(&request.payload);

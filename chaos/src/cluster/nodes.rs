@@ -153,7 +153,8 @@ impl Setup<'_> {
         for (number, ((name, region), listen)) in nodes.iter().zip(&listeners).enumerate() {
             let mut config = shared.node(&shared.cluster.members[number], listen.clone());
             let (peer, worker) = advertised(number);
-            (config.advertise.peer, config.advertise.worker) = (Some(peer), Some(worker.clone()));
+            config.advertise.peer = Some(peer);
+            config.advertise.worker = Some(worker.clone());
             self.secure(&mut config);
             let client_ports = match &self.plan.direct {
                 None => {
@@ -162,11 +163,9 @@ impl Setup<'_> {
                 }
                 Some(direct) => {
                     config.cluster.timing = direct.timing();
-                    (config.limits, config.tls, config.log) = (
-                        direct.limits.clone(),
-                        direct.tls.clone(),
-                        direct.log.clone(),
-                    );
+                    config.limits = direct.limits.clone();
+                    config.tls = direct.tls.clone();
+                    config.log = direct.log.clone();
                     vec![listen.client.port(); self.plan.regions.len()]
                 }
             };

@@ -149,7 +149,8 @@ impl Plan {
     /// The links between all sites.
     pub(super) fn links(&self) -> Links {
         let mut links = Links::default();
-        let (mut node, mut sidecar) = (0, 0);
+        let mut node = 0;
+        let mut sidecar = 0;
         for (index, region) in self.regions.iter().enumerate() {
             links.set_round_trip(index, index, self.local);
             links.set_region(Site::Clients(index), index);

@@ -75,10 +75,8 @@ pub async fn start_public_nginx(
     (listen, to): (u16, u16),
     tls: &Tls,
 ) -> Result<Process, Error> {
-    let (program, file) = (
-        debian::binary(home, debian::NGINX).await?,
-        folder.path().join("nginx.conf"),
-    );
+    let program = debian::binary(home, debian::NGINX).await?;
+    let file = folder.path().join("nginx.conf");
     let files = tls.cert_file.as_deref().zip(tls.key_file.as_deref());
     let inside = folder.path().display().to_string();
     write(&file, &nginx(listen, &[to], &inside, files))?;

@@ -337,7 +337,8 @@ impl World {
         let mut ports = Ports::default();
         for (index, region) in plan.regions.iter().enumerate() {
             for number in 1..=region.workers {
-                let (name, port) = (format!("{}-{number}", region.name), ports.take()?);
+                let name = format!("{}-{number}", region.name);
+                let port = ports.take()?;
                 let site = Site::Sidecar(self.workers.len());
                 let at = match self.namespaces {
                     Some(_) => namespaces::address(site),
@@ -368,7 +369,8 @@ impl World {
         port: u16,
     ) -> Result<Process, Error> {
         let listen = local(port).to_string();
-        let (log, name) = (format!("worker-{name}"), format!("{name}/{life}"));
+        let log = format!("worker-{name}");
+        let name = format!("{name}/{life}");
         let launcher = launcher(self.namespaces.as_ref(), Site::Sidecar(number));
         let folder = self.folder.path();
         let own = std::env::current_exe().map_err(|error| Error(error.to_string()))?;
@@ -443,7 +445,8 @@ impl World {
         let flags = flags.flat_map(|(flag, value)| [flag.to_owned(), value]);
         let arguments = ["sidecar", "--exit-with-stdin"].map(str::to_owned);
         let arguments = arguments.into_iter().chain(flags);
-        let (log, folder) = (format!("sidecar-{name}"), self.folder.path());
+        let log = format!("sidecar-{name}");
+        let folder = self.folder.path();
         let launcher = launcher(self.namespaces.as_ref(), site);
         Process::start_with(&log, folder, (&launcher, &self.program), arguments, &[])
     }
@@ -502,7 +505,8 @@ impl World {
 
     /// Restarts a worker, after killing it if it still runs. The new process has no session state.
     pub fn restart_worker(&mut self, worker: usize) -> Result<(), Error> {
-        let (name, port) = (self.workers[worker].name.clone(), self.workers[worker].port);
+        let name = self.workers[worker].name.clone();
+        let port = self.workers[worker].port;
         let life = self.workers[worker].life + 1;
         self.workers[worker].process.kill_and_wait();
         self.workers[worker].process = self.start_worker(worker, &name, life, port)?;
@@ -513,7 +517,8 @@ impl World {
     /// Starts a sidecar again, after killing it if it still runs.
     pub fn restart_sidecar(&mut self, worker: usize, slots: u32) -> Result<(), Error> {
         self.workers[worker].sidecar.kill_and_wait();
-        let (old, site) = (&self.workers[worker], Site::Sidecar(worker));
+        let old = &self.workers[worker];
+        let site = Site::Sidecar(worker);
         let sidecar =
             self.start_sidecar((site, old.ops), &old.name, old.region, old.port, slots)?;
         self.emulator.assign_process(sidecar.pid(), site);

@@ -64,7 +64,8 @@ pub struct ActiveFault {
 
 /// Returns a function that undoes a link fault or a DNS fault.
 fn heal_network(world: &World, active: &ActiveFault) -> impl FnOnce() + use<> {
-    let (emulator, cut) = (world.emulator.clone(), active.links.clone());
+    let emulator = world.emulator.clone();
+    let cut = active.links.clone();
     let is_dns = active.planned.fault.harm == Harm::Names;
     let names = nodes(&active.victims).ok().filter(|_| is_dns);
     let dns = world
@@ -105,7 +106,8 @@ impl Injector {
         world: &mut World,
         planned: &Planned,
     ) -> Result<ActiveFault, Error> {
-        let (mut victims, mut others) = (Vec::new(), Vec::new());
+        let mut victims = Vec::new();
+        let mut others = Vec::new();
         if let Some(target) = &planned.target {
             victims = target.resolve(world, &mut self.seed, &[]).await?;
         }
@@ -505,7 +507,8 @@ async fn set_plugged(world: &World, victims: &[Victim], plugged: bool) -> Result
     let namespaces = world.namespaces.as_ref();
     let missing = "unplug: nodes share this machine's network (it needs root, and no --loopback)";
     let namespaces = namespaces.ok_or_else(|| Error(missing.into()))?;
-    let (mut connections, mut sites) = (0, 0);
+    let mut connections = 0;
+    let mut sites = 0;
     for victim in victims {
         if let Victim::Site(site @ (Site::Node(_) | Site::Sidecar(_))) = victim {
             connections += world.emulator.connections_of(*site);

@@ -68,7 +68,8 @@ impl World {
 
     /// Removes a node from the cluster, and waits until its process exits.
     pub(super) async fn remove_node(&mut self, node: usize) -> Result<String, Error> {
-        let (name, began) = (self.nodes[node].name.clone(), clock::now());
+        let name = self.nodes[node].name.clone();
+        let began = clock::now();
         let request = pb::RemoveNodeRequest {
             name: name.clone(),
             dry_run: false,
@@ -127,7 +128,8 @@ impl World {
         region: usize,
         survive: Survive,
     ) -> Result<String, Error> {
-        let (name, asked) = (self.regions[region].clone(), self.running_node(None)?);
+        let name = self.regions[region].clone();
+        let asked = self.running_node(None)?;
         let before = self.voters(asked, &name).await?;
         let request = pb::SetSurviveRequest {
             region: name.clone(),

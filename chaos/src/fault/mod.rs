@@ -37,7 +37,9 @@ pub fn plan(scenario: &Scenario) -> Result<Vec<Planned>, Error> {
 
 /// Whether the seed's schedule can kill as many nodes and workers as the scenario expects.
 pub fn has_expected_kills(scenario: &Scenario) -> Result<bool, Error> {
-    let (mut nodes, mut workers, topology) = (0, 0, &scenario.topology);
+    let mut nodes = 0;
+    let mut workers = 0;
+    let topology = &scenario.topology;
     for planned in plan(scenario)? {
         let kills = matches!(
             planned.fault.harm,

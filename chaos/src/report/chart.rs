@@ -28,10 +28,8 @@ impl Frame {
         ));
         let floor = height - MARGIN.1;
         for fault in faults {
-            let (from, to) = (
-                frame.x(fault.at),
-                frame.x(fault.until.max(fault.at + 50_000)),
-            );
+            let from = frame.x(fault.at);
+            let to = frame.x(fault.until.max(fault.at + 50_000));
             let wide = (to - from).max(1.5);
             frame.put(format_args!(
                 r#"<rect class="fault" x="{from:.1}" y="0" width="{wide:.1}" height="{floor}"><title>{}</title></rect>"#,
@@ -145,7 +143,8 @@ pub(super) fn latency(
         ("10 s", 1e7),
     ] {
         let y = y(micros);
-        let (from, to) = (MARGIN.0, SIZE.0);
+        let from = MARGIN.0;
+        let to = SIZE.0;
         frame.put(format_args!(
             r#"<path class="grid" d="M{from} {y:.1}H{to}"/><text x="0" y="{:.1}">{words}</text>"#,
             y + 4.0

@@ -26,7 +26,8 @@ impl ElectionWatch {
     /// Starts to watch the nodes with these ops addresses.
     pub fn start(nodes: Vec<SocketAddr>, record: &Recorder) -> Self {
         let seen = Arc::new(Mutex::new(Vec::new()));
-        let (found, record) = (Arc::clone(&seen), record.clone());
+        let found = Arc::clone(&seen);
+        let record = record.clone();
         let mut task = JoinSet::new();
         task.spawn(async move {
             let mut terms: BTreeMap<String, u64> = BTreeMap::new();

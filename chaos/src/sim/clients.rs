@@ -181,7 +181,8 @@ impl Clients {
 
     /// Opens a session with a call or without one, and returns its id if it was acknowledged.
     async fn open(&self) -> Option<RequestId> {
-        let (node, entered) = (self.any_node(), self.world.now());
+        let node = self.any_node();
+        let entered = self.world.now();
         let is_absorbed = self.random.percent(8);
         let window = (!is_absorbed && self.random.percent(40))
             .then(|| secs(1 + self.random.below(3) as u64));
@@ -200,14 +201,16 @@ impl Clients {
                 .iter()
                 .map(|seconds| (WINDOW_HEADER, &**seconds))
                 .collect();
-            let (function, duration) = (&self.deployment.stateful, self.random.millis(0..600));
+            let function = &self.deployment.stateful;
+            let duration = self.random.millis(0..600);
             self.call(node, function, None, &headers, duration, || {})
                 .await
                 .1?
         };
         self.update(id, |session| {
             session.window = window.or(is_absorbed.then_some(DEFAULT_WINDOW));
-            (session.is_absorbed, session.entered) = (is_absorbed, entered);
+            session.is_absorbed = is_absorbed;
+            session.entered = entered;
         });
         // The first region has a worker in every run.
         let is_in_first = self.deployment.nodes[node].region == self.deployment.nodes[0].region;
@@ -238,7 +241,9 @@ impl Clients {
             let hold = state.session(id).and_then(|session| state.hold(session));
             hold.is_some_and(|hold| hold.until < state.clock())
         });
-        let (start, before, known) = (self.world.now(), entry(), self.directory(node, id));
+        let start = self.world.now();
+        let before = entry();
+        let known = self.directory(node, id);
         let was_known = known.is_some_and(|state| state.session(id).is_some());
         // A node serves a resume before its `Enter` is committed, so a response alone doesn't prove a new window.
         let confirm = || {
@@ -248,7 +253,8 @@ impl Clients {
                 self.update(id, |session| session.entered = start);
             }
         };
-        let (function, duration) = (&self.deployment.stateful, self.random.millis(0..900));
+        let function = &self.deployment.stateful;
+        let duration = self.random.millis(0..900);
         let (code, _) = self
             .call(node, function, Some(id), &[], duration, confirm)
             .await;
@@ -282,7 +288,8 @@ impl Clients {
         method: &str,
         more: &[(&str, &str)],
     ) -> Option<http::Response<bytes::Bytes>> {
-        let (client, node) = (Client::new(&self.world.sim), &self.deployment.nodes[node]);
+        let client = Client::new(&self.world.sim);
+        let node = &self.deployment.nodes[node];
         let headers = self
             .deployment
             .stateful
@@ -315,7 +322,8 @@ impl Clients {
         if self.streams.is_closed() {
             return std::future::pending().await;
         }
-        let (world, node) = (&self.world, &self.deployment.nodes[node]);
+        let world = &self.world;
+        let node = &self.deployment.nodes[node];
         let is_stateless = function.version != self.deployment.stateful.version;
         let is_streaming = self.random.percent(70);
         let _in_flight = is_streaming.then(|| self.streams.token());
@@ -327,7 +335,9 @@ impl Clients {
         headers.extend(own.iter().map(|(name, value)| (*name, &**value)));
 
         let was_cut_off = self.is_cut_off(node, session);
-        let (start, mut served, mut id) = (world.now(), None, None);
+        let start = world.now();
+        let mut served = None;
+        let mut id = None;
         let attempt = async {
             let connection = Client::new(&world.sim)
                 .try_connect(node.address("client"))
@@ -365,7 +375,8 @@ impl Clients {
             Err(_) => (Code::Cancelled, "the client's timeout".into()),
         };
         let id = id.filter(|_| !is_stateless).and_then(|id| id.parse().ok());
-        let (session, end) = (session.or(id), world.now());
+        let session = session.or(id);
+        let end = world.now();
         let name = session.map_or("no session".into(), |id| id.to_string());
         world.trace(format_args!(
             "call {number} of {name} at {}, from {start:?}: {code:?} {details}",
@@ -395,7 +406,8 @@ impl Clients {
     /// exception of C-RSM-4.
     fn is_cut_off(&self, node: &Node, session: Option<RequestId>) -> bool {
         let check = || {
-            let (id, groups) = (session?, node.groups()?);
+            let id = session?;
+            let groups = node.groups()?;
             let generation = groups.region(id.region()?)?.generation();
             Some(
                 generation < self.replicas.session(id)?.generation && !groups.catalog().connected(),
@@ -427,7 +439,8 @@ impl Clients {
             self.world
                 .count_if(size > WINDOW_INITIAL, "messages beyond a window");
             let from = served.map_or(self.world.now(), |served| served.from);
-            (*served, *id) = (Some(Served { from, until }), call.session().await);
+            *served = Some(Served { from, until });
+            *id = call.session().await;
             let left = (from + duration).saturating_sub(self.world.now());
             if left.is_zero() || self.streams.is_closed() {
                 break;
@@ -458,7 +471,9 @@ impl Clients {
                 continue;
             }
             let group = self.random.pick(&regions).1.clone();
-            let (world, name, key) = (self.world.clone(), node.name.clone(), key_of(&group));
+            let world = self.world.clone();
+            let name = node.name.clone();
+            let key = key_of(&group);
             let expected = self.replicas.applied(key);
             node.process().spawn(async move {
                 if group.read(secs(2)).await.is_ok() && key_of(&group) == key {

@@ -83,8 +83,9 @@ pub fn command(options: &Options) -> Result<String, Error> {
 
 fn run_in_process(seed: u64, options: &Options) -> Result<Verdict, Error> {
     let verdict = Arc::<Mutex<Verdict>>::default();
-    let (bug, shared, (sender, receiver)) =
-        (options.bug, Arc::clone(&verdict), mpsc::sync_channel(1));
+    let bug = options.bug;
+    let shared = Arc::clone(&verdict);
+    let (sender, receiver) = mpsc::sync_channel(1);
     report_first_panic(Arc::clone(&verdict), options.log.is_some());
     let thread = thread::Builder::new()
         .name("chaos".into())
@@ -108,7 +109,8 @@ fn run_in_process(seed: u64, options: &Options) -> Result<Verdict, Error> {
 
 /// Records a panic as the failure, and prints the result and the log immediately, because a second panic would abort the process.
 fn report_first_panic(verdict: Arc<Mutex<Verdict>>, prints_log: bool) {
-    let (default, first) = (std::panic::take_hook(), Once::new());
+    let default = std::panic::take_hook();
+    let first = Once::new();
     std::panic::set_hook(Box::new(move |panic| {
         if prints_log {
             first.call_once(|| eprint!("{}", pontoon_sim::current_log().unwrap_or_default()));
@@ -153,7 +155,8 @@ fn describe_failure(seed: u64, bug: Option<Bug>, failure: &str) -> String {
 
 #[expect(clippy::disallowed_methods, reason = "it measures real time")]
 fn run_many(seeds: Range<u64>, options: &Options) -> Result<Summary, Error> {
-    let (seeds, summary) = (Mutex::new(seeds), Mutex::new(Summary::default()));
+    let seeds = Mutex::new(seeds);
+    let summary = Mutex::new(Summary::default());
     let next = || seeds.lock().next();
     let work = || -> Result<(), Error> {
         while let Some(seed) = next() {
@@ -195,7 +198,8 @@ fn describe_run(seed: u64, verdict: Verdict) -> (String, Vec<String>) {
 /// Returns the output and the errors.
 fn describe_summary(mut summary: Summary, options: &Options) -> (String, Vec<String>) {
     summary.durations.sort_unstable();
-    let (runs, failed) = (summary.durations.len(), summary.failures.len());
+    let runs = summary.durations.len();
+    let failed = summary.failures.len();
     let [median, p95] = [50, 95].map(|percent| {
         summary
             .durations

@@ -147,7 +147,8 @@ impl Consensus {
         let Some(changes) = &mut state.changes else {
             return;
         };
-        let (changes, now) = (changes.entry(group).or_default(), self.world.now());
+        let changes = changes.entry(group).or_default();
+        let now = self.world.now();
         let last = changes.last.replace(now);
         match changes.successor.take_if(|next| *next == member) {
             Some(_) => changes.transfers += 1,
@@ -174,7 +175,8 @@ impl Consensus {
     fn check_entry(&self, group: GroupKey, id: &pb::LogId, record: &[u8]) {
         let mut hasher = DefaultHasher::new();
         record.hash(&mut hasher);
-        let (key, hash) = ((group, id.index, id.term, id.member), hasher.finish());
+        let key = (group, id.index, id.term, id.member);
+        let hash = hasher.finish();
         if *self.state.lock().entries.entry(key).or_insert(hash) != hash {
             let reason = format!("{group:?} has two entries {} of term {}", id.index, id.term);
             self.world.fail("log-matching", reason);
@@ -221,7 +223,8 @@ impl Consensus {
         group: GroupKey,
         isolated: Option<(Isolation, u64)>,
     ) {
-        let (mut state, now) = (self.state.lock(), self.world.now());
+        let mut state = self.state.lock();
+        let now = self.world.now();
         let previous = state.isolated.remove(&(node, group));
         let Some((isolation, term)) = isolated else {
             return;
@@ -267,7 +270,8 @@ mod tests {
     };
 
     fn send(consensus: &Consensus, append: Append, has_entry: bool) {
-        let (node, term) = (NodeId(append.node), append.term);
+        let node = NodeId(append.node);
+        let term = append.term;
         let member = member(node, 1, 0);
         let log_id = has_entry.then_some(pb::LogId {
             term,

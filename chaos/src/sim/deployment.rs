@@ -137,7 +137,8 @@ pub(super) struct Deployment {
 impl Deployment {
     /// Creates the versions, and starts two workers for each: in the first region and in the last.
     pub(super) async fn start(world: &World, cluster: &Cluster) -> Deployment {
-        let (random, nodes) = (&world.random, cluster.nodes());
+        let random = &world.random;
+        let nodes = cluster.nodes();
         let window = format!("{}s", DEFAULT_WINDOW.as_secs());
         let policy = ["--slots", "8", "--wait", "3s", "--window", &window];
         let stateful = Function::create(cluster, "load", &policy).await;
@@ -149,13 +150,15 @@ impl Deployment {
         }
         let balancer = random.percent(40).then(|| start_balancer(world, &nodes));
         let firewall = *random.pick(&[Firewall::Reject, Firewall::Drop]);
-        let (mut instances, mut firewalls) = (Vec::new(), Vec::new());
+        let mut instances = Vec::new();
+        let mut firewalls = Vec::new();
         let regions = [&nodes[0].region, &nodes[nodes.len() - 1].region];
         for (function, is_stateless) in [(Some(&stateful), false), (stateless.as_ref(), true)] {
             let Some(function) = function else { continue };
             for region in regions {
                 let name = format!("w{}", instances.len() + 1);
-                let (slots, spares) = (1 + random.below(3), random.below(2));
+                let slots = 1 + random.below(3);
+                let spares = random.below(2);
                 let mut flags = format!(
                     "--slots {slots} --spare-tunnels {spares} --drain-timeout 2 --health http:{}",
                     Worker::HEALTH
@@ -221,7 +224,8 @@ impl Deployment {
 fn start_balancer(world: &World, nodes: &[Node]) -> SocketAddr {
     world.count("runs with a load balancer");
     let machine = world.sim.machine("balancer", &nodes[0].region);
-    let (process, address) = (machine.process("balancer"), machine.address(443));
+    let process = machine.process("balancer");
+    let address = machine.address(443);
     let listener = process
         .host()
         .enter(|| TcpListener::bind(address))

@@ -150,10 +150,8 @@ impl Nemesis {
 
     /// Injects one random fault.
     pub(super) fn inject(&mut self) {
-        let (kind, index) = (
-            self.random.weighted(&KINDS),
-            self.random.below(self.nodes.len()),
-        );
+        let kind = self.random.weighted(&KINDS);
+        let index = self.random.below(self.nodes.len());
         self.excuses.first_fault.get_or_insert(self.world.now());
         kind(self, index);
     }
@@ -165,7 +163,8 @@ impl Nemesis {
             return self.cut_links(0);
         }
         self.next_outage = now + OUTAGE_INTERVAL;
-        let (deployment, duration) = (self.deployment(), self.random.millis(SHORT_OUTAGE));
+        let deployment = self.deployment();
+        let duration = self.random.millis(SHORT_OUTAGE);
         let worker = &self.random.pick(&deployment.instances).worker;
         self.report(
             "short outages",
@@ -257,7 +256,8 @@ impl Nemesis {
 
     /// The network can only remove all faults together, so this sets the remaining ones again.
     fn apply_network_faults(&self) {
-        let (network, mut messages) = (self.world.sim.network(), MessageFaults::default());
+        let network = self.world.sim.network();
+        let mut messages = MessageFaults::default();
         network.heal();
         for active in &self.active {
             match &active.fault {
@@ -278,8 +278,8 @@ impl Nemesis {
                     loss_percent,
                     duplicate_percent,
                 } => {
-                    (messages.loss_percent, messages.duplicate_percent) =
-                        (*loss_percent, *duplicate_percent);
+                    messages.loss_percent = *loss_percent;
+                    messages.duplicate_percent = *duplicate_percent;
                 }
                 _ => {}
             }
@@ -409,11 +409,13 @@ impl Nemesis {
 
     /// Damages or deletes durable data of a running node.
     pub(super) fn damage(&mut self, index: usize) {
-        let (world, random) = (self.world.clone(), self.random.clone());
+        let world = self.world.clone();
+        let random = self.random.clone();
         self.may_exit.insert(index);
         self.damaged = Some(index);
         self.crash(index, "damaged disks", |node| {
-            let (disk, draw) = (node.disk(), &mut |end| random.below(end));
+            let disk = node.disk();
+            let draw = &mut |end| random.below(end);
             node.process().power_off();
             disk.cut_and_tear(draw);
             let group = random.below(2) as u16;
@@ -487,7 +489,8 @@ impl Nemesis {
     }
 
     fn lose_messages(&mut self, _: usize) {
-        let (loss_percent, duplicate_percent) = (self.random.below(15), 20 + self.random.below(80));
+        let loss_percent = self.random.below(15);
+        let duplicate_percent = 20 + self.random.below(80);
         let details = format!("{loss_percent} % lost, {duplicate_percent} % duplicated");
         self.begin(
             "lossy periods",
@@ -500,7 +503,8 @@ impl Nemesis {
     }
 
     fn delay_node(&mut self, index: usize) {
-        let (node, delay) = (self.nodes[index].clone(), self.random.millis(20..400));
+        let node = self.nodes[index].clone();
+        let delay = self.random.millis(20..400);
         self.begin(
             "slow nodes",
             &format!("{} by {delay:?}", node.name),
@@ -525,10 +529,8 @@ impl Nemesis {
 
     /// Slows down the disks of most nodes, and pauses a leader for long enough to cause an election.
     fn elect_on_slow_disks(&mut self, index: usize) {
-        let (sync, duration) = (
-            self.random.millis(100..1000),
-            self.random.millis(4000..13_000),
-        );
+        let sync = self.random.millis(100..1000);
+        let duration = self.random.millis(4000..13_000);
         self.report(
             "elections on slow disks",
             &format!("syncs of {sync:?} for {duration:?}"),
@@ -608,8 +610,10 @@ impl Nemesis {
         let deployment = self.deployment();
         let index = self.random.below(deployment.instances.len());
         let instance = &deployment.instances[index];
-        let (worker, sidecar) = (&instance.worker, instance.sidecar().process);
-        let (name, ip) = (&worker.name, worker.machine().ip());
+        let worker = &instance.worker;
+        let sidecar = instance.sidecar().process;
+        let name = &worker.name;
+        let ip = worker.machine().ip();
         match self.random.below(10) {
             0 => {
                 sidecar.kill();

@@ -136,7 +136,8 @@ impl Detector {
 
     /// H-5 and H-10: a running process has moved to a new boot epoch.
     fn detect_lost_boot(&mut self, world: &World, id: NodeId, groups: &Groups, is_paused: bool) {
-        let (at, last) = (groups.at(), self.last.get(&id).copied());
+        let at = groups.at();
+        let last = self.last.get(&id).copied();
         let had_sessions = last.is_some_and(|last| last.has_sessions);
         // The replica drops the entries of a lost boot epoch just before the process starts the next one.
         let has_sessions = groups.regions().iter().any(|(_, group)| {

@@ -146,7 +146,8 @@ impl History {
                     .session
                     .map_or_else(|| format!("call {}", call.number), |id| id.to_string());
                 let all = users.entry(name).or_insert(served);
-                (all.from, all.until) = (all.from.min(served.from), all.until.max(served.until));
+                all.from = all.from.min(served.from);
+                all.until = all.until.max(served.until);
             }
             for at in users.values().map(|served| served.from) {
                 let concurrent = users
@@ -167,7 +168,8 @@ impl History {
 
 /// Checks that each call has run at most once, and each session in one process. Returns the worker of each call.
 fn check_deliveries(world: &World, deliveries: &[Deliveries]) -> BTreeMap<u64, usize> {
-    let (mut workers, mut processes) = (BTreeMap::new(), BTreeMap::new());
+    let mut workers = BTreeMap::new();
+    let mut processes = BTreeMap::new();
     for (index, received) in deliveries.iter().enumerate() {
         for call in &received.calls {
             if let Some(number) = call.number

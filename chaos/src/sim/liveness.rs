@@ -58,7 +58,8 @@ pub(super) async fn check_groups(world: &World, check: &str, nodes: &[Node]) {
             let groups = node
                 .groups()
                 .ok_or(format!("{} is not running", node.name))?;
-            let (catalog, regions) = (groups.catalog(), groups.regions());
+            let catalog = groups.catalog();
+            let regions = groups.regions();
             if regions.len() != catalog.state().regions().count() {
                 return Err(format!("{} runs {} regions", node.name, regions.len()));
             }
@@ -205,7 +206,8 @@ pub(super) async fn check_idle(world: &World, nodes: &[Node], excused_until: Dur
     eventually(world, "idle", excused_until, has_no_work).await;
 
     let relays_only_idle_links = async || {
-        let (mut relays, mut spares) = (0, 0);
+        let mut relays = 0;
+        let mut spares = 0;
         for node in nodes {
             let [active, idle] =
                 gauges(node, ["pontoon_relays_active", "pontoon_spare_tunnels"]).await?;

@@ -198,7 +198,8 @@ impl Run {
             self.nodes.iter().for_each(|node| node.disk().lie(true));
         }
 
-        let (load, duration) = (clients.start(), world.random.weighted(&FAULTS_FOR));
+        let load = clients.start();
+        let duration = world.random.weighted(&FAULTS_FOR);
         world.sim.advance(WARM_UP).await;
         match faults {
             Faults::None => {
@@ -229,7 +230,8 @@ impl Run {
 
     /// Injects the faults that all streams must survive, and heals them.
     async fn inject_link_faults(&self, duration: Duration) {
-        let (world, random) = (&self.world, self.world.random.fork());
+        let world = &self.world;
+        let random = self.world.random.fork();
         world.count("runs with only link faults");
         let end = world.now() + duration;
         while world.now() < end {
@@ -256,7 +258,8 @@ impl Run {
             nemesis: &self.nemesis,
             deadline: world.now() + duration,
         };
-        let (random, longest_gap) = (world.random.fork(), *world.random.pick(&[700, 1400, 2800]));
+        let random = world.random.fork();
+        let longest_gap = *world.random.pick(&[700, 1400, 2800]);
         let inject = async {
             loop {
                 self.nemesis.borrow_mut().inject();
@@ -338,7 +341,8 @@ impl Run {
         group: &Group<M>,
         isolation: Option<Isolation>,
     ) {
-        let (consensus, key) = (&self.links.consensus, key_of(group));
+        let consensus = &self.links.consensus;
+        let key = key_of(group);
         let isolated = isolation.map(|isolation| (isolation, group.status().term));
         consensus.check_term(node_id(node), key, isolated);
         if group.leads() {

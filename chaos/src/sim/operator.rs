@@ -106,10 +106,12 @@ impl Operator<'_> {
 
     /// Creates keys at one node and uses them at another, which must not reject them even if its replica is behind.
     pub(super) async fn use_new_keys(&self) {
-        let (nodes, function) = (&self.deployment.nodes, &self.deployment.stateful);
+        let nodes = &self.deployment.nodes;
+        let function = &self.deployment.stateful;
         while self.world.now() < self.deadline {
             self.world.sim.advance(self.random.millis(1000..4000)).await;
-            let (one, other) = (self.random.pick(nodes), self.random.pick(nodes));
+            let one = self.random.pick(nodes);
+            let other = self.random.pick(nodes);
             let create = [
                 "key",
                 "create",

@@ -30,22 +30,19 @@ struct Pool<'a> {
 
 /// Starts the pool, and checks it under a flood and with one faulty worker.
 pub(super) async fn check(world: &World, cluster: &Cluster) {
-    let (random, mut nodes) = (world.random.fork(), cluster.running());
+    let random = world.random.fork();
+    let mut nodes = cluster.running();
     let first = random.below(nodes.len());
     nodes.rotate_left(first);
-    let (slots, kind) = (
-        SLOTS.to_string(),
-        *random.pick(&["--stateless", "--api=openai", "--window=0s"]),
-    );
+    let slots = SLOTS.to_string();
+    let kind = *random.pick(&["--stateless", "--api=openai", "--window=0s"]);
     let function = Function::create(cluster, "pool", &["--slots", &slots, kind]).await;
-    let (regions, mut workers) = (
-        [
-            &nodes[0].region,
-            &nodes[0].region,
-            &random.pick(&nodes).region,
-        ],
-        Vec::new(),
-    );
+    let regions = [
+        &nodes[0].region,
+        &nodes[0].region,
+        &random.pick(&nodes).region,
+    ];
+    let mut workers = Vec::new();
     world.trace(format_args!(
         "a pool with {kind} has workers in {regions:?}"
     ));
@@ -100,10 +97,8 @@ pub(super) async fn check(world: &World, cluster: &Cluster) {
 impl Pool<'_> {
     /// Makes a gRPC call on a new connection, and returns whether it has succeeded.
     async fn call(&self, function: &Function, node: &Node, duration: Duration) -> bool {
-        let (client, delay) = (
-            Client::new(&self.world.sim),
-            duration.as_millis().to_string(),
-        );
+        let client = Client::new(&self.world.sim);
+        let delay = duration.as_millis().to_string();
         let response = timeout(
             CALL_TIMEOUT,
             client.sum(node, function, &[("x-delay-ms", &delay)]),

@@ -77,7 +77,8 @@ impl Replicas {
             let Some(groups) = node.groups() else {
                 continue;
             };
-            let (id, host) = (node_id(index), node.process().host().clone());
+            let id = node_id(index);
+            let host = node.process().host().clone();
             let mut state = self.state.lock();
             state.watched.retain(|_, (host, _)| !host.dead());
             let (host, watched) = state.watched.entry(id).or_insert((host, BTreeSet::new()));
@@ -134,7 +135,9 @@ impl Replicas {
     ) {
         let mut changed = group.changed();
         while changed.changed().await.is_ok() {
-            let (key, index, state) = (key_of(&group), *changed.borrow_and_update(), group.state());
+            let key = key_of(&group);
+            let index = *changed.borrow_and_update();
+            let state = group.state();
             // A replica that starts again has applied nothing, and shows its previous state.
             if index == 0 {
                 continue;
@@ -148,9 +151,12 @@ impl Replicas {
     }
 
     async fn watch_directory(self: Arc<Self>, node: NodeId, group: Group<Directory>) {
-        let (replicas, watched) = (Arc::clone(&self), group.clone());
-        let (mut effects, mut restored) = (group.effects(), group.restored());
-        let (mut ends, mut previous) = (BTreeSet::new(), group.state());
+        let replicas = Arc::clone(&self);
+        let watched = group.clone();
+        let mut effects = group.effects();
+        let mut restored = group.restored();
+        let mut ends = BTreeSet::new();
+        let mut previous = group.state();
         let check = move |index, state: &Directory| {
             while let Ok(effect) = effects.try_recv() {
                 if let Effect::Ended { id, .. } = effect {
@@ -233,7 +239,8 @@ impl Replicas {
             return;
         }
         for session in directory.sessions() {
-            let (id, binding) = (session.id, session.binding());
+            let id = session.id;
+            let binding = session.binding();
             let known = state.sessions.entry(id).or_insert_with(|| {
                 state.live.insert(id);
                 Session {
@@ -365,8 +372,10 @@ mod tests {
             id: id(),
             reason: EndReason::Released,
         };
-        let (bound, ended) = (bound_to(1), apply(bound_to(1), end));
-        let (moved, empty) = (bound_to(2), Directory::new(REGION));
+        let bound = bound_to(1);
+        let ended = apply(bound_to(1), end);
+        let moved = bound_to(2);
+        let empty = Directory::new(REGION);
         for (states, check) in [
             ([&bound, &ended, &ended], None),
             ([&bound, &bound, &moved], Some("bound-once")),

@@ -124,7 +124,8 @@ impl Wrapper {
         within: Duration,
         send: impl FnOnce() -> Reply<T>,
     ) -> Reply<T> {
-        let (from, links) = (self.sender.0, Arc::clone(&self.links));
+        let from = self.sender.0;
+        let links = Arc::clone(&self.links);
         let deadline = links.world.now() + within.min(LOSS_TIMEOUT);
         let sent = (!links.loses(from, to)).then(send);
         async move {
@@ -160,7 +161,8 @@ impl Wrapper {
             true => self.links.random.millis(0..50),
             false => self.links.random.millis(0..3000),
         };
-        let (world, inner) = (self.links.world.clone(), Arc::clone(&self.inner));
+        let world = self.links.world.clone();
+        let inner = Arc::clone(&self.inner);
         pontoon_host::tasks::spawn(Box::pin(async move {
             world.sim.advance(delay).await;
             let delivered = inner.propose(to, request, within).await.is_ok();
@@ -192,7 +194,8 @@ impl Transport for Wrapper {
         requests: BoxStream<'static, pb::AppendRequest>,
         within: Duration,
     ) -> Reply<AppendReplies> {
-        let (sender, links) = (self.sender, Arc::clone(&self.links));
+        let sender = self.sender;
+        let links = Arc::clone(&self.links);
         let (forge, forged) = self
             .has_bug(Bug::AckEarly)
             .then(|| mpsc::channel(FORGED_MAX))

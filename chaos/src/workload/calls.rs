@@ -15,7 +15,8 @@ impl Client {
         let mut at: Option<(usize, Connection)> = None;
         while !*self.stopped.borrow() {
             let workload = &self.shared.workload;
-            let (pause, leaves) = (workload.pause_ms, workload.resumes);
+            let pause = workload.pause_ms;
+            let leaves = workload.resumes;
             self.pause(Duration::from_millis(pause)).await;
             let stays = self.seed.fraction() >= leaves;
             let start = self.shared.record.now();

@@ -88,7 +88,8 @@ impl Connection {
                     let _ = arrived.send(());
                 }
             });
-            let (tasks, mut driver) = (Tasks::default(), JoinSet::new());
+            let tasks = Tasks::default();
+            let mut driver = JoinSet::new();
             let made = http2::handshake(tasks.clone(), TokioIo::new(stream)).await;
             let Ok((send, connection)) = made else {
                 return Ok(None);
@@ -223,7 +224,9 @@ impl Connection {
             session = text(response.headers(), "nvcf-reqid");
             check_status(response.headers())?;
             let (_, mut body) = response.into_parts();
-            let (mut bytes, mut answered, mut last) = (BytesMut::new(), 0, None);
+            let mut bytes = BytesMut::new();
+            let mut answered = 0;
+            let mut last = None;
             let mut send = Some(send);
             while let Some(frame) = body.frame().await {
                 let frame = frame.map_err(unknown)?;

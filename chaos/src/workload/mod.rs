@@ -426,7 +426,8 @@ impl Client {
         );
         session.id = other;
         if let Outcome::Ok { sum, .. } = outcome {
-            (session.acknowledged, session.asked) = (sum, sum);
+            session.acknowledged = sum;
+            session.asked = sum;
         }
         outcome
     }

@@ -17,7 +17,8 @@ pub const FILE_MAX: usize = 32 << 20;
 const PART: usize = 128 << 10;
 
 pub(super) async fn apply(options: Apply) -> CommandResult {
-    let (api, name) = (&options.api, options.file.display().to_string());
+    let api = &options.api;
+    let name = options.file.display().to_string();
     let file = aside::read(&options.file, FILE_MAX, "split it by tenant")
         .map(text::unmarked)
         .map_err(|error| Failure::new(Code::Usage, format!("cannot read {name}: {error}")))?;
@@ -46,7 +47,8 @@ pub(super) async fn apply(options: Apply) -> CommandResult {
     while reply.unfinished && reply.errors.is_empty() {
         note("part of the file was applied; continuing with the rest");
         let rest = send().await?;
-        (reply.unfinished, reply.errors) = (rest.unfinished, rest.errors);
+        reply.unfinished = rest.unfinished;
+        reply.errors = rest.errors;
     }
     let answer = match api.output {
         Output::Json => json(&reply),

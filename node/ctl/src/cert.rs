@@ -122,7 +122,8 @@ fn ca(out: &Path, cluster: &str, days: u64, force: bool) -> Result<String, Error
     let span = Validity::of_days(clock::unix_seconds(), days);
     let made = make::authority(cluster, span).map_err(Error::Usage)?;
     let out = store(out, [CA_CERT, CA_KEY], &made, force)?;
-    let (cert, key) = (out.join(CA_CERT), out.join(CA_KEY));
+    let cert = out.join(CA_CERT);
+    let key = out.join(CA_KEY);
     Ok(format!(
         "CA for the cluster {cluster}, valid until {}:\n\
          \x20 {}  certificate; every node, sidecar and operator needs a copy\n\
@@ -145,10 +146,8 @@ fn node(
     force: bool,
 ) -> Result<String, Error> {
     let authority = read_authority(ca)?;
-    let (own, mut old) = (
-        node_name(name, &authority.cluster),
-        make::names_in(&text::read(&out.join(NODE_CERT)).unwrap_or_default()),
-    );
+    let own = node_name(name, &authority.cluster);
+    let mut old = make::names_in(&text::read(&out.join(NODE_CERT)).unwrap_or_default());
     let is_renewal = san.is_empty() && old.contains(&own);
     old.retain(|one| *one != own);
     let (made, names, span) =
@@ -204,7 +203,8 @@ fn read_authority(folder: &Path) -> Result<Authority, Error> {
             ))
         })
     };
-    let (cert, key) = (read(CA_CERT)?, read(CA_KEY)?);
+    let cert = read(CA_CERT)?;
+    let key = read(CA_KEY)?;
     Authority::find(&cert, &key)
         .map(|(authority, _)| authority)
         .map_err(|why| Error::Usage(format!("--ca: {}: {why}", folder.display())))

@@ -69,7 +69,9 @@ pub(super) async fn run(without: Option<String>, strict: bool, api: &ApiArgs) ->
         })),
         _ if problems.is_empty() => {
             let nodes = seen.nodes.iter().filter(|node| node.standing != "removed");
-            let (nodes, groups, workers) = (nodes.count(), seen.groups.len(), seen.workers.len());
+            let nodes = nodes.count();
+            let groups = seen.groups.len();
+            let workers = seen.workers.len();
             format!("healthy: {nodes} nodes, {groups} groups, {workers} workers\n")
                 + &lines("warning: ", &warnings)
         }
@@ -91,7 +93,8 @@ pub(super) async fn run(without: Option<String>, strict: bool, api: &ApiArgs) ->
 /// One line for each finding.
 fn lines(prefix: &str, findings: &[Problem]) -> String {
     let lines = findings.iter().map(|finding| {
-        let (what, cure) = (printable(&finding.what), printable(&finding.cure));
+        let what = printable(&finding.what);
+        let cure = printable(&finding.cure);
         match finding.why.as_str() {
             "" => format!("{prefix}{what}: {cure}\n"),
             why => format!("{prefix}{what}: {cure} ({})\n", printable(why)),

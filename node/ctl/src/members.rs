@@ -229,8 +229,10 @@ fn named(name: &str, nodes: Vec<pb::Node>) -> Result<pb::Node, Failure> {
 async fn drained(api: &ApiArgs, begun: pb::Node) -> Result<pb::Node, Failure> {
     let name = begun.name.clone();
     let mut left = work(&begun);
-    let (mut node, mut last_line) = (begun, String::new());
-    let (began, mut silent) = (clock::now(), None);
+    let mut node = begun;
+    let mut last_line = String::new();
+    let began = clock::now();
+    let mut silent = None;
     loop {
         let line = progress(&node);
         if line != last_line {

@@ -143,7 +143,8 @@ async fn version(
     client: &mut Client,
     function: &pb::Function,
 ) -> Result<pb::Version, Failure> {
-    let (api, policy) = (&options.api, &options.policy);
+    let api = &options.api;
+    let policy = &options.policy;
     let request = pb::ListVersionsRequest {
         function_id: function.id.clone(),
         ..Default::default()

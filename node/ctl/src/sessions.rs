@@ -71,7 +71,8 @@ pub(super) async fn run(verb: SessionVerb) -> CommandResult {
 }
 
 async fn end(options: EndSessions) -> CommandResult {
-    let (api, dry_run) = (&options.api, options.dry_run);
+    let api = &options.api;
+    let dry_run = options.dry_run;
     let mut client = client::connect(api).await?;
     let is_by_id = options.id.is_some();
     let request = pb::EndSessionRequest {

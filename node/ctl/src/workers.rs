@@ -147,7 +147,9 @@ async fn await_empty(
     mut worker: pb::Worker,
     timeout: Option<Duration>,
 ) -> Result<pb::Worker, Failure> {
-    let (began, mut empty_polls, mut reported) = (clock::now(), 0, 0);
+    let began = clock::now();
+    let mut empty_polls = 0;
+    let mut reported = 0;
     while empty_polls < EMPTY_POLLS {
         tokio::time::sleep(POLL_INTERVAL).await;
         let request = pb::ListWorkersRequest {

@@ -36,7 +36,8 @@ mod tests {
     fn each_host_has_its_own_value() {
         static COUNT: Local<AtomicU32> = Local::new(AtomicU32::default);
         let next = || COUNT.with(|count| count.fetch_add(1, Ordering::Relaxed));
-        let (first, second) = (Host::new(1), Host::new(2));
+        let first = Host::new(1);
+        let second = Host::new(2);
         assert_eq!([first.enter(next), first.enter(next)], [0, 1]);
         assert_eq!([second.enter(next), next(), first.enter(next)], [0, 0, 2]);
     }

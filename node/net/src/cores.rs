@@ -37,7 +37,8 @@ pub struct Threads {
 /// If a thread or its runtime can't be created.
 pub fn start() -> io::Result<(Cores, Threads)> {
     let stop = CancellationToken::new();
-    let (mut cores, mut threads) = (Vec::new(), Vec::new());
+    let mut cores = Vec::new();
+    let mut threads = Vec::new();
     let count = match pontoon_host::is_simulated() {
         true => 0,
         false => thread::available_parallelism().map_or(1, usize::from),

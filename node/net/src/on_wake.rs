@@ -81,7 +81,8 @@ mod tests {
 
     #[test]
     fn polls_only_after_a_wake_up_and_wakes_the_latest_task() {
-        let (polls, inner) = (Cell::new(0), RefCell::new(Waker::noop().clone()));
+        let polls = Cell::new(0);
+        let inner = RefCell::new(Waker::noop().clone());
         let mut future = OnWake::new(poll_fn(|cx| {
             polls.set(polls.get() + 1);
             inner.replace(cx.waker().clone());

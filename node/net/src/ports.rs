@@ -48,7 +48,8 @@ impl Ports {
 
     /// Returns a port that is free for both TCP and UDP.
     pub fn take(&mut self) -> io::Result<u16> {
-        let (from, to) = (*self.range.start(), *self.range.end());
+        let from = *self.range.start();
+        let to = *self.range.end();
         let count = u32::from(to - from) + 1;
         let draws = (0..DRAWS_MAX).map(|_| {
             let offset = u32::from_le_bytes(random::bytes()) % count;

@@ -87,7 +87,8 @@ pub async fn stdin_closed() -> io::Result<()> {
     std::thread::Builder::new()
         .name("stdin".to_owned())
         .spawn(move || {
-            let (mut stdin, mut ignored) = (io::stdin().lock(), [0; 256]);
+            let mut stdin = io::stdin().lock();
+            let mut ignored = [0; 256];
             loop {
                 match stdin.read(&mut ignored) {
                     Ok(0) => break,

@@ -66,7 +66,8 @@ fn validate_response(bytes: &[u8], key: &str) -> Result<Option<usize>, String> {
         _ => return Err("the response is not HTTP/1.1".to_owned()),
     };
     if response.code != Some(101) {
-        let (code, reason) = (response.code.unwrap_or(0), response.reason.unwrap_or(""));
+        let code = response.code.unwrap_or(0);
+        let reason = response.reason.unwrap_or("");
         return Err(printable(format!("status {code} {reason}").trim_end()));
     }
     let expected = accept_key(key);
@@ -217,7 +218,8 @@ impl<T: AsyncRead + AsyncWrite + Unpin> AsyncRead for WebSocket<T> {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let (this, start) = (self.get_mut(), buffer.filled().len());
+        let this = self.get_mut();
+        let start = buffer.filled().len();
         let truncated = || io::Error::new(io::ErrorKind::UnexpectedEof, "the WebSocket was closed");
         while buffer.remaining() > 0 && buffer.filled().len() == start {
             match this.decoder.end() {

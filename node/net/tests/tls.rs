@@ -38,9 +38,12 @@ fn o_cfg_1_each_invalid_file_is_reported_with_cause_and_advice() {
         "sealed.key",
         "-----BEGIN ENCRYPTED PRIVATE KEY-----\nAAAA\n-----END ENCRYPTED PRIVATE KEY-----\n",
     );
-    let (empty, text) = (file("empty.pem", "\n"), file("text.pem", "hello\n"));
+    let empty = file("empty.pem", "\n");
+    let text = file("text.pem", "hello\n");
     let missing = ca.folder.path().join("missing.pem");
-    let (ca_pem, cert, key) = (&good.ca, &good.cert, &good.key);
+    let ca_pem = &good.ca;
+    let cert = &good.cert;
+    let key = &good.key;
     type Change<'a> = &'a dyn Fn(&mut Files);
     let cases: [(Change<'_>, &str, &std::path::Path, &str); 14] = [
         (

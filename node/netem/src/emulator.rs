@@ -198,7 +198,8 @@ impl Emulator {
         tasks: &mut JoinSet<()>,
     ) -> io::Result<SocketAddr> {
         let listener = socket::listen("connections", "127.0.0.1:0").await?;
-        let (address, emulator) = (listener.local_addr()?, self.clone());
+        let address = listener.local_addr()?;
+        let emulator = self.clone();
         tasks.spawn(async move {
             let mut running = JoinSet::new();
             loop {
@@ -260,7 +261,8 @@ impl Emulator {
             return;
         };
 
-        let ((near_in, near_out), (far_in, far_out)) = (near.split(), far.split());
+        let (near_in, near_out) = near.split();
+        let (far_in, far_out) = far.split();
         let both = async {
             tokio::join!(
                 self.carry_direction(near_in, far_out, (from, to)),
@@ -325,7 +327,8 @@ impl Emulator {
         let mut links = self.0.links.subscribe();
         let look = |links: &Links| (links.of(from, to), links.is_changed(from, to));
         let (mut link, mut is_changed) = look(&links.borrow_and_update());
-        let (mut free, mut last) = (clock::now(), clock::now());
+        let mut free = clock::now();
+        let mut last = clock::now();
         loop {
             let mut chunk = BytesMut::with_capacity(CHUNK);
             let read = tokio::select! {

@@ -145,7 +145,8 @@ mod tests {
 
     #[test]
     fn link_defaults_to_its_regions_and_heals_back() {
-        let (one, other) = (Site::Node(0), Site::Sidecar(3));
+        let one = Site::Node(0);
+        let other = Site::Sidecar(3);
         let mut links = Links::default();
         links.set_region(one, 0);
         links.set_region(other, 1);

@@ -50,7 +50,8 @@ struct Failure {
 
 impl Failure {
     fn new(step: &'static str, cause: impl Display, advice: impl Display) -> Self {
-        let (cause, advice) = (cause.to_string(), advice.to_string());
+        let cause = cause.to_string();
+        let advice = advice.to_string();
         Self {
             step,
             cause,
@@ -446,7 +447,8 @@ impl Check<'_> {
 
 /// Runs the transfer of [`PROBE_TRANSFER`]. Returns its durations, or the direction that failed.
 async fn transfer(mut stream: Stream) -> Result<String, String> {
-    let (kib, started) = (PROBE_TRANSFER / 1024, clock::now());
+    let kib = PROBE_TRANSFER / 1024;
+    let started = clock::now();
     let mut data = vec![0; PROBE_TRANSFER as usize];
     let upload = async {
         stream.write_all(&data).await?;

@@ -559,7 +559,8 @@ impl WorkerIncarnation {
             let now = clock::now();
             state.handovers.begin(slot, finishes, done.clone(), now);
         }
-        let (incarnation, reason) = (Arc::clone(self), reason.to_owned());
+        let incarnation = Arc::clone(self);
+        let reason = reason.to_owned();
         tasks::spawn(tasks::Kind::Worker, "sidecar-let-go", async move {
             tokio::select! {
                 () = held.tunnels.closed() => {}

@@ -34,7 +34,9 @@ pub(crate) async fn run(incarnation: &WorkerIncarnation, drain: &mut Draining) {
     incarnation
         .drains
         .send_modify(|drains| drains.sidecar = true);
-    let (mut quiet, mut undrain_at, mut was_draining) = (clock::now(), None, None);
+    let mut quiet = clock::now();
+    let mut undrain_at = None;
+    let mut was_draining = None;
     loop {
         let now = clock::now();
         let mut is_needed = now + LAST_PHASE < deadline && is_needed(incarnation, keeps_sessions);

@@ -118,8 +118,9 @@ pub async fn run(options: Options) -> Result<(), Stop> {
             "--user needs systemd: omit it, and run this command as that user",
         ));
     }
-    let (watch_parent, is_check, is_install) =
-        (options.exit_with_stdin, options.check, options.install);
+    let watch_parent = options.exit_with_stdin;
+    let is_check = options.check;
+    let is_install = options.install;
     let any_node = options.any_node;
     pontoon_net::budget::set_limit(options.window_bytes);
     if !options.dns.is_empty() {
@@ -339,7 +340,8 @@ async fn live(
     attachment: &Attachment,
 ) -> IncarnationEnd {
     let settings = &incarnation.settings;
-    let (worker, address) = (incarnation.id, &settings.worker);
+    let worker = incarnation.id;
+    let address = &settings.worker;
     match incarnation.status.borrow().serving {
         true => tracing::info!(%worker, %address, "the worker is healthy"),
         false => tracing::warn!(%worker, %address, "{NOT_SERVING}"),

@@ -415,7 +415,9 @@ impl Settings {
     pub(super) fn health_probe(&self, heard: LastHeard) -> Probe {
         let port =
             |target, check| Probe::for_other_port(target, check, self.silence, heard.clone());
-        let (check, mut grpc_check, mut others) = (self.check.clone(), Check::Alive, Vec::new());
+        let check = self.check.clone();
+        let mut grpc_check = Check::Alive;
+        let mut others = Vec::new();
         let own = match &self.health_port {
             Some(target) => {
                 others.push(port(target, check));

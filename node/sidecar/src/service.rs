@@ -287,7 +287,8 @@ fn unit(
     arguments: &[String],
     drain: Duration,
 ) -> String {
-    let (name, files) = (&service.name, service.directory.display());
+    let name = &service.name;
+    let files = service.directory.display();
     // systemd.service(5), "Command lines".
     let quoted = arguments.iter().map(|word| {
         let word = escape(word, "\\\"").replace('%', "%%").replace('$', "$$");

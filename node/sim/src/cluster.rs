@@ -201,7 +201,8 @@ fn check_group<M: Machine>(
     group: &Group<M>,
     groups: &pontoon_raft::cluster::Cluster,
 ) -> Result<(), String> {
-    let (status, own) = (group.status(), groups.at().node);
+    let status = group.status();
+    let own = groups.at().node;
     let is_member = status.voters.contains(&own) || status.learners.contains(&own);
     match is_member && group.connected() {
         true => Ok(()),

@@ -65,7 +65,8 @@ impl Machine {
             log,
             ..
         } = &*self.site;
-        let (host, name) = (Host::new(random.random()), Arc::<str>::from(name));
+        let host = Host::new(random.random());
+        let name = Arc::<str>::from(name);
         host.set_unix_time(START_UNIX + start.elapsed());
         log.attach(&host, name.clone());
         let (id, sockets) = network.add_process(self.ip, name.clone());

@@ -198,14 +198,16 @@ impl Node {
     /// Starts a process. It does not wait until the node is ready.
     pub fn start(&self) -> Process {
         assert!(!self.is_running(), "{} is running", self.name);
-        let (config, start_groups) = (self.config(), self.start_groups());
+        let config = self.config();
+        let start_groups = self.start_groups();
         let process = self.machine().process(&self.name);
         let mut state = self.state.lock();
         // A process that ends loses nothing that it has written.
         state.disk.cut(&mut |choices| choices - 1);
         // The lock of a killed process lasts until the last of its values is dropped.
         fs::remove_file(state.directory.join("lock")).ok();
-        (state.process, state.groups) = (Some(process.clone()), None);
+        state.process = Some(process.clone());
+        state.groups = None;
         process.main(async move {
             let served = async { boot::serve(config?, None, None, start_groups).await };
             match served.await {

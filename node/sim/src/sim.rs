@@ -113,7 +113,8 @@ impl Drop for Report {
         if !std::thread::panicking() {
             return;
         }
-        let (seed, log) = (self.seed, self.sim.log());
+        let seed = self.seed;
+        let log = self.sim.log();
         let skipped = log.lines().count().saturating_sub(LOG_TAIL);
         log.lines()
             .skip(skipped)

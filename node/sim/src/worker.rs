@@ -253,10 +253,8 @@ impl Worker {
                 .get(name)
                 .and_then(|value| value.to_str().ok())
         };
-        let (grpc, session) = (
-            is_grpc(&parts.headers),
-            header(REQUEST_ID).unwrap_or_default().to_owned(),
-        );
+        let grpc = is_grpc(&parts.headers);
+        let session = header(REQUEST_ID).unwrap_or_default().to_owned();
         let (released, condition) = {
             let mut state = self.state.lock();
             state.received.push(Received {

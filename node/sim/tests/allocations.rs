@@ -23,7 +23,8 @@ enum Path {
 
 /// Forwards one connection to `to`, and returns the address for it.
 fn forwarder(machine: &Machine, to: SocketAddr) -> SocketAddr {
-    let (process, address) = (machine.process("forwarder"), machine.address(7000));
+    let process = machine.process("forwarder");
+    let address = machine.address(7000);
     process.host().enter(|| {
         let listener = TcpListener::bind(address).expect("a free port");
         tasks::spawn(Kind::Worker, "forwarder", async move {

@@ -86,7 +86,8 @@ fn c_rsm_1_session_of_a_speculative_response_survives_the_timeout_of_its_open() 
         sim.network()
             .set_latency("eu-central", "us-east", millis(40));
         let cluster = Cluster::new(&sim, &Cluster::THREE_REGIONS);
-        let (entry, loses) = (cluster.node("us-east-1"), Arc::<AtomicBool>::default());
+        let entry = cluster.node("us-east-1");
+        let loses = Arc::<AtomicBool>::default();
         let shared = Arc::clone(&loses);
         entry.wrap_transport(Arc::new(move |inner| {
             Arc::new(Lossy {

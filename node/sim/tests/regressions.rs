@@ -51,7 +51,8 @@ fn rejoining_node_gets_no_membership_by_heartbeats_of_its_previous_life() {
             .iter()
             .position(|node| !leaders.contains(&node.name))
             .unwrap();
-        let (node, id) = (&nodes[index], NodeId(index as u32 + 1));
+        let node = &nodes[index];
+        let id = NodeId(index as u32 + 1);
         let leader = cluster.node(&leaders[1]);
         let groups = leader.groups().unwrap();
         let is_member = || {
@@ -94,7 +95,9 @@ fn rejoining_node_gets_no_membership_by_heartbeats_of_its_previous_life() {
 fn removed_node_exits_if_it_returns_after_the_catalog_has_dropped_it() {
     run(async |sim| {
         let cluster = Cluster::start(&sim, &Cluster::ONE_REGION).await;
-        let (node, removed, id) = (cluster.node("n1"), cluster.node("n3"), NodeId(3));
+        let node = cluster.node("n1");
+        let removed = cluster.node("n3");
+        let id = NodeId(3);
         removed.kill();
         sim.advance(secs(5)).await;
         node.admin(&["node", "remove", "n3", "--force"]).await;
@@ -125,7 +128,9 @@ fn h_15_acknowledged_session_survives_its_node_if_the_response_to_connect_is_los
             &["--spare-tunnels", "0"],
         )
         .await;
-        let (client, entry, other) = (Client::new(&sim), cluster.node("n1"), cluster.node("n2"));
+        let client = Client::new(&sim);
+        let entry = cluster.node("n1");
+        let other = cluster.node("n2");
         sim.network()
             .set_delay(sidecar.worker.machine().ip(), millis(20));
 
@@ -167,7 +172,8 @@ fn h_4_stale_replica_cannot_resume_a_session_whose_slot_was_reassigned() {
         let function = Function::create(&cluster, "sums", &[]).await;
         let sidecar = Sidecar::attach(&cluster, &function, "worker", "eu", &[]).await;
         sidecar.attached(3).await;
-        let (client, leader) = (Client::new(&sim), cluster.leader("eu").await);
+        let client = Client::new(&sim);
+        let leader = cluster.leader("eu").await;
         let mut others = cluster.nodes();
         others.retain(|node| node.name != leader.name);
         let id = client.sum(&leader, &function, &[]).await.session();
@@ -195,7 +201,8 @@ fn h_12_late_copy_of_an_open_does_not_revive_its_session() {
         let cluster = Cluster::start(&sim, &Cluster::ONE_REGION).await;
         let function = Function::create(&cluster, "sums", &[]).await;
         Sidecar::attach(&cluster, &function, "worker", "eu", &[]).await;
-        let (client, node) = (Client::new(&sim), cluster.node("n1"));
+        let client = Client::new(&sim);
+        let node = cluster.node("n1");
         let id = client.sum(&node, &function, &[]).await.session();
         let groups = node.groups().unwrap();
         let directory = groups.regions()[0].1.clone();
@@ -239,7 +246,8 @@ fn h_16_reconnect_window_ends_after_the_clock_of_the_leader_jumps_back() {
         let policy = ["--window", "10s", "--wait", "30s"];
         let function = Function::create(&cluster, "sums", &policy).await;
         Sidecar::attach(&cluster, &function, "worker", "eu", &[]).await;
-        let (client, leader) = (Client::new(&sim), cluster.leader("eu").await);
+        let client = Client::new(&sim);
+        let leader = cluster.leader("eu").await;
         leader.process().host().set_ahead(secs(600));
         // An absorbed session holds the only slot for its window.
         let absorb = function.headers(&[("x-nvcf-absorb", "true")]);
@@ -258,7 +266,8 @@ fn c_any_1_nodes_that_compete_for_one_slot_use_it_in_turn() {
         let cluster = Cluster::start(&sim, &Cluster::ONE_REGION).await;
         let function = Function::create(&cluster, "sums", &["--stateless"]).await;
         let sidecar = Sidecar::attach(&cluster, &function, "worker", "eu", &[]).await;
-        let (client, nodes) = (Client::new(&sim), cluster.nodes());
+        let client = Client::new(&sim);
+        let nodes = cluster.nodes();
 
         let call = |node| client.sum(node, &function, &[("x-delay-ms", "200")]);
         let responses = futures::future::join_all(nodes.iter().cycle().take(9).map(call)).await;
@@ -289,7 +298,8 @@ impl Remote {
         let cluster = Cluster::start(sim, &Cluster::THREE_REGIONS).await;
         let function = Function::create(&cluster, "sums", policy).await;
         let sidecar = Sidecar::attach(&cluster, &function, "worker", "us-east", &[]).await;
-        let (local, remote) = (cluster.node("us-east-1"), cluster.node("us-west-1"));
+        let local = cluster.node("us-east-1");
+        let remote = cluster.node("us-west-1");
         let leads = async || (cluster.leader("us-east").await.name == local.name).then_some(());
         sim.until("the local node leads", leads).await;
         sim.advance(secs(1)).await;
@@ -311,7 +321,8 @@ fn h_36_resumed_call_finishes_alone_when_its_slot_is_reassigned() {
             local,
             remote,
         } = Remote::start(&sim, &[]).await;
-        let (client, worker) = (Client::new(&sim), &sidecar.worker);
+        let client = Client::new(&sim);
+        let worker = &sidecar.worker;
         // This also opens the connection between the two nodes, so the next call takes one trip.
         let id = client.sum(&remote, &function, &[]).await.session();
         sim.advance(secs(1)).await;
@@ -339,7 +350,8 @@ fn h_37_call_that_reached_the_worker_is_resumed_when_its_relay_is_killed() {
             local,
             remote,
         } = Remote::start(&sim, &[]).await;
-        let (client, worker) = (Client::new(&sim), &sidecar.worker);
+        let client = Client::new(&sim);
+        let worker = &sidecar.worker;
         let id = client.sum(&local, &function, &[]).await.session();
         sim.advance(secs(1)).await;
 

@@ -9,7 +9,8 @@ async fn failures_under_load(sim: Sim) -> (u64, Vec<String>) {
     for (name, region) in [("east", "us-east"), ("west", "us-west")] {
         Sidecar::attach(&cluster, &function, name, region, &["--slots", "16"]).await;
     }
-    let (client, nodes) = (Client::new(&sim), cluster.nodes());
+    let client = Client::new(&sim);
+    let nodes = cluster.nodes();
     let window = ("x-nvcf-reconnect-window-secs", "60");
     let session = client.sum(&nodes[0], &function, &[window]).await.session();
     let mut sum = 1;

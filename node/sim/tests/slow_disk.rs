@@ -83,7 +83,8 @@ fn elections_finish(members: &[(&str, &str)], fast: usize, sync: Duration, withi
         cluster.set("cluster.timing", "lan").start_all().await;
         let function = Function::create(&cluster, "sums", &["--slots", "64"]).await;
         Sidecar::attach(&cluster, &function, "worker", "eu", &["--slots", "64"]).await;
-        let (nodes, before) = (cluster.nodes(), terms(&cluster));
+        let nodes = cluster.nodes();
+        let before = terms(&cluster);
         nodes[fast..].iter().for_each(|node| node.disk().slow(sync));
         for node in &nodes {
             node.process().pause();

@@ -81,7 +81,8 @@ impl Settings {
                 cure: "upgrade all nodes, and remove cluster.max_format".to_owned(),
             }];
         }
-        let (acme, now) = (catalog.acme(), clock::unix_seconds());
+        let acme = catalog.acme();
+        let now = clock::unix_seconds();
         let warn = |(name, host): (&str, Option<&Host>)| {
             let host = host?;
             let state = match &host.issued {
@@ -138,7 +139,8 @@ pub fn protect(data_dir: &Path) {
 pub fn start(catalog: &Group<Catalog>, front: &FrontendTls, settings: Option<Arc<Settings>>) {
     let mut served = Served::default();
     served.update(catalog.state().acme(), front);
-    let (group, front) = (catalog.clone(), front.clone());
+    let group = catalog.clone();
+    let front = front.clone();
     let mut changed = catalog.changed();
     tasks::spawn(tasks::Kind::Worker, "public certificates", async move {
         loop {
@@ -158,9 +160,11 @@ pub fn start(catalog: &Group<Catalog>, front: &FrontendTls, settings: Option<Arc
 }
 
 async fn keep_current(catalog: Group<Catalog>, settings: Arc<Settings>) {
-    let (started, mut changed) = (clock::unix_seconds(), catalog.changed());
+    let started = clock::unix_seconds();
+    let mut changed = catalog.changed();
     loop {
-        let (state, now) = (catalog.state(), clock::unix_seconds());
+        let state = catalog.state();
+        let now = clock::unix_seconds();
         let facts = schedule::Facts {
             acme: state.acme(),
             directory: &settings.directory,

@@ -51,7 +51,8 @@ pub(super) async fn run(
         settings,
         host,
     };
-    let (unix, deadline) = (clock::unix_seconds(), clock::now() + ORDER_TIMEOUT);
+    let unix = clock::unix_seconds();
+    let deadline = clock::now() + ORDER_TIMEOUT;
     if !catalog.connected() || ordering.record(Step::Order { after, unix }).await.is_err() {
         return false;
     }

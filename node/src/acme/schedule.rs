@@ -106,10 +106,12 @@ mod tests {
 
     #[test]
     fn o_acm_3_failing_host_is_validated_at_most_five_times_per_hour() {
-        let (mut host, mut orders) = (Host::default(), Vec::new());
+        let mut host = Host::default();
+        let mut orders = Vec::new();
         for now in (DAY..3 * DAY).step_by(5) {
             if is_due(&Acme::default(), &host, "ca", now, now) {
-                (host.attempts, host.attempted_unix) = (host.attempts + 1, now);
+                host.attempts += 1;
+                host.attempted_unix = now;
                 orders.push(now);
             }
         }
@@ -142,7 +144,8 @@ mod tests {
             (365, "ca", 2, 60, false),
             (365, "ca", 2, 61, true),
         ] {
-            let (host, acme) = (host(ordered * DAY), Acme::default());
+            let host = host(ordered * DAY);
+            let acme = Acme::default();
             let found = is_due(&acme, &host, directory, started * DAY, now * DAY);
             assert_eq!(found, expected, "{directory} on day {now}");
         }

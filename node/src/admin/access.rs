@@ -60,7 +60,8 @@ impl Context {
         caller.origin.action = method::<T>().to_owned();
         if least > Role::Viewer {
             let Caller { actor, origin } = &caller;
-            let (what, subject) = (&origin.action, &origin.subject);
+            let what = &origin.action;
+            let subject = &origin.subject;
             let from = from.map(tracing::field::display);
             tracing::info!(what, actor, subject, from, "an operator's request");
         }

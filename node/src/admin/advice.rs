@@ -10,7 +10,8 @@ impl Context {
     /// The advice that ends a "no leader" error message.
     pub(super) fn advice(&self) -> String {
         let group = self.cluster.catalog();
-        let (catalog, own) = (self.catalog(), self.peers.at().node);
+        let catalog = self.catalog();
+        let own = self.peers.at().node;
         let voters = group.status().voters;
         let silent = voters.iter().copied();
         let silent = silent.filter(|node| *node != own && self.peers.rtt(*node).is_none());

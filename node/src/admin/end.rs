@@ -180,7 +180,8 @@ impl Context {
     ) -> pb::EndSessionReply {
         let latest = group.read(RESPONSE_TIMEOUT).await;
         let mut is_confirmed = latest.is_ok();
-        let (catalog, directory) = (self.catalog(), latest.unwrap_or_else(|_| group.state()));
+        let catalog = self.catalog();
+        let directory = latest.unwrap_or_else(|_| group.state());
         let region = region_name(&catalog, directory.region());
         let selected: Vec<&Session> = directory
             .sessions()
@@ -209,7 +210,8 @@ impl Context {
 
     /// Ends the selected calls at all nodes.
     async fn end_calls(&self, selector: &Selector<'_>, dry_run: bool) -> pb::EndSessionReply {
-        let (request, catalog) = (selector.request(dry_run), self.catalog());
+        let request = selector.request(dry_run);
+        let catalog = self.catalog();
         let own = (self.end_calls)(&request);
         let mut reply = pb::EndSessionReply {
             ended: !dry_run,

@@ -59,7 +59,8 @@ impl Context {
         let Some(group) = self.cluster.region(region) else {
             return Home::None;
         };
-        let (read, catalog) = (group.read(GROUP_WAIT).await, self.catalog());
+        let read = group.read(GROUP_WAIT).await;
+        let catalog = self.catalog();
         let is_certain = read.is_ok();
         let directory = read.unwrap_or_else(|_| group.state());
         match directory.session(id) {
@@ -136,17 +137,15 @@ impl Known {
                     .filter(|subject| !subject.is_empty())
                     .map(Into::into),
             };
-            (explanation.subject, explanation.key_id) = (
-                view::subject(catalog, &credential).to_owned(),
-                view::id_text(&ended.key),
-            );
+            explanation.subject = view::subject(catalog, &credential).to_owned();
+            explanation.key_id = view::id_text(&ended.key);
         }
         let (state, summary) = match (&home, &self.ended) {
             (Home::Lives(session), _) => {
                 set_tenant(&mut explanation, catalog, session.tenant_id.parse().ok());
                 explanation.name.clone_from(&session.name);
-                (explanation.subject, explanation.key_id) =
-                    (session.subject.clone(), session.key_id.clone());
+                explanation.subject = session.subject.clone();
+                explanation.key_id = session.key_id.clone();
                 set_version(&mut explanation, catalog, session.version_id.parse().ok());
                 if let Ok(worker) = session.worker_id.parse::<WorkerId>() {
                     set_worker(&mut explanation, &worker.to_bytes(), session.slot);
@@ -166,7 +165,8 @@ impl Known {
             ),
             (Home::None, None) => self.no_session(id, region.is_some()),
         };
-        (explanation.state, explanation.summary) = (state.into(), summary);
+        explanation.state = state.into();
+        explanation.summary = summary;
         explanation.unheard = self.unheard;
         explanation
     }

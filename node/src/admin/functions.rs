@@ -91,7 +91,8 @@ pub(crate) fn function_statuses(
     }
     for (id, recent) in peers.traffic().failures() {
         let status = statuses.entry(id).or_default();
-        (status.calls, status.failed) = (recent.calls, recent.failed);
+        status.calls = recent.calls;
+        status.failed = recent.failed;
     }
     statuses.retain(|id, _| catalog.function(*id).is_some());
     statuses

@@ -38,7 +38,8 @@ impl Context {
                 self.advice()
             ))
         })?;
-        let (key, now) = (catalog.key_by_hash(&hash), clock::unix_seconds());
+        let key = catalog.key_by_hash(&hash);
+        let now = clock::unix_seconds();
         let caller = match (&admin, key) {
             (Some(admin), _) => admin.clone(),
             (None, Some(key)) if key.is_valid(now) && catalog.may_mint(key.id) => {
@@ -117,7 +118,8 @@ impl Context {
 
     /// Has the certificate of a function's host ordered, and waits a while for it (O-ACM-2).
     async fn await_certificate(&self, base: &LinkBase, function: FunctionId) -> Result<(), Status> {
-        let (group, name) = (self.cluster.catalog(), base.host(function));
+        let group = self.cluster.catalog();
+        let name = base.host(function);
         let mut changed = group.changed();
         if let Some(request) = base.certificate_request(&group.state(), function) {
             let _or_repeated = group.propose(request, GROUP_WAIT).await;
@@ -134,7 +136,8 @@ impl Context {
             changed.wait_for(is_settled).await.is_ok()
         })
         .await;
-        let (state, now) = (group.state(), clock::unix_seconds());
+        let state = group.state();
+        let now = clock::unix_seconds();
         match state.acme().hosts.get(&name) {
             Some(host) if host.issued.as_ref().is_some_and(|one| one.not_after > now) => Ok(()),
             Some(host) if crate::acme::is_limited(state.acme(), host, now) => {

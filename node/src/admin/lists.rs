@@ -29,7 +29,8 @@ fn page<T: Message>(
     size: u32,
     token: impl Fn(&T) -> String,
 ) -> (Vec<T>, String) {
-    let (mut page, mut bytes) = (Vec::new(), 0);
+    let mut page = Vec::new();
+    let mut bytes = 0;
     for record in records {
         if let Some(last) = page.last()
             && size > 0
@@ -228,10 +229,8 @@ impl Context {
             };
             let rest =
                 directory.sessions_after(last.filter(|_| last_region == Some(directory.region())));
-            let (region, room) = (
-                region_name(&catalog, directory.region()),
-                limit + 1 - sessions.len(),
-            );
+            let region = region_name(&catalog, directory.region());
+            let room = limit + 1 - sessions.len();
             sessions.extend(
                 rest.filter(is_wanted)
                     .take(room)

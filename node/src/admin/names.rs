@@ -71,10 +71,8 @@ impl Context {
                 "the region of this function's named sessions did not respond, and may reject new ones until you repeat this command",
             )
         };
-        let (group, epoch) = (
-            self.cluster.region(lock.region).ok_or_else(unavailable)?,
-            lock.epoch,
-        );
+        let group = self.cluster.region(lock.region).ok_or_else(unavailable)?;
+        let epoch = lock.epoch;
         let is_released = match dry_run {
             true => !group.state().has_names(function),
             false => {

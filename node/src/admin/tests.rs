@@ -134,7 +134,8 @@ impl World {
     async fn session(&self) -> (WorkerId, RequestId) {
         let (tenant, function, version) = self.furnish().await;
         let group = self.cluster.region(RegionId(1)).unwrap();
-        let (worker, at) = (WorkerId::from_random([1; 16]), self.cluster.at());
+        let worker = WorkerId::from_random([1; 16]);
+        let at = self.cluster.at();
         let attach = Command::AttachWorker {
             worker,
             name: "w1".into(),

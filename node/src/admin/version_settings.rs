@@ -58,7 +58,8 @@ pub(super) fn from_message(mut asked: pb::VersionPolicy) -> Result<VersionSpec, 
 }
 
 pub(super) fn to_message(spec: &VersionSpec) -> pb::VersionPolicy {
-    let (policy, stateless) = (&spec.policy, spec.affinity.is_some());
+    let policy = &spec.policy;
+    let stateless = spec.affinity.is_some();
     let interface = spec.interface.clone().unwrap_or_default();
     let of_sessions = |ms: u64| (!stateless).then_some(ms);
     pb::VersionPolicy {

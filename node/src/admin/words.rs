@@ -26,7 +26,8 @@ pub(super) fn why(reason: &str) -> &str {
 
 /// Describes a session's end in one sentence.
 pub(super) fn ended(ended: &Ended, lasted_ms: u64) -> String {
-    let (ago, lasted) = (span(ended.ago_ms), span(lasted_ms));
+    let ago = span(ended.ago_ms);
+    let lasted = span(lasted_ms);
     let why = why(&ended.reason);
     format!("It ended {ago} ago, after {lasted}: {why}.")
 }
@@ -56,7 +57,9 @@ pub(super) fn tunnel(closed: &Closed) -> String {
 /// Formats a duration with at most two units.
 pub(super) fn span(ms: u64) -> String {
     let seconds = ms / 1_000;
-    let (minutes, hours, days) = (seconds / 60, seconds / 3_600, seconds / 86_400);
+    let minutes = seconds / 60;
+    let hours = seconds / 3_600;
+    let days = seconds / 86_400;
     match () {
         () if seconds < 1 => format!("{ms} ms"),
         () if seconds < 60 => format!("{seconds} s"),

@@ -82,7 +82,8 @@ impl Context {
         let catalog = self.catalog();
         let regions = self.cluster.regions();
         let found = regions.iter().find_map(|(region, group)| {
-            let (name, directory) = (region_name(&catalog, *region), group.state());
+            let name = region_name(&catalog, *region);
+            let directory = group.state();
             let worker = directory.worker(id)?;
             let keys = valid_keys(&catalog, worker.version, directory.worker_key(id));
             Some((

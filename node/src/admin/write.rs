@@ -100,7 +100,8 @@ impl Context {
             actor: caller.actor.clone(),
         };
         let mut view = view::key(&self.catalog(), &key);
-        let (id, actor) = (key.id, key.actor.clone());
+        let id = key.id;
+        let actor = key.actor.clone();
         let create = Command::CreateKey(key);
         let settings = [
             (request.one_session, Setting::OneSession(id)),
@@ -114,7 +115,8 @@ impl Context {
                 actor: actor.clone(),
             })
             .collect();
-        (view.one_session, view.may_mint) = (request.one_session, request.may_mint);
+        view.one_session = request.one_session;
+        view.may_mint = request.may_mint;
         if !request.allow.is_empty() {
             view.allow.clone_from(&request.allow);
             commands.push(Command::SetAllow {
@@ -218,7 +220,8 @@ impl Context {
     /// Checks a command against this node's replica of the catalog, and writes nothing. Returns the state that it would lead to.
     pub(super) fn check_command(&self, command: Command) -> Result<Catalog, Status> {
         let mut catalog = Catalog::clone(&self.catalog());
-        let (now, mut effects) = (catalog.clock(), Vec::new());
+        let now = catalog.clock();
+        let mut effects = Vec::new();
         into_status(catalog.apply(0, now, command, &mut effects))?;
         Ok(catalog)
     }

@@ -93,7 +93,8 @@ mod tests {
 
     #[test]
     fn the_configured_address_is_tried_only_without_a_quorum_and_kept_while_it_answers() {
-        let (mut addresses, start) = (Addresses::default(), clock::now());
+        let mut addresses = Addresses::default();
+        let start = clock::now();
         for (second, recorded, node, quorum, is_configured) in [
             (0, "old", false, true, false),
             (3, "old", false, true, false),
@@ -104,10 +105,8 @@ mod tests {
             (60, "old", true, true, true),
             (61, "new", true, true, false),
         ] {
-            let (heard, now) = (
-                Reachability { node, quorum },
-                start + Duration::from_secs(second),
-            );
+            let heard = Reachability { node, quorum };
+            let now = start + Duration::from_secs(second);
             let chosen = addresses.is_configured(NodeId(2), recorded, heard, now);
             assert_eq!(chosen, is_configured, "after {second} s");
         }

@@ -107,7 +107,8 @@ impl ClientPorts {
 
 /// How clients reach a node with this client address, which is this one or has the same settings.
 pub(super) fn access(parts: &Parts) -> ClientAccess {
-    let (config, front) = (parts.config.clone(), parts.clients.front.clone());
+    let config = parts.config.clone();
+    let front = parts.clients.front.clone();
     Arc::new(move |address| {
         let address = address.unwrap_or(&config.advertise.client);
         let url = config.client_url(address);

@@ -21,12 +21,15 @@ pub(super) fn serve(
 }
 
 fn observer(parts: &Parts, draining: Draining) -> dns::Observe {
-    let (cluster, peers) = (parts.cluster.clone(), parts.peers.clone());
-    let (region, replicas) = (parts.config.region.clone(), parts.replicas.clone());
+    let cluster = parts.cluster.clone();
+    let peers = parts.peers.clone();
+    let region = parts.config.region.clone();
+    let replicas = parts.replicas.clone();
     let ready = facts::ready(parts, draining);
     Arc::new(move || {
         let catalog = cluster.catalog().state();
-        let (here, ready) = (cluster.at().node, ready());
+        let here = cluster.at().node;
+        let ready = ready();
         let regions = catalog.regions().filter(|region| !region.gone);
         let nodes = catalog.members().map(|node| Member {
             reported_ready: match node.at.node == here {

@@ -235,7 +235,8 @@ impl DrainHandle {
     /// one is earlier.
     pub(super) async fn begin_final(&self, grace: Duration, may_shorten: bool) -> Instant {
         self.0.ending.store(true, Ordering::Release);
-        let (now, usual) = (clock::now(), self.0.notice + grace);
+        let now = clock::now();
+        let usual = self.0.notice + grace;
         let within = match *self.0.progress.borrow() {
             Progress::Draining { by, .. } if may_shorten => {
                 by.saturating_duration_since(now).min(usual)
@@ -322,7 +323,8 @@ impl DrainHandle {
                 self.tell();
             }
             self.send_clients_away();
-            let (now, work) = (clock::now(), self.work());
+            let now = clock::now();
+            let work = self.work();
             let moved = self.0.progress.send_if_modified(|progress| {
                 let next = progress.advance(now, work);
                 std::mem::replace(progress, next) != next
@@ -386,7 +388,8 @@ impl DrainHandle {
         warnings: impl Fn() -> Vec<Warning> + Send + Sync + 'static,
         settings: BTreeMap<String, String>,
     ) -> DrainControl {
-        let (asked, told) = (self.clone(), self.clone());
+        let asked = self.clone();
+        let told = self.clone();
         DrainControl {
             state: Arc::new(move || NodeState {
                 ready: ready(),

@@ -40,7 +40,8 @@ pub(super) async fn second_cluster(peers: &Peers, cluster: &Cluster) -> String {
     peers.founded_second_cluster().await;
     // First, so that no write is acknowledged which the export lacks.
     cluster.catalog().stop().await;
-    let (identity, catalog) = (Arc::clone(cluster.identity()), cluster.catalog().state());
+    let identity = Arc::clone(cluster.identity());
+    let catalog = cluster.catalog().state();
     let marked = tasks::blocking(move || {
         let export = identity.dir().join(SECOND_CLUSTER_EXPORT);
         match admin::save(&catalog, &identity.cluster(), &export) {
@@ -75,7 +76,8 @@ pub(super) async fn drain_on_signal(parts: &Parts) {
 
 /// Sends clients elsewhere only if another node is ready for them.
 async fn drain_for_restart(parts: &Parts) {
-    let (drain, peers) = (&parts.drain, &parts.peers);
+    let drain = &parts.drain;
+    let peers = &parts.peers;
     // 0.1.0 reports no state.
     let is_ready = |node| peers.answers(node) && peers.state(node).is_none_or(|state| state.ready);
     if !drain.is_serving() || peers.known().into_iter().any(is_ready) {
@@ -87,7 +89,8 @@ async fn drain_for_restart(parts: &Parts) {
 
 /// Drains before the process ends. Calls get `limits.drain_deadline_ms`, once load balancers have noticed.
 pub(super) async fn drain_before_exit(parts: &Parts) {
-    let (drain, mut grace) = (&parts.drain, parts.config.drain_deadline());
+    let drain = &parts.drain;
+    let mut grace = parts.config.drain_deadline();
     let has_lost_disk = parts.cluster.storage_failure().is_some();
     if has_lost_disk {
         grace = grace.min(LOST_DISK_DEADLINE);

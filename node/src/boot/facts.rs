@@ -43,10 +43,8 @@ pub(super) fn sources(
 ) -> Sources {
     let storing = parts.cluster.clone();
     let counters = parts.counters.clone();
-    let (traffic, catalog) = (
-        parts.peers.traffic().clone(),
-        parts.cluster.catalog().clone(),
-    );
+    let traffic = parts.peers.traffic().clone();
+    let catalog = parts.cluster.catalog().clone();
     let tls = parts.peers.tls().cloned();
     let front = parts.clients.front.clone();
     Sources {
@@ -98,8 +96,10 @@ pub(super) fn switch(parts: &Parts, draining: Draining) -> DrainControl {
 
 /// The problem that keeps this node from working, if any, for `pontoon cluster health`.
 fn trouble(parts: &Parts) -> impl Fn() -> Option<String> + Send + Sync + 'static {
-    let (cluster, tls) = (parts.cluster.clone(), parts.peers.tls().cloned());
-    let (freshness, authority) = (parts.replicas.freshness.clone(), parts.authority.clone());
+    let cluster = parts.cluster.clone();
+    let tls = parts.peers.tls().cloned();
+    let freshness = parts.replicas.freshness.clone();
+    let authority = parts.authority.clone();
     move || {
         let disk = cluster.storage_failure();
         let disk = disk.map(|why| format!("it can no longer write to its data directory: {why}"));
@@ -133,7 +133,8 @@ pub(super) fn ready(
 /// The inputs of the readiness check. `counted` adds worker and session counts, which requires a scan of each
 /// directory.
 fn facts(parts: &Parts, draining: Draining, counted: bool) -> Arc<dyn Fn() -> Facts + Send + Sync> {
-    let (cluster, peers) = (parts.cluster.clone(), parts.peers.clone());
+    let cluster = parts.cluster.clone();
+    let peers = parts.peers.clone();
     let members = parts.config.members.clone();
     let listening = parts.listening.clone();
     let freshness = parts.replicas.freshness.clone();
@@ -220,8 +221,10 @@ fn count(group: &Group<Directory>) -> DirectoryFacts {
 
 /// Collects the state of the other nodes, the versions and the disk.
 fn overview(parts: &Parts) -> Arc<dyn Fn() -> Overview + Send + Sync> {
-    let (cluster, peers) = (parts.cluster.clone(), parts.peers.clone());
-    let (data, versions) = (parts.config.data_dir.clone(), versions(parts));
+    let cluster = parts.cluster.clone();
+    let peers = parts.peers.clone();
+    let data = parts.config.data_dir.clone();
+    let versions = versions(parts);
     Arc::new(move || {
         let catalog = cluster.catalog().state();
         let nodes = catalog.nodes();
@@ -292,11 +295,9 @@ fn workers(cluster: &Cluster, peers: &Peers) -> Vec<WorkerFacts> {
 
 /// Collects every version that has a worker or a waiting call.
 pub(super) fn versions(parts: &Parts) -> impl Fn() -> Vec<VersionFacts> + Send + Sync + 'static {
-    let (cluster, peers, waits) = (
-        parts.cluster.clone(),
-        parts.peers.clone(),
-        parts.waits.clone(),
-    );
+    let cluster = parts.cluster.clone();
+    let peers = parts.peers.clone();
+    let waits = parts.waits.clone();
     move || {
         let mut versions = count_versions(&cluster, &peers, &cluster.catalog().state());
         waits.note(&mut versions);

@@ -39,7 +39,8 @@ impl Freshness {
         if self.is_stuck.load(Ordering::Relaxed) {
             return Some(STUCK);
         }
-        let (limit, catalog) = (self.without_quorum?, self.cluster.catalog());
+        let limit = self.without_quorum?;
+        let catalog = self.cluster.catalog();
         // After a restart, the replica's age is unknown.
         let is_over = !catalog.connected() && catalog.beat_age().is_none_or(|age| age >= limit);
         is_over.then_some(NO_QUORUM)

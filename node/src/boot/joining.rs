@@ -63,7 +63,9 @@ pub(super) async fn settle(
     let probes = ops::serve(probed, config.ops_proxies.clone(), waiting(certificate));
     let probes = tasks::spawn(Kind::Worker, "probes of a fresh node", probes);
     let stop = CancellationToken::new();
-    let (asked, handlers, stopped) = (peers.clone(), fresh(identity), stop.clone());
+    let asked = peers.clone();
+    let handlers = fresh(identity);
+    let stopped = stop.clone();
     let serving = tasks::spawn(Kind::Worker, "greetings", async move {
         peer::serve(&mut incoming, asked, None, handlers, stopped).await;
         incoming
@@ -109,7 +111,8 @@ async fn found(
     let members = config.members.len();
     let mut verdicts: BTreeMap<NodeId, Verdict> = BTreeMap::new();
     let mut causes: BTreeMap<NodeId, String> = BTreeMap::new();
-    let (began, log) = (clock::now(), RepeatFilter::every(LOG_EVERY));
+    let began = clock::now();
+    let log = RepeatFilter::every(LOG_EVERY);
     loop {
         let known: Vec<Verdict> = verdicts.values().copied().collect();
         match founded(members, &known) {
@@ -250,7 +253,8 @@ async fn blocking<T: Send + 'static>(
     identity: &Arc<Identity>,
     work: impl FnOnce(&Identity) -> Result<T, IdentityError> + Send + 'static,
 ) -> Result<T, IdentityError> {
-    let (dir, identity) = (identity.dir().to_owned(), identity.clone());
+    let dir = identity.dir().to_owned();
+    let identity = identity.clone();
     let done = tasks::blocking(move || work(&identity)).await;
     done.unwrap_or_else(|error| {
         Err(IdentityError::Files {
@@ -300,9 +304,13 @@ pub(super) fn admission(
     cluster: &Cluster,
     peers: &Peers,
 ) -> peer::AdmitHandler {
-    let (config, cluster, peers) = (config.clone(), cluster.clone(), peers.clone());
+    let config = config.clone();
+    let cluster = cluster.clone();
+    let peers = peers.clone();
     Arc::new(move |request| {
-        let (config, cluster, peers) = (config.clone(), cluster.clone(), peers.clone());
+        let config = config.clone();
+        let cluster = cluster.clone();
+        let peers = peers.clone();
         async move { answer(&config, &cluster, &peers, request).await }.boxed()
     })
 }

@@ -55,7 +55,8 @@ pub struct Options {
 
 /// Runs the command, and returns the text for stdout.
 pub async fn run(options: Options) -> Result<String, Failure> {
-    let (accept_loss, dry_run) = (options.accept_loss, options.dry_run);
+    let accept_loss = options.accept_loss;
+    let dry_run = options.dry_run;
     let (config, survivor, peers) = open(options).await?;
     let others = ask(&peers).await;
     let refused = |why: String| Failure::new(Code::Other, why);
@@ -109,7 +110,8 @@ async fn open(options: Options) -> Result<(Config, Survivor, Peers), Failure> {
     }
     let refused = |why: String| Failure::new(Code::Other, why);
     check_user(&config).map_err(refused)?;
-    let (tokens, number) = (config.join_tokens, config.number());
+    let tokens = config.join_tokens;
+    let number = config.number();
     let identity = Identity::open_stopped(&config.data_dir, tokens, &config.name, number);
     let identity = identity.map_err(|error| refused(error.to_string()))?;
     let me = LocalNode {

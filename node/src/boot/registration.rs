@@ -287,7 +287,8 @@ fn places(
     addresses: &mut Addresses,
 ) -> BTreeMap<NodeId, PeerAddress> {
     let mut places = addresses::configured(config);
-    let (quorum, now) = (cluster.catalog().connected(), clock::now());
+    let quorum = cluster.catalog().connected();
+    let now = clock::now();
     for node in state.nodes() {
         let number = node.at.node;
         let heard = Reachability {

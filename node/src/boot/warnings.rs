@@ -23,12 +23,11 @@ const CERTIFICATE_NOTICE: u64 = 30 * DAY;
 const CA_NOTICE: u64 = 365 * DAY;
 
 pub(super) fn of_node(parts: &Parts) -> impl Fn() -> Vec<Warning> + Send + Sync + 'static {
-    let (config, cluster, authority) = (
-        parts.config.clone(),
-        parts.cluster.clone(),
-        parts.authority.clone(),
-    );
-    let (tls, front) = (parts.peers.tls().cloned(), parts.clients.front.clone());
+    let config = parts.config.clone();
+    let cluster = parts.cluster.clone();
+    let authority = parts.authority.clone();
+    let tls = parts.peers.tls().cloned();
+    let front = parts.clients.front.clone();
     move || {
         let catalog = cluster.catalog().state();
         let warnings = [
@@ -66,7 +65,9 @@ fn second_cluster(config: &Config, catalog: &Catalog) -> Option<Warning> {
 }
 
 fn held_format(config: &Config, catalog: &Catalog) -> Option<Warning> {
-    let (name, held, stored) = (&config.name, config.max_format, catalog.format());
+    let name = &config.name;
+    let held = config.max_format;
+    let stored = catalog.format();
     (held < FORMAT).then(|| {
         if stored > held {
             warning(
@@ -98,7 +99,8 @@ fn expiring(config: &Config, key: &str, until: u64, notice: u64) -> Option<Strin
 const REPLACE: &str = "write a new one into that file; no restart is needed";
 
 fn own_certificate(config: &Config, tls: &Tls) -> Option<Warning> {
-    let (name, until) = (&config.name, tls.expiry().node);
+    let name = &config.name;
+    let until = tls.expiry().node;
     let soon = expiring(config, "tls.cert_file", until, CERTIFICATE_NOTICE);
     match tls.renews() {
         Renews::Outside(_) => None,

@@ -79,7 +79,8 @@ impl Parts {
             cluster: shown(&peers.me().cluster),
             name: config.name.clone(),
         };
-        let (directories, nodes) = (Arc::new(replicas.clone()), Arc::new(peers.clone()));
+        let directories = Arc::new(replicas.clone());
+        let nodes = Arc::new(peers.clone());
         let health = Health::start(cluster.clone(), peers.workers().clone());
         let port = WorkerPort::new(
             identity,
@@ -176,7 +177,9 @@ impl Parts {
             diagnose: diagnose.clone(),
             switch: switch.clone(),
         };
-        let (cluster, mut incoming, stopped) = (self.cluster.clone(), listeners.peer, stop.clone());
+        let cluster = self.cluster.clone();
+        let mut incoming = listeners.peer;
+        let stopped = stop.clone();
         tasks::spawn(Kind::Critical, "peer port", async move {
             peer::serve(&mut incoming, peers, Some(cluster), handlers, stopped).await;
         });
@@ -341,8 +344,11 @@ fn count(
     counters: &Arc<Counters>,
     metrics: &Arc<Metrics>,
 ) -> drain::Count {
-    let (cluster, port, sessions) = (cluster.clone(), port.clone(), sessions.clone());
-    let (counters, metrics) = (counters.clone(), metrics.clone());
+    let cluster = cluster.clone();
+    let port = port.clone();
+    let sessions = sessions.clone();
+    let counters = counters.clone();
+    let metrics = metrics.clone();
     Arc::new(move || {
         let (sidecars, sidecars_only_here) = drain::count_sidecars(&cluster, &port);
         Work {

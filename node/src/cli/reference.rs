@@ -131,7 +131,8 @@ fn cli_reference_is_current() {
     cli.build();
     let cluster = cli.find_subcommand("cluster").expect("a command");
     let rows = |verb| option_rows(cluster.find_subcommand(verb).expect("a command"));
-    let (mut common, other) = (rows("health"), rows("import"));
+    let mut common = rows("health");
+    let other = rows("import");
     common.retain(|row| other.contains(row));
     let mut page = format!(
         "`pontoon help COMMAND` prints the same text. Results go to stdout, and everything else to stderr.\n\n\
@@ -178,7 +179,8 @@ fn linked(words: &[&str]) -> String {
 
 #[test]
 fn admin_api_reference_is_current() {
-    let (mut page, mut comment) = (String::new(), String::new());
+    let mut page = String::new();
+    let mut comment = String::new();
     for line in include_str!("../../../proto/pontoon/admin/v1/admin.proto")
         .lines()
         .map(str::trim)

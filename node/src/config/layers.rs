@@ -146,7 +146,8 @@ impl Layers {
 
     fn explain(&self, error: &toml::de::Error) -> ConfigError {
         let cause = error.message();
-        let (table, quoted) = (table_of(error), cause.split('`').nth(1));
+        let table = table_of(error);
+        let quoted = cause.split('`').nth(1);
         let key = match quoted {
             Some(field) if cause.starts_with("unknown field") => join(&table, field),
             Some(field) if cause.starts_with("missing field") => {

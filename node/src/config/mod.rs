@@ -178,7 +178,8 @@ impl Config {
         join_token: &str,
         old_join_token: Option<&str>,
     ) -> Result<Config, ConfigError> {
-        let (shown, agreed) = (shown::shown(&raw), agreed::settings(&raw));
+        let shown = shown::shown(&raw);
+        let agreed = agreed::settings(&raw);
         let join_tokens = join_tokens(&raw, join_token, old_join_token)?;
         check_members(&raw)?;
         let tls = tls(&raw)?;
@@ -568,7 +569,8 @@ pub(super) mod tests {
             let config = Config::validate(layers.raw().unwrap(), present, old);
             config.map(|config| config.join_tokens)
         };
-        let (clean, marked) = (tokens(TOKEN, None).unwrap(), format!("\u{feff}{TOKEN}"));
+        let clean = tokens(TOKEN, None).unwrap();
+        let marked = format!("\u{feff}{TOKEN}");
         let both = tokens(&marked, None).unwrap();
         assert_eq!(both.first(), clean.present);
         assert_ne!(both.present, clean.present);

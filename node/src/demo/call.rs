@@ -154,7 +154,9 @@ pub struct Answer {
 
 /// Makes the calls, and prints each response as it arrives.
 pub async fn run(options: Options) -> Result<(), Error> {
-    let (x, times, output) = (options.x, options.times, options.output);
+    let x = options.x;
+    let times = options.times;
+    let output = options.output;
     let is_stream = options.stream;
     let caller = Caller::connect(&settings(options)?).await?;
     let mut answers = match is_stream {

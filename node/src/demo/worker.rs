@@ -149,7 +149,8 @@ async fn connection(worker: Worker, routes: Routes, stream: TcpStream) {
     let _ = stream.set_nodelay(true);
     let service =
         hyper::service::service_fn(move |request: http::Request<hyper::body::Incoming>| {
-            let (worker, mut routes) = (worker.clone(), routes.clone());
+            let worker = worker.clone();
+            let mut routes = routes.clone();
             async move {
                 match (request.method(), request.uri().path()) {
                     (&http::Method::POST, "/session-ended") => {
@@ -296,7 +297,8 @@ impl GrpcInferenceService for Worker {
         &self,
         request: Request<Streaming<ModelInferRequest>>,
     ) -> Result<Response<Replies<ModelStreamInferResponse>>, Status> {
-        let (worker, session) = (self.clone(), session(&request));
+        let worker = self.clone();
+        let session = session(&request);
         // The next request is read only after a response is sent, which applies backpressure to a client that doesn't
         // read.
         let answers = request.into_inner().map(move |request| {

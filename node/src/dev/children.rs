@@ -256,7 +256,9 @@ fn spawn(program: &PathBuf, spec: &Spec, exits: mpsc::Sender<Exit>) -> Result<Ru
         signals,
         ended,
     };
-    let (asked, name, log) = (running.asked.clone(), spec.name.clone(), spec.log.clone());
+    let asked = running.asked.clone();
+    let name = spec.name.clone();
+    let log = spec.log.clone();
     let watch = async move {
         // Held until the end: the child exits when its standard input closes.
         let _stdin = child.stdin.take();

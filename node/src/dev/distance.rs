@@ -58,7 +58,8 @@ impl Distance {
         nodes: &[Node],
         workers: &[Worker],
     ) -> Result<Self, Error> {
-        let (is_apart, way) = (way.is_some(), way.unwrap_or_default());
+        let is_apart = way.is_some();
+        let way = way.unwrap_or_default();
         // Each proxied connection takes two descriptors.
         pontoon_net::descriptors::raise();
         let place = |region: &str| REGIONS.iter().position(|name| *name == region);
@@ -66,7 +67,8 @@ impl Distance {
         let nodes_at = nodes_at.map(|(n, node)| (&node.name, Site::Node(n), &node.region));
         let sidecars = workers.iter().enumerate();
         let sidecars = sidecars.map(|(n, one)| (&one.sidecar, Site::Sidecar(n), &one.region));
-        let (mut links, mut sites) = (Links::default(), BTreeMap::new());
+        let mut links = Links::default();
+        let mut sites = BTreeMap::new();
         for (name, site, region) in nodes_at.chain(sidecars) {
             links.set_region(site, place(region).unwrap_or_default());
             sites.insert(name.clone(), site);
@@ -87,7 +89,8 @@ impl Distance {
         let mut carrying = JoinSet::new();
         for (number, node) in nodes.iter().enumerate().filter(|_| is_apart) {
             for port in [node.listen.worker, node.listen.peer] {
-                let (near, target) = (plan::local(port), plan::hidden(port));
+                let near = plan::local(port);
+                let target = plan::hidden(port);
                 let to = Site::Node(number);
                 let listening = emulator.listen(near, None, to, target, &mut carrying);
                 let listening = listening.await;
@@ -123,7 +126,8 @@ impl Distance {
         let Some(&site) = self.sites.get(sidecar) else {
             return;
         };
-        let (emulator, cuts) = (self.emulator.clone(), Arc::clone(&self.cuts));
+        let emulator = self.emulator.clone();
+        let cuts = Arc::clone(&self.cuts);
         let count = move |change: i32| {
             let mut cuts = cuts.lock();
             let count = cuts.entry(site).or_default();

@@ -31,7 +31,8 @@ impl FromStr for Choice {
     fn from_str(text: &str) -> Result<Self, String> {
         let range = || {
             let (from, to) = text.split_once('-')?;
-            let (from, to) = (from.parse().ok()?, to.parse().ok()?);
+            let from = from.parse().ok()?;
+            let to = to.parse().ok()?;
             (0 < from && from < to).then_some(Self::From(from..=to))
         };
         match text {
@@ -215,12 +216,14 @@ mod tests {
         let (nodes, workers) = choose(SIZE, &own(2), &saved).await.unwrap();
         saved.remember_ports(&nodes, &workers);
         for ports in saved.nodes.values_mut() {
-            (ports.client_tls, ports.dns) = (0, 0);
+            ports.client_tls = 0;
+            ports.dns = 0;
         }
         let (again, _) = choose(SIZE, &own(2), &saved).await.unwrap();
         let mut all = BTreeSet::new();
         for (node, before) in again.iter().zip(&nodes) {
-            let (new, old) = (node.listen, before.listen);
+            let new = node.listen;
+            let old = before.listen;
             assert_eq!((new.client, new.ops), (old.client, old.ops));
             all.extend(new.all().map(|(_, port)| port));
         }

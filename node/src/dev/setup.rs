@@ -146,11 +146,9 @@ impl Admins {
     /// unknown to anyone.
     pub(super) async fn prepare(&self, saved: &mut Saved) -> Result<(), Error> {
         let client = self.first()?;
-        let (tenant, function, version) = (
-            saved.tenant.to_string(),
-            saved.function.to_string(),
-            saved.version.to_string(),
-        );
+        let tenant = saved.tenant.to_string();
+        let function = saved.function.to_string();
+        let version = saved.version.to_string();
         write("create the tenant", async || {
             let request = CreateTenantRequest {
                 name: "demo".to_owned(),
@@ -344,7 +342,8 @@ impl Admins {
         gone: impl Fn() -> Result<(), Error>,
     ) -> Result<(), Error> {
         let attached_min = self.0.len().min(2);
-        let (version, function) = (saved.version.to_string(), saved.function.to_string());
+        let version = saved.version.to_string();
+        let function = saved.function.to_string();
         for (node, client) in &self.0 {
             wait_for(&format!("attaching the workers to {node}"), async || {
                 gone()?;

@@ -226,7 +226,8 @@ impl Answer<'_> {
         request: &Request,
         from: IpAddr,
     ) -> Result<Outcome, ProtoError> {
-        let (name, kind) = (request.question.name(), request.question.query_type());
+        let name = request.question.name();
+        let kind = request.question.query_type();
         if request.edns.as_ref().is_some_and(|edns| edns.version != 0) {
             return Ok(Outcome::BadVers);
         }
@@ -299,7 +300,8 @@ impl Answer<'_> {
         nodes: Vec<Vec<&Node>>,
     ) -> Result<Outcome, ProtoError> {
         let zone = self.zone;
-        let (name, kind) = (request.question.name(), request.question.query_type());
+        let name = request.question.name();
+        let kind = request.question.query_type();
         let mut records = Vec::new();
         match (entry, kind) {
             (Entry::Missing, _) => {

@@ -158,7 +158,8 @@ impl Liveness {
         snapshot: &Snapshot,
         in_zone: impl Fn(&str) -> bool,
     ) -> (BTreeSet<Arc<str>>, BTreeSet<Unusable>) {
-        let (mut hosts, mut unusable) = (BTreeSet::new(), BTreeSet::new());
+        let mut hosts = BTreeSet::new();
+        let mut unusable = BTreeSet::new();
         for node in &snapshot.nodes {
             for service in Service::ALL {
                 let advertised = &node.advertised[service as usize];
@@ -203,7 +204,8 @@ impl Seen {
     /// `confirmed` is the send time of this node's last heartbeat that a quorum acknowledged.
     fn update(&mut self, now: Duration, reported_ready: Option<bool>, confirmed: Option<Duration>) {
         if reported_ready.is_some() {
-            (self.ready, self.silent_since) = (reported_ready, None);
+            self.ready = reported_ready;
+            self.silent_since = None;
             return;
         }
         let since = *self.silent_since.get_or_insert(now);

@@ -182,7 +182,9 @@ fn subnet(mut options: &[u8]) -> Result<Option<Subnet>, Broken> {
 /// Parses the option data: family, source prefix length, scope, and the address prefix, padded with zeros (RFC 7871 6).
 fn client(data: &[u8]) -> Result<Option<Prefix>, Broken> {
     let (head, address) = data.split_first_chunk::<4>().ok_or(Broken)?;
-    let (family, source, scope) = (u16::from_be_bytes([head[0], head[1]]), head[2], head[3]);
+    let family = u16::from_be_bytes([head[0], head[1]]);
+    let source = head[2];
+    let scope = head[3];
     if scope != 0 || address.len() != usize::from(source).div_ceil(8) {
         return Err(Broken);
     }

@@ -57,7 +57,8 @@ impl Limiter {
 
     /// Takes one token from the bucket of `source`.
     pub(super) fn check(&mut self, now: Duration, source: IpAddr) -> Verdict {
-        let (prefix, rate) = (prefix(source), self.rate);
+        let prefix = prefix(source);
+        let rate = self.rate;
         if self.sources.len() >= PREFIXES_MAX
             && !self.sources.contains_key(&prefix)
             && now >= self.swept + SWEEP

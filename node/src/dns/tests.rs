@@ -396,7 +396,8 @@ fn servfail_if_no_advertised_name_resolves() {
     let mut view = view();
     for node in &mut view.nodes {
         for at in &mut node.endpoints {
-            (at.addresses, at.unresolved) = (Vec::new(), true);
+            at.addresses = Vec::new();
+            at.unresolved = true;
         }
     }
     for (name, kind) in [
@@ -412,7 +413,8 @@ fn servfail_if_no_advertised_name_resolves() {
     // If one node's name resolves, its region is the fallback.
     let address = IpAddr::from([10, 3, 0, 1]);
     let known = view.nodes.last_mut().unwrap();
-    (known.endpoints[0].addresses, known.endpoints[0].unresolved) = (vec![address], false);
+    known.endpoints[0].addresses = vec![address];
+    known.endpoints[0].unresolved = false;
     let (_, answer) = ask_in(
         Some(&view),
         &question(ZONE, RecordType::A),
@@ -586,7 +588,8 @@ fn duplicate_or_misplaced_opt_gets_formerr() {
     // A pointer to the question's name.
     named.extend([&[0xC0, 12], &opt[1..]].concat());
     let mut early = good.clone();
-    (early[9], early[11]) = (1, 0);
+    early[9] = 1;
+    early[11] = 0;
     for bytes in [two, named, early] {
         let reply = send(Some(&view()), &bytes, STRANGER, Transport::Udp).unwrap();
         assert_eq!(reply.outcome, Outcome::FormErr);
@@ -683,7 +686,8 @@ fn o_dns_1_isolated_node_withdraws_or_prefers_the_regions_that_respond() {
     for node in &mut view.nodes {
         node.is_silent = !node.name.starts_with("eu");
     }
-    let (eu, us) = (["10.1.0.1", "10.1.0.2"], ["10.2.0.1", "10.2.0.2"]);
+    let eu = ["10.1.0.1", "10.1.0.2"];
+    let us = ["10.2.0.1", "10.2.0.2"];
     for (isolation, outcome, addresses) in [
         (Isolation::None, Outcome::Answered, &us[..]),
         (Isolation::Serving, Outcome::Answered, &eu),

@@ -211,7 +211,9 @@ pub(super) mod tests {
     fn clients_go_to_the_nearest_region_with_a_ready_node_and_then_to_the_next() {
         let mut view = view();
         type Case<'a> = (&'a [&'a str], Option<&'a str>, &'a [&'a [&'a str]]);
-        let (eu, us, ap) = (["eu-1", "eu-2"], ["us-1", "us-2"], ["ap-1", "ap-2"]);
+        let eu = ["eu-1", "eu-2"];
+        let us = ["us-1", "us-2"];
+        let ap = ["ap-1", "ap-2"];
         let cases: [Case<'_>; 9] = [
             (&[], None, &[&eu, &us, &ap]),
             (&[], Some("eu"), &[&eu, &us, &ap]),

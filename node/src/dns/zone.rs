@@ -129,7 +129,8 @@ pub(super) mod tests {
 
     #[test]
     fn each_name_means_one_thing() {
-        let (zone, view) = (zone(), view());
+        let zone = zone();
+        let view = view();
         let mean = |text: &str| {
             let labels = zone.labels(&Name::from_ascii(text).unwrap());
             labels.map(|labels| match lookup(&zone, &view, &labels) {

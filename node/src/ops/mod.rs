@@ -85,7 +85,8 @@ pub async fn serve(listener: TcpListener, proxies: Proxies, sources: Sources) {
         };
         match listener.accept().await {
             Ok((stream, peer)) => {
-                let (sources, said) = (sources.clone(), said.clone());
+                let sources = sources.clone();
+                let said = said.clone();
                 let places = permits.clone();
                 let trusted = proxies.include(peer.ip());
                 drop(tasks::spawn(Kind::Worker, "ops connection", async move {

@@ -235,7 +235,8 @@ impl Overview {
         for (name, help, count) in counts {
             header(out, name, help, "gauge");
             for version in &self.versions {
-                let (function, id) = (version.function.to_string(), version.version.to_string());
+                let function = version.function.to_string();
+                let id = version.version.to_string();
                 let labels = [
                     ("function_id", function.as_str()),
                     ("function_version_id", id.as_str()),
@@ -274,10 +275,8 @@ mod tests {
 
     #[test]
     fn nodes_versions_and_the_disk_have_series() {
-        let (function, version) = (
-            FunctionId::from_random([1; 16]),
-            VersionId::from_random([2; 16]),
-        );
+        let function = FunctionId::from_random([1; 16]);
+        let version = VersionId::from_random([2; 16]);
         let overview = Overview {
             workers: Vec::new(),
             nodes: vec![NodeFacts {

@@ -108,7 +108,8 @@ impl Webhook {
         let sending = async {
             let secrets = Secrets::read(&self.secret_file)?;
             let message = Message::new(&facts, clock::unix_seconds());
-            let (function, version) = (facts.function.to_string(), facts.version.to_string());
+            let function = facts.function.to_string();
+            let version = facts.version.to_string();
             let receiver = self.receiver(&function, &version)?;
             let (headers, body) = message.signed(&secrets);
             receiver.post(&headers, body, WITHIN).await

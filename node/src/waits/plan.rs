@@ -121,7 +121,8 @@ mod tests {
 
     #[test]
     fn each_change_is_sent_and_an_empty_queue_once() {
-        let (mut plan, start) = (Plan::default(), clock::now());
+        let mut plan = Plan::default();
+        let start = clock::now();
         let version = facts(0)[0].version;
         let told = |plan: &mut Plan, second: u64, waiting: u64| {
             let now = start + Duration::from_secs(second);
@@ -149,7 +150,8 @@ mod tests {
 
     #[test]
     fn failed_messages_back_off_and_the_final_one_has_limited_retries() {
-        let (mut plan, start) = (Plan::default(), clock::now());
+        let mut plan = Plan::default();
+        let start = clock::now();
         let mut failed = Vec::new();
         for second in 0..400 {
             let now = start + Duration::from_secs(second);
@@ -164,7 +166,8 @@ mod tests {
 
     #[test]
     fn messages_in_flight_are_limited_per_version_and_in_total() {
-        let (mut plan, now) = (Plan::default(), clock::now());
+        let mut plan = Plan::default();
+        let now = clock::now();
         assert!(plan.due(&facts(1), now, 0).is_empty());
         assert_eq!(plan.due(&facts(1), now, 1).len(), 1);
         assert!(plan.due(&facts(2), now + AGAIN, 1).is_empty());

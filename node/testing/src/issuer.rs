@@ -142,7 +142,8 @@ impl SigningKey {
     /// A token with these claims and a custom header.
     pub fn sign_as(&self, header: &Value, claims: &Value) -> String {
         let signed = format!("{}.{}", text(header.to_string()), text(claims.to_string()));
-        let (message, random) = (signed.as_bytes(), SystemRandom::new());
+        let message = signed.as_bytes();
+        let random = SystemRandom::new();
         let signature = match &self.pair {
             Pair::Rsa(pair) => {
                 let mut signature = vec![0; pair.public().modulus_len()];

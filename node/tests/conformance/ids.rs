@@ -81,7 +81,8 @@ async fn named(target: &Target, headers: &[(&str, &str)]) -> Result<Reply, Strin
 }
 
 async fn sources(target: Target) -> CheckResult {
-    let (one, two) = (open(&target).await?, open(&target).await?);
+    let one = open(&target).await?;
+    let two = open(&target).await?;
     ensure!(one != two, "two connections have two sessions");
     let cookie = format!("theme=dark; nvcf-request-id={two}");
     let both = named(&target, &[("nvcf-reqid", &one), ("cookie", &cookie)]).await?;

@@ -125,17 +125,16 @@ async fn upgraded(
 }
 
 async fn items(target: Target) -> CheckResult {
-    let (key, function) = (&target.world.key, &target.world.function);
+    let key = &target.world.key;
+    let function = &target.world.function;
     let one = own_items(&target);
     upgraded(&target, "/", &[&one], "").await?;
     // Keys are case-insensitive, the space after a comma is optional, and items without a dot belong to the application.
     let shouted = format!("chat,AUTHORIZATION.{key},FUNCTION-ID.{function}");
     upgraded(&target, "/", &[&shouted], "").await?;
     // Several headers are one list, and the first of a repeated key wins.
-    let (first, second) = (
-        format!("authorization.{key}"),
-        format!("function-id.{function}"),
-    );
+    let first = format!("authorization.{key}");
+    let second = format!("function-id.{function}");
     let again = format!("function-id.{STRANGER}, authorization.no");
     upgraded(&target, "/", &[&first, &second, &again], "").await?;
     // A header overrides an item, unless it is empty.
@@ -217,7 +216,8 @@ async fn selection(target: Target) -> CheckResult {
 }
 
 async fn resumed(target: Target) -> CheckResult {
-    let (one, two) = (open(&target).await?, open(&target).await?);
+    let one = open(&target).await?;
+    let two = open(&target).await?;
     let item = format!("{}, nvcf-reqid.{one}", own_items(&target));
     let (_raw, head, seen) = upgraded(&target, "/", &[&item], "").await?;
     same!(

@@ -273,9 +273,11 @@ fn c_rsm_5_child_worker_is_restarted_and_dies_with_its_sidecar() {
 #[test]
 fn sidecar_opens_more_tunnels_than_the_soft_open_file_limit() {
     let cluster = Cluster::shared();
-    let (_logs, logs) = (cluster.logs_on_panic(), cluster.data().join("logs"));
+    let _logs = cluster.logs_on_panic();
+    let logs = cluster.data().join("logs");
     let function = Function::create(cluster, "files", &["--slots", "64"]);
-    let (worker, key) = (Worker::demo("files", &logs), &function.worker_key);
+    let worker = Worker::demo("files", &logs);
+    let key = &function.worker_key;
     let sidecar = Sidecar::command(cluster, "files", "us-east", &worker.address, key);
     let mut shell = Command::new("sh");
     shell

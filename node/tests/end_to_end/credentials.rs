@@ -56,10 +56,8 @@ fn appear_nowhere(cluster: &Cluster, secrets: &[&str]) {
 fn c_key_3_an_identity_providers_tokens_open_sessions_on_every_node_while_they_are_trusted() {
     let _turn = turn();
     let ca = Ca::new();
-    let (first, second) = (
-        SigningKey::new("first", Algorithm::Rs256),
-        SigningKey::new("second", Algorithm::Es256),
-    );
+    let first = SigningKey::new("first", Algorithm::Rs256);
+    let second = SigningKey::new("second", Algorithm::Es256);
     let issuer = Issuer::start_tls(vec![first.clone()], &ca);
     let folder = cluster::folder();
     let pem = ca.pem();

@@ -20,7 +20,8 @@ fn busy_core_gets_its_own_tunnel() {
     let function = Function::create(cluster, "by-core", &["--slots", "8", "--stateless"]);
     let _sidecar = Sidecar::attach(cluster, &function, "by-core", "us-east", &worker);
     let cores = thread::available_parallelism().map_or(1, usize::from);
-    let (mut connections, mut tunnels) = (0, BTreeSet::new());
+    let mut connections = 0;
+    let mut tunnels = BTreeSet::new();
     // A node gives each connection to the core that has the fewest.
     wait::until(Duration::from_secs(30), "two cores have tunnels", || {
         connections += 1;
@@ -52,7 +53,8 @@ fn session_options_are_rejected_with_a_reason() {
         );
     }
     let logs = cluster.data().join("logs");
-    let (worker, key) = (free(), &function.worker_key);
+    let worker = free();
+    let key = &function.worker_key;
     let mut command = Sidecar::command(cluster, "recycled", "us-east", &worker, key);
     command.args([
         "--recycle",

@@ -66,7 +66,8 @@ fn create_tenant(node: &Member, name: &str) {
 
 #[test]
 fn catalog_is_recovered_from_the_most_current_node_and_others_follow() {
-    let (_turn, folder) = (turn(), folder());
+    let _turn = turn();
+    let folder = folder();
     let (settings, [n1, n2, n3]) = start_three(&folder);
     let learner = settings[0].clone().joining("n4", REGION, &folder);
     let n4 = learner.start("n4", &folder);
@@ -105,10 +106,8 @@ fn catalog_is_recovered_from_the_most_current_node_and_others_follow() {
     n4.kill();
     let report = cli::run(&mut recover(&folder, "n4", &["--accept-loss"]));
     assert!(report.contains("Start this node now"), "{report}");
-    let (n1, n4) = (
-        settings[0].start("n1", &folder),
-        learner.start("n4", &folder),
-    );
+    let n1 = settings[0].start("n1", &folder);
+    let n4 = learner.start("n4", &folder);
     for node in [&n1, &n4] {
         groups::settle(&node.admin, &key, "the catalog is recovered", |all| {
             all["catalog"].connected && all["catalog"].generation > 1
@@ -127,10 +126,8 @@ fn catalog_is_recovered_from_the_most_current_node_and_others_follow() {
         &["region", "recover", REGION, "--seed", "n1", "--accept-loss"],
     );
 
-    let (n2, n3) = (
-        settings[1].start("n2", &folder),
-        settings[2].start("n3", &folder),
-    );
+    let n2 = settings[1].start("n2", &folder);
+    let n3 = settings[2].start("n3", &folder);
     for node in [&n1, &n2, &n3, &n4] {
         node.joins(&key);
         await_tenants(node, &key, &["before", "late", "after"]);
@@ -150,7 +147,8 @@ fn catalog_is_recovered_from_the_most_current_node_and_others_follow() {
 
 #[test]
 fn two_recovered_catalogs_reject_each_other() {
-    let (_turn, folder) = (turn(), folder());
+    let _turn = turn();
+    let folder = folder();
     let (settings, nodes) = start_three(&folder);
     nodes.into_iter().for_each(Member::kill);
     thread::scope(|scope| {
@@ -158,10 +156,8 @@ fn two_recovered_catalogs_reject_each_other() {
         cli::run(&mut recover(&folder, "n2", &["--accept-loss"]));
     });
 
-    let (n1, n2) = (
-        settings[0].start("n1", &folder),
-        settings[1].start("n2", &folder),
-    );
+    let n1 = settings[0].start("n1", &folder);
+    let n2 = settings[1].start("n2", &folder);
     for (node, other, tenant) in [(&n1, "n2", "at-n1"), (&n2, "n1", "at-n2")] {
         node.says(&["ERROR", "recovered separately from two nodes", other]);
         create_tenant(node, tenant);
@@ -187,7 +183,8 @@ fn stopped_node(folder: &Path) -> Settings {
 
 #[test]
 fn empty_or_foreign_data_directory_is_rejected() {
-    let (_turn, folder) = (turn(), folder());
+    let _turn = turn();
+    let folder = folder();
     stopped_node(&folder);
     let empty = folder.join("empty");
     fs::create_dir(&empty).expect("a new directory");
@@ -202,7 +199,8 @@ fn empty_or_foreign_data_directory_is_rejected() {
 
 #[test]
 fn interrupted_recovery_must_be_repeated_before_the_node_starts() {
-    let (_turn, folder) = (turn(), folder());
+    let _turn = turn();
+    let folder = folder();
     let settings = stopped_node(&folder);
     fs::write(settings.data().join("recovering-catalog"), "").expect("a data directory");
     let error = settings.start("n1", &folder).await_rejection(1);

@@ -82,7 +82,10 @@ fn resolving(settings: Settings, dns: &Dns) -> Settings {
 
 #[test]
 fn o_liv_2_peers_find_a_moved_node_before_the_ttl_ends() {
-    let (_turn, folder, dns, port) = (turn(), folder(), Dns::start(), free());
+    let _turn = turn();
+    let folder = folder();
+    let dns = Dns::start();
+    let port = free();
     let name = at("n3.pods.test", &port);
     let settings = members_at(&folder, &[free(), free(), name.clone()]).into_iter();
     let mut settings: Vec<_> = settings.map(|one| resolving(one, &dns)).collect();
@@ -116,8 +119,11 @@ fn o_liv_2_peers_find_a_moved_node_before_the_ttl_ends() {
 
 #[test]
 fn o_liv_2_a_sidecar_finds_a_moved_node_before_the_ttl_ends() {
-    let (_turn, folder, dns) = (turn(), folder(), Dns::start());
-    let (settings, worker) = (members(&folder, 1).remove(0), GatedWorker::start());
+    let _turn = turn();
+    let folder = folder();
+    let dns = Dns::start();
+    let settings = members(&folder, 1).remove(0);
+    let worker = GatedWorker::start();
     let port = settings.address("worker");
     let name = at("n1.pods.test", &port);
     let settings = advertising(resolving(settings, &dns), "worker", &name);

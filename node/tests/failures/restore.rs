@@ -11,14 +11,18 @@ use std::fs;
 
 #[test]
 fn h_42_k_att_5_sidecar_attaches_to_a_restored_cluster_without_restarting_its_worker() {
-    let (_turn, folder, address) = (turn(), folder(), free());
-    let (settings, export) = (members(&folder, 1), folder.join("export.json"));
+    let _turn = turn();
+    let folder = folder();
+    let address = free();
+    let settings = members(&folder, 1);
+    let export = folder.join("export.json");
     let node = small_cluster::start(&folder, &settings).remove(0);
     let function = create_function(&node, "model", &[]);
     let mut supervisor = sidecar(&settings, "model", &address, &function);
     supervisor.args(["--", PONTOON, "demo-worker", "--listen", &address]);
     let supervisor = attach(&node, &folder, "model", &mut supervisor);
-    let (processes, worker) = (descendants(supervisor.pid()), await_worker(&node, "model"));
+    let processes = descendants(supervisor.pid());
+    let worker = await_worker(&node, "model");
     assert!(!processes.is_empty());
     cli::run(command(&node, &["cluster", "export"]).arg(&export));
 

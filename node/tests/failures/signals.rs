@@ -26,7 +26,8 @@ struct Setup {
 impl Setup {
     /// Also returns the nodes, beginning with the directory's leader.
     fn start() -> (Setup, [Member; 3]) {
-        let (folder, worker) = (folder(), GatedWorker::start());
+        let folder = folder();
+        let worker = GatedWorker::start();
         let settings = members(&folder, 3);
         let mut nodes = small_cluster::start(&folder, &settings);
         let function = create_function(&nodes[0], "web", &["--slots", "64"]);

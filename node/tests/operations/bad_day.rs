@@ -23,7 +23,8 @@ const VALID_SECONDS: u64 = 6;
 
 /// Runs `pontoon cluster health`, and returns its output and exit code.
 fn health(cluster: &Cluster) -> (String, Option<i32>) {
-    let (admin, token) = (cluster.admin(), &cluster.ready().admin_token);
+    let admin = cluster.admin();
+    let token = &cluster.ready().admin_token;
     let mut command = cli::pontoon(&admin, token, &["cluster", "health"]);
     command
         .env("PONTOON_ENDPOINT", format!("https://{admin}"))

@@ -152,7 +152,8 @@ fn commands_of_the_guides_run_as_written() {
     let runtime = tempfile::tempdir().expect("a temporary directory");
     let runtime = ("XDG_RUNTIME_DIR", runtime.path().to_str().expect("UTF-8"));
     let cluster = Cluster::start_with(&home, &[], &[runtime]);
-    let (ready, addresses) = (cluster.ready(), addresses(&cluster, &home));
+    let ready = cluster.ready();
+    let addresses = addresses(&cluster, &home);
     let admin = format!("http://{}", ready.node("us-west-1").admin);
 
     let read = |file: &Path| {

@@ -39,7 +39,8 @@ impl Edge {
             make(&["ca", "--out", text(&folder.join("ca")), "--cluster", "edge"]);
             issue(&folder);
             let list = format!("[{BALANCER:?}]");
-            let (cert, key) = (edge.join("node.pem"), edge.join("node.key"));
+            let cert = edge.join("node.pem");
+            let key = edge.join("node.key");
             let environment = [
                 ("PONTOON__TLS__CLIENT_CERT_FILE", text(&cert)),
                 ("PONTOON__TLS__CLIENT_KEY_FILE", text(&key)),
@@ -79,8 +80,10 @@ fn make(arguments: &[&str]) {
 
 /// Issues or reissues the certificate of the client listeners.
 fn issue(folder: &Path) {
-    let (ca, out) = (folder.join("ca"), folder.join("edge"));
-    let (ca, out) = (text(&ca), text(&out));
+    let ca = folder.join("ca");
+    let out = folder.join("edge");
+    let ca = text(&ca);
+    let out = text(&out);
     make(&[
         "node", "--ca", ca, "--name", "edge", "--out", out, "--force",
     ]);

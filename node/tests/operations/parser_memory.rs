@@ -55,9 +55,11 @@ fn repeated(start: &str, unit: &str, end: &str, size: usize) -> String {
 
 #[test]
 fn c_api_3_o_apl_1_rejected_input_takes_limited_memory() {
-    let (_turn, folder) = (turn(), folder());
+    let _turn = turn();
+    let folder = folder();
     let cluster = Cluster::start_in(&folder, &[]);
-    let (node, ready) = (&cluster.ready().nodes[0], cluster.ready());
+    let node = &cluster.ready().nodes[0];
+    let ready = cluster.ready();
     let key = cluster.ask(&["key", "create", "--kind", "client", "--tenant", "demo"]);
     for (start, unit, end) in [
         ("\"", "\x7f", "\""),
@@ -68,7 +70,8 @@ fn c_api_3_o_apl_1_rejected_input_takes_limited_memory() {
         let body = repeated(start, unit, end, LARGE);
         assert_grows_less(node.pid, 3 * LARGE + 16 * MIB, &body, || {
             let mut stream = TcpStream::connect(&node.client).expect("a connection");
-            let (key, length) = (key["secret"].as_str().expect("a key"), body.len());
+            let key = key["secret"].as_str().expect("a key");
+            let length = body.len();
             write!(stream, "POST /v1/embeddings HTTP/1.1\r\nhost: a\r\nauthorization: Bearer {key}\r\ncontent-length: {length}\r\n\r\n{body}")
                 .expect("an open connection");
             let mut status = [0; 11];

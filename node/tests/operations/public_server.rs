@@ -17,7 +17,8 @@ fn o_acm_1_o_acm_2_o_acm_4_o_ins_1_k_con_12_three_lines_serve_clients_that_trust
     let Some(python) = python::interpreter() else {
         return;
     };
-    let (python, page) = (python.to_string_lossy(), commands("One server"));
+    let python = python.to_string_lossy();
+    let page = commands("One server");
     let arguments = [&*python, &page].map(shell_word).join(" ");
     let script = format!("pontoon/node/tests/machines/public-server {arguments}");
     if std::process::Command::new("pebble")

@@ -81,7 +81,8 @@ fn call(cluster: &Cluster, key: &str) -> Command {
 /// Waits until all nodes have the current format, equal replicas and the same catalog incarnation, which is returned.
 #[track_caller]
 fn migrated(cluster: &Cluster) -> String {
-    let (nodes, token) = (&cluster.ready().nodes, &cluster.ready().admin_token);
+    let nodes = &cluster.ready().nodes;
+    let token = &cluster.ready().admin_token;
     let admins: Vec<String> = nodes.iter().map(|node| node.admin.clone()).collect();
     let incarnations = admins.iter().map(|admin| {
         wait::until(

@@ -22,7 +22,8 @@ fn files(folder: &Path) -> Vec<PathBuf> {
 fn a_debug_bundle_has_all_nodes_and_no_secret() {
     let cluster = Cluster::shared();
     let _logs = cluster.logs_on_panic();
-    let (folder, ready) = (folder(), cluster.ready());
+    let folder = folder();
+    let ready = cluster.ready();
     let file = folder.join("report.tar.gz");
     let bundle = || {
         let mut command = cli::pontoon(&cluster.admin(), &ready.admin_token, &["debug", "bundle"]);
@@ -70,7 +71,8 @@ fn a_debug_bundle_has_all_nodes_and_no_secret() {
 fn context_selects_the_endpoint_and_stores_no_secret() {
     let cluster = Cluster::shared();
     let folder = folder();
-    let (token, contexts) = (folder.join("token"), folder.join("contexts.toml"));
+    let token = folder.join("token");
+    let contexts = folder.join("contexts.toml");
     fs::write(&token, &cluster.ready().admin_token).expect("written");
     let pontoon = |arguments: &[&str]| {
         let mut command = Command::new(PONTOON);

@@ -32,7 +32,8 @@ fn text(path: &Path) -> &str {
 /// Creates a CA for the cluster `prod` and a certificate for `us-east-1`. Returns the certificate's location and the command's
 /// output.
 fn make(folder: &Path) -> (PathBuf, String) {
-    let (ca, own) = (folder.join("ca"), folder.join("us-east-1"));
+    let ca = folder.join("ca");
+    let own = folder.join("us-east-1");
     let said = cli::run(&mut cert(&["ca", "--out", text(&ca), "--cluster", "prod"]));
     assert!(said.contains("CA for the cluster"), "{said}");
     let said = cli::run(&mut cert(&[

@@ -243,7 +243,8 @@ fn scripted_worker(runtime: &Runtime) -> String {
 fn span_status_is_error_only_for_failures_of_the_server() {
     let (cluster, collector, runtime) = traced();
     let function = Function::create(cluster, "statuses", &["--slots", "8"]);
-    let (worker, key) = (scripted_worker(runtime), &function.worker_key);
+    let worker = scripted_worker(runtime);
+    let key = &function.worker_key;
     let mut command = Sidecar::command(cluster, "statuses", "us-east", &worker, key);
     let logs = cluster.data().join("logs");
     let _sidecar = Process::start("statuses", &logs, command.args(["--health", "tcp"]));
@@ -311,9 +312,11 @@ impl SingleNode {
     /// `traces` is the content of that table in its configuration.
     fn start(traces: &str, environment: &[(&str, &str)]) -> Self {
         let directory = cluster::folder();
-        let (config, token) = (directory.join("node.toml"), directory.join("join-token"));
+        let config = directory.join("node.toml");
+        let token = directory.join("join-token");
         let [client, worker, peer, admin, ops] = std::array::from_fn(|_| free());
-        let (data, hash) = (directory.join("data"), "0".repeat(64));
+        let data = directory.join("data");
+        let hash = "0".repeat(64);
         let text = format!(
             "name = 'n1'\nregion = 'eu'\ndata_dir = {data:?}\n\
              [listen]\nclient = {client:?}\nworker = {worker:?}\npeer = {peer:?}\nadmin = {admin:?}\nops = {ops:?}\n\
@@ -382,7 +385,8 @@ const ENDPOINT: &str = "OTEL_EXPORTER_OTLP_ENDPOINT";
 #[test]
 fn spans_reach_an_https_collector_only_if_its_ca_is_trusted() {
     let runtime = Runtime::new().expect("a runtime");
-    let (pki, other) = (Pki::new(&cluster::folder()), Pki::new(&cluster::folder()));
+    let pki = Pki::new(&cluster::folder());
+    let other = Pki::new(&cluster::folder());
     let (collector, url) = Collector::start(&runtime, Some(pki.server));
     let traces = format!("collector = {url:?}");
     for variable in ["SSL_CERT_FILE", "OTEL_EXPORTER_OTLP_CERTIFICATE"] {

@@ -74,7 +74,8 @@ impl Ready {
             None => panic!("the ready file has no {key} in {value}"),
         };
         let list = |value: &Value| value.as_array().cloned().expect("a list");
-        let (mut nodes, mut sidecars) = (Vec::new(), Vec::new());
+        let mut nodes = Vec::new();
+        let mut sidecars = Vec::new();
         for region in list(&all["regions"]) {
             for node in list(&region["nodes"]) {
                 nodes.push(Node {

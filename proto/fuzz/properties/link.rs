@@ -22,12 +22,14 @@ pub(super) fn check(bytes: &[u8]) -> u64 {
 }
 
 fn feed(tunnel: &mut Tunnel, bytes: &[u8], items: &mut usize) -> Result<(), Violation> {
-    let (mut decoder, mut input) = (Decoder::default(), bytes);
+    let mut decoder = Decoder::default();
+    let mut input = bytes;
     while let Some(item) = decoder.next(&mut input)? {
         *items = (*items + 1).min(8);
         match item {
             Item::Data(length) => {
-                let (duplicates, end) = (tunnel.on_data(length)?, bytes.len() - input.len());
+                let duplicates = tunnel.on_data(length)?;
+                let end = bytes.len() - input.len();
                 tunnel.buffer(&bytes[end - length + duplicates..end]);
             }
             Item::Frame(Frame::Resume(resume)) if !tunnel.is_resuming() => {

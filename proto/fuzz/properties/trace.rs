@@ -6,7 +6,8 @@ use pontoon_proto::trace::Trace;
 pub(super) fn check(bytes: &[u8]) -> u64 {
     let traced = Trace::parse(bytes);
     if let Some(trace) = traced {
-        let (id, span) = (trace.to_string(), trace.span().to_string());
+        let id = trace.to_string();
+        let span = trace.span().to_string();
         assert_eq!(
             (&bytes[3..35], &bytes[36..52]),
             (id.as_bytes(), span.as_bytes())

@@ -19,7 +19,8 @@ pub(super) fn check(bytes: &[u8]) -> u64 {
             Some(End::Invalid(text)) => text.len(),
         });
 
-        let (mut frames, mut rest) = (Vec::new(), bytes);
+        let mut frames = Vec::new();
+        let mut rest = bytes;
         // The last frame is empty, and ends the stream.
         while let length @ 1.. = encode(Kind::Binary, rest.chunks(7), mask, &mut frames) {
             rest = &rest[length..];
@@ -34,7 +35,8 @@ pub(super) fn check(bytes: &[u8]) -> u64 {
 
 /// Returns the data, its end, and the last ping.
 fn decode(role: Role, bytes: &[u8], size: usize) -> (Vec<u8>, Option<End>, Option<Vec<u8>>) {
-    let (mut decoder, mut data) = (Decoder::new(role), Vec::new());
+    let mut decoder = Decoder::new(role);
+    let mut data = Vec::new();
     for chunk in bytes.to_vec().chunks_mut(size) {
         let length = decoder.decode(chunk);
         data.extend_from_slice(&chunk[..length]);

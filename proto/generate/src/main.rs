@@ -51,7 +51,8 @@ fn main() -> Result<(), Box<dyn Error>> {
             return Err(io::Error::other("rustfmt failed").into());
         }
         // The test `generated` compares these.
-        let (protocol, code) = (fs::read(root.join(file))?, fs::read(&target)?);
+        let protocol = fs::read(root.join(file))?;
+let code = fs::read(&target)?;
         fs::write(out.join(format!("{name}.sha256")), format!("{}  {file}\n{}  {name}.rs\n", hash(&protocol), hash(&code)))?;
         match name {
             "inference" => fs::write(out.join("inference.bin"), descriptors.encode_to_vec())?,
@@ -119,7 +120,8 @@ fn client(service: &Service) -> String {
     let mut methods = String::new();
     for method in &service.methods {
         let Method { name, input_type, output_type, .. } = method;
-        let (path, kind) = (path(service, method), kind(method));
+        let path = path(service, method);
+let kind = kind(method);
         let output = match method.server_streaming {
             true => format!("tonic::Streaming<super::{output_type}>"),
             false => format!("super::{output_type}"),
@@ -183,10 +185,12 @@ fn client(service: &Service) -> String {
 fn server(service: &Service) -> String {
     let trait_name = &service.name;
     let name = format!("{trait_name}Server");
-    let (mut methods, mut routes) = (String::new(), String::new());
+    let mut methods = String::new();
+let mut routes = String::new();
     for method in &service.methods {
         let Method { name, input_type, output_type, .. } = method;
-        let (path, kind) = (path(service, method), kind(method));
+        let path = path(service, method);
+let kind = kind(method);
         let wrap = |streams: bool, with: &str, message: &str| match streams {
             true => format!("{with}<super::{message}>"),
             false => format!("super::{message}"),

@@ -90,7 +90,8 @@ impl Liveness {
         let sample = sent.map(|sent| now.saturating_sub(sent));
         if let Some(sample) = sample.filter(|sample| *sample <= SAMPLE_MAX) {
             let RoundTrip { min, smoothed } = &mut self.round_trip;
-            (*min, *smoothed) = (sample.min(*min), (*smoothed + sample) / 2);
+            *min = sample.min(*min);
+            *smoothed = (*smoothed + sample) / 2;
         }
     }
 
@@ -108,7 +109,8 @@ impl Liveness {
     pub fn check(&self, now: Duration, max_silence: Duration) -> (Verdict, Duration) {
         let silence = self.silence(now);
         let round_trip = self.round_trip.smoothed;
-        let (overdue, suspect) = (OVERDUE + 2 * round_trip, SUSPECT + 4 * round_trip);
+        let overdue = OVERDUE + 2 * round_trip;
+        let suspect = SUSPECT + 4 * round_trip;
         match self.waited(now) {
             None if silence < max_silence => (Verdict::Alive, max_silence - silence),
             None => (Verdict::Ping, overdue),

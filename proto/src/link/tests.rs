@@ -24,7 +24,8 @@ fn sender() -> Tunnel {
     tunnel.write(&[7; 100]);
     tunnel.transmit(&mut Vec::new());
     tunnel.advance(100);
-    let (received, consumed) = (40, 40);
+    let received = 40;
+    let consumed = 40;
     tunnel.on_frame(&Frame::Ack { received, consumed }).unwrap();
     tunnel
 }
@@ -54,7 +55,9 @@ proptest! {
             wire.extend(b"abc");
             frame.encode(&mut wire);
         }
-        let (mut decoder, mut decoded, mut data) = (Decoder::default(), Vec::new(), Vec::<u8>::new());
+        let mut decoder = Decoder::default();
+let mut decoded = Vec::new();
+let mut data = Vec::<u8>::new();
         for chunk in wire.chunks(size) {
             let mut input = chunk;
             while let Some(item) = decoder.next(&mut input).unwrap() {
@@ -128,7 +131,8 @@ fn abandoned_data_is_not_retransmitted() {
     tunnel.abandon();
     let ours = tunnel.accept(&RESUME).unwrap();
     assert_eq!(ours.start, ours.end);
-    let (mut sent, mut close) = (Vec::new(), Vec::new());
+    let mut sent = Vec::new();
+    let mut close = Vec::new();
     tunnel.transmit(&mut sent);
     Frame::Close.encode(&mut close);
     assert_eq!(sent, close);
@@ -136,7 +140,8 @@ fn abandoned_data_is_not_retransmitted() {
 
 #[test]
 fn silence_after_a_ping_makes_a_link_overdue_and_then_suspect() {
-    let (mut liveness, quiet) = (Liveness::new(ms(100)), ms(1_000));
+    let mut liveness = Liveness::new(ms(100));
+    let quiet = ms(1_000);
     assert_eq!(liveness.check(ms(400), quiet), (Verdict::Alive, ms(600)));
     assert_eq!(liveness.check(ms(1_000), quiet), (Verdict::Ping, ms(700)));
     assert_eq!(liveness.ping(ms(1_000)), Some(1));
@@ -159,6 +164,7 @@ fn round_trip_ignores_outages_and_old_pongs() {
     liveness.pong(ms(20_001), 1);
     assert_eq!(liveness.round_trip().smoothed, ms(100));
     liveness.pong(ms(20_300), 2);
-    let (min, smoothed) = (ms(100), ms(200));
+    let min = ms(100);
+    let smoothed = ms(200);
     assert_eq!(liveness.round_trip(), RoundTrip { min, smoothed });
 }

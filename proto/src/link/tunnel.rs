@@ -131,7 +131,8 @@ impl Send {
     }
 
     fn ack(&mut self, received: u64, consumed: u64) {
-        (self.acked, self.consumed) = (received, consumed);
+        self.acked = received;
+        self.consumed = consumed;
         self.trim();
     }
 
@@ -170,7 +171,8 @@ impl Tunnel {
     /// Ends this direction after the queued bytes.
     pub fn finish(&mut self) {
         if !self.is_finished() {
-            (self.send.fin, self.send.read_before_fin) = (Progress::Due, self.receive.consumed);
+            self.send.fin = Progress::Due;
+            self.send.read_before_fin = self.receive.consumed;
         }
     }
 
@@ -232,7 +234,8 @@ impl Tunnel {
     /// Data beyond the credit, or at the wrong time.
     pub fn on_data(&mut self, length: usize) -> Result<usize, Violation> {
         require(!self.is_resuming, "data before the resume")?;
-        let (window, receive) = (self.receive_window() as u64, &mut self.receive);
+        let window = self.receive_window() as u64;
+        let receive = &mut self.receive;
         let duplicates = receive.duplicates.min(length as u64);
         let new = length as u64 - duplicates;
         require(new == 0 || !receive.is_finished, "data after the end")?;
@@ -346,7 +349,8 @@ impl Tunnel {
         let part = (self.receive_window() / ACKS_PER_WINDOW).max(WINDOW_INITIAL * 2);
         let part = part.min(self.receive_window() / 2) as u64;
         let receive = &mut self.receive;
-        let (received, consumed) = (receive.received, receive.consumed);
+        let received = receive.received;
+        let consumed = receive.consumed;
         let news = (received - receive.reported.0).max(consumed - receive.reported.1);
         let is_due = std::mem::take(&mut receive.is_ack_due) || receive.is_window_due;
         if news > 0 && (has_company || is_due || news >= part) {
@@ -363,10 +367,12 @@ impl Tunnel {
     /// The rest of the current data frame.
     pub fn payload(&self) -> [&[u8]; 2] {
         let send = &self.send;
-        let (from, to) = (send.written - send.base, send.framed - send.base);
+        let from = send.written - send.base;
+        let to = send.framed - send.base;
         let (first, second) = send.buffer.as_slices();
         let split = first.len();
-        let (from, to) = (from as usize, to as usize);
+        let from = from as usize;
+        let to = to as usize;
         [
             &first[from.min(split)..to.min(split)],
             &second[from.saturating_sub(split)..to.saturating_sub(split)],
@@ -424,7 +430,8 @@ impl Tunnel {
         if self.is_abandoned {
             let send = &mut self.send;
             send.buffer.truncate((send.acked - send.base) as usize);
-            (send.highest, send.fin) = (send.acked, Progress::None);
+            send.highest = send.acked;
+            send.fin = Progress::None;
         }
         Ok(self.restart(theirs.number))
     }
@@ -441,14 +448,18 @@ impl Tunnel {
     }
 
     fn restart(&mut self, number: u64) -> Resume {
-        let (window, send, receive) = (self.receive_window(), &mut self.send, &mut self.receive);
+        let window = self.receive_window();
+        let send = &mut self.send;
+        let receive = &mut self.receive;
         self.number = number;
-        (send.written, send.framed) = (send.acked, send.acked);
+        send.written = send.acked;
+        send.framed = send.acked;
         send.trim();
         send.is_shrink_due = false;
         send.fin.repeat();
         self.close.repeat();
-        (receive.requested, receive.is_window_due) = (None, false);
+        receive.requested = None;
+        receive.is_window_due = false;
         receive.reported = (receive.received, receive.consumed);
         Resume {
             number,
@@ -508,7 +519,8 @@ impl Tunnel {
     pub fn grow(&mut self, growth: usize) {
         let receive = &mut self.receive;
         receive.growth += growth;
-        (receive.requested, receive.is_window_due) = (None, true);
+        receive.requested = None;
+        receive.is_window_due = true;
     }
 
     /// Returns to the initial send window, if the peer has read everything.
@@ -544,7 +556,8 @@ impl Tunnel {
 
     /// Whether [`Self::release_memory`] or [`Self::shrink`] may have work to do.
     pub fn holds_memory(&self) -> bool {
-        let (send, receive) = (&self.send, &self.receive);
+        let send = &self.send;
+        let receive = &self.receive;
         send.growth > 0 || send.buffer.capacity().max(receive.buffer.capacity()) > SMALL_MAX
     }
 }

@@ -38,7 +38,8 @@ mod tests {
 
     #[test]
     fn lan_returns_after_ten_quiet_minutes() {
-        let (mut quiet, start) = (LanHysteresis::default(), clock::now());
+        let mut quiet = LanHysteresis::default();
+        let start = clock::now();
         for (second, pace, fits_lan, is_allowed) in [
             (0, Pace::Wan, true, true),
             (10, Pace::Lan, false, true),

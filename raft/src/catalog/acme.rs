@@ -134,7 +134,8 @@ impl Catalog {
         match step {
             Step::Want(function) => host.function = Some(function),
             Step::Order { unix, .. } => {
-                (host.attempts, host.attempted_unix) = (host.attempts.saturating_add(1), unix);
+                host.attempts = host.attempts.saturating_add(1);
+                host.attempted_unix = unix;
                 remember(&mut acme.orders, unix);
             }
             Step::Account {
@@ -146,7 +147,9 @@ impl Catalog {
                 if host.issued.replace(issued).is_none() {
                     remember(&mut acme.first_certificates, host.attempted_unix);
                 }
-                (host.challenge, host.attempts, host.error) = (None, 0, String::new());
+                host.challenge = None;
+                host.attempts = 0;
+                host.error = String::new();
             }
             Step::Failed(error) => (host.challenge, host.error) = (None, error),
         }

@@ -83,12 +83,10 @@ impl Catalog {
 
     /// Creates, renames or deletes a function, or changes its aliases, and keeps the index of names current.
     pub(super) fn change_names(&mut self, function: FunctionId, change: impl FnOnce(&mut Records)) {
-        let (
-            records,
-            Indexes {
-                function_by_name, ..
-            },
-        ) = (&mut self.records, &mut self.indexes);
+        let records = &mut self.records;
+        let Indexes {
+            function_by_name, ..
+        } = &mut self.indexes;
         for entry in records
             .functions
             .get(&function)

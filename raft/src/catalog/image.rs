@@ -68,8 +68,10 @@ impl Serialize for Image {
         if !has_limits(records) {
             return records.serialize(to);
         }
-        let (routes, shares) = (has_routes(records), has_shares(records));
-        let (settings, access) = (has_settings(records), has_access(records));
+        let routes = has_routes(records);
+        let shares = has_shares(records);
+        let settings = has_settings(records);
+        let access = has_access(records);
         let count = 2
             + 2 * usize::from(routes)
             + usize::from(shares)

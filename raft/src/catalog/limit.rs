@@ -136,7 +136,8 @@ fn describe(limit: Limit) -> String {
     };
     let rate = match limit.rate {
         Some(Rate { per_1000s, burst }) => {
-            let (whole, part) = (per_1000s / 1000, per_1000s % 1000);
+            let whole = per_1000s / 1000;
+            let part = per_1000s % 1000;
             format!("{whole}.{part:03} new ones per second and {burst} at once")
         }
         None => "any rate".into(),

@@ -187,7 +187,8 @@ impl Catalog {
         commands: Vec<Command>,
         effects: &mut Vec<Effect>,
     ) -> Reply {
-        let (before, effect_count) = (self.clone(), effects.len());
+        let before = self.clone();
+        let effect_count = effects.len();
         for command in commands {
             let reply = self.apply(index, now, command, effects);
             if reply != Reply::Done {

@@ -200,7 +200,9 @@ impl VersionSpec {
             return Err(SpecError::Immutable(key));
         }
         let defaults = Self::new(self.id, self.function);
-        let (id, before, is_new) = (self.id, present.unwrap_or(&defaults), present.is_none());
+        let id = self.id;
+        let before = present.unwrap_or(&defaults);
+        let is_new = present.is_none();
         let actor = || actor.to_owned();
         let set = |setting, value| Command::Set {
             setting,
@@ -285,7 +287,8 @@ impl VersionSpec {
             ));
         }
         if self.limit != before.limit {
-            let (of, change) = (Limited::Version(id), LimitChange::to(self.limit));
+            let of = Limited::Version(id);
+            let change = LimitChange::to(self.limit);
             commands.push((
                 "limit",
                 Command::SetLimit {
@@ -401,11 +404,10 @@ mod tests {
 
     #[test]
     fn every_setting_is_written_changed_and_removed() {
-        let (tenant, function) = (
-            TenantId::from_random([1; 16]),
-            FunctionId::from_random([2; 16]),
-        );
-        let (mut catalog, text) = (Catalog::new(), || "test".to_owned());
+        let tenant = TenantId::from_random([1; 16]);
+        let function = FunctionId::from_random([2; 16]);
+        let mut catalog = Catalog::new();
+        let text = || "test".to_owned();
         apply(&mut catalog, Command::RaiseFormat { format: FORMAT });
         apply(
             &mut catalog,

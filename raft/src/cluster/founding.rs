@@ -102,7 +102,8 @@ pub(super) async fn found(inner: Weak<Inner>) {
         let mut was_refused = false;
         if inner.catalog.leads() {
             for region in unborn {
-                let (name, number) = (region.name.clone(), region.number);
+                let name = region.name.clone();
+                let number = region.number;
                 let command = Command::AddRegion(region);
                 match inner.catalog.propose(command, WITHIN).await {
                     Ok(proposed) if proposed.reply == Reply::Done => {

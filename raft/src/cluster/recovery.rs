@@ -118,7 +118,8 @@ impl Survivor {
 
     /// Whether this node and the live nodes together form a quorum.
     pub fn has_quorum(&self, lives: impl Fn(&Node) -> bool) -> bool {
-        let (me, life) = (self.keeper.me, self.keeper.life);
+        let me = self.keeper.me;
+        let life = self.keeper.life;
         let known = self.keeper.identity.replica(GroupId::Catalog);
         let own = member(me, life, known.map_or(0, |known| known.damages));
         let votes = |voter| match self.catalog().node(node_of(voter)) {
@@ -148,7 +149,8 @@ impl Survivor {
         actor: &str,
     ) -> Result<u64, StartError> {
         let Survivor { keeper, found } = self;
-        let (node, life) = (keeper.me, keeper.life);
+        let node = keeper.me;
+        let life = keeper.life;
         let known = found.state.generations().into_iter();
         let generation = next_generation(known.chain(generations.iter().copied()), node);
         set_recovering(&keeper.identity, true).await?;
@@ -180,7 +182,8 @@ impl Survivor {
 }
 
 async fn set_recovering(identity: &Arc<Identity>, recovering: bool) -> Result<(), StartError> {
-    let (identity, dir) = (identity.clone(), identity.dir().to_owned());
+    let dir = identity.dir().to_owned();
+    let identity = identity.clone();
     let marked = blocking_io(move || Ok(identity.set_recovering(recovering))).await;
     let marked = marked.unwrap_or_else(|source| Err(IdentityError::Files { dir, source }));
     marked.map_err(StartError::from)

@@ -114,7 +114,8 @@ impl ReplicaStarter {
         seed: bool,
     ) -> Result<(), GroupError> {
         let identity = self.identity.clone();
-        let (id, generation) = (wanted.id, wanted.generation);
+        let id = wanted.id;
+        let generation = wanted.generation;
         let holds = move |identity: &Identity| Replica {
             generation,
             damages: identity.replica(id).map_or(0, |known| known.damages),

@@ -243,7 +243,8 @@ impl Indexes {
         let Some(id) = after.or(before).map(|session| session.id) else {
             return;
         };
-        let (old, new) = (Keys::of(before), Keys::of(after));
+        let old = Keys::of(before);
+        let new = Keys::of(after);
         let counts = |session: &&Session| !session.is_takeable();
         match (before.filter(counts), after.filter(counts)) {
             (None, Some(session)) => self.tally.add(session.tenant, session.version),
@@ -379,7 +380,8 @@ impl Indexes {
         let ready = after.is_some_and(Worker::is_ready);
         let leaving = after.is_some_and(Worker::is_leaving);
         if let Some(load) = self.loads.get_mut(&id) {
-            (load.ready, load.leaving) = (ready, leaving);
+            load.ready = ready;
+            load.leaving = leaving;
             load.slots = after.map_or(load.slots, |worker| worker.slots);
         } else if let Some(worker) = after {
             let load = Load {
@@ -444,7 +446,9 @@ impl Indexes {
         let Some(load) = self.loads.get(&worker) else {
             return;
         };
-        let (version, slots, before) = (load.version, load.slots, load.shown);
+        let version = load.version;
+        let slots = load.slots;
+        let before = load.shown;
         let free_slots = slots.saturating_sub(load.in_use());
         let shown = load.ready.then_some(Shown {
             has_free: load.used < slots,

@@ -33,7 +33,8 @@ impl Step<'_> {
         if let Some(other) = shared {
             return Reply::Shared(other.id);
         }
-        (self.packs, self.avoided) = (pack, avoid);
+        self.packs = pack;
+        self.avoided = avoid;
         let reply = self.open(self.opening(open, user));
         self.packs = false;
         self.avoided.clear();
@@ -52,7 +53,8 @@ impl Step<'_> {
     }
 
     fn opening(&self, open: Open, user: Option<User>) -> Opening {
-        let (at, seq) = (open.at, open.seq);
+        let at = open.at;
+        let seq = open.seq;
         let session = Session {
             id: open.id,
             tenant: open.tenant,

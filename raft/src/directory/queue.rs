@@ -163,7 +163,8 @@ impl Step<'_> {
                     let (place, id) = indexes.first_yielding(worker)?;
                     Some((place, id, worker))
                 });
-            let (own, other) = (self.least_busy(own), self.least_busy(others));
+            let own = self.least_busy(own);
+            let other = self.least_busy(others);
             let well = |found: &Option<(RequestId, WorkerId)>| {
                 found.is_some_and(|(_, worker)| !self.fails(worker))
             };

@@ -34,7 +34,9 @@ fn rotated_position(
         let drawn = (party ^ u128::from(round)).wrapping_mul(MIXER);
         (drawn ^ drawn >> 64).wrapping_mul(MIXER) >> 64
     };
-    let (mut count, mut turn, mut is_seen) = (0, 0, false);
+    let mut count = 0;
+    let mut turn = 0;
+    let mut is_seen = false;
     for party in parties.take(COMPARED_MAX) {
         count += 1;
         turn += usize::from(draw(party) < draw(own));
@@ -194,7 +196,9 @@ impl Directory {
         let waiting = session.and_then(|session| Some((session, session.waiting()?)));
         waiting.is_some_and(|(session, waiting)| {
             let round = self.clock.0 / ROUND_MS;
-            let (version, tenant, users) = (session.version, session.tenant, &self.access.users);
+            let version = session.version;
+            let tenant = session.tenant;
+            let users = &self.access.users;
             let in_tenant = match users.position(id, slots) {
                 Some((owner, before)) => {
                     let owners = users

@@ -454,7 +454,8 @@ impl Step<'_> {
             wait,
             user,
         } = opening;
-        let (id, version) = (session.id, session.version);
+        let id = session.id;
+        let version = session.version;
         match self.state.find(id) {
             Found::Live(session) => return session.answer(),
             Found::Ended(reason) => return Reply::Ended(reason),
@@ -631,7 +632,8 @@ impl Step<'_> {
                 }
             };
         }
-        let (version, takeable) = (session.version, session.is_takeable());
+        let version = session.version;
+        let takeable = session.is_takeable();
         self.state.put_session(session);
         if takeable {
             self.serve(version);

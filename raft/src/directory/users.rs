@@ -147,7 +147,8 @@ impl Users {
 
     /// The last open of the user who has the most, of these tenants, if that user has at least two more than `user`.
     fn displaced_by(&self, user: UserId, tenants: RangeInclusive<TenantId>) -> Option<RequestId> {
-        let (lines, version) = (&self.records.lines, user.0);
+        let lines = &self.records.lines;
+        let version = user.0;
         let own = lines.get(&user).map_or(0, |line| line.length);
         let all =
             (version, *tenants.start(), *OWNERS.start())..=(version, *tenants.end(), *OWNERS.end());
@@ -201,7 +202,8 @@ impl Step<'_> {
     /// Whether a user may have one more session. Its preemptible sessions count, because a resume never waits, so they are
     /// ended to make room.
     pub(super) fn fits_limit(&mut self, user: UserId, limit: u32) -> bool {
-        let (mut held, mut preemptible) = (0, Vec::new());
+        let mut held = 0;
+        let mut preemptible = Vec::new();
         for session in self.state.limited(user) {
             match session.precedence().filter(|_| session.is_takeable()) {
                 Some(place) => preemptible.push((place, session.id)),
@@ -224,7 +226,8 @@ impl Step<'_> {
 
     /// Whether one more open may wait. In a full queue it displaces the last open of the user who has the most.
     pub(super) fn fits_queue(&mut self, session: &Session, user: Option<UserId>) -> bool {
-        let (version, tenant) = (session.version, session.tenant);
+        let version = session.version;
+        let tenant = session.tenant;
         let tenants = if self.state.indexes.queued_by(version, tenant) >= QUEUE_TENANT_MAX {
             tenant..=tenant
         } else if self.state.queued(version) >= QUEUE_MAX {

@@ -237,7 +237,8 @@ pub(crate) async fn run(core: Weak<Core>) {
                     .lag
                     .observe(answer.applied, applied, elapsed.unwrap_or_default());
                 state.reached |= to == Some(core.me);
-                (state.confirmed_at, state.no_vote) = (Some(sent), answer.no_vote);
+                state.confirmed_at = Some(sent);
+                state.no_vote = answer.no_vote;
                 state.took = clock::now().saturating_duration_since(sent);
                 state.tolerance = answer.tolerance;
                 state.claimed = false;

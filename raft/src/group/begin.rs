@@ -105,7 +105,8 @@ async fn recover(
     let raft = Raft::new(setup.member, Arc::new(config), peers, log.clone(), replica)
         .await
         .map_err(|error| consensus(error.to_string()))?;
-    let (birth, member) = (setup.birth.clone(), setup.member);
+    let birth = setup.birth.clone();
+    let member = setup.member;
     let proposing = (machine.pulse, kind, machine.tick);
     let core = assemble(
         setup,

@@ -99,7 +99,8 @@ mod tests {
 
     #[test]
     fn hold_follows_the_sync_and_backs_off_after_failed_elections() {
-        let (mut streak, start) = (Streak::default(), clock::now());
+        let mut streak = Streak::default();
+        let start = clock::now();
         for (second, took, is_committed, hold) in [
             (0, 1, false, 4),
             (1, 300, false, 1_200),

@@ -51,7 +51,8 @@ impl Core {
             match outcome {
                 Outcome::Done { .. } => return outcome,
                 Outcome::NotLeader(Some(other)) if hops > 0 => {
-                    (told, hops) = (Some(other), hops - 1);
+                    told = Some(other);
+                    hops -= 1;
                     continue;
                 }
                 Outcome::NotLeader(_) | Outcome::Unavailable => {}
@@ -105,25 +106,26 @@ pub(crate) async fn run(core: Weak<Core>, mut queue: mpsc::Receiver<Addressed>) 
             let bytes: usize = batch.iter().map(|proposal| proposal.command.len()).sum();
             let room = batch.len() < COMMANDS_MAX && bytes < BYTES_MAX;
             tokio::select! {
-                // Drain the queue into the batch first.
-                biased;
-                more = queue.recv(), if room => match more {
-                    None => return,
-                    Some((node, proposal)) if node == to => batch.push(proposal),
-                    Some((node, proposal)) => {
-                        // Each change of the leader sends one message without a permit.
-                        spawn(&core, to, std::mem::take(&mut batch), None);
-                        (to, batch) = (node, vec![proposal]);
-                    }
-                },
-                permit = permits.acquire_owned() => {
-                    spawn(&core, to, std::mem::take(&mut batch), permit.ok());
-                }
-                // Commits are slow. This adds at most 50 messages in flight: one per `LOOK`, each for `WITHIN`.
-                () = tokio::time::sleep_until(latest) => {
-                    spawn(&core, to, std::mem::take(&mut batch), None);
-                }
-            }
+                            // Drain the queue into the batch first.
+                            biased;
+                            more = queue.recv(), if room => match more {
+                                None => return,
+                                Some((node, proposal)) if node == to => batch.push(proposal),
+                                Some((node, proposal)) => {
+                                    // Each change of the leader sends one message without a permit.
+                                    spawn(&core, to, std::mem::take(&mut batch), None);
+                                    to = node;
+            batch = vec![proposal];
+                                }
+                            },
+                            permit = permits.acquire_owned() => {
+                                spawn(&core, to, std::mem::take(&mut batch), permit.ok());
+                            }
+                            // Commits are slow. This adds at most 50 messages in flight: one per `LOOK`, each for `WITHIN`.
+                            () = tokio::time::sleep_until(latest) => {
+                                spawn(&core, to, std::mem::take(&mut batch), None);
+                            }
+                        }
         }
     }
 }

@@ -206,7 +206,8 @@ mod tests {
     #[test]
     fn a_voter_that_came_back_without_its_log_has_failed() {
         let [one, two, three] = [1, 2, 3].map(|node| member(NodeId(node), 1, 0));
-        let (again, damaged) = (member(NodeId(3), 2, 0), member(NodeId(3), 1, 1));
+        let again = member(NodeId(3), 2, 0);
+        let damaged = member(NodeId(3), 1, 1);
         let voters = [BTreeSet::from([one, two, three])];
         let spare_of = |voters: &[BTreeSet<u64>], lives: &[u64]| {
             spare(voters, |member| lives.contains(&member))
@@ -229,7 +230,8 @@ mod tests {
     fn new_leader_inherits_the_tolerance_until_heartbeats_arrive() {
         let [one, two, three] = [1, 2, 3].map(|node| member(NodeId(node), 1, 0));
         let without_log = member(NodeId(3), 2, 0);
-        let (voters, start) = ([BTreeSet::from([one, two, three])], clock::now());
+        let voters = [BTreeSet::from([one, two, three])];
+        let start = clock::now();
         for (inherited, senders, elapsed, expected) in [
             (None, vec![two], Duration::ZERO, 0),
             (Some(1), vec![], Duration::ZERO, 1),

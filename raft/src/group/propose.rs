@@ -312,7 +312,8 @@ impl Proposer {
             return None;
         }
         let (answer, outcome) = oneshot::channel();
-        (self.ticked, self.ticking) = (now, Some(outcome));
+        self.ticked = now;
+        self.ticking = Some(outcome);
         Some(Proposal {
             command: self.tick.clone(),
             ticket: Arc::default(),

@@ -69,7 +69,8 @@ mod tests {
         let asked = Arc::new(AtomicU64::new(0));
         let gate = Arc::new(Semaphore::new(0));
         let (shared, run) = {
-            let (asked, gate) = (asked.clone(), gate.clone());
+            let asked = asked.clone();
+            let gate = gate.clone();
             Shared::new(move || {
                 let number = asked.fetch_add(1, Ordering::SeqCst) + 1;
                 let gate = gate.clone();

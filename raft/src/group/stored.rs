@@ -34,7 +34,8 @@ pub(crate) async fn read<M: Machine>(
     let log = GroupLog::new(log, found).map_err(files)?;
     let published = Arc::new(Published::new(&empty));
     let mut machine = Typed::new(empty, published.clone());
-    let (mut next, mut members) = (0, Membership::default());
+    let mut next = 0;
+    let mut members = Membership::default();
     let snapshots = Snapshots::open(data_dir, group).map_err(files)?;
     if let Some((meta, snapshot)) = snapshots.current().map_err(files)? {
         let meta = types::read_meta(&meta).map_err(|why| files(invalid(why)))?;

@@ -228,7 +228,8 @@ impl StoreBuilder<TypeConfig, Reopened, Replica, TempDir> for Builder {
     async fn build(&self) -> Result<(TempDir, Reopened, Replica), StorageError<TypeConfig>> {
         // In memory if possible: the suite opens the engine hundreds of times, and simulates no power loss.
         let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir());
-        let (dir, disk) = (dir.unwrap(), (self.disk)());
+        let dir = dir.unwrap();
+        let disk = (self.disk)();
         let store = disk.open(dir.path()).await;
         let log = Hiding {
             log: group_log(&store).await,

@@ -62,7 +62,8 @@ mod tests {
         let mut turns = Turns::default();
         let began = clock::now();
         let mut late = vec![one, two, well];
-        let (mut had, mut waited) = (Vec::new(), 0);
+        let mut had = Vec::new();
+        let mut waited = 0;
         // A leader checks twice a second; `well` takes its turn within 2 s.
         for look in 0..600 {
             let at = began + Duration::from_millis(500 * look);

@@ -65,7 +65,8 @@ pub struct Replica {
 /// Decodes the contents of the file.
 pub(super) fn read(file: &Bytes) -> Result<Stored, codec::Corrupt> {
     let len = codec::HEADER + codec::Header::read(file)?.len;
-    let (mut record, mut tokens) = (file.clone(), Bytes::new());
+    let mut record = file.clone();
+    let mut tokens = Bytes::new();
     if len < file.len() {
         tokens = record.split_off(len);
     }

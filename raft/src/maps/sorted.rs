@@ -177,7 +177,8 @@ mod tests {
 
     #[test]
     fn behaves_and_serializes_like_a_btree_map() {
-        let (mut map, mut tree) = (SortedMap::default(), BTreeMap::new());
+        let mut map = SortedMap::default();
+        let mut tree = BTreeMap::new();
         for step in 0..200u32 {
             let key = step * 37 % 64;
             if step % 3 == 0 {

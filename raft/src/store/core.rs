@@ -390,7 +390,8 @@ impl Core {
     ) -> io::Result<Vec<Bytes>> {
         self.apply(group)?;
         let log = self.of(group)?;
-        let (tree, from) = (log.tree, from.max(log.first()));
+        let tree = log.tree;
+        let from = from.max(log.first());
         let mut records = Vec::new();
         let mut bytes = 0;
         let mut each = |_, record: Bytes| {
@@ -416,14 +417,16 @@ impl Core {
         if from >= log.next() {
             return Ok(());
         }
-        let (tree, begin) = (log.tree, layout::entry_key(from, 0));
+        let tree = log.tree;
+        let begin = layout::entry_key(from, 0);
         let mut found = Vec::new();
         let mut each = |key: &[u8], value: &[u8]| {
             found.push((key.to_vec(), value.len()));
             true
         };
         self.engine.scan(tree, &begin, &layout::END, &mut each)?;
-        let (mut writes, mut bytes) = (Vec::new(), 0);
+        let mut writes = Vec::new();
+        let mut bytes = 0;
         while let Some((key, length)) = found.pop() {
             let begins = layout::begins(&key);
             writes.push(Write::Delete(key));
@@ -469,7 +472,9 @@ impl Core {
 
     /// Deletes the first keys in `from..to`. Returns whether there may be more.
     fn remove_some(&mut self, tree: Tree, from: &[u8], to: &[u8]) -> io::Result<bool> {
-        let (mut writes, mut bytes, mut more) = (Vec::new(), 0, false);
+        let mut writes = Vec::new();
+        let mut bytes = 0;
+        let mut more = false;
         let mut each = |key: &[u8], value: &[u8]| {
             writes.push(Write::Delete(key.to_vec()));
             bytes += value.len();

@@ -62,7 +62,8 @@ impl Journal {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             Err(error) => return Err(error),
         };
-        let (mut batches, mut last) = (Vec::new(), None);
+        let mut batches = Vec::new();
+        let mut last = None;
         while let Ok(header) = Header::read(&rest) {
             if rest.len() < HEADER + header.len {
                 break;

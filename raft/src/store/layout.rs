@@ -151,7 +151,8 @@ impl Joiner {
             let header =
                 Header::read(value).map_err(|why| EntryReadError::Record { index, why })?;
             self.want = HEADER + header.len;
-            (self.index, self.parts) = (index, 0);
+            self.index = index;
+            self.parts = 0;
         }
         if (index, part) != (self.index, self.parts) {
             let why = format!("chunk {} is missing", self.parts);

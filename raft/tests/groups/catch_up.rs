@@ -15,7 +15,8 @@ async fn follower_catches_up_after_its_stream_ended_without_a_response() {
             let world = World::start(3, SNAPSHOT_EVERY).await;
             let node = world.leader().await;
             let lagging = node % 3 + 1;
-            let (leader, follower) = (world.group(node), world.group(lagging));
+            let leader = world.group(node);
+            let follower = world.group(lagging);
             let pause = || tokio::time::sleep(Duration::from_secs(5));
             leader.propose(write(0), LONG).await.unwrap();
             pause().await;
@@ -54,7 +55,8 @@ async fn follower_rejects_entries_after_a_gap_and_keeps_running() {
     World::play(async |world| {
         let node = world.leader().await;
         let lagging = node % 3 + 1;
-        let (leader, follower) = (world.group(node), world.group(lagging));
+        let leader = world.group(node);
+        let follower = world.group(lagging);
         leader.propose(write(0), LONG).await.unwrap();
         world.isolate(lagging, true);
         for id in 1..=3 {

@@ -83,7 +83,8 @@ fn check(found: &Recovered) -> u64 {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_that_is_killed_again_and_again_keeps_its_votes_and_entries() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut term, mut next) = (0, 0);
+    let mut term = 0;
+    let mut next = 0;
     for round in 0..ROUNDS {
         let mut child = Command::new(std::env::current_exe().unwrap())
             .args([

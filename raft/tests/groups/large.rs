@@ -93,7 +93,8 @@ impl Machine for Timed {
     }
 
     fn apply(&mut self, index: u64, now: Clock, command: Command, out: &mut Vec<Effect>) -> Reply {
-        let (from, computed) = (instant(), busy());
+        let from = instant();
+        let computed = busy();
         let reply = self.0.apply(index, now, command, out);
         add(&APPLIED, from.elapsed());
         add(&COMPUTED, Duration::from_nanos(busy() - computed));
@@ -153,10 +154,8 @@ fn filled(count: u64) -> Directory {
         index += 1;
         state.apply(index, Clock(0), command, &mut Vec::new())
     };
-    let (function, version) = (
-        FunctionId(Uuid::from_u128(1)),
-        VersionId(Uuid::from_u128(2)),
-    );
+    let function = FunctionId(Uuid::from_u128(1));
+    let version = VersionId(Uuid::from_u128(2));
     for number in 0..count.div_ceil(1_000) {
         apply(Command::AttachWorker {
             worker: WorkerId(Uuid::from_u128(0x3000 + u128::from(number))),
@@ -227,7 +226,8 @@ impl Node {
         let answered = AtomicU64::new(0);
         let answers = Mutex::new(Histogram::default());
         let lane = |_| {
-            let (answered, answers) = (&answered, &answers);
+            let answered = &answered;
+            let answers = &answers;
             async move {
                 while !stop.load(Ordering::Relaxed)
                     && answered.fetch_add(1, Ordering::Relaxed) < at_most
@@ -259,13 +259,15 @@ impl Node {
 async fn lives_through_a_snapshot_and_a_restart(count: u64) {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start(dir.path(), filled(count)).await;
-    let (seq, go_on) = (AtomicU64::new(0), AtomicBool::new(false));
+    let seq = AtomicU64::new(0);
+    let go_on = AtomicBool::new(false);
     let (answers, _) = node.busy(count, &seq, 2_000, &go_on).await;
     answers.print("answers without a snapshot");
     APPLIED.lock().unwrap().take();
     COMPUTED.lock().unwrap().take();
 
-    let (stop, before) = (AtomicBool::new(false), resident());
+    let stop = AtomicBool::new(false);
+    let before = resident();
     let peak = AtomicU64::new(before);
     let snapshot = async {
         let from = instant();
@@ -296,10 +298,8 @@ async fn lives_through_a_snapshot_and_a_restart(count: u64) {
 
     // What a restart has to replay: a twentieth of the sessions changes after the snapshot.
     node.busy(count, &seq, count / 20, &go_on).await;
-    let (last, mut kept) = (
-        node.group.status().applied,
-        Timed::clone(&node.group.state()),
-    );
+    let last = node.group.status().applied;
+    let mut kept = Timed::clone(&node.group.state());
     node.stop().await;
 
     let from = instant();

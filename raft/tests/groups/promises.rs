@@ -271,7 +271,8 @@ async fn concurrent_proposals_share_entries() {
 async fn commands_behind_a_slow_commit_share_an_entry_and_do_not_wait_for_it() {
     World::play(async |world: World| {
         let node = world.leader().await;
-        let (leader, one_way) = (world.group(node), Duration::from_millis(20));
+        let leader = world.group(node);
+        let one_way = Duration::from_millis(20);
         leader.propose(write(0), LONG).await.unwrap();
         world.net.far(NodeId(node), one_way);
         let propose_after = async |id, millis| {

@@ -19,7 +19,8 @@ const SPAN: Duration = Duration::from_secs(4);
     reason = "this measures the machine's time"
 )]
 async fn rate(width: u64, propose: impl AsyncFn(u64, u64)) -> f64 {
-    let (from, propose) = (Instant::now(), &propose);
+    let from = Instant::now();
+    let propose = &propose;
     let lane = |lane: u64| async move {
         let mut count = 0;
         while from.elapsed() < SPAN {
@@ -70,10 +71,8 @@ async fn opens_per_second_by_regions() {
         let groups: Vec<_> = (1..=regions as u16)
             .map(|region| cluster.group(u32::from(region), region))
             .collect();
-        let (function, version) = (
-            FunctionId::from_random([1; 16]),
-            VersionId::from_random([1; 16]),
-        );
+        let function = FunctionId::from_random([1; 16]);
+        let version = VersionId::from_random([1; 16]);
         for (group, number) in groups.iter().zip(0..) {
             // Enough slots for all sessions.
             for worker in 0..8 {

@@ -140,7 +140,8 @@ async fn appends_with_and_without_slots() {
             without.turn(width, &body).await;
         }
         for part in [10, 25, 50] {
-            let (with, without) = (with.at(part), without.at(part));
+            let with = with.at(part);
+            let without = without.at(part);
             println!(
                 "{width:>2} x {len:>4} bytes, the fastest {part} %: {with:>6.0} us with, \
                  {without:>6.0} us without slots: {:+.1} %",

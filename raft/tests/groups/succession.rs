@@ -28,7 +28,8 @@ async fn first_successor_is_elected_if_the_other_voter_notices_late() {
     for late in [5, 20, 30].map(Duration::from_millis) {
         World::play(async |world| {
             let leader = world.leader().await;
-            let (next, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+            let next = leader % 3 + 1;
+            let other = (leader + 1) % 3 + 1;
             world.group(leader).propose(write(1), LONG).await.unwrap();
             tokio::time::sleep(Timing::LAN.heartbeat).await;
             let term = world.group(leader).status().term;

@@ -202,7 +202,8 @@ impl Port {
     where
         F: Future<Output = Result<T, Refused>> + Send,
     {
-        let (from, net) = (self.from, self.net.clone());
+        let from = self.from;
+        let net = self.net.clone();
         async move {
             let registry = net.reach(from, to)?;
             let exchange = async {
@@ -256,13 +257,15 @@ impl Transport for Port {
         'static,
         Result<BoxStream<'static, Result<pb::AppendReply, Unreachable>>, Unreachable>,
     > {
-        let (from, net) = (self.from, self.net.clone());
+        let from = self.from;
+        let net = self.net.clone();
         let fault = net.append_faults.lock().unwrap().get(&to).copied();
         if fault == Some(AppendFault::NoResponse) {
             let first = requests.into_future();
             return first.map(|_| Ok(futures::stream::empty().boxed())).boxed();
         }
-        let (out, road) = (net.clone(), net.clone());
+        let out = net.clone();
+        let road = net.clone();
         let requests = requests
             .take_while(move |_| futures::future::ready(!out.is_cut(from, to)))
             .map(move |mut request| {
@@ -358,7 +361,8 @@ impl Transport for Port {
     }
 
     fn refused(&self, node: NodeId) -> BoxFuture<'static, ()> {
-        let (way, mut refused) = ((self.from, node), self.net.refused.subscribe());
+        let way = (self.from, node);
+        let mut refused = self.net.refused.subscribe();
         async move {
             refused
                 .wait_for(|refused| refused.contains(&way))
@@ -393,7 +397,8 @@ pub async fn turn() -> Option<Turn> {
 
 /// Runs a test as a simulated process, for a paused runtime. Its [`World`] or [`nodes::Nodes`] keep their logs in memory.
 pub async fn simulated<T>(test: impl Future<Output = T>) -> T {
-    let (host, mut test) = (Host::new(1), pin!(test));
+    let host = Host::new(1);
+    let mut test = pin!(test);
     poll_fn(|context| host.enter(|| test.as_mut().poll(context))).await
 }
 
@@ -428,7 +433,8 @@ impl World {
         let turn = turn().await;
         let dir = tempfile::tempdir().unwrap();
         let mut world = World::start_in(dir.path(), count, snapshot_every).await;
-        (world._temporary, world._turn) = (Some(dir), turn);
+        world._temporary = Some(dir);
+        world._turn = turn;
         world
     }
 
@@ -445,7 +451,8 @@ impl World {
     pub async fn start_with(count: u32, snapshot_every: u64, last: Store) -> World {
         let dir = tempfile::tempdir().unwrap();
         let mut world = World::empty(dir.path(), count, snapshot_every);
-        (world._temporary, world._turn) = (Some(dir), turn().await);
+        world._temporary = Some(dir);
+        world._turn = turn().await;
         for node in 1..count {
             world.up(node).await;
         }

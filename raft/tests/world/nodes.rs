@@ -168,7 +168,8 @@ impl Nodes {
     async fn identity(&self, number: u32) -> Identity {
         static FOLDERS: AtomicU8 = AtomicU8::new(1);
         let founder = self.members.get(number as usize - 1).map(|one| one.node);
-        let (folder, name) = (self.folder(number), &self.names[&number].name);
+        let folder = self.folder(number);
+        let name = &self.names[&number].name;
         let fresh = [FOLDERS.fetch_add(1, Ordering::Relaxed); 16];
         let open = || async { Identity::open(&folder, CLUSTER.into(), name, founder, fresh).ok() };
         eventually("the data folder", open).await

@@ -32,7 +32,8 @@ pub struct Connections {
 
 /// Makes calls for a span, and returns their number.
 async fn run(endpoint: &Endpoint, at_once: u32, span: Duration) -> Result<u32, Error> {
-    let (message, until) = (load::message(16), clock::now() + span);
+    let message = load::message(16);
+    let until = clock::now() + span;
     let each = (0..at_once).map(|_| async {
         let mut calls = 0;
         while clock::now() < until {
@@ -64,7 +65,8 @@ pub(super) async fn measure(
             // A session's cost depends on the node's role, and a new cluster changes its leader within the first rounds.
             system.set_entry_role(options.call_leader).await?;
             run(&system.endpoint, at_once, WARM).await?;
-            let (entries, before) = (system.log_entries().await?, system.cpu_us());
+            let entries = system.log_entries().await?;
+            let before = system.cpu_us();
             let calls = f64::from(run(&system.endpoint, at_once, span).await?);
             let cpu_us = system.cpu_us() - before;
             let entries = (system.log_entries().await? - entries) as f64;

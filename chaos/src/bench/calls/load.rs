@@ -277,7 +277,8 @@ impl Caller {
         span: Duration,
     ) -> Result<u64, Error> {
         let stop = Arc::new(AtomicBool::new(false));
-        let (more, stopped) = (message.clone(), Arc::clone(&stop));
+        let more = message.clone();
+        let stopped = Arc::clone(&stop);
         let messages = stream::repeat_with(move || more.clone());
         let messages = futures::StreamExt::take_while(messages, move |_| {
             std::future::ready(!stopped.load(Ordering::Relaxed))
@@ -369,7 +370,9 @@ pub(in crate::bench) async fn call_all<C: Calls, T>(
     let done = Arc::new(AtomicU64::new(0));
     let mut running = JoinSet::new();
     for mut caller in callers {
-        let (message, stop, done) = (message.clone(), Arc::clone(&stop), Arc::clone(&done));
+        let message = message.clone();
+        let stop = Arc::clone(&stop);
+        let done = Arc::clone(&done);
         running.spawn(async move {
             while !stop.load(Ordering::Relaxed) {
                 Calls::call(&mut caller, &message).await?;
@@ -430,7 +433,8 @@ pub(in crate::bench) async fn open_loop(
 ) -> Result<Vec<u32>, Error> {
     let began = clock::now();
     let mut ticks = tokio::time::interval(Duration::from_millis(1));
-    let (mut sent, mut running) = (0, JoinSet::new());
+    let mut sent = 0;
+    let mut running = JoinSet::new();
     loop {
         ticks.tick().await;
         let passed = began.elapsed();

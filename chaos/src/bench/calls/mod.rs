@@ -322,7 +322,9 @@ impl Options {
 
 impl fmt::Display for Load {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (bytes, streams, connections) = (self.bytes, self.streams, self.connections);
+        let bytes = self.bytes;
+        let streams = self.streams;
+        let connections = self.connections;
         write!(f, "{bytes} B, {streams} streams, {connections} connections")
     }
 }
@@ -331,7 +333,8 @@ impl Cost {
     /// Computes the cost per call from the CPU time of the system's processes at the start and the end of `span`.
     fn new(system: &System, load: Load, span: Duration, counted: &Counted<Vec<Duration>>) -> Self {
         let per_call = |hop: usize| {
-            let (before, after) = (counted.before.get(hop), counted.after.get(hop));
+            let before = counted.before.get(hop);
+            let after = counted.after.get(hop);
             let used = after
                 .zip(before)
                 .map(|(after, before)| after.saturating_sub(*before));

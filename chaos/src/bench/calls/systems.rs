@@ -203,17 +203,22 @@ impl Launcher {
                 Process::start("event-worker", folder.path(), &self.own, arguments)?
             }
         };
-        let (mut endpoint, mut hops, mut cluster) = (plain(worker), Vec::new(), None);
+        let mut endpoint = plain(worker);
+        let mut hops = Vec::new();
+        let mut cluster = None;
         match route {
             Route::Direct => {}
             Route::Chain => {
-                let (near, far) = (ports.take()?, ports.take()?);
+                let near = ports.take()?;
+                let far = ports.take()?;
                 hops.push(part("forward", &[near, far])?);
                 hops.push(part("copy", &[far, worker])?);
                 endpoint = plain(near);
             }
             Route::NginxRathole => {
-                let (port, tunnel, control) = (ports.take()?, ports.take()?, ports.take()?);
+                let port = ports.take()?;
+                let tunnel = ports.take()?;
+                let control = ports.take()?;
                 hops.push(
                     Proxy::Nginx
                         .start(&self.home, &folder, port, &[tunnel])
@@ -297,7 +302,8 @@ impl Launcher {
 impl System {
     /// Waits until a call succeeds.
     async fn wait_for_answer(&mut self) -> Result<(), Error> {
-        let (endpoint, http1) = (self.endpoint.clone(), self.route.is_http1());
+        let endpoint = self.endpoint.clone();
+        let http1 = self.route.is_http1();
         let message = super::load::message(16);
         let first = wait_for(self.route.name(), async || {
             let call = async {

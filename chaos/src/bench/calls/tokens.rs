@@ -69,8 +69,10 @@ async fn once(mut system: System, protocol: &'static str, answers: u32) -> Resul
         let bytes = system.hops()[hop].memory().unwrap_or_default();
         bytes as f64 / 1024.0 / f64::from(answers)
     };
-    let (node, sidecar) = (kib(0), kib(1));
-    let (tokens, mut readers) = (Arc::new(AtomicU64::new(0)), JoinSet::new());
+    let node = kib(0);
+    let sidecar = kib(1);
+    let tokens = Arc::new(AtomicU64::new(0));
+    let mut readers = JoinSet::new();
     for begun in (0..answers).step_by(BATCH as usize) {
         for answer in ask(&system, BATCH.min(answers - begun)).await? {
             readers.spawn(read(answer, Arc::clone(&tokens)));
@@ -92,7 +94,8 @@ async fn once(mut system: System, protocol: &'static str, answers: u32) -> Resul
 
 /// Sends `prompts` requests concurrently, and returns their response bodies.
 async fn ask(system: &System, prompts: u32) -> Result<Vec<Incoming>, Error> {
-    let (endpoint, prompt) = (&system.endpoint, &load::message(PROMPT));
+    let endpoint = &system.endpoint;
+    let prompt = &load::message(PROMPT);
     if system.route.is_http1() {
         let one = async |_| {
             http1_client::Caller::connect(endpoint)

@@ -57,7 +57,8 @@ pub(super) async fn memory(options: &Options, figures: &mut Figures) -> Result<(
 /// Measures [`super::Row::IdleCatalog`]. Both clusters are sampled over the same intervals.
 pub(super) async fn catalog(options: &Options, figures: &mut Figures) -> Result<(), Error> {
     eprintln!("creating {FUNCTIONS} functions and {KEYS} keys");
-    let (empty, full) = (start(options).await?, start(options).await?);
+    let empty = start(options).await?;
+    let full = start(options).await?;
     try_join_all((0..TENANTS).map(|number| fill_tenant(full.admin(0), number))).await?;
     sleep(SETTLE).await;
     let mean = |nodes: Vec<f64>| nodes.iter().sum::<f64>() / NODES as f64;

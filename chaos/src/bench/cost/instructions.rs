@@ -59,7 +59,8 @@ pub(super) async fn measure(options: &Options, figures: &mut Figures) -> Result<
         None => None,
     };
     for (index, (operation, most)) in OPERATIONS.into_iter().enumerate() {
-        let (pontoon, baseline) = (ours[index], theirs.map(|counts| counts[index]));
+        let pontoon = ours[index];
+        let baseline = theirs.map(|counts| counts[index]);
         if let Some(baseline) = baseline {
             figures.record(Goal::at_most(
                 "instructions",

@@ -230,7 +230,8 @@ impl EventStreams {
         endpoint
             .headers
             .insert(TOKENS, HeaderValue::from_static("yes"));
-        let (bytes, mut readers) = (Arc::new(AtomicUsize::new(0)), JoinSet::new());
+        let bytes = Arc::new(AtomicUsize::new(0));
+        let mut readers = JoinSet::new();
         for _ in 0..count {
             let mut caller = http1_client::Caller::connect(&endpoint).await?;
             readers.spawn(read(caller.ask(&load::CHAT).await?, Arc::clone(&bytes)));

@@ -44,7 +44,8 @@ static STARTED: AtomicU32 = AtomicU32::new(0);
 /// Serves until standard input closes.
 pub async fn run(listen: SocketAddr) -> Result<(), Error> {
     let listener = socket::listen("the event worker", &listen.to_string()).await?;
-    let (origin, mut connections) = (clock::now(), JoinSet::new());
+    let origin = clock::now();
+    let mut connections = JoinSet::new();
     let mut parent_exit = pin!(shutdown::stdin_closed());
     loop {
         tokio::select! {

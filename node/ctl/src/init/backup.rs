@@ -92,7 +92,8 @@ impl Contents {
 
 /// Runs `pontoon backup`.
 pub(crate) async fn run(options: Backup) -> CommandResult {
-    let (path, target) = (&options.file, Target::of(&options.api)?);
+    let path = &options.file;
+    let target = Target::of(&options.api)?;
     let of_context = || {
         let parent = target.ca_file.as_deref()?.parent()?;
         Some(

@@ -40,7 +40,8 @@ pub(super) async fn new(options: &Options, directory: &Path) -> CommandResult {
     if options.public.acme.is_some() {
         defaults.ports.client_tls = 443;
     }
-    let (nodes, name) = (options.nodes(&defaults)?, &options.cluster);
+    let nodes = options.nodes(&defaults)?;
+    let name = &options.cluster;
     let (settings, acme_ca) = options.public.settings(&nodes)?;
     let ca =
         make::authority(name, Validity::of_days(clock::unix_seconds(), CA_DAYS)).map_err(usage)?;
@@ -132,7 +133,8 @@ fn is_local(ip: IpAddr) -> bool {
 }
 
 async fn run(options: &Options, directory: &Path, mut plan: Plan) -> CommandResult {
-    let (name, is_single) = (plan.cluster.name.clone(), plan.nodes.len() == 1);
+    let name = plan.cluster.name.clone();
+    let is_single = plan.nodes.len() == 1;
     files::require_absent(&directory.join("node.toml"))?;
     let mut contexts = Contexts::read(&target::path())?;
     // A restore replaces the context of the cluster that was lost.
@@ -157,10 +159,8 @@ async fn run(options: &Options, directory: &Path, mut plan: Plan) -> CommandResu
     }
 
     let mut files = NewFiles::default();
-    let (first_token, admin_key) = (
-        key::mint(KeyClass::Admin, random::bytes()),
-        directory.join("admin-key"),
-    );
+    let first_token = key::mint(KeyClass::Admin, random::bytes());
+    let admin_key = directory.join("admin-key");
     files.write(&admin_key, first_token.expose(), files::SECRET)?;
     if let Some((_, ca)) = &plan.secrets.issuer {
         files.write_unless_equal(&directory.join("ca/ca.key"), &ca.key, files::SECRET)?;
@@ -305,7 +305,8 @@ async fn first_run(
     token_hash: &str,
     plan: &Plan,
 ) -> Result<(), Failure> {
-    let (api, has_acme) = (&target.api(), plan.cluster.settings.contains_key("acme"));
+    let api = &target.api();
+    let has_acme = plan.cluster.settings.contains_key("acme");
     let _running = service.first_run(api, token_hash, has_acme).await?;
     let client = &mut client::connect(api).await?;
     if let Some(export) = &plan.export {

@@ -100,7 +100,8 @@ pub(super) async fn run(options: &Options, directory: &Path) -> CommandResult {
     };
     let secrets = source.secrets()?;
     let gets_ca_key = !options.offline_ca;
-    let (mut files, mut report) = (NewFiles::default(), String::new());
+    let mut files = NewFiles::default();
+    let mut report = String::new();
     for node in &nodes {
         cluster.settings = source.settings(node.private_ip);
         if let Some(Value::Table(acme)) = cluster.settings.get_mut("acme") {

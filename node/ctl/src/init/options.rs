@@ -87,10 +87,8 @@ impl Options {
     /// The absolute path of the directory for the files.
     pub(super) fn directory(&self) -> Result<PathBuf, Failure> {
         check_label("--cluster", &self.cluster)?;
-        let (system, local) = (
-            Path::new(SYSTEM_DIRECTORY),
-            PathBuf::from(format!("pontoon-{}", self.cluster)),
-        );
+        let system = Path::new(SYSTEM_DIRECTORY);
+        let local = PathBuf::from(format!("pontoon-{}", self.cluster));
         let is_system = if self.join {
             !local.exists() && system.join("node.toml").exists()
         } else {
@@ -135,7 +133,8 @@ impl Options {
             .iter()
             .chain(defaults.host.iter().filter(|_| self.host.is_empty()))
             .collect();
-        let (count, name) = (hosts.len(), self.name.as_ref().or(defaults.name.as_ref()));
+        let count = hosts.len();
+        let name = self.name.as_ref().or(defaults.name.as_ref());
         let is_single = count == 1 && !self.join;
         if count != 1 && (name.is_some() || self.restore.is_some()) {
             return Err(usage(
@@ -156,7 +155,8 @@ impl Options {
                 "--private-ip and --region must be given once for each --host, {count} times; one --region may apply to all"
             )));
         }
-        let (mut nodes, mut taken) = (Vec::new(), BTreeSet::new());
+        let mut nodes = Vec::new();
+        let mut taken = BTreeSet::new();
         for (index, host) in hosts.into_iter().enumerate() {
             let host = parse_host(host)?;
             let region = self

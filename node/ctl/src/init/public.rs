@@ -109,7 +109,8 @@ impl Flags {
 
 /// Waits for the result of a running node's first order, and returns a line about it.
 pub(super) async fn await_certificate(api: &ApiArgs, node: &Node) -> Result<String, Failure> {
-    let (mut client, began) = (client::connect(api).await?, clock::now());
+    let mut client = client::connect(api).await?;
+    let began = clock::now();
     let error = loop {
         let cluster = into_reply(api, client.get_cluster(pb::GetClusterRequest {}).await)?;
         match cluster.certificates.first() {
@@ -124,7 +125,8 @@ pub(super) async fn await_certificate(api: &ApiArgs, node: &Node) -> Result<Stri
             _ => tokio::time::sleep(Duration::from_millis(250)).await,
         }
     };
-    let (host, port) = (&node.host, node.ports.client_tls);
+    let host = &node.host;
+    let port = node.ports.client_tls;
     let forward = if port == 443 {
         String::new()
     } else {

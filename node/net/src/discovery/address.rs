@@ -66,7 +66,9 @@ impl FromStr for Address {
 
 fn service(target: Option<&str>, name: &str) -> Option<Address> {
     let mut labels = name.splitn(3, '.');
-    let (service, protocol, domain) = (labels.next()?, labels.next()?, labels.next()?);
+    let service = labels.next()?;
+    let protocol = labels.next()?;
+    let domain = labels.next()?;
     let good = service.len() > 1
         && service.starts_with('_')
         && protocol == "_tcp"

@@ -90,7 +90,8 @@ impl<T: Clone> Cache<T> {
         let asked_again = now >= entry.fresh_until;
         let counts = match answer {
             Answer::Records(records, ttl) => {
-                (entry.records, entry.nothing) = (records, 0);
+                entry.records = records;
+                entry.nothing = 0;
                 ttl.clamp(TTL.0, TTL.1).mul_f64(0.9 + jitter / 10.0)
             }
             Answer::Nothing => {
@@ -102,7 +103,8 @@ impl<T: Clone> Cache<T> {
             }
             Answer::Failed => RETRY_AFTER,
         };
-        (entry.learned, entry.fresh_until) = (now, now + counts);
+        entry.learned = now;
+        entry.fresh_until = now + counts;
         entry.records.clone()
     }
 }

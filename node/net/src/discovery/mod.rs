@@ -197,7 +197,9 @@ impl NameResolver {
             known.last(name)
         };
         let servers = self.source.servers();
-        let (known, started, name) = (Arc::clone(known), self.started, name.to_owned());
+        let known = Arc::clone(known);
+        let started = self.started;
+        let name = name.to_owned();
         let asking = tasks::spawn(Kind::Worker, "dns question", async move {
             let (answer, why) = match servers {
                 Ok(servers) => servers.ask(&name, types, read).await,

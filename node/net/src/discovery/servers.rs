@@ -127,7 +127,8 @@ impl Servers {
         let parsed = system_conf::parse_resolv_conf(text);
         // The resolver has no parser for macOS, but reads the settings from which macOS generates the file.
         #[cfg(target_vendor = "apple")]
-        let (parsed, _generated) = (system_conf::read_system_conf(), text);
+        let parsed = system_conf::read_system_conf();
+        let _generated = text;
         let (mut config, options) = parsed.map_err(|error| error.to_string())?;
         for server in &mut config.name_servers {
             server.connections = at_port(std::mem::take(&mut server.connections), port);
@@ -224,8 +225,10 @@ impl Servers {
             .map(|kind| self.resolver.lookup(name.clone(), *kind));
         let mut lookups: FuturesUnordered<_> = lookups.collect();
         let mut until = clock::now() + NAME_WITHIN;
-        let (mut found, mut ttl) = (Vec::new(), Duration::MAX);
-        let (mut failure, mut nothing) = (None, "no records of this type".to_owned());
+        let mut found = Vec::new();
+        let mut ttl = Duration::MAX;
+        let mut failure = None;
+        let mut nothing = "no records of this type".to_owned();
         while !lookups.is_empty() {
             match timeout_at(until, lookups.next()).await {
                 Ok(Some(Ok(lookup))) => {

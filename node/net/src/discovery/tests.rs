@@ -53,7 +53,8 @@ impl Server {
             ..Zone::default()
         }));
         let asked = Arc::new(AtomicU32::new(0));
-        let (served, counted) = (zone.clone(), asked.clone());
+        let served = zone.clone();
+        let counted = asked.clone();
         tasks::spawn(Kind::Worker, "a DNS server", async move {
             let mut buffer = [0; 1024];
             while let Ok((length, from)) = socket.recv_from(&mut buffer).await {
@@ -220,7 +221,8 @@ async fn s_10_answers_are_kept_while_the_server_fails_and_followed_when_they_cha
     assert_eq!(found.unwrap(), sockets(&["127.0.0.1:7", "127.0.0.2:7"]));
     assert!(began.elapsed() < Duration::from_millis(900));
     server.says(|zone| {
-        (zone.fails, zone.silent) = (false, false);
+        zone.fails = false;
+        zone.silent = false;
         zone.records.retain(|(name, _)| *name != "all.example.com");
         zone.records.push(("all.example.com", a(3)));
     });

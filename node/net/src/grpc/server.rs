@@ -58,8 +58,9 @@ impl Server {
         let mut incoming = Box::pin(incoming.take_until(stop.cancelled()));
         while let Some(accepted) = incoming.next().await {
             let Ok(stream) = accepted else { continue };
-            let (info, routes, timeout) =
-                (stream.connect_info(), self.routes.clone(), self.timeout);
+            let info = stream.connect_info();
+            let routes = self.routes.clone();
+            let timeout = self.timeout;
             let service =
                 hyper::service::service_fn(move |mut request: http::Request<Incoming>| {
                     request.extensions_mut().insert(info.clone());

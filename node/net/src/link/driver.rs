@@ -67,7 +67,8 @@ pub async fn drive<T>(
     application: impl Future<Output = T>,
     keeper: impl Future<Output = ()>,
 ) -> T {
-    let (mut application, mut keeper) = (pin!(maybe_done(application)), pin!(maybe_done(keeper)));
+    let mut application = pin!(maybe_done(application));
+    let mut keeper = pin!(maybe_done(keeper));
     poll_fn(|cx| {
         handle.begin_turn(cx);
         let done = application.as_mut().poll(cx);
@@ -98,7 +99,8 @@ impl Driver {
         if state.tunnel.number() == 0 {
             link.settle();
             link.liveness.received(link.age());
-            (state.link, state.last_read) = (Some(link), LastRead::Unknown);
+            state.link = Some(link);
+            state.last_read = LastRead::Unknown;
         }
     }
 
@@ -310,8 +312,10 @@ impl Handle {
                 return Err(io::ErrorKind::NotConnected.into());
             }
             link.begin_with(&Frame::Resume(state.tunnel.accept(resume)?));
-            (state.link, state.is_write_blocked) = (Some(link), false);
-            (state.last_read, state.is_opening) = (LastRead::Unknown, false);
+            state.link = Some(link);
+            state.is_write_blocked = false;
+            state.last_read = LastRead::Unknown;
+            state.is_opening = false;
             state.set_health(Health::Up);
             Ok(())
         })
@@ -346,7 +350,8 @@ impl Handle {
     fn begin_turn(&self, cx: &Context<'_>) {
         let state = &mut *self.0.state.lock();
         state.driver.clone_from(cx.waker());
-        (state.is_in_turn, state.last_read) = (true, LastRead::Unknown);
+        state.is_in_turn = true;
+        state.last_read = LastRead::Unknown;
     }
 
     fn signal<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {

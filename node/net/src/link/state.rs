@@ -219,7 +219,8 @@ impl State {
                 if buffer.remaining() == 0 {
                     self.last_read = LastRead::Filled;
                 }
-                let (mut length, owed_ack) = (0, self.tunnel.owes_ack());
+                let mut length = 0;
+                let owed_ack = self.tunnel.owes_ack();
                 let decoded = self.decode(&mut buffer.filled_mut()[start..], &mut length);
                 buffer.set_filled(start + length);
                 if !owed_ack {
@@ -259,11 +260,13 @@ impl State {
                     *length += position - from;
                 }
                 Some(Item::Frame(Frame::Opened)) if self.is_opening => {
-                    (self.is_opening, self.signals.changed) = (false, true);
+                    self.is_opening = false;
+                    self.signals.changed = true;
                 }
                 // The application must not see the failure before the keeper has recorded that nothing was delivered.
                 Some(Item::Frame(Frame::Rejected(cause))) if self.is_opening => {
-                    (self.link, self.signals.rejected) = (None, Some(cause));
+                    self.link = None;
+                    self.signals.rejected = Some(cause);
                     self.driver.wake_by_ref();
                     return Ok(());
                 }
@@ -353,7 +356,8 @@ impl State {
     /// The number of bytes that the application may write now, of the `wanted` ones. At 0, requests what is missing.
     pub(super) fn room(&mut self, wanted: usize) -> usize {
         let tunnel = &mut self.tunnel;
-        let (credit, kept) = (tunnel.credit(), tunnel.kept());
+        let credit = tunnel.credit();
+        let kept = tunnel.kept();
         let room = wanted
             .min(credit)
             .min(UNSENT_MAX.saturating_sub(tunnel.unsent()));
@@ -369,7 +373,8 @@ impl State {
         };
         if credit == 0 {
             let path = (link.round_trip().min.as_secs_f64() * RATE_MAX) as usize;
-            let (path, window) = (path.max(WINDOW_BUSY), tunnel.send_window());
+            let path = path.max(WINDOW_BUSY);
+            let window = tunnel.send_window();
             if path >= 2 * window {
                 tunnel.request_window(path.min(window * WINDOW_STEP));
             }
@@ -406,7 +411,8 @@ impl State {
 
     pub(super) fn set_health(&mut self, health: Health) {
         if health == Health::Up {
-            (self.suspended, self.previous) = (None, None);
+            self.suspended = None;
+            self.previous = None;
         }
         self.health = health;
         self.signals.changed = true;
@@ -429,7 +435,8 @@ impl State {
 
     /// Ends the tunnel without a handshake.
     pub(super) fn fail(&mut self, error: &io::Error) {
-        (self.link, self.previous) = (None, None);
+        self.link = None;
+        self.previous = None;
         self.failure
             .get_or_insert_with(|| (error.kind(), error.to_string()));
         self.signals.changed = true;

@@ -91,7 +91,8 @@ fn write(state: &mut State, cx: &Context<'_>, slices: &[IoSlice<'_>]) -> Poll<io
         state.tunnel.write(part);
         left -= part.len();
     }
-    (state.writer, state.has_written) = (None, true);
+    state.writer = None;
+    state.has_written = true;
     Poll::Ready(Ok(count))
 }
 
@@ -140,7 +141,8 @@ impl AsyncWrite for Stream {
 impl Drop for Stream {
     fn drop(&mut self) {
         self.with(|state| {
-            (state.reader, state.writer) = (None, None);
+            state.reader = None;
+            state.writer = None;
             match state.side {
                 Side::Node => state.tunnel.abandon(),
                 Side::Sidecar => state.tunnel.close(),

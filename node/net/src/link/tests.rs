@@ -26,7 +26,8 @@ const NO_CUT: Cut = Cut {
 
 /// The node's and the sidecar's end of a link.
 fn connect(cut: Cut, round_trip: Duration) -> (Link, Link) {
-    let ((node, near), (sidecar, far)) = (duplex(20_000), duplex(3_000));
+    let (node, near) = duplex(20_000);
+    let (sidecar, far) = duplex(3_000);
     crate::tasks::spawn(crate::tasks::Kind::Worker, "wire", wire(near, far, cut));
     (
         Link::accepted(Box::new(node), round_trip),
@@ -35,9 +36,10 @@ fn connect(cut: Cut, round_trip: Duration) -> (Link, Link) {
 }
 
 async fn wire(mut node: DuplexStream, mut sidecar: DuplexStream, cut: Cut) {
-    let ((from_node, mut to_node), (from_sidecar, mut to_sidecar)) =
-        (tokio::io::split(&mut node), tokio::io::split(&mut sidecar));
-    let (mut up, mut down) = (from_sidecar.take(cut.up), from_node.take(cut.down));
+    let (from_node, mut to_node) = tokio::io::split(&mut node);
+    let (from_sidecar, mut to_sidecar) = tokio::io::split(&mut sidecar);
+    let mut up = from_sidecar.take(cut.up);
+    let mut down = from_node.take(cut.down);
     tokio::select! {
         biased;
         _ = tokio::io::copy(&mut up, &mut to_node) => {}
@@ -94,7 +96,8 @@ async fn exchange(stream: Stream, bytes: &[u8], piece: usize) -> io::Result<Vec<
         to.shutdown().await
     };
     let read = async {
-        let (mut all, mut buffer) = (Vec::new(), vec![0; piece]);
+        let mut all = Vec::new();
+        let mut buffer = vec![0; piece];
         for count in 0.. {
             match from.read(&mut buffer).await? {
                 0 => break,
@@ -117,14 +120,13 @@ async fn run<N: Future, S: Future>(
 ) -> (N::Output, S::Output) {
     let mut cuts = cuts.iter().copied();
     let links = connect(cuts.next().unwrap_or(NO_CUT), FAR);
-    let ((near, near_driver), (far, far_driver)) = (tunnel(Side::Node), tunnel(Side::Sidecar));
+    let (near, near_driver) = tunnel(Side::Node);
+    let (far, far_driver) = tunnel(Side::Sidecar);
     near_driver.attach(links.0);
     far_driver.attach(links.1);
     let handles = (near_driver.handle().clone(), far_driver.handle().clone());
-    let (results, mut done) = (
-        (std::cell::Cell::new(None), std::cell::Cell::new(None)),
-        tokio::time::interval(FAR),
-    );
+    let results = (std::cell::Cell::new(None), std::cell::Cell::new(None));
+    let mut done = tokio::time::interval(FAR);
     let applications = (async { results.0.set(Some(node(near).await)) }, async {
         results.1.set(Some(sidecar(far).await))
     });
@@ -136,7 +138,8 @@ async fn run<N: Future, S: Future>(
     ]
     .into_iter()
     .collect();
-    let (mut near, mut far) = (None, None);
+    let mut near = None;
+    let mut far = None;
     let both = async {
         while near.is_none() || far.is_none() {
             tokio::select! {
@@ -177,7 +180,8 @@ proptest! {
         lengths in [0..700_000_usize, 0..700_000],
         pieces in [300..100_000_usize, 300..100_000],
     ) {
-        let (request, response) = (pattern(lengths[0], 1), pattern(lengths[1], 77));
+        let request = pattern(lengths[0], 1);
+let response = pattern(lengths[1], 77);
         let (at_node, at_sidecar) = paused(run(
             &cuts,
             |stream| exchange(stream, &request, pieces[0]),
@@ -230,12 +234,14 @@ fn k_con_8_stalled_reader_costs_one_window_and_blocks_nothing_else() {
 fn window_grows_on_a_short_path_if_the_reader_catches_up() {
     paused(async {
         let links = connect(NO_CUT, Duration::ZERO);
-        let ((mut near, node), (mut far, sidecar)) = (tunnel(Side::Node), tunnel(Side::Sidecar));
+        let (mut near, node) = tunnel(Side::Node);
+        let (mut far, sidecar) = tunnel(Side::Sidecar);
         node.attach(links.0);
         sidecar.attach(links.1);
         let handles = (node.handle().clone(), sidecar.handle().clone());
         let write = async move {
-            let (mut written, pause) = (0, Duration::from_millis(500));
+            let mut written = 0;
+            let pause = Duration::from_millis(500);
             while let Ok(count) = timeout(pause, near.write(&[0; 10_000])).await {
                 written += count.unwrap();
             }
@@ -265,7 +271,8 @@ fn link_carries_another_tunnel_after_a_close() {
             let end = async |side, link, bytes: Vec<u8>| {
                 let (stream, mut driver) = tunnel(side);
                 driver.attach(link);
-                let (handle, mut free) = (driver.handle().clone(), None);
+                let handle = driver.handle().clone();
+                let mut free = None;
                 let keeper = async {
                     if let Event::Closed(link) = driver.event().await {
                         free = link;
@@ -274,7 +281,8 @@ fn link_carries_another_tunnel_after_a_close() {
                 let received = drive(handle, exchange(stream, &bytes, 1_000), keeper).await;
                 (received.unwrap(), *free.expect("a free link"))
             };
-            let (request, response) = (pattern(5_000, round), pattern(9_000, round + 9));
+            let request = pattern(5_000, round);
+            let response = pattern(9_000, round + 9);
             let (node, sidecar) = tokio::join!(
                 end(Side::Node, links.0, request.clone()),
                 end(Side::Sidecar, links.1, response.clone()),

@@ -112,7 +112,8 @@ mod tests {
 
     #[test]
     fn output_matches_the_default_formatter() {
-        let (ours, theirs) = (Lines::default(), Lines::default());
+        let ours = Lines::default();
+        let theirs = Lines::default();
         let plain = || fmt().without_time().with_ansi(false);
         let to = ours.clone();
         let subscriber = plain().fmt_fields(Fields).with_writer(move || to.clone());

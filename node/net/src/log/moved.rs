@@ -168,7 +168,8 @@ mod tests {
     #[test]
     fn a_filter_for_a_parent_module_covers_what_has_moved_out_of_it() {
         let level = |filter: &str, module: &str| {
-            let (all, start) = (with_moved(filter), format!("pontoon_proxy::{module}="));
+            let all = with_moved(filter);
+            let start = format!("pontoon_proxy::{module}=");
             let mut levels = all.split(',').filter_map(|one| one.strip_prefix(&start));
             levels.next_back().map(str::to_owned)
         };

@@ -75,7 +75,8 @@ impl<K: Ord> RepeatFilter<K> {
                 .is_none_or(|since| now - since >= self.interval)
         {
             problem.clone_into(&mut subject.problem);
-            (subject.since, subject.written) = (Some(now), 0);
+            subject.since = Some(now);
+            subject.written = 0;
         }
         if subject.written < self.burst {
             subject.written += 1;

@@ -210,7 +210,8 @@ mod tests {
             let client = TcpStream::from(client);
             client.tune_for_wan(use_bbr);
 
-            let (client, server) = (client.into_os().unwrap(), server.into_os().unwrap());
+            let client = client.into_os().unwrap();
+            let server = server.into_os().unwrap();
             let expected = if use_bbr && is_allowed { "bbr" } else { "reno" };
             assert_eq!(sockopt::tcp_congestion(&client).unwrap(), expected);
             assert_eq!(

@@ -89,7 +89,8 @@ async fn accept(listener: TcpListener, port: Port, ready: &mpsc::Sender<io::Resu
                 continue;
             }
         };
-        let (port, ready) = (port.clone(), ready.clone());
+        let port = port.clone();
+        let ready = ready.clone();
         tasks::spawn(Kind::Worker, "handshake", async move {
             let greeted = tokio::time::timeout(HANDSHAKE_WITHIN, port.greet(stream)).await;
             if let Ok(Some(stream)) = greeted {

@@ -183,7 +183,8 @@ pub fn read_authorities(path: &Path) -> Result<Vec<Vec<u8>>, Problem> {
 }
 
 fn load(path: Option<&Path>, fixed: &RootCertStore, is_sidecar: bool) -> Result<Clients, Problem> {
-    let (mut roots, mut known) = (fixed.clone(), Vec::new());
+    let mut roots = fixed.clone();
+    let mut known = Vec::new();
     if let Some(path) = path {
         let file = ConfiguredFile::new(FLAG, path);
         roots.extend(file.authorities()?.0.roots);

@@ -67,7 +67,8 @@ struct Resolver {
 impl ResolvesServerCert for Resolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         // rustls has put the name in lower case.
-        let (public, name) = (self.public.load(), hello.server_name().unwrap_or_default());
+        let public = self.public.load();
+        let name = hello.server_name().unwrap_or_default();
         let key = |found: &Certified| Arc::clone(&found.0);
         if offers(&hello, CHALLENGE) {
             return public.challenges.get(name).map(key);

@@ -63,7 +63,8 @@ impl Material {
         let key = ConfiguredFile::new("tls.key_file", &files.key);
         let authorities = ca.authorities()?;
         let mut chain = cert.certificates()?;
-        let (leaf, mut renews) = (chain[0].clone(), Renews::Never);
+        let leaf = chain[0].clone();
+        let mut renews = Renews::Never;
         if let Some(renewal) = renewal {
             (chain[0], renews) = renewal.current(
                 &Configured {
@@ -185,10 +186,8 @@ pub(super) fn check_validity(
     leaf: &X509Certificate<'_>,
     now: u64,
 ) -> Result<u64, Problem> {
-    let (starts, ends) = (
-        seconds(leaf.validity().not_before),
-        seconds(leaf.validity().not_after),
-    );
+    let starts = seconds(leaf.validity().not_before);
+    let ends = seconds(leaf.validity().not_after);
     if ends < now {
         return Err(cert.problem(format!(
             "expired on {}: issue a new certificate (`pontoon cert node --force` does that for the cluster's own CA)",

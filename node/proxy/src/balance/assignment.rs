@@ -181,7 +181,8 @@ impl Assignment {
     }
 
     fn need(&self, request: &CallRequest, affinity: Option<u64>) -> QueuedCall {
-        let (user, kind) = ((request.tenant, request.owner), request.kind);
+        let user = (request.tenant, request.owner);
+        let kind = request.kind;
         QueuedCall {
             user,
             kind,
@@ -193,8 +194,10 @@ impl Assignment {
 
     /// Logs a call that waits, and counts it until the result is dropped.
     fn count_wait(&self, request: &CallRequest) -> Option<CountedCall> {
-        let (shared, version) = (&self.balancer.0, self.version.id);
-        let (function, tenant) = (request.function, request.tenant);
+        let shared = &self.balancer.0;
+        let version = self.version.id;
+        let function = request.function;
+        let tenant = request.tenant;
         let metrics = &shared.upstream.port.metrics;
         metrics.session_waits(function, version, tenant, clock::now());
         if shared.wait_log.is_due(&version) {
@@ -218,8 +221,11 @@ impl Assignment {
         if let Some(counted) = &mut self.counted {
             return counted.moves_to(worker);
         }
-        let (shared, version, now) = (&self.balancer.0, self.version.id, clock::now());
-        let (function, tenant) = (request.function, request.tenant);
+        let shared = &self.balancer.0;
+        let version = self.version.id;
+        let now = clock::now();
+        let function = request.function;
+        let tenant = request.tenant;
         let metrics = &shared.upstream.port.metrics;
         metrics.session_opened(function, version, tenant, now, now - request.began);
         let by = [

@@ -62,8 +62,10 @@ enum Terms {
 
 /// Keeps a credit stream to a worker open.
 pub(super) async fn run(link: Arc<StatelessWorker>, version: Arc<Version>, peers: Peers) {
-    let (link, version) = (&*link, &version);
-    let (id, worker) = (u64::from_le_bytes(random::bytes()), link.to.worker);
+    let link = &*link;
+    let version = &version;
+    let id = u64::from_le_bytes(random::bytes());
+    let worker = link.to.worker;
     let mut lease = Lease {
         link,
         version,
@@ -124,8 +126,10 @@ impl Lease<'_> {
 
     /// Runs one stream until it must be replaced.
     async fn serve(&mut self, transport: Transport) -> io::Result<()> {
-        let (link, version) = (self.link, self.version);
-        let (mut stream, relay) = (transport.stream, transport.relay);
+        let link = self.link;
+        let version = self.version;
+        let mut stream = transport.stream;
+        let relay = transport.relay;
         let worker = link.to.worker;
         let mut read = BytesMut::new();
         let mut renew = wakes::ticks(timeouts::RENEW_INTERVAL);
@@ -224,7 +228,8 @@ impl Lease<'_> {
     }
 
     fn apply(&mut self, grant: &Grant) {
-        let (link, worker) = (self.link, self.link.to.worker);
+        let link = self.link;
+        let worker = self.link.to.worker;
         if grant.new_lease && matches!(self.terms, Terms::Until(_)) {
             link.abort();
         }

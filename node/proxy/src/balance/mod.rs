@@ -143,11 +143,10 @@ impl Balancer {
 
     /// Follows the directories for as long as a version is in use, or has an attached worker.
     async fn watch(self, version: Arc<Version>) {
-        let (mut fast, mut slow) = (
-            wakes::ticks(REFRESH_INTERVAL),
-            wakes::ticks(IDLE_REFRESH_INTERVAL),
-        );
-        let (mut is_settled, mut waiting) = (false, Vec::new());
+        let mut fast = wakes::ticks(REFRESH_INTERVAL);
+        let mut slow = wakes::ticks(IDLE_REFRESH_INTERVAL);
+        let mut is_settled = false;
+        let mut waiting = Vec::new();
         loop {
             tokio::select! {
                 biased;
@@ -204,7 +203,8 @@ impl Balancer {
         let mut links = version.links();
         let mut pool = version.lock();
         pool.list(&known);
-        (pool.packs, pool.shares.limit) = (catalog.packs(version.id), catalog.per_user(version.id));
+        pool.packs = catalog.packs(version.id);
+        pool.shares.limit = catalog.per_user(version.id);
         pool.models = catalog.models(version.id).cloned();
         pool.refresh_shares(|user| version.calls_elsewhere(user));
         links.retain(|id, _| match pool.worker(*id) {

@@ -137,7 +137,8 @@ impl<T> Pool<T> {
         let free = choice
             .usable()
             .map(|(_, worker)| worker.known.slots.saturating_sub(worker.calls()) as usize);
-        let (free, ahead) = (free.sum(), self.queue.ahead_of(need.user));
+        let free = free.sum();
+        let ahead = self.queue.ahead_of(need.user);
         drop(choice);
         // Under a per-user limit, the rate may be that of another user, and with models that of other workers. Durations
         // vary, so a call is rejected only if half of the estimate exceeds its time.
@@ -146,7 +147,8 @@ impl<T> Pool<T> {
             .of(ahead.saturating_sub(free))
             .filter(|_| self.shares.limit.is_none() && need.eligible == Eligible::All);
         if let Some(expected) = expected.filter(|expected| *expected / 2 > left) {
-            let (retry_after, waiting) = (retry_after(expected - left), self.queue.len() as u32);
+            let retry_after = retry_after(expected - left);
+            let waiting = self.queue.len() as u32;
             return Err(Fault::TooManyWait {
                 retry_after,
                 waiting,
@@ -200,7 +202,8 @@ impl<T> Pool<T> {
         let mut calls = lines
             .flat_map(|(_, line, _)| line.values().take_while(|call| call.since + least <= now));
         calls.find_map(|call| {
-            let (need, kind) = (&call.need, Choices::index(call.need.kind));
+            let need = &call.need;
+            let kind = Choices::index(call.need.kind);
             let pick =
                 |choice: &Choice| choice.pick(need.affinity, now - call.since, self.packs, random);
             let id = if need.eligible == Eligible::All {
@@ -459,7 +462,8 @@ impl<T> Pool<T> {
     pub(super) fn outdated(&self, is_exact: bool, now: Instant) -> Vec<WorkerId> {
         let choices = self.choices(now);
         let is_outdated = |id: WorkerId, worker: &Worker| {
-            let (reported, slots) = (worker.stream.reported_waiting, worker.known.slots);
+            let reported = worker.stream.reported_waiting;
+            let slots = worker.known.slots;
             let is_saturated = reported >= slots && self.queue.len() >= slots as usize;
             (is_exact || !is_saturated) && self.waiting_for(&choices, id, now).0 != reported
         };

@@ -96,8 +96,10 @@ impl<T> Queue<T> {
     }
 
     pub(super) fn push(&mut self, need: QueuedCall, since: Instant, waiter: T) -> Place {
-        (self.last, self.len) = (self.last + 1, self.len + 1);
-        let (user @ (id, owner), number) = (need.user, self.last);
+        self.last += 1;
+        self.len += 1;
+        let user @ (id, owner) = need.user;
+        let number = self.last;
         let tenant = self.tenants.entry(id).or_insert_with(|| {
             self.turns.push_back(id);
             Tenant {
@@ -138,7 +140,8 @@ impl<T> Queue<T> {
 
     /// Removes a call that is served, and moves its user and its tenant to the back.
     pub(super) fn serve(&mut self, place: Place, now: Instant) -> Option<T> {
-        let ((id, owner), waiter) = (place.user, self.remove(place)?);
+        let (id, owner) = place.user;
+        let waiter = self.remove(place)?;
         if let Some(tenant) = self.tenants.get_mut(&id) {
             tenant.since = now;
             if take(&mut tenant.owners, &owner) {
@@ -151,9 +154,11 @@ impl<T> Queue<T> {
     }
 
     pub(super) fn remove(&mut self, Place { user, number }: Place) -> Option<T> {
-        let (line, tenant) = (self.lines.get_mut(&user)?, self.tenants.get_mut(&user.0)?);
+        let line = self.lines.get_mut(&user)?;
+        let tenant = self.tenants.get_mut(&user.0)?;
         let call = line.remove(&number)?;
-        (self.len, tenant.calls) = (self.len - 1, tenant.calls - 1);
+        self.len -= 1;
+        tenant.calls -= 1;
         if line.is_empty() {
             self.lines.remove(&user);
             take(&mut tenant.owners, &user.1);
@@ -168,7 +173,8 @@ impl<T> Queue<T> {
     /// An upper bound of the number of calls that will have been served once one more of this user is.
     pub(super) fn ahead_of(&self, user: User) -> usize {
         let in_turns = |own: usize, others: usize, parties: usize| own + others.min(own * parties);
-        let (of_user, of_tenant) = (self.len_of(user), self.calls_of(user.0));
+        let of_user = self.len_of(user);
+        let of_tenant = self.calls_of(user.0);
         let users = self
             .tenants
             .get(&user.0)
@@ -226,7 +232,8 @@ pub(super) mod tests {
 
     #[test]
     fn c_que_1_tenants_take_turns_and_so_do_the_users_of_each() {
-        let (mut queue, now) = (Queue::default(), clock::now());
+        let mut queue = Queue::default();
+        let now = clock::now();
         for (tenant, owner, call) in [
             (1, 1, "a1"),
             (1, 1, "a2"),
@@ -255,7 +262,8 @@ pub(super) mod tests {
 
     #[test]
     fn c_any_6_a_full_queue_rejects_the_user_with_the_most_calls() {
-        let (mut queue, now) = (Queue::default(), clock::now());
+        let mut queue = Queue::default();
+        let now = clock::now();
         let mut fill = |need: QueuedCall| {
             std::iter::from_fn(|| {
                 queue

@@ -108,7 +108,8 @@ impl Version {
         deadline: Instant,
         waits: impl FnOnce() -> G,
     ) -> Result<Slot, Fault> {
-        let (since, (sender, mut slot)) = (clock::now(), oneshot::channel());
+        let since = clock::now();
+        let (sender, mut slot) = oneshot::channel();
         let place = self
             .lock()
             .wait(need.clone(), deadline - since, since, sender)?;
@@ -239,7 +240,8 @@ impl Slot {
             }
         })?;
         // The sidecar may have granted this credit again, and the tunnel may belong to a later lease.
-        let (credit, now) = (self.credit, clock::now());
+        let credit = self.credit;
+        let now = clock::now();
         if !credit.is_unexpired(self.link.credit_stream(), now)
             && !self
                 .version
@@ -293,10 +295,8 @@ impl Drop for Slot {
                 self.link.release(kind, tunnel);
             }
         }
-        let (is_urgent, has_waiting) = (
-            pool.give_back(self.credit, clock::now()),
-            pool.has_waiting(),
-        );
+        let is_urgent = pool.give_back(self.credit, clock::now());
+        let has_waiting = pool.has_waiting();
         drop(pool);
         // Before the report, which returns the credits that are still idle.
         if has_waiting {

@@ -163,12 +163,15 @@ impl Worker {
     pub(super) fn apply(&mut self, grant: &Grant, valid_until: Option<Instant>, now: Instant) {
         let stream = &mut self.stream;
         if grant.credits > 0 {
-            (stream.idle, stream.idle_since) =
-                (stream.idle.saturating_add(grant.credits), Some(now));
+            stream.idle = stream.idle.saturating_add(grant.credits);
+            stream.idle_since = Some(now);
             stream.reported_waiting = stream.reported_waiting.saturating_sub(grant.credits);
         }
-        (stream.has_grant, stream.valid_until, self.linked) = (true, valid_until, None);
-        (stream.wanted, stream.elsewhere) = (grant.wanted, grant.active_elsewhere);
+        stream.has_grant = true;
+        stream.valid_until = valid_until;
+        self.linked = None;
+        stream.wanted = grant.wanted;
+        stream.elsewhere = grant.active_elsewhere;
         stream.idle_at = u32::try_from(grant.idle_at)
             .ok()
             .filter(|id| *id != 0)
@@ -201,8 +204,8 @@ impl Worker {
         let is_kept =
             has_waiting && now < credit.since + (self.round_trip() * KEPT_TRIPS).min(KEPT_MAX);
         self.stream.active = self.stream.active.saturating_sub(1);
-        (self.stream.idle, self.stream.idle_since) =
-            (self.stream.idle.saturating_add(1), Some(credit.since));
+        self.stream.idle = self.stream.idle.saturating_add(1);
+        self.stream.idle_since = Some(credit.since);
         let is_wanted = self.stream.wanted > 0;
         if is_wanted && !is_kept {
             self.return_idle(1);

@@ -24,7 +24,8 @@ pub(super) fn list(
     own: &str,
     id: VersionId,
 ) -> BTreeMap<WorkerId, Known> {
-    let (catalog, now) = (cluster.catalog().state(), clock::unix_seconds());
+    let catalog = cluster.catalog().state();
+    let now = clock::unix_seconds();
     let own_number = catalog.region_by_name(own).map(|region| region.number);
     let version = catalog.version(id).map_or(&[][..], std::slice::from_ref);
     let suspects = BTreeMap::from_iter(port.health.suspects(id));

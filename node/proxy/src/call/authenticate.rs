@@ -99,7 +99,8 @@ pub(super) async fn by_session_token<J: SessionService>(
     let token = hash
         .and_then(|hash| token.verify(secret, &hash))
         .ok_or(Rejected::invalid("wrong signature of a session token"))?;
-    let (function, now) = (token.function, clock::unix_seconds());
+    let function = token.function;
+    let now = clock::unix_seconds();
     // The function may be newer than this replica.
     let is_current = |catalog: &Catalog| {
         catalog.function(function).is_some()

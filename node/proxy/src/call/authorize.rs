@@ -53,7 +53,8 @@ impl<J: SessionService> Call<'_, J> {
             self.log.caller = Some(caller.clone());
             return Ok(Authorized::Local(Box::new(LocalStep::Respond(redirect))));
         }
-        let (catalog, now) = (cx.catalog.state(), clock::unix_seconds());
+        let catalog = cx.catalog.state();
+        let now = clock::unix_seconds();
         let cached = self.connection.cached_auth();
         if let Some(cached) = &cached
             && let Some(caller) = cached.caller(head, &catalog, now)
@@ -150,7 +151,8 @@ impl<J: SessionService> Call<'_, J> {
                 self.function_by_content(&caller, head).await?
             }
             Route::Models(id) => {
-                let (of, parts) = (caller.only_function(), self.parts);
+                let of = caller.only_function();
+                let parts = self.parts;
                 let list =
                     self.in_catalog(|catalog| openai::models(catalog, &caller, of, id, parts));
                 return local(LocalStep::Respond(list.await?));
@@ -243,7 +245,8 @@ impl<J: SessionService> Call<'_, J> {
         function: FunctionId,
         head: &Head<'_>,
     ) -> Result<Terms, Fault> {
-        let (version, by_model) = (head.version?, self.is_by_content);
+        let version = head.version?;
+        let by_model = self.is_by_content;
         self.in_catalog(|catalog| admit::admit(catalog, caller, function, version, by_model, head))
             .await
     }

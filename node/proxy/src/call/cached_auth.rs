@@ -123,10 +123,8 @@ mod tests {
     /// A catalog with a function and a key for it, which expires at 100.
     fn catalog() -> (Catalog, String, FunctionId) {
         let secret = key::mint(KeyClass::Client, [1; key::RANDOM_LEN]);
-        let (tenant, function) = (
-            TenantId::from_random([2; 16]),
-            FunctionId::from_random([3; 16]),
-        );
+        let tenant = TenantId::from_random([2; 16]);
+        let function = FunctionId::from_random([3; 16]);
         let actor = String::new;
         let mut catalog = Catalog::new();
         let commands = [

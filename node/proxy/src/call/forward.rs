@@ -69,7 +69,8 @@ impl<J: SessionService> Call<'_, J> {
         let mut has_failed_over = false;
         let fault = loop {
             if self.needs_grpc_port(call) {
-                (call.request.kind, call.located.stream) = (CallKind::Grpc, None);
+                call.request.kind = CallKind::Grpc;
+                call.located.stream = None;
                 tokio::select! {
                     biased;
                     stream = Box::pin(self.retry_stream(call, None)) => match stream {
@@ -131,7 +132,8 @@ impl<J: SessionService> Call<'_, J> {
             }
             self.cx.counters.calls_retried.add();
             has_failed_over |= exchange.may_fail_over;
-            let (was_rejected, failed_at) = (exchange.was_rejected(), clock::now());
+            let was_rejected = exchange.was_rejected();
+            let failed_at = clock::now();
             let stream = tokio::select! {
                 biased;
                 stream = Box::pin(self.retry_stream(call, unless_delivered)) => stream,
@@ -242,7 +244,8 @@ impl<J: SessionService> Call<'_, J> {
         open: Joining<J::Handle>,
         call: &mut Prepared<J::Handle>,
     ) -> ControlFlow<Ending, End> {
-        let (connection, stream) = (self.connection, call.located.stream.take());
+        let connection = self.connection;
+        let stream = call.located.stream.take();
         let mut open = open.map_ok(|joined| connection.hold_new(&joined, &call.request));
         let (end, opened) = {
             let mut attempt = pin!(self.attempt(exchange, stream, call));
@@ -267,8 +270,8 @@ impl<J: SessionService> Call<'_, J> {
         match opened {
             Ok(held) => {
                 call.located = Located::session(held, None);
-                (self.log.session, self.log.version) =
-                    (Some(call.located.id), Some(call.located.version));
+                self.log.session = Some(call.located.id);
+                self.log.version = Some(call.located.version);
                 ControlFlow::Continue(end)
             }
             Err(failed) if has_failed => {
@@ -288,7 +291,9 @@ impl<J: SessionService> Call<'_, J> {
         host: Option<&WorkerHost>,
         call: &Prepared<J::Handle>,
     ) -> Result<(Request<()>, WorkerStream), Fault> {
-        let (cx, parts, version) = (self.cx, self.parts, call.located.version);
+        let cx = self.cx;
+        let parts = self.parts;
+        let version = call.located.version;
         let stream = stream.ok_or(Fault::Internal)?;
         let introduced = IdentityValues::of(&call.caller, &call.terms, version, &cx.region);
         let info = CallInfo {
@@ -365,7 +370,8 @@ impl<J: SessionService> Call<'_, J> {
         if !is_due {
             return;
         }
-        let (cx, id) = (Arc::clone(self.cx), call.located.id);
+        let cx = Arc::clone(self.cx);
+        let id = call.located.id;
         let request = CallRequest {
             deadline: clock::now() + END_TIMEOUT,
             ..call.request.clone()

@@ -57,17 +57,16 @@ impl InFlight {
 
     /// Lists the calls that a request selects, and ends them unless it is a dry run.
     pub fn end(&self, request: &EndCallsRequest) -> EndCallsReply {
-        let (id, key) = (
-            RequestId::from_slice(&request.request_id),
-            KeyId::from_slice(&request.key),
-        );
+        let id = RequestId::from_slice(&request.request_id);
+        let key = KeyId::from_slice(&request.key);
         let tenant = TenantId::from_slice(&request.tenant);
         let is_selected = |entry: &Entry, caller: &Caller| match (id, key) {
             (Some(_), _) => entry.id == id,
             (None, Some(_)) => caller.billed_key() == key,
             (None, None) => Some(caller.tenant) == tenant && caller.subject() == request.subject,
         };
-        let (mut reply, mut wakers) = (EndCallsReply::default(), Vec::new());
+        let mut reply = EndCallsReply::default();
+        let mut wakers = Vec::new();
         for shard in &self.shards {
             for (_, entry) in shard.lock().iter_mut() {
                 let Some(caller) = entry
@@ -108,7 +107,8 @@ impl Registration<'_> {
     /// Records the caller, and its function if that is known.
     pub(super) fn set_caller(&self, caller: &Caller, function: Option<FunctionId>) {
         let entry = &mut self.shard.lock()[self.key];
-        (entry.caller, entry.function) = (Some(caller.clone()), function);
+        entry.caller = Some(caller.clone());
+        entry.function = function;
     }
 
     pub(super) fn set_id(&self, id: RequestId) {

@@ -99,7 +99,8 @@ pub(crate) fn serve<J: SessionService>(
         host::read(&mut parts, domain);
     }
     let mut log = AccessLog::start(connection.number, &parts);
-    let (open, gauge) = (connection.begin_call(), cx.counters.calls.enter());
+    let open = connection.begin_call();
+    let gauge = cx.counters.calls.enter();
     tasks::boxed(|| async move {
         let _gauge = gauge;
         let mut exchange = Exchange::new(body, responder, connection.held.clone());
@@ -160,7 +161,8 @@ pub(crate) fn serve<J: SessionService>(
             Ending::Carried(End::Cancelled) => !exchange.is_answered(),
             _ => false,
         };
-        (log.grpc_status, log.worker) = (exchange.grpc_status(), exchange.worker().cloned());
+        log.grpc_status = exchange.grpc_status();
+        log.worker = exchange.worker().cloned();
         log.finish(
             &parts,
             &cx.counters,

@@ -108,7 +108,8 @@ impl<'a, J: SessionService> Call<'a, J> {
             (false, false) => lookup.locate().await,
         };
         let located = located.inspect_err(|error| self.explain_timeout(error, &lookup))?;
-        (self.log.session, self.log.version) = (Some(located.id), Some(located.version));
+        self.log.session = Some(located.id);
+        self.log.version = Some(located.version);
         if !terms
             .versions
             .iter()
@@ -161,7 +162,8 @@ impl<'a, J: SessionService> Call<'a, J> {
     pub(super) fn read_head(&mut self) -> Head<'a> {
         let mut head = Head::read(&self.parts.headers);
         if let (Err(_), Some(api_key)) = (head.credential, head.api_key) {
-            (head.credential, self.credential) = (Ok(api_key), CredentialSource::ApiKey);
+            head.credential = Ok(api_key);
+            self.credential = CredentialSource::ApiKey;
         }
         self.log_wanted(&head);
         self.use_json_errors_if(
@@ -214,7 +216,8 @@ impl<'a, J: SessionService> Call<'a, J> {
             is_upgrade,
             has_body,
         } = *intent;
-        let (function, version) = (terms.function.id, head.version?);
+        let function = terms.function.id;
+        let version = head.version?;
         let is_routed = name.is_some()
             || terms
                 .interfaces
@@ -256,7 +259,9 @@ impl<'a, J: SessionService> Call<'a, J> {
             // Such a call always dials.
             request.deadline = request.deadline.max(began + crate::timeouts::FIRST_TUNNEL);
         }
-        (request.shared, request.name, request.eligible) = (shared, name, eligible);
+        request.shared = shared;
+        request.name = name;
+        request.eligible = eligible;
         Ok(request)
     }
 

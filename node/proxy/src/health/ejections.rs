@@ -168,11 +168,14 @@ impl Record {
     }
 
     fn end_trial(&mut self, now: Instant) {
-        (self.trial, self.trial_ended) = (None, Some(now));
+        self.trial = None;
+        self.trial_ended = Some(now);
     }
 
     fn reset(&mut self) {
-        (self.failures, self.ejection, self.trial) = (None, None, None);
+        self.failures = None;
+        self.ejection = None;
+        self.trial = None;
     }
 
     fn is_empty(&self) -> bool {
@@ -229,7 +232,8 @@ impl Ejections {
     pub(super) fn succeed(&mut self, id: WorkerId, is_trial: bool, now: Instant) {
         self.update(id, |record| {
             if !record.needs_output() && (is_trial || record.ejection.is_none()) {
-                (record.failures, record.ejection) = (None, None);
+                record.failures = None;
+                record.ejection = None;
             }
             if is_trial {
                 record.end_trial(now);
@@ -352,7 +356,8 @@ impl Ejections {
         };
         self.0.entry(id).or_default();
         self.update(id, |record| {
-            (record.is_absent, record.is_unhealthy) = (!is_ready, is_unhealthy);
+            record.is_absent = !is_ready;
+            record.is_unhealthy = is_unhealthy;
             let Some(Trial { since, has_call }) = record.trial else {
                 return;
             };
@@ -381,7 +386,8 @@ impl Ejections {
             else {
                 return;
             };
-            (record.ejection, record.trial) = (None, None);
+            record.ejection = None;
+            record.trial = None;
         }
     }
 

@@ -42,7 +42,8 @@ impl Fleet for Cluster {
         let (home, worker) = directories
             .iter()
             .find_map(|one| Some((one, one.worker(id)?)))?;
-        let (catalog, version) = (self.catalog().state(), worker.version);
+        let catalog = self.catalog().state();
+        let version = worker.version;
         let ready = directories
             .iter()
             .map(|one| one.ready_workers(version) as usize);

@@ -105,10 +105,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn c_eje_3_comments_and_the_first_second_are_no_output() {
-        let (mut events, mut json) = (
-            filter("Text/Event-Stream; charset=utf-8"),
-            filter("application/json"),
-        );
+        let mut events = filter("Text/Event-Stream; charset=utf-8");
+        let mut json = filter("application/json");
         events.observe(b"data: role\n\n: pi");
         json.observe(b"{");
         assert!(!events.take() && !json.take());

@@ -37,7 +37,8 @@ impl Health {
     }
 
     fn sweep(&self) {
-        let (elsewhere, now) = (self.reports.elsewhere(), clock::now());
+        let elsewhere = self.reports.elsewhere();
+        let now = clock::now();
         // This node must avoid an unhealthy worker from its first call on.
         let unhealthy = elsewhere.iter().filter(|(_, problem)| problem.is_unhealthy);
         let unhealthy: Vec<_> = unhealthy.filter_map(|(id, _)| self.worker(*id)).collect();
@@ -70,9 +71,11 @@ impl Health {
         own: &mut ByWorker,
         now: Instant,
     ) {
-        let (mut stalled, mut affected) = (Vec::new(), Vec::new());
+        let mut stalled = Vec::new();
+        let mut affected = Vec::new();
         for (id, worker) in &workers.by_id {
-            let (before, sidecar) = (stalled.len(), *worker.sidecar.lock());
+            let before = stalled.len();
+            let sidecar = *worker.sidecar.lock();
             let output = worker.sweep(&mut stalled, now);
             let is_reported = elsewhere.contains_key(id)
                 || sidecar.is_unhealthy
@@ -137,7 +140,8 @@ fn log_change(worker: &WorkerHealth, before: Option<&Problem>, now: Option<&Prob
     if state(before) == state(now) {
         return;
     }
-    let (id, name) = (worker.id, &*worker.name);
+    let id = worker.id;
+    let name = &*worker.name;
     let reason = worker.problem().map(|problem| problem.to_string());
     match state(now) {
         (true, _) => tracing::warn!(worker = %id, name, reason, "a worker is ejected"),

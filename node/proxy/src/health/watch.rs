@@ -100,7 +100,8 @@ impl Watch {
         if let Outcome::Pending = self.outcome {
             self.outcome = Outcome::Unreported(failure);
         }
-        (self.expects_output, self.is_waiting) = (false, false);
+        self.expects_output = false;
+        self.is_waiting = false;
         self.catch_up();
     }
 

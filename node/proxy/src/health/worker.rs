@@ -209,7 +209,8 @@ impl WorkerHealth {
         now: Instant,
     ) -> Option<StalledCall> {
         let silent_since = output.map_or(call.since, |at| at.max(call.since));
-        let (worker, is_trial) = (self.id, call.is_trial);
+        let worker = self.id;
+        let is_trial = call.is_trial;
         (now >= silent_since + STALLS_AFTER).then_some(StalledCall {
             worker,
             silent_since,
@@ -243,7 +244,8 @@ impl WorkerHealth {
                 (record.is_ejected(), record.stall.is_some())
             })
         };
-        let (before, result) = (state(all), change(all));
+        let before = state(all);
+        let result = change(all);
         self.note(all);
         if state(all) != before {
             self.version.shared.changed.notify_one();

@@ -44,7 +44,8 @@ mod tests {
     #[test]
     fn endless_source_yields_periodically() {
         let mut cx = Context::from_waker(Waker::noop());
-        let (mut burst, mut zeros) = (Burst::default(), tokio::io::repeat(0));
+        let mut burst = Burst::default();
+        let mut zeros = tokio::io::repeat(0);
         let mut space = vec![0; 40 << 10];
         for _ in 0..3 {
             let mut read = 0;

@@ -241,7 +241,8 @@ mod tests {
         let (near, mut far) = duplex(777);
         let bytes: Vec<u8> = (0..400_000_u32).map(|at| (at % 251) as u8).collect();
         let write = async {
-            let (mut gather, mut rest) = (Gather::new(near), &bytes[..]);
+            let mut gather = Gather::new(near);
+            let mut rest = &bytes[..];
             for (head, payload) in [
                 (9, 300),
                 (40, 0),

@@ -40,7 +40,8 @@ impl Rate {
         let taken = self
             .0
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |taken| {
-                let (second, kib) = (taken >> 32, taken & u64::from(u32::MAX));
+                let second = taken >> 32;
+                let kib = taken & u64::from(u32::MAX);
                 let kib = if second == now { kib } else { 0 };
                 (kib < LINGER_RATE).then_some((now << 32) | (kib + bytes as u64 / 1024))
             });

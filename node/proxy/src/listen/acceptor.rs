@@ -265,10 +265,8 @@ mod tests {
         let says = [&b"PROXY UNKNOWN\r\n"[..], REQUEST].concat();
         let (origin, ..) = accepted(&["127.0.0.1"], &says).await.unwrap();
         assert_eq!(origin.peer.ip(), IpAddr::from([127, 0, 0, 1]));
-        let (mut v2, mut tlvs) = (
-            b"\r\n\r\n\0\r\nQUIT\n\x21\x11\x0c\xdc".to_vec(),
-            vec![0; 3280],
-        );
+        let mut v2 = b"\r\n\r\n\0\r\nQUIT\n\x21\x11\x0c\xdc".to_vec();
+        let mut tlvs = vec![0; 3280];
         v2.extend([203, 0, 113, 9, 127, 0, 0, 1, 0x12, 0x34, 0, 1]);
         v2.append(&mut tlvs);
         v2.extend(REQUEST);

@@ -113,7 +113,8 @@ mod tests {
                 [&b"\x83\x86"[..], &literal(value), other, &literal(value)].concat()
             };
             for piece in [1, 2, 3, 7, 4096] {
-                let (mut repair, mut bytes) = (AuthorityRepair::default(), block(said));
+                let mut repair = AuthorityRepair::default();
+                let mut bytes = block(said);
                 bytes.chunks_mut(piece).for_each(|piece| repair.pass(piece));
                 assert_eq!(bytes, block(passes), "{said} in pieces of {piece}");
             }

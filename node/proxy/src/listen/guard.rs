@@ -155,7 +155,8 @@ impl<IO> Guard<IO> {
             .read
             .store(lasted.as_millis() as u64, Ordering::Relaxed);
         self.balance.at(lasted.as_secs());
-        let (balance, throttle) = (&mut self.balance, &mut self.throttle);
+        let balance = &mut self.balance;
+        let throttle = &mut self.throttle;
         let each = |frame: Frame| {
             balance.received(frame);
             throttle.fragment(frame.fragment());

@@ -112,7 +112,8 @@ async fn run<J: SessionService>(
     let mut coalescer = Coalescer::default();
     let timer = tokio::time::sleep_until(now);
     tokio::pin!(timer);
-    let (mut drained, mut raised) = (draining.at(Stage::Draining), OnWake::new(alarm.raised()));
+    let mut drained = draining.at(Stage::Draining);
+    let mut raised = OnWake::new(alarm.raised());
     loop {
         let now = clock::now();
         let (calls, idle_since) = connection.idle();

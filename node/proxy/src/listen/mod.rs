@@ -131,7 +131,9 @@ async fn accept<J: SessionService>(
         // Without it, small responses wait for the peer's delayed ACK. A failure is harmless.
         let _slower = stream.set_nodelay(true);
         let number = NUMBER.with(|next| next.fetch_add(1, Ordering::Relaxed));
-        let (cx, draining, acceptor) = (cx.clone(), draining.clone(), acceptor.clone());
+        let cx = cx.clone();
+        let draining = draining.clone();
+        let acceptor = acceptor.clone();
         let serve = async move |stream| {
             cx.counters.connections_total.add();
             let _gauge = cx.counters.connections.enter();

@@ -93,7 +93,8 @@ mod tests {
     /// authenticated ones.
     fn in_ten_seconds(vain: u32, good: u32) -> u32 {
         let began = clock::now();
-        let (mut now, mut count) = (began, 0);
+        let mut now = began;
+        let mut count = 0;
         let debt = Arc::new(Debt::default());
         let mut throttle = Throttle::new(debt.clone());
         while now < began + Duration::from_secs(10) {

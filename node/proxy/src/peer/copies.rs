@@ -168,10 +168,8 @@ mod tests {
     #[test]
     fn h_38_all_peers_of_one_process_report_the_same_number() {
         let number = || Copies::new().process;
-        let (first, second) = (
-            pontoon_net::host::Host::new(1),
-            pontoon_net::host::Host::new(2),
-        );
+        let first = pontoon_net::host::Host::new(1);
+        let second = pontoon_net::host::Host::new(2);
         assert_eq!(first.enter(number), first.enter(number));
         assert_ne!(first.enter(number), second.enter(number));
     }

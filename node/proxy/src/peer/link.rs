@@ -167,7 +167,8 @@ impl Drop for Link {
 }
 
 async fn keep(peer: Arc<PeerAddress>, dialer: Dialer, publish: watch::Sender<State>) {
-    let (mut backoff, mut immediate) = (REDIAL, 0);
+    let mut backoff = REDIAL;
+    let mut immediate = 0;
     loop {
         match dialer.connect(&peer).await {
             Ok((channel, broken)) => {

@@ -177,7 +177,8 @@ impl Peers {
 
     /// Logs when a peer becomes unresponsive, and when it recovers.
     fn report_silence(&self, node: NodeId, error: Option<&Unreachable>) {
-        let (answers, missed) = (error.is_none(), self.0.pings.missed(node, error));
+        let answers = error.is_none();
+        let missed = self.0.pings.missed(node, error);
         let addresses = self.0.addresses.load();
         let Some(name) = addresses.get(&node).map(|peer| &peer.name) else {
             return;
@@ -245,7 +246,8 @@ mod tests {
 
     #[test]
     fn round_trip_is_smoothed_and_reset_by_a_missed_ping() {
-        let (pings, node) = (Pings::default(), NodeId(7));
+        let pings = Pings::default();
+        let node = NodeId(7);
         let asked = clock::now();
         let beat = |rtt| {
             Some(LastPing {

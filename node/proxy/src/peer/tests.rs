@@ -429,7 +429,9 @@ async fn node_of_another_cluster_is_rejected_with_the_reason() {
 
 #[test]
 fn peers_must_share_a_join_token() {
-    let (first, second, third) = (CLUSTER, [8; 16], [9; 16]);
+    let first = CLUSTER;
+    let second = [8; 16];
+    let third = [9; 16];
     let node = |present, old| LocalNode {
         join_tokens: JoinTokens { present, old },
         ..me(1)
@@ -517,7 +519,8 @@ fn question(envelope: pb::Envelope) -> Question {
 /// Connects to `address`, and waits until the multiplexed stream is open.
 async fn streaming(address: &str) -> (Questions, Channel) {
     let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{address}")).unwrap();
-    let (channel, questions) = (endpoint.connect().await.unwrap(), Questions::default());
+    let channel = endpoint.connect().await.unwrap();
+    let questions = Questions::default();
     let give_up = clock::now() + Duration::from_secs(20);
     while questions.stream().is_none() {
         assert!(clock::now() < give_up, "no stream");

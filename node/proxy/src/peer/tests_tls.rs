@@ -84,7 +84,8 @@ async fn nodes_of_one_ca_connect_with_or_without_a_peer_name() {
 #[tokio::test]
 async fn a_node_of_a_foreign_ca_is_refused_by_both_sides() {
     let (log, _guard) = Log::start();
-    let (ca, foreign) = (Ca::new(), Ca::new());
+    let ca = Ca::new();
+    let foreign = Ca::new();
     let node = Node::start(Some(ca.tls("n2"))).await;
     let cause = node.refuses(1, Some(foreign.tls("n1"))).await;
     assert!(
@@ -220,7 +221,8 @@ async fn tls_on_only_one_side_is_logged_once() {
 
 #[tokio::test]
 async fn reload_applies_to_new_handshakes_and_keeps_connections() {
-    let (old, new) = (Ca::new(), Ca::new());
+    let old = Ca::new();
+    let new = Ca::new();
     let tls = old.tls("n2");
     let node = Node::start(Some(tls.clone())).await;
     let standing = dialing(1, Some(old.tls("n1")), &node.address);

@@ -68,7 +68,9 @@ impl State {
             begun: 0,
             last,
         });
-        (count.now, count.begun, count.last) = (count.now + 1, count.begun + 1, last);
+        count.now += 1;
+        count.begun += 1;
+        count.last = last;
     }
 
     fn remove(&mut self, of: Counted) {
@@ -95,7 +97,8 @@ pub struct CountedCall {
 impl Usage {
     /// Counts a call.
     pub fn count(&self, by: [Option<Counted>; BY]) -> CountedCall {
-        let (now, mut state) = (clock::now(), self.lock());
+        let now = clock::now();
+        let mut state = self.lock();
         by.iter().flatten().for_each(|of| state.add(*of, now));
         drop(state);
         let usage = self.clone();

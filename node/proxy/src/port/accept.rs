@@ -137,7 +137,9 @@ async fn accept(
             Incoming::Socket(socket) => socket.tune_for_wan(use_bbr),
             Incoming::Shared(stream) => stream.socket().tune_for_wan(use_bbr),
         };
-        let (tls, control, port) = (tls.clone(), control.clone(), port.clone());
+        let tls = tls.clone();
+        let control = control.clone();
+        let port = port.clone();
         tasks::spawn(tasks::Kind::Worker, "worker-connection", async move {
             let served = serve_connection(stream, permit, &tls, &control, &port);
             let _or_timed_out = tokio::time::timeout(HEADERS_TIMEOUT + LINGER.0, served).await;

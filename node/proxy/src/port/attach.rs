@@ -227,7 +227,8 @@ async fn stale_sessions(
 }
 
 fn welcome(port: &WorkerPort, hello: &AcceptedHello, stale: &BTreeSet<RequestId>) -> Welcome {
-    let (at, nodes) = (port.at(), port.directories.nodes());
+    let at = port.at();
+    let nodes = port.directories.nodes();
     let let_go = stale.iter().map(|id| id.to_bytes().to_vec().into());
     Welcome {
         cluster: port.identity.cluster.to_vec().into(),

@@ -150,7 +150,8 @@ impl Drop for Control<'_> {
             .as_ref()
             .inspect(|health| health.set_unhealthy(false));
         let Some(at) = self.attached else { return };
-        let (worker, stream) = (self.hello.worker, self.registration.number);
+        let worker = self.hello.worker;
+        let stream = self.registration.number;
         let delay = match (self.end, self.grace()) {
             (Some(StreamEnd::KeyInvalid), _) => REKEY_DETACH_DELAY,
             (Some(StreamEnd::Silent), None) => timeouts::DETACH_DELAY,
@@ -210,12 +211,11 @@ impl<'a> Control<'a> {
 
     /// Proposes the attach under the node's current boot epoch.
     pub(super) fn propose_attach(&mut self) -> BoxFuture<'a, Result<(), Rejection>> {
-        let (at, directories) = (self.port.at(), &*self.port.directories);
+        let at = self.port.at();
+        let directories = &*self.port.directories;
         self.attached = Some(at);
-        let (attach, grant) = (
-            self.hello.attach(at, self.registration.number),
-            self.hello.grant,
-        );
+        let attach = self.hello.attach(at, self.registration.number);
+        let grant = self.hello.grant;
         let command = match self.grace() {
             None => attach,
             Some(grace) => Command::Admit {
@@ -249,7 +249,8 @@ impl<'a> Control<'a> {
 
     /// Runs until the stream ends. Returns the rejection if this node ends it with one.
     pub(super) async fn run(mut self, mut inbound: Streaming<SidecarMessage>) -> Option<Rejection> {
-        let (worker, stream) = (self.hello.worker, self.registration.number);
+        let worker = self.hello.worker;
+        let stream = self.registration.number;
         tracing::info!(%worker, stream, name = self.hello.name, "a sidecar has attached");
         let (end, rejection) = match self.serve(&mut inbound).await {
             Ok(end) => (end, None),
@@ -276,7 +277,8 @@ impl<'a> Control<'a> {
     ) -> Result<StreamEnd, Rejection> {
         let port = self.port;
         let mut boots = port.directories.boots();
-        let (replaced, sender) = (self.registration.replaced.clone(), self.sender.clone());
+        let replaced = self.registration.replaced.clone();
+        let sender = self.sender.clone();
         let mut ended = OnWake::new(async move {
             tokio::select! {
                 () = port.stop.cancelled() => StreamEnd::NodeStopping,
@@ -287,7 +289,8 @@ impl<'a> Control<'a> {
 
         let mut ping = ticker(timeouts::PING_INTERVAL);
         self.send_ping();
-        let (mut sync, mut check) = (ticker(SYNC_INTERVAL), ticker(CHECK_INTERVAL));
+        let mut sync = ticker(SYNC_INTERVAL);
+        let mut check = ticker(CHECK_INTERVAL);
         let mut silence = self.silence_timer();
         // The stream is served while the attach is proposed again.
         let mut attaching = None;
@@ -296,53 +299,55 @@ impl<'a> Control<'a> {
         self.keep_ready();
         loop {
             tokio::select! {
-                end = &mut ended => return Ok(end),
-                () = silence.expired() => return Ok(StreamEnd::Silent),
-                received = inbound.message() => match received {
-                    Ok(Some(received)) => {
-                        (self.received, silence) = (clock::now(), self.silence_timer());
-                        if let Some(end) = received.message.and_then(|message| self.handle(message)) {
-                            return Ok(end);
+                            end = &mut ended => return Ok(end),
+                            () = silence.expired() => return Ok(StreamEnd::Silent),
+                            received = inbound.message() => match received {
+                                Ok(Some(received)) => {
+                                    silence = self.silence_timer();
+            self.received = clock::now();
+                                    if let Some(end) = received.message.and_then(|message| self.handle(message)) {
+                                        return Ok(end);
+                                    }
+                                }
+                                Ok(None) => return Ok(StreamEnd::SidecarClosed),
+                                Err(_) => return Ok(StreamEnd::Broken),
+                            },
+                            Ok(()) = boots.changed() => {
+                                port.tickets.set_boot(*boots.borrow_and_update());
+                                attaching = Some(self.propose_attach());
+                            }
+                            Some(attached) = OptionFuture::from(attaching.as_mut()) => {
+                                attaching = None;
+                                match attached {
+                                    Err((Reason::Unavailable, _)) => check.reset_after(ATTACH_RETRY_DELAY),
+                                    attached => attached?,
+                                }
+                            }
+                            _ = ping.tick() => self.send_ping(),
+                            _ = sync.tick() => {
+                                if self.key.check(&port.directories, port.at().node, &self.hello) {
+                                    return Ok(StreamEnd::KeyInvalid);
+                                }
+                                self.sync_status();
+                                self.sync_slots();
+                                self.sync_models();
+                                self.sync_contact();
+                                self.keep_ready();
+                            }
+                            _ = check.tick() => {
+                                self.send_nodes();
+                                if attaching.is_none() && !self.is_in_replica() {
+                                    attaching = Some(self.propose_attach());
+                                }
+                            }
                         }
-                    }
-                    Ok(None) => return Ok(StreamEnd::SidecarClosed),
-                    Err(_) => return Ok(StreamEnd::Broken),
-                },
-                Ok(()) = boots.changed() => {
-                    port.tickets.set_boot(*boots.borrow_and_update());
-                    attaching = Some(self.propose_attach());
-                }
-                Some(attached) = OptionFuture::from(attaching.as_mut()) => {
-                    attaching = None;
-                    match attached {
-                        Err((Reason::Unavailable, _)) => check.reset_after(ATTACH_RETRY_DELAY),
-                        attached => attached?,
-                    }
-                }
-                _ = ping.tick() => self.send_ping(),
-                _ = sync.tick() => {
-                    if self.key.check(&port.directories, port.at().node, &self.hello) {
-                        return Ok(StreamEnd::KeyInvalid);
-                    }
-                    self.sync_status();
-                    self.sync_slots();
-                    self.sync_models();
-                    self.sync_contact();
-                    self.keep_ready();
-                }
-                _ = check.tick() => {
-                    self.send_nodes();
-                    if attaching.is_none() && !self.is_in_replica() {
-                        attaching = Some(self.propose_attach());
-                    }
-                }
-            }
         }
     }
 
     /// Prepares for the worker's next call, so that it takes one round trip.
     fn keep_ready(&mut self) {
-        let (port, hello) = (self.port, &self.hello);
+        let port = self.port;
+        let hello = &self.hello;
         port.keep_links(hello.worker, hello.idle_links, hello.slots);
         if hello.grant.stateless {
             self.registration.set_stateless(hello.grant.version);
@@ -394,8 +399,10 @@ impl<'a> Control<'a> {
 
     /// Set if the worker's version has no other ready worker, so that its sidecar serves on after SIGTERM (K-ATT-3).
     fn only_worker(&self) -> Option<OnlyWorker> {
-        let (directories, hello) = (&self.port.directories, &self.hello);
-        let (home, version) = (self.replica()?, hello.grant.version);
+        let directories = &self.port.directories;
+        let hello = &self.hello;
+        let home = self.replica()?;
+        let version = hello.grant.version;
         let elsewhere = || {
             let others = directories
                 .regions()
@@ -434,7 +441,8 @@ impl<'a> Control<'a> {
 
     /// The number of sessions that have a client connection, if the sidecar waits for those to drain.
     fn connected_sessions(&self) -> Option<u32> {
-        let (replica, worker) = (self.replica()?, self.hello.worker);
+        let replica = self.replica()?;
+        let worker = self.hello.worker;
         replica
             .worker(worker)?
             .draining
@@ -545,7 +553,8 @@ impl<'a> Control<'a> {
     /// Proposes the drain reasons in which the replica and the sidecar differ, and probes a worker whose tunnels failed (H-27):
     /// it gets few opens or none that could show its recovery.
     fn sync_status(&mut self) {
-        let (worker, region) = (self.hello.worker, self.hello.region);
+        let worker = self.hello.worker;
+        let region = self.hello.region;
         let replica = self.replica();
         let Some(known) = replica.as_ref().and_then(|r| r.worker(worker)) else {
             return;
@@ -613,10 +622,8 @@ impl<'a> Control<'a> {
         let Some(contact) = replica.contact(worker).filter(|_| first == self.attached) else {
             return;
         };
-        let (recorded, measured) = (
-            Duration::from_micros(contact.round_trip_us),
-            self.heartbeat.round_trip(),
-        );
+        let recorded = Duration::from_micros(contact.round_trip_us);
+        let measured = self.heartbeat.round_trip();
         let is_due = self
             .updated
             .is_none_or(|at| at.elapsed() >= UPDATE_INTERVAL);
@@ -667,7 +674,8 @@ impl<'a> Control<'a> {
     /// Ends those of the sidecar's sessions that the home group no longer binds to it. The replica may confirm a binding; only a
     /// linearizable read may deny one.
     fn verify(&mut self, held: Vec<HeldSession>) {
-        let (worker, region) = (self.hello.worker, self.hello.region);
+        let worker = self.hello.worker;
+        let region = self.hello.region;
         let replica = self.replica();
         // This generation knows nothing of a later one's bindings (H-23).
         let generation = self.port.directories.generation(region);
@@ -689,7 +697,8 @@ impl<'a> Control<'a> {
         if suspects.is_empty() || is_busy {
             return;
         }
-        let (directories, sender) = (Arc::clone(&self.port.directories), self.sender.clone());
+        let directories = Arc::clone(&self.port.directories);
+        let sender = self.sender.clone();
         let verify = async move {
             let Ok(directory) = directories.read(region, timeouts::SIDECAR_GROUP).await else {
                 return;

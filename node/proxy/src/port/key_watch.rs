@@ -117,7 +117,8 @@ impl KeyWatch {
         here: NodeId,
         hello: &AcceptedHello,
     ) -> bool {
-        let (worker, region) = (hello.worker, hello.region);
+        let worker = hello.worker;
+        let region = hello.region;
         let Some((own, recorded, rank)) = self.facts(&**directories, here, hello) else {
             return false;
         };
@@ -128,7 +129,8 @@ impl KeyWatch {
         match step {
             Step::Keep => false,
             Step::Record => {
-                let (key, valid) = (self.key, own == Own::Valid);
+                let key = self.key;
+                let valid = own == Own::Valid;
                 propose::once(
                     directories,
                     region,
@@ -147,7 +149,8 @@ impl KeyWatch {
         here: NodeId,
         hello: &AcceptedHello,
     ) -> Option<(Own, Recorded, u32)> {
-        let (worker, region) = (hello.worker, hello.region);
+        let worker = hello.worker;
+        let region = hello.region;
         directories.incarnation()?;
         let replica = directories
             .replica(region)
@@ -178,7 +181,8 @@ mod tests {
     #[test]
     fn k_att_4_streams_with_an_invalid_key_close_one_at_a_time() {
         let steps = |own, recorded| [0, 1, 2].map(|rank| plan(own, recorded, rank));
-        let (keep, close) = (Step::Keep, Step::Close);
+        let keep = Step::Keep;
+        let close = Step::Close;
         assert_eq!(
             steps(Own::Lapsed, Recorded::Same),
             [0, 11, 13].map(|seconds| close(Duration::from_secs(seconds)))

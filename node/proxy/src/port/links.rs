@@ -163,7 +163,8 @@ impl WorkerPort {
                 pool.minimum = 0;
                 pool.idle.clear();
             }
-            let (mut newer, minimum) = (pool.idle.len(), pool.minimum);
+            let mut newer = pool.idle.len();
+            let minimum = pool.minimum;
             pool.idle.retain(|idle| {
                 newer -= 1;
                 let is_long =

@@ -158,7 +158,8 @@ impl WorkerPort {
         let resumable = self
             .supports_links()
             .then(|| self.tickets.resumes.register(self.at()))?;
-        (order.resume, order.pipelining) = (resumable.secret.ticket.encode(), true);
+        order.resume = resumable.secret.ticket.encode();
+        order.pipelining = true;
         Some(resumable)
     }
 

@@ -45,7 +45,8 @@ impl ModelWatch {
         hello: &AcceptedHello,
         began: Instant,
     ) {
-        let (version, worker) = (hello.grant.version, hello.worker);
+        let version = hello.grant.version;
+        let worker = hello.worker;
         let Some(models) = directories.models(version) else {
             return;
         };

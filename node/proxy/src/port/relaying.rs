@@ -84,10 +84,12 @@ impl RelayPermit {
         stream: &mut impl ByteStream,
         relayed: Relayed,
     ) -> bool {
-        let (started, metrics) = (clock::now(), &port.metrics);
+        let started = clock::now();
+        let metrics = &port.metrics;
         let mut span = traces::root("relay");
         metrics.relays.add("ok");
-        let (stop, left) = (port.stop.child_token(), relayed.over());
+        let stop = port.stop.child_token();
+        let left = relayed.over();
         let abort_for_drain = async {
             if !self.is_link {
                 left.cancelled().await;
@@ -228,7 +230,8 @@ impl WorkerPort {
         let relay = open.envelope.as_ref().and_then(Envelope::sender);
         let window = RelayWindow::over(relay.and_then(|node| self.nodes.distance(node)));
         relay::answer(frames, waiter, (open.window, window), |waiter, relayed| {
-            let (speaks, host) = (Speaks::parse(&open.speaks), open.host.parse().ok());
+            let speaks = Speaks::parse(&open.speaks);
+            let host = open.host.parse().ok();
             let transport = Transport::new(Box::new(relayed), speaks, host);
             // If the waiter was just cancelled, the sidecar sees its tunnel close.
             let _or_cancelled = waiter.send(Transport {
@@ -280,7 +283,8 @@ impl WorkerPort {
                 (binding.map_err(other)?, self.directories.generation(region))
             }
             Some(worker) => {
-                let (slot, index) = (order.slot, order.binding_index);
+                let slot = order.slot;
+                let index = order.binding_index;
                 (
                     Binding {
                         worker,

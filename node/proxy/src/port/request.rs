@@ -149,7 +149,8 @@ impl WorkerPort {
             target.generation,
         ));
         let message = NodeMessage { message };
-        let (worker, deadline) = (target.binding.worker, clock::now() + within);
+        let worker = target.binding.worker;
+        let deadline = clock::now() + within;
         let mut nodes = self.attached_nodes(target.worker()).into_iter().flatten();
         let mut passing = FuturesUnordered::new();
         loop {

@@ -88,7 +88,8 @@ impl Resumes {
     /// Registers a tunnel before it is ordered, so that no resume can arrive too early.
     pub(super) fn register(&self, issuer: NodeBoot) -> Resumable {
         let (stream, driver) = link::tunnel(link::Side::Node);
-        let (nonce, handle) = (random::bytes(), driver.handle().clone());
+        let nonce = random::bytes();
+        let handle = driver.handle().clone();
         self.0.lock().insert(
             nonce,
             Entry {
@@ -111,7 +112,8 @@ impl Resumes {
     /// The receiver for the stream of a CONNECT, if its ticket is the secret of a tunnel.
     pub(super) fn present(&self, secret: Ticket) -> Option<oneshot::Sender<Transport>> {
         let handle = self.0.lock().get(&secret.nonce)?.handle.clone();
-        let ((sender, transport), resumes) = (oneshot::channel::<Transport>(), self.clone());
+        let (sender, transport) = oneshot::channel::<Transport>();
+        let resumes = self.clone();
         tasks::spawn(tasks::Kind::Worker, "resume", async move {
             let Ok(Transport {
                 stream,

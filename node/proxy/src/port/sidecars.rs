@@ -163,7 +163,8 @@ impl Registration<'_> {
     /// Records a pong, and the round trip with it.
     pub(super) fn set_round_trip(&self, round_trip: Duration) {
         if let Some(stream) = self.sidecars.streams.lock().get_mut(&self.worker) {
-            (stream.round_trip, stream.ponged) = (round_trip, clock::now());
+            stream.round_trip = round_trip;
+            stream.ponged = clock::now();
         }
     }
 
@@ -386,7 +387,8 @@ mod tests {
 
     #[test]
     fn h_21_only_a_later_stream_of_the_same_sidecar_replaces_one_that_it_has_abandoned() {
-        let (sidecars, worker) = (Sidecars::default(), WorkerId::from_random([7; 16]));
+        let sidecars = Sidecars::default();
+        let worker = WorkerId::from_random([7; 16]);
         let register = |instance, number, live: &'static [u64]| {
             sidecars.register(
                 worker,
@@ -417,7 +419,8 @@ mod tests {
 
     #[tokio::test]
     async fn the_welcome_is_the_first_message_to_a_sidecar() {
-        let (sidecars, worker) = (Sidecars::default(), WorkerId::from_random([7; 16]));
+        let sidecars = Sidecars::default();
+        let worker = WorkerId::from_random([7; 16]);
         let (sender, mut heard) = mpsc::channel(QUEUE);
         let registration = sidecars.register_now(worker, sender);
         let open = || message(Message::OpenTunnel(OpenTunnel::default()));

@@ -60,7 +60,8 @@ impl Drop for PendingDial<'_> {
 
 impl Tickets {
     pub(super) fn new(at: NodeBoot, metrics: Arc<Metrics>) -> Self {
-        let (table, waiters) = (Table::new(at), BTreeMap::new());
+        let table = Table::new(at);
+        let waiters = BTreeMap::new();
         Self {
             started: clock::now(),
             metrics,
@@ -90,7 +91,8 @@ impl Tickets {
         state.waiters.insert(ticket.nonce, sender);
         drop(state);
         self.metrics.worker_token_issued.add();
-        (order.request_id, order.ticket) = (id.to_bytes().to_vec().into(), ticket.encode());
+        order.request_id = id.to_bytes().to_vec().into();
+        order.ticket = ticket.encode();
         Ok(PendingDial {
             ticket,
             transport,

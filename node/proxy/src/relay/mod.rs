@@ -209,16 +209,19 @@ pub(crate) async fn carry(
     relayed: Relayed,
     stop: &CancellationToken,
 ) -> Carried {
-    let (mut to_worker, mut from_worker) = (0, 0);
+    let mut to_worker = 0;
+    let mut from_worker = 0;
     let over = relayed.over();
     let left = async {
         over.cancelled().await;
         sleep(LEFT_MAX).await;
     };
-    let (mut above, mut below) = (relayed, sidecar);
+    let mut above = relayed;
+    let mut below = sidecar;
     let ended = {
         let (read_below, write_below) = split(&mut below);
-        let (reset, all_read) = (ResetLatch::default(), CancellationToken::new());
+        let reset = ResetLatch::default();
+        let all_read = CancellationToken::new();
         let up = async {
             let _when_done = all_read.drop_guard_ref();
             copy_to_entry(read_below, &mut above.writing, &mut from_worker, &reset).await
@@ -293,7 +296,8 @@ async fn copy_to_entry(
     moved: &mut u64,
     reset: &ResetLatch,
 ) -> Result<(), (CopyFailure, io::Error)> {
-    let (mut buffer, mut room) = (BytesMut::new(), DATA_USUAL);
+    let mut buffer = BytesMut::new();
+    let mut room = DATA_USUAL;
     loop {
         buffer.reserve(room);
         let mut piece = (&mut from).take(DATA_MAX as u64);

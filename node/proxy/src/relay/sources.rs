@@ -58,7 +58,8 @@ mod tests {
 
     #[test]
     fn only_the_source_of_bad_tickets_is_throttled() {
-        let (bad, good) = ([1, 1, 1, 1].into(), [2, 2, 2, 2].into());
+        let bad = [1, 1, 1, 1].into();
+        let good = [2, 2, 2, 2].into();
         let mut sources = Sources::default();
         let mut judged = 0;
         while sources.may(Duration::ZERO, bad) {

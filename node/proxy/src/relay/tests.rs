@@ -7,7 +7,8 @@ use tokio::io::duplex;
 
 /// Both ends, connected.
 fn relay() -> (Relayed, Relayed) {
-    let ((to_b, at_b), (to_a, at_a)) = (outgoing(), outgoing());
+    let (to_b, at_b) = outgoing();
+    let (to_a, at_a) = outgoing();
     let frames = |queue| ReceiverStream::new(queue).map(Ok).boxed();
     (
         Relayed::new(frames(at_a), to_b, 0, RelayWindow::over(None)),
@@ -61,7 +62,8 @@ async fn sender_blocks_at_the_window_if_nothing_is_read() {
 
 #[tokio::test]
 async fn exceeding_the_window_aborts_the_relay() {
-    let ((to, _kept), (send, at)) = (outgoing(), outgoing());
+    let (to, _kept) = outgoing();
+    let (send, at) = outgoing();
     let mut relayed = Relayed::new(
         ReceiverStream::new(at).map(Ok).boxed(),
         to,

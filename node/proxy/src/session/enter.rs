@@ -29,15 +29,19 @@ impl Sessions {
         window: Option<Duration>,
         deadline: Instant,
     ) -> Result<(), Fault> {
-        let (cluster, locals) = (&self.0.cluster, &self.0.locals);
+        let cluster = &self.0.cluster;
+        let locals = &self.0.locals;
         let window_ms = window.map(|window| window.as_millis() as u64);
-        let (mut at, mut seq) = (cluster.at(), Some(seq));
+        let mut at = cluster.at();
+        let mut seq = Some(seq);
         let propose = |within| {
             if cluster.at() != at {
                 // A new boot epoch needs a new number, unless the clients have left meanwhile.
-                (at, seq) = (cluster.at(), locals.carried(id));
+                at = cluster.at();
+                seq = locals.carried(id);
             }
-            let (at, seq) = (at, seq);
+            let at = at;
+            let seq = seq;
             async move {
                 let Some(seq) = seq else { return Some(Ok(())) };
                 let enter = Command::Enter {
@@ -67,7 +71,8 @@ impl Sessions {
         let Some(seq) = self.0.locals.carried(id).filter(|_| !local.is_ended()) else {
             return true;
         };
-        let (at, window_ms) = (self.0.cluster.at(), local.window_ms());
+        let at = self.0.cluster.at();
+        let window_ms = local.window_ms();
         let enter = Command::Enter {
             id,
             at,

@@ -79,7 +79,8 @@ impl JoinedSession {
 
     /// A request for a tunnel that may take until `deadline`, if the round trip to the worker justifies that.
     pub(super) fn request(&self, kind: CallKind, deadline: Instant) -> TunnelRequest {
-        let (port, worker) = (self.sessions.port(), self.local.target.worker());
+        let port = self.sessions.port();
+        let worker = self.local.target.worker();
         let left = deadline.saturating_duration_since(clock::now());
         TunnelRequest::new(kind, left.min(port.dial_timeout(worker, timeouts::TUNNEL)))
     }
@@ -99,7 +100,8 @@ impl JoinedSession {
                 }
                 sleep_until(deadline.min(clock::now() + UNREACHABLE_POLL)).await;
             }
-            let (before, timeout) = (last_outage(), self.request(request.kind, deadline).timeout);
+            let before = last_outage();
+            let timeout = self.request(request.kind, deadline).timeout;
             let request = TunnelRequest { timeout, ..request };
             match self.sessions.0.upstream.tunnel(target, request).await {
                 // An outage has overlapped this attempt.
@@ -148,7 +150,8 @@ impl JoinedSession {
     /// Decides about a failed dial: `Ok` if another may succeed, and otherwise the call's error. The home group knows whether the
     /// session has ended.
     async fn check_retry(&self, error: TunnelError, deadline: Instant) -> Result<(), Fault> {
-        let (sessions, target) = (&self.sessions, &self.local.target);
+        let sessions = &self.sessions;
+        let target = &self.local.target;
         tracing::info!(session = %target.id, worker = %target.binding.worker, %error, "no tunnel to the session's worker");
         match error {
             TunnelError::Full => return Err(Fault::RateExceeded),
@@ -241,7 +244,8 @@ impl SessionHandle for JoinedSession {
         if !self.local.extend_window(Some(window)) {
             return;
         }
-        let (sessions, local) = (self.sessions.clone(), Arc::clone(&self.local));
+        let sessions = self.sessions.clone();
+        let local = Arc::clone(&self.local);
         tasks::spawn(tasks::Kind::Worker, "session window", async move {
             if !sessions.enter_once(&local).await {
                 // The next call that requests the window proposes it again.
@@ -265,7 +269,9 @@ impl SessionHandle for JoinedSession {
 
 impl Drop for JoinedSession {
     fn drop(&mut self) {
-        let (inner, local, visitor) = (&self.sessions.0, &self.local, self.visitor);
+        let inner = &self.sessions.0;
+        let local = &self.local;
+        let visitor = self.visitor;
         let broken = *self.cut.get_mut() || !*self.clean.get_mut();
         let chance = match broken || local.has_returned() {
             true => Return::Likely,
@@ -275,7 +281,8 @@ impl Drop for JoinedSession {
             inner.upstream.park(tunnel, chance);
         }
         if *self.had_tunnel.get_mut() {
-            let (target, version) = (local.target, local.version);
+            let target = local.target;
+            let version = local.version;
             inner.upstream.port.history.visit(Visit {
                 target,
                 version,

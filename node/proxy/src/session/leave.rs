@@ -199,7 +199,8 @@ mod tests {
 
     #[test]
     fn leave_is_tracked_until_it_is_applied() {
-        let (leaves, region) = (Leaves::default(), RegionId(1));
+        let leaves = Leaves::default();
+        let region = RegionId(1);
         let id = RequestId::mint(region, [1; 16]);
         let waiting = Waiting {
             version: VersionId::from_random([2; 16]),

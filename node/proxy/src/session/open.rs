@@ -187,8 +187,9 @@ impl Sessions {
             match self.attempt(&mut open, placement, member).await? {
                 Attempt::Found(found) => {
                     if let Found::New(Opened { version, .. }) = found {
-                        let (function, tenant, now) =
-                            (request.function, request.tenant, clock::now());
+                        let function = request.function;
+                        let tenant = request.tenant;
+                        let now = clock::now();
                         let metrics = &self.port().metrics;
                         metrics.session_opened(function, version, tenant, now, now - request.began);
                     }
@@ -293,10 +294,8 @@ impl Sessions {
             Some(begins) => RequestId::mint_alike(region, begins, random),
         };
         let catalog = self.0.cluster.catalog().state();
-        let (options, format) = (
-            options::of(request, region, version.id, &catalog),
-            catalog.format(),
-        );
+        let options = options::of(request, region, version.id, &catalog);
+        let format = catalog.format();
         drop(catalog);
         let envelope_key = options.envelope_key;
         let mut guard = OpenGuard {
@@ -444,7 +443,8 @@ impl Sessions {
         version: VersionId,
         state: &Directory,
     ) {
-        let (function, tenant) = (request.function, request.tenant);
+        let function = request.function;
+        let tenant = request.tenant;
         let metrics = &self.port().metrics;
         metrics.session_waits(function, version, tenant, clock::now());
         if !self.0.wait_log.is_due(&(region, version)) {
@@ -517,7 +517,8 @@ impl OpenGuard<'_> {
 
     /// The command that cancels the open. A session that a client may know is only left.
     fn cancel_command(&self) -> Command {
-        let (id, sessions) = (self.id, &self.sessions.0);
+        let id = self.id;
+        let sessions = &self.sessions.0;
         if !self.shared && !self.named && !self.delivery.as_ref().is_some_and(|one| one.is_open()) {
             return Command::CancelOpen { id };
         }
@@ -545,7 +546,8 @@ impl OpenGuard<'_> {
         command: Command,
         why: RetryReason,
     ) -> Result<Attempt, Fault> {
-        let (group, command) = (&self.group, &command);
+        let group = &self.group;
+        let command = &command;
         let propose = |within| async move { group.propose(command.clone(), within).await.ok() };
         self.sessions
             .retry(group, request.deadline, propose)
@@ -597,7 +599,8 @@ impl OpenGuard<'_> {
             Err(_) if request.left().is_zero() => Fault::NoWorkerInTime,
             Err(error) => {
                 tracing::info!(session = %target.id, worker = %target.binding.worker, %error, "no tunnel for a new session; trying another worker");
-                let (id, reason) = (target.id, EndReason::NoLink);
+                let id = target.id;
+                let reason = EndReason::NoLink;
                 return self
                     .end(request, Command::End { id, reason }, RetryReason::NoLink)
                     .await;

@@ -131,7 +131,8 @@ impl Sessions {
         carried.retain(|local| local.target.region == region && !local.is_entered(at));
         let visits = self.0.visits.take(region);
         if !carried.is_empty() || !visits.is_empty() {
-            let (here, left) = (carried.len(), visits.len());
+            let here = carried.len();
+            let left = visits.len();
             tracing::info!(group = %group.id(), here, left, "quorum restored; reporting sessions resumed during the outage");
         }
         // Current connections go first, so that an earlier visit of the same client has no effect.
@@ -164,7 +165,8 @@ mod tests {
 
     #[test]
     fn a_restarted_node_confirms_nothing() {
-        let (lately, ago) = (Duration::from_secs(30), Duration::from_secs(601));
+        let lately = Duration::from_secs(30);
+        let ago = Duration::from_secs(601);
         let at_most = Duration::from_secs(600);
         assert!(is_informed(Some(lately), Some(lately), at_most));
         for (catalog, home) in [

@@ -113,7 +113,8 @@ impl Sessions {
                 known.ok_or(Fault::SessionNotFound)?
             }
         };
-        let (target, upstream) = (&known.target, &self.0.upstream);
+        let target = &known.target;
+        let upstream = &self.0.upstream;
         self.0.leaves.forget(id);
         // From here on, an error or a cancellation drops `joined`, which leaves the session again.
         let (joined, first) =
@@ -238,7 +239,9 @@ impl Sessions {
         seq: u64,
         request: &CallRequest,
     ) -> JoinHandle<Result<(), Fault>> {
-        let (sessions, group, window) = (self.clone(), group.clone(), request.window);
+        let sessions = self.clone();
+        let group = group.clone();
+        let window = request.window;
         // The connection stays in the session after its call's deadline.
         let deadline = request.deadline.max(clock::now() + timeouts::GROUP);
         tasks::spawn(tasks::Kind::Worker, "session enter", async move {

@@ -277,7 +277,8 @@ impl Sessions {
             .collect();
         let forgotten = stream::iter(forgotten).map(Ok);
         let left = forgotten.try_for_each_concurrent(CONCURRENCY, |id| {
-            let (sessions, group) = (self.clone(), group.clone());
+            let sessions = self.clone();
+            let group = group.clone();
             async move {
                 // A client may have rejoined meanwhile, and its `Enter` must stay the later command.
                 let Some(seq) = sessions.0.locals.left(id) else {

@@ -212,7 +212,8 @@ impl AccessLog {
             .as_ref()
             .and_then(|worker| Some(Box::new(worker.problem()?)));
         // Copied, because the originals would keep the connection's read buffer allocated.
-        let (both, between) = ([method, path].concat(), method.len());
+        let both = [method, path].concat();
+        let between = method.len();
         log::defer(move || {
             let (method, path) = both.split_at(between);
             let other_session = self.wanted.filter(|wanted| self.session != Some(*wanted));

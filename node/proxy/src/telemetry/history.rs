@@ -150,7 +150,8 @@ impl History {
     /// Relabels tunnels that only seemed to break: the sidecar closed them because it learned of the session's end first.
     fn relabel_echoes(&self, id: RequestId) {
         let echoes = ECHOES.map(CloseReason::label);
-        let (now, mut all) = (clock::now(), self.tunnels.lock());
+        let now = clock::now();
+        let mut all = self.tunnels.lock();
         let recent = |(at, _): &&mut (Instant, Closed)| *at + ECHO_WITHIN > now;
         for (_, closed) in all.iter_mut().rev().take_while(recent) {
             if closed.session == Some(id) && echoes.contains(&closed.reason) {
@@ -282,7 +283,8 @@ impl<T> Ring<T> {
     where
         T: PartialEq,
     {
-        let (now, all) = (clock::now(), self.lock());
+        let now = clock::now();
+        let all = self.lock();
         let mut recent = all
             .iter()
             .rev()
@@ -508,7 +510,8 @@ mod tests {
     fn o_why_1_query_returns_all_and_only_the_sessions_entries() {
         let history = History::default();
         for number in [1, 2] {
-            let (id, client) = (session(number), IpAddr::from([192, 0, 2, number]));
+            let id = session(number);
+            let client = IpAddr::from([192, 0, 2, number]);
             history.visit(Visit {
                 target: Target {
                     id,

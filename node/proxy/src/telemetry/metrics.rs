@@ -294,11 +294,9 @@ impl Metrics {
         for (name, help, count) in families {
             header(out, name, help, "counter");
             for ((function, version, tenant), opens) in &functions {
-                let (function, version, tenant) = (
-                    function.to_string(),
-                    version.to_string(),
-                    tenant.to_string(),
-                );
+                let function = function.to_string();
+                let version = version.to_string();
+                let tenant = tenant.to_string();
                 let labels = [
                     ("function_id", function.as_str()),
                     ("function_version_id", version.as_str()),

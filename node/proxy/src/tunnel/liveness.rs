@@ -63,7 +63,9 @@ mod tests {
     use super::*;
 
     fn run(busy: bool, answers: bool, seconds: u64) -> (Vec<u64>, Option<u64>) {
-        let (mut liveness, mut probed, mut received) = (Liveness::default(), Vec::new(), 0);
+        let mut liveness = Liveness::default();
+        let mut probed = Vec::new();
+        let mut received = 0;
         for second in 0..seconds {
             let now = Duration::from_secs(second);
             match liveness.check(now, received, busy) {

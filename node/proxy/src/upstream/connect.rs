@@ -41,9 +41,11 @@ impl Upstream {
             grpc: kind == CallKind::Grpc,
             ..order
         };
-        let (dialing, worker) = (self.pool.dialing(destination), destination.worker());
+        let dialing = self.pool.dialing(destination);
+        let worker = destination.worker();
         let take_link = || (reuse != Reuse::Never).then(|| self.port.take_link(worker, kind))?;
-        let (mut idle, mut turn) = (take_link(), None);
+        let mut idle = take_link();
+        let mut turn = None;
         if idle.is_none() {
             turn = Some(self.dials.turn(worker, timeout).await?);
             // A link may have become idle during the wait.

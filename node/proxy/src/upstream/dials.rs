@@ -60,8 +60,8 @@ impl Dials {
     ) -> Result<Turn, TunnelError> {
         let window = self.window(worker);
         {
-            let (mut permit, mut deadline) =
-                (pin!(window.permits.acquire()), clock::now() + timeout);
+            let mut permit = pin!(window.permits.acquire());
+            let mut deadline = clock::now() + timeout;
             loop {
                 if let Ok(permit) = timeout_at(deadline, &mut permit).await {
                     permit.map_err(|_| TunnelError::NoDial)?.forget();
@@ -109,7 +109,8 @@ impl Dials {
 impl Turn {
     /// Adjusts the limit to the result of the dial. A timeout among successes becomes `Busy`, for which the worker is not avoided.
     pub(super) fn finish<T>(self, result: Result<T, TunnelError>) -> Result<T, TunnelError> {
-        let (now, mut state) = (clock::now(), self.window.state.lock());
+        let now = clock::now();
+        let mut state = self.window.state.lock();
         let is_slow = now >= self.began + self.timeout / 4;
         match result {
             Ok(_) => {
@@ -125,7 +126,8 @@ impl Turn {
                     let lowered = (state.limit / 2).max(LEAST);
                     let surplus = state.limit - lowered;
                     state.excess += surplus - self.window.permits.forget_permits(surplus);
-                    (state.limit, state.halved) = (lowered, Some(now));
+                    state.limit = lowered;
+                    state.halved = Some(now);
                 }
                 return Err(TunnelError::Busy);
             }
@@ -156,7 +158,9 @@ mod tests {
 
     /// The number of dials that 900 calls need, and of the calls that fail, if a dial takes `each` for each one in flight.
     async fn burst(each: Duration) -> (u32, usize) {
-        let (dials, in_flight, count) = (Dials::default(), Cell::new(0), Cell::new(0));
+        let dials = Dials::default();
+        let in_flight = Cell::new(0);
+        let count = Cell::new(0);
         let call = async || loop {
             let turn = dials.turn(WorkerId::from_random([1; 16]), TIMEOUT).await?;
             count.set(count.get() + 1);

@@ -239,7 +239,8 @@ impl Request<'_> {
             sleep(timeouts::PASS_RESEND).await;
             return None;
         };
-        let (secret, number) = (&self.secret.ticket, self.handle.number());
+        let secret = &self.secret.ticket;
+        let number = self.handle.number();
         let pipelined = self.pipelined.filter(|_| self.handle.is_opening());
         match self
             .port

@@ -214,7 +214,8 @@ impl Upstream {
         }
         self.port.metrics.worker_connection_opened.add();
         let active = self.port.metrics.worker_connections_active.enter();
-        let (upstream, state) = (Arc::clone(self), Arc::clone(&tunnel.state));
+        let upstream = Arc::clone(self);
+        let state = Arc::clone(&tunnel.state);
         let is_http2 = tunnel.supports(CallKind::Grpc);
         tasks::spawn(tasks::Kind::Worker, "tunnel", async move {
             let started = clock::now();

@@ -124,10 +124,8 @@ impl Pool {
     pub(super) fn park(&self, tunnel: Tunnel, chance: Return) {
         let round_trip = tunnel.state.resumable.as_ref().and_then(Handle::round_trip);
         let is_near = round_trip.is_some_and(|round_trip| round_trip.min <= EXPENDABLE_ROUND_TRIP);
-        let (is_expendable, destination) = (
-            is_near && chance == Return::Unlikely,
-            tunnel.state.destination(),
-        );
+        let is_expendable = is_near && chance == Return::Unlikely;
+        let destination = tunnel.state.destination();
         let state = &mut *self.0.lock();
         let State {
             entries, parked, ..

@@ -58,7 +58,8 @@ impl ProtocolCache {
         if versions.len() >= VERSIONS_MAX {
             versions.clear();
         }
-        let (host, has_links) = (tunnel.host.clone(), tunnel.resumable.is_some());
+        let host = tunnel.host.clone();
+        let has_links = tunnel.resumable.is_some();
         versions.insert(
             version,
             Protocol {
@@ -170,7 +171,8 @@ impl Upstream {
         target: &Target,
         request: TunnelRequest,
     ) -> Option<Tunnel> {
-        let (node, version) = (self.relay_to(target)?, self.version_of(target)?);
+        let node = self.relay_to(target)?;
+        let version = self.version_of(target)?;
         let order = session_order(target, request.returning);
         let tunnel = self
             .reach(
@@ -187,7 +189,8 @@ impl Upstream {
 
     /// Moves a tunnel through a remote node to a direct link, if its client stays for [`DIRECT_AFTER`].
     pub(super) fn move_to_direct_link(self: &Arc<Self>, tunnel: &Tunnel) {
-        let (upstream, state) = (Arc::clone(self), Arc::clone(&tunnel.state));
+        let upstream = Arc::clone(self);
+        let state = Arc::clone(&tunnel.state);
         tasks::spawn(tasks::Kind::Worker, "direct link", async move {
             sleep(DIRECT_AFTER).await;
             let is_in_use = !state.is_closed() && !upstream.pool.is_parked(&state);

@@ -200,10 +200,8 @@ impl StatelessWorker {
             lease,
             ..OpenTunnel::default()
         };
-        let (id, message) = (
-            RequestId::from_random(random::bytes()),
-            node_message::Message::OpenTunnel,
-        );
+        let id = RequestId::from_random(random::bytes());
+        let message = node_message::Message::OpenTunnel;
         let port = &self.upstream.port;
         let timeout = port.dial_timeout(self.to, timeouts::CREDIT_STREAM);
         port.request_dial(id, self.to, order, message, timeout)
@@ -213,7 +211,8 @@ impl StatelessWorker {
     /// The credit stream with this number is open, so tunnels can be requested.
     pub(crate) fn open(&self, number: u64, lease: Option<LeaseRequest>) {
         let mut state = self.state.lock();
-        (state.open, state.lease) = (Some(watch::Sender::new(())), lease);
+        state.open = Some(watch::Sender::new(()));
+        state.lease = lease;
         self.credit_stream.store(number, Ordering::Release);
     }
 

@@ -117,7 +117,8 @@ impl Attachment {
         let mut attached = self.attached.subscribe();
         let mut status = incarnation.status.subscribe();
         let mut welcomed_ever = self.was_attached;
-        let (mut outage, mut is_standby) = (OutageLog::default(), false);
+        let mut outage = OutageLog::default();
+        let mut is_standby = false;
         loop {
             let is_attached = *attached.borrow_and_update() > 0;
             welcomed_ever |= is_attached;
@@ -139,7 +140,8 @@ impl Attachment {
                 });
             }
             {
-                let (selector, mut routes) = (self.lock(), incarnation.routes());
+                let selector = self.lock();
+                let mut routes = incarnation.routes();
                 routes.attached_through(selector.reached());
                 routes.avoid(selector.leavers());
             }

@@ -124,7 +124,8 @@ mod tests {
 
     #[test]
     fn outage_does_not_count_against_a_silent_node() {
-        let (mut contact, secs) = (Contact::default(), Duration::from_secs);
+        let mut contact = Contact::default();
+        let secs = Duration::from_secs;
         for at in [10, 12, 14] {
             contact.record_message(secs(at));
         }

@@ -24,7 +24,8 @@ impl OutageLog {
         };
         match (*self, is_connected) {
             (Self::Connected, false) => {
-                let ((sessions, tunnels), grace) = (survivors(), incarnation.grace());
+                let (sessions, tunnels) = survivors();
+                let grace = incarnation.grace();
                 tracing::warn!(
                     sessions,
                     tunnels,
@@ -34,7 +35,8 @@ impl OutageLog {
                 *self = Self::LostSince(clock::now());
             }
             (Self::LostSince(since), true) => {
-                let ((sessions, tunnels), seconds) = (survivors(), since.elapsed().as_secs_f32());
+                let (sessions, tunnels) = survivors();
+                let seconds = since.elapsed().as_secs_f32();
                 tracing::info!(
                     sessions,
                     tunnels,

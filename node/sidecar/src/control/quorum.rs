@@ -37,7 +37,8 @@ mod tests {
     fn one_node_with_a_quorum_forbids_it() {
         let mut selector = NodeSelector::new("home", &[]);
         let mut stream = |address| selector.dialing(address, Duration::ZERO);
-        let (one, other) = (stream("a:1"), stream("b:1"));
+        let one = stream("a:1");
+        let other = stream("b:1");
         let mut quorums = Quorums::default();
         assert!(!quorums.is_lost(), "nobody says so");
         quorums.said(one, true);

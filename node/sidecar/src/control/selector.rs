@@ -159,7 +159,8 @@ impl NodeSelector {
         }
         self.known.truncate(self.configured);
         for known in &mut self.known {
-            (known.name, known.region) = (None, None);
+            known.name = None;
+            known.region = None;
         }
         let own = nodes
             .iter()
@@ -180,7 +181,8 @@ impl NodeSelector {
                 None => self.known.push(node),
             }
         }
-        let (known, met) = (&self.known, &self.met);
+        let known = &self.known;
+        let met = &self.met;
         self.resting.retain(|address, _| {
             known.iter().any(|k| k.address == *address) || met.contains_key(address)
         });

@@ -94,7 +94,8 @@ mod tests {
 
     #[test]
     fn k_hlt_4_output_at_any_node_or_an_old_node_keeps_the_worker_alive() {
-        let (mut stalls, began) = (Stalls::default(), 100 * SECOND);
+        let mut stalls = Stalls::default();
+        let began = 100 * SECOND;
         stalls.on_ping(&ping(0, Some(50_000), true), began);
         assert_eq!(stalls.silence(began, 110 * SECOND), 10 * SECOND);
         assert!(stalls.is_complete());

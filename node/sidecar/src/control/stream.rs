@@ -168,7 +168,8 @@ async fn attach<'a>(
         value,
         round_trip: Duration::ZERO,
     };
-    let (succession, connected) = (incarnation.lock().succession, clock::now());
+    let succession = incarnation.lock().succession;
+    let connected = clock::now();
     let hello = Hello {
         worker_id: incarnation.id.to_bytes().to_vec().into(),
         version_id: settings
@@ -325,7 +326,8 @@ impl<K: StreamEvents> Stream<'_, K> {
         let mut status = self.incarnation.status.subscribe();
         let mut holding = interval(HOLDING_EVERY);
         holding.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut late, mut silence) = (self.timer(timers.suspect), self.timer(timers.close));
+        let mut late = self.timer(timers.suspect);
+        let mut silence = self.timer(timers.close);
         let mut is_suspect = false;
         // Nodes up to 0.2.0 ignore the health in the hello.
         if !self.reported.serving {
@@ -334,39 +336,40 @@ impl<K: StreamEvents> Stream<'_, K> {
         self.report(&status.borrow_and_update().clone());
         loop {
             tokio::select! {
-                () = silence.expired() => return self.end("the node stopped sending heartbeats"),
-                () = late.expired(), if !is_suspect => {
-                    is_suspect = true;
-                    self.set_suspect(true);
-                }
-                received = inbound.message() => {
-                    match received {
-                        Ok(Some(NodeMessage { message: Some(received) })) => {
-                            if let Some(ended) = self.handle(received) {
-                                return ended;
+                            () = silence.expired() => return self.end("the node stopped sending heartbeats"),
+                            () = late.expired(), if !is_suspect => {
+                                is_suspect = true;
+                                self.set_suspect(true);
+                            }
+                            received = inbound.message() => {
+                                match received {
+                                    Ok(Some(NodeMessage { message: Some(received) })) => {
+                                        if let Some(ended) = self.handle(received) {
+                                            return ended;
+                                        }
+                                    }
+                                    Ok(Some(_)) => {}
+                                    Ok(None) => return self.end("the node closed the stream"),
+                                    Err(status) => return self.end(status.message()),
+                                }
+                                late = self.timer(timers.suspect);
+            silence = self.timer(timers.close);
+                                if std::mem::take(&mut is_suspect) {
+                                    self.set_suspect(false);
+                                }
+                            }
+                            Ok(()) = status.changed() => {
+                                let now = status.borrow_and_update().clone();
+                                self.report(&now);
+                            }
+                            _ = holding.tick() => {
+                                let held = self.incarnation.held();
+                                self.send(Message::Holding(Holding { held }));
+                                // Retries status changes that found the queue full.
+                                let now = status.borrow().clone();
+                                self.report(&now);
                             }
                         }
-                        Ok(Some(_)) => {}
-                        Ok(None) => return self.end("the node closed the stream"),
-                        Err(status) => return self.end(status.message()),
-                    }
-                    (late, silence) = (self.timer(timers.suspect), self.timer(timers.close));
-                    if std::mem::take(&mut is_suspect) {
-                        self.set_suspect(false);
-                    }
-                }
-                Ok(()) = status.changed() => {
-                    let now = status.borrow_and_update().clone();
-                    self.report(&now);
-                }
-                _ = holding.tick() => {
-                    let held = self.incarnation.held();
-                    self.send(Message::Holding(Holding { held }));
-                    // Retries status changes that found the queue full.
-                    let now = status.borrow().clone();
-                    self.report(&now);
-                }
-            }
         }
     }
 
@@ -379,11 +382,13 @@ impl<K: StreamEvents> Stream<'_, K> {
 
     /// Sends what has changed since the last report. A node ends the stream when the worker has died.
     fn report(&mut self, now: &WorkerStatus) {
-        let (serving, failing) = (now.serving, now.is_failing);
+        let serving = now.serving;
+        let failing = now.is_failing;
         if (serving, failing) != (self.reported.serving, self.reported.is_failing)
             && self.send(Message::Health(Health { serving, failing }))
         {
-            (self.reported.serving, self.reported.is_failing) = (serving, failing);
+            self.reported.serving = serving;
+            self.reported.is_failing = failing;
         }
         if let Some(entries) = now
             .models

@@ -91,7 +91,8 @@ impl State {
         for (node, grant) in self.credits.settle(now) {
             self.tell(node, |told| {
                 told.credits += grant.credits;
-                (told.wanted, told.active_elsewhere) = (grant.wanted, grant.active_elsewhere);
+                told.wanted = grant.wanted;
+                told.active_elsewhere = grant.active_elsewhere;
                 told.idle_at = grant.idle_at;
             });
         }

@@ -201,10 +201,12 @@ impl Caller {
             return std::future::pending().await;
         }
         let node = Ticket::parse(&request.ticket).map(|ticket| ticket.issuer);
-        let (mut since, mut wait) = (clock::now(), RENEWAL_LATE);
+        let mut since = clock::now();
+        let mut wait = RENEWAL_LATE;
         loop {
             if clock::within(wait, self.renewed.notified()).await.is_some() {
-                (since, wait) = (clock::now(), RENEWAL_LATE);
+                since = clock::now();
+                wait = RENEWAL_LATE;
                 continue;
             }
             // Tunnels resume by themselves, while a new credit stream needs a control stream first.
@@ -346,7 +348,8 @@ impl Caller {
         let Some(order) = self.order(open) else {
             return;
         };
-        let (incarnation, number) = (Arc::clone(&self.incarnation), self.number);
+        let incarnation = Arc::clone(&self.incarnation);
+        let number = self.number;
         let tunnel = CallTunnel::new(&incarnation, &self.tunnels, &self.reset);
         // A link carries resets and the number of delivered bytes itself.
         if !order.is_link {

@@ -65,14 +65,17 @@ impl Credits {
     /// Records the end of a node's stream, and frees its idle credits.
     pub(crate) fn lose(&mut self, node: u64) {
         if let Some(node) = self.nodes.get_mut(&node) {
-            (node.granted, node.waiting, node.gone) = (node.active, 0, true);
+            node.granted = node.active;
+            node.waiting = 0;
+            node.gone = true;
         }
     }
 
     /// The stream of a node with a lease has ended. It keeps all its credits: it may have used more than it has reported.
     pub(crate) fn suspend(&mut self, node: u64) {
         if let Some(node) = self.nodes.get_mut(&node) {
-            (node.waiting, node.gone) = (0, true);
+            node.waiting = 0;
+            node.gone = true;
         }
     }
 

@@ -101,7 +101,8 @@ impl Step {
         timeout: &mut Duration,
         work: impl Future<Output = Result<T, impl Display>>,
     ) -> Result<T, ConnectError> {
-        let (started, before) = (clock::now(), *timeout);
+        let started = clock::now();
+        let before = *timeout;
         let result = clock::within(before, work).await;
         // A pause of this process must leave time for the next step.
         *timeout = before.saturating_sub(started.elapsed()).max(before / 10);
@@ -201,7 +202,8 @@ impl Transport {
         if !self.may_dial(address) {
             return Err(Step::Tcp.failed("not dialed without --ca-file"));
         }
-        let (target, mut timeout) = (self.tcp_address(address), options.timeout);
+        let target = self.tcp_address(address);
+        let mut timeout = options.timeout;
         let attempt = discovery::Attempt::new(target);
         let dial = self.proxy.dial_with(target, timeout, options.max_segment);
         let mut kind = io::ErrorKind::TimedOut;

@@ -177,7 +177,8 @@ impl Transport {
             ..options
         };
         let stream = self.open(address, framing, options).await?;
-        let (authority, mut timeout) = (self.authority(address), options.timeout);
+        let authority = self.authority(address);
+        let mut timeout = options.timeout;
         let stream = Step::Tunnel
             .run(&mut timeout, request(stream, &authority))
             .await?;

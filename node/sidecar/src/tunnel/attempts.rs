@@ -31,7 +31,8 @@ impl Attempt {
     }
 
     fn try_transition(&self, state: u8) -> bool {
-        let (was, is) = (Ordering::AcqRel, Ordering::Acquire);
+        let was = Ordering::AcqRel;
+        let is = Ordering::Acquire;
         let before = self.0.compare_exchange(WAITS, state, was, is);
         before.is_ok() || before == Err(state)
     }

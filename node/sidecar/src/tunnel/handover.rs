@@ -116,7 +116,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn h_36_finishing_calls_keep_the_slot_across_later_handovers() {
         let mut handovers = Handovers::default();
-        let (first, second) = (CancellationToken::new(), CancellationToken::new());
+        let first = CancellationToken::new();
+        let second = CancellationToken::new();
         handovers.begin(0, true, first.clone(), clock::now());
         assert!(!handovers.of(0).unwrap().over().await);
         // The rejected session ends, and a third one gets the slot.

@@ -35,7 +35,9 @@ impl WorkerIncarnation {
         let Some(admitted) = self.admit(id, open)? else {
             return Ok(());
         };
-        let (incarnation, reply, index) = (Arc::clone(self), reply.clone(), open.binding_index);
+        let incarnation = Arc::clone(self);
+        let reply = reply.clone();
+        let index = open.binding_index;
         tasks::spawn(tasks::Kind::Worker, "sidecar-tunnel", async move {
             let up = Box::pin(dial::dial(&incarnation, &order));
             if let Err(cause) = incarnation.carry(admitted, &order, up).await {

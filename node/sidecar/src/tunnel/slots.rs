@@ -257,7 +257,8 @@ mod tests {
 
     #[test]
     fn h_4_a_slot_carries_only_the_newest_binding_whatever_the_order_of_messages() {
-        let (s, t) = (id(1), id(2));
+        let s = id(1);
+        let t = id(2);
         let mut slots = Slots::default();
         assert_eq!(slots.open(s, 0, fence(1, 10)), FREE);
         // OpenTunnel(T) overtakes EndSession(S), ...
@@ -402,10 +403,8 @@ mod tests {
         };
         let mut slots = Slots::default();
         slots.inherit([(session(1), 0, at(5))], at(9));
-        let (dial, older) = (
-            Decision::Dial { evicted: None },
-            Decision::Refuse(Refusal::Older),
-        );
+        let dial = Decision::Dial { evicted: None };
+        let older = Decision::Refuse(Refusal::Older);
         assert_eq!(slots.open(session(2), 0, at(7)), older);
         assert_eq!(slots.open(session(3), 1, at(9)), older);
         assert!(!slots.forget(session(1), 0));

@@ -55,7 +55,8 @@ impl Backlog {
                 None
             }
             result => {
-                let (took, mut usual) = (began.elapsed().min(within), self.usual.lock());
+                let took = began.elapsed().min(within);
+                let mut usual = self.usual.lock();
                 *usual = Some(usual.map_or(took, |usual| (usual * 7 + took) / 8));
                 Some(result)
             }
@@ -72,7 +73,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn k_con_11_burst_of_150_connections_passes_a_backlog_of_five_without_syn_timeouts() {
-        let (backlog, queued, began) = (Backlog::default(), Cell::new(0_u32), clock::now());
+        let backlog = Backlog::default();
+        let queued = Cell::new(0_u32);
+        let began = clock::now();
         let connect = || async {
             if queued.get() == 5 {
                 pending::<()>().await;
@@ -99,7 +102,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn connections_to_a_distant_worker_are_concurrent_after_the_first() {
-        let (backlog, round_trip) = (Backlog::default(), Duration::from_millis(150));
+        let backlog = Backlog::default();
+        let round_trip = Duration::from_millis(150);
         let connect = || async {
             sleep(round_trip).await;
             Ok(())

@@ -24,7 +24,8 @@ pub(crate) async fn run(incarnation: &WorkerIncarnation) -> String {
     let Some(command) = &incarnation.settings.canary else {
         return std::future::pending().await;
     };
-    let (dead_after, mut has_warned) = (incarnation.settings.silence, false);
+    let dead_after = incarnation.settings.silence;
+    let mut has_warned = false;
     loop {
         while !incarnation.stalls().is_stalled(incarnation.age()) {
             sleep(CHECK_INTERVAL).await;

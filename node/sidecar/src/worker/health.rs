@@ -739,7 +739,8 @@ mod tests {
         let silence = Duration::from_secs(3);
         let mut probe = Probe::new(&target(&address), check, silence, LastHeard::default());
         // The state after a first successful check.
-        (probe.well, probe.looked) = (true, true);
+        probe.well = true;
+        probe.looked = true;
         assert!(matches!(probe.check().await, Verdict::Unsure(_)));
         probe.heard.note();
         assert!(matches!(probe.check().await, Verdict::Unsure(_)));

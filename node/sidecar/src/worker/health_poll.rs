@@ -24,7 +24,8 @@ pub(crate) async fn run(incarnation: Arc<WorkerIncarnation>) {
 }
 
 async fn poll(incarnation: &WorkerIncarnation) {
-    let (worker, mut known) = (&incarnation.worker, None);
+    let worker = &incarnation.worker;
+    let mut known = None;
     loop {
         sleep(PAUSE).await;
         let path = match known.or_else(|| worker.health_path.get().copied()) {

@@ -32,7 +32,8 @@ pub(crate) async fn start(incarnation: &Arc<WorkerIncarnation>, lists_models: bo
     if incarnation.lists_models.set(lists_models).is_err() {
         return;
     }
-    let (kind, shared) = (tasks::Kind::Worker, Arc::clone(incarnation));
+    let kind = tasks::Kind::Worker;
+    let shared = Arc::clone(incarnation);
     if lists_models {
         tasks::spawn(kind, "sidecar-models", run(shared));
         let _or_later = timeout(host::WELCOME_DELAY_MAX, host::detect(incarnation, PATH)).await;
@@ -50,7 +51,9 @@ async fn run(incarnation: Arc<WorkerIncarnation>) {
 }
 
 async fn poll(incarnation: &WorkerIncarnation) {
-    let (mut last, mut has_warned, mut pause) = (None, false, FIRST_PAUSE);
+    let mut last = None;
+    let mut has_warned = false;
+    let mut pause = FIRST_PAUSE;
     loop {
         match fetch(incarnation).await {
             Ok(mut entries) => {
@@ -64,7 +67,9 @@ async fn poll(incarnation: &WorkerIncarnation) {
                         .status
                         .send_modify(|status| status.models = Some(texts));
                 }
-                (last, has_warned, pause) = (Some(entries), false, PAUSE);
+                last = Some(entries);
+                has_warned = false;
+                pause = PAUSE;
             }
             // A worker that is loading its model returns 503.
             Err(cause) if !has_warned && incarnation.status.borrow().serving => {
@@ -83,7 +88,8 @@ async fn poll(incarnation: &WorkerIncarnation) {
 
 async fn fetch(incarnation: &WorkerIncarnation) -> Result<Vec<Value>, String> {
     host::detect(incarnation, PATH).await;
-    let (worker, read) = (&incarnation.worker, http::Read::Body(BODY_MAX));
+    let worker = &incarnation.worker;
+    let read = http::Read::Body(BODY_MAX);
     let host = incarnation.host().unwrap_or(worker.target.host());
     let response = http::fetch(&worker.target, worker.speaks, host, PATH, read, TIMEOUT).await;
     let response = response.map_err(|error| error.to_string())?;

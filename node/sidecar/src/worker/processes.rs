@@ -71,7 +71,8 @@ fn has_socket(pid: u32, sockets: &BTreeSet<u64>) -> bool {
 
 /// Which of these processes has accepted a connection of ours; `None` while none has.
 pub(crate) fn accepted_by(stream: &TcpStream, among: &[u32]) -> Option<u32> {
-    let (ours, theirs) = (stream.local_addr().ok()?, stream.peer_addr().ok()?);
+    let ours = stream.local_addr().ok()?;
+    let theirs = stream.peer_addr().ok()?;
     let sockets = BTreeSet::from([platform::accepted_socket(ours, theirs)?]);
     among.iter().copied().find(|pid| has_socket(*pid, &sockets))
 }

@@ -24,7 +24,8 @@ pub(crate) async fn refuses(incarnation: &WorkerIncarnation) {
     let Some(address) = address.filter(|_| incarnation.worker.sockets.is_none()) else {
         return std::future::pending().await;
     };
-    let (mut ticks, mut probes) = (interval(INTERVAL), FuturesUnordered::new());
+    let mut ticks = interval(INTERVAL);
+    let mut probes = FuturesUnordered::new();
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {

@@ -56,7 +56,9 @@ pub async fn supervise(parent: u32, command: &[OsString]) -> io::Result<u8> {
         SignalKind::from_raw(ABORT.as_raw()),
     ]
     .map(signal);
-    let (mut exits, mut stop, mut orphaned) = (exits?, stop?, orphaned?);
+    let mut exits = exits?;
+    let mut stop = stop?;
+    let mut orphaned = orphaned?;
     platform::protect_memory()?;
     platform::adopt_orphans()?;
     follow_parent(parent, ABORT)?;
@@ -102,7 +104,8 @@ fn reap(worker: Pid) -> Option<i32> {
 
 /// Kills the children of this subreaper other than `spared`, and theirs as it inherits them, until none is left.
 pub(crate) async fn kill_descendants(spared: &[u32]) {
-    let (deadline, mut spared) = (clock::now() + KILL_TIMEOUT, spared.to_vec());
+    let deadline = clock::now() + KILL_TIMEOUT;
+    let mut spared = spared.to_vec();
     loop {
         let mut children = platform::children(std::process::id());
         children.retain(|child| !spared.contains(child));

@@ -90,7 +90,8 @@ impl Routes {
         self.partitions.clear();
         self.firewalls.clear();
         for machine in self.machines.values_mut() {
-            (machine.isolated, machine.delay) = (false, Duration::ZERO);
+            machine.isolated = false;
+            machine.delay = Duration::ZERO;
         }
     }
 

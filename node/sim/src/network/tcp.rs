@@ -183,7 +183,8 @@ impl End {
     /// Ends the connection at this end. Data that has arrived can still be read.
     fn abort(&mut self, error: ErrorKind) {
         if self.phase != Phase::Gone {
-            (self.phase, self.error) = (Phase::Gone, Some(error));
+            self.phase = Phase::Gone;
+            self.error = Some(error);
             self.queue.clear();
             self.wake();
         }
@@ -256,7 +257,8 @@ impl Shared {
         if now < due {
             return Next::WaitUntil(due);
         }
-        let (passes, theirs) = (self.passes(state), &state.ends[1 - side]);
+        let passes = self.passes(state);
+        let theirs = &state.ends[1 - side];
         let is_data = matches!(ours.queue[0].1, Segment::Data(_));
         let is_full = is_data && theirs.phase == Phase::Open && theirs.received.len() >= BUFFER;
         if passes && !is_full {
@@ -307,12 +309,10 @@ impl Shared {
         let Some((_, segment)) = ours.queue.pop_front() else {
             return;
         };
-        (
-            ours.stalled,
-            ours.retransmission,
-            ours.probes,
-            theirs.probes,
-        ) = (None, None, 0, 0);
+        ours.stalled = None;
+        ours.retransmission = None;
+        ours.probes = 0;
+        theirs.probes = 0;
         let length = match &segment {
             Segment::Data(data) => data.len(),
             Segment::Fin | Segment::Reset => 0,
@@ -341,7 +341,8 @@ impl Shared {
 
     fn reset(&self, state: &mut State, side: usize) {
         let end = &mut state.ends[side];
-        (end.phase, end.retransmission) = (Phase::Gone, None);
+        end.phase = Phase::Gone;
+        end.retransmission = None;
         if !matches!(end.queue.back(), Some((_, Segment::Reset))) {
             self.send(state, side, Segment::Reset);
         }
@@ -375,7 +376,8 @@ impl Shared {
         } else if !self.passes(state) {
             state.ends[side].probes += 1;
         } else {
-            (state.active, state.ends[side].probes) = (now, 0);
+            state.active = now;
+            state.ends[side].probes = 0;
             if state.ends[1 - side].phase == Phase::Gone {
                 self.reset(state, 1 - side);
             }

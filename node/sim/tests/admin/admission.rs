@@ -28,16 +28,15 @@ fn unknown_region_is_rejected() {
 fn name_of_a_running_node_is_rejected() {
     run(async |sim| {
         let cluster = Cluster::start(&sim, &Cluster::ONE_REGION).await;
-        let (initial, joined) = (cluster.node("n2"), cluster.add("n4", "eu"));
+        let initial = cluster.node("n2");
+        let joined = cluster.add("n4", "eu");
         cluster.start_all().await;
         for (node, second) in [
             (&joined, cluster.add("n4", "eu")),
             (&initial, duplicate(&cluster, &initial)),
         ] {
-            let (error, peer) = (
-                start_rejected(&sim, &second).await,
-                node.address("peer").to_string(),
-            );
+            let error = start_rejected(&sim, &second).await;
+            let peer = node.address("peer").to_string();
             assert_contains(
                 &error,
                 &[

@@ -272,7 +272,8 @@ fn periodic_export_prunes_old_files_and_survives_a_restart() {
 fn export_without_quorum_requires_stale_flag() {
     run(async |sim| {
         let cluster = Cluster::start(&sim, &Cluster::ONE_REGION).await;
-        let (nodes, file) = (cluster.nodes(), path(&sim, "catalog.json"));
+        let nodes = cluster.nodes();
+        let file = path(&sim, "catalog.json");
         let tenant = nodes[0].admin(&["tenant", "create", "acme"]).await;
         nodes[1..].iter().for_each(Node::kill);
         let error = fails(&nodes[0], Code::Unreachable, &["cluster", "export", &file]).await;

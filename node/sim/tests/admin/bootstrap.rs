@@ -21,7 +21,8 @@ impl SameCluster {
     /// Starts the nodes that are not running, and waits until all three vote in every group.
     async fn start_and_check(&mut self, cluster: &Cluster) {
         cluster.start_all().await;
-        let (sim, nodes) = (cluster.sim(), cluster.nodes());
+        let sim = cluster.sim();
+        let nodes = cluster.nodes();
         let is_complete = |group: &Value| {
             group["connected"] == true
                 && rows(&group["voters"]).len() == 3
@@ -181,7 +182,8 @@ fn byte_order_mark_in_join_token_is_ignored() {
     const TOKEN: &str = "the join token of this cluster";
     run(async |sim| {
         let cluster = Cluster::new(&sim, &Cluster::ONE_REGION);
-        let (nodes, marked) = (cluster.nodes(), format!("\u{feff}{TOKEN}\r\n"));
+        let nodes = cluster.nodes();
+        let marked = format!("\u{feff}{TOKEN}\r\n");
         for (node, token) in nodes.iter().zip([TOKEN, &marked, TOKEN]) {
             node.set_join_tokens(token, None);
         }
@@ -196,11 +198,13 @@ fn byte_order_mark_in_join_token_is_ignored() {
 fn initial_members_reconnect_after_all_addresses_change() {
     run(async |sim| {
         let cluster = Cluster::new(&sim, &Cluster::ONE_REGION);
-        let (nodes, mut same) = (cluster.nodes(), SameCluster::default());
+        let nodes = cluster.nodes();
+        let mut same = SameCluster::default();
         same.start_and_check(&cluster).await;
         // A node stores its commit index with the next entry. Without one, it would restart with a catalog that lacks the addresses.
         cluster.admin(&["tenant", "create", "acme"]).await;
-        let (old_machine, old_address) = (nodes[1].machine(), nodes[1].address("peer"));
+        let old_machine = nodes[1].machine();
+        let old_address = nodes[1].address("peer");
         for node in &nodes {
             node.kill();
             node.move_to_new_machine();

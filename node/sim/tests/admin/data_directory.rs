@@ -18,7 +18,8 @@ struct Backup {
 
 impl Backup {
     fn of(node: &Node) -> Backup {
-        let (root, mut files) = (node.directory(), BTreeMap::new());
+        let root = node.directory();
+        let mut files = BTreeMap::new();
         let mut directories = vec![root.clone()];
         while let Some(directory) = directories.pop() {
             for entry in fs::read_dir(directory).expect("a directory") {
@@ -90,7 +91,8 @@ fn restored_backup_is_rejected_and_empty_data_directory_catches_up() {
 fn start_copy_beside_original(starts: usize, expected: &[&str]) {
     run(async |sim| {
         let cluster = Cluster::start(&sim, &Cluster::ONE_REGION).await;
-        let (nodes, original) = (cluster.nodes(), cluster.node("n2"));
+        let nodes = cluster.nodes();
+        let original = cluster.node("n2");
         original.stop().await;
         let backup = Backup::of(&original);
         cluster.start_all().await;
@@ -120,7 +122,8 @@ fn copy_with_older_boot_epoch_is_rejected() {
 fn data_directory_of_a_replaced_node_is_rejected() {
     run(async |sim| {
         let cluster = Cluster::start(&sim, &Cluster::ONE_REGION).await;
-        let (nodes, node) = (cluster.nodes(), cluster.node("n2"));
+        let nodes = cluster.nodes();
+        let node = cluster.node("n2");
         node.kill();
         let backup = Backup::of(&node);
         node.wipe();
@@ -157,7 +160,8 @@ fn data_directory_of_another_cluster_is_rejected_and_unchanged() {
     run(async |sim| {
         let (_, owner) = single_node(&sim).await;
         owner.stop().await;
-        let (backup, node) = (Backup::of(&owner), Cluster::new(&sim, &ONE_NODE).node("n1"));
+        let backup = Backup::of(&owner);
+        let node = Cluster::new(&sim, &ONE_NODE).node("n1");
         node.set_join_tokens("the join token of another cluster", None);
         backup.restore(&node);
         let error = start_rejected(&sim, &node).await;
@@ -171,7 +175,8 @@ fn data_directory_of_another_node_is_rejected_and_unchanged() {
     run(async |sim| {
         let cluster = Cluster::start(&sim, &Cluster::ONE_REGION).await;
         cluster.nodes().iter().for_each(Node::kill);
-        let (backup, node) = (Backup::of(&cluster.node("n1")), cluster.node("n2"));
+        let backup = Backup::of(&cluster.node("n1"));
+        let node = cluster.node("n2");
         backup.restore(&node);
         assert_contains(&start_rejected(&sim, &node).await, &["n1", "n2"]);
         assert_unchanged(&node, &backup);

@@ -32,11 +32,9 @@ fn o_why_1_explain_shows_the_history_of_a_session() {
     run(async |sim| {
         let cluster = Cluster::start(&sim, &Cluster::THREE_REGIONS).await;
         let (function, _) = deploy(&cluster).await;
-        let (client, east, west) = (
-            Client::new(&sim),
-            cluster.node("us-east-1"),
-            cluster.node("us-west-1"),
-        );
+        let client = Client::new(&sim);
+        let east = cluster.node("us-east-1");
+        let west = cluster.node("us-west-1");
         let id = client.sum(&east, &function, &[]).await.session();
         let held = explain(&sim, &east, &id).await;
         assert_eq!(held["state"], "held");

@@ -33,7 +33,8 @@ fn o_liv_1_running_nodes_are_live_and_ready() {
 fn o_wrn_1_health_names_a_function_while_its_calls_wait_or_fail() {
     run(async |sim| {
         let cluster = Cluster::start(&sim, &Cluster::THREE_REGIONS).await;
-        let (entry, other) = (cluster.node("us-east-1"), cluster.node("us-west-1"));
+        let entry = cluster.node("us-east-1");
+        let other = cluster.node("us-west-1");
         let client = Client::new(&sim);
         let await_warning = async |name: &str, counts: &str| {
             let warning =

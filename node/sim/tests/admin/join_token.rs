@@ -40,7 +40,8 @@ fn session_survives_rotation() {
     run(async |sim| {
         let cluster = start(&sim, &Cluster::ONE_REGION).await;
         let (function, _) = deploy(&cluster).await;
-        let (client, nodes) = (Client::new(&sim), cluster.nodes());
+        let client = Client::new(&sim);
+        let nodes = cluster.nodes();
         let session = client.sum(&nodes[0], &function, &[]).await.session();
         let mut sum = 1;
         let mut resume_at_all_nodes = async || {

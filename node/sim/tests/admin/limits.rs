@@ -64,8 +64,10 @@ fn c_err_8_rate_limit_applies_across_regions() {
         let limit = &cluster.admin(&set).await["limit"];
         assert!(limit["rate"] == 2.0 && limit["burst"] == 4, "{limit}");
 
-        let (nodes, end) = (cluster.nodes(), sim.elapsed() + secs(4));
-        let (mut opened, mut rejected) = (0, 0);
+        let nodes = cluster.nodes();
+        let end = sim.elapsed() + secs(4);
+        let mut opened = 0;
+        let mut rejected = 0;
         for node in nodes.iter().cycle().take_while(|_| sim.elapsed() < end) {
             match open(&sim, node, &function).await {
                 Ok(_) => opened += 1,
@@ -84,7 +86,8 @@ fn c_err_8_exhausted_rate_limit_rejects_new_sessions_but_not_resumes() {
     run(async |sim| {
         let cluster = Cluster::start(&sim, &Cluster::THREE_REGIONS).await;
         let (function, _) = deploy(&cluster).await;
-        let (client, nodes) = (Client::new(&sim), cluster.nodes());
+        let client = Client::new(&sim);
+        let nodes = cluster.nodes();
         cluster
             .admin(&[
                 "version",
@@ -146,7 +149,8 @@ fn c_err_8_quota_applies_across_regions_until_a_session_ends() {
     run(async |sim| {
         let cluster = Cluster::start(&sim, &Cluster::THREE_REGIONS).await;
         let (function, _) = deploy(&cluster).await;
-        let (nodes, mut sessions) = (cluster.nodes(), Vec::new());
+        let nodes = cluster.nodes();
+        let mut sessions = Vec::new();
         cluster
             .admin(&["tenant", "limit", "demo", "--sessions", "3"])
             .await;

@@ -123,7 +123,8 @@ fn c_lsn_3_flood_closes_only_its_own_connection() {
     run(async |sim| {
         let (cluster, node) = single_node(&sim).await;
         let (function, _) = deploy(&cluster).await;
-        let (client, keys) = (Client::new(&sim), function.headers(&[]));
+        let client = Client::new(&sim);
+        let keys = function.headers(&[]);
         let other = client.connect(&node).await;
         let mut sum = other.sum(&keys, 1).await.sum();
         let reset = |stream| {
@@ -195,7 +196,8 @@ fn c_lsn_3_completed_requests_reset_the_ping_limit() {
             .write_all(&handshake())
             .await
             .expect("an open connection");
-        let (mut pongs, mut responses) = (0, 0);
+        let mut pongs = 0;
+        let mut responses = 0;
         // 12,000 pings in total, with a request after every 4,000. The limit is 10,000.
         for batch in 1..=120 {
             let mut bytes = frame(PING, 0, 0, &[7; 8]).repeat(100);
@@ -252,10 +254,8 @@ fn c_lsn_3_incomplete_preface_or_headers_time_out_after_10_s() {
 #[test]
 fn c_lsn_5_proxy_header_is_required_from_listed_addresses_and_rejected_from_others() {
     run(async |sim| {
-        let (client, balancer) = (
-            Client::new(&sim),
-            Client::on_machine(&sim, "balancer", "eu"),
-        );
+        let client = Client::new(&sim);
+        let balancer = Client::on_machine(&sim, "balancer", "eu");
         let cluster = Cluster::new(&sim, &ONE_NODE);
         cluster.set(
             "listen.client_proxy_from",
@@ -304,7 +304,8 @@ fn o_drn_1_stopping_node_accepts_clients_during_the_drain_notice() {
             .set("limits.drain_notice_ms", NOTICE.as_millis() as i64)
             .start_all()
             .await;
-        let (client, node) = (Client::new(&sim), cluster.node("n3"));
+        let client = Client::new(&sim);
+        let node = cluster.node("n3");
         // By then it has pinged the others, and knows that they are ready.
         sim.advance(secs(2)).await;
         let start = sim.elapsed();

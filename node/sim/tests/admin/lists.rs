@@ -79,7 +79,8 @@ fn k_slot_1_session_is_listed_shown_and_ended() {
     run(async |sim| {
         let cluster = Cluster::start(&sim, &Cluster::ONE_REGION).await;
         let (function, sidecar) = deploy(&cluster).await;
-        let (node, headers) = (cluster.node("n1"), function.headers(&[]));
+        let node = cluster.node("n1");
+        let headers = function.headers(&[]);
         let connection = Client::new(&sim).connect(&node).await;
         let id = connection.sum(&headers, 1).await.session();
         let shown = node.admin(&["session", "show", &id]).await;

@@ -137,7 +137,8 @@ fn paused_autopilot_adds_no_members() {
 fn h_24_removed_node_cannot_rejoin() {
     run(async |sim| {
         let cluster = Cluster::start(&sim, &Cluster::THREE_REGIONS).await;
-        let (node, removed) = (cluster.node("us-east-1"), cluster.node("eu-central-1"));
+        let node = cluster.node("us-east-1");
+        let removed = cluster.node("eu-central-1");
         let remove = ["node", "remove", "eu-central-1"];
         let error = fails(&node, Code::Other, &remove).await;
         assert_contains(&error, &["eu-central-1 is serving", "node drain"]);
@@ -170,7 +171,8 @@ fn h_24_removed_node_cannot_rejoin() {
 fn h_24_number_of_a_removed_region_is_not_reused() {
     run(async |sim| {
         let cluster = Cluster::start(&sim, &Cluster::THREE_REGIONS).await;
-        let (node, removed) = (cluster.node("us-east-1"), cluster.node("eu-central-1"));
+        let node = cluster.node("us-east-1");
+        let removed = cluster.node("eu-central-1");
         removed.stop().await;
         node.admin(&["node", "remove", "eu-central-1", "--force"])
             .await;
@@ -219,7 +221,8 @@ fn removing_running_nodes_in_sequence_keeps_quorum() {
 fn transfer_leader_moves_leadership() {
     run(async |sim| {
         let cluster = Cluster::start(&sim, &Cluster::THREE_REGIONS).await;
-        let (node, nodes) = (cluster.node("us-east-1"), cluster.nodes());
+        let node = cluster.node("us-east-1");
+        let nodes = cluster.nodes();
         await_groups(&sim, &node, "all voters respond", |group| {
             group["failure_tolerance"] == 1
         })

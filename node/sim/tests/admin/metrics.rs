@@ -84,7 +84,8 @@ fn check_queue_gauges(policy: &[&str]) {
         let worker = Sidecar::attach(&cluster, &function, "w1", "us-east", &[])
             .await
             .worker;
-        let (observer, entry) = (cluster.node("us-east-1"), cluster.node("eu-central-1"));
+        let observer = cluster.node("us-east-1");
+        let entry = cluster.node("eu-central-1");
         let await_gauges = async |slots_free: u32, waiting: u32| {
             let labels = format!(
                 r#"{{function_id="{}",function_version_id="{}"}}"#,
@@ -101,7 +102,8 @@ fn check_queue_gauges(policy: &[&str]) {
             sim.within(secs(5), &format!("{lines:?}"), shown).await;
         };
         await_gauges(1, 0).await;
-        let (client, headers) = (Client::new(&sim), function.headers(&[("x-hold", "true")]));
+        let client = Client::new(&sim);
+        let headers = function.headers(&[("x-hold", "true")]);
         let call = async || {
             let response = client
                 .http1(entry.address("client"), "POST", SUM, &headers, "1")

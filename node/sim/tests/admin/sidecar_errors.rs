@@ -37,7 +37,8 @@ fn sidecar_exits_if_its_worker_is_unreachable() {
     run(async |sim| {
         let (cluster, _) = single_node(&sim).await;
         let function = Function::create(&cluster, "demo", &["--slots", "1"]).await;
-        let (worker, start) = (Worker::new(&sim, "w1", "eu"), sim.elapsed());
+        let worker = Worker::new(&sim, "w1", "eu");
+        let start = sim.elapsed();
         let exit = Sidecar::start(&cluster, &function, &worker, &["--worker-wait", "2"])
             .process
             .exited()
@@ -55,10 +56,8 @@ fn sidecar_at_wrong_node_port_names_the_worker_port() {
         let (cluster, node) = single_node(&sim).await;
         let function = Function::create(&cluster, "demo", &["--slots", "1"]).await;
         for listener in ["admin", "client"] {
-            let (worker, address) = (
-                Worker::start(&sim, listener, "eu"),
-                node.address(listener).to_string(),
-            );
+            let worker = Worker::start(&sim, listener, "eu");
+            let address = node.address(listener).to_string();
             let sidecar = Sidecar::start(&cluster, &function, &worker, &["--nodes", &address]);
             await_log(&sim, &sidecar.process, &["not the worker port", "10086"]).await;
         }

@@ -57,9 +57,12 @@ async fn verify(sim: &Sim, request: Request<Incoming>) -> Message {
 fn start_receiver(sim: &Sim) -> Arc<Mutex<Vec<Message>>> {
     let listener = TcpListener::bind(sim.process().machine().address(PORT)).expect("a free port");
     let messages: Arc<Mutex<Vec<Message>>> = Arc::default();
-    let (process, sim, received) = (sim.process(), sim.clone(), Arc::clone(&messages));
+    let process = sim.process();
+    let sim = sim.clone();
+    let received = Arc::clone(&messages);
     process.spawn(async move {
-        let (sim, received) = (&sim, &received);
+        let sim = &sim;
+        let received = &received;
         let respond = |request| async move {
             let message = verify(sim, request).await;
             let mut received = received.lock();
@@ -99,7 +102,8 @@ fn webhook_reports_waiting_calls_and_retries_after_an_error() {
         cluster.start_all().await;
         let function = Function::create(&cluster, "idle", &["--slots", "1", "--wait", "8s"]).await;
 
-        let (client, start) = (Client::new(&sim), sim.elapsed());
+        let client = Client::new(&sim);
+        let start = sim.elapsed();
         let response = client
             .http1(
                 cluster.node("n1").address("client"),
@@ -124,7 +128,8 @@ fn webhook_reports_waiting_calls_and_retries_after_an_error() {
             assert_eq!(message.data["waiting"], waiting);
         }
         // The node checks its queues once per second, and retries at the first check after a backoff of 1 s.
-        let (period, transit) = (secs(1), millis(50));
+        let period = secs(1);
+        let transit = millis(50);
         assert!(failed.received_at <= start + period + transit, "{failed:?}");
         let backoff = retried.received_at - failed.received_at;
         assert!(

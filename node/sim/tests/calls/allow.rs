@@ -5,10 +5,8 @@ use crate::calls::support::{App, Fixture, ONE_NODE, bearer_only, text, with_cred
 use pontoon_sim::{Function, run};
 
 async fn mint(fixture: &Fixture, minter: &Function) -> Function {
-    let (connection, request) = (
-        fixture.http(0).await,
-        r#"{"function":"app","subject":"ada"}"#,
-    );
+    let connection = fixture.http(0).await;
+    let request = r#"{"function":"app","subject":"ada"}"#;
     let reply = connection.post("/.pontoon/tokens", &bearer_only(minter), request);
     with_credential(minter, &text(&reply.await.json()["token"]))
 }
@@ -55,7 +53,8 @@ fn c_cor_4_c_wsp_3_page_with_a_token_reads_the_response_and_hides_the_token() {
         let app = fixture.create("app", &["--stateless"]).await;
         App::attach(&fixture, &app, "app").await;
         let token = mint(&fixture, &fixture.with_key(&app, &["--may-mint"]).await).await;
-        let (page, own) = ("https://page.test", "access-control-max-age=1");
+        let page = "https://page.test";
+        let own = "access-control-max-age=1";
         for (caller, respond, allowed) in [
             (&token, "x=y", Some(page)),
             (&token, own, None),

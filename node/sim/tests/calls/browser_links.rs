@@ -54,10 +54,8 @@ fn assert_page(reply: &Reply) {
 fn c_lnk_1_link_sets_the_cookie_and_redirects_on_the_same_host() {
     run(async |sim| {
         let (fixture, function) = start(&sim).await;
-        let (token, origin) = (
-            link(&fixture, &function, &["--expires-in", "10s"]).await,
-            origin(&function),
-        );
+        let token = link(&fixture, &function, &["--expires-in", "10s"]).await;
+        let origin = origin(&function);
         let open = async |target: &str| {
             fixture
                 .get(
@@ -125,7 +123,8 @@ fn c_lnk_2_c_lnk_3_cookie_works_only_for_its_own_origin_and_is_never_forwarded()
     run(async |sim| {
         let (fixture, function) = start(&sim).await;
         let sibling = fixture.create_sibling(&function, "sibling", &[]).await;
-        let (own, other) = (origin(&function), origin(&sibling));
+        let own = origin(&function);
+        let other = origin(&sibling);
         let cookies = format!(
             "a=1; __Host-pontoon-token={}; b=2",
             link(&fixture, &function, &["--subject", "ada"]).await

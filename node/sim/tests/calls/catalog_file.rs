@@ -27,8 +27,8 @@ fn generate(class: KeyClass) -> (String, String) {
 fn o_apl_1_an_applied_file_serves_calls_and_changes_nothing_the_second_time() {
     run(async |sim| {
         let fixture = Fixture::start(&sim, &Cluster::THREE_REGIONS).await;
-        let ((client_key, client_hash), (worker_key, worker_hash)) =
-            (generate(KeyClass::Client), generate(KeyClass::Worker));
+        let (client_key, client_hash) = generate(KeyClass::Client);
+        let (worker_key, worker_hash) = generate(KeyClass::Worker);
         let without_client = format!(
             "[tenants.acme.functions.llm.versions.v1]\nslots = 2\nworker_keys = [{{ sha256 = '{worker_hash}' }}]\n"
         );

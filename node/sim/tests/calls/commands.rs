@@ -10,7 +10,8 @@ const UNCHANGED: &str = "nothing was changed";
 #[test]
 fn o_rev_1_withdrawal_without_effect_is_reported_with_alternatives() {
     run(async |sim| {
-        let (fixture, provider) = (Fixture::start(&sim, &ONE_NODE).await, Provider::start(&sim));
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let provider = Provider::start(&sim);
         let function = fixture.create("acme", &[]).await;
         let spare = function.add_version(&fixture.cluster, &[]).await;
         for guest in ["guest", "partner"] {
@@ -70,7 +71,8 @@ fn o_rev_1_withdrawal_without_effect_is_reported_with_alternatives() {
 #[test]
 fn o_wrn_1_open_trust_in_shared_issuer_warns_and_fails_only_strict_health() {
     run(async |sim| {
-        let (fixture, provider) = (Fixture::start(&sim, &ONE_NODE).await, Provider::start(&sim));
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let provider = Provider::start(&sim);
         let (function, _) = fixture.serve("acme", &["--stateless"]).await;
         // With stored keys, the node never contacts these issuers.
         let file = fixture.file("jwks", &provider.jwks());
@@ -156,7 +158,8 @@ fn ids_and_names_select_the_same_records_in_every_command() {
         let (app, _sidecar) = fixture.serve("app", &["--session-key", "query:room"]).await;
         let other = fixture.create("other", &[]).await;
         fixture.create_sibling(&other, "app", &[]).await;
-        let (tenant, function) = (&*app.tenant.to_uppercase(), &*app.function);
+        let tenant = &*app.tenant.to_uppercase();
+        let function = &*app.function;
         let file = fixture.file(
             "catalog.toml",
             &format!(

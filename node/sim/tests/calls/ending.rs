@@ -54,10 +54,8 @@ fn o_end_1_key_and_subject_select_their_sessions_and_calls_at_all_nodes() {
                 .with_key(&other, &["--may-mint", "--subject", "backend"])
                 .await;
             let ada_key = fixture.with_key(&other, &["--subject", "ada"]).await;
-            let (ada, bob) = (
-                token(&fixture, &backend, "ada").await,
-                token(&fixture, &backend, "bob").await,
-            );
+            let ada = token(&fixture, &backend, "ada").await;
+            let bob = token(&fixture, &backend, "bob").await;
             let of_ada = [
                 stream(&fixture, 1, &ada).await,
                 stream(&fixture, 2, &ada_key).await,

@@ -104,7 +104,8 @@ fn c_err_2_o_rev_1_revoked_key_is_rejected_at_next_call() {
     run(async |sim| {
         let fixture = Fixture::start(&sim, &Cluster::ONE_REGION).await;
         let (function, _) = fixture.serve("sums", &SLOTS).await;
-        let (connection, headers) = (fixture.connect(2).await, function.headers(&[]));
+        let connection = fixture.connect(2).await;
+        let headers = function.headers(&[]);
         assert_eq!(connection.sum(&headers, 1).await.sum(), 1);
         fixture
             .admin(&["key", "revoke", &function.key_id, "--dry-run"])
@@ -126,10 +127,8 @@ fn c_err_2_expired_key_is_rejected() {
         let key = fixture
             .key(&["--kind", "client", "--tenant", "sums", "--expires-in", "3s"])
             .await;
-        let (connection, caller) = (
-            fixture.connect(0).await,
-            with_credential(&function, &key.secret),
-        );
+        let connection = fixture.connect(0).await;
+        let caller = with_credential(&function, &key.secret);
         // The expiry is rounded up to a full second.
         sim.advance(millis(2_900)).await;
         assert_eq!(connection.sum(&caller.headers(&[]), 1).await.sum(), 1);
@@ -196,10 +195,8 @@ fn c_err_4_function_is_required_and_well_formed() {
 fn c_err_5_unknown_foreign_or_inactive_function_is_not_found() {
     run(async |sim| {
         let fixture = Fixture::start(&sim, &ONE_NODE).await;
-        let (own, other) = (
-            fixture.create("own", &[]).await,
-            fixture.create("other", &[]).await,
-        );
+        let own = fixture.create("own", &[]).await;
+        let other = fixture.create("other", &[]).await;
         let bearer = ("authorization", own.bearer.as_str());
         for headers in [
             vec![bearer, ("function-id", UNKNOWN_ID)],

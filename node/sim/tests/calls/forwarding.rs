@@ -60,7 +60,8 @@ fn c_fwd_7_stalled_readers_add_no_latency_to_other_calls() {
     run(async |sim| {
         let fixture = Fixture::start(&sim, &ONE_NODE).await;
         let (function, _) = fixture.serve("sums", &SLOTS).await;
-        let (connection, headers) = (fixture.connect(0).await, function.headers(&[]));
+        let connection = fixture.connect(0).await;
+        let headers = function.headers(&[]);
         connection.sum(&headers, 1).await.session();
         let alone = connection.sum(&headers, 1).await.elapsed;
 
@@ -92,7 +93,8 @@ fn c_fwd_5_open_stream_does_not_delay_other_calls() {
     run(async |sim| {
         let fixture = Fixture::start(&sim, &ONE_NODE).await;
         let (function, _) = fixture.serve("sums", &SLOTS).await;
-        let (connection, headers) = (fixture.connect(0).await, function.headers(&[]));
+        let connection = fixture.connect(0).await;
+        let headers = function.headers(&[]);
         let mut stream = connection.start(ECHO, &headers);
         for sum in 1..=20 {
             assert_eq!(stream.exchange("tick").await.as_deref(), Some("tick"));

@@ -27,10 +27,8 @@ async fn worker_of(fixture: &Fixture, caller: &Function, name: &str) -> String {
 fn c_fun_2_function_id_takes_name_or_alias_and_own_function_wins() {
     run(async |sim| {
         let fixture = Fixture::start(&sim, &ONE_NODE).await;
-        let (vendor, guest) = (
-            fixture.create("llm", &STATELESS).await,
-            fixture.create("guest", &STATELESS).await,
-        );
+        let vendor = fixture.create("llm", &STATELESS).await;
+        let guest = fixture.create("guest", &STATELESS).await;
         App::attach(&fixture, &vendor, "shared").await;
         assert_eq!(worker_of(&fixture, &guest, "llm").await, NO_FUNCTION);
         fixture
@@ -108,7 +106,8 @@ fn alias_must_be_unambiguous() {
 #[test]
 fn c_fun_1_function_comes_from_header_then_host_then_credential() {
     run(async |sim| {
-        let (cluster, provider) = (Cluster::new(&sim, &ONE_NODE), Provider::start(&sim));
+        let cluster = Cluster::new(&sim, &ONE_NODE);
+        let provider = Provider::start(&sim);
         cluster.set("clients.function_domain", "fn.test");
         let fixture = Fixture::start_configured(cluster).await;
         let first = fixture.create("first", &STATELESS).await;
@@ -170,18 +169,18 @@ fn c_fun_1_function_comes_from_header_then_host_then_credential() {
 #[test]
 fn c_key_7_api_key_headers_hold_the_credential_only_as_a_last_resort() {
     run(async |sim| {
-        let (fixture, provider) = (Fixture::start(&sim, &ONE_NODE).await, Provider::start(&sim));
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let provider = Provider::start(&sim);
         let function = fixture.create("acme", &STATELESS).await;
         App::attach(&fixture, &function, "app").await;
         fixture
             .admin(&trust("acme", &provider.url, "calls", &[]))
             .await;
         let jwt = format!("Bearer {}", provider.token("jwt", serde_json::json!({})));
-        let (bearer, other) = (
-            function.bearer.as_str(),
-            fixture.client_key("acme", "other").await.secret,
-        );
-        let (key, other) = (&bearer["Bearer ".len()..], other.as_str());
+        let bearer = function.bearer.as_str();
+        let other = fixture.client_key("acme", "other").await.secret;
+        let key = &bearer["Bearer ".len()..];
+        let other = other.as_str();
         let connection = fixture.http(0).await;
         for header in ["x-api-key", "api-key"] {
             // `authorization` and the header; then the subject, and whether the worker receives each of the two.

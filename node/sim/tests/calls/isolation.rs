@@ -51,10 +51,8 @@ fn c_fun_3_host_of_a_function_serves_no_other_to_browsers_or_strangers() {
             .with_key(&stranger, &["--function", "stranger"])
             .await;
         let host = format!("{}.fn.test", victim.function);
-        let (url, item) = (
-            format!("https://{host}/app.js"),
-            format!("function-id.{}", stranger.function),
-        );
+        let url = format!("https://{host}/app.js");
+        let item = format!("function-id.{}", stranger.function);
         // The first call fills the connection's cache of authorizations.
         let connection = fixture.http(0).await;
         assert_eq!(
@@ -113,14 +111,10 @@ fn c_fun_3_host_of_a_function_serves_no_other_to_browsers_or_strangers() {
 fn c_rsp_4_shared_caches_get_no_response_that_authorization_would_protect() {
     run(async |sim| {
         let (fixture, function) = start(&sim, &["--stateless"]).await;
-        let (token, url) = (
-            token(&fixture, &function).await,
-            format!("https://{}.fn.test/file", function.function),
-        );
-        let (bearer, cookie) = (
-            format!("Bearer {token}"),
-            format!("__Host-pontoon-token={token}"),
-        );
+        let token = token(&fixture, &function).await;
+        let url = format!("https://{}.fn.test/file", function.function);
+        let bearer = format!("Bearer {token}");
+        let cookie = format!("__Host-pontoon-token={token}");
         let item = format!("authorization.{token}");
         for (credential, by_default, if_public) in [
             (("authorization", &*bearer), None, "public"),
@@ -138,10 +132,8 @@ fn c_rsp_4_shared_caches_get_no_response_that_authorization_would_protect() {
                 ("sec-fetch-site", "same-origin"),
                 ("x-respond", "cache-control=public"),
             ];
-            let (plain, public) = (
-                fixture.get(0, &url, &headers[..2]).await,
-                fixture.get(0, &url, &headers).await,
-            );
+            let plain = fixture.get(0, &url, &headers[..2]).await;
+            let public = fixture.get(0, &url, &headers).await;
             assert_eq!(
                 (plain.status, plain.header("cache-control")),
                 (200, by_default),

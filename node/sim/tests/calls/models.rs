@@ -67,9 +67,11 @@ fn c_mod_1_c_mod_2_k_mod_1_calls_reach_a_worker_with_their_model_from_any_node()
         );
 
         // A call that waits for the only worker with its model delays no other call.
-        let (connection, held) = (fixture.http(0).await, [bearer_only(&llm)[0], HOLD]);
+        let connection = fixture.http(0).await;
+        let held = [bearer_only(&llm)[0], HOLD];
         let large = || connection.post(CHAT, &held, r#"{"model":"large"}"#);
-        let (first, second) = (large(), large());
+        let first = large();
+        let second = large();
         sim.advance(secs(1)).await;
         let small = chat(&fixture, &llm, "small").await;
         assert!(small.json()["worker"] == "b" && small.elapsed < millis(100));
@@ -148,7 +150,8 @@ fn c_mod_3_explicit_list_rejects_every_other_way_to_a_model() {
         let llm = fixture.create("llm", &flags).await;
         let _a = Llm::attach(&fixture, &llm, "a", &["small", "secret"]).await;
         await_list(&fixture, &llm, &["small"]).await;
-        let (connection, small) = (fixture.http(0).await, r#"{"model":"small"}"#);
+        let connection = fixture.http(0).await;
+        let small = r#"{"model":"small"}"#;
         let json = ("content-type", "application/json");
         for (path, header, body, status) in [
             (CHAT, json, small, 200),

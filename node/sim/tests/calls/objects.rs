@@ -23,7 +23,8 @@ fn c_obj_1_conversation_stays_on_its_worker_through_any_node() {
     run(async |sim| {
         let fixture = Fixture::start(&sim, &[("n1", "eu"), ("n2", "eu"), ("n3", "us")]).await;
         let (llm, workers) = two_workers(&fixture, "llm").await;
-        let (by_id, by_model) = (llm.headers(&[]), bearer_only(&llm));
+        let by_id = llm.headers(&[]);
+        let by_model = bearer_only(&llm);
         let mut previous = json!(null);
         for turn in 0..12 {
             let (headers, body) = match turn % 4 {
@@ -40,7 +41,8 @@ fn c_obj_1_conversation_stays_on_its_worker_through_any_node() {
         }
 
         // While its worker is busy, a follow-up waits there, and polls and cancels don't.
-        let (connection, id) = (fixture.http(1).await, text(&previous));
+        let connection = fixture.http(1).await;
+        let id = text(&previous);
         let body = json!({"previous_response_id": id}).to_string();
         let held = connection.post(RESPONSES, &llm.headers(&[HOLD]), body.clone());
         sim.advance(secs(1)).await;
@@ -111,7 +113,8 @@ fn c_obj_1_workers_with_shared_storage_all_serve_follow_ups() {
             App::attach(&fixture, &llm, "a").await,
             App::attach(&fixture, &llm, "b").await,
         ];
-        let (connection, body) = (fixture.http(0).await, r#"{"previous_response_id":"_a+b"}"#);
+        let connection = fixture.http(0).await;
+        let body = r#"{"previous_response_id":"_a+b"}"#;
         let free = llm.headers(&[]);
         assert_eq!(connection.post(RESPONSES, &free, body).await.status, 200);
         let _held = [(); 2].map(|()| connection.post(RESPONSES, &llm.headers(&[HOLD]), body));

@@ -54,7 +54,8 @@ fn c_api_1_c_api_2_c_err_20_model_selects_the_function_and_the_body_is_unchanged
     run(async |sim| {
         let fixture = Fixture::start(&sim, &ONE_NODE).await;
         let (small, _) = two_models(&fixture).await;
-        let (connection, bearer) = (fixture.http(0).await, bearer_only(&small));
+        let connection = fixture.http(0).await;
+        let bearer = bearer_only(&small);
         let form =
             "--b\r\ncontent-disposition: form-data; name=\"model\"\r\n\r\nlarge\r\n--b--\r\n"
                 .to_owned();
@@ -132,10 +133,8 @@ fn c_api_1_c_api_2_c_err_20_model_selects_the_function_and_the_body_is_unchanged
 fn c_api_3_c_err_21_c_err_22_buffering_is_limited_in_size_memory_and_time() {
     run(async |sim| {
         let fixture = Fixture::start(&sim, &ONE_NODE).await;
-        let ((small, _), other) = (
-            two_models(&fixture).await,
-            fixture.create("other", &OPENAI).await,
-        );
+        let (small, _) = two_models(&fixture).await;
+        let other = fixture.create("other", &OPENAI).await;
         App::attach(&fixture, &other, "other").await;
         let connection = fixture.http(0).await;
         let declare = |bearer: &str, length: usize| {

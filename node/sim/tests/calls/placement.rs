@@ -68,7 +68,8 @@ fn c_rsm_1_c_pin_1_weights_affect_no_open_session_and_no_named_version() {
     run(async |sim| {
         let fixture = Fixture::start(&sim, &ONE_NODE).await;
         let versions = two_versions(&fixture, ["eu", "eu"]).await;
-        let (blue, headers) = (&versions[0], any_version(&versions[0], &[]));
+        let blue = &versions[0];
+        let headers = any_version(&versions[0], &[]);
         set_weights(&fixture, &versions, [100, 0]).await;
         let pinned = fixture.connect(0).await;
         let id = pinned.sum(&headers, 1).await.session();

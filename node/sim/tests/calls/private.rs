@@ -16,7 +16,8 @@ struct Owner {
 
 /// Callers of every kind. Most have the subject `ada`, which must not make them one owner.
 async fn owners(fixture: &Fixture, function: &Function, authority: &Authority) -> Vec<Owner> {
-    let (tenant, mut owners) = (function.tenant.as_str(), Vec::new());
+    let tenant = function.tenant.as_str();
+    let mut owners = Vec::new();
     let mut add = |kind, first: &str, second: &str| {
         let [first, second] =
             [first, second].map(|credential| with_credential(function, credential));
@@ -90,7 +91,8 @@ async fn get(connection: &Http, headers: Headers<'_>) -> Reply {
 /// Asserts that a caller with these headers can neither use, find nor end a session.
 async fn assert_hidden(connection: &Http, id: &str, caller: Headers<'_>, case: &str) {
     let cookie = cookie(id);
-    let (by_id, by_cookie) = (("nvcf-reqid", id), ("cookie", cookie.as_str()));
+    let by_id = ("nvcf-reqid", id);
+    let by_cookie = ("cookie", cookie.as_str());
     for (method, more) in [
         ("GET", &[by_id][..]),
         ("POST", &[by_id, ABSORB]),
@@ -121,7 +123,8 @@ fn c_rsm_9_only_owner_resumes_or_ends_private_session() {
         let owners = owners(&fixture, &function, &authority).await;
 
         // All callers share these connections, as behind a gateway.
-        let (opening, remote) = (fixture.http(0).await, fixture.http(2).await);
+        let opening = fixture.http(0).await;
+        let remote = fixture.http(2).await;
         let mut ids = Vec::new();
         for owner in &owners {
             ids.push(get(&opening, &owner.first.headers(&[])).await.id());
@@ -142,7 +145,8 @@ fn c_rsm_9_only_owner_resumes_or_ends_private_session() {
         }
 
         for (owner, id) in owners.iter().zip(&ids) {
-            let (third, cookie) = (fixture.http(1).await, cookie(id));
+            let third = fixture.http(1).await;
+            let cookie = cookie(id);
             let by_id = ("nvcf-reqid", id.as_str());
             for (connection, header) in [(&remote, by_id), (&third, ("cookie", &cookie))] {
                 assert_eq!(

@@ -189,7 +189,8 @@ fn k_drn_1_a_drained_worker_finishes_its_sessions_and_is_notified() {
     run(async |sim| {
         let fixture = Fixture::start(&sim, &Cluster::ONE_REGION).await;
         let requests = Arc::new(Mutex::new(Vec::new()));
-        let (hook, seen) = (sim.machine("hook", "eu"), Arc::clone(&requests));
+        let hook = sim.machine("hook", "eu");
+        let seen = Arc::clone(&requests);
         serve(
             &hook,
             "hook",

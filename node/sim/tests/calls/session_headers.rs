@@ -40,7 +40,8 @@ fn c_app_1_issued_value_reaches_its_session_from_any_node() {
         App::attach(&fixture, &function, "first").await;
         App::attach(&fixture, &function, "second").await;
         // One pooled connection serves all users.
-        let (pool, mut users) = (fixture.http(1).await, Vec::new());
+        let pool = fixture.http(1).await;
+        let mut users = Vec::new();
         for own in ["1", "1", "a.b.c", UNKNOWN_ID] {
             let (reply, value) = initialize(&pool, &function, own).await;
             assert_eq!(reply.header("set-cookie"), None);
@@ -200,11 +201,10 @@ fn c_app_4_private_session_accepts_only_the_values_that_it_has_issued() {
         // Ada is in another region, so her first call is speculative.
         let (_, hers) = initialize(&fixture.http(2).await, &ada, "hers").await;
         let (opened, his) = initialize(&fixture.http(0).await, &bob, "his").await;
-        let (id, old_form) = (opened.id(), format!("{}.his", opened.id()));
-        let (renamed, moved) = (
-            his.replace(".his", ".hers"),
-            format!("{id}{}", &hers[id.len()..]),
-        );
+        let id = opened.id();
+        let old_form = format!("{}.his", opened.id());
+        let renamed = his.replace(".his", ".hers");
+        let moved = format!("{id}{}", &hers[id.len()..]);
         let own_session = ("nvcf-reqid", &*id);
         let attempts: [&[(&str, &str)]; 8] = [
             &[(HEADER, &hers)],

@@ -31,7 +31,8 @@ fn c_nam_1_racing_callers_of_all_regions_get_one_session_despite_weights() {
         fixture
             .admin(&["function", "weigh", "rooms", &weights[0], &weights[1]])
             .await;
-        let (mut sessions, mut workers) = (BTreeSet::new(), BTreeSet::new());
+        let mut sessions = BTreeSet::new();
+        let mut workers = BTreeSet::new();
         for room in (0..12).map(|number| format!("room {number}")) {
             let replies =
                 join_all((0..6).map(|caller| enter(&fixture, caller % 3, &first, &room))).await;
@@ -356,10 +357,8 @@ fn c_rid_6_navigation_with_cookie_of_ended_session_gets_a_new_one() {
         App::attach(&fixture, &function, "app").await;
         let ended = fixture.get(0, "/", &function.headers(&[])).await.id();
         fixture.end_session(&ended).await;
-        let (stale, html) = (
-            cookie(&ended),
-            ("accept", "text/html,application/xhtml+xml"),
-        );
+        let stale = cookie(&ended);
+        let html = ("accept", "text/html,application/xhtml+xml");
         let get = async |more: &[(&str, &str)]| {
             fixture
                 .get(
@@ -411,7 +410,8 @@ fn c_nam_5_path_segment_or_subject_names_the_session() {
 
         let minter = fixture.with_key(&rooms, &["--may-mint"]).await;
         let request = r#"{"function":"rooms","subject":"ada","name":"own"}"#;
-        let (connection, bearer) = (fixture.http(0).await, [("authorization", &*minter.bearer)]);
+        let connection = fixture.http(0).await;
+        let bearer = [("authorization", &*minter.bearer)];
         let token = connection
             .post("/.pontoon/tokens", &bearer, request)
             .await
@@ -427,7 +427,9 @@ fn c_nam_5_path_segment_or_subject_names_the_session() {
             .await;
         App::attach(&fixture, &lab, "lab").await;
         let key = async |subject| fixture.with_key(&lab, &["--subject", subject]).await;
-        let (ada, again, bob) = (key("ada").await, key("ada").await, key("bob").await);
+        let ada = key("ada").await;
+        let again = key("ada").await;
+        let bob = key("bob").await;
         let hers = session(&ada, "/", "").await;
         assert!(hers.1.is_null());
         assert_eq!(session(&again, "/", "another").await, hers);

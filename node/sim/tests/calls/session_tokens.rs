@@ -18,7 +18,8 @@ async fn request(fixture: &Fixture, minter: &Function, body: &Value) -> Reply {
 
 /// The function, called with a new token. `more` has further fields of the request.
 async fn mint(fixture: &Fixture, minter: &Function, subject: &str, mut more: Value) -> Function {
-    (more["function"], more["subject"]) = (minter.function.as_str().into(), subject.into());
+    more["function"] = minter.function.as_str().into();
+    more["subject"] = subject.into();
     with_credential(
         minter,
         &text(&request(fixture, minter, &more).await.json()["token"]),
@@ -140,7 +141,8 @@ fn c_tok_2_token_reaches_only_sessions_of_its_subject() {
             own.json()["headers"]["nvcf-sub"] == "ada"
                 && own.json()["headers"]["authorization"].is_null()
         );
-        let (own, room) = (own.id(), send(&ada, "GET", &[(NAME, "room")]).await.id());
+        let own = own.id();
+        let room = send(&ada, "GET", &[(NAME, "room")]).await.id();
         let of_key = connection
             .send("GET", "/", &backend.headers(&[]))
             .await
@@ -202,7 +204,8 @@ fn c_tok_2_c_rid_5_token_for_a_session_or_name_reaches_nothing_else() {
                 .await
                 .id()
         };
-        let (room, secret) = (open("room").await, open("secret").await);
+        let room = open("room").await;
+        let secret = open("secret").await;
         let by_id = mint(&fixture, &backend, "ada", json!({"session": room})).await;
         let by_name = mint(&fixture, &backend, "bob", json!({"name": "room"})).await;
         for token in [&by_id, &by_name] {

@@ -37,7 +37,8 @@ fn c_rsm_1_c_rsm_2_session_resumes_at_every_node_right_after_first_response() {
     run(async |sim| {
         let fixture = Fixture::start(&sim, &Cluster::THREE_REGIONS).await;
         let function = fixture.create("sums", &SLOTS).await;
-        let (mut sidecars, mut connections) = (Vec::new(), Vec::new());
+        let mut sidecars = Vec::new();
+        let mut connections = Vec::new();
         for (index, node) in fixture.nodes.iter().enumerate() {
             sidecars.push(
                 fixture
@@ -95,11 +96,10 @@ fn c_rid_1_header_overrides_cookie_unless_empty() {
     run(async |sim| {
         let fixture = Fixture::start(&sim, &ONE_NODE).await;
         let (function, _) = fixture.serve("sums", &SLOTS).await;
-        let (one, two) = (
-            open(&fixture, &function).await,
-            open(&fixture, &function).await,
-        );
-        let (connection, cookie) = (fixture.connect(0).await, cookie(&two));
+        let one = open(&fixture, &function).await;
+        let two = open(&fixture, &function).await;
+        let connection = fixture.connect(0).await;
+        let cookie = cookie(&two);
         for (header, expected) in [(one.as_str(), &one), ("", &two)] {
             let headers = function.headers(&[("nvcf-reqid", header), ("cookie", &cookie)]);
             assert_eq!(connection.sum(&headers, 1).await.session(), *expected);
@@ -216,10 +216,8 @@ fn c_rid_4_cookie_of_another_function_is_ignored() {
         let fixture = Fixture::start(&sim, &ONE_NODE).await;
         let (function, _) = fixture.serve("sums", &SLOTS).await;
         let (other, _) = fixture.serve("other", &SLOTS).await;
-        let (own, foreign) = (
-            open(&fixture, &function).await,
-            open(&fixture, &other).await,
-        );
+        let own = open(&fixture, &function).await;
+        let foreign = open(&fixture, &other).await;
         let call = async |cookies: &str| {
             fixture
                 .client
@@ -242,7 +240,8 @@ fn c_rsp_3_not_found_clears_only_its_own_cookie() {
         let (function, _) = fixture.serve("sums", &SLOTS).await;
         let id = open(&fixture, &function).await;
         fixture.end_session(&id).await;
-        let (own, other) = (cookie(&id), cookie("01234567-89ab-8001-8123-456789abcdef"));
+        let own = cookie(&id);
+        let other = cookie("01234567-89ab-8001-8123-456789abcdef");
         for (cookie, expected) in [
             (Some(&own), &CLEARED[..]),
             (Some(&other), &[]),
@@ -266,7 +265,8 @@ fn c_pin_1_each_connection_has_one_session_per_routing_key() {
     run(async |sim| {
         let fixture = Fixture::start(&sim, &ONE_NODE).await;
         let (function, _) = fixture.serve("sums", &SLOTS).await;
-        let (connection, headers) = (fixture.connect(0).await, function.headers(&[]));
+        let connection = fixture.connect(0).await;
+        let headers = function.headers(&[]);
         let id = connection.sum(&headers, 1).await.session();
         assert_ne!(open(&fixture, &function).await, id);
         for sum in 2..5 {

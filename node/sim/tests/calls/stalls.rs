@@ -7,10 +7,8 @@ use tokio::time::timeout;
 
 /// Makes concurrent calls of 100 ms, whose clients leave after `patience` seconds. Returns the number that have succeeded.
 async fn successes(fixture: &Fixture, function: &Function, calls: usize, patience: u64) -> usize {
-    let (node, headers) = (
-        fixture.nodes.len() - 1,
-        function.headers(&[("x-delay-ms", "100")]),
-    );
+    let node = fixture.nodes.len() - 1;
+    let headers = function.headers(&[("x-delay-ms", "100")]);
     let call = async |_| timeout(secs(patience), fixture.post(node, &headers)).await;
     let replies = join_all((0..calls).map(call)).await;
     fixture.sim.advance(secs(1)).await;
@@ -112,13 +110,14 @@ fn c_eje_3_stalls_eject_from_an_openai_version_unless_all_workers_stall() {
         );
 
         other.worker.set_condition(Condition::Good);
-        let (headers, held) = (function.headers(&[HOLD]), async {
+        let headers = function.headers(&[HOLD]);
+        let held = async {
             sim.advance(secs(1)).await;
             other.worker.release();
             sim.advance(secs(22)).await;
             assert_eq!(field(&one, "state").await, "ejected");
             one.worker.release();
-        });
+        };
         let (replies, ()) = tokio::join!(
             join_all((0..10).map(|_| fixture.post(0, &headers))),
             async {

@@ -339,7 +339,8 @@ fn c_any_1_aborted_call_exceeds_the_slots_only_until_the_worker_reads_its_reset(
             .create("app", &["--stateless", "--slots", "2"])
             .await;
         let worker = fixture.attach(&function, "app").await.worker;
-        let (first, second) = (fixture.connect(0).await, fixture.connect(1).await);
+        let first = fixture.connect(0).await;
+        let second = fixture.connect(1).await;
         assert!(second.sum(&function.headers(&[]), 1).await.is_ok());
         let headers = function.headers(&[HOLD]);
         let aborted = first.sum(&headers, 1);

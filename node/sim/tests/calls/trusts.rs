@@ -17,7 +17,8 @@ async fn status(fixture: &Fixture, function: &Function, token: &str) -> u16 {
 #[test]
 fn c_key_6_restrictions_limit_a_trust_until_replaced() {
     run(async |sim| {
-        let (fixture, provider) = (Fixture::start(&sim, &ONE_NODE).await, Provider::start(&sim));
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let provider = Provider::start(&sim);
         let (allowed, sidecar) = fixture.serve("allowed", &STATELESS).await;
         let other = fixture.create_sibling(&allowed, "other", &STATELESS).await;
         fixture.attach(&other, "other").await;
@@ -37,10 +38,8 @@ fn c_key_6_restrictions_limit_a_trust_until_replaced() {
 
         // Restrictions also apply to a token that the node has accepted before, on the same connection.
         set(&[]).await;
-        let (connection, stranger) = (
-            fixture.http(0).await,
-            with_credential(&allowed, &token("repo:acme-evil/app")),
-        );
+        let connection = fixture.http(0).await;
+        let stranger = with_credential(&allowed, &token("repo:acme-evil/app"));
         assert_eq!(
             connection
                 .send("GET", SUM, &stranger.headers(&[]))
@@ -113,10 +112,8 @@ fn c_key_6_signing_keys_of_a_trust_verify_no_other_trust() {
         // Three providers use one issuer name. Only the first has discovery under it.
         let providers = [(); 3].map(|()| Provider::start(&sim));
         let [public, by_file, by_uri] = &providers;
-        let (file, uri) = (
-            fixture.file("jwks", &by_file.jwks()),
-            format!("{}/keys", by_uri.url),
-        );
+        let file = fixture.file("jwks", &by_file.jwks());
+        let uri = format!("{}/keys", by_uri.url);
         let mut functions = Vec::new();
         for (name, options) in [
             ("public", &[][..]),
@@ -163,7 +160,8 @@ fn c_key_6_signing_keys_of_a_trust_verify_no_other_trust() {
         let bob = by_uri.token("bob", json!({"iss": public.url, "aud": ["file", "second"]}));
         assert_eq!(status(&fixture, function, &bob).await, 200);
 
-        let (old, next) = (token(by_file, json!("file")), Provider::start(&sim));
+        let old = token(by_file, json!("file"));
+        let next = Provider::start(&sim);
         assert_eq!(status(&fixture, function, &old).await, 200);
         let file = fixture.file("jwks", &next.jwks());
         fixture
@@ -180,7 +178,8 @@ fn c_key_6_signing_keys_of_a_trust_verify_no_other_trust() {
 #[test]
 fn c_key_6_unusable_key_file_creates_no_trust() {
     run(async |sim| {
-        let (fixture, provider) = (Fixture::start(&sim, &ONE_NODE).await, Provider::start(&sim));
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let provider = Provider::start(&sim);
         fixture.admin(&["tenant", "create", "acme"]).await;
         let secret = "dGhlIHByaXZhdGUgcGFydA";
         let mut private = provider.key.public();
@@ -258,7 +257,8 @@ fn c_key_3_kubernetes_cognito_and_partly_malformed_jwk_set_are_supported() {
 #[test]
 fn c_key_6_rejection_reason_is_only_logged() {
     run(async |sim| {
-        let (fixture, provider) = (Fixture::start(&sim, &ONE_NODE).await, Provider::start(&sim));
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let provider = Provider::start(&sim);
         let function = fixture.create("acme", &[]).await;
         let assert_reason = async |credential: &str, reason: &str| {
             let before = fixture.nodes[0].log().len();
@@ -308,13 +308,12 @@ fn c_key_6_rejection_reason_is_only_logged() {
 #[test]
 fn c_key_6_c_rsm_9_restrictions_are_enforced_after_import() {
     run(async |sim| {
-        let (source, provider) = (Fixture::start(&sim, &ONE_NODE).await, Provider::start(&sim));
+        let source = Fixture::start(&sim, &ONE_NODE).await;
+        let provider = Provider::start(&sim);
         let function = source.create("acme", &["--private", "--slots", "8"]).await;
         // This issuer has no discovery, so only the stored keys can verify a token.
-        let (issuer, file) = (
-            "kubernetes/serviceaccount",
-            source.file("jwks", &provider.jwks()),
-        );
+        let issuer = "kubernetes/serviceaccount";
+        let file = source.file("jwks", &provider.jwks());
         let options = [
             "--jwks-file",
             &file,

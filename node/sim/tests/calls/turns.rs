@@ -175,7 +175,8 @@ fn c_any_1_three_nodes_keep_a_distant_worker_as_busy_as_one() {
             join_all((0..12).map(caller)).await;
             (sim.elapsed() - began).as_secs_f64()
         };
-        let (one, three) = (duration(1).await, duration(3).await);
+        let one = duration(1).await;
+        let three = duration(3).await;
         assert!(one / three > 0.9 && worker.peak() == 1, "{one} {three}");
     });
 }

@@ -142,7 +142,8 @@ async fn worker_key(fixture: &Fixture, function: &Function, options: &[&str]) ->
 fn k_att_4_revoked_key_drains_its_worker() {
     run(async |sim| {
         let service = Service::start(&sim, &Cluster::ONE_REGION, &[]).await;
-        let (session, held) = (service.open_session().await, service.hold_calls().await);
+        let session = service.open_session().await;
+        let held = service.hold_calls().await;
 
         service.revoke_key().await;
         service.await_listed("state", DRAINING).await;
@@ -252,7 +253,8 @@ enum Written {
 
 async fn rotate_key(sim: Sim, members: &[(&str, &str)], written: Written) {
     let service = Service::start(&sim, members, &[]).await;
-    let (session, held) = (service.open_session().await, service.hold_calls().await);
+    let session = service.open_session().await;
+    let held = service.hold_calls().await;
     let mut closed_streams = members.len().min(2);
     let key = match written {
         Written::BeforeRevocation => {
@@ -310,7 +312,8 @@ fn k_att_4_eviction_ends_sessions_and_warns_if_key_is_valid() {
         let Service {
             fixture, worker_id, ..
         } = &service;
-        let (session, held) = (service.open_session().await, service.hold_calls().await);
+        let session = service.open_session().await;
+        let held = service.hold_calls().await;
 
         let evict = ["worker", "evict", worker_id];
         let viewer = fixture.key(&["--kind", "viewer"]).await;

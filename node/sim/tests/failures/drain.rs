@@ -391,10 +391,8 @@ fn o_drn_1_c_hlt_only_node_serves_after_sigterm_until_no_call_is_in_flight() {
                 .set("limits.drain_deadline_ms", 120_000)
                 .start_all()
                 .await;
-            let (setup, node) = (
-                Setup::attach(&cluster, "eu", &["--stateless", "--slots", "8"]).await,
-                cluster.node("n1"),
-            );
+            let setup = Setup::attach(&cluster, "eu", &["--stateless", "--slots", "8"]).await;
+            let node = cluster.node("n1");
             let (mut stream, _) = setup.stream(&setup.client.connect(&node).await).await;
             let _silent = setup.client.dial(node.address("client")).await.unwrap();
             node.process().terminate();

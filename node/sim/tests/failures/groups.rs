@@ -89,7 +89,8 @@ pub async fn until(
 /// Waits until every group has a quorum and this number of voters.
 pub async fn await_voters(cluster: &Cluster, count: usize) -> Groups {
     let is_complete = |group: &Group| group.connected && group.voters.len() == count;
-    let (node, what) = (&cluster.running()[0], format!("{count} voters per group"));
+    let node = &cluster.running()[0];
+    let what = format!("{count} voters per group");
     until(cluster, node, &what, |all| all.values().all(is_complete)).await
 }
 

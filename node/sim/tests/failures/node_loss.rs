@@ -49,7 +49,8 @@ async fn kill_during_opens(
     // Most opens enter at the follower, so that their responses can arrive after the kill.
     let entries = (0..BURST).map(|index| if index % 4 == 0 { leader } else { follower });
     let connections = join_all(entries.map(|node| setup.client.connect(node))).await;
-    let (headers, sent) = (&setup.function.headers(&[LONG_WINDOW]), &Cell::new(0));
+    let headers = &setup.function.headers(&[LONG_WINDOW]);
+    let sent = &Cell::new(0);
     let opens = connections
         .iter()
         .zip(0..)

@@ -33,7 +33,8 @@ fn h_19_c_abs_2_lagging_node_serves_no_resume_after_an_acknowledged_delete() {
 
             lagging.process().pause();
             let absorb = [("nvcf-reqid", id.as_str()), ("x-nvcf-absorb", "true")];
-            let (address, absorb) = (entry.address("client"), setup.function.headers(&absorb));
+            let address = entry.address("client");
+            let absorb = setup.function.headers(&absorb);
             let deleted = setup
                 .client
                 .http1(address, "DELETE", "/", &absorb, "")
@@ -72,7 +73,8 @@ fn s_2_c_rsm_4_lagging_node_resumes_a_session_that_it_last_saw_queued() {
         lagging.process().pause();
         leader.admin(&["session", "end", &first_id]).await;
         let response = queued.await;
-        let (mut session, id) = (Session::new(&response), response.session());
+        let mut session = Session::new(&response);
+        let id = response.session();
         let resume = connection.sum(&setup.headers_for(&id), 1);
         // Long enough for its peers to close their connections, so that no entries wait in its sockets.
         sim.advance(secs(8)).await;

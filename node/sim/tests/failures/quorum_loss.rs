@@ -42,7 +42,8 @@ fn c_err_11_c_rsm_4_not_found_is_returned_only_if_it_is_certain() {
         let [leader, follower, survivor] = setup.leader_first("eu").await;
         let ended = setup.open(&survivor).await.id;
         survivor.admin(&["session", "end", &ended]).await;
-        let (unknown, foreign) = (unknown_id(&ended), "67e55044-10b1-426f-9247-bb680e5fe0c8");
+        let unknown = unknown_id(&ended);
+        let foreign = "67e55044-10b1-426f-9247-bb680e5fe0c8";
         let assert_not_found = async |id: &str| {
             let response = setup.call(&survivor, id).await;
             response.assert_error(Code::NotFound, NOT_FOUND);
@@ -252,7 +253,8 @@ fn c_rsm_8_session_resumed_without_a_quorum_keeps_its_slot_after_its_old_window(
         let setup = Setup::one_region(&sim, "1").await;
         let [leader, follower, survivor] = setup.leader_first("eu").await;
         setup.sidecar.attached(3).await;
-        let (client, function) = (&setup.client, &setup.function);
+        let client = &setup.client;
+        let function = &setup.function;
         let window = [("x-nvcf-reconnect-window-secs", "8")];
         let mut session = Session::new(&client.sum(&leader, function, &window).await);
         let id = session.id.clone();

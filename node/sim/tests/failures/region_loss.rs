@@ -134,7 +134,9 @@ fn c_rsm_4_c_rsm_1_sessions_of_a_dead_zone_are_unavailable_until_it_returns() {
 fn h_23_returning_zone_joins_the_group_that_was_recovered_elsewhere() {
     run(async |sim| {
         let mut zone = Zone::start(&sim).await;
-        let (setup, seed, entry) = (&zone.setup, &zone.outside[0], &zone.outside[1]);
+        let setup = &zone.setup;
+        let seed = &zone.outside[0];
+        let entry = &zone.outside[1];
         let applied = async |node| Some(groups::list(node).await?[HOME].applied);
         let committed = applied(&zone.inside[0]).await;
         let is_current = async || (applied(seed).await >= committed).then_some(());
@@ -179,7 +181,9 @@ fn h_23_returning_zone_joins_the_group_that_was_recovered_elsewhere() {
 fn h_23_c_rsm_4_previous_generation_does_not_deny_a_session_of_the_new_one() {
     run(async |sim| {
         let zone = Zone::start(&sim).await;
-        let (setup, seed, stale) = (&zone.setup, &zone.outside[0], &zone.inside[0]);
+        let setup = &zone.setup;
+        let seed = &zone.outside[0];
+        let stale = &zone.inside[0];
         let [inside, outside] =
             [&zone.inside, &zone.outside].map(|side| side.iter().map(Node::ip).collect::<Vec<_>>());
         sim.network().partition(&inside, &outside);

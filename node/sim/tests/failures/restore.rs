@@ -30,7 +30,8 @@ async fn restore(sim: &Sim, node: &Node) {
 fn h_42_k_att_5_running_sidecar_serves_sessions_of_a_restored_cluster() {
     run(async |sim| {
         let setup = Setup::start(&sim, &ONE_NODE, &["--slots", "1", "--wait", "8s"]).await;
-        let (node, sidecar) = (&setup.cluster.node("n1"), &setup.sidecar);
+        let node = &setup.cluster.node("n1");
+        let sidecar = &setup.sidecar;
         let mut last = String::new();
         for _ in 0..SESSIONS {
             if !last.is_empty() {

@@ -60,7 +60,8 @@ impl Grown {
 
     /// Waits until the founder exits with code 1, and returns its error message.
     async fn founder_error(&self) -> String {
-        let (sim, exit) = (self.cluster.sim(), async || self.founder.process().exit());
+        let sim = self.cluster.sim();
+        let exit = async || self.founder.process().exit();
         let exit = sim.within(secs(10), "the founder exits", exit).await;
         assert_eq!(exit.code, 1, "{exit:?}");
         exit.text

@@ -64,7 +64,8 @@ impl Scene {
 
     async fn delete(&self) -> u16 {
         let headers = [("nvcf-reqid", &*self.id), ("x-nvcf-absorb", "true")];
-        let (setup, address) = (&self.setup, self.leader.address("client"));
+        let setup = &self.setup;
+        let address = self.leader.address("client");
         let headers = setup.function.headers(&headers);
         let response = setup.client.http1(address, "DELETE", "/", &headers, "");
         response.await.expect("a response").status().as_u16()
@@ -118,7 +119,8 @@ fn h_19_c_rsm_10_not_found_is_final_after_a_preemption() {
 fn h_19_c_rsm_10_not_found_is_final_during_a_delete() {
     run(async |sim| {
         let scene = Scene::start(&sim).await;
-        let (delete, report) = (scene.delete_returns(200), scene.resume_is_not_found());
+        let delete = scene.delete_returns(200);
+        let report = scene.resume_is_not_found();
         scene.assert_final(delete, report).await;
     });
 }
@@ -127,7 +129,8 @@ fn h_19_c_rsm_10_not_found_is_final_during_a_delete() {
 fn h_19_c_rsm_10_not_found_of_a_repeated_delete_is_final() {
     run(async |sim| {
         let scene = Scene::start(&sim).await;
-        let (first, second) = (scene.delete_returns(200), scene.delete_returns(404));
+        let first = scene.delete_returns(200);
+        let second = scene.delete_returns(404);
         scene.assert_final(first, second).await;
     });
 }

@@ -133,7 +133,8 @@ impl Setup {
     pub async fn assert_distinct_slots(&self, sessions: &[Session]) {
         let rows = ["session", "list", "--limit", "10000"];
         let rows = self.cluster.admin(&rows).await;
-        let (mut slots, mut listed) = (BTreeSet::new(), BTreeSet::new());
+        let mut slots = BTreeSet::new();
+        let mut listed = BTreeSet::new();
         for row in rows.as_array().expect("an array") {
             let id = row["request_id"].as_str().expect("an id");
             let shown = self.session(id).await;
@@ -189,12 +190,14 @@ impl Session {
             self.indeterminate += i64::from(response.details != UNAVAILABLE);
             return false;
         }
-        let (sum, context) = (response.sum(), format!("{self:?} got {response:?}"));
+        let sum = response.sum();
+        let context = format!("{self:?} got {response:?}");
         assert_eq!(response.session(), self.id, "{context}");
         assert_eq!(response.worker(), self.worker, "{context}");
         let extra = sum - self.sum - 1;
         assert!((0..=self.indeterminate).contains(&extra), "{context}");
-        (self.sum, self.indeterminate) = (sum, self.indeterminate - extra);
+        self.sum = sum;
+        self.indeterminate -= extra;
         true
     }
 }
@@ -236,7 +239,8 @@ pub async fn await_readiness(sim: &Sim, node: &Node, status: u16) -> String {
 
 /// Resets the connections to the peer port of a node, and rejects new ones until the network is healed.
 pub fn block_peer_port(sim: &Sim, node: &Node) {
-    let (network, port) = (sim.network(), node.address("peer"));
+    let network = sim.network();
+    let port = node.address("peer");
     network.set_firewall(None, port, Firewall::Reject);
     for connection in network.connections().iter().filter(|one| one.to() == port) {
         connection.reset();

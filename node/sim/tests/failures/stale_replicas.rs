@@ -21,7 +21,8 @@ async fn start_held_call(setup: &Setup, node: &Node) -> BoxFuture<'static, Respo
 /// Asserts that a call gets this HTTP status and does not reach the worker. Returns the body of the response.
 async fn assert_rejected(setup: &Setup, node: &Node, function: &Function, status: u16) -> String {
     let received = setup.sidecar.worker.received().len();
-    let (address, headers) = (node.address("client"), function.headers(&[]));
+    let address = node.address("client");
+    let headers = function.headers(&[]);
     let response = setup
         .client
         .http1(address, "POST", SUM, &headers, "1")
@@ -133,7 +134,8 @@ fn c_key_5_keys_are_accepted_without_a_quorum_only_for_the_configured_time() {
     const SETTING: &str = "cluster.credentials_without_quorum_ms";
     run(async |sim| {
         let cluster = Cluster::new(&sim, &Cluster::ONE_REGION);
-        let (limited, unlimited) = (cluster.node("n1"), cluster.node("n2"));
+        let limited = cluster.node("n1");
+        let unlimited = cluster.node("n2");
         limited.set(SETTING, 5_000);
         cluster.start_all().await;
         groups::await_voters(&cluster, 3).await;

@@ -12,14 +12,13 @@ fn k_att_5_lost_worker_reports_its_sessions_before_it_attaches_under_a_new_id() 
     const HELD_END: &str = "/held/ended";
     run(async |sim| {
         let fixture = Fixture::unreachable(&sim, &ONE_NODE).await;
-        let (node, function) = (&fixture.nodes[0], fixture.function(&["--slots", "4"]).await);
+        let node = &fixture.nodes[0];
+        let function = fixture.function(&["--slots", "4"]).await;
         let mut uplink = LoadBalancer::start(&sim, "uplink", &worker_ports(&fixture.nodes));
         let worker = Worker::start(&sim, "worker", "eu");
         let ends = GatedServer::start(&worker, "127.0.0.1:8002");
-        let (port, url) = (
-            uplink.address.to_string(),
-            format!("http://127.0.0.1:8002{HELD_END}"),
-        );
+        let port = uplink.address.to_string();
+        let url = format!("http://127.0.0.1:8002{HELD_END}");
         let sidecar = Sidecar::start(
             &fixture.cluster,
             &function,
@@ -69,7 +68,8 @@ fn k_att_4_worker_with_a_revoked_key_gets_no_calls_while_its_directory_has_no_qu
         let cluster = Cluster::new(&sim, &[("e1", "east"), ("e2", "east"), ("w1", "west")]);
         cluster.set("cluster.survive", "zone");
         let fixture = Fixture::of(cluster).await;
-        let (entry, voter) = (&fixture.nodes[0], &fixture.nodes[2]);
+        let entry = &fixture.nodes[0];
+        let voter = &fixture.nodes[2];
         let revoked = fixture
             .function(&["--stateless", "--slots", "2", "--wait", "1s"])
             .await;

@@ -33,7 +33,8 @@ fn c_err_7_c_err_11_retryable_rejections_never_run_and_no_call_runs_twice() {
         // From too short to reach the worker up to long enough for the commit.
         let calls = (20..800).step_by(20).map(async |deadline| {
             sim.advance(millis(2 * deadline)).await;
-            let (path, timeout) = (format!("/within/{deadline}"), format!("{deadline}m"));
+            let path = format!("/within/{deadline}");
+            let timeout = format!("{deadline}m");
             let call = fixture.post(entry, &function, &path, &[("grpc-timeout", &timeout)]);
             (call.response().await.status().as_u16(), path)
         });

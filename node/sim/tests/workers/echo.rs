@@ -39,7 +39,8 @@ impl Protocol {
 /// Accepts each upgrade, and then echoes bytes.
 fn websocket_worker(sim: &Sim, name: &str, region: &str) -> Worker {
     let worker = Worker::new(sim, name, region);
-    let (process, address) = (worker.machine().process(name), Worker::ADDRESS.parse());
+    let process = worker.machine().process(name);
+    let address = Worker::ADDRESS.parse();
     let listener = process
         .host()
         .enter(|| TcpListener::bind(address.expect("an address")));
@@ -118,7 +119,8 @@ impl Echo {
     /// Sends ten messages a second for this long, and then waits for the last echo. Returns the longest pause and its end.
     pub async fn run(&mut self, duration: Duration) -> (Duration, Instant) {
         let start = clock::now();
-        (self.last, self.longest_pause.0) = (start, Duration::ZERO);
+        self.last = start;
+        self.longest_pause.0 = Duration::ZERO;
         while start.elapsed() < duration {
             self.send().await;
             let next = clock::now() + INTERVAL;

@@ -125,7 +125,9 @@ impl Fixture {
 
     /// Sends a request without a body over a new HTTP/1.1 connection.
     pub fn send(&self, address: SocketAddr, method: &str, path: &str, headers: Headers) -> Request {
-        let (client, method, path) = (self.client.clone(), method.to_owned(), path.to_owned());
+        let client = self.client.clone();
+        let method = method.to_owned();
+        let path = path.to_owned();
         let owned: Vec<(String, String)> = headers
             .iter()
             .map(|(name, value)| (name.to_string(), value.to_string()))

@@ -21,7 +21,8 @@ fn k_con_1_unusable_proxy_option_is_rejected_without_its_password() {
     run(async |sim| {
         let worker = Worker::start(&sim, "worker", "eu");
         listen(&worker, PROXY, async |_| panic!("the proxy was contacted"));
-        let (unsupported, malformed) = ("only http:// proxies are supported", "is not http://");
+        let unsupported = "only http:// proxies are supported";
+        let malformed = "is not http://";
         for (prefix, error) in [
             (format!("https://user:{PASSWORD}"), unsupported),
             (format!("HTTPS://user:{PASSWORD}"), unsupported),

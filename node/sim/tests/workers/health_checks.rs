@@ -120,10 +120,8 @@ fn k_hlt_1_unhealthy_worker_keeps_its_sessions_and_gets_new_ones_after_it_recove
 
 /// Pauses the process that responds to a worker's check for longer than `--dead-after`.
 async fn check_dead_after(fixture: &Fixture, worker: &Worker, check: &str, checked: &Process) {
-    let (node, function) = (
-        &fixture.nodes[0],
-        fixture.function(&["--slots", "2", "--wait", "60s"]).await,
-    );
+    let node = &fixture.nodes[0];
+    let function = fixture.function(&["--slots", "2", "--wait", "60s"]).await;
     let flags = ["--health", check, "--dead-after", "8"];
     let sidecar = Sidecar::start(&fixture.cluster, &function, worker, &flags);
     let before = fixture.await_worker(&sidecar, "ready", PROMPTLY).await;
@@ -166,7 +164,8 @@ fn k_hlt_1_hung_check_on_another_port_takes_the_worker_out_of_service() {
         run(async |sim| {
             let fixture = Fixture::start(&sim, &ONE_NODE).await;
             let function = fixture.function(&["--slots", "2"]).await;
-            let (model, worker) = (Model::default(), Worker::start(&sim, "worker", "eu"));
+            let model = Model::default();
+            let worker = Worker::start(&sim, "worker", "eu");
             model.set_ready(true);
             let health = match check {
                 HTTP_CHECK => model.serve_http(&worker, HEALTH_ADDRESS),
@@ -215,7 +214,8 @@ async fn check_waiting_calls(sim: &Sim, policy: &[&str]) {
         })
         .await;
 
-    let (model, worker) = (Model::default(), Worker::new(sim, "worker", "eu"));
+    let model = Model::default();
+    let worker = Worker::new(sim, "worker", "eu");
     model.serve_http(&worker, Worker::ADDRESS);
     let sidecar = Sidecar::start(
         &fixture.cluster,
@@ -245,7 +245,8 @@ fn k_hlt_1_waiting_stateless_calls_are_not_sent_to_a_loading_worker() {
 fn k_hlt_1_check_on_another_port_decides_whether_the_worker_serves() {
     run(async |sim| {
         let fixture = Fixture::start(&sim, &ONE_NODE).await;
-        let (node, base) = (&fixture.nodes[0], fixture.function(&[]).await);
+        let node = &fixture.nodes[0];
+        let base = fixture.function(&[]).await;
         let checks = [
             (HTTP_CHECK, None),
             ("grpc://127.0.0.1:8002", Some("")),
@@ -305,7 +306,8 @@ fn k_hlt_1_closed_health_port_drains_the_worker_and_keeps_its_id() {
     run(async |sim| {
         let fixture = Fixture::start(&sim, &ONE_NODE).await;
         let function = fixture.function(&["--slots", "2"]).await;
-        let (model, worker) = (Model::default(), Worker::start(&sim, "worker", "eu"));
+        let model = Model::default();
+        let worker = Worker::start(&sim, "worker", "eu");
         model.set_ready(true);
         let health = model.serve_grpc(&worker, "");
         let sidecar = Sidecar::start(

@@ -25,9 +25,11 @@ pub enum Behavior {
 /// Starts the proxy on a machine of its own, and returns its address.
 pub fn start(sim: &Sim, name: &str, backends: &[SocketAddr], behavior: Behavior) -> String {
     let machine = sim.machine(name, "");
-    let (address, process) = (machine.address(443), machine.process(name));
+    let address = machine.address(443);
+    let process = machine.process(name);
     let listener = process.host().enter(|| TcpListener::bind(address));
-    let (listener, backends) = (listener.expect("a free port"), backends.to_vec());
+    let listener = listener.expect("a free port");
+    let backends = backends.to_vec();
     process.spawn(async move {
         for backend in backends.into_iter().cycle() {
             let (stream, _) = listener.accept().await.expect("a connection");

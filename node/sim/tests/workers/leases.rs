@@ -124,7 +124,8 @@ impl Stateless {
 fn k_crd_1_paused_node_loses_its_credits_and_starts_no_call_on_them() {
     run(async |sim| {
         let stateless = Stateless::start(&sim, &Cluster::ONE_REGION).await;
-        let (healthy, paused) = (&stateless.fixture.nodes[0], stateless.entry());
+        let healthy = &stateless.fixture.nodes[0];
+        let paused = stateless.entry();
         let server = &stateless.server;
         // The node has both credits: one with a call, and one unused, with an idle tunnel.
         let mut in_flight = stateless.hold(paused, &["/held/in-flight"], PROMPTLY).await;
@@ -155,11 +156,13 @@ fn k_crd_1_paused_node_loses_its_credits_and_starts_no_call_on_them() {
 fn k_crd_1_call_survives_broken_credit_streams_and_keeps_its_credit() {
     run(async |sim| {
         let stateless = Stateless::start(&sim, &ONE_NODE).await;
-        let (node, server) = (stateless.entry(), &stateless.server);
+        let node = stateless.entry();
+        let server = &stateless.server;
         let long = stateless.hold(node, &["/held/long"], PROMPTLY).await;
 
         // Together these take longer than the 8 s after which a sidecar reclaims a lease.
-        let (drop, reset) = (TcpConnection::drop_silently, TcpConnection::reset);
+        let drop = TcpConnection::drop_silently;
+        let reset = TcpConnection::reset;
         for (number, fault) in [drop, reset, drop].into_iter().enumerate() {
             let streams = stateless.credit_streams();
             assert_eq!(streams.len(), 1);
@@ -237,7 +240,8 @@ fn k_crd_1_o_drn_1_relayed_credit_stream_does_not_delay_a_drain() {
 fn k_crd_1_calls_sent_through_a_paused_relay_reach_the_worker_once() {
     run(async |sim| {
         let stateless = Stateless::relayed(&sim).await;
-        let (entry, server) = (stateless.entry(), &stateless.server);
+        let entry = stateless.entry();
+        let server = &stateless.server;
         let relay = stateless.relay_of(["/held/both-1", "/held/both-2"]);
         relay.process().pause();
         // These take both credits, and the idle tunnels.
@@ -310,7 +314,8 @@ fn k_crd_1_calls_cancelled_behind_a_paused_relay_are_aborted_at_the_worker() {
         let stateless = Stateless::relayed(&sim).await;
         let server = &stateless.server;
         cancel_behind_paused_relay(&stateless).await;
-        let (paths, limit) = (["/held/next-1", "/held/next-2"], RETURNED_WITHIN - secs(1));
+        let paths = ["/held/next-1", "/held/next-2"];
+        let limit = RETURNED_WITHIN - secs(1);
         let are_aborted = async || !CANCELLED.iter().any(|path| server.holds(path));
         let (next, ()) = tokio::join!(
             stateless.hold(stateless.entry(), &paths, limit),
@@ -359,7 +364,8 @@ fn k_crd_1_node_whose_tunnel_is_alive_keeps_its_call_without_a_credit_stream() {
             .hold(stateless.entry(), &["/held/long"], PROMPTLY)
             .await;
         // The node can neither renew its lease nor request another stream. The sidecar still reaches the other nodes.
-        let (entry, others) = (stateless.entry(), &stateless.fixture.nodes[..2]);
+        let entry = stateless.entry();
+        let others = &stateless.fixture.nodes[..2];
         sim.network()
             .partition(&[entry.ip()], &[others[0].ip(), others[1].ip()]);
         sim.network()

@@ -150,7 +150,8 @@ fn c_rsm_1_k_end_1_session_outlasts_its_window_until_its_slot_is_needed() {
 /// The duration of a call that preempts a session, if the worker responds to `--on-end` after `delay`.
 async fn handover_time(sim: &Sim, delay: Duration) -> Duration {
     let fixture = Fixture::start(sim, &ONE_NODE).await;
-    let (node, function) = (&fixture.nodes[0], fixture.function(&["--slots", "1"]).await);
+    let node = &fixture.nodes[0];
+    let function = fixture.function(&["--slots", "1"]).await;
     let (_sidecar, ends) = attach_with_held_ends(&fixture, &function).await;
     let (_, id) = fixture.open(node, &function).await;
     fixture.await_session(&id, "held", PROMPTLY).await;

@@ -16,7 +16,8 @@ use tonic::Code;
 fn h_27_worker_whose_connects_are_dropped_is_avoided_and_drained_until_a_probe_succeeds() {
     run(async |sim| {
         let fixture = Fixture::unreachable(&sim, &Cluster::ONE_REGION).await;
-        let (client, nodes) = (&fixture.client, &fixture.nodes);
+        let client = &fixture.client;
+        let nodes = &fixture.nodes;
         let function = fixture.function(&["--slots", "32", "--wait", "60s"]).await;
         let window = ("x-nvcf-reconnect-window-secs", "60");
         let open = async |number: usize| client.sum(&nodes[number % 3], &function, &[window]).await;
@@ -183,7 +184,8 @@ fn h_31_page_that_calls_two_functions_with_one_cookie_keeps_both_sessions() {
             HttpConnection::open(&fixture.client, &fixture.nodes[0], Protocol::Http2).await
         };
 
-        let (mut jar, mut page) = (CookieJar::default(), load_page().await);
+        let mut jar = CookieJar::default();
+        let mut page = load_page().await;
         let of_f = jar.call(&mut page, &f, None).await.expect("a session");
         assert_eq!(jar.0, of_f);
         let of_g = jar.call(&mut page, &g, None).await.expect("a session");
@@ -235,7 +237,8 @@ fn h_31_page_that_calls_two_functions_with_one_cookie_keeps_both_sessions() {
 fn h_35_client_killed_with_256_streams_does_not_affect_others_in_its_session() {
     run(async |sim| {
         let fixture = Fixture::start(&sim, &ONE_NODE).await;
-        let (node, function) = (&fixture.nodes[0], fixture.function(&["--slots", "1"]).await);
+        let node = &fixture.nodes[0];
+        let function = fixture.function(&["--slots", "1"]).await;
         let worker = fixture.attach(&function, "worker", &[]).await.worker;
         let (neighbour, id) = fixture.open(node, &function).await;
         let headers = function.headers(&[("nvcf-reqid", &id)]);

@@ -39,7 +39,8 @@ impl LoadBalancer {
         let host = balancer.process.host();
         let listener = host.enter(|| TcpListener::bind(balancer.address));
         let listener = listener.expect("a free port");
-        let (backends, drops) = (backends.to_vec(), Arc::clone(&balancer.drops_connects));
+        let backends = backends.to_vec();
+        let drops = Arc::clone(&balancer.drops_connects);
         let idle_timeout = Arc::clone(&balancer.idle_timeout);
         balancer.process.spawn(async move {
             for backend in backends.into_iter().cycle() {

@@ -30,7 +30,8 @@ async fn redirect(mut stream: Stream) -> io::Result<()> {
 fn c_fwd_12_host_option_translates_origin_and_location() {
     run(async |sim| {
         let fixture = Fixture::start(&sim, &ONE_NODE).await;
-        let (node, function) = (&fixture.nodes[0], fixture.function(&["--stateless"]).await);
+        let node = &fixture.nodes[0];
+        let function = fixture.function(&["--stateless"]).await;
         let worker = Worker::new(&sim, "worker", "eu");
         listen(&worker, Worker::ADDRESS, redirect);
         let flags = ["--host", "localhost:8001"];

@@ -157,7 +157,8 @@ fn o_log_1_trace_reaches_the_worker_unchanged_and_links_calls_to_their_tunnel() 
     const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
     run(async |sim| {
         let fixture = Fixture::start(&sim, &ONE_NODE).await;
-        let (node, function) = (&fixture.nodes[0], fixture.function(&["--slots", "2"]).await);
+        let node = &fixture.nodes[0];
+        let function = fixture.function(&["--slots", "2"]).await;
         let worker = fixture.attach(&function, "worker", &[]).await.worker;
         let connection = fixture.client.connect(node).await;
         let spans = ["00f067aa0ba902b7", "b7ad6b7169203331"];

@@ -86,7 +86,8 @@ fn k_att_6_resume_waits_for_an_unreachable_worker_and_new_sessions_avoid_it() {
     run(async |sim| {
         let fixture = Fixture::start(&sim, &ONE_NODE).await;
         let policy = ["--grace", "60s", "--slots", "4", "--wait", "15s"];
-        let (node, function) = (&fixture.nodes[0], fixture.function(&policy).await);
+        let node = &fixture.nodes[0];
+        let function = fixture.function(&policy).await;
         let sidecar = fixture.attach(&function, "remote", &[]).await;
         let id = fixture.left_session(&function).await;
         fixture.set_uplink(&sidecar, false);
@@ -156,7 +157,8 @@ fn c_rsm_5_default_grace_period_is_9_s_and_a_late_worker_logs_the_flag() {
 fn version_grace_validates_its_value_and_applies_to_attached_workers() {
     run(async |sim| {
         let fixture = Fixture::start(&sim, &ONE_NODE).await;
-        let (node, function) = (&fixture.nodes[0], fixture.function(&[]).await);
+        let node = &fixture.nodes[0];
+        let function = fixture.function(&[]).await;
         let sidecar = fixture.attach(&function, "worker", &[]).await;
         let id = fixture.left_session(&function).await;
         for wrong in ["0s", "4s", "2h"] {
@@ -197,7 +199,8 @@ fn k_att_7_control_streams_are_replaced_within_4_s_after_a_nat_change() {
         let function = fixture.function(&[]).await;
         let sidecar = fixture.attach(&function, "worker", &[]).await;
         sidecar.attached(3).await;
-        let (id, before) = (fixture.left_session(&function).await, fixture.attaches());
+        let id = fixture.left_session(&function).await;
+        let before = fixture.attaches();
         for connection in sim.network().connections() {
             if connection.client() == "worker-sidecar" && connection.server() != "worker" {
                 connection.drop_silently();
@@ -222,7 +225,8 @@ fn k_att_7_control_streams_are_replaced_within_4_s_after_a_nat_change() {
 fn k_att_7_suspect_stream_stays_in_use_if_no_replacement_comes_up() {
     run(async |sim| {
         let fixture = Fixture::start(&sim, &ONE_NODE).await;
-        let (node, function) = (&fixture.nodes[0], fixture.function(&[]).await);
+        let node = &fixture.nodes[0];
+        let function = fixture.function(&[]).await;
         let sidecar = fixture.attach(&function, "worker", &[]).await;
         sim.network()
             .set_firewall(None, node.address("worker"), pontoon_sim::Firewall::Drop);
@@ -287,10 +291,8 @@ fn k_att_7_slow_paths_keep_their_control_streams_and_report_their_round_trip() {
 fn c_err_7_failed_dial_is_retried_until_the_wait_ends() {
     run(async |sim| {
         let fixture = Fixture::start(&sim, &ONE_NODE).await;
-        let (node, function) = (
-            &fixture.nodes[0],
-            fixture.function(&["--wait", "10s"]).await,
-        );
+        let node = &fixture.nodes[0];
+        let function = fixture.function(&["--wait", "10s"]).await;
         let worker = Worker::new(&sim, "worker", "eu");
         let server = crate::workers::server::GatedServer::start(&worker, Worker::ADDRESS);
         let sidecar = Sidecar::start_without_on_end(&fixture.cluster, &function, &worker, &[]);

@@ -94,11 +94,10 @@ fn c_any_7_grpc_calls_wait_for_the_http2_worker_while_other_calls_pass() {
                 );
             }
 
-            let (node, headers) = (&fixture.nodes[0], function.headers(&[]));
-            let (first, second) = (
-                fixture.client.connect(node).await,
-                fixture.client.connect(node).await,
-            );
+            let node = &fixture.nodes[0];
+            let headers = function.headers(&[]);
+            let first = fixture.client.connect(node).await;
+            let second = fixture.client.connect(node).await;
             let stream = open_stream(&first, &headers).await;
             let waiting = fixture.client.process.spawn(second.sum(&headers, 1));
             sim.advance(secs(2)).await;

@@ -29,7 +29,8 @@ async fn start_mixed(sim: &Sim) -> Fixture {
     let mut released = sim.until("the leader is registered", own).await;
     released.at.node = NodeId(4);
     released.name = "released".to_owned();
-    (released.peer, released.format) = (UNREACHABLE.to_owned(), RELEASED_FORMAT);
+    released.peer = UNREACHABLE.to_owned();
+    released.format = RELEASED_FORMAT;
     let proposer = catalog.clone();
     let put = async move { proposer.propose(Command::PutNode(released), secs(5)).await };
     leader

@@ -147,7 +147,8 @@ impl Relayed {
             self.id
         );
         let stream = self.fixture.client.dial(node.address("worker")).await;
-        let (mut stream, mut response) = (stream.expect("a connection"), String::new());
+        let mut stream = stream.expect("a connection");
+        let mut response = String::new();
         stream.write_all(request.as_bytes()).await.expect("sent");
         stream
             .read_to_string(&mut response)
@@ -373,10 +374,8 @@ fn k_att_2_c_rsm_1_sessions_open_and_resume_through_load_balancers() {
         let front = LoadBalancer::start(&sim, "client-balancer", &ports).address;
         let sidecars =
             [("east", [east, west]), ("west", [west, east])].map(|(region, [own, other])| {
-                let (worker, nodes) = (
-                    Worker::start(&sim, region, region),
-                    format!("{own},{other}"),
-                );
+                let worker = Worker::start(&sim, region, region);
+                let nodes = format!("{own},{other}");
                 Sidecar::start(&fixture.cluster, &function, &worker, &["--nodes", &nodes])
             });
         for sidecar in &sidecars {

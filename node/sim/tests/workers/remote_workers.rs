@@ -28,10 +28,8 @@ impl Site {
     async fn start(sim: &Sim) -> (Site, Process) {
         let fixture = Fixture::start(sim, &ONE_NODE).await;
         let function = fixture.function(&["--slots", "4", "--wait", "10s"]).await;
-        let (machine, gateway) = (
-            Worker::new(sim, "gpu", "eu"),
-            Worker::new(sim, "gateway", "eu"),
-        );
+        let machine = Worker::new(sim, "gpu", "eu");
+        let gateway = Worker::new(sim, "gateway", "eu");
         sim.network()
             .set_name("gpu.test", &[machine.machine().ip()]);
         let server = serve(&machine);
@@ -82,7 +80,8 @@ fn c_rsm_7_restart_that_refuses_connections_for_400_ms_ends_the_sessions() {
 fn k_hlt_1_unreachable_worker_keeps_its_sessions_until_dead_after() {
     run(async |sim| {
         let (site, _server) = Site::start(&sim).await;
-        let (session, ip) = (site.call(None, 200).await, site.machine.machine().ip());
+        let session = site.call(None, 200).await;
+        let ip = site.machine.machine().ip();
         sim.network().set_isolated(ip, true);
         site.fixture
             .await_worker(&site.sidecar, "draining (health)", secs(5))
@@ -102,10 +101,8 @@ fn k_hlt_1_unreachable_worker_keeps_its_sessions_until_dead_after() {
 fn k_hlt_1_unreachable_worker_whose_name_has_moved_is_dead() {
     run(async |sim| {
         let (site, _server) = Site::start(&sim).await;
-        let (session, successor) = (
-            site.call(None, 200).await,
-            Worker::new(&sim, "successor", "eu"),
-        );
+        let session = site.call(None, 200).await;
+        let successor = Worker::new(&sim, "successor", "eu");
         let _server = serve(&successor);
         sim.network()
             .set_isolated(site.machine.machine().ip(), true);

@@ -37,10 +37,8 @@ async fn read_line(stream: &mut Stream) -> io::Result<String> {
 async fn serve(mut stream: Stream, latest: Arc<Mutex<Received>>) -> io::Result<()> {
     loop {
         let request = RequestHeaders::read(&mut stream).await?;
-        let (content_length, chunked) = (
-            request.content_length(),
-            request.get("transfer-encoding").is_some(),
-        );
+        let content_length = request.content_length();
+        let chunked = request.get("transfer-encoding").is_some();
         let body = read_text(&mut stream, content_length.unwrap_or(0)).await?;
         *latest.lock() = Received {
             content_length,
@@ -75,7 +73,8 @@ impl Recording {
         let function = fixture
             .function(&[&["--slots", "64"], policy].concat())
             .await;
-        let (worker, latest) = (Worker::new(sim, "worker", "eu"), Arc::default());
+        let worker = Worker::new(sim, "worker", "eu");
+        let latest = Arc::default();
         let recorded = Arc::clone(&latest);
         listen(&worker, Worker::ADDRESS, move |stream| {
             serve(stream, Arc::clone(&recorded))
@@ -108,7 +107,8 @@ impl Recording {
 
     /// A body whose second part follows after `delay`. `at_worker` is the body that the worker must have by then.
     fn slow_upload(&self, delay: Duration, at_worker: &'static str) -> Upload {
-        let (sim, latest) = (self.fixture.sim.clone(), Arc::clone(&self.latest));
+        let sim = self.fixture.sim.clone();
+        let latest = Arc::clone(&self.latest);
         let second = stream::once(async move {
             sim.advance(delay).await;
             assert_eq!(latest.lock().body, at_worker);

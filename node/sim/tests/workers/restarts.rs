@@ -186,10 +186,8 @@ fn k_att_8_stateless_stream_of_a_killed_sidecar_fails_when_its_successor_attache
         let connection = fixture.client.connect(&fixture.nodes[1]).await;
         let mut stream = open_stream(&connection, &function.headers(&[])).await;
         sidecar.process.kill();
-        let (_successor, started) = (
-            fixture.plain_sidecar(&function, &sidecar.worker),
-            sim.elapsed(),
-        );
+        let _successor = fixture.plain_sidecar(&function, &sidecar.worker);
+        let started = sim.elapsed();
         assert_eq!(stream.receive().await, None);
         assert!(!stream.finish().await.is_ok());
         assert!(connection.sum(&function.headers(&[]), 1).await.is_ok());

@@ -27,7 +27,9 @@ struct Streams {
 impl Streams {
     /// The sidecars know only `ports`. Each worker gets `count` streams through `entry`.
     async fn start(f: &Fixture, ports: &[SocketAddr], entry: &Node, count: usize) -> Streams {
-        let (mut sidecars, mut functions, mut echoes) = (Vec::new(), Vec::new(), Vec::new());
+        let mut sidecars = Vec::new();
+        let mut functions = Vec::new();
+        let mut echoes = Vec::new();
         for protocol in Protocol::ALL {
             for kind in [&[][..], &["--stateless"]] {
                 let name = format!("{protocol:?}{}", kind.len()).to_lowercase();
@@ -387,7 +389,8 @@ fn k_crd_1_call_keeps_its_slot_during_an_outage() {
             .await;
         let sidecars = [f.attach(&function, "worker", &[]).await];
         let open = |node| Echo::open(&f, &f.nodes[node], &function, Protocol::Grpc);
-        let (mut kept, cancelled) = (open(0).await, open(0).await);
+        let mut kept = open(0).await;
+        let cancelled = open(0).await;
 
         set_uplinks_down(&sim, &sidecars, true);
         sim.advance(secs(10)).await;
@@ -441,7 +444,8 @@ fn k_con_8_invalid_resumes_end_only_their_own_link() {
             link.write_all(&[connect.as_bytes(), &frame].concat())
                 .await
                 .expect("a request");
-            let (mut response, start) = (String::new(), clock::now());
+            let mut response = String::new();
+            let start = clock::now();
             link.read_to_string(&mut response).await.expect("only text");
             assert!(
                 response.starts_with(&format!("HTTP/1.1 {status}")) && start.elapsed() < PROMPTLY,

@@ -38,7 +38,8 @@ fn c_rsm_1_burst_of_sessions_resumes_in_a_remote_region_after_their_node_is_kill
                 .set_latency(regions[one], regions[other], millis(40));
         }
         let fixture = Fixture::start(&sim, &Cluster::THREE_REGIONS).await;
-        let (client, nodes) = (&fixture.client, &fixture.nodes);
+        let client = &fixture.client;
+        let nodes = &fixture.nodes;
         let function = fixture.function(&["--slots", &BURST.to_string()]).await;
         fixture.attach(&function, "worker", &[]).await;
         let opened = join_all((0..BURST).map(|_| client.sum(&nodes[0], &function, &[]))).await;

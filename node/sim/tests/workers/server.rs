@@ -137,7 +137,8 @@ impl GatedServer {
         loop {
             let request = RequestHeaders::read(&mut stream).await?;
             let body = read_text(&mut stream, request.content_length().unwrap_or(0)).await?;
-            let (path, released) = (request.path().to_owned(), CancellationToken::new());
+            let path = request.path().to_owned();
+            let released = CancellationToken::new();
             let index = {
                 let mut state = self.0.lock();
                 let index = state.received.len();

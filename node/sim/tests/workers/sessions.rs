@@ -78,10 +78,8 @@ impl Fixture {
 
     /// Asserts that the cookie of a session finds nothing, and is cleared.
     pub async fn assert_not_found(&self, function: &Function, id: &str) {
-        let (node, cookie) = (
-            self.nodes.last().expect("a node"),
-            format!("nvcf-request-id={id}"),
-        );
+        let node = self.nodes.last().expect("a node");
+        let cookie = format!("nvcf-request-id={id}");
         let response = self
             .post(node, function, "/", &[("cookie", &cookie)])
             .returns(404)

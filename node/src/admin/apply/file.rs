@@ -155,7 +155,8 @@ fn function(key: &str, table: &mut Table<'_>) -> Function {
 fn version(key: &str, table: &mut Table<'_>) -> Option<Version> {
     let identity = identity(key, table);
     let weight = table.integer("weight", 0, WEIGHT_MAX.into());
-    let (limit, worker_keys) = (limit(table), table.list("worker_keys", self::key));
+    let limit = limit(table);
+    let worker_keys = table.list("worker_keys", self::key);
     Some(Version {
         spec: version::read(table, identity.name.clone(), limit)?,
         id: identity.id,

@@ -77,7 +77,8 @@ impl Context {
                     }));
                 }
             };
-        let (mut written, mut finished) = (Written::default(), true);
+        let mut written = Written::default();
+        let mut finished = true;
         if !dry_run {
             for function in plan.releases {
                 if self.release_names(function, false).await?.is_none() {

@@ -63,13 +63,16 @@ pub(super) fn check_each<E>(
     mut check: impl FnMut(Piece) -> Result<(), E>,
     unsplittable: impl FnOnce(usize) -> E,
 ) -> Result<(), E> {
-    let (mut context, mut at_start) = (Context::default(), Context::default());
+    let mut context = Context::default();
+    let mut at_start = Context::default();
     // The offsets of the current piece, of the current item, and of the current statement.
     let mut start = file.len() - file.strip_prefix('\u{feff}').unwrap_or(file).len();
-    let (mut item, mut statement) = (None, None);
+    let mut item = None;
+    let mut statement = None;
     let mut item_size = 0;
     for token in Source::new(file).lex() {
-        let (kind, span) = (token.kind(), token.span());
+        let kind = token.kind();
+        let span = token.span();
         let is_blank = matches!(
             kind,
             TokenKind::Whitespace | TokenKind::Comment | TokenKind::Newline
@@ -101,7 +104,8 @@ pub(super) fn check_each<E>(
             TokenKind::Comma if !context.open.is_empty() => {}
             _ => continue,
         }
-        (item, item_size) = (None, 0);
+        item = None;
+        item_size = 0;
         if span.end() - start >= PIECE {
             // An inline table may not end with a comma.
             let end = if kind == TokenKind::Comma {
@@ -110,7 +114,8 @@ pub(super) fn check_each<E>(
                 span.end()
             };
             check(at_start.piece(file, start..end, &context))?;
-            (start, at_start) = (span.end(), context.clone());
+            start = span.end();
+            at_start = context.clone();
         }
     }
     check(at_start.piece(file, start..file.len(), &Context::default()))

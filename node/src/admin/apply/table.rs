@@ -88,7 +88,8 @@ pub(super) fn quoted(key: &str) -> String {
 /// The first errors in the order of the file, with their lines.
 pub(super) fn located(file: &[u8], mut errors: Vec<Error>) -> Vec<pb::FileError> {
     errors.sort_by_key(|error| error.offset);
-    let (mut line, mut counted) = (1, 0);
+    let mut line = 1;
+    let mut counted = 0;
     let first = errors.into_iter().take(ERRORS_MAX).map(|error| {
         let end = error.offset.min(file.len());
         line += file[counted..end]

@@ -318,7 +318,8 @@ fn prune_removes_only_unlisted_records_of_listed_tenants() {
         7,
         "{changes:?}"
     );
-    let (shown, full) = (show(&catalog, None), with_hashes(FULL));
+    let shown = show(&catalog, None);
+    let full = with_hashes(FULL);
     assert!(
         shown.ends_with(&full[full.find("[tenants.\"guest").unwrap()..]),
         "{shown}"
@@ -337,10 +338,8 @@ fn prune_removes_only_unlisted_records_of_listed_tenants() {
 #[test]
 fn duplicate_names_are_errors_and_show_writes_their_ids() {
     let mut catalog = full();
-    let (id, tenant) = (
-        FunctionId::from_random([7; 16]),
-        catalog.tenant_by_name("acme").unwrap().id,
-    );
+    let id = FunctionId::from_random([7; 16]);
+    let tenant = catalog.tenant_by_name("acme").unwrap().id;
     run(
         &mut catalog,
         Command::CreateFunction(Function {

@@ -62,7 +62,8 @@ pub(super) fn read(
 
 /// Reads the keys that are the policy in the admin API.
 fn policy(table: &mut Table<'_>) -> Option<VersionSpec> {
-    let (zero, week) = (Duration::ZERO, Duration::from_millis(SPAN_MS_MAX));
+    let zero = Duration::ZERO;
+    let week = Duration::from_millis(SPAN_MS_MAX);
     let models = table.get(
         "models",
         "\"auto\" or a list of at least one model",
@@ -154,7 +155,8 @@ fn duration(
 
 /// Adds the settings that differ from their defaults, except for the limit.
 pub(super) fn show(spec: &VersionSpec, fields: &mut Fields) {
-    let (policy, default) = (to_message(spec), VersionPolicy::default());
+    let policy = to_message(spec);
+    let default = VersionPolicy::default();
     // A session header changes the defaults of `window`, `protect` and `pin`.
     let has_defaults = policy.session_header.is_empty();
     let unless = |text: String, default: &str| Some(text).filter(|text| text != default);

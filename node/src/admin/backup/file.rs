@@ -306,7 +306,8 @@ impl Export {
             let Regions::Only(names) = &mut version.regions else {
                 continue;
             };
-            let (id, before) = (version.id, names.clone());
+            let id = version.id;
+            let before = names.clone();
             names.retain(|name| exists(name));
             let undo = format!(
                 "once {} have nodes, run `pontoon version regions {id} {}`",
@@ -314,7 +315,8 @@ impl Export {
                 before.join(" ")
             );
             if names.is_empty() {
-                (version.regions, version.state) = (Regions::Any, VersionState::Inactive);
+                version.regions = Regions::Any;
+                version.state = VersionState::Inactive;
                 notes.push(format!("version {id} is inactive, because none of its regions exists: {undo} and `pontoon version set-state {id} active`"));
             } else if *names != before {
                 notes.push(format!(
@@ -369,7 +371,8 @@ impl Export {
 
 /// Whether JSON has a string over [`STRING_MAX`].
 fn has_long_string(json: &str) -> bool {
-    let (mut start, mut is_escaped) = (None, false);
+    let mut start = None;
+    let mut is_escaped = false;
     json.bytes().enumerate().any(|(at, byte)| {
         if byte == b'"' && !is_escaped {
             start = start.xor(Some(at));

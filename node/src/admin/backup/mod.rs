@@ -74,7 +74,8 @@ impl Context {
         let Some(first) = parts.message().await? else {
             return Err(Status::invalid_argument("the request contains no file"));
         };
-        let (mut file, regions) = (first.file, first.regions);
+        let mut file = first.file;
+        let regions = first.regions;
         while let Some(part) = parts.message().await? {
             file.extend(part.file);
             Export::check_start(&file)

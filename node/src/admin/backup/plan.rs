@@ -60,7 +60,8 @@ impl Plan {
                 .take(WORD_MAX)
                 .collect()
         };
-        let (cluster, time): (String, String) = (word(&export.cluster), word(&export.time));
+        let cluster: String = word(&export.cluster);
+        let time: String = word(&export.time);
         if let Some(last) = planner.plan.steps.last_mut() {
             last.push(Command::Record {
                 what: format!("import what was exported from cluster {cluster} at {time}"),
@@ -393,12 +394,15 @@ impl Planner {
             Ok(Value::Object(fields)) => fields,
             _ => serde_json::Map::new(),
         };
-        let (known, wanted) = (fields(known), fields(wanted));
+        let known = fields(known);
+        let wanted = fields(wanted);
         let names: BTreeSet<&String> = known.keys().chain(wanted.keys()).collect();
         for name in names {
-            let (here, there) = (known.get(name), wanted.get(name));
+            let here = known.get(name);
+            let there = wanted.get(name);
             if here != there {
-                let (here, there) = (shown(here), shown(there));
+                let here = shown(here);
+                let there = shown(there);
                 let remedy = remedy(noun, name);
                 self.plan.conflicts.push(format!(
                     "{noun} {id}: its {name} is {here} here and {there} in the file: {remedy}"

@@ -181,7 +181,8 @@ fn revoke(number: u128) -> Command {
 }
 
 fn exported(catalog: &Catalog) -> Export {
-    let (cluster, time) = ("0f1e".to_owned(), "2026-12-20T23:45:00Z".to_owned());
+    let cluster = "0f1e".to_owned();
+    let time = "2026-12-20T23:45:00Z".to_owned();
     Export::of(catalog, cluster, time, false)
 }
 
@@ -466,7 +467,8 @@ fn c_key_6_and_c_rsm_9_restrictions_survive_export_and_import() {
 #[test]
 fn an_import_conflicts_if_only_one_side_has_restrictions() {
     for (command, field) in [(restrict(), "trust_rules"), (make_private(), "private")] {
-        let (open, mut restricted) = (trusting(), trusting());
+        let open = trusting();
+        let mut restricted = trusting();
         say(&mut restricted, command);
         for (target, source) in [(&open, &restricted), (&restricted, &open)] {
             let conflict = conflict(target, &exported(source));
@@ -479,7 +481,8 @@ fn an_import_conflicts_if_only_one_side_has_restrictions() {
 fn a_grace_period_survives_export_and_import_and_only_the_default_fits_format_1() {
     for (value, format) in [(9_000, 1), (60_000, 2)] {
         let mut source = trusting();
-        let (setting, actor) = (Setting::Grace(OLD), by("a"));
+        let setting = Setting::Grace(OLD);
+        let actor = by("a");
         say(
             &mut source,
             Command::Set {

@@ -41,7 +41,8 @@ impl Graphs {
                 .map(|id| id.to_bytes().to_vec().into())
                 .collect(),
         };
-        let (peers, catalog) = (&admin.peers, admin.catalog());
+        let peers = &admin.peers;
+        let catalog = admin.catalog();
         let others: Vec<_> = catalog
             .members()
             .filter(|node| node.at.node != peers.at().node)
@@ -55,7 +56,8 @@ impl Graphs {
                     .ok(),
                 false => None,
             });
-        let (mut replies, mut missing) = (vec![peers.traffic().history(&request)], Vec::new());
+        let mut replies = vec![peers.traffic().history(&request)];
+        let mut missing = Vec::new();
         for (node, reply) in others.iter().zip(join_all(requests).await) {
             match reply {
                 Some(reply) => replies.push(reply),

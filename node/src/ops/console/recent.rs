@@ -45,7 +45,8 @@ impl RecentEvents {
             ..Default::default()
         };
         let (closes, departed) = tokio::join!(admin.list_closes(&request), departed(admin));
-        let (closes, catalog) = (closes?, admin.catalog());
+        let closes = closes?;
+        let catalog = admin.catalog();
         let mut audit = admin
             .list_audit(&pb::ListAuditRequest {
                 limit: ROWS,
@@ -78,7 +79,9 @@ async fn departed(admin: &admin::Context) -> Vec<Departed> {
     let mut closed: Vec<Closed> = replies.flat_map(|reply| reply.closed).collect();
     closed.retain(|one| one.request_id.is_empty() && one.ago_ms < DEPARTED_FOR_MS);
     closed.sort_by_key(|one| one.ago_ms);
-    let (catalog, regions, mut seen) = (admin.catalog(), admin.cluster.regions(), BTreeSet::new());
+    let catalog = admin.catalog();
+    let regions = admin.cluster.regions();
+    let mut seen = BTreeSet::new();
     let row = |one: Closed| {
         let id = WorkerId::from_slice(&one.worker).filter(|id| seen.insert(*id))?;
         let function = FunctionId::from_slice(&one.function).and_then(|id| catalog.function(id));

@@ -152,10 +152,8 @@ impl ClusterSnapshot {
             workers,
         };
         let cluster = admin.show_cluster();
-        let (functions, problems) = (
-            functions(admin, &catalog),
-            findings::merge(seen.problems(None)),
-        );
+        let functions = functions(admin, &catalog);
+        let problems = findings::merge(seen.problems(None));
         Ok(ClusterSnapshot {
             verdict: verdict(&seen, &functions, problems.len()),
             functions,
@@ -202,7 +200,8 @@ impl ClusterSnapshot {
     }
 
     fn functions(&self, search: &str) -> Rows<&FunctionRow> {
-        let (search, id) = (search.trim().to_lowercase(), search.trim().parse().ok());
+        let id = search.trim().parse().ok();
+        let search = search.trim().to_lowercase();
         let fits = |row: &&FunctionRow| {
             id == Some(row.id)
                 || [&*row.name, &row.tenant, row.state]

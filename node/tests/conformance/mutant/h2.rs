@@ -103,7 +103,9 @@ pub(super) async fn serve(
             return Ok(());
         };
         let (request, respond) = accepted.map_err(wire::said)?;
-        let (sender, shared, behind) = (sender.clone(), shared.clone(), behind.to_owned());
+        let sender = sender.clone();
+        let shared = shared.clone();
+        let behind = behind.to_owned();
         tasks::spawn(Kind::Worker, "mutant stream", async move {
             let _turn = match flaw {
                 Some(Flaw::Single) => Some(shared.turn.lock().await),

@@ -68,12 +68,14 @@ pub async fn in_front(target: &Target, mutant: Mutant) -> Target {
         .await
         .expect("a port");
     let address = listener.local_addr().expect("an address").to_string();
-    let (wire, behind) = (target.wire, target.address.clone());
+    let wire = target.wire;
+    let behind = target.address.clone();
     tasks::spawn(Kind::Worker, "mutant", async move {
         let shared = h2::Shared::default();
         while let Ok((stream, _)) = listener.accept().await {
             stream.set_nodelay(true).ok();
-            let (behind, shared) = (behind.clone(), shared.clone());
+            let behind = behind.clone();
+            let shared = shared.clone();
             tasks::spawn(Kind::Worker, "mutant connection", async move {
                 // The check detects any error here.
                 match wire {

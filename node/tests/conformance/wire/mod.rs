@@ -58,7 +58,11 @@ pub fn sha1(bytes: &[u8]) -> [u8; 20] {
             };
             let next = a.rotate_left(5).wrapping_add(mix).wrapping_add(e);
             let next = next.wrapping_add(constant).wrapping_add(*word);
-            (e, d, c, b, a) = (d, c, b.rotate_left(30), a, next);
+            e = d;
+            d = c;
+            c = b.rotate_left(30);
+            b = a;
+            a = next;
         }
         for (sum, part) in state.iter_mut().zip([a, b, c, d, e]) {
             *sum = sum.wrapping_add(part);

@@ -21,7 +21,8 @@ fn k_att_1_k_con_3_tls_of_sidecars_and_clients_passes_through_a_load_balancer() 
         return;
     };
     let nodes = &cluster.ready().nodes;
-    let (workers, clients) = (free(), free());
+    let workers = free();
+    let clients = free();
     let fronts = [
         (&*workers, nodes.iter().map(|node| &*node.worker).collect()),
         (
@@ -125,7 +126,8 @@ fn k_att_2_c_rsm_1_sidecar_fails_over_to_another_regions_balancer_and_returns() 
         return;
     };
     let nodes = &cluster.ready().nodes;
-    let (near, far) = (free(), free());
+    let near = free();
+    let far = free();
     let behind = |home: bool| {
         let those = nodes.iter().filter(|node| (node.region == HOME) == home);
         those.map(|node| &*node.worker).collect()

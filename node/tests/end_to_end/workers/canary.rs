@@ -23,10 +23,8 @@ struct Silent {
 impl Silent {
     /// The canary records its environment, and passes if the file `passes` exists.
     fn start(name: &'static str, passes: bool, command: &[&str]) -> Self {
-        let (cluster, directory) = (
-            shared(),
-            tempfile::tempdir().expect("a temporary directory"),
-        );
+        let cluster = shared();
+        let directory = tempfile::tempdir().expect("a temporary directory");
         let address = listen(|stream| {
             let mut stream = BufReader::new(stream);
             while RequestHeaders::read(&mut stream)?.path() == "/health" {

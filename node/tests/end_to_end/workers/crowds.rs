@@ -29,7 +29,8 @@ impl Chat {
     #[track_caller]
     fn start(name: &str) -> Option<Chat> {
         let cluster = shared();
-        let (address, logs) = (free(), cluster.data().join("logs"));
+        let address = free();
+        let logs = cluster.data().join("logs");
         let port = address.rsplit(':').next().expect("a port");
         let server = serve(name, &logs, &["uvicorn", "--port", port, "chat:app"])?;
         listens(&server, &address);

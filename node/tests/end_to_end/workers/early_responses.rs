@@ -245,7 +245,8 @@ fn c_fwd_11_early_response_of_http1_worker_arrives_complete() {
 
 #[test]
 fn c_fwd_11_early_response_of_stateless_worker_arrives_complete() {
-    let (policy, framings) = (["--stateless"], [Framing::NoLength]);
+    let policy = ["--stateless"];
+    let framings = [Framing::NoLength];
     check("early-stateless", Protocol::Http2, &policy, &framings);
 }
 

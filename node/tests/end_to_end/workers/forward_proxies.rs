@@ -71,7 +71,8 @@ fn assert_no_password(output: &str) {
 #[test]
 fn k_con_1_unsupported_proxy_of_the_environment_is_never_contacted() {
     // The direct connection fails, which is when a sidecar falls back to the proxy.
-    let (node, logs) = (by_name(&free()), cluster::folder());
+    let node = by_name(&free());
+    let logs = cluster::folder();
     for (variable, scheme) in [
         ("HTTPS_PROXY", "https"),
         ("https_proxy", "https"),
@@ -97,7 +98,8 @@ fn k_con_1_unsupported_proxy_of_the_environment_is_never_contacted() {
 fn k_con_1_sidecar_with_unsupported_proxy_warns_and_attaches_directly() {
     let cluster = shared();
     let _logs = cluster.logs_on_panic();
-    let (name, proxy) = ("proxy-ignored", UnusedProxy::start());
+    let name = "proxy-ignored";
+    let proxy = UnusedProxy::start();
     let function = Function::create(cluster, name, &[]);
     let node = by_name(&cluster.ready().nodes[0].worker);
     let mut command = sidecar(&node, name, &function.worker_key);

@@ -55,11 +55,13 @@ impl Readiness {
             directory.join(name)
         };
         write("ca.pem", &ca.cert);
-        let (cert, key) = (write("cert.pem", &pair.cert), write("key.pem", &pair.key));
+        let cert = write("cert.pem", &pair.cert);
+        let key = write("key.pem", &pair.key);
         let tls = FrontendTls::open(FrontendFiles { cert, key }).expect("valid files");
         let mut config = (*tls.config()).clone();
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
-        let (config, readiness) = (Arc::new(config), self.clone());
+        let config = Arc::new(config);
+        let readiness = self.clone();
         listen(move |stream| {
             let tls = ServerConnection::new(Arc::clone(&config)).map_err(io::Error::other)?;
             readiness.serve(StreamOwned::new(tls, stream))
@@ -78,12 +80,15 @@ fn await_state(name: &str, state: &str) -> String {
 
 #[test]
 fn k_hlt_1_https_check_decides_whether_the_worker_serves() {
-    let (cluster, name) = (shared(), "https-check");
+    let cluster = shared();
+    let name = "https-check";
     let _logs = cluster.logs_on_panic();
-    let (readiness, directory) = (Readiness::default(), cluster::folder());
+    let readiness = Readiness::default();
+    let directory = cluster::folder();
     let health = readiness.listen_with_tls(&directory);
     let function = Function::create(cluster, name, &["--slots", "2"]);
-    let (worker, key) = (readiness.listen(), &function.worker_key);
+    let worker = readiness.listen();
+    let key = &function.worker_key;
     let mut command = Sidecar::command(cluster, name, "us-east", &worker, key);
     command.args(["--health", &format!("https://{health}/ready?full=1")]);
     command
@@ -109,11 +114,13 @@ fn k_hlt_1_https_check_decides_whether_the_worker_serves() {
 
 #[test]
 fn k_hlt_1_untrusted_health_port_is_reported() {
-    let (trusted, untrusted) = (cluster::folder(), cluster::folder());
+    let trusted = cluster::folder();
+    let untrusted = cluster::folder();
     let readiness = Readiness::default();
     readiness.set(true);
     readiness.listen_with_tls(&trusted);
-    let (worker, health) = (readiness.listen(), readiness.listen_with_tls(&untrusted));
+    let worker = readiness.listen();
+    let health = readiness.listen_with_tls(&untrusted);
     let mut command =
         Sidecar::command_with_nodes(&[&free()], "untrusted", "us-east", &worker, "pnt_w_unused");
     command.args([

@@ -122,7 +122,8 @@ fn c_rsm_7_k_hlt_1_unmodified_python_servers_are_workers() {
             let again = exchange(node, "GET", "/", &function.keys(&[("nvcf-reqid", id)]));
             assert_eq!(again.status, 200, "{name}: {}", again.text());
             if !app.is_empty() {
-                let (one, other) = (told(&first), told(&again));
+                let one = told(&first);
+                let other = told(&again);
                 assert_eq!(other["count"], turn, "{name}");
                 assert_eq!(other["process"], one["process"], "{name}");
             }
@@ -164,12 +165,11 @@ fn k_hlt_1_workers_on_unix_sockets_and_tls_get_the_configured_host() {
         return skipped("there is no openssl");
     }
     let socket = format!("unix:{}", logs.join("worker.sock").display());
-    let (tls, certificate) = (free(), logs.join("worker.pem"));
+    let tls = free();
+    let certificate = logs.join("worker.pem");
     let certificate = certificate.to_str().expect("UTF-8");
-    let (port, key) = (
-        tls.rsplit(':').next().expect("a port"),
-        logs.join("worker.key"),
-    );
+    let port = tls.rsplit(':').next().expect("a port");
+    let key = logs.join("worker.key");
     let key = key.to_str().expect("UTF-8");
     let with_tls = [
         "uvicorn",
@@ -213,7 +213,8 @@ fn k_con_1_sidecar_connects_through_a_forward_proxy() {
     if Command::new("tinyproxy").arg("-v").output().is_err() {
         return skipped("there is no tinyproxy");
     }
-    let (address, config) = (free(), logs.join("tinyproxy.conf"));
+    let address = free();
+    let config = logs.join("tinyproxy.conf");
     let port = address.rsplit(':').next().expect("a port");
     let text = format!(
         "Port {port}\nListen 127.0.0.1\nTimeout 600\nBasicAuth me secret\nLogLevel Connect\n"
@@ -427,7 +428,9 @@ fn nginx(cluster: &Cluster, folder: &Path) -> Option<(Process, String, String)> 
     }
     let home: PathBuf = folder.join("nginx");
     fs::create_dir_all(&home).expect("a folder");
-    let (plain, grpc, node) = (free(), free(), cluster.client_address("us-east"));
+    let plain = free();
+    let grpc = free();
+    let node = cluster.client_address("us-east");
     let config = format!(
         "daemon off; pid nginx.pid; error_log stderr warn; events {{}}\n\
          http {{ access_log off; client_max_body_size 0; client_body_temp_path b; proxy_temp_path p; fastcgi_temp_path f;\n\

@@ -27,7 +27,8 @@ impl Fronts {
     /// Returns `None` if HAProxy isn't installed.
     fn start(cluster: &Cluster, name: &str) -> Option<Fronts> {
         let nodes = &cluster.ready().nodes;
-        let (workers, clients) = (free(), free());
+        let workers = free();
+        let clients = free();
         let fronts = [
             (&*workers, nodes.iter().map(|node| &*node.worker).collect()),
             (&*clients, nodes.iter().map(|node| &*node.client).collect()),

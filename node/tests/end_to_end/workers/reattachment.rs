@@ -68,7 +68,8 @@ impl Supervised {
     fn start(uplink: &Uplink, name: &'static str, policy: &[&str], options: &[&str]) -> Self {
         let cluster = shared();
         let function = Function::create(cluster, name, &[&["--slots", "4"], policy].concat());
-        let (address, key) = (free(), &function.worker_key);
+        let address = free();
+        let key = &function.worker_key;
         let mut command =
             Sidecar::command_with_nodes(&[&uplink.address], name, "us-east", &address, key);
         command.args(options);
@@ -126,7 +127,8 @@ fn k_att_5_lost_attachment_reports_sessions_and_restarts_only_used_recycled_work
     let cluster = shared();
     let _logs = cluster.logs_on_panic();
     let uplink = Uplink::start(&cluster.ready().nodes[0].worker);
-    let (ends, recycled_ends) = (SessionEnds::start(), SessionEnds::start());
+    let ends = SessionEnds::start();
+    let recycled_ends = SessionEnds::start();
     let stateful = Supervised::start(&uplink, "outage-sessions", &[], &["--on-end", &ends.url]);
     let stateless = Supervised::start(&uplink, "outage-stateless", &["--stateless"], &[]);
     let unused = Supervised::start(&uplink, "outage-unused", &[], &["--recycle"]);

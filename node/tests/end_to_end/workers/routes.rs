@@ -50,7 +50,8 @@ fn k_con_3_tls_tunnel_is_relayed_if_its_node_is_unreachable_but_not_if_it_is_slo
     let cluster = Cluster::start_with(&cluster::folder(), &["--tls"], &[advertised]);
     let _logs = cluster.logs_on_panic();
     cluster.stop_sidecars();
-    let (nodes, logs) = (&cluster.ready().nodes, cluster.data().join("logs"));
+    let nodes = &cluster.ready().nodes;
+    let logs = cluster.data().join("logs");
     let worker = listen(|stream| {
         let mut stream = BufReader::new(stream);
         RequestHeaders::read(&mut stream)?;

@@ -107,7 +107,8 @@ fn flood_is_rate_limited_only_for_its_prefix() {
     let flood = UdpSocket::bind((Ipv4Addr::new(127, 9, 9, 9), 0)).expect("a socket");
     let bytes = question(ZONE, "A");
     flood.set_nonblocking(true).expect("set");
-    let (mut whole, mut cut) = (0, 0);
+    let mut whole = 0;
+    let mut cut = 0;
     let mut buffer = [0; 1_500];
     let start = clock::now();
     while cut < 10 {

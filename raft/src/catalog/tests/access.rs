@@ -199,7 +199,8 @@ fn the_first_incarnation_is_kept() {
 fn a_snapshot_of_format_6_is_raised_and_then_keeps_the_new_records() {
     let mut world = in_format(ACCESS_FORMAT - 1);
     world.state = reborn(&world.state);
-    let (format, keys) = (ACCESS_FORMAT, SigningKeys::Jwks("{}".into()));
+    let format = ACCESS_FORMAT;
+    let keys = SigningKeys::Jwks("{}".into());
     for command in [
         Command::RaiseFormat { format },
         rules(issuer(), Some(subjects("a*")), Some(keys.clone())),

@@ -43,7 +43,8 @@ fn revoke(number: u128) -> Command {
 #[test]
 fn delete_is_rejected_while_dependents_exist_and_names_them() {
     let mut world = world();
-    let (tenant, function) = (Entity::Tenant(TENANT), Entity::Function(FUNCTION));
+    let tenant = Entity::Tenant(TENANT);
+    let function = Entity::Function(FUNCTION);
     world.say(key(31, 1, client(1, &[])));
     world.say(key(32, 2, client(1, &[11])));
     world.say(key(33, 3, worker(1, 21)));

@@ -216,7 +216,8 @@ fn s_8_a_removed_initial_member_rejoins_with_an_unused_life() {
     for (format, lives) in [(LIVES_FORMAT, [3, 4]), (LIVES_FORMAT - 1, [2, 2])] {
         let mut world = World::new();
         for number in 1..=3u8 {
-            let (name, home) = (format!("n{number}"), format!("r{number}"));
+            let name = format!("n{number}");
+            let home = format!("r{number}");
             let reply = say(&mut world, &name, &home, number, Some(number.into()));
             assert_eq!(reply, admitted(number.into(), 2));
         }

@@ -80,7 +80,8 @@ fn region() -> Region {
 }
 
 fn commands() -> Vec<Command> {
-    let (node_id, region_id) = (NodeId(1), RegionId(1));
+    let node_id = NodeId(1);
+    let region_id = RegionId(1);
     vec![
         Command::CreateTenant(Tenant {
             id: TenantId(id(1)),
@@ -570,7 +571,8 @@ fn state_with_access() -> Catalog {
 
 /// A state of format 8, with a function that has an epoch.
 fn state_with_epoch() -> Catalog {
-    let (mut state, format) = (state_with_access(), crate::machine::ISOLATION_FORMAT);
+    let mut state = state_with_access();
+    let format = crate::machine::ISOLATION_FORMAT;
     let function = Function {
         id: FunctionId(id(30)),
         tenant: TenantId(id(1)),
@@ -652,7 +654,8 @@ fn variant_order_is_stable() {
     ]);
     {
         use crate::catalog::acme::{Issued, Private, Step};
-        let (text, key) = (String::new, || Private(String::new()));
+        let text = String::new;
+        let key = || Private(String::new());
         assert_variant_order(&[
             Step::Want(FunctionId(id(1))),
             Step::Order { after: 0, unix: 1 },

@@ -56,7 +56,8 @@ fn give(world: &mut World, folder: u8) -> BTreeSet<(&'static str, u64)> {
 
 #[test]
 fn no_number_twice_after_recovery() {
-    let (mut lost, mut survivor) = (founded(), founded());
+    let mut lost = founded();
+    let mut survivor = founded();
     let forgotten = give(&mut lost, 40);
     assert_eq!(recover(&mut survivor, 1, Held::default()), Reply::Done);
     let given = give(&mut survivor, 50);
@@ -84,7 +85,8 @@ fn no_number_twice_after_recovery() {
 
 #[test]
 fn a_life_lost_in_a_recovery_is_accepted_again() {
-    let (mut lost, mut survivor) = (founded(), founded());
+    let mut lost = founded();
+    let mut survivor = founded();
     give(&mut lost, 40);
     let forgotten = lost.state.node(NodeId(2)).unwrap();
     let mut forgotten = Node::clone(forgotten);
@@ -101,7 +103,8 @@ fn a_life_lost_in_a_recovery_is_accepted_again() {
 
 #[test]
 fn a_node_lost_in_a_recovery_rejoins_unless_its_region_was_lost_too() {
-    let (mut lost, mut survivor) = (founded(), founded());
+    let mut lost = founded();
+    let mut survivor = founded();
     give(&mut lost, 40);
     recover(&mut survivor, 1, Held::default());
     let mut node = Node::clone(lost.state.node_by_name("new").unwrap());
@@ -113,7 +116,8 @@ fn a_node_lost_in_a_recovery_rejoins_unless_its_region_was_lost_too() {
 
 #[test]
 fn kinship_distinguishes_ancestors_descendants_and_forks() {
-    let (mut one, mut two) = (founded(), founded());
+    let mut one = founded();
+    let mut two = founded();
     assert_eq!(one.state.generations(), [FOUNDED]);
     recover(&mut one, 1, Held::default());
     recover(&mut two, 2, Held::default());

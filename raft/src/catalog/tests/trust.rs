@@ -26,7 +26,8 @@ fn issuer(issuer: &str, audience: &str) -> Voucher {
 #[test]
 fn each_voucher_maps_to_one_tenant() {
     let mut world = World::with_two_tenants();
-    let (calls, other) = (issuer("https://id", "calls"), issuer("https://id", "other"));
+    let calls = issuer("https://id", "calls");
+    let other = issuer("https://id", "other");
     let account = Voucher::Account("nca-1".to_owned());
     assert!(refused(world.say(trust(1, calls.clone(), true))).contains("format"));
     let format = SETTINGS_FORMAT;

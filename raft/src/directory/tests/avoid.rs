@@ -31,7 +31,8 @@ fn c_any_7_open_takes_neither_free_nor_left_slots_of_avoided_workers() {
     for number in [1, 2] {
         world.attach(number, 1, at(1, 1), 1);
     }
-    let (first, none) = (BTreeSet::from([worker(1)]), BTreeSet::new());
+    let first = BTreeSet::from([worker(1)]);
+    let none = BTreeSet::new();
     assert_eq!(open(&mut world, 1, &first), Some(worker(2)));
     assert_eq!(open(&mut world, 2, &first), None);
     assert_eq!(open(&mut world, 3, &none), Some(worker(1)));

@@ -39,7 +39,8 @@ fn attach(world: &mut World, node: u32, stream: u64, sidecar: SidecarInfo) -> Re
 }
 
 fn close(world: &mut World, node: u32, stream: u64, silent_ms: u64, stopped: bool) {
-    let (worker, at) = (worker(1), at(node, 1));
+    let worker = worker(1);
+    let at = at(node, 1);
     world.apply(Command::CloseStream {
         worker,
         at,

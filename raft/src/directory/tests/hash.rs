@@ -43,7 +43,8 @@ fn varied() -> Directory {
     ];
     assert_eq!(places, expected);
     let mut state = world.state;
-    let (session, worker) = (state.sessions.keys().next(), state.workers.keys().next());
+    let session = state.sessions.keys().next();
+    let worker = state.workers.keys().next();
     state
         .access
         .owners
@@ -190,7 +191,8 @@ fn snapshot_with_unsorted_records_is_rejected() {
         let id = session(number).to_bytes();
         bytes.windows(16).position(|window| window == id).unwrap()
     };
-    let (low, high) = (find(1), find(2));
+    let low = find(1);
+    let high = find(2);
     let mut swapped = bytes.clone();
     swapped[low..low + 16].copy_from_slice(&session(2).to_bytes());
     swapped[high..high + 16].copy_from_slice(&session(1).to_bytes());

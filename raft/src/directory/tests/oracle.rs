@@ -364,7 +364,8 @@ impl Oracle {
                     if let Some(window) = window_ms {
                         let asked = session.asked || !new;
                         session.window = if asked { session.window } else { 0 }.max(window);
-                        (session.asked, session.stays) = (true, true);
+                        session.asked = true;
+                        session.stays = true;
                     }
                 }
                 Reply::Bound(binding)
@@ -421,7 +422,8 @@ impl Oracle {
                             true => (now, until, false),
                             false => (now, now + 600_000, true),
                         };
-                        (session.hold, session.left) = (Some(hold), true);
+                        session.hold = Some(hold);
+                        session.left = true;
                     }
                 }
                 let version = session.version;
@@ -438,7 +440,8 @@ impl Oracle {
                 let Some(session) = self.sessions.get(&id) else {
                     return self.known(id).unwrap_or(Reply::NotFound);
                 };
-                let (binding, version) = (session.binding, session.version);
+                let binding = session.binding;
+                let version = session.version;
                 self.finish(id, reason);
                 if let (EndReason::NoLink, Some(binding)) = (reason, binding) {
                     let worker = self.workers.get_mut(&binding.worker).unwrap();
@@ -706,7 +709,8 @@ impl Oracle {
             let key = |one: &&Yielding| (fails(one.1), self.in_use(one.1), one.0, one.2);
             equal.min_by_key(key).copied()
         };
-        let (own, other) = (least(own), least(others.into_values().collect()));
+        let own = least(own);
+        let other = least(others.into_values().collect());
         let both = [own, other].into_iter().flatten();
         let Some((_, worker, id)) = both.min_by_key(|one| fails(one.1)) else {
             return free;

@@ -83,7 +83,9 @@ fn all_options() -> OpenOptions {
 
 fn commands() -> Vec<Command> {
     let tick = || Box::new(Command::Tick);
-    let (worker, id, at) = (worker(7), session(5), at(2, 3));
+    let worker = worker(7);
+    let id = session(5);
+    let at = at(2, 3);
     vec![
         Command::AttachWorker {
             worker,

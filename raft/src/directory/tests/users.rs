@@ -34,7 +34,8 @@ fn world(slots: u32) -> World {
 fn order(world: &mut World, count: usize) -> Vec<u64> {
     let holder = |world: &World| world.state.sessions_of(worker(1)).next().unwrap().id;
     let next = |_| {
-        let (id, reason) = (holder(world), EndReason::Released);
+        let id = holder(world);
+        let reason = EndReason::Released;
         world.apply(Command::End { id, reason });
         (0..3_000)
             .find(|number| session(*number) == holder(world))
@@ -81,7 +82,8 @@ fn c_que_1_each_user_is_among_the_first_that_may_move_to_another_region() {
 
 #[test]
 fn c_que_1_full_queue_rejects_the_user_with_the_most_opens() {
-    let (mut world, full) = (world(1), u64::from(QUEUE_TENANT_MAX));
+    let mut world = world(1);
+    let full = u64::from(QUEUE_TENANT_MAX);
     world.bind(0, at(1, 1));
     world.quick = true;
     queue(&mut world, 1, 1, 1..full + 1);
@@ -98,7 +100,8 @@ fn c_que_2_user_at_its_limit_preempts_only_its_own_sessions() {
     let mut world = world(8);
     let open = |world: &mut World, owner, number| open_as(world, 1, owner, Some(2), number);
     let leave = |world: &mut World, number| {
-        let (id, leaving) = (session(number), Leaving::default());
+        let id = session(number);
+        let leaving = Leaving::default();
         world.apply(Command::Depart {
             id,
             at: at(1, 1),

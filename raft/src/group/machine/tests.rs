@@ -245,7 +245,8 @@ async fn a_snapshot_that_was_damaged_on_disk_is_written_again_before_it_is_sent(
 
 #[tokio::test]
 async fn h_17_installed_snapshot_notifies_restored_and_emits_no_effects() {
-    let (here, there) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let here = tempfile::tempdir().unwrap();
+    let there = tempfile::tempdir().unwrap();
     let log = log();
     let (mut leader, ahead) = replica(here.path());
     follow(leader.applier.as_deref_mut().unwrap(), &log, 1..=4);
@@ -268,7 +269,8 @@ async fn h_17_installed_snapshot_notifies_restored_and_emits_no_effects() {
 
     let snapshot = leader.get_snapshot_builder().await.build_snapshot().await;
     let snapshot = snapshot.unwrap();
-    let (meta, file) = (snapshot.meta, snapshot.snapshot);
+    let meta = snapshot.meta;
+    let file = snapshot.snapshot;
     laggard.install_snapshot(&meta, file).await.unwrap();
     assert_eq!(heard(&mut effects), [], "a snapshot emits nothing");
     assert!(restored.has_changed().unwrap(), "but says that it came");

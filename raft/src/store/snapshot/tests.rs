@@ -19,7 +19,8 @@ fn write(snapshots: &Snapshots, index: u64, meta: &[u8], state: &[u8]) -> Snapsh
 /// Reads the metadata and the state, in pieces that are not aligned with chunks.
 fn read(file: &SnapshotFile) -> io::Result<(Bytes, Vec<u8>)> {
     let (meta, mut reader) = file.open()?;
-    let (mut state, mut piece) = (Vec::new(), [0; 1000]);
+    let mut state = Vec::new();
+    let mut piece = [0; 1000];
     loop {
         match reader.read(&mut piece)? {
             0 => break,
@@ -82,7 +83,8 @@ fn snapshot_with_a_missing_chunk_is_rejected() {
     let meta = HEADER + 2;
     let chunk = HEADER + CHUNK;
     for missing in 0..3 {
-        let (from, to) = (meta + missing * chunk, meta + (missing + 1) * chunk);
+        let from = meta + missing * chunk;
+        let to = meta + (missing + 1) * chunk;
         fs::write(file.path(), [&whole[..from], &whole[to..]].concat()).unwrap();
         assert!(file.read().is_err(), "without {missing}");
     }

@@ -215,7 +215,8 @@ impl Run {
     /// Appends entries with these bodies. Each may become durable before the next one.
     pub(super) fn append_all(&mut self, bodies: Vec<Vec<u8>>) {
         let mut state = self.now().clone();
-        let (mut records, mut states) = (Vec::new(), Vec::new());
+        let mut records = Vec::new();
+        let mut states = Vec::new();
         for body in bodies {
             let index = state.next();
             let record = frame(Role::Entry, 0, index, &body).unwrap();

@@ -186,7 +186,8 @@ fn used(seed: &mut Seed, count: usize, last: Syncs) -> (Run, Image, Image) {
     // On a disk, where slots are written as they are in production.
     let dir = tempfile::tempdir().unwrap();
     let recorder = Recorder::open(dir.path());
-    let (synced, syncs) = (recorder.synced.clone(), recorder.syncs.clone());
+    let synced = recorder.synced.clone();
+    let syncs = recorder.syncs.clone();
     let mut run = Run::open(Box::new(recorder), GROUP).unwrap();
     run.work(seed, count);
     *syncs.lock().unwrap() = last;
@@ -248,7 +249,8 @@ fn flipped(synced: &Image, mut left: Image, seed: &mut Seed) -> Image {
 }
 
 fn after_a_power_loss(test: &'static str, seeds: u64, operations: usize) {
-    let (mut intact, mut refused) = (0, 0);
+    let mut intact = 0;
+    let mut refused = 0;
     Seed::each(test, seeds, |seed| {
         let count = seed.below(operations);
         let last = [Syncs::Honest, Syncs::Dying][seed.below(2)];
@@ -291,7 +293,8 @@ fn after_a_removal(test: &'static str, seeds: u64, count: usize, len: usize) {
     Seed::each(test, seeds, |seed| {
         let dir = folder();
         let recorder = Recorder::open(dir.path());
-        let (synced, syncs) = (recorder.synced.clone(), recorder.syncs.clone());
+        let synced = recorder.synced.clone();
+        let syncs = recorder.syncs.clone();
         let mut run = Run::open(Box::new(recorder), GROUP).unwrap();
         for left in (0..count / 100).rev() {
             // Recording reads all files, and the last sync of the filling supersedes the earlier ones.

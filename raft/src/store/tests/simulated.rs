@@ -54,7 +54,8 @@ fn a_power_cut_after_a_long_purge_keeps_the_log() {
 
 #[test]
 fn h_33_a_torn_batch_is_noticed_or_leaves_no_trace() {
-    let (mut refused, mut intact) = (0, 0);
+    let mut refused = 0;
+    let mut intact = 0;
     Seed::each("h_33_a_torn_batch", 400, |seed| {
         let platter = SimulatedDisk::default();
         let mut run = open(&platter).unwrap();
@@ -141,7 +142,8 @@ fn flip_slot(platter: &SimulatedDisk, seed: &mut Seed) -> bool {
 
 #[test]
 fn a_crash_in_the_middle_of_a_wipe_leaves_the_log_as_it_was_or_empty() {
-    let (mut refused, mut empty) = (0, 0);
+    let mut refused = 0;
+    let mut empty = 0;
     Seed::each("a_crash_in_the_middle_of_a_wipe", 400, |seed| {
         let platter = SimulatedDisk::default();
         let mut run = open(&platter).unwrap();

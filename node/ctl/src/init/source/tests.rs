@@ -18,7 +18,8 @@ fn certificate() -> Pair {
 /// A node's directory whose CA's key is `ca.key`, with a separate certificate for clients.
 fn directory() -> TempDir {
     let directory = TempDir::new().unwrap();
-    let (root, hash) = (directory.path().display(), hex::encode(key::hash("first")));
+    let root = directory.path().display();
+    let hash = hex::encode(key::hash("first"));
     let config = format!(
         "[cluster]\njoin_token_file = '{root}/node.key'\nadmin_token_sha256 = '{hash}'\n\
          [tls]\nca_file = '{root}/ca.pem'\ncert_file = '{root}/node.pem'\nkey_file = '{root}/node.key'\n\

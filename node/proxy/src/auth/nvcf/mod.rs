@@ -132,7 +132,8 @@ impl Authority {
     ) -> Answer {
         let hash = hash(credential, function, version);
         let answer = {
-            let (inner, now) = (&self.0, clock::now());
+            let inner = &self.0;
+            let now = clock::now();
             let mut answers = inner.answers.lock();
             let known = answers.get(&hash);
             match known.filter(|asked| asked.is_fresh(now, inner.settings.cache)) {

@@ -109,7 +109,8 @@ impl Tokens {
     ///
     /// `InvalidCredential` if it is certainly invalid, `Unchecked` if its key is unknown and the provider is unavailable.
     pub(crate) async fn verify(&self, signer: Signer<'_>, token: &str) -> Result<(), Rejected> {
-        let (provider, came) = (self.provider(signer), clock::now());
+        let provider = self.provider(signer);
+        let came = clock::now();
         let mut fetched = None;
         loop {
             let keys = provider.keys().await;

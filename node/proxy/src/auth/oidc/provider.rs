@@ -197,7 +197,8 @@ impl Provider {
         match fetched {
             Ok(keys) => {
                 let mut fetches = self.fetches();
-                (fetches.good, fetches.failed) = (Some(began), None);
+                fetches.good = Some(began);
+                fetches.failed = None;
                 if self.problems.clear(issuer) {
                     tracing::info!(issuer, "fetching the identity provider's keys works again");
                 }

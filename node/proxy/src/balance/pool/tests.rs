@@ -53,7 +53,8 @@ impl Test {
             };
             (worker(number as u8), known)
         };
-        let (mut pool, now) = (Pool::default(), clock::now());
+        let mut pool = Pool::default();
+        let now = clock::now();
         pool.list(&away.iter().enumerate().map(known).collect());
         Self {
             pool,
@@ -346,13 +347,11 @@ fn c_any_5_a_call_waits_for_the_credit_of_its_worker_only_while_a_slot_is_free_t
 
 #[test]
 fn c_any_7_grpc_call_waits_for_an_http2_worker_and_blocks_no_other_call() {
-    let (mut t, grpc) = (
-        Test::new(&[0, 0]),
-        QueuedCall {
-            kind: CallKind::Grpc,
-            ..plain()
-        },
-    );
+    let mut t = Test::new(&[0, 0]);
+    let grpc = QueuedCall {
+        kind: CallKind::Grpc,
+        ..plain()
+    };
     t.worker(0).is_http1 = true;
     t.apply(0, grant(2, 0));
     assert_eq!(t.take(grpc.clone()), None);

@@ -62,7 +62,8 @@ impl Exchange {
         if let Some(up) = self.up.as_mut().filter(|up| !up.is_done()) {
             up.reset(Reason::CANCEL);
         }
-        (self.permit, self.maybe_delivered) = (None, true);
+        self.permit = None;
+        self.maybe_delivered = true;
         End::Failed { again: false }
     }
 
@@ -73,7 +74,8 @@ impl Exchange {
     /// Sends the response of the first attempt, if there was one.
     pub(crate) async fn send_first_response(&mut self) -> Option<End> {
         let first = self.first.take()?;
-        (self.web, self.permit) = (first.web, None);
+        self.web = first.web;
+        self.permit = None;
         Some(self.answered(first.head, first.body, first.trailers).await)
     }
 }

@@ -256,7 +256,8 @@ impl Flow {
 
     /// Enables the size-limited replay buffer for [`Flow::restart`].
     pub(crate) fn keep(mut self) -> Self {
-        (self.replay, self.is_request) = (Some(Replay::default()), true);
+        self.replay = Some(Replay::default());
+        self.is_request = true;
         self
     }
 
@@ -318,7 +319,8 @@ impl Flow {
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Stop>> {
         let moved = self.advance(cx);
         self.held.set(self.buffer.len);
-        let (sent, source) = (self.sent + self.buffer.len, &mut self.source);
+        let sent = self.sent + self.buffer.len;
+        let source = &mut self.source;
         self.held.sent(sent, || source.flow_control());
         moved
     }

@@ -367,7 +367,8 @@ impl Exchange {
         if let Some(permit) = &self.permit {
             down = down.counted(permit.held());
         }
-        (self.down, self.first) = (Some(down), None);
+        self.down = Some(down);
+        self.first = None;
         if let Some(up) = &mut self.up {
             up.drop_replay();
         }

@@ -97,7 +97,8 @@ mod tests {
             let mut original = HeaderMap::new();
             original.extend(before.map(|value| (CACHE_CONTROL, HeaderValue::from_static(value))));
             original.insert("cdn-cache-control", HeaderValue::from_static("max-age=600"));
-            let (mut private, mut unless_shared) = (original.clone(), original.clone());
+            let mut private = original.clone();
+            let mut unless_shared = original.clone();
             keep_private(&mut private);
             keep_private_unless_shared(&mut unless_shared);
             let all: Vec<_> = private

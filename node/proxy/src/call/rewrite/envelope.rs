@@ -69,13 +69,15 @@ pub(crate) fn wrap(
 ) -> bool {
     let mut is_issued = false;
     for value in values(headers, name) {
-        let (own, mut prefix) = (value.as_bytes().trim_ascii(), format!("{session}."));
+        let own = value.as_bytes().trim_ascii();
+        let mut prefix = format!("{session}.");
         if let Some(key) = key {
             URL_SAFE_NO_PAD.encode_string(hmac::sign(&hmac_key(key), own), &mut prefix);
             prefix.push('.');
         }
         if let Ok(wrapped) = [prefix.as_bytes(), own].concat().try_into() {
-            (*value, is_issued) = (wrapped, true);
+            *value = wrapped;
+            is_issued = true;
         }
     }
     is_issued
@@ -84,10 +86,8 @@ pub(crate) fn wrap(
 /// The worker's value in `<signature>.<value>`, if the signature is valid.
 fn verify(key: EnvelopeKey, signed: &[u8]) -> Option<&[u8]> {
     let (signature, rest) = signed.split_at_checked(SIGNATURE_LENGTH)?;
-    let (signature, own) = (
-        URL_SAFE_NO_PAD.decode(signature).ok()?,
-        rest.strip_prefix(b".")?,
-    );
+    let signature = URL_SAFE_NO_PAD.decode(signature).ok()?;
+    let own = rest.strip_prefix(b".")?;
     hmac::verify(&hmac_key(key), own, &signature).ok()?;
     Some(own)
 }

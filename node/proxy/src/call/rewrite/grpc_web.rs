@@ -166,7 +166,8 @@ mod tests {
             STANDARD.encode(b"ef"),
         ];
         for step in 1..=12 {
-            let (mut text, mut read) = (BytesMut::new(), Vec::new());
+            let mut text = BytesMut::new();
+            let mut read = Vec::new();
             for piece in pieces.concat().as_bytes().chunks(step) {
                 text.extend_from_slice(piece);
                 read.extend(decode(&mut text).unwrap());

@@ -116,7 +116,8 @@ pub(crate) fn items<'a>(
 
 /// Splits a header's value at each `separator` outside of a quoted string, and trims the parts.
 pub(crate) fn split_unquoted(value: &[u8], separator: u8) -> impl Iterator<Item = &[u8]> {
-    let (mut is_quoted, mut is_escaped) = (false, false);
+    let mut is_quoted = false;
+    let mut is_escaped = false;
     let parts = value.split(move |&byte| {
         is_quoted ^= byte == b'"' && !is_escaped;
         is_escaped = is_quoted && byte == b'\\' && !is_escaped;

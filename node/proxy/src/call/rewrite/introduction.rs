@@ -64,7 +64,8 @@ pub(crate) struct IdentityHeaders {
 impl IdentityHeaders {
     /// Encodes the headers.
     pub(crate) fn new(of: &IdentityValues<'_>) -> Self {
-        let (tenant, function) = (of.tenant.to_string(), of.function.to_string());
+        let tenant = of.tenant.to_string();
+        let function = of.function.to_string();
         let said = [
             &tenant[..],
             of.subject,

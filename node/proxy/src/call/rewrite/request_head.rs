@@ -465,7 +465,8 @@ mod tests {
 
     #[test]
     fn c_fwd_2_a_credential_that_is_repeated_in_another_header_is_removed() {
-        let (own, bearer) = ("x-pontoon-authorization", "Bearer pnt_c_secret");
+        let own = "x-pontoon-authorization";
+        let bearer = "Bearer pnt_c_secret";
         for (credential, headers) in [
             (
                 CredentialSource::Usual,

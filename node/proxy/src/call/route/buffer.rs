@@ -105,7 +105,8 @@ impl<J: SessionService> Call<'_, J> {
         if headers.contains_key(EXPECT) {
             exchange.responder.send_continue();
         }
-        let (mut start, mut window) = (clock::now(), exchange.held.share());
+        let mut start = clock::now();
+        let mut window = exchange.held.share();
         let reservation_timeout = match limits {
             Limits::Reject => RESERVATION_TIMEOUT,
             Limits::Stream => OPTIONAL_RESERVATION_TIMEOUT,
@@ -134,12 +135,10 @@ impl<J: SessionService> Call<'_, J> {
                 Ok(())
             };
             if within_limits.is_ok() && length > UNRESERVED_MAX && buffer.reservation.is_none() {
-                let (began, _paused) = (
-                    clock::now(),
-                    source
-                        .flow_control()
-                        .map(|stream| self.connection.pause(stream)),
-                );
+                let began = clock::now();
+                let _paused = source
+                    .flow_control()
+                    .map(|stream| self.connection.pause(stream));
                 buffer.reservation = tokio::select! {
                     biased;
                     reserved = timeout(reservation_timeout, self.cx.buffers.reserve(user, most)) => reserved.ok(),

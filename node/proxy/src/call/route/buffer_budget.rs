@@ -158,7 +158,8 @@ mod tests {
         assert!(take(1, 4, 1).is_none(), "a tenant has half of the budget");
         assert!(take(2, 1, 65).is_none() && take(2, 1, 64).is_some());
 
-        let (mut large, mut small) = (reserve(1, 4, 20), reserve(1, 4, 1));
+        let mut large = reserve(1, 4, 20);
+        let mut small = reserve(1, 4, 1);
         held[0].shrink_to(22);
         assert!((&mut large).now_or_never().is_none());
         assert!(

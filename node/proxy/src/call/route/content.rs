@@ -155,7 +155,8 @@ impl<J: SessionService> Call<'_, J> {
         }
         if let Some(object) = self.object() {
             // Only the tenant's own workers may learn its object ids.
-            let (catalog, version) = (self.cx.catalog.state(), head.version?);
+            let catalog = self.cx.catalog.state();
+            let version = head.version?;
             let admit = |id| admit::admit(&catalog, caller, id, version, true, head).ok();
             let own = catalog.functions_of(caller.tenant);
             let all: Vec<Terms> = own.filter_map(|function| admit(function.id)).collect();
@@ -190,7 +191,8 @@ impl<J: SessionService> Call<'_, J> {
         has_body: bool,
         is_upgrade: bool,
     ) -> Result<Narrowed, Fault> {
-        let (parts, user) = (self.parts, (caller.tenant, caller.owner));
+        let parts = self.parts;
+        let user = (caller.tenant, caller.owner);
         let is_plain = head.dialect == Dialect::Plain;
         let mut eligible = Eligible::All;
         if terms.interfaces.has_models() {
@@ -253,8 +255,8 @@ impl<J: SessionService> Call<'_, J> {
         if let Some(holder) = holder
             && let Some(version) = terms.versions.iter().find(|one| one.id == holder.version)
         {
-            (terms.versions, eligible) =
-                (Arc::new([version.clone()]), Eligible::Only(holder.workers));
+            terms.versions = Arc::new([version.clone()]);
+            eligible = Eligible::Only(holder.workers);
         }
         Ok(Narrowed::To(eligible))
     }
@@ -267,7 +269,8 @@ impl<J: SessionService> Call<'_, J> {
         has_body: bool,
         is_upgrade: bool,
     ) -> Result<Eligible, Fault> {
-        let (parts, model) = (self.parts, self.model().cloned());
+        let parts = self.parts;
+        let model = self.model().cloned();
         let query = parts.uri.query().unwrap_or_default();
         let is_read = matches!(parts.method, Method::GET | Method::HEAD)
             || parts.method == Method::DELETE && Object::in_path(parts.uri.path()).is_some();
@@ -304,7 +307,8 @@ impl<J: SessionService> Call<'_, J> {
         match (self.in_catalog(serving).await, uses) {
             (Ok(versions), _) => terms.versions = versions,
             (Err(fault @ Fault::FunctionNotFound), Uses::Model(model)) => {
-                let (catalog, of) = (self.cx.catalog.state(), Some(terms.function.id));
+                let catalog = self.cx.catalog.state();
+                let of = Some(terms.function.id);
                 return Err(self.explain(fault, listed::explain(&catalog, caller, of, model)));
             }
             (Err(fault @ Fault::NoModel), _) => {

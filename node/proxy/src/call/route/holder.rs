@@ -140,7 +140,8 @@ impl<J: SessionService> Call<'_, J> {
         object: Object<'_>,
         candidates: &[Candidate<'_>],
     ) -> Result<Option<Holder>, Fault> {
-        let (objects, path) = (&self.cx.objects, object.path());
+        let objects = &self.cx.objects;
+        let path = object.path();
         let key = cache_key(caller, &path);
         let cached = || {
             let holder = objects.found.lock().get(&key)?.clone();
@@ -158,8 +159,10 @@ impl<J: SessionService> Call<'_, J> {
         let _permit = permit.map_err(|_| Fault::RateExceeded)?;
         let mut waiting = candidates.iter().take(ASKED_MAX);
         let mut asked = FuturesUnordered::new();
-        let (began, mut until) = (clock::now(), None);
-        let (mut claimed, mut silent) = (Vec::new(), Vec::new());
+        let began = clock::now();
+        let mut until = None;
+        let mut claimed = Vec::new();
+        let mut silent = Vec::new();
         loop {
             for &candidate in waiting.by_ref().take(FAN_OUT - asked.len()) {
                 asked.push(
@@ -237,7 +240,8 @@ impl<J: SessionService> Call<'_, J> {
             .into_parts();
         let mut uri = parts.uri.into_parts();
         uri.path_and_query = Some(path.parse().ok()?);
-        (parts.method, parts.uri) = (Method::GET, Uri::from_parts(uri).ok()?);
+        parts.method = Method::GET;
+        parts.uri = Uri::from_parts(uri).ok()?;
         let is_of_call = |name: &&HeaderName| {
             let prefixes = ["content-", "if-", "sec-websocket-", "x-http-method"];
             prefixes

@@ -164,7 +164,8 @@ impl<J: SessionService> Lookup<'_, J> {
 
     /// Ends the first of the named sessions that belongs to the caller. A cookie jar may also name ended ones.
     async fn release(&self) -> Result<(), CallError> {
-        let (sessions, cookies) = (&self.cx.sessions, &self.head.cookies);
+        let sessions = &self.cx.sessions;
+        let cookies = &self.head.cookies;
         let named: &[RequestId] = match &self.head.session {
             Wanted::Named(id) => std::slice::from_ref(id),
             Wanted::Cookie => cookies,
@@ -282,13 +283,14 @@ impl<J: SessionService> Lookup<'_, J> {
                     _ => self.open(sender),
                 };
                 let opened = tokio::select! {
-                    biased;
-                    Ok(SpeculativeStream { id, version, envelope_key, stream }) = speculative => {
-                        let (backend, stream) = (Backend::Opening(open), Some(stream));
-                        return Ok(Some(Located { id, version, envelope_key, backend, stream }));
-                    }
-                    opened = within(&self.request, open.clone()) => opened,
-                };
+                                    biased;
+                                    Ok(SpeculativeStream { id, version, envelope_key, stream }) = speculative => {
+                                        let backend = Backend::Opening(open);
+                let stream = Some(stream);
+                                        return Ok(Some(Located { id, version, envelope_key, backend, stream }));
+                                    }
+                                    opened = within(&self.request, open.clone()) => opened,
+                                };
                 let held = match opened {
                     Ok(joined) => self.connection.hold_new(&joined, &self.request),
                     Err(failed) if failed.had_less_time(&self.request) => return Ok(None),
@@ -309,7 +311,8 @@ impl<J: SessionService> Lookup<'_, J> {
     /// Starts an open, which runs while any call waits for it. If the call pins, concurrent calls share the open, and its
     /// session becomes the pin.
     fn open(&self, speculative: oneshot::Sender<SpeculativeStream>) -> Joining<J::Handle> {
-        let (cx, request) = (self.cx.clone(), self.request.clone());
+        let cx = self.cx.clone();
+        let request = self.request.clone();
         let pin = self
             .pins
             .then(|| (self.connection.clone(), self.key.clone()));
@@ -378,8 +381,10 @@ impl<J: SessionService> Lookup<'_, J> {
         };
         for _ in 0..ATTEMPTS {
             let resume = {
-                let (cx, connection) = (self.cx.clone(), self.connection.clone());
-                let (request, key) = (request.clone(), key.clone());
+                let cx = self.cx.clone();
+                let connection = self.connection.clone();
+                let request = request.clone();
+                let key = key.clone();
                 async move {
                     let joined = cx.sessions.resume(id, &request).await.map(Arc::new);
                     connection.resumed(id, &key);

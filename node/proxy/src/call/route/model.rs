@@ -115,7 +115,8 @@ impl<'de> Visitor<'de> for ModelField {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Self::Value, A::Error> {
-        let (mut model, mut previous) = (None, None);
+        let mut model = None;
+        let mut previous = None;
         // Go's decoder, which Ollama uses, ignores the case of field names.
         let compare = |name: &str| {
             let is_model = name.eq_ignore_ascii_case(FIELD);

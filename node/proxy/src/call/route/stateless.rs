@@ -22,7 +22,8 @@ impl<J: SessionService> Lookup<'_, J> {
     /// belongs to a session stays with it. The others are divided by weight, and without weights they are stateless.
     pub(crate) fn choose_stateless(&mut self) -> bool {
         let is_named = self.request.name.is_some();
-        let (catalog, versions) = (self.cx.catalog.state(), &mut self.request.versions);
+        let catalog = self.cx.catalog.state();
+        let versions = &mut self.request.versions;
         let count = versions
             .iter()
             .filter(|one| catalog.stateless(one.id))

@@ -290,7 +290,8 @@ async fn c_fwd_1_to_9_the_worker_sees_the_request_as_the_contract_says() {
     }
     // The time spent waiting for a worker is deducted (C-ERR-7).
     let left = grpc_timeout(head.headers()["grpc-timeout"].as_bytes()).unwrap();
-    let (whole, rounding) = (Duration::from_secs(20), Duration::from_millis(1));
+    let whole = Duration::from_secs(20);
+    let rounding = Duration::from_millis(1);
     assert!(
         left <= whole && left + began.elapsed() + rounding >= whole,
         "{left:?}"

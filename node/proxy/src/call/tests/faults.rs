@@ -15,7 +15,8 @@ async fn c_key_1_the_credential_comes_first_then_the_function_then_the_rest() {
         ("function-id", ""),
         ("function-version-id", "nope"),
     ];
-    let (status, text) = ("16", "no authorization was passed in the metadata");
+    let status = "16";
+    let text = "no authorization was passed in the metadata";
     assert_eq!(client.unary(&bad).await.fault(), (status, text));
     bad[0].1 = "Bearer garbage";
     assert_eq!(

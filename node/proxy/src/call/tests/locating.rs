@@ -456,7 +456,8 @@ async fn c_rsp_3_a_release_by_cookie_finds_the_live_one_and_clears_what_is_gone(
     let world = World::new().await;
     let mut client = world.connect().await;
     let mut absorbed = async || client.unary(&[("x-nvcf-absorb", "true")]).await.session();
-    let (first, second) = (absorbed().await, absorbed().await);
+    let first = absorbed().await;
+    let second = absorbed().await;
     assert_ne!(first, second);
     let mut client = world.connect().await;
     let mut delete = async |cookies: &[RequestId]| {

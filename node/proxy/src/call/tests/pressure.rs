@@ -155,7 +155,8 @@ async fn upload(client: &mut Client, len: usize) -> Duration {
 #[tokio::test]
 async fn c_fwd_7_windows_grow_with_latency_and_stalled_streams_do_not_starve_others() {
     let world = World::new().await;
-    let (here, there) = (Site::Clients(0), Site::Node(0));
+    let here = Site::Clients(0);
+    let there = Site::Node(0);
     let mut links = Links::default();
     links.set_region(there, 1);
     links.set_round_trip(0, 1, Duration::from_millis(100));

@@ -42,7 +42,8 @@ impl Version {
 
     fn fail(&mut self, worker: u8, calls: u32) {
         for _ in 0..calls {
-            let (failure, policy) = ((Failure::Status(500), self.call(worker)), self.policy);
+            let failure = (Failure::Status(500), self.call(worker));
+            let policy = self.policy;
             self.all
                 .fail(id(worker), failure, || Some(policy), self.now);
         }

@@ -56,8 +56,10 @@ pub(super) struct Member<'a> {
 type Turn<'a> = (Placement, Option<Member<'a>>);
 
 fn keys(request: &CallRequest) -> Option<[Key; 3]> {
-    let (version, is_grpc) = (request.versions.first()?.id, request.kind == CallKind::Grpc);
-    let (tenant, owner) = (Some(request.tenant), Some(request.owner));
+    let version = request.versions.first()?.id;
+    let is_grpc = request.kind == CallKind::Grpc;
+    let tenant = Some(request.tenant);
+    let owner = Some(request.owner);
     Some(
         [(None, None), (tenant, None), (tenant, owner)]
             .map(|(tenant, owner)| (version, is_grpc, tenant, owner)),
@@ -190,7 +192,8 @@ mod tests {
 
     #[test]
     fn c_que_1_full_lines_reject_the_flooder_and_admit_a_colleague() {
-        let (lines, version) = (Lines::default(), VersionId::from_random([1; 16]));
+        let lines = Lines::default();
+        let version = VersionId::from_random([1; 16]);
         let tenant = Some(TenantId::from_random([2; 16]));
         let join = |owner| {
             let keys = [

@@ -46,7 +46,8 @@ impl Sessions {
     /// Whether the region of a named open has no worker, and another region could take the names. Such an open must not be queued
     /// there, because its own name would prevent the move.
     pub(super) fn are_names_stranded(&self, request: &CallRequest) -> bool {
-        let (catalog, function) = (self.0.cluster.catalog().state(), request.function);
+        let catalog = self.0.cluster.catalog().state();
+        let function = request.function;
         let lock = catalog.name_region(function);
         let Some(group) = lock.and_then(|lock| self.0.cluster.region(lock.region)) else {
             return false;
@@ -83,7 +84,8 @@ impl Sessions {
         group: &Group<Directory>,
         lock: NameRegion,
     ) -> Result<bool, Fault> {
-        let (function, epoch) = (request.function, lock.epoch);
+        let function = request.function;
+        let epoch = lock.epoch;
         if group.state().has_names(function) {
             return Ok(false);
         }
@@ -93,7 +95,8 @@ impl Sessions {
 
     /// Locks the function's names to the best region, unless another open has replaced the lock `retired` meanwhile.
     async fn lock_names(&self, request: &CallRequest, retired: Option<u64>) -> Result<(), Fault> {
-        let (group, function) = (self.0.cluster.catalog(), request.function);
+        let group = self.0.cluster.catalog();
+        let function = request.function;
         let catalog = self.read_latest(group, request.deadline).await?;
         if catalog.format() < ACCESS_FORMAT {
             return Err(Fault::DirectoryUnavailable);

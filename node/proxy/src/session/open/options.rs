@@ -17,7 +17,8 @@ pub(super) fn of(
     version: VersionId,
     catalog: &Catalog,
 ) -> OpenOptions {
-    let (owner, private) = (request.owner, request.private && catalog.private(version));
+    let owner = request.owner;
+    let private = request.private && catalog.private(version);
     let has_session_header = catalog
         .interface(version)
         .is_some_and(|interface| interface.session_header.is_some());

@@ -121,7 +121,10 @@ impl Sessions {
         {
             return Others::Any;
         }
-        let (mut has_avoided, mut has_other, mut slots, mut free) = (false, false, 0, None);
+        let mut has_avoided = false;
+        let mut has_other = false;
+        let mut slots = 0;
+        let mut free = None;
         for (Candidate { version, .. }, group) in self.candidates(request) {
             let state = group.state();
             let mut avoided = BTreeSet::new();
@@ -164,7 +167,8 @@ impl Sessions {
             ..
         }: &mut Placement,
     ) {
-        let (state, version) = (group.state(), version.id);
+        let state = group.state();
+        let version = version.id;
         let is_free = |id: &WorkerId| !avoid.contains(id) && state.free_slots_at(*id) > 0;
         let trial = self
             .with_standing(HealthState::Trial, version, &state)

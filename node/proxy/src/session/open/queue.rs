@@ -64,7 +64,8 @@ impl OpenGuard<'_> {
         region: RegionId,
         version: VersionId,
     ) -> Result<Option<Binding>, Fault> {
-        let (mut free_since, mut first_since) = (None, None);
+        let mut free_since = None;
+        let mut first_since = None;
         let mut caught_up = false;
         loop {
             let state = self.group.state();

@@ -14,7 +14,8 @@ use pontoon_raft::directory::command::{Command, EndReason};
 #[tokio::test]
 async fn remote_worker_is_reached_through_a_nearby_node_then_directly() {
     let group = Group::new(1);
-    let (near, far) = (Node::start(&group, 1).await, Node::start(&group, 2).await);
+    let near = Node::start(&group, 1).await;
+    let far = Node::start(&group, 2).await;
     group.move_away(&far);
     let worker = Worker::start("127.0.0.1:0").await;
     let _sidecar = start(settings(&worker, &[&near]));

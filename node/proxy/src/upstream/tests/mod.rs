@@ -420,7 +420,8 @@ impl Nodes for Others {
         open: RelayOpen,
         frames: mpsc::Receiver<RelayFrame>,
     ) -> BoxFuture<'static, Result<Frames, Unreachable>> {
-        let (port, frames) = (self.port(to), ReceiverStream::new(frames).map(Ok).boxed());
+        let port = self.port(to);
+        let frames = ReceiverStream::new(frames).map(Ok).boxed();
         Box::pin(async move { Ok(port?.relayed(&open, frames)) })
     }
 

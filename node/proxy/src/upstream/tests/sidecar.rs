@@ -346,11 +346,9 @@ async fn h_4_a_newer_binding_of_a_slot_closes_the_older_ones_tunnels() {
 #[tokio::test]
 async fn k_att_2_the_loss_of_one_node_costs_nothing() {
     let group = Group::new(1);
-    let (lost, kept, third) = (
-        Node::start(&group, 1).await,
-        Node::start(&group, 2).await,
-        Node::start(&group, 3).await,
-    );
+    let lost = Node::start(&group, 1).await;
+    let kept = Node::start(&group, 2).await;
+    let third = Node::start(&group, 3).await;
     let worker = Worker::start("127.0.0.1:0").await;
     let _sidecar = start(settings(&worker, &[&lost]));
     let id = attached_at(&group, 3).await;
@@ -540,7 +538,8 @@ async fn sidecar_exits_if_its_worker_is_not_up_within_worker_wait() {
 #[tokio::test]
 async fn h_5_a_lost_control_stream_closes_no_tunnel_to_another_node() {
     let group = Group::new(1);
-    let (control, entry) = (Node::start(&group, 1).await, Node::start(&group, 2).await);
+    let control = Node::start(&group, 1).await;
+    let entry = Node::start(&group, 2).await;
     let worker = Worker::start("127.0.0.1:0").await;
     let _sidecar = start(settings(&worker, &[&control]));
     attached_at(&group, 2).await;

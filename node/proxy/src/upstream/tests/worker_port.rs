@@ -133,7 +133,8 @@ async fn h_25_used_ticket_is_rejected_and_bytes_after_the_headers_are_kept() {
 async fn k_con_3_a_connect_that_lands_on_another_node_is_relayed_to_the_one_that_issued_its_ticket()
 {
     let group = Group::new(1);
-    let (entry, landed) = (Node::start(&group, 1).await, Node::start(&group, 2).await);
+    let entry = Node::start(&group, 1).await;
+    let landed = Node::start(&group, 2).await;
     let target = some_target();
     let mut waiting = entry
         .port
@@ -328,8 +329,10 @@ async fn a_second_dial_with_one_ticket_is_refused_and_harms_neither_its_own_sess
     let sidecar = Attached::new(&group);
     let mut stream = sidecar.at(&node);
     let target = group.open(node.at);
-    let (one, other) = (obtaining(&node, target), obtaining(&node, target));
-    let (first, second) = (stream.open_tunnel().await, stream.open_tunnel().await);
+    let one = obtaining(&node, target);
+    let other = obtaining(&node, target);
+    let first = stream.open_tunnel().await;
+    let second = stream.open_tunnel().await;
     assert_ne!(first.ticket, second.ticket, "each connection has its own");
     let (status, _tunnel) = dial(&first).await;
     assert_eq!(status, "HTTP/1.1 200");

@@ -23,11 +23,9 @@ pub(super) async fn keep(
     mut driver: Driver,
     first: FirstLink,
 ) {
-    let (links, handle, secret) = (
-        &incarnation.links,
-        driver.handle().clone(),
-        &registration.secret,
-    );
+    let links = &incarnation.links;
+    let handle = driver.handle().clone();
+    let secret = &registration.secret;
     registration.start(handle.clone());
     let join = |address| links.paths.join((address, secret.issuer.node), &handle);
     let (mut address, mut round_trip, mut member) = match first {
@@ -56,22 +54,24 @@ pub(super) async fn keep(
     let mut resumed = None;
     loop {
         let event = tokio::select! {
-            biased;
-            event = driver.event() => event,
-            Some(dialed) = OptionFuture::from(redial.as_mut()) => {
-                redial = None;
-                match dialed {
-                    Ok(Some((NodeLink { link, address: new }, is_detour))) => {
-                        (address, resumed, member) = (new, Some(is_detour), None);
-                        stall.resumes += 1;
-                        driver.resume_on(link);
+                    biased;
+                    event = driver.event() => event,
+                    Some(dialed) = OptionFuture::from(redial.as_mut()) => {
+                        redial = None;
+                        match dialed {
+                            Ok(Some((NodeLink { link, address: new }, is_detour))) => {
+                                address = new;
+        resumed = Some(is_detour);
+        member = None;
+                                stall.resumes += 1;
+                                driver.resume_on(link);
+                            }
+                            Ok(None) => {}
+                            Err(error) => driver.fail(&error),
+                        }
+                        continue;
                     }
-                    Ok(None) => {}
-                    Err(error) => driver.fail(&error),
-                }
-                continue;
-            }
-        };
+                };
         round_trip = handle.round_trip().unwrap_or(round_trip);
         let reason = match event {
             Event::Closed(link) => {
@@ -157,7 +157,8 @@ impl Stall {
     ) -> io::Result<()> {
         let offset = tunnel.stalled_at();
         let Some((_, since)) = self.at.filter(|(at, _)| Some(*at) == offset) else {
-            (self.at, self.resumes) = (offset.map(|at| (at, clock::now())), 0);
+            self.at = offset.map(|at| (at, clock::now()));
+            self.resumes = 0;
             return Ok(());
         };
         if self.resumes >= 2

@@ -197,7 +197,8 @@ impl<'a> Dialed<'a> {
     ) -> BoxFuture<'a, ()> {
         let copy = move |node| {
             let splice = splice::splice(incarnation, node, self.worker, order.id, attempt);
-            let (splice, cancelled) = (splice.boxed(), OnWake::new(cut.cancelled()));
+            let splice = splice.boxed();
+            let cancelled = OnWake::new(cut.cancelled());
             let delivered = async move {
                 tokio::select! {
                     biased;
@@ -445,7 +446,8 @@ async fn try_routes(
         match connected {
             Ok(tunnel) => {
                 let mut routes = incarnation.routes();
-                let (now, node) = (incarnation.age(), order.urls.first());
+                let now = incarnation.age();
+                let node = order.urls.first();
                 let node = node.map_or("", String::as_str);
                 // Dials that began earlier were slower; later ones had too little time to tell.
                 for slow in dialed.into_iter().take(ahead) {

@@ -112,7 +112,8 @@ impl Redial<'_> {
         let reset = |text| Err(io::Error::new(io::ErrorKind::ConnectionReset, text));
         let mut rounds = FuturesUnordered::new();
         let mut backoff = Backoff::new(Duration::from_millis(100), timeouts::REDIAL / 2);
-        let (mut next, mut is_paused) = (clock::now() + FIRST_DELAY, false);
+        let mut next = clock::now() + FIRST_DELAY;
+        let mut is_paused = false;
         loop {
             tokio::select! {
                 biased;
@@ -146,7 +147,8 @@ impl Redial<'_> {
     /// Tries each route once: the next when the previous one has failed, or its head start is over.
     async fn round(&self, routes: Vec<Route>) -> Result<(NodeLink, bool), Failure> {
         let mut waiting = routes.iter().enumerate();
-        let (mut attempts, mut failure) = (FuturesUnordered::new(), Failure::default());
+        let mut attempts = FuturesUnordered::new();
+        let mut failure = Failure::default();
         loop {
             let next = waiting.next();
             if let Some((position, route)) = next {
@@ -180,8 +182,9 @@ impl Redial<'_> {
 
     async fn attempt(&self, address: &str) -> Result<NodeLink, Attempt> {
         let _permit = self.incarnation.links.redials.acquire().await;
-        let (incarnation, order, accepted) =
-            (self.incarnation, &self.order, AtomicBool::new(false));
+        let incarnation = self.incarnation;
+        let order = &self.order;
+        let accepted = AtomicBool::new(false);
         let stream = reach(incarnation, address, order.speaks, &accepted).await;
         let stream = stream.map_err(|error| match accepted.into_inner() {
             true if error.kind() == io::ErrorKind::TimedOut => Attempt::NoResponse,

@@ -89,7 +89,8 @@ pub(super) async fn splice(
     let started = clock::now();
 
     let mut worker = InspectReader::new(worker, |_: &[u8]| counters.heard.note());
-    let (sent, received) = (AtomicU64::new(0), AtomicU64::new(0));
+    let sent = AtomicU64::new(0);
+    let received = AtomicU64::new(0);
     let mut delivered = None;
     let reset = ResetLatch::default();
     let mut is_unread = false;
@@ -106,7 +107,8 @@ pub(super) async fn splice(
             reset.check_eof().map_err(Broken::Reading)?;
             to_node.shutdown().await.map_err(Broken::Writing)
         };
-        let (mut upward, mut downward) = (pin!(upward.fuse()), pin!(downward.fuse()));
+        let mut upward = pin!(upward.fuse());
+        let mut downward = pin!(downward.fuse());
         loop {
             tokio::select! {
                 done = &mut downward => match done {
@@ -138,7 +140,8 @@ pub(super) async fn splice(
         sleep(DELIVERED_WITHIN).await;
     }
 
-    let (up, down) = (sent.into_inner(), received.into_inner());
+    let up = sent.into_inner();
+    let down = received.into_inner();
     let seconds = started.elapsed().as_secs_f64();
     match spliced {
         Ok(()) => {
@@ -207,7 +210,8 @@ mod tests {
         let tunnel = async |period: usize, room| {
             let sent: Vec<u8> = (0..5 * READ_MAX).map(|at| (at % period) as u8).collect();
             let (to, mut reader) = tokio::io::duplex(room);
-            let (count, mut received) = (AtomicU64::new(0), Vec::new());
+            let count = AtomicU64::new(0);
+            let mut received = Vec::new();
             let copied = copy(&sent[..], to, &count, None);
             let (copied, read) = tokio::join!(copied, reader.read_to_end(&mut received));
             copied.unwrap();

@@ -103,7 +103,8 @@ impl Links {
     ///
     /// If there is no such tunnel.
     pub(crate) fn request_move(&self, request: &OpenTunnel) -> Result<(), &'static str> {
-        let (mut tunnels, secret) = (self.tunnels.lock(), Ticket::parse(&request.ticket));
+        let mut tunnels = self.tunnels.lock();
+        let secret = Ticket::parse(&request.ticket);
         let tunnel = secret.and_then(|secret| tunnels.get_mut(&secret.nonce));
         let tunnel = tunnel.ok_or("there is no such tunnel")?;
         // Requests are repeated, and may arrive after the move.

@@ -41,7 +41,8 @@ impl App {
             held: Arc::default(),
             released: CancellationToken::new(),
         };
-        let (worker, serving) = (Worker::new(&fixture.sim, name, region), app.clone());
+        let worker = Worker::new(&fixture.sim, name, region);
+        let serving = app.clone();
         let address = Worker::ADDRESS.parse().expect("an address");
         server::serve(worker.machine(), name, address, move |request| {
             serving.clone().respond(request)

@@ -107,7 +107,8 @@ impl Fixture {
 
     /// Creates a function with HTTP/1.1 workers `w0`, `w1` and so on, in the region of the first node.
     pub async fn pool<const N: usize>(&self, policy: &[&str]) -> (Function, [Sidecar; N]) {
-        let (function, mut sidecars) = (self.create("pool", policy).await, Vec::new());
+        let function = self.create("pool", policy).await;
+        let mut sidecars = Vec::new();
         for number in 0..N {
             sidecars.push(
                 self.attach_http1(&function, &format!("w{number}"), &self.nodes[0].region)

@@ -100,11 +100,13 @@ impl Http {
             .clone()
             .send_request(request, ends)
             .expect("an open connection");
-        let (driver, start) = (Arc::clone(&self.driver), clock::now());
+        let driver = Arc::clone(&self.driver);
+        let start = clock::now();
         let reply = async move {
             let _connection = driver;
             let (parts, mut stream) = response.await.expect("a response").into_parts();
-            let (is_headers_only, mut body) = (stream.is_end_stream(), String::new());
+            let is_headers_only = stream.is_end_stream();
+            let mut body = String::new();
             while let Some(data) = stream.data().await {
                 let data = data.expect("a complete body");
                 stream.flow_control().release_capacity(data.len()).ok();

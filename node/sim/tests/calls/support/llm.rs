@@ -64,7 +64,8 @@ impl Llm {
         };
         server.state.lock().only_localhost = only_localhost;
         let worker = Worker::new(&fixture.sim, name, &fixture.nodes[0].region);
-        let (address, serving) = (Worker::ADDRESS.parse().expect("an address"), server.clone());
+        let address = Worker::ADDRESS.parse().expect("an address");
+        let serving = server.clone();
         server::serve(worker.machine(), name, address, move |request| {
             serving.clone().respond(request)
         });
@@ -107,7 +108,8 @@ impl Server {
     }
 
     fn result(&self, parts: &http::request::Parts, body: &[u8]) -> (u16, Value) {
-        let (mut state, path) = (self.state.lock(), parts.uri.path());
+        let mut state = self.state.lock();
+        let path = parts.uri.path();
         let host = parts
             .headers
             .get("host")

@@ -88,7 +88,8 @@ impl State {
             let accept = accept.to_str().expect("text");
             accept.contains("application/jwk-set+json") || accept.contains("*/*")
         });
-        let (url, path) = (&self.url, request.uri().path());
+        let url = &self.url;
+        let path = request.uri().path();
         self.paths.push(path.to_owned());
         let (status, body) = match path {
             "/.well-known/openid-configuration" => (

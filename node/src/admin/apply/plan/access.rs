@@ -126,8 +126,9 @@ impl Planner<'_> {
     }
 
     fn trust(&mut self, tenant: TenantId, wanted: &file::Trust) -> Outcome {
-        let (place, request, clear_text) =
-            (&wanted.place, &wanted.request, self.options.clear_text);
+        let place = &wanted.place;
+        let request = &wanted.request;
+        let clear_text = self.options.clear_text;
         let voucher =
             trust::voucher(request).map_err(|status| place.error("", status.message()))?;
         self.list(Record::Trust(tenant, voucher.clone()), place, "")?;

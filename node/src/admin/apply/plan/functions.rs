@@ -33,7 +33,8 @@ impl Planner<'_> {
     }
 
     fn function(&mut self, tenant: TenantId, function: &file::Function) -> Outcome<FunctionId> {
-        let (place, identity) = (&function.place, &function.identity);
+        let place = &function.place;
+        let identity = &function.identity;
         let name = identity.name.as_deref().unwrap_or_default();
         let id = match (
             identity.id,
@@ -234,7 +235,8 @@ impl Planner<'_> {
     }
 
     fn version(&mut self, function: FunctionId, version: &file::Version) -> Outcome<VersionId> {
-        let (place, name) = (&version.place, version.spec.name.as_deref());
+        let place = &version.place;
+        let name = version.spec.name.as_deref();
         let id = version
             .id
             .map(VersionId)
@@ -271,7 +273,8 @@ impl Planner<'_> {
                 "differs from the existing version, and can't be changed: add a version with another name",
             ),
             SpecError::UnknownRegions(unknown) => {
-                let (name, known) = (Value::from(&*unknown[0]), names(self.catalog.regions()));
+                let name = Value::from(&*unknown[0]);
+let known = names(self.catalog.regions());
                 place.error("regions", format!("there is no region {name}; regions: {known}"))
             }
         })?;

@@ -218,7 +218,8 @@ impl Planner<'_> {
     }
 
     fn tenant(&mut self, tenant: &file::Tenant) -> Outcome<TenantId> {
-        let (place, name) = (&tenant.place, &tenant.name);
+        let place = &tenant.place;
+        let name = &tenant.name;
         let id = match fields::find_tenant(&self.catalog, name) {
             Some(known) => known.id,
             None => {
@@ -257,7 +258,8 @@ fn free_id(name: &[&str], is_taken: impl Fn(Uuid) -> bool) -> Uuid {
 
 /// The difference of one record between two catalogs.
 fn change(record: &Record, before: &Catalog, after: &Catalog) -> Option<pb::Change> {
-    let (old, new) = (record.fields(before), record.fields(after));
+    let old = record.fields(before);
+    let new = record.fields(after);
     let action = match (&old, &new) {
         _ if old == new => return None,
         (None, _) => "create",
@@ -265,7 +267,8 @@ fn change(record: &Record, before: &Catalog, after: &Catalog) -> Option<pb::Chan
         _ => "update",
     };
     let name = record.name(if new.is_some() { after } else { before })?;
-    let (old, new): (Fields, Fields) = (old.unwrap_or_default(), new.unwrap_or_default());
+    let old: Fields = old.unwrap_or_default();
+    let new: Fields = new.unwrap_or_default();
     let keys = new
         .0
         .iter()

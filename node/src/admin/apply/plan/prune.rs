@@ -21,7 +21,8 @@ impl Planner<'_> {
             .map(|(id, tenant)| (*id, &tenant.place))
             .collect();
         // Keys and trusts are planned later, so they are not in `listed` yet.
-        let (mut hashes, mut trusts) = (BTreeSet::new(), BTreeSet::new());
+        let mut hashes = BTreeSet::new();
+        let mut trusts = BTreeSet::new();
         for (id, tenant) in tenants {
             let worker_keys = tenant
                 .functions
