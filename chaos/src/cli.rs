@@ -118,10 +118,12 @@ fn enter_namespaces(options: &run::Options) {
     // Probes some of the operations that `cluster::namespaces` needs.
     let create_devices = "ip link set lo up && ip link add name b0 type bridge && \
                           ip link add name v0 type veth peer name v1";
-    let (words, entered) = match options.loopback {
-        false if is_allowed(&network, create_devices) => (&network[..], "network"),
-        _ if is_allowed(&mounts, "true") => (&mounts[..], "mounts"),
-        _ => return,
+    let (words, entered) = if !options.loopback && is_allowed(&network, create_devices) {
+        (&network[..], "network")
+    } else if is_allowed(&mounts, "true") {
+        (&mounts[..], "mounts")
+    } else {
+        return;
     };
     let runtime = Builder::new_current_thread().enable_all().build();
     // An error recurs when the missing file is needed, and is reported then.

@@ -72,10 +72,10 @@ pub async fn run(options: &Options) -> Result<String, Error> {
     let namespaces = options.namespaces && !options.loopback;
     eprintln!(
         "{}",
-        match namespaces {
-            true => "network: each node has a network namespace; the link emulator is between them",
-            false =>
-                "network: all processes share this machine's; the link emulator is between them",
+        if namespaces {
+            "network: each node has a network namespace; the link emulator is between them"
+        } else {
+            "network: all processes share this machine's; the link emulator is between them"
         }
     );
     let plan = plan(&scenario, namespaces)?;
@@ -102,9 +102,10 @@ pub async fn run(options: &Options) -> Result<String, Error> {
         began.elapsed().as_secs_f64(),
         report.display()
     );
-    match result.passed() {
-        true => Ok(text),
-        false => Err(Error(format!("a promise was broken\n{text}"))),
+    if result.passed() {
+        Ok(text)
+    } else {
+        Err(Error(format!("a promise was broken\n{text}")))
     }
 }
 
@@ -113,9 +114,10 @@ pub(crate) const SCENARIOS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/scenari
 
 pub(crate) fn scenario_file(given: &PathBuf) -> PathBuf {
     let known = Path::new(SCENARIOS).join(given).with_extension("toml");
-    match given.is_file() || !known.is_file() {
-        true => given.clone(),
-        false => known,
+    if given.is_file() || !known.is_file() {
+        given.clone()
+    } else {
+        known
     }
 }
 

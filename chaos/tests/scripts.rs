@@ -259,9 +259,12 @@ fn partition_and_slow_apply_and_undo() {
     assert!(!there("tc qdisc show dev lo").contains("tbf"));
 
     let has_nft = Command::new("nft").arg("--version").output().is_ok();
-    let cut = |said: &str| match has_nft {
-        true => said.contains("10.9.8.7"),
-        false => said.contains("blackhole 10.9.8.7"),
+    let cut = |said: &str| {
+        if has_nft {
+            said.contains("10.9.8.7")
+        } else {
+            said.contains("blackhole 10.9.8.7")
+        }
     };
     let rules = if has_nft {
         "nft list ruleset"

@@ -114,9 +114,10 @@ type Header = Option<(usize, Option<Addresses>)>;
 fn v1(bytes: &[u8]) -> Result<Header, Malformed> {
     let most = &bytes[..bytes.len().min(V1_LENGTH_MAX)];
     let Some(end) = most.windows(2).position(|two| two == b"\r\n") else {
-        return match most.len() == V1_LENGTH_MAX {
-            true => Err(Malformed::Endless),
-            false => Ok(None),
+        return if most.len() == V1_LENGTH_MAX {
+            Err(Malformed::Endless)
+        } else {
+            Ok(None)
         };
     };
     let line = most.get(V1_BEGIN.len()..end).ok_or(Malformed::Line)?;

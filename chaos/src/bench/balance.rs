@@ -189,9 +189,10 @@ impl System {
         wait_for(self.name, async || {
             let row = self.measure(PLACES * WORKERS.len() as u32, 500).await?;
             let most = WORKERS.map(|takes| f64::from(PLACES) * 1_000.0 / takes as f64);
-            match row.per_second > 0.6 * most.iter().sum::<f64>() {
-                true => Ok(()),
-                false => Err(Error("some workers have no calls".to_owned())),
+            if row.per_second > 0.6 * most.iter().sum::<f64>() {
+                Ok(())
+            } else {
+                Err(Error("some workers have no calls".to_owned()))
             }
         })
         .await?;

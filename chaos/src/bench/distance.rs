@@ -192,9 +192,10 @@ async fn round(near: &Endpoint, far: &Endpoint) -> Result<[u32; STEPS.len()], Er
         .await?
         .call_timed(&message)
         .await?;
-    match same == id {
-        true => Ok([opened_near, opened_far, next, resumed]),
-        false => Err(Error("a session was resumed under another id".to_owned())),
+    if same == id {
+        Ok([opened_near, opened_far, next, resumed])
+    } else {
+        Err(Error("a session was resumed under another id".to_owned()))
     }
 }
 

@@ -284,9 +284,10 @@ impl Figures {
             })
             .collect();
         let heads = ["system", "kills", "min ms", "median ms", "p90 ms", "max ms"];
-        let outages = match rows.is_empty() {
-            true => String::new(),
-            false => report::table(&heads, &rows) + "\n",
+        let outages = if rows.is_empty() {
+            String::new()
+        } else {
+            report::table(&heads, &rows) + "\n"
         };
         format!(
             "{}, {}\n\n{outages}{}",

@@ -336,9 +336,10 @@ impl Figures {
                     format!("{:.2}", row.p50_us / 1e3),
                     format!("{:.2}", row.p99_us / 1e3),
                     format!("{:.0}", row.cpu_us),
-                    match row.per_entry > 0.0 {
-                        true => format!("{:.1}", row.per_entry),
-                        false => String::new(),
+                    if row.per_entry > 0.0 {
+                        format!("{:.1}", row.per_entry)
+                    } else {
+                        String::new()
                     },
                     row.errors.to_string(),
                 ]

@@ -95,9 +95,10 @@ pub(super) fn goals(goals: &[Goal]) -> String {
             ]
         })
         .collect();
-    match rows.is_empty() {
-        true => String::new(),
-        false => table(&["goal", "measured", "limit", "result"], &rows),
+    if rows.is_empty() {
+        String::new()
+    } else {
+        table(&["goal", "measured", "limit", "result"], &rows)
     }
 }
 

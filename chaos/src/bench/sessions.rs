@@ -146,9 +146,10 @@ async fn round(system: &System) -> Result<[u32; STEPS.len() - 1], Error> {
     let resume = async |endpoint: &Endpoint| {
         let mut caller = reconnect(endpoint, &id).await?;
         let (took, same) = caller.call_timed(&message).await?;
-        match same == id {
-            true => Ok(took),
-            false => Err(Error("a session was resumed under another id".to_owned())),
+        if same == id {
+            Ok(took)
+        } else {
+            Err(Error("a session was resumed under another id".to_owned()))
         }
     };
     let here = resume(&system.endpoint).await?;

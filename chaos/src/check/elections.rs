@@ -14,9 +14,10 @@ pub fn elections(seen: &[Election], most: Option<usize>) -> Verdict {
         Some((group, rises)) => format!("{rises} in {group}, the most of any group"),
         None => "none".to_owned(),
     };
-    match most.is_some_and(|most| rises.values().any(|rises| *rises > most)) {
-        true => Err(figures),
-        false => Ok(figures),
+    if most.is_some_and(|most| rises.values().any(|rises| *rises > most)) {
+        Err(figures)
+    } else {
+        Ok(figures)
     }
 }
 

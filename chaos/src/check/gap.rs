@@ -63,9 +63,10 @@ pub fn gap(gaps: &[Gaps], gap_ms: Option<u64>, recovery_ms: Option<u64>) -> Verd
     let recovery = gaps.iter().map(|gaps| gaps.recovery).max().unwrap_or(0) / 1_000;
     let figures = format!("longest gap of a session {longest} ms, last failure {recovery} ms");
     let over = |value: u64, bound: Option<u64>| bound.is_some_and(|bound| value > bound);
-    match over(longest, gap_ms) || over(recovery, recovery_ms) {
-        true => Err(figures),
-        false => Ok(figures),
+    if over(longest, gap_ms) || over(recovery, recovery_ms) {
+        Err(figures)
+    } else {
+        Ok(figures)
     }
 }
 

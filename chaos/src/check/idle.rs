@@ -65,9 +65,10 @@ pub fn idle(history: &History, slots: u32, idle_ms: Option<u64>) -> Verdict {
     let idle = longest.0 / 1_000;
     let whose = longest.1;
     let figures = format!("the longest wait beside a free slot took {idle} ms: a call to {whose}");
-    match idle_ms.is_some_and(|most| idle > most) {
-        true => Err(figures),
-        false => Ok(figures),
+    if idle_ms.is_some_and(|most| idle > most) {
+        Err(figures)
+    } else {
+        Ok(figures)
     }
 }
 

@@ -58,19 +58,17 @@ pub fn resources(
             descriptors.map(|most| most * TASKS_EACH),
         )
         || after.gauges > before.gauges.saturating_add(unknown as u64 * GAUGES_EACH);
-    match leaked {
-        true => Err(figures),
-        false => Ok(figures),
-    }
+    if leaked { Err(figures) } else { Ok(figures) }
 }
 
 /// Checks the memory peak of all nodes.
 pub fn peak(bytes: Option<u64>, peak_mib: Option<u64>) -> Verdict {
     let peak = bytes.ok_or_else(|| "no node runs".to_owned())? >> 20;
     let figures = format!("no running node ever used more than {peak} MiB");
-    match peak_mib.is_some_and(|most| peak > most) {
-        true => Err(figures),
-        false => Ok(figures),
+    if peak_mib.is_some_and(|most| peak > most) {
+        Err(figures)
+    } else {
+        Ok(figures)
     }
 }
 

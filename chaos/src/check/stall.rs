@@ -49,9 +49,10 @@ pub fn stall(mut stalls: Vec<u64>, stall_ms: Option<u64>) -> Verdict {
         "longest time without an open per fault: median {median} ms, longest {longest} ms of {}",
         stalls.len()
     );
-    match stall_ms.is_some_and(|bound| median > bound || longest > 2 * bound) {
-        true => Err(figures),
-        false => Ok(figures),
+    if stall_ms.is_some_and(|bound| median > bound || longest > 2 * bound) {
+        Err(figures)
+    } else {
+        Ok(figures)
     }
 }
 

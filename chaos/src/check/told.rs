@@ -24,9 +24,10 @@ pub fn told(history: &History, wanted: usize, within_ms: Option<u64>) -> Verdict
         "{} sessions ended with their worker, {wanted} or more were expected; the last client was told after {last} ms",
         took.len()
     );
-    match took.len() >= wanted && within_ms.is_none_or(|most| last <= most) {
-        true => Ok(figures),
-        false => Err(figures),
+    if took.len() >= wanted && within_ms.is_none_or(|most| last <= most) {
+        Ok(figures)
+    } else {
+        Err(figures)
     }
 }
 

@@ -59,11 +59,12 @@ async fn unpack(home: &Path, package: Package) -> Result<PathBuf, Error> {
     let file =
         file.ok_or_else(|| Error(format!("apt-get downloaded no file for {}", package.name)))?;
     run(Command::new("dpkg-deb").arg("-x").arg(file).arg(&folder)).await?;
-    match unpacked.is_file() {
-        true => Ok(unpacked),
-        false => Err(Error(format!(
+    if unpacked.is_file() {
+        Ok(unpacked)
+    } else {
+        Err(Error(format!(
             "the package {} has no file {}",
             package.name, package.binary
-        ))),
+        )))
     }
 }

@@ -92,10 +92,11 @@ impl Disk {
             .filter(|(path, bytes)| left.get(*path) != Some(bytes));
         let names = lost.map(|(path, _)| path.strip_prefix(&self.at).unwrap_or(path).display());
         let names: Vec<String> = names.map(|name| name.to_string()).collect();
-        match names.iter().any(|name| name == UNSYNCED) {
-            true => Ok(format!("unsynced writes are lost in {}", names.join(", "))),
+        if names.iter().any(|name| name == UNSYNCED) {
+            Ok(format!("unsynced writes are lost in {}", names.join(", ")))
+        } else {
             // The kernel flushed the marker file anyway, so there is no evidence of a loss.
-            false => Ok(String::new()),
+            Ok(String::new())
         }
     }
 }
@@ -118,9 +119,10 @@ fn files(folder: &Path) -> Result<BTreeMap<PathBuf, Vec<u8>>, Error> {
     while let Some(folder) = folders.pop() {
         for entry in std::fs::read_dir(&folder).map_err(failed)? {
             let path = entry.map_err(failed)?.path();
-            match path.is_dir() {
-                true => folders.push(path),
-                false => drop(found.insert(path.clone(), std::fs::read(&path).map_err(failed)?)),
+            if path.is_dir() {
+                folders.push(path)
+            } else {
+                drop(found.insert(path.clone(), std::fs::read(&path).map_err(failed)?))
             }
         }
     }
@@ -169,9 +171,10 @@ pub(crate) fn wipe(folder: &Path) -> Result<String, Error> {
     // `folder` itself may be a mount point.
     for entry in std::fs::read_dir(folder).map_err(failed)? {
         let path = entry.map_err(failed)?.path();
-        let removed = match path.is_dir() {
-            true => std::fs::remove_dir_all(&path),
-            false => std::fs::remove_file(&path),
+        let removed = if path.is_dir() {
+            std::fs::remove_dir_all(&path)
+        } else {
+            std::fs::remove_file(&path)
         };
         removed.map_err(failed)?;
         gone += 1;

@@ -113,9 +113,10 @@ async fn create(folder: &Path, site: Site) -> Result<Process, Error> {
     ];
     let process = Process::start(&name, folder, Path::new("unshare"), words)?;
     super::wait_for("a network namespace", async || {
-        match process.log().contains("up") {
-            true => Ok(()),
-            false => Err(Error(process.log())),
+        if process.log().contains("up") {
+            Ok(())
+        } else {
+            Err(Error(process.log()))
         }
     })
     .await?;

@@ -47,9 +47,10 @@ pub struct Node {
 
 /// The address at which the emulator accepts connections for a node.
 pub(super) fn address(node: usize, namespaces: bool) -> Ipv4Addr {
-    match namespaces {
-        true => namespaces::emulated(node),
-        false => Ipv4Addr::new(127, 1, 0, node as u8 + 1),
+    if namespaces {
+        namespaces::emulated(node)
+    } else {
+        Ipv4Addr::new(127, 1, 0, node as u8 + 1)
     }
 }
 
@@ -73,13 +74,15 @@ pub(super) async fn create_namespaces(
 pub(super) async fn start_dns(plan: &Plan) -> Result<Option<DnsServer>, Error> {
     let hosts = plan.nodes().into_iter().enumerate();
     let hosts = hosts.map(|(number, (name, _))| (name, address(number, plan.namespaces)));
-    let at = match plan.namespaces {
-        true => namespaces::OWN,
-        false => Ipv4Addr::LOCALHOST,
+    let at = if plan.namespaces {
+        namespaces::OWN
+    } else {
+        Ipv4Addr::LOCALHOST
     };
-    match plan.names {
-        true => DnsServer::start(hosts.collect(), at).await.map(Some),
-        false => Ok(None),
+    if plan.names {
+        DnsServer::start(hosts.collect(), at).await.map(Some)
+    } else {
+        Ok(None)
     }
 }
 
@@ -225,9 +228,10 @@ impl Setup<'_> {
 
     /// The address at which a node itself listens.
     fn own_address(&self, node: usize) -> IpAddr {
-        IpAddr::V4(match self.plan.namespaces {
-            true => namespaces::address(Site::Node(node)),
-            false => Ipv4Addr::LOCALHOST,
+        IpAddr::V4(if self.plan.namespaces {
+            namespaces::address(Site::Node(node))
+        } else {
+            Ipv4Addr::LOCALHOST
         })
     }
 

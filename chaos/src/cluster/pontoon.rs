@@ -45,12 +45,13 @@ pub fn program(given: Option<PathBuf>) -> Result<PathBuf, Error> {
     }
     let home = folder::home()?;
     let beside = home.with_file_name("pontoon");
-    match beside.is_file() {
-        true => Ok(beside),
-        false => Err(Error(format!(
+    if beside.is_file() {
+        Ok(beside)
+    } else {
+        Err(Error(format!(
             "there is no {}: build the workspace first (cargo build --release --workspace), or set --pontoon",
             beside.display()
-        ))),
+        )))
     }
 }
 

@@ -306,12 +306,13 @@ impl World {
                 .await?
                 .into_inner();
             // Released builds write at least this one, soon after their first start.
-            match cluster.format >= 5 {
-                true => Ok(()),
-                false => Err(Error(format!(
+            if cluster.format >= 5 {
+                Ok(())
+            } else {
+                Err(Error(format!(
                     "the cluster writes format {}",
                     cluster.format
-                ))),
+                )))
             }
         })
         .await?;
@@ -497,9 +498,10 @@ impl World {
         let clocks = self.environment.clocks.as_ref();
         let clocks = clocks.ok_or_else(|| Error("the nodes use the machine's clock".into()))?;
         clocks.set(&node.name, seconds)?;
-        match clocks.is_loaded(node.process.pid()) {
-            true => Ok(format!("its clock is {seconds:+} s")),
-            false => Ok(String::new()),
+        if clocks.is_loaded(node.process.pid()) {
+            Ok(format!("its clock is {seconds:+} s"))
+        } else {
+            Ok(String::new())
         }
     }
 
@@ -566,9 +568,10 @@ impl World {
                     && worker.attached_at.len() >= self.nodes.len().min(2);
                 ready += usize::from(well);
             }
-            match ready == workers {
-                true => Ok(()),
-                false => Err(Error(format!("{ready} of {workers} workers are ready"))),
+            if ready == workers {
+                Ok(())
+            } else {
+                Err(Error(format!("{ready} of {workers} workers are ready")))
             }
         };
         wait_within(within, "a healthy cluster", look).await
@@ -680,13 +683,15 @@ struct Environment {
 impl Environment {
     async fn new(home: &Path, folder: &Path, plan: &Plan) -> Result<Self, Error> {
         Ok(Self {
-            clocks: match plan.clocks {
-                true => Some(Clocks::find(home, folder).await?),
-                false => None,
+            clocks: if plan.clocks {
+                Some(Clocks::find(home, folder).await?)
+            } else {
+                None
             },
-            eatmydata: match plan.skip_fsync {
-                true => Some(debian::binary(home, EATMYDATA).await?),
-                false => None,
+            eatmydata: if plan.skip_fsync {
+                Some(debian::binary(home, EATMYDATA).await?)
+            } else {
+                None
             },
         })
     }

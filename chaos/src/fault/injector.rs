@@ -163,12 +163,11 @@ impl Injector {
                     self.signal(world, *victim, fault.harm);
                 }
                 // A process that had already exited is no evidence of the fault.
-                match ran {
-                    true => {
-                        self.signal_evidence(world, &active.victims, fault.harm)
-                            .await
-                    }
-                    false => String::new(),
+                if ran {
+                    self.signal_evidence(world, &active.victims, fault.harm)
+                        .await
+                } else {
+                    String::new()
                 }
             }
             Harm::Cut | Harm::CutOneWay | Harm::Link => {
@@ -300,9 +299,10 @@ impl Injector {
                 (Harm::FillDisk, Victim::Site(Site::Node(node))) => {
                     disk::free(&world.data(*node))?;
                     wait_for("the node's end", async || {
-                        match world.has_disk_failure(*node) {
-                            true => Ok(()),
-                            false => Err(Error("it still runs".into())),
+                        if world.has_disk_failure(*node) {
+                            Ok(())
+                        } else {
+                            Err(Error("it still runs".into()))
                         }
                     })
                     .await?;

@@ -146,9 +146,10 @@ impl World {
         .await?;
         let after = wait_for("a move of voters", async || {
             let voters = self.voters(asked, &name).await?;
-            match voters == before {
-                true => Err(Error(format!("they are still {}", voters.join(", ")))),
-                false => Ok(voters),
+            if voters == before {
+                Err(Error(format!("they are still {}", voters.join(", "))))
+            } else {
+                Ok(voters)
             }
         });
         let after = after.await?;

@@ -22,9 +22,10 @@ pub(crate) const FAR_WINDOW: u32 = 128 << 20;
 
 pub(super) async fn serve(stream: TcpStream, far: bool) {
     let answer = service_fn(async |request: Request<Incoming>| {
-        let mut response = Response::new(match request.headers().contains_key(TOKENS) {
-            true => Either::Left(Box::pin(tokens::answer(request.into_body())).await?),
-            false => Either::Right(Echo(Some(request.into_body()))),
+        let mut response = Response::new(if request.headers().contains_key(TOKENS) {
+            Either::Left(Box::pin(tokens::answer(request.into_body())).await?)
+        } else {
+            Either::Right(Echo(Some(request.into_body())))
         });
         let grpc = HeaderValue::from_static("application/grpc");
         response.headers_mut().insert("content-type", grpc);
@@ -47,9 +48,10 @@ pub(super) async fn serve(stream: TcpStream, far: bool) {
 /// Serves the echo over HTTP/1.1, with a `content-length` header.
 pub(super) async fn serve_http1(stream: TcpStream) {
     let answer = service_fn(async |request: Request<Incoming>| {
-        let body = match request.headers().contains_key(TOKENS) {
-            true => Either::Left(tokens::answer(request.into_body()).await?),
-            false => Either::Right(Full::new(request.into_body().collect().await?.to_bytes())),
+        let body = if request.headers().contains_key(TOKENS) {
+            Either::Left(tokens::answer(request.into_body()).await?)
+        } else {
+            Either::Right(Full::new(request.into_body().collect().await?.to_bytes()))
         };
         Ok::<_, hyper::Error>(Response::new(body))
     });

@@ -87,9 +87,10 @@ impl Worker {
         &self,
         request: Request<Incoming>,
     ) -> Response<impl Body<Data = Bytes, Error = Infallible> + use<>> {
-        let message = match request.uri().path().ends_with("/Check") {
-            true => self.health(),
-            false => self.work(request.headers()).await,
+        let message = if request.uri().path().ends_with("/Check") {
+            self.health()
+        } else {
+            self.work(request.headers()).await
         };
         let mut body = BytesMut::new();
         body.put_u8(0);

@@ -90,9 +90,10 @@ impl Instance {
 
     pub(super) fn start_sidecar(&self) {
         let flags: Vec<&str> = self.flags.iter().map(String::as_str).collect();
-        let start = match self.has_on_end {
-            true => Sidecar::start,
-            false => Sidecar::start_without_on_end,
+        let start = if self.has_on_end {
+            Sidecar::start
+        } else {
+            Sidecar::start_without_on_end
         };
         *self.sidecar.lock() = Some(start(&self.cluster, &self.function, &self.worker, &flags));
     }

@@ -448,9 +448,10 @@ impl Nemesis {
         let others = (0..self.nodes.len())
             .filter(|other| *other != index)
             .collect();
-        let (direction, fault) = match self.random.percent(50) {
-            true => ("from", Fault::OneWay(vec![index], others)),
-            false => ("to", Fault::OneWay(others, vec![index])),
+        let (direction, fault) = if self.random.percent(50) {
+            ("from", Fault::OneWay(vec![index], others))
+        } else {
+            ("to", Fault::OneWay(others, vec![index]))
         };
         self.begin(
             "one-way partitions",
@@ -552,9 +553,10 @@ impl Nemesis {
             return;
         };
         let process = self.nodes[index].process();
-        let ahead = match process.host().ahead().is_zero() {
-            true => *self.random.pick(&[secs(1), secs(600)]),
-            false => Duration::ZERO,
+        let ahead = if process.host().ahead().is_zero() {
+            *self.random.pick(&[secs(1), secs(600)])
+        } else {
+            Duration::ZERO
         };
         process.host().set_ahead(ahead);
         self.excuses.clock_jumps.push(self.world.now());

@@ -91,13 +91,14 @@ fn check_replica<M: Machine>(
     let status = group.status();
     let this = (group.generation(), status.applied);
     let other = *applied.entry(group.id().number()).or_insert(this);
-    match group.connected() && this == other {
-        true => Ok(()),
-        false => Err(format!(
+    if group.connected() && this == other {
+        Ok(())
+    } else {
+        Err(format!(
             "{} has no quorum in {}, or is not at {other:?}: {status:?}",
             node.name,
             group.id()
-        )),
+        ))
     }
 }
 
@@ -166,13 +167,14 @@ async fn fill(
             .into_iter()
             .flatten()
             .collect();
-        match calls.len() == slots {
-            true => Ok(()),
-            false => Err(format!(
+        if calls.len() == slots {
+            Ok(())
+        } else {
+            Err(format!(
                 "version {} serves {} calls and has {slots} slots",
                 function.version,
                 calls.len()
-            )),
+            ))
         }
     };
     eventually(world, "capacity", excused_until, probe).await;
@@ -214,11 +216,12 @@ pub(super) async fn check_idle(world: &World, nodes: &[Node], excused_until: Dur
             relays += active;
             spares += idle;
         }
-        match relays <= spares {
-            true => Ok(()),
-            false => Err(format!(
+        if relays <= spares {
+            Ok(())
+        } else {
+            Err(format!(
                 "the nodes have {relays} relays and {spares} idle links"
-            )),
+            ))
         }
     };
     eventually(

@@ -143,7 +143,7 @@ impl Replicas {
                 continue;
             }
             self.check_durable(key, index);
-            if index % VALIDATE_EVERY == 0 {
+            if index.is_multiple_of(VALIDATE_EVERY) {
                 self.validate(node, key, index, &*state);
             }
             check(index, &state);

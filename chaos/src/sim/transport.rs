@@ -153,13 +153,14 @@ impl Wrapper {
     fn duplicate(&self, to: NodeId, request: pb::ProposeRequest, within: Duration) {
         let catalog = u32::from(GroupId::Catalog.number());
         // A late copy of an operator's command would undo the next one, so only directories get those.
-        let delay = match request
+        let delay = if request
             .envelope
             .as_ref()
             .is_some_and(|one| one.group == catalog)
         {
-            true => self.links.random.millis(0..50),
-            false => self.links.random.millis(0..3000),
+            self.links.random.millis(0..50)
+        } else {
+            self.links.random.millis(0..3000)
         };
         let world = self.links.world.clone();
         let inner = Arc::clone(&self.inner);
@@ -182,9 +183,10 @@ impl Transport for Wrapper {
             return ready(Ok(granted)).boxed();
         }
         let reply = self.unary(to, within, || self.inner.vote(to, request, within));
-        match self.has_bug(Bug::VoteTwice) {
-            true => reply.map_ok(move |_| granted).boxed(),
-            false => reply,
+        if self.has_bug(Bug::VoteTwice) {
+            reply.map_ok(move |_| granted).boxed()
+        } else {
+            reply
         }
     }
 

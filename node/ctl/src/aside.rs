@@ -27,9 +27,10 @@ pub(super) fn read(path: &Path, max: usize, advice: &str) -> io::Result<Vec<u8>>
 
 /// Writes to standard output, or a file as [`write()`] does.
 pub(super) fn put(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
-    match is_stream(path) {
-        true => io::stdout().write_all(content),
-        false => write(path, content, mode),
+    if is_stream(path) {
+        io::stdout().write_all(content)
+    } else {
+        write(path, content, mode)
     }
 }
 

@@ -179,9 +179,10 @@ pub(super) fn failure(api: &ApiArgs, status: &Status) -> Failure {
 }
 
 fn connect_failure(endpoint: &str, cause: String) -> Failure {
-    let tls = match endpoint.starts_with("https://") {
-        true => "",
-        false => "; a cluster with TLS needs https:// and --ca-file",
+    let tls = if endpoint.starts_with("https://") {
+        ""
+    } else {
+        "; a cluster with TLS needs https:// and --ca-file"
     };
     Failure::new(
         Code::Unreachable,

@@ -41,9 +41,10 @@ pub(super) async fn run(verb: DebugVerb) -> CommandResult {
     archive(&name, &files, now)
         .and_then(|archive| aside::put(&path, &archive, 0o600))
         .map_err(|error| Failure::new(Code::Other, format!("{}: {error}", path.display())))?;
-    Ok(match aside::is_stream(&path) {
-        true => String::new(),
-        false => format!("{}\n", path.display()),
+    Ok(if aside::is_stream(&path) {
+        String::new()
+    } else {
+        format!("{}\n", path.display())
     })
 }
 

@@ -14,9 +14,10 @@ pub(super) async fn suspend(of: Named, suspended: bool) -> CommandResult {
         suspended,
         dry_run: of.dry_run,
     };
-    let unchanged = match suspended {
-        true => unchanged::suspend(&mut client, &request.tenant).await,
-        false => None,
+    let unchanged = if suspended {
+        unchanged::suspend(&mut client, &request.tenant).await
+    } else {
+        None
     };
     let tenant = into_reply(&of.api, client.set_tenant_suspended(request).await)?;
     unchanged.inspect(|text| note(text));

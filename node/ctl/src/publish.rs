@@ -189,12 +189,13 @@ async fn keys(
     version: &pb::Version,
 ) -> Result<[Option<String>; 2], Failure> {
     let api = &options.api;
-    let existing = match options.new_keys {
-        true => Vec::new(),
-        false => into_reply(
+    let existing = if options.new_keys {
+        Vec::new()
+    } else {
+        into_reply(
             api,
             pages::keys(client, pb::ListKeysRequest::default()).await,
-        )?,
+        )?
     };
     let now = clock::unix_seconds();
     let common = pb::CreateKeyRequest {

@@ -65,9 +65,10 @@ pub(super) async fn share(of: Share, shared: bool) -> CommandResult {
         shared,
         dry_run: of.dry_run,
     };
-    let unchanged = match shared {
-        true => None,
-        false => unchanged::unshare(&mut client, &request).await,
+    let unchanged = if shared {
+        None
+    } else {
+        unchanged::unshare(&mut client, &request).await
     };
     let function = into_reply(&of.api, client.set_share(request).await)?;
     unchanged.inspect(|text| note(text));

@@ -56,9 +56,10 @@ impl Target {
         };
         Ok(Target {
             endpoint: of_context.endpoint,
-            dns: match api.dns.is_empty() {
-                true => of_context.dns,
-                false => api.dns.clone(),
+            dns: if api.dns.is_empty() {
+                of_context.dns
+            } else {
+                api.dns.clone()
             },
             ca_file: api.ca_file.clone().or(of_context.ca_file),
             token_file: api.token_file.clone().or(of_context.token_file),
@@ -161,14 +162,15 @@ impl Contexts {
         }
         known.ca_file = change.ca_file.or(known.ca_file.take());
         known.token_file = change.token_file.or(known.token_file.take());
-        match known.endpoint.is_empty() {
-            true => Err(Failure::new(
+        if known.endpoint.is_empty() {
+            Err(Failure::new(
                 Code::Usage,
                 format!(
                     "context {name:?} is new: give the admin address of its nodes with --endpoint"
                 ),
-            )),
-            false => Ok(()),
+            ))
+        } else {
+            Ok(())
         }
     }
 }

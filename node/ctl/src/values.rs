@@ -18,18 +18,20 @@ pub(super) fn weight(text: &str) -> Result<(String, u32), String> {
 /// Reads the lifetime of a key.
 pub(super) fn lifetime(text: &str) -> Result<Duration, String> {
     let lifetime = duration(text)?;
-    match lifetime.is_zero() {
-        true => Err("must be greater than 0".into()),
-        false => Ok(lifetime),
+    if lifetime.is_zero() {
+        Err("must be greater than 0".into())
+    } else {
+        Ok(lifetime)
     }
 }
 
 /// Reads a duration of a second or more.
 pub(super) fn interval(text: &str) -> Result<Duration, String> {
     let interval = duration(text)?;
-    match interval >= Duration::from_secs(1) {
-        true => Ok(interval),
-        false => Err("must be at least 1s".into()),
+    if interval >= Duration::from_secs(1) {
+        Ok(interval)
+    } else {
+        Err("must be at least 1s".into())
     }
 }
 

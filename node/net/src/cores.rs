@@ -39,9 +39,10 @@ pub fn start() -> io::Result<(Cores, Threads)> {
     let stop = CancellationToken::new();
     let mut cores = Vec::new();
     let mut threads = Vec::new();
-    let count = match pontoon_host::is_simulated() {
-        true => 0,
-        false => thread::available_parallelism().map_or(1, usize::from),
+    let count = if pontoon_host::is_simulated() {
+        0
+    } else {
+        thread::available_parallelism().map_or(1, usize::from)
     };
     for number in 0..count {
         let runtime = Builder::new_current_thread().enable_all().build()?;
@@ -84,9 +85,10 @@ impl Cores {
         };
         let is_local = core.runtime.id() == Handle::current().id();
         let _there = core.runtime.enter();
-        let served = serve(match is_local {
-            true => stream,
-            false => OsStream::from_std(stream.into_os()?.into_std()?)?.into(),
+        let served = serve(if is_local {
+            stream
+        } else {
+            OsStream::from_std(stream.into_os()?.into_std()?)?.into()
         });
         let counted = Arc::clone(&core.connections);
         tasks::spawn(Kind::Worker, name, served.map(|()| drop(counted)));

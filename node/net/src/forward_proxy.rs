@@ -159,9 +159,10 @@ impl ForwardProxy {
         let here = host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
         // A proxy from the environment is for outbound traffic, so loopback bypasses it. An explicit flag applies to
         // loopback too.
-        match here && !self.only {
-            true => None,
-            false => self.matcher.intercept(&uri),
+        if here && !self.only {
+            None
+        } else {
+            self.matcher.intercept(&uri)
         }
     }
 }

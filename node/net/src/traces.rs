@@ -99,10 +99,12 @@ fn tls() -> Result<ClientTlsConfig, String> {
 fn exporter(collector: &str) -> Result<SpanExporter, String> {
     let is_insecure =
         otlp_option("INSECURE").is_some_and(|value| value.eq_ignore_ascii_case("true"));
-    let url = match collector.contains("://") {
-        true => collector.to_owned(),
-        false if is_insecure => format!("http://{collector}"),
-        false => format!("https://{collector}"),
+    let url = if collector.contains("://") {
+        collector.to_owned()
+    } else if is_insecure {
+        format!("http://{collector}")
+    } else {
+        format!("https://{collector}")
     };
     let mut builder = SpanExporter::builder().with_tonic().with_endpoint(&url);
     if url.to_ascii_lowercase().starts_with("https://") {
@@ -281,9 +283,10 @@ impl Injector for HeadersMut<'_> {
     fn set(&mut self, key: &str, value: String) {
         let name = HeaderName::from_bytes(key.as_bytes());
         if let (Ok(name), Ok(value)) = (name, HeaderValue::try_from(value)) {
-            match value.is_empty() {
-                true => drop(self.0.remove(name)),
-                false => drop(self.0.insert(name, value)),
+            if value.is_empty() {
+                drop(self.0.remove(name))
+            } else {
+                drop(self.0.insert(name, value))
             }
         }
     }

@@ -75,9 +75,10 @@ fn validate_response(bytes: &[u8], key: &str) -> Result<Option<usize>, String> {
         header.name.eq_ignore_ascii_case("sec-websocket-accept")
             && header.value == expected.as_bytes()
     });
-    match is_accepted {
-        true => Ok(Some(length)),
-        false => Err("the response has a wrong Sec-WebSocket-Accept".to_owned()),
+    if is_accepted {
+        Ok(Some(length))
+    } else {
+        Err("the response has a wrong Sec-WebSocket-Accept".to_owned())
     }
 }
 

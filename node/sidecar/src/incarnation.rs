@@ -372,9 +372,10 @@ impl WorkerIncarnation {
     /// Checks that `open` is addressed to this worker incarnation, and returns its request id.
     pub(super) fn addressed(&self, open: &OpenTunnel) -> Result<RequestId, &'static str> {
         let id = RequestId::from_slice(&open.request_id).ok_or("a malformed request id")?;
-        match WorkerId::from_slice(&open.worker_id) == Some(self.id) {
-            true => Ok(id),
-            false => Err("the worker has another id now"),
+        if WorkerId::from_slice(&open.worker_id) == Some(self.id) {
+            Ok(id)
+        } else {
+            Err("the worker has another id now")
         }
     }
 
@@ -444,9 +445,10 @@ impl WorkerIncarnation {
             tracing::info!(session = %id, "ignored an old request to end this session: its region was recovered since");
             return;
         }
-        match end.no_reply {
-            true => drop(self.end(id, &end.reason)),
-            false => self.end_and_confirm(id, end.binding_index, &end.reason, reply),
+        if end.no_reply {
+            drop(self.end(id, &end.reason))
+        } else {
+            self.end_and_confirm(id, end.binding_index, &end.reason, reply)
         }
     }
 

@@ -184,11 +184,12 @@ pub async fn serve_until_signal(settings: Settings) -> Result<(), Stop> {
 
 /// If `watched`, returns when the parent exits and thereby closes standard input. Otherwise never returns.
 async fn parent_exit(watched: bool) {
-    match watched {
-        true => pontoon_net::shutdown::stdin_closed()
+    if watched {
+        pontoon_net::shutdown::stdin_closed()
             .await
-            .unwrap_or_default(),
-        false => std::future::pending().await,
+            .unwrap_or_default()
+    } else {
+        std::future::pending().await
     }
 }
 
@@ -342,9 +343,10 @@ async fn live(
     let settings = &incarnation.settings;
     let worker = incarnation.id;
     let address = &settings.worker;
-    match incarnation.status.borrow().serving {
-        true => tracing::info!(%worker, %address, "the worker is healthy"),
-        false => tracing::warn!(%worker, %address, "{NOT_SERVING}"),
+    if incarnation.status.borrow().serving {
+        tracing::info!(%worker, %address, "the worker is healthy")
+    } else {
+        tracing::warn!(%worker, %address, "{NOT_SERVING}")
     }
 
     tasks::spawn(
@@ -498,10 +500,10 @@ async fn watch_worker(incarnation: &Arc<WorkerIncarnation>, probe: &mut Probe) -
                 let changed = incarnation.status.send_if_modified(|status| {
                     std::mem::replace(&mut status.serving, serving) != serving
                 });
-                match serving {
-                    true if changed => tracing::info!("the worker accepts new sessions again"),
-                    false if changed => tracing::warn!("{NOT_SERVING}"),
-                    _ => {}
+                if changed && serving {
+                    tracing::info!("the worker accepts new sessions again");
+                } else if changed {
+                    tracing::warn!("{NOT_SERVING}");
                 }
             }
             Verdict::Unreachable(cause) => {

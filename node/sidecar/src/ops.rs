@@ -64,9 +64,10 @@ fn answer(request: &http::Request<Incoming>, state: &State) -> Response<Full<Byt
         (&Method::GET, "/livez") => (StatusCode::OK, JSON, r#"{"alive":true}"#.to_owned()),
         (&Method::GET, "/readyz") => {
             let is_ready = attached > 0 && !state.counters.is_blocked.load(Ordering::Relaxed);
-            let status = match is_ready {
-                true => StatusCode::OK,
-                false => StatusCode::SERVICE_UNAVAILABLE,
+            let status = if is_ready {
+                StatusCode::OK
+            } else {
+                StatusCode::SERVICE_UNAVAILABLE
             };
             let json = format!(r#"{{"ready":{is_ready},"attached":{attached}}}"#);
             (status, JSON, json)

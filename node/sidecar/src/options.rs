@@ -324,9 +324,10 @@ impl Options {
             state_directory: state_directory(),
             region,
             version,
-            slots: match self.recycle {
-                true => 1,
-                false => self.slots.unwrap_or(0),
+            slots: if self.recycle {
+                1
+            } else {
+                self.slots.unwrap_or(0)
             },
             command: self.command,
             recycle: self.recycle,
@@ -385,9 +386,12 @@ fn health(text: &str, ca: Option<&Path>) -> Result<(Check, Option<Target>), Stop
     let uri: http::Uri = text.parse().map_err(|_| bad())?;
     let authority = uri.authority().ok_or_else(bad)?;
     let path = uri.path_and_query().map_or("/", |path| path.as_str());
-    let with_port = |usual: u16| match authority.as_str() == authority.host() {
-        true => format!("{authority}:{usual}"),
-        false => authority.to_string(),
+    let with_port = |usual: u16| {
+        if authority.as_str() == authority.host() {
+            format!("{authority}:{usual}")
+        } else {
+            authority.to_string()
+        }
     };
     let (check, address) = match (scheme, path) {
         ("grpc", "/") => ("grpc".to_owned(), authority.to_string()),

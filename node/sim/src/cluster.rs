@@ -204,8 +204,9 @@ fn check_group<M: Machine>(
     let status = group.status();
     let own = groups.at().node;
     let is_member = status.voters.contains(&own) || status.learners.contains(&own);
-    match is_member && group.connected() {
-        true => Ok(()),
-        false => Err(format!("group {}: {status:?}", group.id())),
+    if is_member && group.connected() {
+        Ok(())
+    } else {
+        Err(format!("group {}: {status:?}", group.id()))
     }
 }

@@ -26,9 +26,10 @@ impl Transport for Lossy {
         within: Duration,
     ) -> Sent<pb::ProposeReply> {
         let sent = self.inner.propose(to, request, within);
-        match self.loses.load(Ordering::Relaxed) {
-            true => sent.then(|_| std::future::pending()).boxed(),
-            false => sent,
+        if self.loses.load(Ordering::Relaxed) {
+            sent.then(|_| std::future::pending()).boxed()
+        } else {
+            sent
         }
     }
 

@@ -101,9 +101,10 @@ impl Context {
 }
 
 fn close(node: &str, closed: Closed) -> pb::Close {
-    let what = match closed.request_id.is_empty() {
-        true => "sidecar",
-        false => "tunnel",
+    let what = if closed.request_id.is_empty() {
+        "sidecar"
+    } else {
+        "tunnel"
     };
     pb::Close {
         what: what.into(),

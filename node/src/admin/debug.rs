@@ -29,9 +29,10 @@ impl Context {
             let context = context.clone();
             async move {
                 let name = view::node_name(&context.catalog(), node);
-                let files = match node == own {
-                    true => Ok((context.diagnose)()),
-                    false => context.peers.diagnose(node, RESPONSE_TIMEOUT).await,
+                let files = if node == own {
+                    Ok((context.diagnose)())
+                } else {
+                    context.peers.diagnose(node, RESPONSE_TIMEOUT).await
                 };
                 parts(&name, files)
             }

@@ -79,9 +79,10 @@ impl Context {
 
     /// The state of a node. `None` if it is unreachable, or reports none.
     pub(super) fn state_of(&self, node: NodeId) -> Option<NodeState> {
-        match node == self.peers.at().node {
-            true => Some((self.switch.state)()),
-            false => self.peers.state(node),
+        if node == self.peers.at().node {
+            Some((self.switch.state)())
+        } else {
+            self.peers.state(node)
         }
     }
 

@@ -235,9 +235,10 @@ impl Known {
             add(visit.came_ms, node, "entered", client, "", text);
             if let Some(left) = visit.left_ms {
                 let stayed = words::span(visit.came_ms.saturating_sub(left));
-                let (reason, how) = match visit.broken {
-                    true => ("broken", "lost its connection"),
-                    false => ("closed", "left"),
+                let (reason, how) = if visit.broken {
+                    ("broken", "lost its connection")
+                } else {
+                    ("closed", "left")
                 };
                 let text = format!("the client at {client} {how} after {stayed}");
                 add(left, node, "left", client, reason, text);

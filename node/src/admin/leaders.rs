@@ -39,12 +39,11 @@ impl Context {
                 "group {name} has no leader now: an election takes a second; retry"
             )));
         };
-        let asked = match leader == self.peers.at().node {
-            true => self.cluster.hand_over(id, to.at.node).await,
-            false => {
-                let peers = &self.peers;
-                peers.hand_over(leader, id, to.at.node, GROUP_WAIT).await
-            }
+        let asked = if leader == self.peers.at().node {
+            self.cluster.hand_over(id, to.at.node).await
+        } else {
+            let peers = &self.peers;
+            peers.hand_over(leader, id, to.at.node, GROUP_WAIT).await
         };
         asked.map_err(|why| {
             Status::unavailable(format!("{}, which leads group {name}: {why}", shown.leader))

@@ -84,13 +84,12 @@ impl Context {
                 let number = u32::from(region.number.0);
                 applied.get(&number).copied().unwrap_or(0)
             };
-            let applied = match node.at.node == self.peers.at().node {
-                true => Some(of(&peer::regions_applied(&self.cluster))),
-                false => {
-                    let (said, _) = self.peers.hello(node.at.node, SEED_WAIT).await.ok()?;
-                    // Older builds don't report their indexes.
-                    said.says_regions.then(|| of(&said.regions_applied))
-                }
+            let applied = if node.at.node == self.peers.at().node {
+                Some(of(&peer::regions_applied(&self.cluster)))
+            } else {
+                let (said, _) = self.peers.hello(node.at.node, SEED_WAIT).await.ok()?;
+                // Older builds don't report their indexes.
+                said.says_regions.then(|| of(&said.regions_applied))
             };
             Some((applied, node.name.clone()))
         });

@@ -73,17 +73,16 @@ impl Context {
         };
         let group = self.cluster.region(lock.region).ok_or_else(unavailable)?;
         let epoch = lock.epoch;
-        let is_released = match dry_run {
-            true => !group.state().has_names(function),
-            false => {
-                let retired = group
-                    .propose(
-                        directory::Command::RetireNames { function, epoch },
-                        GROUP_WAIT,
-                    )
-                    .await;
-                retired.map_err(|_| unavailable())?.reply == Reply::Done
-            }
+        let is_released = if dry_run {
+            !group.state().has_names(function)
+        } else {
+            let retired = group
+                .propose(
+                    directory::Command::RetireNames { function, epoch },
+                    GROUP_WAIT,
+                )
+                .await;
+            retired.map_err(|_| unavailable())?.reply == Reply::Done
         };
         Ok(is_released.then_some(Command::UnlockNames { function, epoch }))
     }

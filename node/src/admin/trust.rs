@@ -135,12 +135,13 @@ fn restrictions(
         });
     let functions = asked.function_ids.iter().map(|text| {
         let id: FunctionId = parse("function_ids", text)?;
-        match catalog.may_call(tenant, id) {
-            true => Ok(id),
-            false => Err(unknown(
+        if catalog.may_call(tenant, id) {
+            Ok(id)
+        } else {
+            Err(unknown(
                 "function",
                 &format!("{id} that this tenant may call"),
-            )),
+            ))
         }
     });
     Ok(Restrictions {

@@ -94,10 +94,11 @@ impl Context {
         });
         let (group, worker, valid_key_ids) = found.ok_or_else(|| unknown("worker", &request.id))?;
         if !request.dry_run {
-            let command = match catalog.format() >= ACCESS_FORMAT {
-                true => Command::EvictWorker { worker: id },
+            let command = if catalog.format() >= ACCESS_FORMAT {
+                Command::EvictWorker { worker: id }
+            } else {
                 // During an upgrade, calls without sessions that are in flight finish.
-                false => Command::WorkerDead { worker: id },
+                Command::WorkerDead { worker: id }
             };
             let proposed = group.propose(command, GROUP_WAIT).await.map_err(|_| {
                 Status::unavailable(format!(

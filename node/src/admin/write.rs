@@ -319,9 +319,12 @@ pub(super) fn check_subject(subject: &str) -> Result<(), Status> {
 
 fn key_kind(request: &pb::CreateKeyRequest) -> Result<(KeyClass, KeyKind), Status> {
     let admin = |role| Ok((KeyClass::Admin, KeyKind::Admin(role)));
-    let needless = |wrong: bool, text: &str| match wrong {
-        true => Err(Status::invalid_argument(text)),
-        false => Ok(()),
+    let needless = |wrong: bool, text: &str| {
+        if wrong {
+            Err(Status::invalid_argument(text))
+        } else {
+            Ok(())
+        }
     };
     if request.kind != "client" {
         needless(

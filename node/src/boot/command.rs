@@ -94,13 +94,14 @@ fn check_name(raw: &Raw) -> Result<(), ConfigError> {
     let is_new = !raw.cluster.join
         && raw.cluster.bootstrap != Some(false)
         && !raw.data_dir.join("identity").exists();
-    match raw.cluster.name.trim().is_empty() && is_new {
-        true => Err(ConfigError(
+    if raw.cluster.name.trim().is_empty() && is_new {
+        Err(ConfigError(
             "cluster.name is empty: set the same name on every node. For an existing cluster without a name, set \
              cluster.join = true for this node's first start"
                 .into(),
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     }
 }
 

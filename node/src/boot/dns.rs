@@ -32,9 +32,10 @@ fn observer(parts: &Parts, draining: Draining) -> dns::Observe {
         let ready = ready();
         let regions = catalog.regions().filter(|region| !region.gone);
         let nodes = catalog.members().map(|node| Member {
-            reported_ready: match node.at.node == here {
-                true => Some(ready),
-                false => reported_ready(&peers, node.at.node),
+            reported_ready: if node.at.node == here {
+                Some(ready)
+            } else {
+                reported_ready(&peers, node.at.node)
             },
             ..member(node)
         });

@@ -202,9 +202,10 @@ impl DrainHandle {
         self.0.drain.enter(Stage::Leaving);
         self.send_clients_away();
         self.tell();
-        let after = match notice.is_zero() {
-            true => String::new(),
-            false => format!(" after {notice:?}"),
+        let after = if notice.is_zero() {
+            String::new()
+        } else {
+            format!(" after {notice:?}")
         };
         tracing::info!("draining: no new connections{after}; calls may finish within {within:?}");
     }

@@ -331,9 +331,12 @@ fn count_versions(cluster: &Cluster, peers: &Peers, catalog: &Catalog) -> Vec<Ve
         let version = catalog.version(id)?;
         // Stateless calls are not recorded in a directory.
         let stateless = catalog.stateless(id);
-        let calls = |of| match stateless {
-            true => peers.usage().total(of),
-            false => 0,
+        let calls = |of| {
+            if stateless {
+                peers.usage().total(of)
+            } else {
+                0
+            }
         };
         let waiting = sum(Directory::queued, id) + peers.usage().total(Counted::Waiting(id));
         let has_worker = directories.iter().any(|one| one.has_worker(id));

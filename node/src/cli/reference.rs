@@ -170,9 +170,12 @@ fn role(method: &str) -> &'static str {
 
 /// A type, with a link if it is a message.
 fn linked(words: &[&str]) -> String {
-    let link = |word: &&str| match word.starts_with(char::is_uppercase) {
-        true => format!("[{word}](#{})", word.to_lowercase()),
-        false => (*word).to_owned(),
+    let link = |word: &&str| {
+        if word.starts_with(char::is_uppercase) {
+            format!("[{word}](#{})", word.to_lowercase())
+        } else {
+            (*word).to_owned()
+        }
     };
     words.iter().map(link).collect::<Vec<_>>().join(" ")
 }

@@ -108,10 +108,11 @@ impl Prefixes {
             .filter(|(prefix, other)| prefix.length > length && Some(other.as_str()) != region);
         let scope = others.filter_map(|(prefix, _)| {
             let common = prefix.common(client)?;
-            match common == client.length {
+            if common == client.length {
                 // That entry covers part of the client's block, so only a longer prefix is conclusive.
-                true => Some(prefix.length),
-                false => Some(common + 1),
+                Some(prefix.length)
+            } else {
+                Some(common + 1)
             }
         });
         Found {

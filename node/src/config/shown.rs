@@ -39,9 +39,10 @@ fn hide(value: &mut Value) {
     match value {
         Value::Table(table) => {
             for (key, value) in table.iter_mut() {
-                match may_be_secret(key) && !value.is_table() {
-                    true => *value = HIDDEN.into(),
-                    false => hide(value),
+                if may_be_secret(key) && !value.is_table() {
+                    *value = HIDDEN.into();
+                } else {
+                    hide(value)
                 }
             }
         }

@@ -159,9 +159,10 @@ pub async fn run(options: Options) -> Result<(), Error> {
     let output = options.output;
     let is_stream = options.stream;
     let caller = Caller::connect(&settings(options)?).await?;
-    let mut answers = match is_stream {
-        true => caller.stream(x, times).await?,
-        false => stream::iter(0..times).then(|_| caller.call(x)).boxed(),
+    let mut answers = if is_stream {
+        caller.stream(x, times).await?
+    } else {
+        stream::iter(0..times).then(|_| caller.call(x)).boxed()
     };
     while let Some(answer) = answers.try_next().await? {
         let line = match output {
@@ -363,9 +364,10 @@ fn address(endpoint: &str) -> Result<String, Error> {
         )));
     }
     let after_brackets = host.rsplit_once(']').map_or(host, |(_, rest)| rest);
-    Ok(match after_brackets.contains(':') {
-        true => host.to_owned(),
-        false => format!("{host}:{port}"),
+    Ok(if after_brackets.contains(':') {
+        host.to_owned()
+    } else {
+        format!("{host}:{port}")
     })
 }
 

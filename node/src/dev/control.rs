@@ -103,9 +103,10 @@ pub(super) async fn ask(socket: &Path, request: &Request) -> Result<String, Erro
             "`pontoon dev` exited before it responded ({error})"
         ))
     })?;
-    match answer.ok {
-        true => Ok(answer.text),
-        false => Err(Error::new(answer.text)),
+    if answer.ok {
+        Ok(answer.text)
+    } else {
+        Err(Error::new(answer.text))
     }
 }
 

@@ -196,30 +196,28 @@ pub(super) fn config(
 ) -> Result<String, toml::ser::Error> {
     let listen = node.listen;
     // With emulation, a node advertises the emulator's address, and listens behind it.
-    let (behind, advertise) = match layout.apart {
-        false => (local as fn(u16) -> SocketAddr, Advertise::default()),
-        true => {
-            let advertise = Advertise {
-                worker: Some(local(listen.worker).to_string()),
-                peer: Some(local(listen.peer).to_string()),
-                ..Advertise::default()
-            };
-            (hidden as fn(u16) -> SocketAddr, advertise)
-        }
+    let (behind, advertise) = if layout.apart {
+        let advertise = Advertise {
+            worker: Some(local(listen.worker).to_string()),
+            peer: Some(local(listen.peer).to_string()),
+            ..Advertise::default()
+        };
+        (hidden as fn(u16) -> SocketAddr, advertise)
+    } else {
+        (local as fn(u16) -> SocketAddr, Advertise::default())
     };
-    let tls = match layout.tls {
-        false => Tls::default(),
-        true => {
-            let files = cert::files(&layout.certificates(), &node.name);
-            Tls {
-                ca_key_file: None,
-                ca_file: Some(files.ca),
-                cert_file: Some(files.cert.clone()),
-                key_file: Some(files.key.clone()),
-                client_cert_file: Some(files.cert),
-                client_key_file: Some(files.key),
-            }
+    let tls = if layout.tls {
+        let files = cert::files(&layout.certificates(), &node.name);
+        Tls {
+            ca_key_file: None,
+            ca_file: Some(files.ca),
+            cert_file: Some(files.cert.clone()),
+            key_file: Some(files.key.clone()),
+            client_cert_file: Some(files.cert),
+            client_key_file: Some(files.key),
         }
+    } else {
+        Tls::default()
     };
     let members = nodes.iter().map(member).collect();
     let cluster = Cluster {

@@ -146,12 +146,11 @@ impl LogLimit {
                 .next
                 .compare_exchange(next, then, Relaxed, Relaxed)
                 .is_ok();
-        match mine {
-            true => Some(self.skipped.swap(0, Relaxed)),
-            false => {
-                self.skipped.fetch_add(1, Relaxed);
-                None
-            }
+        if mine {
+            Some(self.skipped.swap(0, Relaxed))
+        } else {
+            self.skipped.fetch_add(1, Relaxed);
+            None
         }
     }
 }

@@ -154,9 +154,10 @@ fn records(
             },
         });
     }
-    match decoder.is_empty() {
-        true => Ok(edns),
-        false => Err(Broken),
+    if decoder.is_empty() {
+        Ok(edns)
+    } else {
+        Err(Broken)
     }
 }
 
@@ -207,8 +208,9 @@ fn client(data: &[u8]) -> Result<Option<Prefix>, Broken> {
     }
     let prefix = Prefix::of(address, source);
     let whole = Prefix::of(address, u8::MAX);
-    match prefix.same_bits(whole) {
-        true => Ok((source > 0).then_some(prefix)),
-        false => Err(Broken),
+    if prefix.same_bits(whole) {
+        Ok((source > 0).then_some(prefix))
+    } else {
+        Err(Broken)
     }
 }

@@ -79,9 +79,10 @@ impl Limiter {
             return Verdict::Answer;
         }
         source.truncated = !source.truncated;
-        match source.truncated {
-            true => Verdict::Truncate,
-            false => Verdict::Drop,
+        if source.truncated {
+            Verdict::Truncate
+        } else {
+            Verdict::Drop
         }
     }
 }

@@ -132,9 +132,10 @@ impl View {
         let nearest = nearest.map_or(&[][..], |region| &region.nearest);
         let rank = |number: RegionId| {
             let rank = nearest.iter().position(|one| *one == number);
-            match number == from {
-                true => 0,
-                false => rank.map_or(usize::MAX, |rank| rank + 1),
+            if number == from {
+                0
+            } else {
+                rank.map_or(usize::MAX, |rank| rank + 1)
             }
         };
         let mut order: Vec<RegionId> = self.regions.iter().map(|region| region.number).collect();

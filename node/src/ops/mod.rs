@@ -187,9 +187,10 @@ fn respond(method: &Method, path: &str, sources: &Sources) -> Response<Full<Byte
         }
         "/readyz" => {
             let verdict = verdict(sources);
-            let status = match verdict.ready {
-                true => StatusCode::OK,
-                false => StatusCode::SERVICE_UNAVAILABLE,
+            let status = if verdict.ready {
+                StatusCode::OK
+            } else {
+                StatusCode::SERVICE_UNAVAILABLE
             };
             match serde_json::to_string(&verdict) {
                 Ok(body) => answer(status, "application/json", body + "\n"),

@@ -119,17 +119,16 @@ async fn o_con_1_ops_port_supports_tls_and_plaintext() {
         let serving = tasks::spawn(Kind::Worker, "a test", serving);
         for secure in [false, true] {
             let stream = TcpStream::connect(address).await.unwrap();
-            let mut stream: Box<dyn Duplex> = match secure {
-                false => Box::new(stream),
-                true => {
-                    let trust = Trust::open(&ca.pem()).unwrap();
-                    let shaken = trust.http1(stream, &address.to_string()).await;
-                    assert_eq!(shaken.is_ok(), has_tls);
-                    let Ok(shaken) = shaken else {
-                        continue;
-                    };
-                    Box::new(shaken)
-                }
+            let mut stream: Box<dyn Duplex> = if secure {
+                let trust = Trust::open(&ca.pem()).unwrap();
+                let shaken = trust.http1(stream, &address.to_string()).await;
+                assert_eq!(shaken.is_ok(), has_tls);
+                let Ok(shaken) = shaken else {
+                    continue;
+                };
+                Box::new(shaken)
+            } else {
+                Box::new(stream)
             };
             stream.write_all(request).await.unwrap();
             let mut answer = String::new();

@@ -291,9 +291,10 @@ fn span_status_is_error_only_for_failures_of_the_server() {
         let span = collector.call(&path);
         let error_type = text(&span, "error.type");
         let code = span.status.clone().unwrap_or_default().code();
-        let expected = match is_error {
-            true => StatusCode::Error,
-            false => StatusCode::Unset,
+        let expected = if is_error {
+            StatusCode::Error
+        } else {
+            StatusCode::Unset
         };
         if code != expected || error_type.is_some() != is_error {
             wrong.push(format!("{path}: {code:?}, error.type {error_type:?}"));

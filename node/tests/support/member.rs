@@ -60,9 +60,10 @@ impl Settings {
         for (_, address) in listen.iter_mut().filter(|(_, value)| value.is_str()) {
             *address = free().into();
         }
-        match self.0.contains_key("dns_service") {
-            true => self.with("dns_service.listen", free()),
-            false => self,
+        if self.0.contains_key("dns_service") {
+            self.with("dns_service.listen", free())
+        } else {
+            self
         }
     }
 

@@ -122,26 +122,28 @@ fn client(service: &Service) -> String {
         let Method { name, input_type, output_type, .. } = method;
         let path = path(service, method);
 let kind = kind(method);
-        let output = match method.server_streaming {
-            true => format!("tonic::Streaming<super::{output_type}>"),
-            false => format!("super::{output_type}"),
-        };
-        methods += &match method.client_streaming {
-            false => format!(
-                "pub fn {name}(&mut self, request: impl tonic::IntoRequest<super::{input_type}>) -> Answer<{output}> {{
-                    self.0.{kind}({path:?}, request.into_request())
-                }}\n"
-            ),
-            // The inner one is compiled here, whatever stream it is called with.
-            true => format!(
+        let output = if method.server_streaming {
+format!("tonic::Streaming<super::{output_type}>")
+} else {
+format!("super::{output_type}")
+};
+        methods += &if method.client_streaming {
+// The inner one is compiled here, whatever stream it is called with.
+format!(
                 "pub fn {name}(&mut self, request: impl tonic::IntoStreamingRequest<Message = super::{input_type}>) -> Answer<{output}> {{
                     self.{name}_boxed(grpc::boxed(request))
                 }}
                 fn {name}_boxed(&self, request: tonic::Request<BoxStream<'static, super::{input_type}>>) -> Answer<{output}> {{
                     self.0.{kind}({path:?}, request)
                 }}\n"
-            ),
-        };
+            )
+} else {
+format!(
+                "pub fn {name}(&mut self, request: impl tonic::IntoRequest<super::{input_type}>) -> Answer<{output}> {{
+                    self.0.{kind}({path:?}, request.into_request())
+                }}\n"
+            )
+};
     }
     let streams = service.methods.iter().any(|method| method.client_streaming);
     let uses = if streams { "use futures::stream::BoxStream;\n" } else { "" };
@@ -191,10 +193,11 @@ let mut routes = String::new();
         let Method { name, input_type, output_type, .. } = method;
         let path = path(service, method);
 let kind = kind(method);
-        let wrap = |streams: bool, with: &str, message: &str| match streams {
-            true => format!("{with}<super::{message}>"),
-            false => format!("super::{message}"),
-        };
+        let wrap = |streams: bool, with: &str, message: &str| if streams {
+format!("{with}<super::{message}>")
+} else {
+format!("super::{message}")
+};
         let input = wrap(method.client_streaming, "tonic::Streaming", input_type);
         let output = wrap(method.server_streaming, "grpc::Replies", output_type);
         methods += &format!(

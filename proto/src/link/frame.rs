@@ -213,9 +213,10 @@ impl Decoder {
                 *input = &input[length..];
                 return Ok(Some(Item::Data(length)));
             }
-            let known = match self.partial.is_empty() {
-                true => *input,
-                false => &self.partial[..],
+            let known = if self.partial.is_empty() {
+                *input
+            } else {
+                &self.partial[..]
             };
             let size = Self::size(known)?;
             let missing = size - self.partial.len();

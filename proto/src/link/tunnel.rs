@@ -312,9 +312,10 @@ impl Tunnel {
         if self.close == Progress::Sent {
             return;
         }
-        let length = match self.is_peer_closed {
-            true => 0,
-            false => self.unsent().min(DATA_MAX),
+        let length = if self.is_peer_closed {
+            0
+        } else {
+            self.unsent().min(DATA_MAX)
         };
         let is_ending = self.send.fin == Progress::Due || self.close == Progress::Due;
         self.transmit_ack(out, length > 0 || is_ending);

@@ -186,18 +186,20 @@ fn see<M: Machine>(
             .filter(|heard| is_of_life(heard.member, place.node, life))
             .filter(|heard| now.saturating_duration_since(heard.at) < CONNECTED)
             .map(|heard| (heard.member, heard.pace, heard.leaving));
-        let leaving = match place.node == core.me {
-            true => core.beats.leaving(),
-            false => heard.is_some_and(|(.., leaving)| leaving),
+        let leaving = if place.node == core.me {
+            core.beats.leaving()
+        } else {
+            heard.is_some_and(|(.., leaving)| leaving)
         };
         let seat = NodeView {
             region: place.region,
             standing,
             heard: heard.map(|(member, pace, _)| (member, pace)),
             leaving,
-            near: match context.fixed {
-                true => Some(true),
-                false => (context.distance)(place.node).map(|distance| distance <= LAN_LIMIT),
+            near: if context.fixed {
+                Some(true)
+            } else {
+                (context.distance)(place.node).map(|distance| distance <= LAN_LIMIT)
             },
         };
         seats.insert(place.node, seat);
@@ -218,9 +220,10 @@ fn see<M: Machine>(
     let mut voters = desired.voters.clone();
     voters.extend(members.voters.iter().flatten().map(|one| node_of(*one)));
     let fitting = fitting(&voters, core.me, context, target.pace);
-    let pace = match context.fixed {
-        true => group.pace(),
-        false => target.pace,
+    let pace = if context.fixed {
+        group.pace()
+    } else {
+        target.pace
     };
     Some(View {
         me: core.member,

@@ -232,9 +232,10 @@ impl View {
     fn wanted(&self, voters: &BTreeSet<u64>) -> BTreeSet<u64> {
         let now: SortedMap<NodeId, u64> = voters.iter().map(|one| (node_of(*one), *one)).collect();
         let removed = |node: &NodeId| self.standing(node) == NodeStatus::Removed;
-        let mut absent = match self.desired.voters.len() < self.intended.voters.len() {
-            true => self.refilled(now.keys().copied().collect()),
-            false => self.desired.voters.clone(),
+        let mut absent = if self.desired.voters.len() < self.intended.voters.len() {
+            self.refilled(now.keys().copied().collect())
+        } else {
+            self.desired.voters.clone()
         };
         let mut wanted = BTreeSet::new();
         absent.retain(|node| {
@@ -428,9 +429,10 @@ fn steps(more: &[u64], fewer: &[u64], odd: bool, growing: bool) -> Vec<(Vec<u64>
             .enumerate()
             .flat_map(|(place, one)| from[place + 1..].iter().map(|two| vec![*one, *two]));
         let ones = from.iter().map(|one| vec![*one]);
-        match odd && from.len() > 1 {
-            true => pairs.collect(),
-            false => ones.collect(),
+        if odd && from.len() > 1 {
+            pairs.collect()
+        } else {
+            ones.collect()
         }
     };
     if !(odd && growing && more.len() == 1) {

@@ -55,9 +55,12 @@ impl Catalog {
             }
         };
         self.log(index, actor, what);
-        self.change_names(function, |records| match aliases.is_empty() {
-            true => drop(records.routing.aliases.remove(&function)),
-            false => drop(records.routing.aliases.insert(function, aliases.into())),
+        self.change_names(function, |records| {
+            if aliases.is_empty() {
+                drop(records.routing.aliases.remove(&function))
+            } else {
+                drop(records.routing.aliases.insert(function, aliases.into()))
+            }
         });
         Ok(())
     }

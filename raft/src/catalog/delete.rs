@@ -32,12 +32,13 @@ impl Catalog {
         self.tenant_exists(id)?;
         valid::name("a tenant's name", &name)?;
         if let Some(other) = self.tenant_by_name(&name) {
-            return match other.id == id {
-                true => Ok(()),
-                false => Err(Reply::Conflict(format!(
+            return if other.id == id {
+                Ok(())
+            } else {
+                Err(Reply::Conflict(format!(
                     "the name is taken by tenant {}",
                     other.id
-                ))),
+                )))
             };
         }
         let Some(known) = self.records.tenants.get(&id) else {
@@ -191,9 +192,10 @@ fn named(what: &str, all: impl Iterator<Item = impl Display>) -> String {
         rest => format!(" and {rest} more"),
     };
     let some = all.iter().take(NAMED_MAX).cloned().collect::<Vec<_>>();
-    match all.is_empty() {
-        true => String::new(),
-        false => format!("{what} {}{rest}", some.join(", ")),
+    if all.is_empty() {
+        String::new()
+    } else {
+        format!("{what} {}{rest}", some.join(", "))
     }
 }
 
@@ -204,11 +206,12 @@ fn ensure_unused(what: &str, steps: &[String]) -> Outcome {
         .map(String::as_str)
         .filter(|step| !step.is_empty())
         .collect();
-    match steps.is_empty() {
-        true => Ok(()),
-        false => Err(Reply::Refused(format!(
+    if steps.is_empty() {
+        Ok(())
+    } else {
+        Err(Reply::Refused(format!(
             "{what} is still in use; first {}",
             steps.join(", then ")
-        ))),
+        )))
     }
 }

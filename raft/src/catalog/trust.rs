@@ -102,9 +102,10 @@ impl Catalog {
         let mut what = format!("restrict {voucher} to {rules}");
         what.truncate(what.floor_char_boundary(AUDIT_TEXT_MAX));
         self.log(index, actor, what);
-        match rules == TrustRules::default() {
-            true => self.records.trust_rules.remove(&voucher),
-            false => self.records.trust_rules.insert(voucher, Arc::new(rules)),
+        if rules == TrustRules::default() {
+            self.records.trust_rules.remove(&voucher)
+        } else {
+            self.records.trust_rules.insert(voucher, Arc::new(rules))
         };
         Ok(())
     }

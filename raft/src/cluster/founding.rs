@@ -54,9 +54,10 @@ pub(super) fn catalog(founders: &[NodeLocation], survive: Survive, generation: u
         id: GroupId::Catalog,
         generation,
         stands_first: placement.voters.first().copied(),
-        voters: match born {
-            true => Vec::new(),
-            false => first_life(placement),
+        voters: if born {
+            Vec::new()
+        } else {
+            first_life(placement)
         },
         seeded: born,
         pace: Pace::Wan,

@@ -116,9 +116,10 @@ impl Step<'_> {
         let reply = self.attach(attaching, |worker: &mut Worker| {
             worker.slots = slots;
             arrival.prepare(worker);
-            match key_valid {
-                true => worker.draining.remove(&DrainReason::Key),
-                false => worker.draining.insert(DrainReason::Key),
+            if key_valid {
+                worker.draining.remove(&DrainReason::Key)
+            } else {
+                worker.draining.insert(DrainReason::Key)
             };
             // Only the sidecar's later reports end this drain: a hello of 0.2.0 always counts as serving.
             if !serving {

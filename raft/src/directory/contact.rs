@@ -53,9 +53,10 @@ pub struct Outage {
 impl Contact {
     /// How long the worker may be unreachable.
     pub fn grace(&self) -> Duration {
-        match self.stopped {
-            true => SUCCESSOR_WITHIN,
-            false => Duration::from_millis(self.grace_ms),
+        if self.stopped {
+            SUCCESSOR_WITHIN
+        } else {
+            Duration::from_millis(self.grace_ms)
         }
     }
 }

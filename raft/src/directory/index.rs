@@ -458,9 +458,10 @@ impl Indexes {
             yields: yields.filter(|_| !load.is_overfull()),
         });
         let ends = (Clock(0), Due::Leaving(worker));
-        match load.leaving && load.takeable > 0 {
-            true => drop(self.due.insert(ends)),
-            false => drop(self.due.remove(&ends)),
+        if load.leaving && load.takeable > 0 {
+            drop(self.due.insert(ends))
+        } else {
+            drop(self.due.remove(&ends))
         }
         if shown == before {
             return;

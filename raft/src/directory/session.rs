@@ -249,10 +249,12 @@ impl Session {
 
     /// How long its slot is protected after a clean close.
     fn safe_for(&self, returned: bool, protect: Duration) -> Duration {
-        match self.yields() {
-            false => self.window(),
-            true if returned => protect.max(RETURNS_WITHIN),
-            true => protect,
+        if !self.yields() {
+            self.window()
+        } else if returned {
+            protect.max(RETURNS_WITHIN)
+        } else {
+            protect
         }
     }
 
@@ -416,9 +418,10 @@ impl Past {
 
     /// The state of an entered session with this past.
     fn entered(self, binding: Binding) -> State {
-        match self == Past::default() {
-            true => State::Bound(binding),
-            false => State::Again(binding, self),
+        if self == Past::default() {
+            State::Bound(binding)
+        } else {
+            State::Again(binding, self)
         }
     }
 }
@@ -557,9 +560,10 @@ impl Step<'_> {
         let mut past = session.past();
         if session.note(at, seq, true) {
             past.returned |= !carried;
-            session.state = match self.state.format < LEFT_FORMAT {
-                true => State::Bound(binding),
-                false => past.entered(binding),
+            session.state = if self.state.format < LEFT_FORMAT {
+                State::Bound(binding)
+            } else {
+                past.entered(binding)
             };
             if let Some(window_ms) = window_ms {
                 // A window that a client requests replaces the version's.
@@ -624,12 +628,11 @@ impl Step<'_> {
                 let window = session.window_ms.saturating_sub(ago);
                 past = past.broke(now.after(Duration::from_millis(window)));
             }
-            session.state = match session.entries.iter().any(|entry| entry.inside) {
-                true => past.entered(binding),
-                false => {
-                    let protect = Duration::from_millis(leaving.protect_ms);
-                    State::Left(binding, session.left(now, past, protect))
-                }
+            session.state = if session.entries.iter().any(|entry| entry.inside) {
+                past.entered(binding)
+            } else {
+                let protect = Duration::from_millis(leaving.protect_ms);
+                State::Left(binding, session.left(now, past, protect))
             };
         }
         let version = session.version;
@@ -738,9 +741,10 @@ impl Directory {
         }
         // Its last connection may leave now.
         let past = session.past();
-        let safe = match self.format < LEFT_FORMAT {
-            true => PREEMPT_AFTER,
-            false => session.safe_for(past.returned, protect),
+        let safe = if self.format < LEFT_FORMAT {
+            PREEMPT_AFTER
+        } else {
+            session.safe_for(past.returned, protect)
         };
         until < self.clock.after(safe).max(past.safe)
     }

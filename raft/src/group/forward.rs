@@ -177,9 +177,10 @@ async fn send(
         Err(_) => answer_all(batch, &Outcome::Unknown),
         Ok(Err(Unreachable { unsent, .. })) => {
             core.learn(None);
-            let outcome = match unsent {
-                true => Outcome::Unavailable,
-                false => Outcome::Unknown,
+            let outcome = if unsent {
+                Outcome::Unavailable
+            } else {
+                Outcome::Unknown
             };
             answer_all(batch, &outcome);
         }

@@ -268,9 +268,10 @@ impl RaftStateMachine<TypeConfig> for Replica {
     /// Postpones the snapshot if the disk lacks space: a failed one would stop the replica, while the log can wait. A snapshot
     /// that another replica needs (`force`) is always attempted.
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Builder> {
-        match force || self.snapshots.has_room() {
-            true => Some(self.get_snapshot_builder().await),
-            false => None,
+        if force || self.snapshots.has_room() {
+            Some(self.get_snapshot_builder().await)
+        } else {
+            None
         }
     }
 
@@ -299,9 +300,10 @@ impl RaftStateMachine<TypeConfig> for Replica {
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot1>, io::Error> {
         let snapshots = self.snapshots.clone();
-        let found = match snapshots.take_damage() {
-            true => Err(io::ErrorKind::InvalidData.into()),
-            false => blocking_io(move || snapshots.current()).await,
+        let found = if snapshots.take_damage() {
+            Err(io::ErrorKind::InvalidData.into())
+        } else {
+            blocking_io(move || snapshots.current()).await
         };
         match found {
             Ok(None) => Ok(None),

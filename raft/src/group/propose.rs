@@ -134,9 +134,10 @@ impl Pending {
             _ = expired => {}
         }
         // The proposal was dropped, or the wait has expired.
-        match self.ticket.settle(Ticket::GIVEN_UP) {
-            true => Outcome::Unavailable,
-            false => Outcome::Unknown,
+        if self.ticket.settle(Ticket::GIVEN_UP) {
+            Outcome::Unavailable
+        } else {
+            Outcome::Unknown
         }
     }
 }

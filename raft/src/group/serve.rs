@@ -230,9 +230,12 @@ impl Registry {
         };
         let within = Duration::from_millis(request.wait_ms).min(WAIT_MAX);
         let deadline = clock::now() + within;
-        let propose = async |command| match request.forward {
-            true => core.propose(command, within).await,
-            false => propose::propose(&core.queue, command, deadline).await,
+        let propose = async |command| {
+            if request.forward {
+                core.propose(command, within).await
+            } else {
+                propose::propose(&core.queue, command, deadline).await
+            }
         };
         let proposals = commands.into_iter().map(|(_, command)| propose(command));
         let mut reply = pb::ProposeReply::default();

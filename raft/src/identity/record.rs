@@ -44,9 +44,10 @@ impl Stored {
 
     /// Replaces the known join tokens.
     pub(super) fn learn(&mut self, tokens: &JoinTokens) {
-        self.join_tokens = match *tokens == self.cluster.into() {
-            true => Vec::new(),
-            false => tokens.iter().map(|token| shown(&token)).collect(),
+        self.join_tokens = if *tokens == self.cluster.into() {
+            Vec::new()
+        } else {
+            tokens.iter().map(|token| shown(&token)).collect()
         };
     }
 }

@@ -280,9 +280,10 @@ impl Engine for SledEngine {
         if free(&self.path).is_ok_and(|free| free < Self::ROOM) {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        match sled.journal.is_complete() {
-            true => sled.journal.sync(),
-            false => sled.settle(),
+        if sled.journal.is_complete() {
+            sled.journal.sync()
+        } else {
+            sled.settle()
         }
     }
 

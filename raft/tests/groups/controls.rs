@@ -48,9 +48,10 @@ async fn isolated_leader(eager: bool, world: World) -> Vec<u64> {
     }
     world.isolate(leader, true);
     for id in 3..6 {
-        let answered = match eager {
-            true => when_appended(&group, id).await,
-            false => when_answered(&group, id).await,
+        let answered = if eager {
+            when_appended(&group, id).await
+        } else {
+            when_answered(&group, id).await
         };
         if answered {
             acknowledged.push(id);

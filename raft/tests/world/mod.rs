@@ -115,9 +115,10 @@ impl Net {
     /// Holds back append responses, or releases them, even across a partition that began meanwhile.
     pub fn hold_answers(&self, from: NodeId, to: NodeId, hold: bool) {
         self.held.send_modify(|held| {
-            match hold {
-                true => held.insert((from, to)),
-                false => held.remove(&(from, to)),
+            if hold {
+                held.insert((from, to))
+            } else {
+                held.remove(&(from, to))
             };
         });
     }
@@ -389,9 +390,10 @@ pub type Turn = SemaphorePermit<'static>;
 
 /// Waits for a permit. A test in simulated time needs none.
 pub async fn turn() -> Option<Turn> {
-    match is_simulated() {
-        true => None,
-        false => Some(TURNS.acquire().await.unwrap()),
+    if is_simulated() {
+        None
+    } else {
+        Some(TURNS.acquire().await.unwrap())
     }
 }
 
@@ -484,9 +486,10 @@ impl World {
 
     /// Starts a node from its data directory.
     pub async fn up(&mut self, node: u32) {
-        let store = match is_simulated() {
-            true => simulated_store(self.disks.entry(node).or_default()),
-            false => open(&self.folder(node)).await,
+        let store = if is_simulated() {
+            simulated_store(self.disks.entry(node).or_default())
+        } else {
+            open(&self.folder(node)).await
         };
         self.up_on(node, store).await;
     }

@@ -105,9 +105,12 @@ impl Figures {
                 text += &report::table(heads, &rows);
             }
         };
-        let behind = |name: &str, cost: f64| match name.starts_with("pontoon") || name == BASELINE {
-            true => format!("{cost:.1}"),
-            false => String::new(),
+        let behind = |name: &str, cost: f64| {
+            if name.starts_with("pontoon") || name == BASELINE {
+                format!("{cost:.1}")
+            } else {
+                String::new()
+            }
         };
         for (streams, rows) in [("streams", &self.cost), ("http/1.1", &self.http1)] {
             let rows = rows.iter().map(|row| {
@@ -187,9 +190,10 @@ impl Figures {
         ];
         add(&heads, rows.collect());
         let goals = report::goals(&self.goals);
-        match goals.is_empty() {
-            true => text,
-            false => text + "\n" + &goals,
+        if goals.is_empty() {
+            text
+        } else {
+            text + "\n" + &goals
         }
     }
 }

@@ -50,9 +50,10 @@ impl Caller {
         self.sender.ready().await.map_err(failed)?;
         let answer = self.sender.send_request(request.map_err(failed)?).await;
         let (head, body) = answer.map_err(failed)?.into_parts();
-        match head.status.is_success() {
-            true => Ok(body),
-            false => Err(Error(format!("the response status is {}", head.status))),
+        if head.status.is_success() {
+            Ok(body)
+        } else {
+            Err(Error(format!("the response status is {}", head.status)))
         }
     }
 }
@@ -69,9 +70,10 @@ async fn handshake(
 impl Calls for Caller {
     async fn call(&mut self, message: &Bytes) -> Result<(), Error> {
         let answer = self.ask(message).await?.collect().await;
-        match answer.map_err(failed)?.to_bytes() == message {
-            true => Ok(()),
-            false => Err(Error("the response differs from the request".to_owned())),
+        if answer.map_err(failed)?.to_bytes() == message {
+            Ok(())
+        } else {
+            Err(Error("the response differs from the request".to_owned()))
         }
     }
 }

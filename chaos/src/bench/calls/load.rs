@@ -183,9 +183,10 @@ impl Caller {
         let answer = answer.map_err(failed)?;
         let status = answer.status();
         answer.into_body().collect().await.map_err(failed)?;
-        match status.is_success() {
-            true => Ok(()),
-            false => Err(Error(format!("the node's health check returned {status}"))),
+        if status.is_success() {
+            Ok(())
+        } else {
+            Err(Error(format!("the node's health check returned {status}")))
         }
     }
 
@@ -204,9 +205,10 @@ impl Caller {
         check_status(&head.headers)?;
         let answer = body.collect().await.map_err(failed)?;
         check_status(answer.trailers().unwrap_or(&HeaderMap::new()))?;
-        match answer.to_bytes().len() == message.len() {
-            true => Ok(head.headers),
-            false => Err(Error("the response differs from the request".to_owned())),
+        if answer.to_bytes().len() == message.len() {
+            Ok(head.headers)
+        } else {
+            Err(Error("the response differs from the request".to_owned()))
         }
     }
 
@@ -305,9 +307,10 @@ impl Caller {
                 stop.store(true, Ordering::Relaxed);
             }
         }
-        match seen % message.len() as u64 == 0 && body.is_end_stream() {
-            true => Ok(bytes),
-            false => Err(Error("the stream ended within a message".to_owned())),
+        if seen % message.len() as u64 == 0 && body.is_end_stream() {
+            Ok(bytes)
+        } else {
+            Err(Error("the stream ended within a message".to_owned()))
         }
     }
 }

@@ -307,14 +307,13 @@ impl System {
         let message = super::load::message(16);
         let first = wait_for(self.route.name(), async || {
             let call = async {
-                match http1 {
-                    true => {
-                        http1_client::Caller::connect(&endpoint)
-                            .await?
-                            .call(&message)
-                            .await
-                    }
-                    false => Calls::call(&mut Caller::connect(&endpoint).await?, &message).await,
+                if http1 {
+                    http1_client::Caller::connect(&endpoint)
+                        .await?
+                        .call(&message)
+                        .await
+                } else {
+                    Calls::call(&mut Caller::connect(&endpoint).await?, &message).await
                 }
             };
             match tokio::time::timeout(Duration::from_secs(20), call).await {
@@ -339,9 +338,10 @@ impl System {
             let count = line.strip_prefix("pontoon_relays_total{result=\"ok\"} ");
             count.is_some_and(|count| count != "0")
         });
-        match relayed {
-            true => Ok(()),
-            false => Err(Error("the tunnel of a call was not relayed".to_owned())),
+        if relayed {
+            Ok(())
+        } else {
+            Err(Error("the tunnel of a call was not relayed".to_owned()))
         }
     }
 

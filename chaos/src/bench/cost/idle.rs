@@ -106,11 +106,12 @@ pub(super) async fn sidecars(options: &Options, figures: &mut Figures) -> Result
     ];
     let all_have = async |expected: u64| {
         let counts = attached(&world).await?;
-        match counts.iter().all(|count| *count >= expected) {
-            true => Ok(()),
-            false => Err(Error(format!(
+        if counts.iter().all(|count| *count >= expected) {
+            Ok(())
+        } else {
+            Err(Error(format!(
                 "the nodes have {counts:?} of {expected} sidecars"
-            ))),
+            )))
         }
     };
     for first in (0..SIDECARS).step_by(SIDECAR_BATCH as usize) {

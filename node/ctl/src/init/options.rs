@@ -207,11 +207,12 @@ fn parse_host(text: &str) -> Result<String, Failure> {
                 && host.split('.').all(is_label)
         }
     };
-    match is_valid {
-        true => Ok(host),
-        false => Err(usage(format!(
+    if is_valid {
+        Ok(host)
+    } else {
+        Err(usage(format!(
             "--host {text:?} is not a host name or an IP address: write it without scheme and port, such as gw.example.com"
-        ))),
+        )))
     }
 }
 
@@ -223,11 +224,12 @@ fn is_private(ip: &IpAddr) -> bool {
 }
 
 fn check_label(flag: &str, text: &str) -> Result<(), Failure> {
-    match is_label(text) {
-        true => Ok(()),
-        false => Err(usage(format!(
+    if is_label(text) {
+        Ok(())
+    } else {
+        Err(usage(format!(
             "{flag} {text:?} is not a DNS label: use a-z, 0-9 and inner hyphens, at most 63 characters"
-        ))),
+        )))
     }
 }
 

@@ -68,12 +68,13 @@ impl Service {
 
     /// The shell command that starts the node.
     pub(super) fn start_command(&self) -> String {
-        match self.uses_systemd() {
-            true => "systemctl enable --now pontoon".to_owned(),
-            false => format!(
+        if self.uses_systemd() {
+            "systemctl enable --now pontoon".to_owned()
+        } else {
+            format!(
                 "pontoon node --config {}",
                 shell_word(&self.config.to_string_lossy())
-            ),
+            )
         }
     }
 
@@ -210,9 +211,10 @@ async fn check_ready(api: &ApiArgs) -> Result<(), Failure> {
     let mut client = client::connect(api).await?;
     let nodes = into_reply(api, client.list_nodes(pb::ListNodesRequest {}).await)?.nodes;
     let cluster = into_reply(api, client.get_cluster(pb::GetClusterRequest {}).await)?;
-    match nodes.iter().any(|node| node.ready) && cluster.format >= cluster.format_supported {
-        true => Ok(()),
-        false => Err(Failure::new(Code::NotNow, "it is still starting")),
+    if nodes.iter().any(|node| node.ready) && cluster.format >= cluster.format_supported {
+        Ok(())
+    } else {
+        Err(Failure::new(Code::NotNow, "it is still starting"))
     }
 }
 

@@ -207,20 +207,22 @@ impl NameResolver {
             };
             let mut known = known.lock();
             let counts = known.learn(&name, answer, started.elapsed(), random::fraction());
-            match counts.is_empty() {
-                false => Ok(counts),
-                true => Err(io::Error::new(
+            if counts.is_empty() {
+                Err(io::Error::new(
                     io::ErrorKind::NotFound,
                     format!("cannot resolve {name}: {why}"),
-                )),
+                ))
+            } else {
+                Ok(counts)
             }
         });
-        match last.is_empty() {
-            true => asking.await.map_err(io::Error::other)?,
-            false => match timeout(STALE_AFTER, asking).await {
+        if last.is_empty() {
+            asking.await.map_err(io::Error::other)?
+        } else {
+            match timeout(STALE_AFTER, asking).await {
                 Ok(asked) => asked.map_err(io::Error::other)?,
                 Err(_late) => Ok(last),
-            },
+            }
         }
     }
 }

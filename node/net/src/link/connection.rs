@@ -220,9 +220,10 @@ impl Link {
         if !self.unparsed.is_empty() {
             let count = self.unparsed.len().min(buffer.remaining());
             buffer.put_slice(&self.unparsed[..count]);
-            match count == self.unparsed.len() {
-                true => self.unparsed = BytesMut::new(),
-                false => self.unparsed.advance(count),
+            if count == self.unparsed.len() {
+                self.unparsed = BytesMut::new();
+            } else {
+                self.unparsed.advance(count)
             }
             return Poll::Ready(Ok(()));
         }

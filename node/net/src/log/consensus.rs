@@ -26,9 +26,10 @@ fn repeats(metadata: &Metadata<'_>) -> bool {
 
 impl<S: Subscriber> Layer<S> for OnceAMinute {
     fn register_callsite(&self, metadata: &'static Metadata<'static>) -> Interest {
-        match repeats(metadata) {
-            true => Interest::sometimes(),
-            false => Interest::always(),
+        if repeats(metadata) {
+            Interest::sometimes()
+        } else {
+            Interest::always()
         }
     }
 

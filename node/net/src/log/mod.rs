@@ -68,8 +68,9 @@ pub fn start(filter: &str, format: LogFormat) -> Result<(), String> {
 
 /// Prints a line for the user on standard error. A simulated host has none, and logs the line instead.
 pub fn print(line: impl std::fmt::Display) {
-    match pontoon_host::is_simulated() {
-        true => tracing::info!("{line}"),
-        false => eprintln!("{line}"),
+    if pontoon_host::is_simulated() {
+        tracing::info!("{line}")
+    } else {
+        eprintln!("{line}")
     }
 }

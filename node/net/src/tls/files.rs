@@ -63,9 +63,10 @@ impl<'a> ConfiguredFile<'a> {
         }
         let bytes = std::fs::read(self.path).map_err(|error| unreadable(&error))?;
         let bytes = text::unmarked(bytes);
-        match bytes.iter().all(u8::is_ascii_whitespace) {
-            true => Err(self.problem("is empty: `pontoon cert` creates certificates")),
-            false => Ok(bytes),
+        if bytes.iter().all(u8::is_ascii_whitespace) {
+            Err(self.problem("is empty: `pontoon cert` creates certificates"))
+        } else {
+            Ok(bytes)
         }
     }
 
@@ -92,13 +93,12 @@ impl<'a> ConfiguredFile<'a> {
                 let encrypted = bytes
                     .windows(ENCRYPTED.len())
                     .any(|window| window == ENCRYPTED);
-                self.problem(match encrypted {
-                    true => {
-                        "is encrypted, which is not supported: decrypt it (openssl pkey -in OLD -out NEW), and make \
+                self.problem(if encrypted {
+"is encrypted, which is not supported: decrypt it (openssl pkey -in OLD -out NEW), and make \
                          it readable only by this process's user"
-                    }
-                    false => "contains no PEM private key (-----BEGIN PRIVATE KEY-----)",
-                })
+} else {
+"contains no PEM private key (-----BEGIN PRIVATE KEY-----)"
+})
             }
             error => self.malformed(&error),
         })

@@ -226,10 +226,11 @@ fn params(span: Validity) -> CertificateParams {
 }
 
 fn check_label(flag: &str, text: &str) -> Result<(), String> {
-    match is_label(text) {
-        true => Ok(()),
-        false => Err(format!(
+    if is_label(text) {
+        Ok(())
+    } else {
+        Err(format!(
             "{flag} {text:?} is not a DNS label: a-z, 0-9, inner hyphens, at most 63 characters"
-        )),
+        ))
     }
 }

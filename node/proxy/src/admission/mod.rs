@@ -332,9 +332,10 @@ impl Admission {
         }
         let mut ledger = self.limiter.lock();
         for of in &self.pending {
-            match is_pending {
-                true => ledger.add_pending(*of),
-                false => ledger.remove_pending(*of),
+            if is_pending {
+                ledger.add_pending(*of)
+            } else {
+                ledger.remove_pending(*of)
             }
         }
     }

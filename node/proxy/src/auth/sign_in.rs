@@ -70,8 +70,9 @@ fn without_token(uri: &Uri) -> String {
         .split('&')
         .filter(|one| token_in(one).is_none())
         .collect();
-    match kept.is_empty() {
-        true => format!("/{path}"),
-        false => format!("/{path}?{}", kept.join("&")),
+    if kept.is_empty() {
+        format!("/{path}")
+    } else {
+        format!("/{path}?{}", kept.join("&"))
     }
 }

@@ -38,9 +38,10 @@ pub(super) fn list(
                 .filter(|worker| worker.version == id && !worker.lost)
         };
         let attached = workers().flat_map(|worker| state.attached(worker));
-        let distance = match own_number == Some(region) {
-            true => Some(Duration::ZERO),
-            false => attached.filter_map(|at| port.nodes.distance(at.node)).min(),
+        let distance = if own_number == Some(region) {
+            Some(Duration::ZERO)
+        } else {
+            attached.filter_map(|at| port.nodes.distance(at.node)).min()
         };
         let steps = distance
             .unwrap_or(UNKNOWN_DISTANCE)

@@ -66,9 +66,10 @@ pub(super) async fn by_key_or_session_token<J: SessionService>(
     cx: &Context<J>,
     credential: &str,
 ) -> Result<Caller, Rejected> {
-    match credential.starts_with(key::TOKEN_PREFIX) {
-        true => by_session_token(cx, credential).await,
-        false => by_key(cx, credential).await,
+    if credential.starts_with(key::TOKEN_PREFIX) {
+        by_session_token(cx, credential).await
+    } else {
+        by_key(cx, credential).await
     }
 }
 

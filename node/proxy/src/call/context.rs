@@ -80,9 +80,10 @@ impl<J: SessionService> Context<J> {
     /// The origin of a call: the connection's peer, or the client that a trusted load balancer reports.
     pub(super) fn origin(&self, connection: &Connection<J::Handle>, headers: &HeaderMap) -> Origin {
         let peer = connection.origin;
-        match self.balancers.include(peer.peer.ip()) {
-            true => forwarded::origin(headers, peer, &self.balancers),
-            false => peer,
+        if self.balancers.include(peer.peer.ip()) {
+            forwarded::origin(headers, peer, &self.balancers)
+        } else {
+            peer
         }
     }
 }

@@ -280,9 +280,10 @@ impl Window {
         self.trips = self.trips.saturating_add(1);
         let last = std::mem::replace(&mut self.last, took);
         let is_far = self.nearest >= FAR;
-        self.sure |= match is_far {
-            true => self.trips >= TRIPS || took.abs_diff(last) < took / 5,
-            false => self.trips >= TRIPS_NEARBY,
+        self.sure |= if is_far {
+            self.trips >= TRIPS || took.abs_diff(last) < took / 5
+        } else {
+            self.trips >= TRIPS_NEARBY
         };
         if !self.sure {
             self.due_after = received + FIRST;
@@ -292,9 +293,10 @@ impl Window {
         let way = self.nearest.saturating_sub(NEAR).as_secs_f64();
         let passed = self.passed(received).saturating_sub(before) as f64;
         let wanted = passed * way / took.as_secs_f64().max(1e-6) / self.held.busy() as f64 * ROOM;
-        let bold = match is_far && wanted > f64::from(self.stream) {
-            true => (way * BOLD).max(BOLD_MIN),
-            false => 0.0,
+        let bold = if is_far && wanted > f64::from(self.stream) {
+            (way * BOLD).max(BOLD_MIN)
+        } else {
+            0.0
         };
         let wanted = (wanted.max(bold) as u32)
             .clamp(STREAM_WINDOW, STREAM_MAX)

@@ -74,9 +74,10 @@ impl Acceptor {
         peer: SocketAddr,
     ) -> Result<Accepted, CloseReason> {
         let mut read = BytesMut::with_capacity(FIRST_READ);
-        let (client, came_by_tls) = match self.proxies.include(peer.ip()) {
-            true => self.read_proxy_header(&mut stream, &mut read, peer).await?,
-            false => (peer, false),
+        let (client, came_by_tls) = if self.proxies.include(peer.ip()) {
+            self.read_proxy_header(&mut stream, &mut read, peer).await?
+        } else {
+            (peer, false)
         };
         let origin = Origin {
             peer: client,

@@ -154,9 +154,10 @@ impl Frames {
             let last = frame.has(END_HEADERS);
             self.block = (!last || self.payload > 0).then_some(last);
         }
-        match kind == DATA && frame.has(PADDED) && self.payload > 0 {
-            true => self.padded = Some(frame),
-            false => each(frame),
+        if kind == DATA && frame.has(PADDED) && self.payload > 0 {
+            self.padded = Some(frame);
+        } else {
+            each(frame)
         }
     }
 }

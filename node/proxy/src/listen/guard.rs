@@ -170,13 +170,11 @@ impl<IO> Guard<IO> {
         if self.balance.is_overdrawn() {
             self.raise(Violation::Flood);
         }
-        match self.inbound.in_header_block() {
-            false => self.head_due = None,
-            true if self.head_due.is_none() => {
-                let due = tokio::time::sleep_until(now + self.head_within);
-                self.head_due = Some(Box::pin(due));
-            }
-            true => {}
+        if !self.inbound.in_header_block() {
+            self.head_due = None;
+        } else if self.head_due.is_none() {
+            let due = tokio::time::sleep_until(now + self.head_within);
+            self.head_due = Some(Box::pin(due));
         }
     }
 

@@ -128,9 +128,10 @@ async fn run<J: SessionService>(
         if now >= sweep {
             sweep = connection.sweep(now, now + limits.idle);
         }
-        head_since = match heard.load(Ordering::Relaxed) && calls == 0 {
-            true => head_since.or(Some(now)),
-            false => None,
+        head_since = if heard.load(Ordering::Relaxed) && calls == 0 {
+            head_since.or(Some(now))
+        } else {
+            None
         };
         if head_since.is_some_and(|since| now >= since + limits.handshake) {
             return Ran::Cut(CloseReason::Mute);
@@ -146,9 +147,10 @@ async fn run<J: SessionService>(
             return Ran::Cut(CloseReason::Broken);
         }
         let served = signals.served.load(Ordering::Relaxed);
-        let patience = match served {
-            true => limits.idle_http1,
-            false => limits.idle,
+        let patience = if served {
+            limits.idle_http1
+        } else {
+            limits.idle
         };
         let idle = going.is_none() && calls == 0 && head_since.is_none();
         if idle && now >= idle_since + patience {
@@ -181,9 +183,10 @@ async fn run<J: SessionService>(
             // Request headers have started or completed, so a different timeout applies now.
             let same = heard.load(Ordering::Relaxed) == expected
                 && signals.served.load(Ordering::Relaxed) == served;
-            match same {
-                true => Poll::Pending,
-                false => Poll::Ready(None),
+            if same {
+                Poll::Pending
+            } else {
+                Poll::Ready(None)
             }
         });
         tokio::select! {

@@ -157,84 +157,85 @@ async fn run<J: SessionService>(
             timer.as_mut().reset(due);
         }
         tokio::select! {
-            biased;
-            () = &mut drained, if ends.is_none() => {
-                if going == Some(CloseReason::Drained) {
-                    ends = Some(clock::now() + LAST_CALLS);
-                    continue;
-                }
-                h2.graceful_shutdown();
-                going = Some(CloseReason::Drained);
-                drained = draining.at(Stage::Stopped);
-            }
-            violation = &mut raised => {
-                cut(h2, Reason::ENHANCE_YOUR_CALM).await;
-                return match violation {
-                    Violation::Flood => CloseReason::Flood,
-                    Violation::SlowHead => CloseReason::SlowHead,
-                };
-            }
-            accepted = poll_fn(|cx| {
-                let accepted = coalescer.poll(cx, |cx| h2.poll_accept(cx)).map(Some);
-                let asked = timers.asked.is_some();
-                match accepted.is_pending() && !asked && window.is_due(alarm.received()) {
-                    true => Poll::Ready(None),
-                    false => accepted,
-                }
-            }) => match accepted {
-                None => timers.ask(&mut pings, alarm, &mut window, limits),
-                Some(Some(Ok((request, responder)))) => {
-                    cx.counters.calls_total.add();
-                    let mut responder = Responder::H2(responder);
-                    if responder.is_gone() {
-                        // The stream was reset before it started. Only counting it keeps a flood of these cheap.
-                        cx.counters.calls_cancelled.add();
-                        connection.debt.grows();
-                        connection.begin_call().end(true, limits.resets_max);
-                        continue;
-                    }
-                    let draining = draining.clone();
-                    let request = request.map(Source::H2);
-                    let call = call::serve(cx.clone(), connection.clone(), draining, request, responder);
-                    tasks::spawn_boxed(Kind::Worker, "call", call);
-                }
-                Some(Some(Err(error))) => return match error.reason() {
-                    // One of h2's own limits: header fragments, resets, or small frames.
-                    Some(Reason::ENHANCE_YOUR_CALM) if error.is_library() => CloseReason::Flood,
-                    _ => CloseReason::Broken,
-                },
-                Some(None) => return match going {
-                    Some(reason) => reason,
-                    None if connection.idle().0 == 0 => CloseReason::Clean,
-                    None => CloseReason::Broken,
-                },
-            },
-            () = answered(&mut pings), if timers.asked.is_some() => {
-                if let Some(asked) = timers.asked.take() {
-                    timers.taken = asked.behind;
-                }
-                window.answered(alarm.received(), &mut *h2);
-                timers.ping = clock::now() + limits.ping_every;
-            }
-            () = connection.sweep_soon.notified() => timers.sweep = clock::now(),
-            () = timer.as_mut() => {
-                let now = clock::now();
-                if now >= timers.ping {
-                    if let Some(asked) = &timers.asked {
-                        let reads = (asked.behind - timers.taken) / SLOWEST_READER;
-                        let reads = Duration::from_secs(reads);
-                        let due = alarm.heard().max(asked.at + reads) + limits.ping_answer;
-                        if now < due {
-                            timers.ping = due;
+                    biased;
+                    () = &mut drained, if ends.is_none() => {
+                        if going == Some(CloseReason::Drained) {
+                            ends = Some(clock::now() + LAST_CALLS);
                             continue;
                         }
-                        cut(h2, Reason::NO_ERROR).await;
-                        return CloseReason::Silent;
+                        h2.graceful_shutdown();
+                        going = Some(CloseReason::Drained);
+                        drained = draining.at(Stage::Stopped);
                     }
-                    timers.ask(&mut pings, alarm, &mut window, limits);
-                }
-            }
+                    violation = &mut raised => {
+                        cut(h2, Reason::ENHANCE_YOUR_CALM).await;
+                        return match violation {
+                            Violation::Flood => CloseReason::Flood,
+                            Violation::SlowHead => CloseReason::SlowHead,
+                        };
+                    }
+                    accepted = poll_fn(|cx| {
+                        let accepted = coalescer.poll(cx, |cx| h2.poll_accept(cx)).map(Some);
+                        let asked = timers.asked.is_some();
+                        if accepted.is_pending() && !asked && window.is_due(alarm.received()) {
+        Poll::Ready(None)
+        } else {
+        accepted
         }
+                    }) => match accepted {
+                        None => timers.ask(&mut pings, alarm, &mut window, limits),
+                        Some(Some(Ok((request, responder)))) => {
+                            cx.counters.calls_total.add();
+                            let mut responder = Responder::H2(responder);
+                            if responder.is_gone() {
+                                // The stream was reset before it started. Only counting it keeps a flood of these cheap.
+                                cx.counters.calls_cancelled.add();
+                                connection.debt.grows();
+                                connection.begin_call().end(true, limits.resets_max);
+                                continue;
+                            }
+                            let draining = draining.clone();
+                            let request = request.map(Source::H2);
+                            let call = call::serve(cx.clone(), connection.clone(), draining, request, responder);
+                            tasks::spawn_boxed(Kind::Worker, "call", call);
+                        }
+                        Some(Some(Err(error))) => return match error.reason() {
+                            // One of h2's own limits: header fragments, resets, or small frames.
+                            Some(Reason::ENHANCE_YOUR_CALM) if error.is_library() => CloseReason::Flood,
+                            _ => CloseReason::Broken,
+                        },
+                        Some(None) => return match going {
+                            Some(reason) => reason,
+                            None if connection.idle().0 == 0 => CloseReason::Clean,
+                            None => CloseReason::Broken,
+                        },
+                    },
+                    () = answered(&mut pings), if timers.asked.is_some() => {
+                        if let Some(asked) = timers.asked.take() {
+                            timers.taken = asked.behind;
+                        }
+                        window.answered(alarm.received(), &mut *h2);
+                        timers.ping = clock::now() + limits.ping_every;
+                    }
+                    () = connection.sweep_soon.notified() => timers.sweep = clock::now(),
+                    () = timer.as_mut() => {
+                        let now = clock::now();
+                        if now >= timers.ping {
+                            if let Some(asked) = &timers.asked {
+                                let reads = (asked.behind - timers.taken) / SLOWEST_READER;
+                                let reads = Duration::from_secs(reads);
+                                let due = alarm.heard().max(asked.at + reads) + limits.ping_answer;
+                                if now < due {
+                                    timers.ping = due;
+                                    continue;
+                                }
+                                cut(h2, Reason::NO_ERROR).await;
+                                return CloseReason::Silent;
+                            }
+                            timers.ask(&mut pings, alarm, &mut window, limits);
+                        }
+                    }
+                }
     }
 }
 

@@ -80,9 +80,12 @@ impl Copies {
     pub(super) fn hear(&self, of: NodeId, now: FolderAge) -> Option<FolderAge> {
         let mut known = self.known();
         let heard = known.folders.remove(&of);
-        let before = heard.and_then(|heard| match heard.now.process == now.process {
-            true => heard.before,
-            false => Some(heard.now),
+        let before = heard.and_then(|heard| {
+            if heard.now.process == now.process {
+                heard.before
+            } else {
+                Some(heard.now)
+            }
         });
         known.folders.insert(of, PeerAges { now, before });
         before
@@ -150,13 +153,14 @@ impl Peers {
             }
             copies.known().excused.insert(with);
         }
-        match copies.agrees(with) {
-            true => Ok(()),
-            false => Err(Unreachable {
+        if copies.agrees(with) {
+            Ok(())
+        } else {
+            Err(Unreachable {
                 node: with,
                 cause: "this node's data directory may be an outdated copy".into(),
                 unsent: true,
-            }),
+            })
         }
     }
 }

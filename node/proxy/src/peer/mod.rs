@@ -306,9 +306,10 @@ impl Peers {
             peer_client(channel).hand_over(request).await
         });
         let reply: pb::HandOverReply = asked.await.map_err(|error| error.cause)?;
-        match reply.refused.is_empty() {
-            true => Ok(()),
-            false => Err(reply.refused),
+        if reply.refused.is_empty() {
+            Ok(())
+        } else {
+            Err(reply.refused)
         }
     }
 

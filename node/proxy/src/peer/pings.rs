@@ -87,9 +87,10 @@ impl Pings {
                     ),
                 };
                 let alike = old.alike.saturating_add(u32::from(answer.rtt <= least * 2));
-                let newer = match old.asked > answer.asked {
-                    true => old,
-                    false => answer,
+                let newer = if old.asked > answer.asked {
+                    old
+                } else {
+                    answer
                 };
                 table.insert(
                     node,

@@ -174,11 +174,12 @@ impl Peers {
                 .folder()
                 .is_some_and(|identity| identity.settled() == Some((NodeId(1), 1)))
         };
-        match sender.as_ref().is_some_and(is_stranger) && may_have_founded() {
-            true => Err(Status::unavailable(
+        if sender.as_ref().is_some_and(is_stranger) && may_have_founded() {
+            Err(Status::unavailable(
                 "this node has not received a ping from the sender yet",
-            )),
-            false => Ok(()),
+            ))
+        } else {
+            Ok(())
         }
     }
 

@@ -211,14 +211,11 @@ impl LocalNode {
         if has_token && (same_id || one_is_fresh) {
             return Ok(());
         }
-        let why = match same_id {
-            true => {
-                "has a different join token: the cluster's token was rotated, and one side still has the old one \
+        let why = if same_id {
+            "has a different join token: the cluster's token was rotated, and one side still has the old one \
                  (cluster.join_token_file)"
-            }
-            false => {
-                "belongs to another cluster: the two sides differ in cluster.name, join token or initial members"
-            }
+        } else {
+            "belongs to another cluster: the two sides differ in cluster.name, join token or initial members"
         };
         Err(Status::failed_precondition(format!(
             "node {} {why}",

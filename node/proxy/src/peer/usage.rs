@@ -182,9 +182,10 @@ impl Usage {
             Some((of, said))
         });
         let said: BTreeMap<Counted, ReportedCount> = said.collect();
-        let before = match said.is_empty() {
-            true => state.others.remove(&node),
-            false => state.others.insert(node, said.clone()),
+        let before = if said.is_empty() {
+            state.others.remove(&node)
+        } else {
+            state.others.insert(node, said.clone())
         };
         // A peer's first report has no baseline for a delta.
         let Some(before) = before else { return };

@@ -472,9 +472,10 @@ impl<'a> Control<'a> {
             Message::DialFailed(failed) => {
                 let cause = printable(&failed.cause);
                 tracing::info!(%worker, cause, "a sidecar could not dial");
-                let outcome = match failed.busy {
-                    true => Outcome::Busy,
-                    false => Outcome::DialFailed,
+                let outcome = if failed.busy {
+                    Outcome::Busy
+                } else {
+                    Outcome::DialFailed
                 };
                 self.registration
                     .report(&Report::DialFailed(failed.ticket), outcome);

@@ -146,10 +146,11 @@ pub(super) async fn accept_hello(
     let worker = WorkerId::from_slice(&hello.worker_id)
         .ok_or_else(|| malformed("worker_id must have 16 bytes"))?;
     // A sidecar that names no version runs the one that its key is for.
-    let version = match hello.version_id.is_empty() {
-        true => grant.version,
-        false => VersionId::from_slice(&hello.version_id)
-            .ok_or_else(|| malformed("version_id must have 16 bytes"))?,
+    let version = if hello.version_id.is_empty() {
+        grant.version
+    } else {
+        VersionId::from_slice(&hello.version_id)
+            .ok_or_else(|| malformed("version_id must have 16 bytes"))?
     };
     if version != grant.version {
         return Err((

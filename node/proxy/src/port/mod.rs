@@ -110,9 +110,10 @@ impl WorkerPort {
     /// streams and tunnels here stay open.
     pub fn set_draining(&self, is_draining: bool) {
         self.relays.is_draining.send_replace(is_draining);
-        self.sidecars.broadcast(&match is_draining {
-            true => Message::NodeDraining(NodeDraining {}),
-            false => Message::NodeStaying(NodeStaying {}),
+        self.sidecars.broadcast(&if is_draining {
+            Message::NodeDraining(NodeDraining {})
+        } else {
+            Message::NodeStaying(NodeStaying {})
         });
     }
 

@@ -69,9 +69,10 @@ impl WorkerPort {
             },
         };
         // The dial that failed may be the second one with this ticket. Then the first one counts.
-        match pending.is_presented() {
-            true => pending.wait(RETRY_PAUSE).await,
-            false => Err(error),
+        if pending.is_presented() {
+            pending.wait(RETRY_PAUSE).await
+        } else {
+            Err(error)
         }
     }
 
@@ -216,9 +217,10 @@ impl WorkerPort {
     /// How long a node is tried alone. Zero if it missed its last ping, or if it is this node and has not welcomed the sidecar:
     /// without a quorum it never will.
     fn head_start(&self, worker: WorkerId, node: NodeId) -> Duration {
-        let responds = match node == self.at().node {
-            true => self.sidecars.is_welcomed(worker),
-            false => self.nodes.distance(node).is_some(),
+        let responds = if node == self.at().node {
+            self.sidecars.is_welcomed(worker)
+        } else {
+            self.nodes.distance(node).is_some()
         };
         timeouts::PASS_STAGGER * u32::from(responds)
     }

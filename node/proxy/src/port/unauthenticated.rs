@@ -59,9 +59,10 @@ impl<T> Unauthenticated<T> {
             self.deadline = None;
         }
         let deadline = self.deadline.as_mut();
-        match deadline.is_some_and(|deadline| deadline.as_mut().poll(cx).is_ready()) {
-            true => Err(io::ErrorKind::TimedOut.into()),
-            false => Ok(()),
+        if deadline.is_some_and(|deadline| deadline.as_mut().poll(cx).is_ready()) {
+            Err(io::ErrorKind::TimedOut.into())
+        } else {
+            Ok(())
         }
     }
 }

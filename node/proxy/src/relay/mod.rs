@@ -90,9 +90,12 @@ pub(crate) async fn open(
     open.window = room.frames();
     let (outgoing, sent) = outgoing();
     let answered = timeout(timeouts::RELAY_OPEN, async {
-        let mut frames = call(open, sent).await.map_err(|error| match error.unsent {
-            true => NotRelayed::Unreachable(error.cause),
-            false => NotRelayed::Silent(error.cause),
+        let mut frames = call(open, sent).await.map_err(|error| {
+            if error.unsent {
+                NotRelayed::Unreachable(error.cause)
+            } else {
+                NotRelayed::Silent(error.cause)
+            }
         })?;
         let silent = |cause: &str| Err(NotRelayed::Silent(cause.to_owned()));
         match frames.next().await {

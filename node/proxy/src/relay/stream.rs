@@ -229,9 +229,10 @@ impl Writing {
     /// Sends a chunk of at most [`DATA_MAX`] bytes, once the peer's window allows it.
     pub(super) async fn send(&mut self, piece: Bytes) -> io::Result<()> {
         poll_fn(|cx| self.poll_room(cx)).await?;
-        match enqueue(&self.outgoing, Frame::Data(piece)) {
-            true => Ok(()),
-            false => Err(self.broken.error()),
+        if enqueue(&self.outgoing, Frame::Data(piece)) {
+            Ok(())
+        } else {
+            Err(self.broken.error())
         }
     }
 
@@ -329,9 +330,10 @@ impl Listen {
             Some(Frame::Answer(answer)) if let Some(delivery) = self.delivery.take() => {
                 if !answer.refused.is_empty() {
                     tracing::info!(refused = answer.refused, "a peer could not open a tunnel");
-                    delivery.reject(match answer.no_way {
-                        true => Rejection::Unreachable,
-                        false => Rejection::Retry,
+                    delivery.reject(if answer.no_way {
+                        Rejection::Unreachable
+                    } else {
+                        Rejection::Retry
                     });
                     return Err("the peer could not open a tunnel");
                 }
@@ -403,9 +405,10 @@ impl AsyncWrite for Relayed {
             piece.extend_from_slice(&slice[..slice.len().min(n - piece.len())]);
         }
         let piece = Bytes::from(piece);
-        match enqueue(&writing.outgoing, Frame::Data(piece)) {
-            true => Poll::Ready(Ok(n)),
-            false => Poll::Ready(Err(writing.broken.error())),
+        if enqueue(&writing.outgoing, Frame::Data(piece)) {
+            Poll::Ready(Ok(n))
+        } else {
+            Poll::Ready(Err(writing.broken.error()))
         }
     }
 

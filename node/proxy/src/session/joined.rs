@@ -273,9 +273,10 @@ impl Drop for JoinedSession {
         let local = &self.local;
         let visitor = self.visitor;
         let broken = *self.cut.get_mut() || !*self.clean.get_mut();
-        let chance = match broken || local.has_returned() {
-            true => Return::Likely,
-            false => Return::Unlikely,
+        let chance = if broken || local.has_returned() {
+            Return::Likely
+        } else {
+            Return::Unlikely
         };
         for tunnel in self.tunnels.drain().filter(|_| !local.is_ended()) {
             inner.upstream.park(tunnel, chance);

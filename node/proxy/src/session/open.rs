@@ -533,9 +533,10 @@ impl OpenGuard<'_> {
                 leaving: Leaving::default(),
             },
         };
-        match self.named {
-            true => Command::All(vec![Command::CancelOpen { id }, leave]),
-            false => leave,
+        if self.named {
+            Command::All(vec![Command::CancelOpen { id }, leave])
+        } else {
+            leave
         }
     }
 

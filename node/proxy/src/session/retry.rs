@@ -110,9 +110,10 @@ impl Sessions {
             Err(_) => catalog.state(),
         };
         let region = id.region().and_then(|region| known.region(region));
-        match region.is_some_and(|region| region.generation > generation) {
-            true => Err(Fault::DirectoryUnavailable),
-            false => Ok(state),
+        if region.is_some_and(|region| region.generation > generation) {
+            Err(Fault::DirectoryUnavailable)
+        } else {
+            Ok(state)
         }
     }
 

@@ -68,9 +68,10 @@ pub(crate) async fn handshake(
         CallKind::Upgrade => false,
     };
     // A resumable tunnel gathers its writes anyway.
-    let stream: Box<dyn ByteStream> = match http2 && state.resumable.is_none() {
-        true => Box::new(Gather::new(transport.stream)),
-        false => Box::new(transport.stream),
+    let stream: Box<dyn ByteStream> = if http2 && state.resumable.is_none() {
+        Box::new(Gather::new(transport.stream))
+    } else {
+        Box::new(transport.stream)
     };
     let io = Metered::new(stream, Arc::clone(&state.meter));
     let driver = |sender: &Arc<Sender>| Driver {
@@ -164,58 +165,59 @@ impl Driver {
         let mut closed = OnWake::new(state.close.cancelled());
         let ended = loop {
             tokio::select! {
-                () = &mut closed => break None,
-                step = poll_fn(|cx| match connection.poll_unpin(cx) {
-                    Poll::Ready(result) => Poll::Ready(Step::Ended(result)),
-                    Poll::Pending if !watched && state.is_active() => Poll::Ready(Step::Watch),
-                    Poll::Pending if window.is_due(state.meter.received()) => Poll::Ready(Step::Measure),
-                    Poll::Pending => Poll::Pending,
-                }) => match step {
-                    Step::Ended(result) => break Some(result),
-                    // gRPC servers count PINGs, but not those between which they have sent data.
-                    Step::Measure => {
-                        if let Some(pings) = &mut pings {
-                            let _closed = pings.send_ping(Ping::opaque());
+                            () = &mut closed => break None,
+                            step = poll_fn(|cx| match connection.poll_unpin(cx) {
+                                Poll::Ready(result) => Poll::Ready(Step::Ended(result)),
+                                Poll::Pending if !watched && state.is_active() => Poll::Ready(Step::Watch),
+                                Poll::Pending if window.is_due(state.meter.received()) => Poll::Ready(Step::Measure),
+                                Poll::Pending => Poll::Pending,
+                            }) => match step {
+                                Step::Ended(result) => break Some(result),
+                                // gRPC servers count PINGs, but not those between which they have sent data.
+                                Step::Measure => {
+                                    if let Some(pings) = &mut pings {
+                                        let _closed = pings.send_ping(Ping::opaque());
+                                    }
+                                    window.asks(state.meter.received());
+                                }
+                                Step::Watch => {
+                                    watched = true;
+                                    look.as_mut().reset(clock::now() + CHECK_INTERVAL);
+                                }
+                            },
+                            () = answered(&mut pings), if window.is_asking() => {
+                                window.answered(state.meter.received(), &mut *connection);
+                            }
+                            () = state.retiring.notified() => self.retire(),
+                            () = look.as_mut() => {
+                                if window.has_grown() {
+                                    window.look(&mut *connection);
+                                }
+                                watched = state.is_active();
+                                let pause = if watched || window.has_grown() {
+            CHECK_INTERVAL
+            } else {
+            CHECK_INTERVAL_IDLE
+            };
+                                look.as_mut().reset(clock::now() + pause);
+                                if state.is_suspended() {
+                                    liveness = Liveness::default();
+                                    continue;
+                                }
+                                let received = state.meter.received();
+                                match liveness.check(started.elapsed(), received, watched) {
+                                    Verdict::Alive => {}
+                                    Verdict::Probe => {
+                                        // This fails only while an earlier SETTINGS is unacknowledged, which serves as the probe.
+                                        let _or_asked = connection.set_initial_window_size(window.stream());
+                                    }
+                                    Verdict::Dead => {
+                                        state.closing.record(CloseReason::Silent, None, "liveness probe timed out");
+                                        break None;
+                                    }
+                                }
+                            }
                         }
-                        window.asks(state.meter.received());
-                    }
-                    Step::Watch => {
-                        watched = true;
-                        look.as_mut().reset(clock::now() + CHECK_INTERVAL);
-                    }
-                },
-                () = answered(&mut pings), if window.is_asking() => {
-                    window.answered(state.meter.received(), &mut *connection);
-                }
-                () = state.retiring.notified() => self.retire(),
-                () = look.as_mut() => {
-                    if window.has_grown() {
-                        window.look(&mut *connection);
-                    }
-                    watched = state.is_active();
-                    let pause = match watched || window.has_grown() {
-                        true => CHECK_INTERVAL,
-                        false => CHECK_INTERVAL_IDLE,
-                    };
-                    look.as_mut().reset(clock::now() + pause);
-                    if state.is_suspended() {
-                        liveness = Liveness::default();
-                        continue;
-                    }
-                    let received = state.meter.received();
-                    match liveness.check(started.elapsed(), received, watched) {
-                        Verdict::Alive => {}
-                        Verdict::Probe => {
-                            // This fails only while an earlier SETTINGS is unacknowledged, which serves as the probe.
-                            let _or_asked = connection.set_initial_window_size(window.stream());
-                        }
-                        Verdict::Dead => {
-                            state.closing.record(CloseReason::Silent, None, "liveness probe timed out");
-                            break None;
-                        }
-                    }
-                }
-            }
         };
         if let Some(result) = ended {
             record(state, result, self.sender.strong_count() == 0);
@@ -250,9 +252,10 @@ impl Driver {
         match ended {
             None => {}
             Some(Ok(())) if gone.is_cancelled() => {
-                let reason = match released {
-                    true => CloseReason::Released,
-                    false => CloseReason::WorkerClosed,
+                let reason = if released {
+                    CloseReason::Released
+                } else {
+                    CloseReason::WorkerClosed
                 };
                 state.closing.record(reason, None, "");
             }
@@ -262,9 +265,10 @@ impl Driver {
                 state.closing.record(CloseReason::Released, None, "");
             }
             Some(Err(error)) => {
-                let reason = match error.is_parse() || error.is_parse_too_large() {
-                    true => CloseReason::Protocol,
-                    false => CloseReason::Broken,
+                let reason = if error.is_parse() || error.is_parse_too_large() {
+                    CloseReason::Protocol
+                } else {
+                    CloseReason::Broken
                 };
                 state.closing.failed(reason, None, &error);
             }

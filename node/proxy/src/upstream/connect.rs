@@ -170,9 +170,10 @@ impl Upstream {
             Ok(info) = resumable.secret.early_resume() => return Ok(Keeper::with_link(resumable, info)),
             transport = dialed => transport?,
         };
-        Ok(match transport.is_link {
-            true => Keeper::start(resumable, WorkerLink::new(transport, Duration::ZERO)),
-            false => (transport, None),
+        Ok(if transport.is_link {
+            Keeper::start(resumable, WorkerLink::new(transport, Duration::ZERO))
+        } else {
+            (transport, None)
         })
     }
 }

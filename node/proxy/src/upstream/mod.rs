@@ -230,9 +230,12 @@ impl Upstream {
                 None => http.boxed(),
             };
             let mut coalescer = Coalescer::default();
-            poll_fn(|cx| match is_http2 {
-                true => coalescer.poll(cx, |cx| whole.poll_unpin(cx)),
-                false => whole.poll_unpin(cx),
+            poll_fn(|cx| {
+                if is_http2 {
+                    coalescer.poll(cx, |cx| whole.poll_unpin(cx))
+                } else {
+                    whole.poll_unpin(cx)
+                }
             })
             .await;
         });

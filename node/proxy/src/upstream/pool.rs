@@ -175,9 +175,10 @@ impl Pool {
         self.update(id, |entry| {
             entry.epoch += 1;
             for tunnel in entry.open.drain(..) {
-                match may_finish && tunnel.is_active() {
-                    true => tunnel.retire(reason),
-                    false => tunnel.close(reason),
+                if may_finish && tunnel.is_active() {
+                    tunnel.retire(reason)
+                } else {
+                    tunnel.close(reason)
                 }
             }
             entry.parked.clear();

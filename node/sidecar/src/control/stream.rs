@@ -423,9 +423,10 @@ impl<K: StreamEvents> Stream<'_, K> {
         }
         if let (Some(cause), None) = (&now.dead, &self.reported.dead) {
             let cause = printable(cause);
-            let report = match now.stopped {
-                true => Message::Stopping(Stopping {}),
-                false => Message::WorkerDead(WorkerDead { cause }),
+            let report = if now.stopped {
+                Message::Stopping(Stopping {})
+            } else {
+                Message::WorkerDead(WorkerDead { cause })
             };
             if self.send(report) {
                 self.reported.dead.clone_from(&now.dead);
@@ -486,11 +487,12 @@ impl<K: StreamEvents> Stream<'_, K> {
                 std::mem::replace(&mut drains.operator, is_drained) != is_drained
             })
         {
-            match is_drained {
-                true => tracing::info!(
+            if is_drained {
+                tracing::info!(
                     "an operator has drained this worker: it gets no new sessions or calls"
-                ),
-                false => tracing::info!("an operator has returned this worker to service"),
+                )
+            } else {
+                tracing::info!("an operator has returned this worker to service")
             }
         }
     }
@@ -498,9 +500,10 @@ impl<K: StreamEvents> Stream<'_, K> {
     fn learn(&self, nodes: NodeList) {
         let transport = &self.incarnation.settings.transport;
         let known = nodes.nodes.into_iter().map(|node| KnownNode {
-            address: match transport.may_dial(&node.worker) {
-                true => node.worker,
-                false => String::new(),
+            address: if transport.may_dial(&node.worker) {
+                node.worker
+            } else {
+                String::new()
             },
             name: Some(node.name),
             region: Some(node.region),

@@ -181,11 +181,14 @@ impl Credits {
         let mut tell = Vec::new();
         for (number, node) in self.nodes.iter_mut().filter(|(_, node)| !node.gone) {
             let credits = granted.get(number).copied().unwrap_or(0);
-            let wanted = match self.closed {
-                true => node.granted,
-                false if excess > 0 => excess.min(node.granted),
-                false if waiting > 0 => waiting - node.waiting,
-                false => lacking.min(node.idle().saturating_sub(least)),
+            let wanted = if self.closed {
+                node.granted
+            } else if excess > 0 {
+                excess.min(node.granted)
+            } else if waiting > 0 {
+                waiting - node.waiting
+            } else {
+                lacking.min(node.idle().saturating_sub(least))
             };
             let idle_at = if idle_at == node.id { 0 } else { idle_at };
             let told = (wanted, active - node.active - node.carried, idle_at);

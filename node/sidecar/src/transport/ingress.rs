@@ -25,9 +25,10 @@ impl Ingress {
             return Err("a URL must begin with https://; for plaintext, write HOST:PORT");
         }
         let authority = uri.authority().ok_or(MALFORMED)?;
-        let address = match authority.as_str() == authority.host() {
-            true => format!("{authority}:443"),
-            false => authority.to_string(),
+        let address = if authority.as_str() == authority.host() {
+            format!("{authority}:443")
+        } else {
+            authority.to_string()
         };
         let is_host = matches!(address.parse(), Ok(Address::Host(..) | Address::Socket(_)));
         if !is_host || url.contains(['?', '#']) {

@@ -264,9 +264,10 @@ impl Transport {
 
     /// The CAs for this address; `None` for plaintext.
     pub(crate) fn trust_for(&self, address: &str) -> Option<&Trust> {
-        match self.is_https(address) {
-            true => self.ingress_trust.as_ref(),
-            false => self.trust.as_ref(),
+        if self.is_https(address) {
+            self.ingress_trust.as_ref()
+        } else {
+            self.trust.as_ref()
         }
     }
 

@@ -109,18 +109,17 @@ impl Transport {
     ) -> Result<Probed, ConnectError> {
         // Without TLS, only a probe shows that another server has the address.
         let attempt = pontoon_net::discovery::Attempt::new(self.tcp_address(address));
-        let probed = match self.is_https(address) {
-            true => {
-                let probed = self.probe_with(address, Framing::WebSocket, options).await;
-                probed.map_err(|error| match error.step {
-                    Step::WebSocket => ConnectError {
-                        cause: format!("WebSocket: {error}"),
-                        ..error
-                    },
-                    _ => error,
-                })?
-            }
-            false => self.probe_with_fallback(address, options).await?,
+        let probed = if self.is_https(address) {
+            let probed = self.probe_with(address, Framing::WebSocket, options).await;
+            probed.map_err(|error| match error.step {
+                Step::WebSocket => ConnectError {
+                    cause: format!("WebSocket: {error}"),
+                    ..error
+                },
+                _ => error,
+            })?
+        } else {
+            self.probe_with_fallback(address, options).await?
         };
         attempt.succeeded();
         let mut known = self.probed.lock();

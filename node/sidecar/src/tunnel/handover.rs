@@ -29,9 +29,10 @@ impl SessionTunnels {
     /// Registers a tunnel. It counts as open until the first token is dropped, and must close if the second is
     /// cancelled.
     pub(crate) fn add(&self, returning: bool) -> (TaskTrackerToken, CancellationToken) {
-        let Tunnels { open, cut } = match returning {
-            true => &self.returning,
-            false => &self.usual,
+        let Tunnels { open, cut } = if returning {
+            &self.returning
+        } else {
+            &self.usual
         };
         (open.token(), cut.clone())
     }

@@ -100,9 +100,10 @@ impl WorkerIncarnation {
         if !self.quorums().is_lost() {
             return Err("a node has a quorum, so the directory must validate the session");
         }
-        match self.lock().slots.carries(id, open.slot, fence) {
-            true => Ok(()),
-            false => Err("the slot does not hold the session with this binding"),
+        if self.lock().slots.carries(id, open.slot, fence) {
+            Ok(())
+        } else {
+            Err("the slot does not hold the session with this binding")
         }
     }
 

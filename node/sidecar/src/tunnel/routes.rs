@@ -153,9 +153,10 @@ impl Routes {
         let routes = order.into_iter().map(|address| Route {
             head_start: self.head_start(now, node, &address),
             // A relay leads to the same node, so it can't help if that node is busy.
-            handshake: match address == node && self.took(now, node, node).is_some() {
-                true => timeouts::CONNECT,
-                false => timeouts::HANDSHAKE,
+            handshake: if address == node && self.took(now, node, node).is_some() {
+                timeouts::CONNECT
+            } else {
+                timeouts::HANDSHAKE
             },
             address,
         });

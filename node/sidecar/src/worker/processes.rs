@@ -46,9 +46,10 @@ pub(crate) fn acceptors(owners: &[u32]) -> Vec<u32> {
     let by_first = started.iter().filter(|(parent, _)| is_first(*parent));
     let mut accepting: Vec<u32> = by_first.map(|(_, child)| *child).collect();
     accepting.sort_unstable();
-    match accepting.is_empty() {
-        true => owners.to_vec(),
-        false => accepting,
+    if accepting.is_empty() {
+        owners.to_vec()
+    } else {
+        accepting
     }
 }
 

@@ -75,9 +75,10 @@ pub(super) struct Sockets {
 impl Sockets {
     /// The address that an address of this process stands for on the network.
     fn on_network(&self, address: SocketAddr) -> SocketAddr {
-        match address.ip().is_loopback() || address.ip().is_unspecified() {
-            true => SocketAddr::new(self.machine, address.port()),
-            false => address,
+        if address.ip().is_loopback() || address.ip().is_unspecified() {
+            SocketAddr::new(self.machine, address.port())
+        } else {
+            address
         }
     }
 
@@ -87,9 +88,10 @@ impl Sockets {
         for timeout in SYN_TIMEOUTS {
             let firewall = {
                 let routes = self.routes.lock();
-                match routes.passes(self.machine, to.ip()) {
-                    true => routes.firewall(self.machine, to),
-                    false => Firewall::Drop,
+                if routes.passes(self.machine, to.ip()) {
+                    routes.firewall(self.machine, to)
+                } else {
+                    Firewall::Drop
                 }
             };
             if firewall == Firewall::Drop {

@@ -212,9 +212,10 @@ impl End {
     }
 
     fn receive_reset(&mut self) {
-        self.abort(match self.fin_received {
-            true => ErrorKind::BrokenPipe,
-            false => ErrorKind::ConnectionReset,
+        self.abort(if self.fin_received {
+            ErrorKind::BrokenPipe
+        } else {
+            ErrorKind::ConnectionReset
         });
     }
 }

@@ -123,9 +123,10 @@ pub(crate) async fn await_groups(
             .try_admin(&["group", "list"])
             .await
             .map_err(|failure| failure.text)?;
-        match rows(&groups).iter().all(&check) {
-            true => Ok(rows(&groups).to_vec()),
-            false => Err(groups.to_string()),
+        if rows(&groups).iter().all(&check) {
+            Ok(rows(&groups).to_vec())
+        } else {
+            Err(groups.to_string())
         }
     };
     sim.retry(secs(90), what, list).await

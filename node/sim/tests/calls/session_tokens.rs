@@ -281,9 +281,10 @@ fn c_tok_3_c_tok_4_token_ends_with_its_time_its_key_or_the_secret_at_every_node(
                     ("sec-websocket-protocol", &item),
                 ]) {
                     let reply = connection.send("GET", "/", &[header]).await;
-                    match index < count {
-                        true => reply.assert_error(401, INVALID_CREDENTIAL),
-                        false => assert!(!reply.json().to_string().contains(text)),
+                    if index < count {
+                        reply.assert_error(401, INVALID_CREDENTIAL)
+                    } else {
+                        assert!(!reply.json().to_string().contains(text))
                     }
                 }
             }

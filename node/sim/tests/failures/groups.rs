@@ -117,9 +117,10 @@ pub async fn await_agreement(cluster: &Cluster) -> BTreeMap<String, i64> {
         for (name, replicas) in states.iter().filter(|(_, replicas)| replicas.len() == 1) {
             agreed.insert(name.clone(), replicas.first().expect("a replica").0);
         }
-        match states.keys().all(|name| agreed.contains_key(name)) {
-            true => Ok(()),
-            false => Err(states),
+        if states.keys().all(|name| agreed.contains_key(name)) {
+            Ok(())
+        } else {
+            Err(states)
         }
     };
     let sim = cluster.sim();

@@ -16,9 +16,10 @@ fn o_liv_2_moved_node_is_not_ready_until_its_leaders_reach_it() {
         let moved = cluster.node("n3");
         let advertised = format!("{HOST}:{}", moved.address("peer").port());
         let members = cluster.nodes().into_iter().map(|node| {
-            let peer = match node.name == moved.name {
-                true => advertised.clone(),
-                false => node.address("peer").to_string(),
+            let peer = if node.name == moved.name {
+                advertised.clone()
+            } else {
+                node.address("peer").to_string()
             };
             let fields = [("name", node.name), ("region", node.region), ("peer", peer)];
             toml::Table::from_iter(fields.map(|(key, value)| (key.to_owned(), value.into())))

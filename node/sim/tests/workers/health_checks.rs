@@ -256,9 +256,10 @@ fn k_hlt_1_check_on_another_port_decides_whether_the_worker_serves() {
             for is_grpc in [false, true] {
                 // On its own port, the worker passes every check.
                 let worker = Worker::new(&sim, &format!("worker-{number}-{is_grpc}"), "eu");
-                match is_grpc {
-                    true => worker.restart(),
-                    false => drop(GatedServer::start(&worker, Worker::ADDRESS)),
+                if is_grpc {
+                    worker.restart()
+                } else {
+                    drop(GatedServer::start(&worker, Worker::ADDRESS))
                 }
                 let model = Model::default();
                 match service {
@@ -279,19 +280,20 @@ fn k_hlt_1_check_on_another_port_decides_whether_the_worker_serves() {
 
                 model.set_ready(true);
                 assert_eq!(id_after_next_check("ready").await, id);
-                match is_grpc {
-                    true => assert_eq!(
+                if is_grpc {
+                    assert_eq!(
                         fixture.client.sum(node, &function, &[]).await.worker(),
                         worker.name
-                    ),
-                    false => assert_eq!(
+                    )
+                } else {
+                    assert_eq!(
                         fixture
                             .post(node, &function, "/", &[])
                             .returns(200)
                             .await
                             .body(),
                         "done"
-                    ),
+                    )
                 }
                 model.set_ready(false);
                 assert_eq!(id_after_next_check(NOT_SERVING).await, id);

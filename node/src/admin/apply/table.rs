@@ -75,13 +75,14 @@ fn short(text: &str) -> &str {
 
 /// A key as TOML needs it. JSON's strings are valid in TOML.
 pub(super) fn quoted(key: &str) -> String {
-    match !key.is_empty()
+    if !key.is_empty()
         && key
             .bytes()
             .all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
     {
-        true => key.to_owned(),
-        false => serde_json::Value::from(key).to_string(),
+        key.to_owned()
+    } else {
+        serde_json::Value::from(key).to_string()
     }
 }
 

@@ -386,9 +386,10 @@ fn has_long_string(json: &str) -> bool {
 fn list<T: Serialize>(name: &str, records: &[T]) -> Result<String, serde_json::Error> {
     let lines = records.iter().map(serde_json::to_string);
     let lines = lines.collect::<Result<Vec<String>, _>>()?;
-    Ok(match lines.is_empty() {
-        true => format!("  \"{name}\": [],\n"),
-        false => format!("  \"{name}\": [\n    {}\n  ],\n", lines.join(",\n    ")),
+    Ok(if lines.is_empty() {
+        format!("  \"{name}\": [],\n")
+    } else {
+        format!("  \"{name}\": [\n    {}\n  ],\n", lines.join(",\n    "))
     })
 }
 

@@ -47,15 +47,16 @@ impl Graphs {
             .members()
             .filter(|node| node.at.node != peers.at().node)
             .collect();
-        let requests = others
-            .iter()
-            .map(async |node| match peers.answers(node.at.node) {
-                true => peers
+        let requests = others.iter().map(async |node| {
+            if peers.answers(node.at.node) {
+                peers
                     .traffic_at(node.at.node, request.clone(), TIMEOUT)
                     .await
-                    .ok(),
-                false => None,
-            });
+                    .ok()
+            } else {
+                None
+            }
+        });
         let mut replies = vec![peers.traffic().history(&request)];
         let mut missing = Vec::new();
         for (node, reply) in others.iter().zip(join_all(requests).await) {

@@ -211,14 +211,15 @@ impl Console {
             .and_then(|shown| shown.split_once(' '))
             .ok_or_else(|| Status::unauthenticated(""))?;
         let value = value.trim();
-        let token = match scheme.eq_ignore_ascii_case("basic") {
-            true => BASE64_STANDARD
+        let token = if scheme.eq_ignore_ascii_case("basic") {
+            BASE64_STANDARD
                 .decode(value)
                 .ok()
                 .and_then(|pair| String::from_utf8(pair).ok())
                 .and_then(|pair| Some(pair.split_once(':')?.1.trim().to_owned()))
-                .unwrap_or_default(),
-            false => value.to_owned(),
+                .unwrap_or_default()
+        } else {
+            value.to_owned()
         };
         self.admin.admit_viewer(&token).await
     }

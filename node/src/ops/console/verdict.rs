@@ -75,12 +75,13 @@ impl Facts<'_> {
         } else {
             ("good", "Calls are being served".to_owned())
         };
-        let stale = match regions.is_empty() {
-            true => String::new(),
-            false => format!(
+        let stale = if regions.is_empty() {
+            String::new()
+        } else {
+            format!(
                 "This node has no quorum in {}, so the workers, slots and sessions below may be out of date.",
                 listed(regions)
-            ),
+            )
         };
         Verdict { level, text, stale }
     }

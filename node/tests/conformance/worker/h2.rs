@@ -106,9 +106,10 @@ async fn exchange(
     let mut taken = Body::default();
     // With `late`, the client ends its request only after it has received what precedes the reset.
     let late = !asked.told("late").is_empty();
-    let trailers = match late {
-        true => None,
-        false => drain(&mut body, &mut taken).await?,
+    let trailers = if late {
+        None
+    } else {
+        drain(&mut body, &mut taken).await?
     };
     notes.add(asked.tag(), "heard");
     let mut out = respond.send_response(asked.head(), false)?;

@@ -124,9 +124,10 @@ fn flood_is_rate_limited_only_for_its_prefix() {
         assert_eq!(world.addresses("ap-2", "ap", ZONE).len(), 2);
         while let Ok((length, _)) = receive(&flood, &mut buffer) {
             let answer = Message::from_vec(&buffer[..length]).expect("a message");
-            match answer.metadata.truncation {
-                true => cut += 1,
-                false => whole += 1,
+            if answer.metadata.truncation {
+                cut += 1;
+            } else {
+                whole += 1;
             }
         }
     }

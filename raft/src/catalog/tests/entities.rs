@@ -73,9 +73,10 @@ fn delete_is_rejected_while_dependents_exist_and_names_them() {
     ];
     for (entity, in_the_way, cure) in steps {
         let reply = world.say(delete(entity));
-        match in_the_way.is_empty() {
-            true => assert_eq!(reply, Reply::Done),
-            false => assert!(refused(reply).contains(&in_the_way), "{entity:?}"),
+        if in_the_way.is_empty() {
+            assert_eq!(reply, Reply::Done)
+        } else {
+            assert!(refused(reply).contains(&in_the_way), "{entity:?}")
         }
         if let Some(cure) = cure {
             assert_eq!(world.say(cure), Reply::Done);

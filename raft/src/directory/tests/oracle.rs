@@ -54,9 +54,10 @@ impl Session {
     /// The preemption order: (class, since).
     fn place(&self) -> Option<(u8, u64)> {
         let (since, _, clean) = self.hold?;
-        match self.left {
-            true => clean.then_some((u8::from(self.returned), since)),
-            false => (clean && !self.stays).then_some((2, since)),
+        if self.left {
+            clean.then_some((u8::from(self.returned), since))
+        } else {
+            (clean && !self.stays).then_some((2, since))
         }
     }
 }
@@ -418,9 +419,10 @@ impl Oracle {
                             (false, false) => leaving.protect_ms,
                         };
                         let until = session.safe.max(now + safe);
-                        let hold = match until > now {
-                            true => (now, until, false),
-                            false => (now, now + 600_000, true),
+                        let hold = if until > now {
+                            (now, until, false)
+                        } else {
+                            (now, now + 600_000, true)
                         };
                         session.hold = Some(hold);
                         session.left = true;

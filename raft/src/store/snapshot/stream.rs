@@ -134,9 +134,10 @@ impl SnapshotReader {
 
     /// Checks that the state was read to its end, and that nothing follows.
     pub fn finish(mut self) -> io::Result<()> {
-        match self.fill()? {
-            true => Err(invalid("trailing bytes after the state")),
-            false => Ok(()),
+        if self.fill()? {
+            Err(invalid("trailing bytes after the state"))
+        } else {
+            Ok(())
         }
     }
 

@@ -105,9 +105,10 @@ impl KeySet {
     /// Rejects an empty set that an operator configures. An empty set from a provider is valid, and withdraws all earlier
     /// keys.
     pub(super) fn require_key(&self) -> Result<(), String> {
-        match self.keys.is_empty() {
-            true => Err("has no signing key".to_owned()),
-            false => Ok(()),
+        if self.keys.is_empty() {
+            Err("has no signing key".to_owned())
+        } else {
+            Ok(())
         }
     }
 

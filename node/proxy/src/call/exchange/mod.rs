@@ -174,9 +174,10 @@ impl Exchange {
 
     /// Clients take `fault` to mean that no worker has seen the call, and retry. If one may have, it becomes C-ERR-9.
     pub(super) fn unless_delivered(&self, fault: Fault) -> Fault {
-        match self.maybe_delivered {
-            true => Fault::WorkerLost,
-            false => fault,
+        if self.maybe_delivered {
+            Fault::WorkerLost
+        } else {
+            fault
         }
     }
 
@@ -532,9 +533,10 @@ impl Exchange {
             Some(Reason::REFUSED_STREAM) if failure.reset => End::Failed { again: true },
             Some(reason) if failure.reset => {
                 let reason = for_client(reason);
-                match self.responder.reset(reason) {
-                    true => End::WorkerReset(reason),
-                    false => End::Failed { again: false },
+                if self.responder.reset(reason) {
+                    End::WorkerReset(reason)
+                } else {
+                    End::Failed { again: false }
                 }
             }
             _ => End::Failed {

@@ -128,9 +128,10 @@ fn offered(headers: &HeaderMap) -> Option<HeaderValue> {
     let passed: Vec<&[u8]> = headers::items(headers, &UPGRADE)
         .filter(|protocol| !protocol.is_empty() && !is_http(protocol))
         .collect();
-    match passed.is_empty() {
-        true => None,
-        false => HeaderValue::from_bytes(&passed.join(&b", "[..])).ok(),
+    if passed.is_empty() {
+        None
+    } else {
+        HeaderValue::from_bytes(&passed.join(&b", "[..])).ok()
     }
 }
 

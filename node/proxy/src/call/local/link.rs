@@ -48,12 +48,13 @@ impl<'a, J: SessionService> Call<'a, J> {
     /// Authenticates by the cookie of a link; `None` if the request has none.
     pub(crate) async fn by_cookie(&self) -> Option<Result<Caller, Rejected>> {
         let token = cookies::token(&self.parts.headers)?;
-        Some(match browser::may_use_cookie(self.parts, self.origin.tls) {
-            true => self.verify_for_host(token).await.map(|(caller, _)| caller),
-            false => Err(Rejected {
+        Some(if browser::may_use_cookie(self.parts, self.origin.tls) {
+            self.verify_for_host(token).await.map(|(caller, _)| caller)
+        } else {
+            Err(Rejected {
                 fault: Fault::NoCredential,
                 reason: Some("the cookie of a link came with a request of another origin"),
-            }),
+            })
         })
     }
 

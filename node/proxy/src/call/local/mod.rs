@@ -203,9 +203,10 @@ fn info(commit: Option<&str>) -> Response<Bytes> {
 }
 
 fn health(serving: bool) -> Response<Bytes> {
-    match serving {
-        true => text(StatusCode::OK, "serving"),
-        false => text(StatusCode::SERVICE_UNAVAILABLE, "draining"),
+    if serving {
+        text(StatusCode::OK, "serving")
+    } else {
+        text(StatusCode::SERVICE_UNAVAILABLE, "draining")
     }
 }
 

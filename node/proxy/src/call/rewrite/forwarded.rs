@@ -16,19 +16,18 @@ pub(crate) const PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto"
 /// The origin of a call that this balancer forwarded. Each proxy appends its peer, so the client is the last address that is
 /// not a trusted balancer. Earlier entries come from the client and are ignored.
 pub(crate) fn origin(headers: &HeaderMap, balancer: Origin, balancers: &Proxies) -> Origin {
-    let (hops, proto) = match headers.contains_key(FORWARDED) {
-        true => {
-            let all = |name: &'static [u8]| {
-                items(headers, &FORWARDED)
-                    .filter_map(|element| parameter(element, name))
-                    .collect::<Vec<_>>()
-            };
-            (all(b"for"), all(b"proto"))
-        }
-        false => (
+    let (hops, proto) = if headers.contains_key(FORWARDED) {
+        let all = |name: &'static [u8]| {
+            items(headers, &FORWARDED)
+                .filter_map(|element| parameter(element, name))
+                .collect::<Vec<_>>()
+        };
+        (all(b"for"), all(b"proto"))
+    } else {
+        (
             items(headers, &FOR).collect(),
             items(headers, &PROTO).collect(),
-        ),
+        )
     };
     let mut client = balancer;
     for hop in hops.iter().rev() {

@@ -68,9 +68,10 @@ impl GrpcWeb {
 
     /// Encodes body bytes for the client.
     pub(crate) fn encode(self, bytes: Bytes) -> Bytes {
-        match self.text {
-            true => STANDARD.encode(bytes).into(),
-            false => bytes,
+        if self.text {
+            STANDARD.encode(bytes).into()
+        } else {
+            bytes
         }
     }
 

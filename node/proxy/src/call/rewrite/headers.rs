@@ -194,12 +194,13 @@ pub(crate) fn put(headers: &mut HeaderMap, name: &HeaderName, value: Option<Head
 
 /// Encodes a text as a header value. Non-ASCII text is percent-encoded; otherwise invalid control characters are removed.
 pub(crate) fn value(text: &str) -> Option<HeaderValue> {
-    let value = match text.is_ascii() {
-        true => HeaderValue::from_str(text).or_else(|_| {
+    let value = if text.is_ascii() {
+        HeaderValue::from_str(text).or_else(|_| {
             let plain: String = text.chars().filter(|c| !c.is_control()).collect();
             HeaderValue::from_str(&plain)
-        }),
-        false => HeaderValue::from_str(&percent_encoded(text)),
+        })
+    } else {
+        HeaderValue::from_str(&percent_encoded(text))
     };
     value.ok()
 }

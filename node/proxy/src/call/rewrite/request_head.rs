@@ -173,9 +173,10 @@ fn headers(said: &HeaderMap, call_info: &CallInfo) -> HeaderMap {
     if items(said, &TE).any(|item| item.eq_ignore_ascii_case(b"trailers")) {
         headers.insert(TE, HeaderValue::from_static("trailers"));
     }
-    match call_info.forward_credentials {
-        true => cookies::drop_token(&mut headers),
-        false => cookies::drop_ours(&mut headers),
+    if call_info.forward_credentials {
+        cookies::drop_token(&mut headers)
+    } else {
+        cookies::drop_ours(&mut headers)
     }
     offer_protocols(&mut headers, call_info.forward_credentials);
     headers

@@ -238,9 +238,10 @@ impl<J: SessionService> Lookup<'_, J> {
                 return Ok(Some(located));
             }
         }
-        match self.is_navigation || self.has_foreign_cookie() {
-            true => Ok(None),
-            false => Err(self.not_found(cookies, true).await),
+        if self.is_navigation || self.has_foreign_cookie() {
+            Ok(None)
+        } else {
+            Err(self.not_found(cookies, true).await)
         }
     }
 
@@ -266,9 +267,10 @@ impl<J: SessionService> Lookup<'_, J> {
     }
 
     fn pinned(&self) -> Pinned<J::Handle> {
-        match self.pins {
-            true => self.connection.pinned(&self.key),
-            false => Pinned::No,
+        if self.pins {
+            self.connection.pinned(&self.key)
+        } else {
+            Pinned::No
         }
     }
 
@@ -334,9 +336,10 @@ impl<J: SessionService> Lookup<'_, J> {
             }
             joined.map_err(|fault| Failed::of(fault, &request))
         };
-        match self.pins {
-            true => self.connection.opens(&self.key, open.boxed()),
-            false => open.boxed().shared(),
+        if self.pins {
+            self.connection.opens(&self.key, open.boxed())
+        } else {
+            open.boxed().shared()
         }
     }
 

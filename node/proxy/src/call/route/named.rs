@@ -44,9 +44,10 @@ impl<J: SessionService> Lookup<'_, J> {
     }
 
     fn check_access(&self, id: RequestId) -> Result<(), Fault> {
-        match self.relation(id).is_denied() {
-            true => Err(Fault::SessionNotFound),
-            false => Ok(()),
+        if self.relation(id).is_denied() {
+            Err(Fault::SessionNotFound)
+        } else {
+            Ok(())
         }
     }
 }

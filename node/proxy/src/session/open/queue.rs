@@ -125,9 +125,10 @@ impl OpenGuard<'_> {
                 self.cancel(request, RetryReason::NoSlot).await?;
                 return Ok(None);
             }
-            let nap = match state.is_among_first(self.id, FIRST) {
-                true => POLL_INTERVAL_FIRST,
-                false => POLL_INTERVAL,
+            let nap = if state.is_among_first(self.id, FIRST) {
+                POLL_INTERVAL_FIRST
+            } else {
+                POLL_INTERVAL
             };
             let nap = nap.min(request.left());
             if let Some(waiter) = &self.waiter {

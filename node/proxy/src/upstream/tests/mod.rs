@@ -120,9 +120,10 @@ impl Group {
     /// Sets whether a node is partitioned from the quorum.
     fn cut_off(&self, node: &Node, is_so: bool) {
         let mut cut_off = self.cut_off.lock().unwrap();
-        match is_so {
-            true => cut_off.insert(node.at.node),
-            false => cut_off.remove(&node.at.node),
+        if is_so {
+            cut_off.insert(node.at.node)
+        } else {
+            cut_off.remove(&node.at.node)
         };
     }
 
@@ -193,9 +194,10 @@ impl Directories for Seen {
     }
 
     async fn worker_key(&self, secret: &str) -> Result<Grant, KeyRefused> {
-        match secret == KEY {
-            true => Ok(self.group.grant),
-            false => Err(KeyRefused::Key),
+        if secret == KEY {
+            Ok(self.group.grant)
+        } else {
+            Err(KeyRefused::Key)
         }
     }
 

@@ -174,11 +174,12 @@ impl Stall {
                  net.ipv4.tcp_mtu_probing=1"
             );
         }
-        match self.resumes >= 3 && since.elapsed() >= timeouts::STALLED {
-            true => Err(io::Error::other(
+        if self.resumes >= 3 && since.elapsed() >= timeouts::STALLED {
+            Err(io::Error::other(
                 "the path passes no data, probably because of its MTU",
-            )),
-            false => Ok(()),
+            ))
+        } else {
+            Ok(())
         }
     }
 }

@@ -186,9 +186,12 @@ impl Redial<'_> {
         let order = &self.order;
         let accepted = AtomicBool::new(false);
         let stream = reach(incarnation, address, order.speaks, &accepted).await;
-        let stream = stream.map_err(|error| match accepted.into_inner() {
-            true if error.kind() == io::ErrorKind::TimedOut => Attempt::NoResponse,
-            _ => Attempt::NotReached(error.kind()),
+        let stream = stream.map_err(|error| {
+            if accepted.into_inner() && error.kind() == io::ErrorKind::TimedOut {
+                Attempt::NoResponse
+            } else {
+                Attempt::NotReached(error.kind())
+            }
         })?;
         let connected = connect(incarnation, stream, address, order).await;
         connected

@@ -183,9 +183,10 @@ impl Planner<'_> {
     fn list(&mut self, record: Record, place: &Place, key: &str) -> Outcome {
         let kind = record.kind();
         self.compared.push(record.clone());
-        match self.listed.insert(record) {
-            true => Ok(()),
-            false => Err(place.error(key, format!("the file has this {kind} twice: remove one"))),
+        if self.listed.insert(record) {
+            Ok(())
+        } else {
+            Err(place.error(key, format!("the file has this {kind} twice: remove one")))
         }
     }
 

@@ -116,9 +116,10 @@ impl Planner<'_> {
         let mut weights = self.catalog.weights(function).to_vec();
         let count = weights.len();
         weights.retain(|(version, _)| self.listed.contains(&Record::Version(*version)));
-        match weights.len() == count {
-            true => Ok(()),
-            false => self.run_command(
+        if weights.len() == count {
+            Ok(())
+        } else {
+            self.run_command(
                 place,
                 "",
                 Command::SetWeights {
@@ -126,7 +127,7 @@ impl Planner<'_> {
                     weights,
                     actor: self.actor(),
                 },
-            ),
+            )
         }
     }
 }
