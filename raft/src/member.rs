@@ -50,7 +50,7 @@ pub type FolderId = [u8; 16];
 
 /// A group's timing profile, chosen by the round-trip time between its voters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Pace {
+pub enum TimingProfile {
     /// A few milliseconds.
     Lan,
     /// Up to 200 ms.
@@ -58,11 +58,11 @@ pub enum Pace {
     Wan,
 }
 
-impl std::fmt::Display for Pace {
+impl std::fmt::Display for TimingProfile {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
-            Pace::Lan => "lan",
-            Pace::Wan => "wan",
+            TimingProfile::Lan => "lan",
+            TimingProfile::Wan => "wan",
         })
     }
 }

@@ -1,7 +1,7 @@
 //! `pontoon apply` and `pontoon catalog show`: uploads a declarative catalog file and prints the changes, or prints the catalog
 //! as such a file. The node validates the file and computes the diff.
 
-use super::exit::{Code, Failure};
+use super::exit::{Code, CommandError};
 use super::nouns::{Apply, CatalogVerb, Output};
 use super::reply::{CommandResult, into_reply, note};
 use super::table::{json, printable};
@@ -21,7 +21,7 @@ pub(super) async fn apply(options: Apply) -> CommandResult {
     let name = options.file.display().to_string();
     let file = aside::read(&options.file, FILE_MAX, "split it by tenant")
         .map(text::unmarked)
-        .map_err(|error| Failure::new(Code::Usage, format!("cannot read {name}: {error}")))?;
+        .map_err(|error| CommandError::new(Code::Usage, format!("cannot read {name}: {error}")))?;
     let lacks_consent = options.prune && !options.yes && !options.dry_run;
     let first = pb::ApplyCatalogPart {
         file: Vec::new(),
@@ -76,16 +76,16 @@ pub(super) async fn apply(options: Apply) -> CommandResult {
             "{name} is invalid, so {outcome}:{}",
             errors.collect::<String>()
         );
-        return Err(Failure {
+        return Err(CommandError {
             answer,
-            ..Failure::new(Code::Usage, text)
+            ..CommandError::new(Code::Usage, text)
         });
     }
     if lacks_consent {
         let text = "nothing was changed: --prune revokes keys and deletes records permanently, so it needs --yes";
-        return Err(Failure {
+        return Err(CommandError {
             answer,
-            ..Failure::new(Code::Usage, text)
+            ..CommandError::new(Code::Usage, text)
         });
     }
     for change in reply
@@ -170,7 +170,7 @@ pub(super) async fn catalog(CatalogVerb::Show { tenant, api }: CatalogVerb) -> C
         Output::Table | Output::Wide => Ok(text),
         Output::Json => {
             let table = text.parse::<toml::Table>().map_err(|error| {
-                Failure::new(
+                CommandError::new(
                     Code::Bug,
                     format!("the node sent invalid TOML: {}", error.message()),
                 )

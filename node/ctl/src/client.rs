@@ -1,7 +1,7 @@
 //! The CLI's connection to the admin API: reads the token, dials the first endpoint that responds, and converts connection and
 //! gRPC errors to messages with exit codes.
 
-use super::exit::{Code, Failure};
+use super::exit::{Code, CommandError};
 use super::nouns::ApiArgs;
 use super::target::Target;
 use http::Uri;
@@ -39,7 +39,7 @@ pub(super) type Client = AdminClient;
 /// # Errors
 ///
 /// [`Code::Usage`] if an endpoint or the token is malformed or missing, [`Code::Unreachable`] if no node responds.
-pub(super) async fn connect(api: &ApiArgs) -> Result<Client, Failure> {
+pub(super) async fn connect(api: &ApiArgs) -> Result<Client, CommandError> {
     let target = Target::of(api)?;
     let token = authorization(&target)?;
     let mut failures = Vec::new();
@@ -49,7 +49,7 @@ pub(super) async fn connect(api: &ApiArgs) -> Result<Client, Failure> {
             done => return done,
         }
     }
-    Err(Failure::new(Code::Unreachable, failures.join("\n")))
+    Err(CommandError::new(Code::Unreachable, failures.join("\n")))
 }
 
 /// Parses the endpoint of one node.
@@ -57,7 +57,7 @@ pub(super) async fn connect(api: &ApiArgs) -> Result<Client, Failure> {
 /// # Errors
 ///
 /// If it is not an HTTP or HTTPS address. The message shows the valid form.
-pub(super) fn endpoint(to: &Target) -> Result<(Scheme, Authority), Failure> {
+pub(super) fn endpoint(to: &Target) -> Result<(Scheme, Authority), CommandError> {
     let url = match (to.endpoint.contains("://"), &to.ca_file) {
         (true, _) => to.endpoint.clone(),
         (false, None) => format!("http://{}", to.endpoint),
@@ -67,7 +67,7 @@ pub(super) fn endpoint(to: &Target) -> Result<(Scheme, Authority), Failure> {
     uri.and_then(|uri| Some((uri.scheme?, uri.authority?)))
         .filter(|(scheme, _)| [Scheme::HTTP, Scheme::HTTPS].contains(scheme))
         .ok_or_else(|| {
-            Failure::new(
+            CommandError::new(
                 Code::Usage,
                 format!(
                     "{:?} is not an endpoint: specify the admin address of a node as \
@@ -78,7 +78,7 @@ pub(super) fn endpoint(to: &Target) -> Result<(Scheme, Authority), Failure> {
         })
 }
 
-async fn connect_to(to: &Target, token: MetadataValue<Ascii>) -> Result<Client, Failure> {
+async fn connect_to(to: &Target, token: MetadataValue<Ascii>) -> Result<Client, CommandError> {
     let (scheme, authority) = endpoint(to)?;
     let host = authority.host();
     let address = match (authority.port_u16(), scheme.as_str()) {
@@ -107,19 +107,19 @@ async fn connect_to(to: &Target, token: MetadataValue<Ascii>) -> Result<Client, 
         .max_decoding_message_size(MESSAGE_MAX))
 }
 
-async fn dial(to: &Target, address: &str) -> Result<TcpStream, Failure> {
+async fn dial(to: &Target, address: &str) -> Result<TcpStream, CommandError> {
     let stream = socket::dial(address, CONNECT_TIMEOUT).await;
     stream.map_err(|error| connect_failure(&to.endpoint, error.to_string()))
 }
 
 /// Connects with TLS.
-async fn secure(to: &Target, address: &str) -> Result<Stream, Failure> {
+async fn secure(to: &Target, address: &str) -> Result<Stream, CommandError> {
     let path = to.ca_file.as_deref().ok_or_else(|| {
         let text = "https:// needs the CA of the nodes' certificates: give its file with --ca-file or \
                     PONTOON_CA_FILE";
-        Failure::new(Code::Usage, text)
+        CommandError::new(Code::Usage, text)
     })?;
-    let trust = Trust::open(path).map_err(|problem| Failure::new(Code::Usage, problem.0))?;
+    let trust = Trust::open(path).map_err(|problem| CommandError::new(Code::Usage, problem.0))?;
     let stream = dial(to, address).await?;
     let handshake = trust.http2_within(CONNECT_TIMEOUT, stream, address);
     handshake.await.map_err(|cause| {
@@ -127,12 +127,12 @@ async fn secure(to: &Target, address: &str) -> Result<Stream, Failure> {
             "the TLS handshake with the node at {} failed: {cause}",
             to.endpoint
         );
-        Failure::new(Code::Unreachable, text)
+        CommandError::new(Code::Unreachable, text)
     })
 }
 
 /// Turns the status of a failed request into an exit code and a text.
-pub(super) fn failure(api: &ApiArgs, status: &Status) -> Failure {
+pub(super) fn failure(api: &ApiArgs, status: &Status) -> CommandError {
     let text = status.message();
     let endpoint = Target::of(api).map_or_else(|_| "the node".to_owned(), |to| to.endpoint);
     match status.code() {
@@ -145,8 +145,8 @@ pub(super) fn failure(api: &ApiArgs, status: &Status) -> Failure {
         tonic::Code::Cancelled | tonic::Code::DeadlineExceeded if status.source().is_some() => {
             connect_failure(&endpoint, format!("no response within {REQUEST_TIMEOUT:?}"))
         }
-        tonic::Code::Unavailable => Failure::new(Code::Unreachable, text),
-        tonic::Code::Cancelled | tonic::Code::DeadlineExceeded => Failure::new(
+        tonic::Code::Unavailable => CommandError::new(Code::Unreachable, text),
+        tonic::Code::Cancelled | tonic::Code::DeadlineExceeded => CommandError::new(
             Code::Unreachable,
             format!(
                 "{endpoint} timed out: the request may or may not have taken effect; check before you retry"
@@ -154,7 +154,7 @@ pub(super) fn failure(api: &ApiArgs, status: &Status) -> Failure {
         ),
         // The client port rejects an admin token with this message.
         tonic::Code::Unauthenticated if text == Fault::InvalidCredential.row().text => {
-            Failure::new(
+            CommandError::new(
                 Code::Usage,
                 format!(
                     "{endpoint} is a client port, not the admin address of a node: the default admin port is 10080"
@@ -162,29 +162,29 @@ pub(super) fn failure(api: &ApiArgs, status: &Status) -> Failure {
             )
         }
         tonic::Code::Unauthenticated | tonic::Code::PermissionDenied => {
-            Failure::new(Code::Permission, text)
+            CommandError::new(Code::Permission, text)
         }
-        tonic::Code::InvalidArgument => Failure::new(Code::Usage, text),
+        tonic::Code::InvalidArgument => CommandError::new(Code::Usage, text),
         tonic::Code::Internal | tonic::Code::Unknown | tonic::Code::DataLoss => {
-            Failure::new(Code::Bug, format!("{endpoint}: {text}"))
+            CommandError::new(Code::Bug, format!("{endpoint}: {text}"))
         }
-        tonic::Code::Unimplemented => Failure::new(
+        tonic::Code::Unimplemented => CommandError::new(
             Code::Other,
             format!(
                 "{endpoint} does not support this request: is it the admin address of a node of this version?"
             ),
         ),
-        _ => Failure::new(Code::Other, text),
+        _ => CommandError::new(Code::Other, text),
     }
 }
 
-fn connect_failure(endpoint: &str, cause: String) -> Failure {
+fn connect_failure(endpoint: &str, cause: String) -> CommandError {
     let tls = if endpoint.starts_with("https://") {
         ""
     } else {
         "; a cluster with TLS needs https:// and --ca-file"
     };
-    Failure::new(
+    CommandError::new(
         Code::Unreachable,
         format!(
             "cannot connect to a node at {endpoint}: {cause}; check that the node is running, or \
@@ -194,19 +194,19 @@ fn connect_failure(endpoint: &str, cause: String) -> Failure {
     )
 }
 
-fn authorization(to: &Target) -> Result<MetadataValue<Ascii>, Failure> {
+fn authorization(to: &Target) -> Result<MetadataValue<Ascii>, CommandError> {
     let value = MetadataValue::try_from(format!("Bearer {}", token(to)?));
-    let mut value = value.map_err(|error| Failure::new(Code::Bug, error.to_string()))?;
+    let mut value = value.map_err(|error| CommandError::new(Code::Bug, error.to_string()))?;
     value.set_sensitive(true);
     Ok(value)
 }
 
 /// The admin token of a target: printable ASCII.
-pub(crate) fn token(to: &Target) -> Result<String, Failure> {
+pub(crate) fn token(to: &Target) -> Result<String, CommandError> {
     let (text, from) = match &to.token_file {
         Some(path) => {
             let text = text::read(path).map_err(|error| {
-                Failure::new(
+                CommandError::new(
                     Code::Usage,
                     format!("cannot read the token file {}: {error}", path.display()),
                 )
@@ -215,7 +215,7 @@ pub(crate) fn token(to: &Target) -> Result<String, Failure> {
         }
         None => {
             let text = std::env::var(TOKEN_VARIABLE).map_err(|_| {
-                Failure::new(
+                CommandError::new(
                     Code::Usage,
                     "no admin token: set PONTOON_TOKEN, or give a file with --token-file",
                 )
@@ -228,7 +228,7 @@ pub(crate) fn token(to: &Target) -> Result<String, Failure> {
         .filter(|text| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic()))
         .map(str::to_owned)
         .ok_or_else(|| {
-            Failure::new(
+            CommandError::new(
                 Code::Usage,
                 format!("{from} must contain one admin token on one line"),
             )

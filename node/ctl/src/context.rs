@@ -1,7 +1,7 @@
 //! `pontoon context`: manages contexts, the saved endpoints and credentials of clusters.
 
 use super::client;
-use super::exit::{Code, Failure};
+use super::exit::{Code, CommandError};
 use super::nouns::{ContextVerb, SetContext};
 use super::reply::{CommandResult, note};
 use super::table::list;
@@ -78,12 +78,12 @@ pub(super) fn run(verb: ContextVerb) -> CommandResult {
 }
 
 /// Checks that a file is readable, and returns its absolute path, because later commands may run in another working directory.
-fn readable(file: Option<PathBuf>) -> Result<Option<PathBuf>, Failure> {
+fn readable(file: Option<PathBuf>) -> Result<Option<PathBuf>, CommandError> {
     let Some(file) = file else { return Ok(None) };
     // The error does not repeat the path: it may be the secret itself.
     let read = text::read(&file).and_then(|_| std::path::absolute(&file));
     read.map(Some).map_err(|error| {
         let text = format!("--ca-file and --token-file must be readable files: {error}");
-        Failure::new(Code::Usage, text)
+        CommandError::new(Code::Usage, text)
     })
 }

@@ -1,6 +1,6 @@
 //! `pontoon debug bundle`: writes an archive with the diagnostics for a bug report. It contains no secrets.
 
-use super::exit::{Code, Failure};
+use super::exit::{Code, CommandError};
 use super::nouns::{ApiArgs, DebugVerb};
 use super::reply::{CommandResult, into_reply, note};
 use super::table::json;
@@ -27,7 +27,7 @@ pub(super) async fn run(verb: DebugVerb) -> CommandResult {
     let path = file.unwrap_or_else(|| PathBuf::from(format!("{name}.tar.gz")));
     if !aside::is_stream(&path) && path.exists() {
         let text = format!("{} already exists: choose another name", path.display());
-        return Err(Failure::new(Code::Usage, text));
+        return Err(CommandError::new(Code::Usage, text));
     }
     let mut files = Files::new();
     let missing = of_nodes(&api, &mut files).await?;
@@ -40,7 +40,7 @@ pub(super) async fn run(verb: DebugVerb) -> CommandResult {
     // Only its owner can read it.
     archive(&name, &files, now)
         .and_then(|archive| aside::put(&path, &archive, 0o600))
-        .map_err(|error| Failure::new(Code::Other, format!("{}: {error}", path.display())))?;
+        .map_err(|error| CommandError::new(Code::Other, format!("{}: {error}", path.display())))?;
     Ok(if aside::is_stream(&path) {
         String::new()
     } else {
@@ -49,7 +49,7 @@ pub(super) async fn run(verb: DebugVerb) -> CommandResult {
 }
 
 /// Adds each node's diagnostic files. Returns the nodes that sent none, with the reasons.
-async fn of_nodes(api: &ApiArgs, files: &mut Files) -> Result<Vec<String>, Failure> {
+async fn of_nodes(api: &ApiArgs, files: &mut Files) -> Result<Vec<String>, CommandError> {
     let mut client = client::connect(api).await?;
     let request = pb::CollectDebugInfoRequest {};
     let mut parts = into_reply(api, client.collect_debug_info(request).await)?;
@@ -70,7 +70,7 @@ async fn of_nodes(api: &ApiArgs, files: &mut Files) -> Result<Vec<String>, Failu
 }
 
 /// Adds the cluster's state, as the queried node sees it.
-async fn of_cluster(api: &ApiArgs, files: &mut Files) -> Result<(), Failure> {
+async fn of_cluster(api: &ApiArgs, files: &mut Files) -> Result<(), CommandError> {
     let mut client = client::connect(api).await?;
     let mut add = |name: &str, text: String| {
         files.insert(format!("{name}.json"), text.into_bytes());

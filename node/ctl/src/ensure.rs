@@ -4,7 +4,7 @@
 //! retry, so concurrent commands get the same record, also from nodes of older releases.
 
 use super::client::Client;
-use super::exit::{Code, Failure};
+use super::exit::{Code, CommandError};
 use super::names::is_same_id;
 use super::nouns::ApiArgs;
 use super::pages;
@@ -28,7 +28,7 @@ pub(super) async fn tenant(
     api: &ApiArgs,
     client: &mut Client,
     name: &str,
-) -> Result<pb::Tenant, Failure> {
+) -> Result<pb::Tenant, CommandError> {
     for attempt in 0..ATTEMPTS_MAX {
         let all = into_reply(
             api,
@@ -54,7 +54,7 @@ pub(super) async fn function(
     client: &mut Client,
     tenant_id: &str,
     name: &str,
-) -> Result<pb::Function, Failure> {
+) -> Result<pb::Function, CommandError> {
     for attempt in 0..ATTEMPTS_MAX {
         let mut named = functions_named(api, client, tenant_id, name).await?;
         if named.len() > 1 {
@@ -63,7 +63,7 @@ pub(super) async fn function(
                 "several functions have the name {name:?}; rename or delete all but one: {}",
                 ids.join(", ")
             );
-            return Err(Failure::new(Code::Usage, text));
+            return Err(CommandError::new(Code::Usage, text));
         }
         if let Some(function) = named.pop() {
             return Ok(function);
@@ -92,7 +92,7 @@ pub(super) async fn functions_named(
     client: &mut Client,
     tenant_id: &str,
     name: &str,
-) -> Result<Vec<pb::Function>, Failure> {
+) -> Result<Vec<pb::Function>, CommandError> {
     let request = pb::ListFunctionsRequest {
         tenant_id: tenant_id.to_owned(),
         ..Default::default()
@@ -109,16 +109,16 @@ pub(super) async fn functions_named(
 fn unless_taken<R>(
     api: &ApiArgs,
     response: Result<Response<R>, Status>,
-) -> Result<Option<R>, Failure> {
+) -> Result<Option<R>, CommandError> {
     match response {
         Err(status) if status.code() == tonic::Code::AlreadyExists => Ok(None),
         response => into_reply(api, response).map(Some),
     }
 }
 
-fn no_free_id(what: &str) -> Failure {
+fn no_free_id(what: &str) -> CommandError {
     let text = format!(
         "{ATTEMPTS_MAX} ids for this name are already in use: create the {what} with `pontoon {what} create`, without --if-not-exists"
     );
-    Failure::new(Code::Other, text)
+    CommandError::new(Code::Other, text)
 }

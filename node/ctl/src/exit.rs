@@ -47,7 +47,7 @@ impl From<Code> for ExitCode {
 
 /// A command that failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Failure {
+pub struct CommandError {
     /// The exit code.
     pub code: Code,
     /// The error message: the problem and its remedy, in one line.
@@ -56,7 +56,7 @@ pub struct Failure {
     pub answer: String,
 }
 
-impl Failure {
+impl CommandError {
     /// A failure with this code and text.
     pub fn new(code: Code, text: impl Into<String>) -> Self {
         Self {
@@ -67,22 +67,22 @@ impl Failure {
     }
 }
 
-impl fmt::Display for Failure {
+impl fmt::Display for CommandError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.text)
     }
 }
 
-impl std::error::Error for Failure {}
+impl std::error::Error for CommandError {}
 
 /// The failure for an unknown name. It lists the known names.
 pub(super) fn not_found<'a>(
     what: &str,
     name: &str,
     known: impl Iterator<Item = &'a str>,
-) -> Failure {
+) -> CommandError {
     let known: Vec<&str> = known.collect();
-    Failure::new(
+    CommandError::new(
         Code::Other,
         format!(
             "there is no {what} {name:?}; available: {}",

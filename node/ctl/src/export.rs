@@ -1,6 +1,6 @@
 //! `pontoon cluster export`: saves the catalog to a file, once or periodically.
 
-use super::exit::{Code, Failure};
+use super::exit::{Code, CommandError};
 use super::nouns::{ApiArgs, Export};
 use super::reply::{CommandResult, into_reply, note};
 use super::table::show;
@@ -91,7 +91,7 @@ async fn repeat(what: &Export, every: Duration) -> CommandResult {
 
 fn stopped(ended: io::Result<()>) -> CommandResult {
     let failed = |error| {
-        Failure::new(
+        CommandError::new(
             Code::Other,
             format!("cannot install signal handlers: {error}"),
         )
@@ -100,13 +100,13 @@ fn stopped(ended: io::Result<()>) -> CommandResult {
 }
 
 /// Rejects a missing output directory, and an existing file without `--force`.
-fn check_target(what: &Export) -> Result<(), Failure> {
+fn check_target(what: &Export) -> Result<(), CommandError> {
     if let Some(folder) = what.to.as_ref().filter(|folder| !folder.is_dir()) {
         let text = format!(
             "the directory {} does not exist: create it first",
             folder.display()
         );
-        return Err(Failure::new(Code::Usage, text));
+        return Err(CommandError::new(Code::Usage, text));
     }
     // Protects the file of a user who typed `export` instead of `import`.
     if let Some(file) = what
@@ -118,20 +118,20 @@ fn check_target(what: &Export) -> Result<(), Failure> {
             "{} already exists: choose another name, or overwrite it with --force",
             file.display()
         );
-        return Err(Failure::new(Code::Usage, text));
+        return Err(CommandError::new(Code::Usage, text));
     }
     Ok(())
 }
 
 /// Exports once, and deletes old exports beyond `--keep`.
-async fn save(what: &Export) -> Result<Saved, Failure> {
+async fn save(what: &Export) -> Result<Saved, CommandError> {
     let (content, summary) = fetch(&what.api, what.stale).await?;
     let folder = what.to.as_deref();
     let in_folder = || folder.unwrap_or(Path::new(".")).join(name(&summary.time));
     let file = what.file.clone().unwrap_or_else(in_folder);
     let failed = |error: io::Error| {
         let text = format!("cannot write {}: {error}", file.display());
-        Failure::new(Code::Other, text)
+        CommandError::new(Code::Other, text)
     };
     aside::put(&file, &content, 0o600).map_err(failed)?;
     if let (Some(folder), Some(keep)) = (folder, what.keep)
@@ -149,14 +149,14 @@ async fn save(what: &Export) -> Result<Saved, Failure> {
 pub(super) async fn fetch(
     api: &ApiArgs,
     stale: bool,
-) -> Result<(Vec<u8>, pb::CatalogSummary), Failure> {
+) -> Result<(Vec<u8>, pb::CatalogSummary), CommandError> {
     let mut client = client::connect(api).await?;
     let request = pb::ExportCatalogRequest { stale };
     let mut parts = into_reply(api, client.export_catalog(request).await)?;
     let mut content = Vec::new();
     loop {
         let interrupted = || {
-            Failure::new(
+            CommandError::new(
                 Code::Unreachable,
                 "the node stopped during the export: retry",
             )

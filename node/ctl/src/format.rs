@@ -2,7 +2,7 @@
 //! ignore unknown fields, and would create a record without the requested settings or access restrictions.
 
 use super::client::Client;
-use super::exit::{Code, Failure};
+use super::exit::{Code, CommandError};
 use super::nouns::ApiArgs;
 use super::reply::into_reply;
 use pontoon_net::clock;
@@ -21,7 +21,7 @@ pub(super) async fn require_access(
     api: &ApiArgs,
     client: &mut Client,
     options: &str,
-) -> Result<(), Failure> {
+) -> Result<(), CommandError> {
     require(ACCESS_FORMAT, api, client, options).await
 }
 
@@ -31,7 +31,7 @@ pub(super) async fn require(
     api: &ApiArgs,
     client: &mut Client,
     options: &str,
-) -> Result<(), Failure> {
+) -> Result<(), CommandError> {
     let began = clock::now();
     loop {
         let cluster = into_reply(api, client.get_cluster(pb::GetClusterRequest {}).await)?;
@@ -43,7 +43,7 @@ pub(super) async fn require(
                 "stored format {format} is needed for {options}, and the cluster has format {}, so nothing was changed: upgrade all nodes first",
                 cluster.format
             );
-            return Err(Failure::new(Code::Other, text));
+            return Err(CommandError::new(Code::Other, text));
         }
         tokio::time::sleep(CHECK_EVERY).await;
     }

@@ -1,7 +1,7 @@
 //! `pontoon cluster health`: prints the cluster's current problems, with their remedies.
 
 use super::client;
-use super::exit::{Code, Failure};
+use super::exit::{Code, CommandError};
 use super::findings::{Problem, Seen, is_drained};
 use super::nouns::{ApiArgs, Output};
 use super::pages;
@@ -84,9 +84,9 @@ pub(super) async fn run(without: Option<String>, strict: bool, api: &ApiArgs) ->
         Some(name) => format!("{name} cannot be stopped safely now"),
         None => "the cluster needs attention".to_owned(),
     };
-    Err(Failure {
+    Err(CommandError {
         answer,
-        ..Failure::new(Code::NotNow, text)
+        ..CommandError::new(Code::NotNow, text)
     })
 }
 

@@ -1,6 +1,6 @@
 //! `pontoon cluster import`: adds the records of an export to a cluster.
 
-use super::exit::{Code, Failure};
+use super::exit::{Code, CommandError};
 use super::nouns::{ApiArgs, Import, Output};
 use super::reply::{CommandResult, into_reply, note, note_dry_run};
 use super::table::{json, printable, show};
@@ -26,7 +26,7 @@ pub(super) async fn run(what: Import) -> CommandResult {
     let file =
         aside::read(&what.file, EXPORT_MAX, "check that it is an export").map_err(|error| {
             let text = format!("cannot read {}: {error}", what.file.display());
-            Failure::new(Code::Usage, text)
+            CommandError::new(Code::Usage, text)
         })?;
     let regions = what.region.iter().map(|(old, new)| pb::RegionName {
         in_file: old.clone(),
@@ -47,7 +47,7 @@ pub(super) async fn send(
     api: &ApiArgs,
     file: &[u8],
     options: &pb::ImportCatalogPart,
-) -> Result<pb::ImportCatalogReply, Failure> {
+) -> Result<pb::ImportCatalogReply, CommandError> {
     let mut client = client::connect(api).await?;
     let mut first = None;
     loop {
@@ -59,7 +59,7 @@ pub(super) async fn send(
         let sent = client.import_catalog(stream::iter(parts)).await;
         let mut reply = into_reply(api, sent).map_err(|failure| {
             // It may quote the file.
-            Failure::new(failure.code, printable(&failure.text))
+            CommandError::new(failure.code, printable(&failure.text))
         })?;
         if !reply.conflicts.is_empty() {
             return Err(conflicts(api.output, &reply));
@@ -82,18 +82,18 @@ pub(super) async fn send(
 }
 
 /// Prints one line for each conflict, and returns the failure.
-fn conflicts(output: Output, reply: &pb::ImportCatalogReply) -> Failure {
+fn conflicts(output: Output, reply: &pb::ImportCatalogReply) -> CommandError {
     for conflict in &reply.conflicts {
         note(&printable(conflict));
     }
     let count = reply.conflicts.len() as u64 + reply.more_conflicts;
     let text =
         format!("{count} conflict(s), so nothing was imported; see the suggested fixes above");
-    Failure {
+    CommandError {
         answer: match output {
             Output::Json => json(reply),
             Output::Table | Output::Wide => String::new(),
         },
-        ..Failure::new(Code::Other, text)
+        ..CommandError::new(Code::Other, text)
     }
 }

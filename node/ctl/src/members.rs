@@ -2,7 +2,7 @@
 //! list the audit log.
 
 use super::client;
-use super::exit::{Code, Failure};
+use super::exit::{Code, CommandError};
 use super::nouns::{AuditVerb, AutopilotState, ListArgs, NodeVerb, Output, RegionVerb, Survive};
 use super::reply::{CommandResult, into_reply, not_found, note, note_dry_run};
 use super::table::{json, list, show};
@@ -213,20 +213,20 @@ pub async fn node(verb: NodeVerb) -> CommandResult {
     }
 }
 
-async fn nodes(api: &ApiArgs) -> Result<Vec<pb::Node>, Failure> {
+async fn nodes(api: &ApiArgs) -> Result<Vec<pb::Node>, CommandError> {
     let mut client = client::connect(api).await?;
     let reply = into_reply(api, client.list_nodes(pb::ListNodesRequest {}).await)?;
     Ok(reply.nodes)
 }
 
-fn named(name: &str, nodes: Vec<pb::Node>) -> Result<pb::Node, Failure> {
+fn named(name: &str, nodes: Vec<pb::Node>) -> Result<pb::Node, CommandError> {
     let names: Vec<String> = nodes.iter().map(|node| node.name.clone()).collect();
     let found = nodes.into_iter().find(|node| node.name == *name);
     found.ok_or_else(|| not_found("node", name, names.iter().map(String::as_str)))
 }
 
 /// Waits until a node is drained, and prints a line on stderr whenever its progress changes.
-async fn drained(api: &ApiArgs, begun: pb::Node) -> Result<pb::Node, Failure> {
+async fn drained(api: &ApiArgs, begun: pb::Node) -> Result<pb::Node, CommandError> {
     let name = begun.name.clone();
     let mut left = work(&begun);
     let mut node = begun;
@@ -244,18 +244,18 @@ async fn drained(api: &ApiArgs, begun: pb::Node) -> Result<pb::Node, Failure> {
             "drained (cut)" => {
                 let text =
                     format!("{name} is drained, but the deadline expired with work left: {left}");
-                return Err(Failure::new(Code::Other, text));
+                return Err(CommandError::new(Code::Other, text));
             }
             "serving" if began.elapsed() > STALE => {
                 let text = format!("{name} is serving again: the drain was cancelled");
-                return Err(Failure::new(Code::Other, text));
+                return Err(CommandError::new(Code::Other, text));
             }
             // It has stopped, or is temporarily unreachable.
             "unknown" => {
                 let since = *silent.get_or_insert_with(clock::now);
                 if since.elapsed() > SILENT_MAX {
                     let text = format!("{name} no longer responds: check whether it was stopped");
-                    return Err(Failure::new(Code::Unreachable, text));
+                    return Err(CommandError::new(Code::Unreachable, text));
                 }
             }
             _ => silent = None,

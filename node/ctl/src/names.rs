@@ -1,7 +1,7 @@
 //! Resolves the names of tenants and functions to the ids that the admin API needs.
 
 use super::client::Client;
-use super::exit::{Code, Failure};
+use super::exit::{Code, CommandError};
 use super::nouns::ApiArgs;
 use super::pages;
 use super::reply::{into_reply, not_found};
@@ -13,7 +13,7 @@ pub(super) async fn tenant(
     api: &ApiArgs,
     client: &mut Client,
     text: String,
-) -> Result<String, Failure> {
+) -> Result<String, CommandError> {
     if text.is_empty() {
         return Ok(text);
     }
@@ -33,7 +33,7 @@ pub(super) async fn function(
     api: &ApiArgs,
     client: &mut Client,
     text: String,
-) -> Result<String, Failure> {
+) -> Result<String, CommandError> {
     function_of(api, client, "", text).await
 }
 
@@ -43,7 +43,7 @@ pub(super) async fn function_of(
     client: &mut Client,
     tenant_id: &str,
     text: String,
-) -> Result<String, Failure> {
+) -> Result<String, CommandError> {
     if text.is_empty() {
         return Ok(text);
     }
@@ -68,7 +68,7 @@ pub(super) fn is_same_id(id: &str, text: &str) -> bool {
 }
 
 /// Resolves an id or an unambiguous name. An unknown UUID is passed through, so that the node reports it.
-fn resolve(what: &str, name: &str, all: Vec<(String, String)>) -> Result<String, Failure> {
+fn resolve(what: &str, name: &str, all: Vec<(String, String)>) -> Result<String, CommandError> {
     if let Some((_, id)) = all.iter().find(|(_, id)| is_same_id(id, name)) {
         return Ok(id.clone());
     }
@@ -82,7 +82,7 @@ fn resolve(what: &str, name: &str, all: Vec<(String, String)>) -> Result<String,
             name,
             all.iter().map(|(name, _)| name.as_str()),
         )),
-        _ => Err(Failure::new(
+        _ => Err(CommandError::new(
             Code::Usage,
             format!(
                 "several {what}s have the name {name:?}; give the id of one: {}",

@@ -2,7 +2,7 @@
 //! all nodes support them.
 
 use super::client::{self, Client};
-use super::exit::{Code, Failure};
+use super::exit::{Code, CommandError};
 use super::format;
 use super::nouns::{ApiArgs, SetVersion};
 use super::reply::{CommandResult, into_reply, note_dry_run};
@@ -16,7 +16,7 @@ impl Policy {
         &self,
         api: &ApiArgs,
         client: &mut Client,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), CommandError> {
         if let Some(flag) = self.first_of_format_8() {
             return format::require(8, api, client, flag).await;
         }
@@ -34,7 +34,7 @@ impl Policy {
         function_id: String,
         id: String,
         name: String,
-    ) -> Result<pb::Version, Failure> {
+    ) -> Result<pb::Version, CommandError> {
         let request = pb::CreateVersionRequest {
             function_id,
             id,
@@ -49,7 +49,7 @@ impl Policy {
                  later",
                 version.id
             );
-            return Err(Failure::new(Code::Other, text));
+            return Err(CommandError::new(Code::Other, text));
         }
         Ok(version)
     }

@@ -1,7 +1,7 @@
 //! `pontoon publish`: creates a function, a version and two keys, and prints how to use them.
 
 use super::client::{self, Client};
-use super::exit::{Code, Failure};
+use super::exit::{Code, CommandError};
 use super::nouns::{ApiArgs, Output, Publish};
 use super::pages;
 use super::reply::{CommandResult, into_reply, not_found, note};
@@ -42,7 +42,7 @@ pub(super) async fn run(options: Publish) -> CommandResult {
     let client = &mut client::connect(api).await?;
     let ca_file = Target::of(api)?.ca_file;
     let authorities = ca_file.as_deref().map(dial::read_authorities).transpose();
-    let authorities = authorities.map_err(|problem| Failure::new(Code::Usage, problem.0))?;
+    let authorities = authorities.map_err(|problem| CommandError::new(Code::Usage, problem.0))?;
     let cluster = into_reply(api, client.get_cluster(pb::GetClusterRequest {}).await)?;
     let nodes = nodes(api, client, &cluster.answered_by, options.region.as_deref()).await?;
     let mut access = cluster.client_access.into_iter();
@@ -109,7 +109,7 @@ async fn nodes(
     client: &mut Client,
     responder: &str,
     region: Option<&str>,
-) -> Result<Vec<pb::Node>, Failure> {
+) -> Result<Vec<pb::Node>, CommandError> {
     // A node of a new cluster registers its addresses a moment after the cluster is healthy.
     let deadline = clock::now() + REGISTRATION_TIMEOUT;
     let mut nodes = loop {
@@ -126,7 +126,7 @@ async fn nodes(
         .map(str::to_owned)
     else {
         let text = "the cluster is still starting: wait until `pontoon cluster health` succeeds";
-        return Err(Failure::new(Code::NotNow, text));
+        return Err(CommandError::new(Code::NotNow, text));
     };
     if !nodes.iter().any(|node| node.region == region) {
         let regions: std::collections::BTreeSet<&str> =
@@ -142,7 +142,7 @@ async fn version(
     options: &Publish,
     client: &mut Client,
     function: &pb::Function,
-) -> Result<pb::Version, Failure> {
+) -> Result<pb::Version, CommandError> {
     let api = &options.api;
     let policy = &options.policy;
     let request = pb::ListVersionsRequest {
@@ -175,7 +175,7 @@ async fn version(
         ),
         (_, None) => "has no active version: activate one with `pontoon version set-state`".to_owned(),
     };
-    Err(Failure::new(
+    Err(CommandError::new(
         Code::Other,
         format!("function {name} {problem}"),
     ))
@@ -187,7 +187,7 @@ async fn keys(
     client: &mut Client,
     function: &pb::Function,
     version: &pb::Version,
-) -> Result<[Option<String>; 2], Failure> {
+) -> Result<[Option<String>; 2], CommandError> {
     let api = &options.api;
     let existing = if options.new_keys {
         Vec::new()

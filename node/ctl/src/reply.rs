@@ -1,7 +1,7 @@
 //! Helpers that all commands share: unwrapping responses, printing notes, and the columns of common tables.
 
 use super::client;
-use super::exit::Failure;
+use super::exit::CommandError;
 use super::nouns::ApiArgs;
 use pontoon_proto::LAGGARDS;
 use tonic::{Response, Status};
@@ -9,7 +9,7 @@ use tonic::{Response, Status};
 pub(super) use super::exit::not_found;
 
 /// The text for stdout, or why the command failed.
-pub(super) type CommandResult = Result<String, Failure>;
+pub(super) type CommandResult = Result<String, CommandError>;
 
 pub(super) const TENANT: &[&str] = &[
     "id",
@@ -34,7 +34,7 @@ pub(super) const FUNCTION: &[&str] = &[
 pub(super) fn into_reply<R>(
     api: &ApiArgs,
     answer: Result<Response<R>, Status>,
-) -> Result<R, Failure> {
+) -> Result<R, CommandError> {
     let response = answer.map_err(|status| client::failure(api, &status))?;
     if let Some(names) = response.metadata().get(LAGGARDS) {
         let names = names.to_str().unwrap_or_default();

@@ -1,7 +1,7 @@
 //! Commands that change routing: the weights of a function's versions, its aliases and shares, and a version's regions.
 
 use super::client::Client;
-use super::exit::Failure;
+use super::exit::CommandError;
 use super::nouns::{ApiArgs, Share};
 use super::pages;
 use super::reply::{CommandResult, FUNCTION, into_reply, note, note_dry_run};
@@ -36,7 +36,7 @@ pub(super) async fn note_unweighted(
     api: &ApiArgs,
     client: &mut Client,
     version: &pb::Version,
-) -> Result<(), Failure> {
+) -> Result<(), CommandError> {
     if version.state != "inactive" || version.weight.unwrap_or_default() == 0 {
         return Ok(());
     }

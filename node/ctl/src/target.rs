@@ -5,7 +5,7 @@
 
 use super::args::{ApiArgs, Output};
 use super::aside;
-use super::exit::{Code, Failure, not_found};
+use super::exit::{Code, CommandError, not_found};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -46,7 +46,7 @@ pub(super) struct Contexts {
 impl Target {
     /// The target of a command: its `--context`, else its `--endpoint`, else the current context. Its other arguments override
     /// the context's values.
-    pub(super) fn of(api: &ApiArgs) -> Result<Target, Failure> {
+    pub(super) fn of(api: &ApiArgs) -> Result<Target, CommandError> {
         let of_context = match (&api.context, &api.endpoint) {
             (None, Some(endpoint)) => Target {
                 endpoint: endpoint.clone(),
@@ -113,7 +113,7 @@ impl Target {
 
 impl Contexts {
     /// Reads the contexts file. A missing file counts as empty.
-    pub(super) fn read(path: &Path) -> Result<Contexts, Failure> {
+    pub(super) fn read(path: &Path) -> Result<Contexts, CommandError> {
         let text = match fs::read_to_string(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Self::default()),
             read => read.map_err(|error| unusable(path, &error))?,
@@ -121,11 +121,11 @@ impl Contexts {
         toml::from_str(&text).map_err(|error| unusable(path, &error))
     }
 
-    pub(super) fn write(&self, path: &Path) -> Result<(), Failure> {
+    pub(super) fn write(&self, path: &Path) -> Result<(), CommandError> {
         if path.as_os_str().is_empty() {
             let text =
                 "there is no directory for contexts: set HOME, or set PONTOON_CONTEXTS to a file";
-            return Err(Failure::new(Code::Usage, text));
+            return Err(CommandError::new(Code::Usage, text));
         }
         let text = toml::to_string(self).map_err(|error| unusable(path, &error))?;
         let folder = path.parent().unwrap_or(Path::new("."));
@@ -135,7 +135,7 @@ impl Contexts {
     }
 
     /// The named context, else the current one, else the default endpoint.
-    fn target(&self, named: Option<&str>) -> Result<Target, Failure> {
+    fn target(&self, named: Option<&str>) -> Result<Target, CommandError> {
         match named.or(self.current.as_deref()) {
             Some(name) => self.get(name).cloned(),
             None => Ok(Target {
@@ -145,14 +145,14 @@ impl Contexts {
         }
     }
 
-    pub(super) fn get(&self, name: &str) -> Result<&Target, Failure> {
+    pub(super) fn get(&self, name: &str) -> Result<&Target, CommandError> {
         let known = self.contexts.keys().map(String::as_str);
         let found = self.contexts.get(name);
         found.ok_or_else(|| not_found("context", name, known))
     }
 
     /// Creates a context, or updates the fields that are set in `change`.
-    pub(super) fn set(&mut self, name: &str, change: Target) -> Result<(), Failure> {
+    pub(super) fn set(&mut self, name: &str, change: Target) -> Result<(), CommandError> {
         let known = self.contexts.entry(name.to_owned()).or_default();
         if !change.endpoint.is_empty() {
             known.endpoint = change.endpoint;
@@ -163,7 +163,7 @@ impl Contexts {
         known.ca_file = change.ca_file.or(known.ca_file.take());
         known.token_file = change.token_file.or(known.token_file.take());
         if known.endpoint.is_empty() {
-            Err(Failure::new(
+            Err(CommandError::new(
                 Code::Usage,
                 format!(
                     "context {name:?} is new: give the admin address of its nodes with --endpoint"
@@ -176,7 +176,10 @@ impl Contexts {
 }
 
 /// Removes a node's admin address from the context that a command uses, if it uses one. Returns the context's name if it has changed.
-pub(super) fn forget_endpoint(api: &ApiArgs, address: &str) -> Result<Option<String>, Failure> {
+pub(super) fn forget_endpoint(
+    api: &ApiArgs,
+    address: &str,
+) -> Result<Option<String>, CommandError> {
     if api.context.is_none() && api.endpoint.is_some() {
         return Ok(None);
     }
@@ -203,9 +206,9 @@ pub(super) fn path() -> PathBuf {
     file.unwrap_or_default()
 }
 
-fn unusable(path: &Path, error: &dyn std::fmt::Display) -> Failure {
+fn unusable(path: &Path, error: &dyn std::fmt::Display) -> CommandError {
     let text = format!("cannot use the contexts file {}: {error}", path.display());
-    Failure::new(Code::Usage, text)
+    CommandError::new(Code::Usage, text)
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Commands that manage trusts: the token issuers and external accounts that may authenticate callers for a tenant.
 
 use super::client::Client;
-use super::exit::{Code, Failure};
+use super::exit::{Code, CommandError};
 use super::nouns::{ApiArgs, NewTrust, Trust};
 use super::pages;
 use super::reply::{CommandResult, into_reply, note, note_dry_run};
@@ -82,7 +82,7 @@ async fn restrictions(
     api: &ApiArgs,
     client: &mut Client,
     rules: &NewTrust,
-) -> Result<Option<pb::TrustRestrictions>, Failure> {
+) -> Result<Option<pb::TrustRestrictions>, CommandError> {
     let mut restrictions = pb::TrustRestrictions {
         subjects: rules.subject.clone(),
         claims: rules.claim.clone(),
@@ -97,9 +97,9 @@ async fn restrictions(
     Ok(Some(restrictions).filter(|restrictions| *restrictions != pb::TrustRestrictions::default()))
 }
 
-fn read_jwks(path: &Path) -> Result<String, Failure> {
+fn read_jwks(path: &Path) -> Result<String, CommandError> {
     let bad = |why: &str| {
-        Failure::new(
+        CommandError::new(
             Code::Usage,
             format!("--jwks-file {}: {why}", path.display()),
         )

@@ -2,7 +2,7 @@
 //! Each sends requests to the admin API and formats the response.
 
 use super::client;
-use super::exit::Failure;
+use super::exit::CommandError;
 use super::nouns::{
     ApiArgs, FunctionVerb, GroupVerb, KeyKind, KeyVerb, ListArgs, Noun, Output, TenantVerb,
     VersionState, VersionVerb,
@@ -134,7 +134,7 @@ async fn group(verb: GroupVerb) -> CommandResult {
     }
 }
 
-async fn groups(api: &ApiArgs, with_hash: bool) -> Result<Vec<pb::Group>, Failure> {
+async fn groups(api: &ApiArgs, with_hash: bool) -> Result<Vec<pb::Group>, CommandError> {
     let mut client = client::connect(api).await?;
     let request = pb::ListGroupsRequest { with_hash };
     Ok(into_reply(api, client.list_groups(request).await)?.groups)
@@ -468,7 +468,7 @@ async fn set_protect(
     time: Duration,
     dry_run: bool,
     api: ApiArgs,
-) -> Result<String, Failure> {
+) -> Result<String, CommandError> {
     let request = pb::SetVersionProtectRequest {
         id,
         protect_ms: time.as_millis() as u64,
@@ -485,7 +485,7 @@ async fn set_grace(
     time: Duration,
     dry_run: bool,
     api: ApiArgs,
-) -> Result<String, Failure> {
+) -> Result<String, CommandError> {
     let request = pb::SetVersionGraceRequest {
         id,
         grace_ms: time.as_millis() as u64,

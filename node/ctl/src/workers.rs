@@ -1,7 +1,7 @@
 //! `pontoon worker`: lists, drains, undrains and evicts workers, and shows why their tunnels and control streams closed.
 
 use super::client::{self, Client};
-use super::exit::{Code, Failure};
+use super::exit::{Code, CommandError};
 use super::nouns::{ApiArgs, Output, WorkerVerb};
 use super::pages;
 use super::reply::{CommandResult, into_reply, note, note_dry_run};
@@ -146,7 +146,7 @@ async fn await_empty(
     client: &mut Client,
     mut worker: pb::Worker,
     timeout: Option<Duration>,
-) -> Result<pb::Worker, Failure> {
+) -> Result<pb::Worker, CommandError> {
     let began = clock::now();
     let mut empty_polls = 0;
     let mut reported = 0;
@@ -168,7 +168,7 @@ async fn await_empty(
         worker = now;
         let used = worker.slots_used;
         if worker.state != "unreachable" && !worker.state.contains("operator") {
-            return Err(Failure::new(
+            return Err(CommandError::new(
                 Code::Other,
                 "the worker was undrained in the meantime",
             ));
@@ -177,7 +177,7 @@ async fn await_empty(
             let text = format!(
                 "the worker still has {used} slot(s) in use, and keeps draining: wait again, or end them with `pontoon worker evict`"
             );
-            return Err(Failure::new(Code::NotNow, text));
+            return Err(CommandError::new(Code::NotNow, text));
         }
         if std::mem::replace(&mut reported, used) != used && used > 0 {
             note(&format!("waiting for {used} slot(s) in use"));

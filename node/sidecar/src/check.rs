@@ -41,14 +41,14 @@ const MTU_ADVICE: &str = "the likely cause is the MTU: the path drops large pack
                           on the router, lower this machine's MTU, or allow ICMP \"fragmentation needed\"";
 
 /// A step that failed.
-struct Failure {
+struct FailedStep {
     step: &'static str,
     cause: String,
     advice: String,
     code: u8,
 }
 
-impl Failure {
+impl FailedStep {
     fn new(step: &'static str, cause: impl Display, advice: impl Display) -> Self {
         let cause = cause.to_string();
         let advice = advice.to_string();
@@ -99,7 +99,7 @@ impl Check<'_> {
         (self.print)(&format!("  {result:<8}{step:<10}{text}"));
     }
 
-    fn conclude(&mut self, subject: &str, result: Result<(), Failure>) {
+    fn conclude(&mut self, subject: &str, result: Result<(), FailedStep>) {
         let Err(failure) = result else { return };
         self.report("FAILED", failure.step, &failure.cause);
         self.report("", "", &failure.advice);
@@ -110,7 +110,7 @@ impl Check<'_> {
         });
     }
 
-    async fn node(&self, address: &str) -> Result<(), Failure> {
+    async fn node(&self, address: &str) -> Result<(), FailedStep> {
         let transport = &self.settings.transport;
         let target = transport.tcp_address(address);
         let proxy = transport.proxy().address_for(target);
@@ -132,7 +132,7 @@ impl Check<'_> {
         Ok(())
     }
 
-    async fn dns(&self, target: &str, has_proxy: bool) -> Result<(), Failure> {
+    async fn dns(&self, target: &str, has_proxy: bool) -> Result<(), FailedStep> {
         if let Ok(Address::Socket(_)) = target.parse() {
             return Ok(());
         }
@@ -145,13 +145,13 @@ impl Check<'_> {
             Err(error) => {
                 let advice =
                     "correct the name in --nodes, or set --dns to servers that can resolve it";
-                return Err(Failure::new("DNS", error, advice));
+                return Err(FailedStep::new("DNS", error, advice));
             }
         }
         Ok(())
     }
 
-    async fn tcp(&self, target: &str, proxy: Option<String>) -> Result<TcpStream, Failure> {
+    async fn tcp(&self, target: &str, proxy: Option<String>) -> Result<TcpStream, FailedStep> {
         let started = clock::now();
         let dialed = self
             .settings
@@ -161,18 +161,18 @@ impl Check<'_> {
             .await;
         let milliseconds = started.elapsed().as_millis();
         let socket = dialed.map_err(|error| match (&proxy, error.kind()) {
-            (Some(proxy), _) => Failure::new(
+            (Some(proxy), _) => FailedStep::new(
                 "proxy",
                 printable(&error.to_string()),
                 format!("check that the proxy {proxy} is running, accepts the user and password, and allows CONNECT \
                      to {target}"),
             ),
-            (None, io::ErrorKind::ConnectionRefused) => Failure::new(
+            (None, io::ErrorKind::ConnectionRefused) => FailedStep::new(
                 "TCP",
                 error,
                 "check that the node is running, and that --nodes has its worker port (10086 by default)",
             ),
-            (None, _) => Failure::new(
+            (None, _) => FailedStep::new(
                 "TCP",
                 error,
                 format!("allow outbound connections to {target} in the firewall, or use --proxy, or an ingress with --nodes https://HOST"),
@@ -194,7 +194,7 @@ impl Check<'_> {
     }
 
     /// Checks TLS and a tunnel.
-    async fn tunnel(&self, address: &str) -> Result<(), Failure> {
+    async fn tunnel(&self, address: &str) -> Result<(), FailedStep> {
         let transport = &self.settings.transport;
         let probed = transport
             .probe(address, ConnectOptions::new(STEP_TIMEOUT))
@@ -205,7 +205,7 @@ impl Check<'_> {
                     step: Step::Tcp, ..
                 },
             ) => {
-                return Err(Failure::new(
+                return Err(FailedStep::new(
                     "TCP",
                     error,
                     "only the first connection succeeded: check the firewall's connection limits",
@@ -216,7 +216,7 @@ impl Check<'_> {
                     step: Step::Tls, ..
                 },
             ) => {
-                return Err(Failure::new(
+                return Err(FailedStep::new(
                     "TLS",
                     error,
                     self.tls_advice(address, error).await,
@@ -228,7 +228,7 @@ impl Check<'_> {
             _ => self.report("skipped", "TLS", "plaintext, because there is no --ca-file"),
         }
         let probed = probed
-            .map_err(|error| Failure::new("tunnel", error, transport.tunnel_advice(address)))?;
+            .map_err(|error| FailedStep::new("tunnel", error, transport.tunnel_advice(address)))?;
         let text = match probed.framing {
             Framing::Raw => "CONNECT reaches a node",
             Framing::WebSocket => "a WebSocket reaches a node",
@@ -263,11 +263,11 @@ impl Check<'_> {
         self.settings.transport.probe(address, options).await.ok()
     }
 
-    async fn key(&self, address: &str) -> Result<(), Failure> {
+    async fn key(&self, address: &str) -> Result<(), FailedStep> {
         let rejection = within(self.provoke_rejection(address)).await;
         let rejection = rejection.map_err(|error| {
             let advice = "the control stream failed: check that the nodes are ready, and that load balancers forward TCP unchanged";
-            Failure::new("key", printable(&error.to_string()), advice)
+            FailedStep::new("key", printable(&error.to_string()), advice)
         })?;
         let (code, advice) = match rejection.reason() {
             Reason::Malformed if rejection.text == MALFORMED_SESSION => {
@@ -288,9 +288,9 @@ impl Check<'_> {
             ),
             _ => (UNAVAILABLE, "retry, or run `pontoon cluster health`"),
         };
-        Err(Failure {
+        Err(FailedStep {
             code,
-            ..Failure::new("key", printable(&rejection.text), advice)
+            ..FailedStep::new("key", printable(&rejection.text), advice)
         })
     }
 
@@ -339,14 +339,14 @@ impl Check<'_> {
         }
     }
 
-    async fn transfer(&self, address: &str) -> Result<(), Failure> {
+    async fn transfer(&self, address: &str) -> Result<(), FailedStep> {
         let probed = self
             .settings
             .transport
             .probe(address, ConnectOptions::new(STEP_TIMEOUT))
             .await;
         let probed = probed.map_err(|error| {
-            Failure::new("transfer", error, "the tunnel worked a moment ago: retry")
+            FailedStep::new("transfer", error, "the tunnel worked a moment ago: retry")
         })?;
         let Some(stream) = probed.stream else {
             self.report(
@@ -367,13 +367,13 @@ impl Check<'_> {
         if let Some(stream) = small.and_then(|probed| probed.stream)
             && transfer(stream).await.is_ok()
         {
-            return Err(Failure::new(
+            return Err(FailedStep::new(
                 "transfer",
                 format!("{cause}, but it works with small packets"),
                 MTU_ADVICE,
             ));
         }
-        Err(Failure::new(
+        Err(FailedStep::new(
             "transfer",
             cause,
             format!("unless the line is saturated or slower than 250 kbit/s, {MTU_ADVICE}"),
@@ -400,7 +400,7 @@ impl Check<'_> {
         }
     }
 
-    async fn worker(&self) -> Result<(), Failure> {
+    async fn worker(&self) -> Result<(), FailedStep> {
         if !self.settings.command.is_empty() {
             self.report(
                 "skipped",
@@ -432,14 +432,14 @@ impl Check<'_> {
                 }
                 Ok(())
             }
-            Verdict::Alive { serving: false } => Err(Failure::new(
+            Verdict::Alive { serving: false } => Err(FailedStep::new(
                 "health",
                 "the worker is running, but fails its health check",
                 "wait until it is ready, or correct --health",
             )),
             Verdict::Unsure(cause) | Verdict::Unreachable(cause) | Verdict::Dead(cause) => {
                 let advice = "start the worker, or correct --worker and --health";
-                Err(Failure::new("health", cause, advice))
+                Err(FailedStep::new("health", cause, advice))
             }
         }
     }

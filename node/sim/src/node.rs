@@ -10,7 +10,7 @@ use futures::FutureExt as _;
 use parking_lot::Mutex;
 use pontoon::boot::{self, StartGroups};
 use pontoon::config::{Config, Layers};
-use pontoon_ctl::exit::Failure;
+use pontoon_ctl::exit::CommandError;
 use pontoon_ctl::{NodeVerb, Noun, members, verbs};
 use pontoon_net::tasks::{self, Kind};
 use pontoon_raft::cluster::Cluster as Groups;
@@ -244,12 +244,16 @@ impl Node {
     }
 
     /// Runs an admin command of `pontoon` against this node, and returns its standard output.
-    pub async fn command(&self, arguments: &[&str]) -> Result<String, Failure> {
+    pub async fn command(&self, arguments: &[&str]) -> Result<String, CommandError> {
         self.command_as(ADMIN_TOKEN, arguments).await
     }
 
     /// As [`Node::command`], with another token.
-    pub async fn command_as(&self, token: &str, arguments: &[&str]) -> Result<String, Failure> {
+    pub async fn command_as(
+        &self,
+        token: &str,
+        arguments: &[&str],
+    ) -> Result<String, CommandError> {
         let token_file = self
             .sim
             .directory()
@@ -270,7 +274,7 @@ impl Node {
     }
 
     /// Runs an admin command with `-o json`.
-    pub async fn try_admin(&self, arguments: &[&str]) -> Result<Value, Failure> {
+    pub async fn try_admin(&self, arguments: &[&str]) -> Result<Value, CommandError> {
         let text = self.command(&[arguments, &["-o", "json"]].concat()).await?;
         Ok(serde_json::from_str(&text)
             .unwrap_or_else(|_| panic!("{arguments:?} printed no JSON: {text}")))
@@ -353,7 +357,7 @@ impl Node {
                 let (store, mut steps) = Store::stepped(Box::new(disk.engine()))?;
                 tasks::spawn(Kind::Worker, "store", async move {
                     while steps.ready().await {
-                        sleep(disk.pace().max(millis(1))).await;
+                        sleep(disk.sync_time().max(millis(1))).await;
                         steps.step();
                     }
                 });

@@ -69,8 +69,8 @@ impl Context {
     fn others_are_ready(&self, except: NodeId) -> bool {
         let catalog = self.catalog();
         let others = catalog.nodes().filter(|node| node.at.node != except);
-        let mut standing = others.filter(|node| node.standing == NodeStatus::Member);
-        standing.any(|node| match self.state_of(node.at.node) {
+        let mut members = others.filter(|node| node.status == NodeStatus::Member);
+        members.any(|node| match self.state_of(node.at.node) {
             Some(state) => state.ready,
             // Older builds report no state.
             None => self.peers.rtt(node.at.node).is_some(),

@@ -132,7 +132,7 @@ impl Context {
     ) -> Result<pb::ListTrustsReply, Status> {
         let last = after(&request.page_token, |token| {
             let [issuer, audience, account] = serde_json::from_str::<[String; 3]>(token).ok()?;
-            trust::voucher(&pb::SetTrustRequest {
+            trust::party(&pb::SetTrustRequest {
                 issuer,
                 audience,
                 account,
@@ -142,8 +142,8 @@ impl Context {
         })?;
         let catalog = self.catalog();
         let all = catalog
-            .vouchers_after(last)
-            .map(|(voucher, tenant)| trust::view(&catalog, voucher, tenant));
+            .parties_after(last)
+            .map(|(party, tenant)| trust::view(&catalog, party, tenant));
         let (trusts, next_page_token) = page(all, request.page_size, |last| {
             serde_json::json!([last.issuer, last.audience, last.account]).to_string()
         });

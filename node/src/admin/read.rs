@@ -73,7 +73,7 @@ impl Context {
             ops: node.ops.clone(),
             reachable: self.peers.answers(node.at.node),
             rtt_us: rtt.map_or(0, |rtt| rtt.as_micros().max(1) as u64),
-            standing: view::standing(node.standing).into(),
+            standing: view::node_status(node.status).into(),
             life: node.life,
             ..pb::Node::default()
         };
@@ -122,7 +122,7 @@ impl Context {
             connected: group.connected(),
             failure_tolerance: self.peers.failure_tolerance(group),
             state_hash: String::new(),
-            pace: view::pace(group.pace()).into(),
+            pace: view::timing_profile(group.profile()).into(),
             failed: status.failed.unwrap_or_default(),
         };
         if with_hash {

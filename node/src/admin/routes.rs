@@ -8,7 +8,7 @@ use pontoon_net::clock;
 use pontoon_proto::admin as pb;
 use pontoon_proto::id::FunctionId;
 use pontoon_raft::catalog::Catalog;
-use pontoon_raft::catalog::command::{Command, Spill};
+use pontoon_raft::catalog::command::{Command, RegionPolicy};
 
 use std::time::Duration;
 use tonic::{Response, Status};
@@ -91,7 +91,7 @@ impl Context {
         let id = self.version_named("id", &request.id)?;
         let command = Command::SetSpill {
             version: id,
-            spill: spill(&self.catalog(), &request.spill, &request.regions)?,
+            region_policy: region_policy(&self.catalog(), &request.spill, &request.regions)?,
             actor: caller.actor.clone(),
         };
         // An invalid request must fail before the names are retired.
@@ -140,16 +140,20 @@ impl Context {
 }
 
 /// Parses the allowed regions of a version, and resolves their names to numbers.
-fn spill(catalog: &Catalog, spill: &str, regions: &[String]) -> Result<Spill, Status> {
-    let alone = |spill| match regions {
-        [] => Ok(spill),
+fn region_policy(
+    catalog: &Catalog,
+    spill: &str,
+    regions: &[String],
+) -> Result<RegionPolicy, Status> {
+    let alone = |policy| match regions {
+        [] => Ok(policy),
         _ => Err(Status::invalid_argument(
             "regions need spill `only`: omit them, or set spill to `only`",
         )),
     };
     match spill {
-        "any" => alone(Spill::Any),
-        "home" => alone(Spill::Home),
+        "any" => alone(RegionPolicy::Any),
+        "home" => alone(RegionPolicy::Home),
         "only" => {
             let numbers = regions.iter().map(|name| {
                 let region = catalog.region_by_name(name).map(|region| region.number);
@@ -161,7 +165,7 @@ fn spill(catalog: &Catalog, spill: &str, regions: &[String]) -> Result<Spill, St
                     ))
                 })
             });
-            Ok(Spill::Only(numbers.collect::<Result<_, _>>()?))
+            Ok(RegionPolicy::Only(numbers.collect::<Result<_, _>>()?))
         }
         _ => Err(Status::invalid_argument(
             "spill must be `any`, `home` or `only`",

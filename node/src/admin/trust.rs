@@ -9,7 +9,7 @@ use pontoon_proto::admin as pb;
 use pontoon_proto::id::{FunctionId, TenantId};
 use pontoon_proxy::auth::oidc;
 use pontoon_raft::catalog::Catalog;
-use pontoon_raft::catalog::command::{Command, Restrictions, SigningKeys, Voucher};
+use pontoon_raft::catalog::command::{Command, Restrictions, SigningKeys, TrustedParty};
 use tonic::{Response, Status};
 
 /// Issuers that sign tokens for all their customers, and let the requester choose the audience.
@@ -29,7 +29,7 @@ impl Context {
         request: pb::SetTrustRequest,
     ) -> Result<Response<pb::Trust>, Status> {
         let tenant = self.tenant_named(&request.tenant)?;
-        let voucher = voucher(&request)?;
+        let party = party(&request)?;
         let catalog = self.catalog();
         let restrictions = request
             .restrictions
@@ -38,14 +38,15 @@ impl Context {
             .transpose()?;
         let keys = signing_keys(&request, self.clear_text)?;
         let discovers =
-            *keys.as_ref().unwrap_or(&catalog.trust_rules(&voucher).keys) == SigningKeys::Discovery;
-        if let (Voucher::Issuer { issuer, .. }, true) = (&voucher, request.trusted && discovers) {
+            *keys.as_ref().unwrap_or(&catalog.trust_rules(&party).keys) == SigningKeys::Discovery;
+        if let (TrustedParty::Issuer { issuer, .. }, true) = (&party, request.trusted && discovers)
+        {
             Outside::parse(issuer, self.clear_text)
                 .map_err(|why| Status::invalid_argument(format!("issuer {why}")))?;
         }
         let actor = || caller.actor.clone();
         let mut command = Command::SetTrust {
-            voucher: voucher.clone(),
+            party: party.clone(),
             tenant,
             trusted: request.trusted,
             actor: actor(),
@@ -57,7 +58,7 @@ impl Context {
                 ));
             }
             let rules = Command::SetTrustRules {
-                voucher: voucher.clone(),
+                party: party.clone(),
                 restrictions,
                 keys,
                 actor: actor(),
@@ -70,11 +71,11 @@ impl Context {
         let written = self
             .write_newer(&caller, command, &request.tenant, request.dry_run)
             .await?;
-        let mut trust = view(&catalog, &voucher, tenant);
+        let mut trust = view(&catalog, &party, tenant);
         if request.trusted && !trust.issuer.is_empty() {
             let reached = oidc::reach(
                 &trust.issuer,
-                &catalog.trust_rules(&voucher).keys,
+                &catalog.trust_rules(&party).keys,
                 self.clear_text,
             )
             .await;
@@ -102,17 +103,17 @@ pub(super) fn signing_keys(
     keys.map(Some).map_err(Status::invalid_argument)
 }
 
-/// The voucher that a request names: an issuer with an audience, or an account.
-pub(super) fn voucher(request: &pb::SetTrustRequest) -> Result<Voucher, Status> {
+/// The trusted party that a request names: an issuer with an audience, or an account.
+pub(super) fn party(request: &pb::SetTrustRequest) -> Result<TrustedParty, Status> {
     let texts = [&request.issuer, &request.audience, &request.account];
     match texts.map(String::as_str) {
         [issuer, audience, ""] if !issuer.is_empty() && !audience.is_empty() => {
-            Ok(Voucher::Issuer {
+            Ok(TrustedParty::Issuer {
                 issuer: issuer.to_owned(),
                 audience: audience.to_owned(),
             })
         }
-        ["", "", account] if !account.is_empty() => Ok(Voucher::Account(account.to_owned())),
+        ["", "", account] if !account.is_empty() => Ok(TrustedParty::Account(account.to_owned())),
         _ => Err(Status::invalid_argument(
             "specify either an issuer and an audience, or only an account",
         )),
@@ -170,34 +171,34 @@ fn admits_strangers(restrictions: &Restrictions) -> bool {
 /// The warning for a trust that any customer of a shared issuer can obtain tokens for.
 pub(super) fn warning(
     catalog: &Catalog,
-    voucher: &Voucher,
+    party: &TrustedParty,
     tenant: TenantId,
 ) -> Option<pb::Warning> {
-    let Voucher::Issuer { issuer, .. } = voucher else {
+    let TrustedParty::Issuer { issuer, .. } = party else {
         return None;
     };
     let host = issuer.trim_start_matches("https://").trim_end_matches('/');
     let is_open = SHARED_ISSUERS.contains(&host)
-        && admits_strangers(&catalog.trust_rules(voucher).restrictions);
+        && admits_strangers(&catalog.trust_rules(party).restrictions);
     let tenant = &catalog.tenant(tenant).filter(|_| is_open)?.name;
     Some(pb::Warning {
         affects_calls: false,
         what: format!(
-            "tenant {tenant} trusts {voucher} without restrictions, and any customer of that issuer can get such a token"
+            "tenant {tenant} trusts {party} without restrictions, and any customer of that issuer can get such a token"
         ),
         cure: "repeat `pontoon tenant trust` with --subject or --claim".to_owned(),
     })
 }
 
-pub(super) fn view(catalog: &Catalog, voucher: &Voucher, tenant: TenantId) -> pb::Trust {
+pub(super) fn view(catalog: &Catalog, party: &TrustedParty, tenant: TenantId) -> pb::Trust {
     let known = catalog.tenant(tenant);
-    let rules = catalog.trust_rules(voucher);
+    let rules = catalog.trust_rules(party);
     let Restrictions {
         subjects,
         claims,
         functions,
     } = &rules.restrictions;
-    let warning = warning(catalog, voucher, tenant);
+    let warning = warning(catalog, party, tenant);
     let trust = pb::Trust {
         tenant_id: tenant.to_string(),
         tenant_name: known.map(|tenant| tenant.name.clone()).unwrap_or_default(),
@@ -212,14 +213,14 @@ pub(super) fn view(catalog: &Catalog, voucher: &Voucher, tenant: TenantId) -> pb
             .unwrap_or_default(),
         ..pb::Trust::default()
     };
-    match voucher.clone() {
-        Voucher::Issuer { issuer, audience } => pb::Trust {
+    match party.clone() {
+        TrustedParty::Issuer { issuer, audience } => pb::Trust {
             issuer,
             audience,
             keys: rules.keys.to_string(),
             ..trust
         },
-        Voucher::Account(account) => pb::Trust { account, ..trust },
+        TrustedParty::Account(account) => pb::Trust { account, ..trust },
     }
 }
 

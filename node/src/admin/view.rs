@@ -8,7 +8,7 @@ use pontoon_raft::catalog::command::{
 use pontoon_raft::catalog::{Catalog, Regions};
 use pontoon_raft::directory::command::{Credential, DrainReason, EndReason};
 use pontoon_raft::directory::{Directory, Session, State, Worker};
-use pontoon_raft::member::{Pace, Survive};
+use pontoon_raft::member::{Survive, TimingProfile};
 
 /// A node's name, or its number while the catalog has no name for it.
 pub(super) fn node_name(catalog: &Catalog, node: NodeId) -> String {
@@ -21,7 +21,7 @@ pub(super) fn node_name(catalog: &Catalog, node: NodeId) -> String {
 pub(super) fn is_removed(catalog: &Catalog, node: NodeId) -> bool {
     catalog
         .node(node)
-        .is_some_and(|known| known.standing == NodeStatus::Removed)
+        .is_some_and(|known| known.status == NodeStatus::Removed)
 }
 
 pub(super) fn region(catalog: &Catalog, region: &Region) -> pb::Region {
@@ -38,21 +38,21 @@ pub(super) fn region(catalog: &Catalog, region: &Region) -> pb::Region {
         }
         .into(),
         generation: region.generation,
-        pace: pace(region.pace).into(),
+        pace: timing_profile(region.profile).into(),
         nearest: region.nearest.iter().map(name).collect(),
         gone: region.gone,
     }
 }
 
-pub(super) fn pace(pace: Pace) -> &'static str {
-    match pace {
-        Pace::Lan => "lan",
-        Pace::Wan => "wan",
+pub(super) fn timing_profile(profile: TimingProfile) -> &'static str {
+    match profile {
+        TimingProfile::Lan => "lan",
+        TimingProfile::Wan => "wan",
     }
 }
 
-pub(super) fn standing(standing: NodeStatus) -> &'static str {
-    match standing {
+pub(super) fn node_status(status: NodeStatus) -> &'static str {
+    match status {
         NodeStatus::Member => "member",
         NodeStatus::Dead => "dead",
         NodeStatus::Removed => "removed",

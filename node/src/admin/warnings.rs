@@ -31,8 +31,8 @@ impl Context {
                 affects_calls: false,
             });
         let of_trusts = catalog
-            .vouchers()
-            .filter_map(|(voucher, tenant)| trust::warning(catalog, voucher, tenant));
+            .parties()
+            .filter_map(|(party, tenant)| trust::warning(catalog, party, tenant));
         let mut warnings: Vec<pb::Warning> = self.function_warnings(catalog);
         warnings.extend(of_nodes.chain(disagreements).chain(of_trusts));
         for (_, group) in self.cluster.regions() {

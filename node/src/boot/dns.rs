@@ -72,6 +72,6 @@ fn member(node: &Node) -> Member {
         // In the order of `Service::ALL`.
         advertised: [&node.client, &node.worker, &node.peer, &node.admin].map(String::clone),
         reported_ready: None,
-        dead: node.standing == NodeStatus::Dead,
+        dead: node.status == NodeStatus::Dead,
     }
 }

@@ -228,7 +228,7 @@ fn overview(parts: &Parts) -> Arc<dyn Fn() -> Overview + Send + Sync> {
     Arc::new(move || {
         let catalog = cluster.catalog().state();
         let nodes = catalog.nodes();
-        let nodes = nodes.filter(|node| node.standing != NodeStatus::Removed);
+        let nodes = nodes.filter(|node| node.status != NodeStatus::Removed);
         let nodes = nodes.map(|node| NodeFacts {
             name: node.name.clone(),
             region: catalog

@@ -413,7 +413,7 @@ fn admission_of(
             folder,
             life: 0,
             format: request.format.try_into().unwrap_or(u16::MAX),
-            standing: NodeStatus::Member,
+            status: NodeStatus::Member,
         },
     })
 }

@@ -9,7 +9,7 @@ use super::command::{self, layers, open_tls, read_config};
 use super::error::Error;
 use crate::config::{Config, ConfigError};
 use futures::future::join_all;
-use pontoon_ctl::exit::{Code, Failure};
+use pontoon_ctl::exit::{Code, CommandError};
 use pontoon_net::clock;
 use pontoon_proto::id::NodeId;
 use pontoon_proto::peer::PingReply;
@@ -54,12 +54,12 @@ pub struct Options {
 }
 
 /// Runs the command, and returns the text for stdout.
-pub async fn run(options: Options) -> Result<String, Failure> {
+pub async fn run(options: Options) -> Result<String, CommandError> {
     let accept_loss = options.accept_loss;
     let dry_run = options.dry_run;
     let (config, survivor, peers) = open(options).await?;
     let others = ask(&peers).await;
-    let refused = |why: String| Failure::new(Code::Other, why);
+    let refused = |why: String| CommandError::new(Code::Other, why);
     check(&survivor, &others.answers).map_err(refused)?;
     let found = describe(&config, &survivor, &others);
     if dry_run {
@@ -71,7 +71,7 @@ pub async fn run(options: Options) -> Result<String, Failure> {
              and revocations, so revoked keys may work again. Pass --accept-loss to confirm. {}",
             found.trim_end().replace('\n', ". ")
         );
-        return Err(Failure::new(Code::Usage, text));
+        return Err(CommandError::new(Code::Usage, text));
     }
     let generations = others.answers.values();
     let generations = generations.flat_map(|said| &said.catalog_generations);
@@ -89,7 +89,7 @@ pub async fn run(options: Options) -> Result<String, Failure> {
 }
 
 /// Reads the configuration and the data directory, and finds the other nodes.
-async fn open(options: Options) -> Result<(Config, Survivor, Peers), Failure> {
+async fn open(options: Options) -> Result<(Config, Survivor, Peers), CommandError> {
     let node = command::Options {
         config: options.config,
         set: options.set,
@@ -100,7 +100,7 @@ async fn open(options: Options) -> Result<(Config, Survivor, Peers), Failure> {
     };
     let of_config = |error: ConfigError| {
         let error = Error::from(error);
-        Failure::new(Code::of(error.exit_code()), error.to_string())
+        CommandError::new(Code::of(error.exit_code()), error.to_string())
     };
     let layers = layers(&node).map_err(of_config)?;
     let config = read_config(&layers).map_err(of_config)?;
@@ -108,7 +108,7 @@ async fn open(options: Options) -> Result<(Config, Survivor, Peers), Failure> {
     if !config.dns.servers.is_empty() {
         pontoon_net::discovery::set_servers(&config.dns.servers);
     }
-    let refused = |why: String| Failure::new(Code::Other, why);
+    let refused = |why: String| CommandError::new(Code::Other, why);
     check_user(&config).map_err(refused)?;
     let tokens = config.join_tokens;
     let number = config.number();

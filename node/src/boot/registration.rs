@@ -180,7 +180,7 @@ impl Ended {
         // A replica that is catching up replays the records of the node's earlier data directories, including removals.
         if record.life < life {
             None
-        } else if record.standing == NodeStatus::Removed {
+        } else if record.status == NodeStatus::Removed {
             Some(Ended::Removed)
         } else {
             (record.life > life || record.folder != folder).then_some(Ended::Replaced)
@@ -255,7 +255,7 @@ async fn announce(
         folder: identity.folder(),
         life,
         format: config.max_format,
-        standing: NodeStatus::Member,
+        status: NodeStatus::Member,
     };
     let put = cluster.catalog().propose(Command::PutNode(node), WITHIN);
     match put.await.map(|proposed| proposed.reply) {
@@ -335,7 +335,7 @@ mod tests {
 
     const FOLDER: FolderId = [2; 16];
 
-    fn record(life: u32, folder: FolderId, standing: NodeStatus) -> Node {
+    fn record(life: u32, folder: FolderId, status: NodeStatus) -> Node {
         Node {
             at: NodeBoot {
                 node: NodeId(1),
@@ -351,13 +351,13 @@ mod tests {
             folder,
             life,
             format: FORMAT,
-            standing,
+            status,
         }
     }
 
     #[test]
     fn rejoined_node_ignores_removal_of_its_earlier_data_directory() {
-        let says = |life, folder, standing| Ended::of(&record(life, folder, standing), 2, FOLDER);
+        let says = |life, folder, status| Ended::of(&record(life, folder, status), 2, FOLDER);
         assert_eq!(says(1, [1; 16], NodeStatus::Member), None);
         assert_eq!(says(1, [1; 16], NodeStatus::Removed), None);
         assert_eq!(says(2, FOLDER, NodeStatus::Dead), None);

@@ -228,7 +228,7 @@ impl Directories for Replicas {
         let catalog = self.cluster.catalog().state();
         // Dead nodes are omitted, or sidecars would keep dialing them. They register again when they are back.
         let living = catalog.nodes();
-        let living = living.filter(|node| node.standing == NodeStatus::Member);
+        let living = living.filter(|node| node.status == NodeStatus::Member);
         living
             .map(|node| pb::NodeAddress {
                 name: node.name.clone(),

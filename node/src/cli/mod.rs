@@ -10,7 +10,7 @@ mod reference;
 use crate::{boot, demo, dev};
 use clap::{CommandFactory as _, Parser};
 use clap_complete::Shell;
-use pontoon_ctl::exit::{Code, Failure};
+use pontoon_ctl::exit::{Code, CommandError};
 use pontoon_ctl::{NodeVerb, Noun, cert, init, members, verbs};
 use pontoon_sidecar as sidecar;
 use std::io::Write as _;
@@ -140,8 +140,12 @@ pub fn main() -> ExitCode {
         _ => {}
     }
     // A panic has already printed its message. This sets the exit code.
-    let result = catch_unwind(AssertUnwindSafe(|| run(cli.command)))
-        .unwrap_or_else(|_| Err(Failure::new(Code::Bug, "this is a bug; please report it")));
+    let result = catch_unwind(AssertUnwindSafe(|| run(cli.command))).unwrap_or_else(|_| {
+        Err(CommandError::new(
+            Code::Bug,
+            "this is a bug; please report it",
+        ))
+    });
     pontoon_net::log::flush();
     match result {
         Ok(()) => ExitCode::SUCCESS,
@@ -178,10 +182,11 @@ fn runtime(command: &Command) -> std::io::Result<Runtime> {
     builder.enable_all().build()
 }
 
-fn run(command: Command) -> Result<(), Failure> {
+fn run(command: Command) -> Result<(), CommandError> {
     pontoon_raft::wakes::begin();
-    let runtime = runtime(&command)
-        .map_err(|error| Failure::new(Code::Other, format!("cannot start threads: {error}")))?;
+    let runtime = runtime(&command).map_err(|error| {
+        CommandError::new(Code::Other, format!("cannot start threads: {error}"))
+    })?;
     runtime.block_on(async {
         match command {
             Command::Call(options) => demo::call::run(options).await.map_err(|error| {
@@ -189,24 +194,24 @@ fn run(command: Command) -> Result<(), Failure> {
                     demo::call::Error::Connect { .. } => Code::Unreachable,
                     _ => Code::of(error.exit_code()),
                 };
-                Failure::new(code, error.to_string())
+                CommandError::new(code, error.to_string())
             }),
             Command::Cert(verb) => match cert::run(&verb) {
                 Ok(made) => print(&made),
-                Err(error) => Err(Failure::new(
+                Err(error) => Err(CommandError::new(
                     Code::of(error.exit_code()),
                     error.to_string(),
                 )),
             },
             Command::DemoWorker(options) => demo::worker::run(options)
                 .await
-                .map_err(|error| Failure::new(Code::Other, error.to_string())),
+                .map_err(|error| CommandError::new(Code::Other, error.to_string())),
             Command::Dev(options) => dev::run(options)
                 .await
-                .map_err(|error| Failure::new(Code::Other, error.to_string())),
+                .map_err(|error| CommandError::new(Code::Other, error.to_string())),
             Command::Sidecar(options) => sidecar::run(options)
                 .await
-                .map_err(|stop| Failure::new(Code::of(stop.code), stop.text)),
+                .map_err(|stop| CommandError::new(Code::of(stop.code), stop.text)),
             Command::Node(Node {
                 command: Some(command),
                 ..
@@ -218,11 +223,11 @@ fn run(command: Command) -> Result<(), Failure> {
                 let options = run.ok_or_else(|| {
                     let hint = "missing arguments: use `pontoon node --config FILE` to run a node, or `pontoon node \
                          list` to list nodes";
-                    Failure::new(Code::Usage, hint)
+                    CommandError::new(Code::Usage, hint)
                 })?;
                 boot::run(options)
                     .await
-                    .map_err(|error| Failure::new(Code::of(error.exit_code()), error.to_string()))
+                    .map_err(|error| CommandError::new(Code::of(error.exit_code()), error.to_string()))
             }
             Command::Init(options) => print(&init::run(options).await?),
             Command::Noun(noun) => print(&verbs::run(noun).await?),
@@ -235,9 +240,9 @@ fn run(command: Command) -> Result<(), Failure> {
 }
 
 /// Prints a result. A closed pipe (`| head`) is not an error.
-fn print(answer: &str) -> Result<(), Failure> {
+fn print(answer: &str) -> Result<(), CommandError> {
     match std::io::stdout().write_all(answer.as_bytes()) {
-        Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => Err(Failure::new(
+        Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => Err(CommandError::new(
             Code::Other,
             format!("cannot write to stdout: {error}"),
         )),

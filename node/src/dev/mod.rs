@@ -157,7 +157,7 @@ async fn up(options: Options) -> Result<(), Error> {
     let socket = folder.socket()?;
     let outcome = run_in(&folder, &socket, options).await;
     match &outcome {
-        Err(Failure::AfterStart(_)) if folder.temporary => {
+        Err(StartError::AfterStart(_)) if folder.temporary => {
             // Keep the logs, which explain the failure.
             let logs = folder.layout.root.join("logs");
             progress(&format!("the logs are kept in {}", logs.display()));
@@ -165,23 +165,23 @@ async fn up(options: Options) -> Result<(), Error> {
         _ => folder.leave(&socket),
     }
     outcome.map_err(|failure| match failure {
-        Failure::BeforeStart(error) | Failure::AfterStart(error) => error,
+        StartError::BeforeStart(error) | StartError::AfterStart(error) => error,
     })
 }
 
 /// Whether a failed start left logs to read.
-enum Failure {
+enum StartError {
     BeforeStart(Error),
     AfterStart(Error),
 }
 
-impl From<Error> for Failure {
+impl From<Error> for StartError {
     fn from(error: Error) -> Self {
         Self::BeforeStart(error)
     }
 }
 
-async fn run_in(folder: &DevDataDir, socket: &Path, options: Options) -> Result<(), Failure> {
+async fn run_in(folder: &DevDataDir, socket: &Path, options: Options) -> Result<(), StartError> {
     let program = std::env::current_exe()
         .map_err(|error| Error::new(format!("cannot find the path of this executable: {error}")))?;
     let mut layout = folder.layout.clone();
@@ -238,7 +238,7 @@ async fn run_in(folder: &DevDataDir, socket: &Path, options: Options) -> Result<
     }
     progress("stopping all processes");
     children.end_all().await;
-    started.map(drop).map_err(Failure::AfterStart)
+    started.map(drop).map_err(StartError::AfterStart)
 }
 
 /// Writes all files that the processes read, before any of them starts.

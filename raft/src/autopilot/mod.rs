@@ -18,7 +18,7 @@ use crate::group::liveness::CONNECTED;
 use crate::group::members::{Change, Members};
 use crate::machine::Machine;
 use crate::maps::SortedMap;
-use crate::member::{Pace, Survive, is_of_life, node_of};
+use crate::member::{Survive, TimingProfile, is_of_life, node_of};
 use crate::placement::{self, Distance, NodeLocation};
 use plan::{NodeView, Step, View};
 use pontoon_host::clock;
@@ -64,7 +64,7 @@ pub(crate) struct Target {
     pub(crate) home: Option<RegionId>,
     pub(crate) survive: Survive,
     pub(crate) nearest: Vec<RegionId>,
-    pace: Pace,
+    profile: TimingProfile,
 }
 
 /// Takes at most one step, if this node leads the group.
@@ -83,9 +83,9 @@ pub(crate) async fn step<M: Machine>(
         .and_then(|members| Some((see(group, &members, &state, context)?, members)));
     let fits_lan = seen
         .as_ref()
-        .is_some_and(|(view, _)| view.fitting == Some(Pace::Lan));
-    let is_quiet =
-        pace(group.id(), &state).is_some_and(|pace| quiet.observe(clock::now(), pace, fits_lan));
+        .is_some_and(|(view, _)| view.fitting == Some(TimingProfile::Lan));
+    let is_quiet = profile(group.id(), &state)
+        .is_some_and(|profile| quiet.observe(clock::now(), profile, fits_lan));
     let Some((mut view, members)) = seen else {
         return;
     };
@@ -146,10 +146,10 @@ async fn act<M: Machine>(
             core.hand_over(member).await;
             Ok(())
         }
-        Step::Pace(pace) => {
+        Step::TimingProfile(profile) => {
             let command = catalog::Command::SetPace {
                 group: group.id(),
-                pace,
+                profile,
             };
             let command = dated(&context.catalog.state(), command);
             let proposed = context.catalog.propose(command, NOTE).await;
@@ -175,17 +175,17 @@ fn see<M: Machine>(
             node: node.at.node,
             region: node.region,
         };
-        (place, node.standing, node.life)
+        (place, node.status, node.life)
     });
     let founders = context.founders.iter();
     let founders = founders.map(|place| (*place, NodeStatus::Member, 1));
-    for (place, standing, life) in founders.chain(known) {
+    for (place, status, life) in founders.chain(known) {
         // Ignore heartbeats from an earlier life of the node, however recent: they don't describe its current replica.
         let heard = heard
             .get(&place.node)
             .filter(|heard| is_of_life(heard.member, place.node, life))
             .filter(|heard| now.saturating_duration_since(heard.at) < CONNECTED)
-            .map(|heard| (heard.member, heard.pace, heard.leaving));
+            .map(|heard| (heard.member, heard.profile, heard.leaving));
         let leaving = if place.node == core.me {
             core.beats.leaving()
         } else {
@@ -193,8 +193,8 @@ fn see<M: Machine>(
         };
         let seat = NodeView {
             region: place.region,
-            standing,
-            heard: heard.map(|(member, pace, _)| (member, pace)),
+            status,
+            heard: heard.map(|(member, profile, _)| (member, profile)),
             leaving,
             near: if context.fixed {
                 Some(true)
@@ -204,7 +204,7 @@ fn see<M: Machine>(
         };
         seats.insert(place.node, seat);
     }
-    let here = |seat: &NodeView| seat.standing != NodeStatus::Removed;
+    let here = |seat: &NodeView| seat.status != NodeStatus::Removed;
     let places: Vec<NodeLocation> = seats
         .iter()
         .filter(|(_, seat)| here(seat))
@@ -219,11 +219,11 @@ fn see<M: Machine>(
     let desired = place(&state.dead());
     let mut voters = desired.voters.clone();
     voters.extend(members.voters.iter().flatten().map(|one| node_of(*one)));
-    let fitting = fitting(&voters, core.me, context, target.pace);
-    let pace = if context.fixed {
-        group.pace()
+    let fitting = fitting(&voters, core.me, context, target.profile);
+    let profile = if context.fixed {
+        group.profile()
     } else {
-        target.pace
+        target.profile
     };
     Some(View {
         me: core.member,
@@ -234,17 +234,17 @@ fn see<M: Machine>(
         seats,
         intended: place(&BTreeSet::new()),
         desired,
-        pace,
+        profile,
         fitting,
-        overdue: core.overdue(TURN_MAX, pace),
+        overdue: core.overdue(TURN_MAX, profile),
     })
 }
 
 /// The timing that the catalog has for a group.
-fn pace(group: GroupId, state: &Catalog) -> Option<Pace> {
+fn profile(group: GroupId, state: &Catalog) -> Option<TimingProfile> {
     match group {
-        GroupId::Catalog => Some(state.settings().pace),
-        GroupId::Region(region) => Some(state.region(region)?.pace),
+        GroupId::Catalog => Some(state.settings().profile),
+        GroupId::Region(region) => Some(state.region(region)?.profile),
     }
 }
 
@@ -255,7 +255,7 @@ pub(crate) fn target(group: GroupId, state: &Catalog) -> Option<Target> {
             home: None,
             survive: Survive::Region,
             nearest: Vec::new(),
-            pace: state.settings().pace,
+            profile: state.settings().profile,
         }),
         GroupId::Region(region) => {
             let region = state.region(region).filter(|region| !region.gone)?;
@@ -263,7 +263,7 @@ pub(crate) fn target(group: GroupId, state: &Catalog) -> Option<Target> {
                 home: Some(region.number),
                 survive: region.survive,
                 nearest: region.nearest.clone(),
-                pace: region.pace,
+                profile: region.profile,
             })
         }
     }
@@ -275,8 +275,8 @@ fn fitting(
     voters: &BTreeSet<NodeId>,
     me: NodeId,
     context: &Context<'_>,
-    now: Pace,
-) -> Option<Pace> {
+    now: TimingProfile,
+) -> Option<TimingProfile> {
     if context.fixed {
         return None;
     }
@@ -288,15 +288,17 @@ fn fitting(
 /// The timing to switch to, if these round-trip times call for a change. One long round trip selects `wan`, even if others are
 /// unknown. `lan` requires all of them, and must also suit the next leader: the round trip between two other nodes is at most
 /// the sum of theirs to this node.
-fn fits(distances: &[Option<Duration>], now: Pace) -> Option<Pace> {
+fn fits(distances: &[Option<Duration>], now: TimingProfile) -> Option<TimingProfile> {
     let mut known: Vec<Duration> = distances.iter().flatten().copied().collect();
     known.sort_unstable_by(|one, other| other.cmp(one));
     let farthest = known.first().copied().unwrap_or_default();
     let between: Duration = known.iter().take(2).sum();
     let all_known = known.len() == distances.len();
     match now {
-        Pace::Wan if all_known && farthest <= LAN_MAX && between <= LAN_LIMIT => Some(Pace::Lan),
-        Pace::Lan if farthest > LAN_LIMIT => Some(Pace::Wan),
+        TimingProfile::Wan if all_known && farthest <= LAN_MAX && between <= LAN_LIMIT => {
+            Some(TimingProfile::Lan)
+        }
+        TimingProfile::Lan if farthest > LAN_LIMIT => Some(TimingProfile::Wan),
         _ => None,
     }
 }
@@ -327,7 +329,7 @@ fn describe(step: &Step, group: &str, state: &Catalog) -> String {
             format!("{group}: voters are {}", voters.join(", "))
         }
         Step::HandOver(member) => format!("{group}: {} shall lead", named(member)),
-        Step::Pace(pace) => format!("{group}: timing set to {pace}"),
+        Step::TimingProfile(profile) => format!("{group}: timing set to {profile}"),
         Step::Turn(node) => format!("{group}: {} starts again", name(*node)),
     }
 }
@@ -339,14 +341,23 @@ mod tests {
     #[test]
     fn one_long_round_trip_selects_wan_even_if_others_are_unknown() {
         let ms = |ms| Some(Duration::from_millis(ms));
-        assert_eq!(fits(&[ms(70), None], Pace::Lan), Some(Pace::Wan));
-        assert_eq!(fits(&[ms(1), None], Pace::Lan), None);
-        assert_eq!(fits(&[ms(1), None], Pace::Wan), None);
-        assert_eq!(fits(&[ms(1), ms(2)], Pace::Wan), Some(Pace::Lan));
-        assert_eq!(fits(&[ms(20), ms(1)], Pace::Wan), Some(Pace::Lan));
+        assert_eq!(
+            fits(&[ms(70), None], TimingProfile::Lan),
+            Some(TimingProfile::Wan)
+        );
+        assert_eq!(fits(&[ms(1), None], TimingProfile::Lan), None);
+        assert_eq!(fits(&[ms(1), None], TimingProfile::Wan), None);
+        assert_eq!(
+            fits(&[ms(1), ms(2)], TimingProfile::Wan),
+            Some(TimingProfile::Lan)
+        );
+        assert_eq!(
+            fits(&[ms(20), ms(1)], TimingProfile::Wan),
+            Some(TimingProfile::Lan)
+        );
         // This node is midway between two that are far apart.
-        assert_eq!(fits(&[ms(20), ms(1), ms(20)], Pace::Wan), None);
-        assert_eq!(fits(&[ms(28)], Pace::Lan), None);
-        assert_eq!(fits(&[ms(28)], Pace::Wan), None);
+        assert_eq!(fits(&[ms(20), ms(1), ms(20)], TimingProfile::Wan), None);
+        assert_eq!(fits(&[ms(28)], TimingProfile::Lan), None);
+        assert_eq!(fits(&[ms(28)], TimingProfile::Wan), None);
     }
 }

@@ -6,7 +6,7 @@
 
 use crate::catalog::command::NodeStatus;
 use crate::maps::SortedMap;
-use crate::member::{Pace, node_of};
+use crate::member::{TimingProfile, node_of};
 use crate::placement::{Placement, failure_tolerance};
 use pontoon_proto::id::{NodeId, RegionId};
 use std::collections::BTreeSet;
@@ -33,9 +33,9 @@ pub(crate) struct View {
     /// The placement if no node were dead.
     pub(crate) intended: Placement,
     /// The group's timing according to the catalog.
-    pub(crate) pace: Pace,
+    pub(crate) profile: TimingProfile,
     /// The timing that the measured round trips call for. `None` if it is unchanged, unknown, or fixed by configuration.
-    pub(crate) fitting: Option<Pace>,
+    pub(crate) fitting: Option<TimingProfile>,
     /// Nodes that did not restart in their turn, and are no longer waited for.
     pub(crate) overdue: Vec<NodeId>,
 }
@@ -44,9 +44,9 @@ pub(crate) struct View {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct NodeView {
     pub(crate) region: RegionId,
-    pub(crate) standing: NodeStatus,
+    pub(crate) status: NodeStatus,
     /// The member id and timing from its heartbeat, if that is recent.
-    pub(crate) heard: Option<(u64, Pace)>,
+    pub(crate) heard: Option<(u64, TimingProfile)>,
     /// The node is about to leave, and leads only if no other voter can.
     pub(crate) leaving: bool,
     /// Whether its round-trip time allows `lan` timing, if known.
@@ -67,7 +67,7 @@ pub(crate) enum Step {
     /// Transfer leadership to this voter.
     HandOver(u64),
     /// Record a new timing in the catalog.
-    Pace(Pace),
+    TimingProfile(TimingProfile),
     /// Give this node its turn to restart its replica with the catalog's timing.
     Turn(NodeId),
 }
@@ -77,8 +77,8 @@ pub(crate) fn next(view: &View) -> Option<Step> {
     let [voters] = &view.voters[..] else {
         return Some(Step::Settle);
     };
-    if view.fitting == Some(Pace::Wan) && view.pace == Pace::Lan {
-        return Some(Step::Pace(Pace::Wan));
+    if view.fitting == Some(TimingProfile::Wan) && view.profile == TimingProfile::Lan {
+        return Some(Step::TimingProfile(TimingProfile::Wan));
     }
     if let Some(step) = view.turn(voters) {
         return Some(step);
@@ -100,7 +100,7 @@ pub(crate) fn spare_turn(view: &View) -> Option<NodeId> {
 impl View {
     /// Whether restarts must wait. Switching to `lan` is not worth losing the quorum, so it requires all voters to be live.
     fn waits_for_all(&self, voters: &BTreeSet<u64>) -> bool {
-        self.pace == Pace::Lan && !voters.iter().all(|member| self.lives(*member))
+        self.profile == TimingProfile::Lan && !voters.iter().all(|member| self.lives(*member))
     }
 
     /// Restarts the members whose timing differs from the catalog's, one at a time, the leader last. Voters don't change until
@@ -112,16 +112,16 @@ impl View {
         let other = |member: &&u64| {
             let node = node_of(**member);
             let seat = self.seats.get(&node);
-            let seat = seat.filter(|seat| seat.standing == NodeStatus::Member);
+            let seat = seat.filter(|seat| seat.status == NodeStatus::Member);
             let heard = seat.and_then(|seat| seat.heard);
-            heard.is_some_and(|(heard, pace)| heard == **member && pace != self.pace)
+            heard.is_some_and(|(heard, profile)| heard == **member && profile != self.profile)
                 && !self.overdue.contains(&node)
         };
         let members = voters.iter().chain(&self.learners);
         let mut late: Vec<u64> = members.filter(other).copied().collect();
         if late == [self.me] {
             let mut timed = voters.clone();
-            timed.retain(|member| self.has_pace(*member));
+            timed.retain(|member| self.has_profile(*member));
             return Some(match self.successor(&timed) {
                 Some(successor) => Step::HandOver(successor),
                 None => Step::Turn(node_of(self.me)),
@@ -158,10 +158,10 @@ impl View {
             None => true,
             Some(seat) => {
                 let superseded = seat.heard.is_some_and(|(heard, _)| heard > **member);
-                let must_hear = seat.standing == NodeStatus::Removed
+                let must_hear = seat.status == NodeStatus::Removed
                     && self.home.is_none()
                     && self.lives(**member);
-                seat.standing != NodeStatus::Member && !must_hear || superseded
+                seat.status != NodeStatus::Member && !must_hear || superseded
             }
         };
         self.learners.iter().find(gone).copied().map(Step::Drop)
@@ -172,7 +172,7 @@ impl View {
     fn add_learner(&self, voters: &BTreeSet<u64>) -> Option<Step> {
         self.seats
             .values()
-            .filter(|seat| match seat.standing {
+            .filter(|seat| match seat.status {
                 NodeStatus::Member => true,
                 NodeStatus::Removed => self.home.is_none(),
                 NodeStatus::Dead => false,
@@ -194,10 +194,10 @@ impl View {
             .copied()
             .filter(|member| self.learners.contains(member) && self.caught_up.contains(member))
             .collect();
-        if self.pace == Pace::Lan {
+        if self.profile == TimingProfile::Lan {
             // With `lan` timing, one remote voter can keep elections from ever finishing.
             if more.iter().any(|member| self.near(*member) == Some(false)) {
-                return Some(Step::Pace(Pace::Wan));
+                return Some(Step::TimingProfile(TimingProfile::Wan));
             }
             more.retain(|member| self.near(*member) == Some(true));
         }
@@ -231,7 +231,7 @@ impl View {
     /// The current member ids of the desired voters. A voter stays until the node that replaces it has sent a heartbeat.
     fn wanted(&self, voters: &BTreeSet<u64>) -> BTreeSet<u64> {
         let now: SortedMap<NodeId, u64> = voters.iter().map(|one| (node_of(*one), *one)).collect();
-        let removed = |node: &NodeId| self.standing(node) == NodeStatus::Removed;
+        let removed = |node: &NodeId| self.status(node) == NodeStatus::Removed;
         let mut absent = if self.desired.voters.len() < self.intended.voters.len() {
             self.refilled(now.keys().copied().collect())
         } else {
@@ -252,7 +252,7 @@ impl View {
         let away = |member: u64| match self.seats.get(&node_of(member)) {
             _ if self.lives(member) => 0,
             // Excludes a member whose node has rejoined under a new id.
-            Some(seat) if seat.standing == NodeStatus::Member && seat.heard.is_none() => 1,
+            Some(seat) if seat.status == NodeStatus::Member && seat.heard.is_none() => 1,
             _ => 2,
         };
         for (most, near) in [(0, true), (1, true), (0, false), (2, true), (2, false)] {
@@ -287,9 +287,9 @@ impl View {
             *shares.get_or_insert_with(region(node), || 0) += 1;
         }
         let share = shares.values().max().copied().unwrap_or_default();
-        let of = |standing| {
+        let of = |status| {
             let voters = voters.iter().copied();
-            voters.filter(move |node| self.standing(node) == standing)
+            voters.filter(move |node| self.status(node) == status)
         };
         let mut nodes: BTreeSet<NodeId> = of(NodeStatus::Member).collect();
         let size = self.intended.voters.len().max(nodes.len());
@@ -311,10 +311,10 @@ impl View {
         nodes
     }
 
-    /// A node's standing in the catalog. Unknown nodes count as removed.
-    fn standing(&self, node: &NodeId) -> NodeStatus {
+    /// A node's status in the catalog. Unknown nodes count as removed.
+    fn status(&self, node: &NodeId) -> NodeStatus {
         let seat = self.seats.get(node);
-        seat.map_or(NodeStatus::Removed, |seat| seat.standing)
+        seat.map_or(NodeStatus::Removed, |seat| seat.status)
     }
 
     /// The voters to remove: unresponsive ones first, the leader last.
@@ -359,8 +359,9 @@ impl View {
     fn shorten(&self, voters: &BTreeSet<u64>) -> Option<Step> {
         let there =
             *voters == self.wanted(voters) && voters.iter().all(|member| self.lives(*member));
-        let shorter = self.fitting == Some(Pace::Lan) && self.pace == Pace::Wan;
-        (there && shorter).then_some(Step::Pace(Pace::Lan))
+        let shorter =
+            self.fitting == Some(TimingProfile::Lan) && self.profile == TimingProfile::Wan;
+        (there && shorter).then_some(Step::TimingProfile(TimingProfile::Lan))
     }
 
     /// Transfers leadership to the home region.
@@ -379,9 +380,9 @@ impl View {
     }
 
     /// Whether a member's recent heartbeat reports the catalog's timing.
-    fn has_pace(&self, member: u64) -> bool {
+    fn has_profile(&self, member: u64) -> bool {
         let seat = self.seats.get(&node_of(member));
-        seat.is_some_and(|seat| seat.heard == Some((member, self.pace)))
+        seat.is_some_and(|seat| seat.heard == Some((member, self.profile)))
     }
 
     /// Picks the next leader from `of`. It must be live and caught up, and use the catalog's timing or `wan`, whose heartbeats
@@ -392,12 +393,12 @@ impl View {
             let Some(seat) = self.seats.get(&node_of(**member)) else {
                 return false;
             };
-            let soon_enough = |pace| pace == self.pace || pace == Pace::Wan;
+            let soon_enough = |profile| profile == self.profile || profile == TimingProfile::Wan;
             **member != self.me
-                && seat.standing == NodeStatus::Member
+                && seat.status == NodeStatus::Member
                 && seat
                     .heard
-                    .is_some_and(|(heard, pace)| heard == **member && soon_enough(pace))
+                    .is_some_and(|(heard, profile)| heard == **member && soon_enough(profile))
                 && self.caught_up.contains(member)
         };
         let away = |member: &&u64| {
@@ -407,7 +408,7 @@ impl View {
         of.iter()
             .filter(fit)
             .min_by_key(|member| {
-                let late = !self.has_pace(**member);
+                let late = !self.has_profile(**member);
                 (self.is_leaving(**member), late, away(member))
             })
             .copied()

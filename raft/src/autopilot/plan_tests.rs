@@ -21,8 +21,8 @@ fn world(home: Option<u16>, survive: Survive, voters: &[u32]) -> View {
         .map(|node| {
             let seat = NodeView {
                 region: region(node),
-                standing: NodeStatus::Member,
-                heard: Some((m(node), Pace::Wan)),
+                status: NodeStatus::Member,
+                heard: Some((m(node), TimingProfile::Wan)),
                 leaving: false,
                 near: Some(true),
             };
@@ -41,7 +41,7 @@ fn world(home: Option<u16>, survive: Survive, voters: &[u32]) -> View {
         seats,
         desired: Placement::default(),
         intended: Placement::default(),
-        pace: Pace::Wan,
+        profile: TimingProfile::Wan,
         fitting: None,
         overdue: Vec::new(),
     };
@@ -54,7 +54,7 @@ impl View {
         let members: Vec<NodeLocation> = self
             .seats
             .iter()
-            .filter(|(_, seat)| seat.standing != NodeStatus::Removed)
+            .filter(|(_, seat)| seat.status != NodeStatus::Removed)
             .map(|(node, seat)| NodeLocation {
                 node: *node,
                 region: seat.region,
@@ -63,7 +63,7 @@ impl View {
         let dead = self
             .seats
             .iter()
-            .filter(|(_, seat)| seat.standing == NodeStatus::Dead)
+            .filter(|(_, seat)| seat.status == NodeStatus::Dead)
             .map(|(node, _)| *node)
             .collect();
         self.desired = desired(self.home, survive, &members, &dead, &[]);
@@ -97,11 +97,11 @@ impl View {
                     self.learners.remove(&member);
                 }
                 Step::HandOver(member) => self.me = member,
-                Step::Pace(pace) => self.pace = pace,
+                Step::TimingProfile(profile) => self.profile = profile,
                 Step::Turn(node) => {
-                    let pace = self.pace;
+                    let profile = self.profile;
                     if let Some((_, now)) = &mut self.seats.get_mut(&node).unwrap().heard {
-                        *now = pace;
+                        *now = profile;
                     }
                 }
                 Step::Settle => panic!("there was nothing to settle"),
@@ -137,20 +137,20 @@ fn a_learner_that_lags_is_waited_for() {
 #[test]
 fn h_28_zone_to_region_spreads_voters_only_after_all_use_wan_timing() {
     let mut view = world(Some(1), Survive::Region, &[1, 2, 3]);
-    view.pace = Pace::Lan;
+    view.profile = TimingProfile::Lan;
     for node in 1..=9 {
-        view.seat(node).heard = Some((m(node), Pace::Lan));
+        view.seat(node).heard = Some((m(node), TimingProfile::Lan));
     }
-    view.fitting = Some(Pace::Wan);
-    assert_eq!(next(&view), Some(Step::Pace(Pace::Wan)));
-    view.pace = Pace::Wan;
+    view.fitting = Some(TimingProfile::Wan);
+    assert_eq!(next(&view), Some(Step::TimingProfile(TimingProfile::Wan)));
+    view.profile = TimingProfile::Wan;
     for node in 2..=9 {
         let Some(Step::Turn(turn)) = next(&view) else {
             panic!("{:?}", next(&view));
         };
         assert_ne!(turn, NodeId(1), "the leader comes last");
         let seat = view.seats.get_mut(&turn).unwrap();
-        seat.heard = seat.heard.map(|(member, _)| (member, Pace::Wan));
+        seat.heard = seat.heard.map(|(member, _)| (member, TimingProfile::Wan));
         assert!(node <= 9);
     }
     // The leader transfers leadership before it restarts.
@@ -159,7 +159,7 @@ fn h_28_zone_to_region_spreads_voters_only_after_all_use_wan_timing() {
     };
     view.me = other;
     assert_eq!(next(&view), Some(Step::Turn(NodeId(1))));
-    view.seat(1).heard = Some((m(1), Pace::Wan));
+    view.seat(1).heard = Some((m(1), TimingProfile::Wan));
     let history = view.settle();
     assert_eq!(history.last().unwrap(), &[1, 2, 4, 5, 7]);
     assert!(
@@ -171,16 +171,16 @@ fn h_28_zone_to_region_spreads_voters_only_after_all_use_wan_timing() {
 #[test]
 fn h_28_region_to_zone_switches_to_lan_only_after_voters_have_moved() {
     let mut view = world(Some(1), Survive::Zone, &[1, 2, 4, 5, 7]);
-    view.fitting = Some(Pace::Lan);
+    view.fitting = Some(TimingProfile::Lan);
     assert_eq!(next(&view), Some(Step::Vote(set(&[1, 2, 3, 5, 7]))));
     assert_eq!(view.settle(), [vec![1, 2, 3, 5, 7], vec![1, 2, 3]]);
-    assert_eq!(view.pace, Pace::Lan);
+    assert_eq!(view.profile, TimingProfile::Lan);
 }
 
 #[test]
 fn a_dead_voter_is_replaced_and_a_region_never_gets_a_majority_by_it() {
     let mut view = world(Some(1), Survive::Region, &[1, 2, 4, 5, 7]);
-    view.seat(5).standing = NodeStatus::Dead;
+    view.seat(5).status = NodeStatus::Dead;
     view.seat(5).heard = None;
     view.place(Survive::Region);
     assert_eq!(view.settle(), [vec![1, 2, 4, 6, 7]]);
@@ -205,7 +205,7 @@ fn h_30_voter_stays_until_its_replacement_responds() {
         view.seat(silent).heard = None;
         view.learners.remove(&m(silent));
         assert_eq!(next(&view), None, "{voters:?} without {silent}");
-        view.seat(silent).heard = Some((m(silent), Pace::Wan));
+        view.seat(silent).heard = Some((m(silent), TimingProfile::Wan));
         view.settle();
         let wanted = view.desired.voters.iter().map(|node| m(node.0));
         assert_eq!(view.voters[0], wanted.collect());
@@ -216,7 +216,7 @@ fn h_30_voter_stays_until_its_replacement_responds() {
 fn h_30_dead_voter_stays_until_its_replacement_responds() {
     for voters in [&[1, 4, 7][..], &[1, 2, 4, 5, 7]] {
         let mut view = world(None, Survive::Region, voters);
-        view.seat(7).standing = NodeStatus::Dead;
+        view.seat(7).status = NodeStatus::Dead;
         view.seat(7).heard = None;
         view.place(Survive::Region);
         let now: BTreeSet<NodeId> = voters.iter().copied().map(NodeId).collect();
@@ -232,7 +232,7 @@ fn h_30_dead_voter_stays_until_its_replacement_responds() {
             "{voters:?}: it may come back with its log"
         );
         for node in &replacing {
-            view.seat(node.0).heard = Some((m(node.0), Pace::Wan));
+            view.seat(node.0).heard = Some((m(node.0), TimingProfile::Wan));
         }
         view.settle();
         assert!(!view.voters[0].contains(&m(7)));
@@ -246,7 +246,7 @@ fn dead_voters_without_replacement_do_not_shrink_the_group() {
         let mut view = world(Some(1), Survive::Region, voters);
         view.seats.retain(|node, _| voters.contains(&node.0));
         view.learners.clear();
-        view.seat(7).standing = NodeStatus::Dead;
+        view.seat(7).status = NodeStatus::Dead;
         view.seat(7).heard = None;
         view.place(Survive::Region);
         assert_eq!(next(&view), None, "{voters:?}");
@@ -259,14 +259,14 @@ fn voters_of_a_lost_region_are_replaced_up_to_each_regions_share() {
     view.seats.retain(|node, _| ![3, 6, 9].contains(&node.0));
     view.learners = set(&[8]);
     for dead in [4, 5] {
-        view.seat(dead).standing = NodeStatus::Dead;
+        view.seat(dead).status = NodeStatus::Dead;
         view.seat(dead).heard = None;
     }
     view.place(Survive::Region);
     assert_eq!(view.settle(), [vec![1, 2, 4, 7, 8]], "it can lose one more");
     for back in [4, 5] {
-        view.seat(back).standing = NodeStatus::Member;
-        view.seat(back).heard = Some((m(back), Pace::Wan));
+        view.seat(back).status = NodeStatus::Member;
+        view.seat(back).heard = Some((m(back), TimingProfile::Wan));
     }
     view.place(Survive::Region);
     view.settle();
@@ -278,14 +278,14 @@ fn h_28_node_that_misses_its_restart_turn_is_not_waited_for() {
     let mut view = world(Some(1), Survive::Region, &[1, 4, 7]);
     view.seats.retain(|node, _| [1, 4, 7, 8].contains(&node.0));
     view.learners = set(&[8]);
-    view.seat(8).heard = Some((m(8), Pace::Lan));
+    view.seat(8).heard = Some((m(8), TimingProfile::Lan));
     view.place(Survive::Region);
     assert_eq!(next(&view), Some(Step::Turn(NodeId(8))));
     view.overdue = vec![NodeId(8)];
     assert_eq!(next(&view), None);
     assert_eq!(spare_turn(&view), Some(NodeId(8)));
     view.overdue.clear();
-    view.seat(8).standing = NodeStatus::Removed;
+    view.seat(8).status = NodeStatus::Removed;
     assert_eq!(next(&view), Some(Step::Drop(m(8))));
 }
 
@@ -295,10 +295,10 @@ fn lan_timing_waits_until_every_voter_is_live() {
     view.seats.retain(|node, _| [1, 4, 7].contains(&node.0));
     view.learners.clear();
     view.place(Survive::Region);
-    view.fitting = Some(Pace::Lan);
+    view.fitting = Some(TimingProfile::Lan);
     view.seat(7).heard = None;
     assert_eq!(next(&view), None);
-    view.pace = Pace::Lan;
+    view.profile = TimingProfile::Lan;
     assert_eq!(
         next(&view),
         None,
@@ -311,7 +311,7 @@ fn lan_timing_waits_until_every_voter_is_live() {
     assert_eq!(next(&view), Some(Step::HandOver(m(4))));
     view.seat(1).leaving = false;
     view.overdue.clear();
-    view.seat(7).heard = Some((m(7), Pace::Lan));
+    view.seat(7).heard = Some((m(7), TimingProfile::Lan));
     assert!(matches!(next(&view), Some(Step::Turn(_))));
 }
 
@@ -321,17 +321,17 @@ fn h_28_lan_group_promotes_no_node_of_unknown_distance() {
     view.seats.retain(|node, _| [1, 4, 7].contains(&node.0));
     view.learners = set(&[4, 7]);
     view.place(Survive::Region);
-    view.pace = Pace::Lan;
+    view.profile = TimingProfile::Lan;
     for node in [1, 4, 7] {
-        view.seat(node).heard = Some((m(node), Pace::Lan));
+        view.seat(node).heard = Some((m(node), TimingProfile::Lan));
         view.seat(node).near = None;
     }
     assert_eq!(next(&view), None, "nobody measured anything yet");
     view.seat(4).near = Some(true);
     view.seat(7).near = Some(false);
-    assert_eq!(next(&view), Some(Step::Pace(Pace::Wan)));
+    assert_eq!(next(&view), Some(Step::TimingProfile(TimingProfile::Wan)));
     assert_eq!(view.settle(), [vec![1, 4, 7]]);
-    assert_eq!(view.pace, Pace::Wan);
+    assert_eq!(view.profile, TimingProfile::Wan);
 }
 
 #[test]
@@ -339,7 +339,7 @@ fn h_30_group_without_fault_tolerance_is_still_repaired() {
     let mut view = world(None, Survive::Region, &[1, 4, 7]);
     view.seats.retain(|node, _| [1, 2, 4, 7].contains(&node.0));
     view.learners = set(&[2]);
-    view.seat(7).standing = NodeStatus::Dead;
+    view.seat(7).status = NodeStatus::Dead;
     view.seat(7).heard = None;
     view.place(Survive::Region);
     assert_eq!(view.settle(), [vec![1, 2, 4]]);
@@ -349,7 +349,7 @@ fn h_30_group_without_fault_tolerance_is_still_repaired() {
 fn a_node_that_lost_its_log_votes_again_as_another_member() {
     let mut view = world(Some(1), Survive::Region, &[1, 2, 4, 5, 7]);
     let reborn = member(NodeId(5), 2, 0);
-    view.seat(5).heard = Some((reborn, Pace::Wan));
+    view.seat(5).heard = Some((reborn, TimingProfile::Wan));
     assert_eq!(next(&view), Some(Step::Add(reborn)));
     view.learners.insert(reborn);
     assert_eq!(next(&view), None, "it has to catch up");
@@ -366,7 +366,7 @@ fn a_node_that_lost_its_log_votes_again_as_another_member() {
 #[test]
 fn removed_leader_transfers_leadership_and_is_dropped() {
     let mut view = world(Some(1), Survive::Region, &[1, 2, 4, 5, 7]);
-    view.seat(1).standing = NodeStatus::Removed;
+    view.seat(1).status = NodeStatus::Removed;
     view.place(Survive::Region);
     assert_eq!(next(&view), Some(Step::HandOver(m(2))));
     view.me = m(2);
@@ -378,7 +378,7 @@ fn removed_leader_transfers_leadership_and_is_dropped() {
 #[test]
 fn removed_node_stays_a_catalog_learner_until_it_exits() {
     let mut view = world(None, Survive::Region, &[1, 2, 4, 5, 7]);
-    view.seat(9).standing = NodeStatus::Removed;
+    view.seat(9).status = NodeStatus::Removed;
     view.place(Survive::Region);
     view.settle();
     assert!(view.learners.contains(&m(9)));
@@ -390,7 +390,7 @@ fn removed_node_stays_a_catalog_learner_until_it_exits() {
 fn only_the_catalog_adds_a_removed_node_that_still_runs() {
     for (home, is_added) in [(None, true), (Some(1), false)] {
         let mut view = world(home, Survive::Region, &[1, 2, 4, 5, 7]);
-        view.seat(9).standing = NodeStatus::Removed;
+        view.seat(9).status = NodeStatus::Removed;
         view.learners.remove(&m(9));
         view.place(Survive::Region);
         view.settle();
@@ -409,7 +409,7 @@ fn h_23_recovered_group_grows_before_it_moves_home() {
     assert_eq!(next(&view), None, "home is out of reach");
     for node in 1..=3 {
         let again = member(NodeId(node), 1, 1);
-        view.seat(node).heard = Some((again, Pace::Wan));
+        view.seat(node).heard = Some((again, TimingProfile::Wan));
     }
     let history = view.settle();
     assert_eq!(history, [vec![1, 2, 4], vec![1, 2, 3]]);
@@ -436,7 +436,7 @@ proptest! {
         let mut view = world(Some(1), survive, &voters);
         view.me = *view.voters[0].first().unwrap();
         for node in &dead {
-            view.seat(*node).standing = NodeStatus::Dead;
+            view.seat(*node).status = NodeStatus::Dead;
             view.seat(*node).heard = None;
         }
         // These nodes are back or new, and have sent no heartbeat to this group yet.

@@ -2,7 +2,7 @@
 //!
 //! Each switch restarts every member of the group. On a busy machine, round trips jump above the limit and back within seconds.
 
-use crate::member::Pace;
+use crate::member::TimingProfile;
 use pontoon_host::clock::Instant;
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ const QUIET_FOR: Duration = Duration::from_secs(600);
 /// Tracks one group's timing on one node.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LanHysteresis {
-    pace: Option<Pace>,
+    profile: Option<TimingProfile>,
     /// The start of the quiet period. `None` unless this process has seen the switch to `wan`: a new group needs no wait.
     since: Option<Instant>,
 }
@@ -20,12 +20,12 @@ pub(crate) struct LanHysteresis {
 impl LanHysteresis {
     /// Records the group's timing, and whether this node leads it and has measured round trips that fit `lan`. Returns whether the
     /// group may use `lan`.
-    pub(super) fn observe(&mut self, now: Instant, pace: Pace, fits_lan: bool) -> bool {
-        let has_switched = self.pace.replace(pace) == Some(Pace::Lan);
-        self.since = match (pace, self.since) {
-            (Pace::Lan, _) => None,
-            (Pace::Wan, Some(since)) if fits_lan => Some(since),
-            (Pace::Wan, since) => (has_switched || since.is_some()).then_some(now),
+    pub(super) fn observe(&mut self, now: Instant, profile: TimingProfile, fits_lan: bool) -> bool {
+        let has_switched = self.profile.replace(profile) == Some(TimingProfile::Lan);
+        self.since = match (profile, self.since) {
+            (TimingProfile::Lan, _) => None,
+            (TimingProfile::Wan, Some(since)) if fits_lan => Some(since),
+            (TimingProfile::Wan, since) => (has_switched || since.is_some()).then_some(now),
         };
         self.since.is_none_or(|since| now - since >= QUIET_FOR)
     }
@@ -40,16 +40,20 @@ mod tests {
     fn lan_returns_after_ten_quiet_minutes() {
         let mut quiet = LanHysteresis::default();
         let start = clock::now();
-        for (second, pace, fits_lan, is_allowed) in [
-            (0, Pace::Wan, true, true),
-            (10, Pace::Lan, false, true),
-            (20, Pace::Wan, true, false),
-            (500, Pace::Wan, false, false),
-            (1_099, Pace::Wan, true, false),
-            (1_100, Pace::Wan, true, true),
+        for (second, profile, fits_lan, is_allowed) in [
+            (0, TimingProfile::Wan, true, true),
+            (10, TimingProfile::Lan, false, true),
+            (20, TimingProfile::Wan, true, false),
+            (500, TimingProfile::Wan, false, false),
+            (1_099, TimingProfile::Wan, true, false),
+            (1_100, TimingProfile::Wan, true, true),
         ] {
             let now = start + Duration::from_secs(second);
-            assert_eq!(quiet.observe(now, pace, fits_lan), is_allowed, "{second}");
+            assert_eq!(
+                quiet.observe(now, profile, fits_lan),
+                is_allowed,
+                "{second}"
+            );
         }
     }
 }

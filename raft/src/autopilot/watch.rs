@@ -32,13 +32,13 @@ pub(crate) async fn mark(catalog: &Group<Catalog>, dead_after: Duration) {
         let Some(silent) = catalog.silent_for(node.at.node) else {
             return;
         };
-        let dead = match node.standing {
+        let dead = match node.status {
             NodeStatus::Member => silent >= dead_after,
             // Two consecutive heartbeats: the same limit that defines "connected" elsewhere.
             NodeStatus::Dead => silent >= CONNECTED,
             NodeStatus::Removed => continue,
         };
-        if dead == (node.standing == NodeStatus::Dead) {
+        if dead == (node.status == NodeStatus::Dead) {
             continue;
         }
         // The catalog rejects dead nodes in a second region, so don't waste an entry.
@@ -72,7 +72,7 @@ pub(crate) async fn mark(catalog: &Group<Catalog>, dead_after: Duration) {
     // A removed node still votes until it has been replaced.
     let reads = |node: &&Arc<Node>| {
         let silent = catalog.silent_for(node.at.node);
-        node.standing != NodeStatus::Removed || silent.is_some_and(|silent| silent < CONNECTED)
+        node.status != NodeStatus::Removed || silent.is_some_and(|silent| silent < CONNECTED)
     };
     let oldest = state.nodes().filter(reads).map(|node| node.format).min();
     let oldest = oldest.unwrap_or(0);

@@ -2,8 +2,8 @@
 
 use super::audit::AUDIT_MAX;
 use super::command::{
-    KeyKind, LIMITS_FORMAT, Limit, Limited, Node, NodeStatus, ROUTES_FORMAT, Region,
-    SETTINGS_FORMAT, SHARES_FORMAT, Spill,
+    KeyKind, LIMITS_FORMAT, Limit, Limited, Node, NodeStatus, ROUTES_FORMAT, Region, RegionPolicy,
+    SETTINGS_FORMAT, SHARES_FORMAT,
 };
 use super::limit::LIMITS_MAX;
 use super::{Catalog, Indexes, Routing};
@@ -43,7 +43,7 @@ pub(super) fn check(catalog: &Catalog) -> Result<(), String> {
         first.is_some_and(|first| first.at.node == node.at.node)
     };
     ensure(catalog.members().all(found), "two nodes share a name")?;
-    let dead = |node: &&Arc<Node>| node.standing == NodeStatus::Dead;
+    let dead = |node: &&Arc<Node>| node.status == NodeStatus::Dead;
     let mut dead = catalog.nodes().filter(dead).map(|node| node.region);
     let first = dead.next();
     ensure(
@@ -94,12 +94,11 @@ pub(super) fn check(catalog: &Catalog) -> Result<(), String> {
         !weights.is_empty() && weights.iter().all(|(id, _)| of(id) == Some(*function))
     });
     ensure(weighed, "a weight is no version's of its function")?;
-    let placed = records
-        .spills
-        .iter()
-        .all(|(id, spill)| **spill != Spill::Any && records.versions.contains_key(id));
+    let placed = records.region_policies.iter().all(|(id, region_policy)| {
+        **region_policy != RegionPolicy::Any && records.versions.contains_key(id)
+    });
     ensure(placed, "no version lives where it may")?;
-    let routed = !records.weights.is_empty() || !records.spills.is_empty();
+    let routed = !records.weights.is_empty() || !records.region_policies.is_empty();
     ensure(
         !routed || catalog.format() >= ROUTES_FORMAT,
         "there are routes before their format",
@@ -133,14 +132,14 @@ pub(super) fn check(catalog: &Catalog) -> Result<(), String> {
             .all(|id| records.keys.contains_key(id)),
         "allowed methods and paths belong to no key",
     )?;
-    let mut vouched = records.vouchers.values();
+    let mut trusting = records.parties.values();
     ensure(
-        vouched.all(|tenant| records.tenants.contains_key(tenant)),
+        trusting.all(|tenant| records.tenants.contains_key(tenant)),
         "somebody speaks for no tenant",
     )?;
     let mut ruled = records.trust_rules.keys();
     ensure(
-        ruled.all(|voucher| records.vouchers.contains_key(voucher)),
+        ruled.all(|party| records.parties.contains_key(party)),
         "rules belong to no trust",
     )?;
     let routing = &records.routing;
@@ -171,7 +170,7 @@ pub(super) fn check(catalog: &Catalog) -> Result<(), String> {
         || !records.stateless.is_empty()
         || !records.dated.is_empty()
         || !records.key_times.is_empty()
-        || !records.vouchers.is_empty();
+        || !records.parties.is_empty();
     ensure(
         !set || catalog.format() >= SETTINGS_FORMAT,
         "there are settings before their format",

@@ -12,7 +12,7 @@ pub use super::policy::PolicyChange;
 pub use super::setting::Setting;
 pub use super::token_secret::TokenSecret;
 pub use super::trust_rules::{Restrictions, SigningKeys, TrustRules};
-use crate::member::{FolderId, Pace, Survive};
+use crate::member::{FolderId, Survive, TimingProfile};
 use pontoon_proto::id::{
     FunctionId, GroupId, KeyId, NodeId, RegionId, TenantId, VersionId, WorkerId,
 };
@@ -82,7 +82,7 @@ pub enum Command {
         /// The group.
         group: GroupId,
         /// The new timing.
-        pace: Pace,
+        profile: TimingProfile,
     },
     /// Orders the other regions by their distance from one region.
     SetNearest {
@@ -150,7 +150,7 @@ pub enum Command {
         /// The version.
         version: VersionId,
         /// The allowed regions.
-        spill: Spill,
+        region_policy: RegionPolicy,
         /// The actor in the audit trail.
         actor: String,
     },
@@ -223,7 +223,7 @@ pub enum Command {
     /// Adds or removes a trust, which lets an external party authenticate callers for a tenant. Needs [`SETTINGS_FORMAT`].
     SetTrust {
         /// The issuer or account.
-        voucher: Voucher,
+        party: TrustedParty,
         /// The tenant.
         tenant: TenantId,
         /// False removes the trust.
@@ -234,7 +234,7 @@ pub enum Command {
     /// Changes the rules of a trust; from format [`ACCESS_FORMAT`](crate::machine::ACCESS_FORMAT) on.
     SetTrustRules {
         /// The trust.
-        voucher: Voucher,
+        party: TrustedParty,
         /// Replaces its restrictions, if set.
         restrictions: Option<Restrictions>,
         /// Replaces the source of its signing keys, if set.
@@ -392,7 +392,7 @@ pub enum Entity {
 /// An external party that a tenant trusts to authenticate its callers.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Voucher {
+pub enum TrustedParty {
     /// An identity provider's tokens for one audience.
     Issuer {
         /// The tokens' `iss` claim, a URL.
@@ -404,13 +404,13 @@ pub enum Voucher {
     Account(String),
 }
 
-impl fmt::Display for Voucher {
+impl fmt::Display for TrustedParty {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Voucher::Issuer { issuer, audience } => {
+            TrustedParty::Issuer { issuer, audience } => {
                 write!(f, "issuer {issuer:?} with audience {audience:?}")
             }
-            Voucher::Account(account) => write!(f, "account {account:?}"),
+            TrustedParty::Account(account) => write!(f, "account {account:?}"),
         }
     }
 }
@@ -462,7 +462,7 @@ pub const ROUTES_FORMAT: u16 = 3;
 
 /// The regions in which a version's sessions may be opened.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Spill {
+pub enum RegionPolicy {
     /// The entry node's region, or else the nearest one with a free slot.
     #[default]
     Any,

@@ -107,7 +107,7 @@ impl Catalog {
                 named("delete function", self.functions_of(id).map(|one| one.id)),
                 named("revoke key", self.valid_keys(of)),
                 named("unshare function", shared.map(|one| one.id)),
-                named("distrust", self.vouchers_of(id)),
+                named("distrust", self.parties_of(id)),
             ],
         )?;
         self.log(

@@ -1,7 +1,7 @@
 //! The stored records of tenants, keys, functions, versions, regions and nodes. Their encoding never changes: later settings are
 //! stored beside them.
 
-use crate::member::{FolderId, Pace, Survive};
+use crate::member::{FolderId, Survive, TimingProfile};
 use pontoon_proto::id::{FunctionId, KeyId, NodeBoot, NodeId, RegionId, TenantId, VersionId};
 use serde::{Deserialize, Serialize};
 
@@ -166,7 +166,7 @@ pub struct Region {
     /// The directory was recovered, and starts from its first voter's replica instead of an empty state.
     pub seeded: bool,
     /// The directory's timing, its profile of Raft timeouts.
-    pub pace: Pace,
+    pub profile: TimingProfile,
     /// The other regions, nearest first. Unlisted regions come last.
     pub nearest: Vec<RegionId>,
     /// It was removed; its number is never used again.
@@ -183,7 +183,7 @@ impl Region {
             generation: 1,
             voters,
             seeded: false,
-            pace: Pace::Wan,
+            profile: TimingProfile::Wan,
             nearest: Vec::new(),
             gone: false,
         }
@@ -226,7 +226,7 @@ pub struct Node {
     /// The newest entry format that its build reads.
     pub format: u16,
     /// Its membership status. Set by the cluster, never by the node.
-    pub standing: NodeStatus,
+    pub status: NodeStatus,
 }
 
 /// A node's membership status.

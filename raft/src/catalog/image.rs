@@ -83,7 +83,7 @@ impl Serialize for Image {
         parts.serialize_element(&records.limits)?;
         if routes {
             parts.serialize_element(&records.weights)?;
-            parts.serialize_element(&records.spills)?;
+            parts.serialize_element(&records.region_policies)?;
         }
         if shares {
             parts.serialize_element(&records.shares)?;
@@ -93,7 +93,7 @@ impl Serialize for Image {
             parts.serialize_element(&records.stateless)?;
             parts.serialize_element(&records.dated)?;
             parts.serialize_element(&records.key_times)?;
-            parts.serialize_element(&records.vouchers)?;
+            parts.serialize_element(&records.parties)?;
         }
         if access {
             parts.serialize_element(&records.trust_rules)?;
@@ -134,7 +134,7 @@ impl<'de> Visitor<'de> for Parts {
         }
         if has_routes(&records) {
             records.weights = parts.next_element()?.ok_or_else(missing)?;
-            records.spills = parts.next_element()?.ok_or_else(missing)?;
+            records.region_policies = parts.next_element()?.ok_or_else(missing)?;
         }
         if has_shares(&records) {
             records.shares = parts.next_element()?.ok_or_else(missing)?;
@@ -144,7 +144,7 @@ impl<'de> Visitor<'de> for Parts {
             records.stateless = parts.next_element()?.ok_or_else(missing)?;
             records.dated = parts.next_element()?.ok_or_else(missing)?;
             records.key_times = parts.next_element()?.ok_or_else(missing)?;
-            records.vouchers = parts.next_element()?.ok_or_else(missing)?;
+            records.parties = parts.next_element()?.ok_or_else(missing)?;
         }
         if has_access(&records) {
             records.trust_rules = parts.next_element()?.ok_or_else(missing)?;

@@ -50,7 +50,7 @@ pub use models::{Model, ModelList, Models, base_name, is_model_name};
 pub use name_region::NameRegion;
 pub use settings::Settings;
 pub use share::GUESTS_MAX;
-pub use trust::VOUCHERS_MAX;
+pub use trust::PARTIES_MAX;
 pub use trust_rules::JWKS_MAX;
 pub use valid::SPAN_MS_MAX;
 pub use version_spec::{Regions, SpecError, VersionSpec};
@@ -59,7 +59,7 @@ use crate::machine::{Clock, Machine};
 use crate::maps::{ByOwner, SortedMap};
 use command::{
     Command, Effect, Function, Incarnation, Interface, Key, KeyTimes, Limit, Limited, Node, Origin,
-    Region, Reply, Setting, Spill, Tenant, TokenSecret, TrustRules, Version, Voucher,
+    Region, RegionPolicy, Reply, Setting, Tenant, TokenSecret, TrustRules, TrustedParty, Version,
 };
 use image::Image;
 use imbl::{OrdMap, OrdSet};
@@ -101,7 +101,7 @@ struct Records {
     weights: OrdMap<FunctionId, Arc<[(VersionId, u32)]>>,
     /// Only of versions whose regions are restricted. From `ROUTES_FORMAT` on.
     #[serde(skip)]
-    spills: OrdMap<VersionId, Arc<Spill>>,
+    region_policies: OrdMap<VersionId, Arc<RegionPolicy>>,
     /// The guest tenants of each shared function. From `SHARES_FORMAT` on.
     #[serde(skip)]
     shares: ByOwner<FunctionId, (), TenantId>,
@@ -119,10 +119,10 @@ struct Records {
     key_times: OrdMap<KeyId, KeyTimes>,
     /// The trusted issuers and accounts, each with its tenant. From `SETTINGS_FORMAT` on.
     #[serde(skip)]
-    vouchers: OrdMap<Voucher, TenantId>,
+    parties: OrdMap<TrustedParty, TenantId>,
     /// Only of trusts whose rules are not the default. From `ACCESS_FORMAT` on.
     #[serde(skip)]
-    trust_rules: OrdMap<Voucher, Arc<TrustRules>>,
+    trust_rules: OrdMap<TrustedParty, Arc<TrustRules>>,
     /// From `ACCESS_FORMAT` on.
     #[serde(skip)]
     incarnation: Option<Incarnation>,
@@ -251,7 +251,7 @@ impl Machine for Catalog {
                 survive,
                 actor,
             } => self.set_survive(index, region, survive, &actor, effects),
-            Command::SetPace { group, pace } => self.set_pace(index, group, pace, effects),
+            Command::SetPace { group, profile } => self.set_profile(index, group, profile, effects),
             Command::SetNearest { region, nearest } => {
                 self.set_nearest(index, region, nearest, effects)
             }
@@ -278,9 +278,9 @@ impl Machine for Catalog {
             } => self.set_weights(index, function, weights, &actor),
             Command::SetSpill {
                 version,
-                spill,
+                region_policy,
                 actor,
-            } => self.set_spill(index, version, spill, &actor),
+            } => self.set_region_policy(index, version, region_policy, &actor),
             Command::Record { what, actor } => self.record(index, what, &actor),
             Command::SetShare {
                 function,
@@ -313,17 +313,17 @@ impl Machine for Catalog {
             } => self.rename(index, entity, name, &actor),
             Command::Delete { entity, actor } => self.delete(index, entity, &actor),
             Command::SetTrust {
-                voucher,
+                party,
                 tenant,
                 trusted,
                 actor,
-            } => self.set_trust(index, voucher, tenant, trusted, &actor),
+            } => self.set_trust(index, party, tenant, trusted, &actor),
             Command::SetTrustRules {
-                voucher,
+                party,
                 restrictions,
                 keys,
                 actor,
-            } => self.set_trust_rules(index, voucher, restrictions, keys, &actor),
+            } => self.set_trust_rules(index, party, restrictions, keys, &actor),
             Command::SetIncarnation(incarnation) => self.set_incarnation(incarnation),
             Command::SetInterface {
                 version,

@@ -4,7 +4,7 @@
 //! function to a region. The lock is released only after that region's directory has confirmed that it has no names of the
 //! function, and that it rejects those of this lock from then on (H-43).
 
-use super::command::{Reply, Spill, VersionState};
+use super::command::{RegionPolicy, Reply, VersionState};
 use super::{Catalog, Outcome};
 use crate::machine::{ACCESS_FORMAT, ISOLATION_FORMAT};
 use pontoon_proto::id::{FunctionId, RegionId, VersionId};
@@ -81,7 +81,11 @@ impl Catalog {
     }
 
     /// Rejects regions for a version that may exclude the region of its function's named sessions.
-    pub(super) fn keeps_name_region(&self, version: VersionId, spill: &Spill) -> Outcome {
+    pub(super) fn keeps_name_region(
+        &self,
+        version: VersionId,
+        region_policy: &RegionPolicy,
+    ) -> Outcome {
         let function = self
             .version(version)
             .filter(|_| !self.stateless(version))
@@ -89,10 +93,10 @@ impl Catalog {
         let Some(lock) = function.and_then(|function| self.name_region(function)) else {
             return Ok(());
         };
-        match spill {
-            Spill::Any => Ok(()),
-            Spill::Only(regions) if regions.contains(&lock.region) => Ok(()),
-            Spill::Only(_) | Spill::Home => Err(Reply::Refused(format!(
+        match region_policy {
+            RegionPolicy::Any => Ok(()),
+            RegionPolicy::Only(regions) if regions.contains(&lock.region) => Ok(()),
+            RegionPolicy::Only(_) | RegionPolicy::Home => Err(Reply::Refused(format!(
                 "this function has named sessions in region {}: include that region, or end them first (`pontoon session list`)",
                 self.region(lock.region).map_or("", |region| &region.name)
             ))),
@@ -123,10 +127,10 @@ impl Catalog {
         }
         let is_common = |region: &RegionId| {
             self.session_versions(function)
-                .all(|version| match self.spill(version) {
-                    Spill::Any => true,
-                    Spill::Only(regions) => regions.contains(region),
-                    Spill::Home => false,
+                .all(|version| match self.region_policy(version) {
+                    RegionPolicy::Any => true,
+                    RegionPolicy::Only(regions) => regions.contains(region),
+                    RegionPolicy::Home => false,
                 })
         };
         let regions = self.regions().map(|region| region.number);
@@ -138,8 +142,8 @@ impl Catalog {
         let mut all = self.regions().map(|region| region.number);
         let of_cluster = all.next().filter(|_| all.next().is_none());
         let versions = self.session_versions(function);
-        let mut regions = versions.map(|version| match self.spill(version) {
-            Spill::Only(regions) if regions.len() == 1 => Some(regions[0]),
+        let mut regions = versions.map(|version| match self.region_policy(version) {
+            RegionPolicy::Only(regions) if regions.len() == 1 => Some(regions[0]),
             _ => of_cluster,
         });
         let first = regions.next()??;

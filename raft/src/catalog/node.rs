@@ -75,7 +75,7 @@ impl Catalog {
             boot: boot_before(node.life),
         };
         node.folder = folder;
-        node.standing = NodeStatus::Member;
+        node.status = NodeStatus::Member;
         node.region = match born {
             Some(number) => number,
             None => {
@@ -105,9 +105,9 @@ impl Catalog {
         })?;
         super::region::number_in_range(node.region)?;
         node_texts(&node)?;
-        node.standing = NodeStatus::Member;
+        node.status = NodeStatus::Member;
         if let Some(known) = self.node(id) {
-            if known.standing == NodeStatus::Removed {
+            if known.status == NodeStatus::Removed {
                 return Err(Reply::Refused(format!(
                     "node {} was removed from the cluster: to use this machine again, give it an \
                      empty data directory",
@@ -120,7 +120,7 @@ impl Catalog {
             if node.at.boot < known.at.boot || !same && !forgotten {
                 return Err(Reply::Stale);
             }
-            node.standing = known.standing;
+            node.status = known.status;
             if **known == node {
                 return Ok(());
             }
@@ -163,17 +163,17 @@ impl Catalog {
         effects: &mut Vec<Effect>,
     ) -> Outcome {
         let known = self.known(id)?.clone();
-        let standing = match (known.standing, dead) {
+        let status = match (known.status, dead) {
             (NodeStatus::Removed, _) => return Ok(()),
             (_, true) => NodeStatus::Dead,
             (_, false) => NodeStatus::Member,
         };
-        if standing == known.standing {
+        if status == known.status {
             return Ok(());
         }
         if let Some(other) = self
             .nodes()
-            .find(|one| one.standing == NodeStatus::Dead && one.region != known.region)
+            .find(|one| one.status == NodeStatus::Dead && one.region != known.region)
             && dead
         {
             return Err(Reply::Refused(format!(
@@ -186,7 +186,7 @@ impl Catalog {
         self.log(index, CLUSTER, format!("mark node {} {what}", known.name));
         self.insert_node(
             Node {
-                standing,
+                status,
                 ..Node::clone(&known)
             },
             effects,
@@ -203,12 +203,12 @@ impl Catalog {
         effects: &mut Vec<Effect>,
     ) -> Outcome {
         let known = self.known(id)?.clone();
-        if known.standing == NodeStatus::Removed {
+        if known.status == NodeStatus::Removed {
             return Ok(());
         }
         let others = self
             .members()
-            .filter(|one| one.at.node != id && one.standing == NodeStatus::Member);
+            .filter(|one| one.at.node != id && one.status == NodeStatus::Member);
         if others.count() == 0 {
             return Err(Reply::Refused(format!(
                 "node {} is the last live node: a cluster needs at least one",
@@ -217,7 +217,7 @@ impl Catalog {
         }
         self.log(index, actor, format!("remove node {} ({id})", known.name));
         let removed = Node {
-            standing: NodeStatus::Removed,
+            status: NodeStatus::Removed,
             ..Node::clone(&known)
         };
         self.records.nodes.insert(id, Arc::new(removed));
@@ -228,7 +228,7 @@ impl Catalog {
     /// All nodes that were not removed, by number.
     pub fn members(&self) -> impl Iterator<Item = &Arc<Node>> {
         self.nodes()
-            .filter(|node| node.standing != NodeStatus::Removed)
+            .filter(|node| node.status != NodeStatus::Removed)
     }
 
     fn known(&self, id: NodeId) -> Result<&Arc<Node>, Reply> {

@@ -4,7 +4,7 @@ use super::audit::CLUSTER;
 use super::command::{Effect, FirstVoter, NodeStatus, Region, Reply};
 use super::tenant::taken;
 use super::{Catalog, Outcome, valid};
-use crate::member::{Pace, Survive};
+use crate::member::{Survive, TimingProfile};
 use pontoon_proto::id::{GroupId, NodeId, RegionId};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -82,29 +82,29 @@ impl Catalog {
         Ok(())
     }
 
-    pub(super) fn set_pace(
+    pub(super) fn set_profile(
         &mut self,
         index: u64,
         group: GroupId,
-        pace: Pace,
+        profile: TimingProfile,
         effects: &mut Vec<Effect>,
     ) -> Outcome {
         let name = match group {
             GroupId::Catalog => {
-                if self.records.settings.pace == pace {
+                if self.records.settings.profile == profile {
                     return Ok(());
                 }
-                self.records.settings.pace = pace;
+                self.records.settings.profile = profile;
                 "catalog".to_owned()
             }
             GroupId::Region(number) => {
                 let region = self.living(number)?.clone();
-                if region.pace == pace {
+                if region.profile == profile {
                     return Ok(());
                 }
                 self.change(
                     Region {
-                        pace,
+                        profile,
                         ..Region::clone(&region)
                     },
                     effects,
@@ -115,7 +115,7 @@ impl Catalog {
         self.log(
             index,
             CLUSTER,
-            format!("set the pace of {name} to {pace:?}"),
+            format!("set the pace of {name} to {profile:?}"),
         );
         Ok(())
     }
@@ -248,7 +248,7 @@ impl Catalog {
     /// The nodes that are marked as dead, whose votes are reassigned.
     pub fn dead(&self) -> BTreeSet<NodeId> {
         self.nodes()
-            .filter(|node| node.standing == NodeStatus::Dead)
+            .filter(|node| node.status == NodeStatus::Dead)
             .map(|node| node.at.node)
             .collect()
     }

@@ -2,7 +2,7 @@
 //!
 //! The catalog only stores the rules. The entry node applies them.
 
-use super::command::{ROUTES_FORMAT, Reply, Spill, VersionState};
+use super::command::{ROUTES_FORMAT, RegionPolicy, Reply, VersionState};
 use super::valid::ensure;
 use super::{Catalog, Outcome};
 use pontoon_proto::id::{FunctionId, RegionId, VersionId};
@@ -15,7 +15,7 @@ pub const WEIGHT_MAX: u32 = 10_000;
 pub const WEIGHTED_MAX: usize = 100;
 
 /// Maximum number of regions that a version may list.
-pub const SPILL_MAX: usize = 64;
+pub const POLICY_REGIONS_MAX: usize = 64;
 
 impl Catalog {
     pub(super) fn set_weights(
@@ -76,38 +76,43 @@ impl Catalog {
         })
     }
 
-    pub(super) fn set_spill(
+    pub(super) fn set_region_policy(
         &mut self,
         index: u64,
         version: VersionId,
-        spill: Spill,
+        region_policy: RegionPolicy,
         actor: &str,
     ) -> Outcome {
         self.require_routes_format()?;
         if self.version(version).is_none() {
             return Err(Reply::NotFound(format!("there is no version {version}")));
         }
-        if let Spill::Only(regions) = &spill {
+        if let RegionPolicy::Only(regions) = &region_policy {
             self.regions_fit(regions)?;
         }
-        if *self.spill(version) == spill {
+        if *self.region_policy(version) == region_policy {
             return Ok(());
         }
-        self.keeps_name_region(version, &spill)?;
-        let text = self.describe_spill(&spill);
+        self.keeps_name_region(version, &region_policy)?;
+        let text = self.describe_region_policy(&region_policy);
         let what = format!("open sessions of version {version} in {text}");
         self.log(index, actor, what);
-        if spill == Spill::Any {
-            self.records.spills.remove(&version);
+        if region_policy == RegionPolicy::Any {
+            self.records.region_policies.remove(&version);
         } else {
-            self.records.spills.insert(version, Arc::new(spill));
+            self.records
+                .region_policies
+                .insert(version, Arc::new(region_policy));
         }
         Ok(())
     }
 
     fn regions_fit(&self, regions: &[RegionId]) -> Outcome {
-        ensure((1..=SPILL_MAX).contains(&regions.len()), || {
-            format!("give 1 to {SPILL_MAX} regions, not {}", regions.len())
+        ensure((1..=POLICY_REGIONS_MAX).contains(&regions.len()), || {
+            format!(
+                "give 1 to {POLICY_REGIONS_MAX} regions, not {}",
+                regions.len()
+            )
         })?;
         for (place, &number) in regions.iter().enumerate() {
             let known = self.region(number).filter(|region| !region.gone);
@@ -121,9 +126,9 @@ impl Catalog {
         Ok(())
     }
 
-    fn describe_spill(&self, spill: &Spill) -> String {
-        let Spill::Only(regions) = spill else {
-            let any = *spill == Spill::Any;
+    fn describe_region_policy(&self, region_policy: &RegionPolicy) -> String {
+        let RegionPolicy::Only(regions) = region_policy else {
+            let any = *region_policy == RegionPolicy::Any;
             let text = if any {
                 "any region"
             } else {
@@ -160,8 +165,8 @@ impl Catalog {
     }
 
     /// The regions in which a version's sessions may be opened.
-    pub fn spill(&self, version: VersionId) -> &Spill {
-        let spill = self.records.spills.get(&version);
-        spill.map_or(&Spill::Any, AsRef::as_ref)
+    pub fn region_policy(&self, version: VersionId) -> &RegionPolicy {
+        let region_policy = self.records.region_policies.get(&version);
+        region_policy.map_or(&RegionPolicy::Any, AsRef::as_ref)
     }
 }

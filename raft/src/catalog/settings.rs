@@ -5,7 +5,7 @@ use super::audit::CLUSTER;
 use super::command::{Incarnation, RECORD_MAX, RECORDS_FORMAT, Reply};
 use super::{Catalog, Outcome};
 use crate::machine::{ACCESS_FORMAT, FORMAT};
-use crate::member::Pace;
+use crate::member::TimingProfile;
 use serde::{Deserialize, Serialize};
 
 /// The settings of a cluster.
@@ -14,7 +14,7 @@ pub struct Settings {
     /// The newest format that leaders write; it only rises.
     pub format: u16,
     /// The catalog's timing, its profile of Raft timeouts.
-    pub pace: Pace,
+    pub profile: TimingProfile,
     /// Whether the autopilot may change the groups' membership.
     pub autopilot: bool,
 }
@@ -23,7 +23,7 @@ impl Default for Settings {
     fn default() -> Self {
         Self {
             format: 1,
-            pace: Pace::default(),
+            profile: TimingProfile::default(),
             autopilot: true,
         }
     }

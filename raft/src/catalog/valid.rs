@@ -1,7 +1,7 @@
 //! Validates the values in catalog commands. Each error names the value and its valid range.
 
 use super::Outcome;
-use super::command::{Reply, VersionPolicy, Voucher};
+use super::command::{Reply, TrustedParty, VersionPolicy};
 use super::trust_rules::{ITEMS_MAX, JWKS_MAX, Restrictions, SigningKeys, TrustRules, URI_MAX};
 use crate::machine::SLOTS_MAX;
 
@@ -97,7 +97,7 @@ pub(super) fn policy(policy: &VersionPolicy) -> Outcome {
 }
 
 impl TrustRules {
-    pub(super) fn validate(&self, voucher: &Voucher) -> Outcome {
+    pub(super) fn validate(&self, party: &TrustedParty) -> Outcome {
         let Restrictions {
             subjects,
             claims,
@@ -118,7 +118,7 @@ impl TrustRules {
         }
         let for_tokens = !claims.is_empty() || self.keys != SigningKeys::Discovery;
         ensure(
-            !for_tokens || matches!(voucher, Voucher::Issuer { .. }),
+            !for_tokens || matches!(party, TrustedParty::Issuer { .. }),
             || {
                 "an account has no claims and no signing keys: restrict it by subject or function"
                     .to_owned()

@@ -5,8 +5,8 @@
 
 use super::Catalog;
 use super::command::{
-    Command, Entity, Interface, Limit, LimitChange, Limited, PolicyChange, Setting, Spill, Version,
-    VersionPolicy, VersionState,
+    Command, Entity, Interface, Limit, LimitChange, Limited, PolicyChange, RegionPolicy, Setting,
+    Version, VersionPolicy, VersionState,
 };
 use crate::machine::GRACE_DEFAULT;
 use pontoon_proto::id::{FunctionId, RegionId, VersionId};
@@ -65,10 +65,10 @@ pub struct VersionSpec {
     pub models: Option<Vec<String>>,
 }
 
-/// [`Spill`] with the names of regions, whose numbers differ between clusters.
+/// [`RegionPolicy`] with the names of regions, whose numbers differ between clusters.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[expect(missing_docs, reason = "as in Spill")]
+#[expect(missing_docs, reason = "as in RegionPolicy")]
 pub enum Regions {
     #[default]
     Any,
@@ -107,10 +107,10 @@ impl Catalog {
             private: self.private(id),
             grace_ms: Some(self.setting(Setting::Grace(id))).filter(|ms| *ms != 0),
             limit: self.limit(Limited::Version(id)),
-            regions: match self.spill(id) {
-                Spill::Any => Regions::Any,
-                Spill::Home => Regions::Home,
-                Spill::Only(numbers) => Regions::Only(numbers.iter().map(name).collect()),
+            regions: match self.region_policy(id) {
+                RegionPolicy::Any => Regions::Any,
+                RegionPolicy::Home => Regions::Home,
+                RegionPolicy::Only(numbers) => Regions::Only(numbers.iter().map(name).collect()),
             },
             interface: self.interface(id).map(|one| Interface::clone(one)),
             name: self.version_name(id).map(str::to_owned),
@@ -125,7 +125,7 @@ impl Catalog {
     /// Removes all settings of a version.
     pub(super) fn remove_settings(&mut self, id: VersionId) {
         self.records.limits.remove(&Limited::Version(id));
-        self.records.spills.remove(&id);
+        self.records.region_policies.remove(&id);
         self.records.stateless.remove(&id);
         self.records.models.remove(&id);
         self.records.routing.interfaces.remove(&id);
@@ -299,12 +299,12 @@ impl VersionSpec {
             ));
         }
         if self.regions != before.regions {
-            let spill = self.regions.resolve(catalog)?;
+            let region_policy = self.regions.resolve(catalog)?;
             commands.push((
                 "regions",
                 Command::SetSpill {
                     version: id,
-                    spill,
+                    region_policy,
                     actor: actor(),
                 },
             ));
@@ -362,15 +362,15 @@ impl VersionSpec {
 }
 
 impl Regions {
-    fn resolve(&self, catalog: &Catalog) -> Result<Spill, SpecError> {
+    fn resolve(&self, catalog: &Catalog) -> Result<RegionPolicy, SpecError> {
         let names = match self {
-            Regions::Any => return Ok(Spill::Any),
-            Regions::Home => return Ok(Spill::Home),
+            Regions::Any => return Ok(RegionPolicy::Any),
+            Regions::Home => return Ok(RegionPolicy::Home),
             Regions::Only(names) => names,
         };
         let number = |name: &String| Some(catalog.region_by_name(name)?.number);
         let numbers: Option<Vec<RegionId>> = names.iter().map(number).collect();
-        numbers.map(Spill::Only).ok_or_else(|| {
+        numbers.map(RegionPolicy::Only).ok_or_else(|| {
             let unknown = names.iter().filter(|name| number(name).is_none());
             SpecError::UnknownRegions(unknown.cloned().collect())
         })

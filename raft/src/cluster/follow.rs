@@ -8,7 +8,7 @@ use crate::directory::Directory;
 use crate::group::{Group, GroupError};
 use crate::machine::Machine;
 use crate::maps::SortedMap;
-use crate::member::Pace;
+use crate::member::TimingProfile;
 use crate::wakes;
 use futures::future::select_all;
 use pontoon_proto::id::{GroupId, NodeId, RegionId};
@@ -56,8 +56,8 @@ pub(super) async fn follow(inner: Weak<Inner>) {
 }
 
 /// Whether a replica is running, is connected, and already has the given timing.
-fn is_settled<M: Machine>(group: &Group<M>, pace: Pace) -> bool {
-    *group.connection().borrow() && !group.ended() && group.pace() == pace
+fn is_settled<M: Machine>(group: &Group<M>, profile: TimingProfile) -> bool {
+    *group.connection().borrow() && !group.ended() && group.profile() == profile
 }
 
 /// Logs a region's error when it changes, and logs once when the replica has recovered.
@@ -89,9 +89,9 @@ impl Inner {
         let regions = self.regions.load();
         let of_region = |(number, group): (&RegionId, &Group<Directory>)| {
             let region = state.region(*number);
-            region.is_some_and(|region| is_settled(group, region.pace))
+            region.is_some_and(|region| is_settled(group, region.profile))
         };
-        is_settled(&self.catalog, state.settings().pace) && regions.iter().all(of_region)
+        is_settled(&self.catalog, state.settings().profile) && regions.iter().all(of_region)
     }
 
     async fn follow_region(self: &Arc<Self>, region: &Arc<Region>) -> Result<(), GroupError> {
@@ -139,15 +139,15 @@ impl Inner {
     /// node's turn.
     async fn keep(&self, region: &Region, group: &Group<Directory>) -> Result<(), GroupError> {
         let reborn = group.generation() < region.generation;
-        let paced = region.pace != group.pace() && group.has_turn();
-        if !reborn && !paced && !group.ended() && !self.needs_restart(group) {
+        let changes_profile = region.profile != group.profile() && group.has_turn();
+        if !reborn && !changes_profile && !group.ended() && !self.needs_restart(group) {
             return Ok(());
         }
         let wanted = self.wanted(region);
         tracing::info!(
             region = region.name,
             generation = region.generation,
-            pace = %region.pace,
+            profile = %region.profile,
             "restarting the region's group on this node"
         );
         if reborn {
@@ -165,22 +165,22 @@ impl Inner {
     /// Restarts the catalog's replica if it has failed, if it is this node's turn to change timing, or if there is a new
     /// generation.
     async fn catalog_turn(&self) {
-        let pace = self.catalog.state().settings().pace;
-        let paced = self.catalog.pace() != pace && self.catalog.has_turn();
+        let profile = self.catalog.state().settings().profile;
+        let changes_profile = self.catalog.profile() != profile && self.catalog.has_turn();
         let mut later = None;
         self.later_catalog.send_if_modified(|told| {
             later = told.take();
             false
         });
         let later = later.filter(|later| later.generation > self.catalog.generation());
-        if !paced && later.is_none() && !self.needs_restart(&self.catalog) {
+        if !changes_profile && later.is_none() && !self.needs_restart(&self.catalog) {
             return;
         }
         let known = self.keeper.catalog_generation();
         let known = known.max(self.catalog.generation());
         let generation = later.as_ref().map_or(known, |later| later.generation);
         tracing::info!(
-            %pace,
+            pace = %profile,
             generation,
             "restarting the catalog's group on this node"
         );
@@ -189,7 +189,7 @@ impl Inner {
             self.registry.remove(GroupId::Catalog);
         }
         let wanted = Wanted {
-            pace,
+            profile,
             shown_from: later.map_or(0, |later| later.applied),
             ..super::founding::catalog(&self.founders, self.options.survive, generation)
         };
@@ -215,7 +215,7 @@ impl Inner {
             voters: region.voters.clone(),
             seeded: region.seeded,
             stands_first: self.first_candidate(region),
-            pace: region.pace,
+            profile: region.profile,
             shown_from: 0,
         }
     }
@@ -237,5 +237,5 @@ impl Inner {
 pub(super) fn is_removed(state: &crate::catalog::Catalog, node: NodeId) -> bool {
     state
         .node(node)
-        .is_some_and(|node| node.standing == NodeStatus::Removed)
+        .is_some_and(|node| node.status == NodeStatus::Removed)
 }

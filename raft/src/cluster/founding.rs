@@ -6,7 +6,7 @@ use super::{Inner, Member, StartError};
 use crate::catalog::command::{Command, FirstVoter, Region, Reply};
 use crate::catalog::recovery::FOUNDED;
 use crate::maps::SortedMap;
-use crate::member::{Pace, Survive};
+use crate::member::{Survive, TimingProfile};
 use crate::placement::{self, NodeLocation};
 use pontoon_proto::id::{GroupId, RegionId};
 use std::collections::BTreeSet;
@@ -60,7 +60,7 @@ pub(super) fn catalog(founders: &[NodeLocation], survive: Survive, generation: u
             first_life(placement)
         },
         seeded: born,
-        pace: Pace::Wan,
+        profile: TimingProfile::Wan,
         shown_from: 0,
     }
 }

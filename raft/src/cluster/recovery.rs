@@ -15,7 +15,7 @@ use crate::group::liveness::spare;
 use crate::group::network::Transport;
 use crate::group::stored::{self, Stored};
 use crate::identity::{Identity, IdentityError};
-use crate::member::{Pace, is_of_life, member, node_of};
+use crate::member::{TimingProfile, is_of_life, member, node_of};
 use crate::store::{Store, StoreError};
 use arc_swap::ArcSwap;
 use futures::FutureExt;
@@ -160,7 +160,7 @@ impl Survivor {
             voters: vec![FirstVoter { node, life }],
             seeded: true,
             stands_first: Some(node),
-            pace: Pace::Wan,
+            profile: TimingProfile::Wan,
             shown_from: 0,
         };
         let group = keeper.start(&wanted, Catalog::new()).await?;

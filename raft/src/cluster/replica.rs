@@ -11,7 +11,7 @@ use crate::group::network::Transport;
 use crate::group::{Group, GroupError, InitRole, Setup, Timing};
 use crate::identity::{Identity, IdentityError, Replica};
 use crate::machine::Machine;
-use crate::member::{Pace, member};
+use crate::member::{TimingProfile, member};
 use crate::store::snapshot::Snapshots;
 use crate::store::{Store, StoreError};
 use arc_swap::ArcSwap;
@@ -38,7 +38,7 @@ pub(super) struct Wanted {
     pub(super) seeded: bool,
     /// The node that stands for election first in a new group.
     pub(super) stands_first: Option<NodeId>,
-    pub(super) pace: Pace,
+    pub(super) profile: TimingProfile,
     /// The log index from which readers see this generation instead of the previous one.
     pub(super) shown_from: u64,
 }
@@ -222,8 +222,8 @@ impl ReplicaStarter {
             at: self.boots.watch(),
             member: member(self.me, self.life, damages),
             transport: self.transport.clone(),
-            timing: self.timing.unwrap_or(Timing::of_pace(wanted.pace)),
-            pace: wanted.pace,
+            timing: self.timing.unwrap_or(Timing::of_profile(wanted.profile)),
+            profile: wanted.profile,
             format: self.format.clone(),
             snapshot_every: self.snapshot_every,
             data_dir: self.data_dir.clone(),

@@ -459,9 +459,9 @@ impl Indexes {
         });
         let ends = (Clock(0), Due::Leaving(worker));
         if load.leaving && load.takeable > 0 {
-            drop(self.due.insert(ends))
+            self.due.insert(ends);
         } else {
-            drop(self.due.remove(&ends))
+            self.due.remove(&ends);
         }
         if shown == before {
             return;

@@ -8,7 +8,7 @@ use super::core::{Core, Refused, node_number};
 use super::liveness::{CONNECTED, Heartbeat, State};
 use super::turns::Turns;
 use crate::maps::SortedMap;
-use crate::member::{Pace, node_of};
+use crate::member::{TimingProfile, node_of};
 use crate::wakes;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use pontoon_host::clock::{self, Instant};
@@ -41,7 +41,7 @@ impl Core {
     pub(crate) async fn serve_beat(
         &self,
         member: u64,
-        pace: Pace,
+        profile: TimingProfile,
         leaving: bool,
     ) -> Result<BeatAnswer, Refused> {
         if self.leading().is_none() {
@@ -49,7 +49,7 @@ impl Core {
             let other = self.leader().filter(|leader| *leader != self.me);
             return Err(Refused::NotLeader(other));
         }
-        self.beats.receive(member, pace, leaving);
+        self.beats.receive(member, profile, leaving);
         // Read before the confirmation, so that the confirmation covers it.
         let members = self.members();
         self.confirmed().await?;
@@ -92,15 +92,15 @@ impl Core {
         self.beats.lock().turns.give(node, clock::now());
     }
 
-    /// The nodes that have had a turn for longer than this, and still don't have this pace.
-    pub(crate) fn overdue(&self, at_most: Duration, pace: Pace) -> Vec<NodeId> {
+    /// The nodes that have had a turn for longer than this, and still don't have this timing profile.
+    pub(crate) fn overdue(&self, at_most: Duration, profile: TimingProfile) -> Vec<NodeId> {
         let mut state = self.beats.lock();
         let State {
             turns, received, ..
         } = &mut *state;
         let late = |node| {
             let last = received.get(&node);
-            last.is_some_and(|last| last.pace != pace)
+            last.is_some_and(|last| last.profile != profile)
         };
         turns.overdue(clock::now(), at_most, late)
     }
@@ -159,13 +159,13 @@ impl Core {
     async fn beat(&self, to: NodeId) -> Result<BeatAnswer, Refused> {
         let leaving = self.beats.leaving();
         if to == self.me {
-            return self.serve_beat(self.member, self.pace, leaving).await;
+            return self.serve_beat(self.member, self.profile, leaving).await;
         }
         let within = self.timing.attempt();
         let request = pb::BeatRequest {
             envelope: Some(self.origin.envelope(0)),
             member: self.member,
-            pace: pace_number(self.pace),
+            pace: profile_number(self.profile),
             leaving,
         };
         let sent = self.transport.beat(to, request, within);
@@ -185,11 +185,11 @@ impl Core {
     }
 }
 
-/// The wire form of a pace.
-fn pace_number(pace: Pace) -> i32 {
-    match pace {
-        Pace::Lan => pb::Pace::Lan.into(),
-        Pace::Wan => pb::Pace::Wan.into(),
+/// The wire form of a timing profile.
+fn profile_number(profile: TimingProfile) -> i32 {
+    match profile {
+        TimingProfile::Lan => pb::Pace::Lan.into(),
+        TimingProfile::Wan => pb::Pace::Wan.into(),
     }
 }
 

@@ -179,7 +179,7 @@ fn assemble(
             origin,
             transport: setup.transport,
             timing: setup.timing,
-            pace: setup.pace,
+            profile: setup.profile,
             queue,
             forwards,
             known_nodes: setup.known_nodes,

@@ -11,7 +11,7 @@ use super::peer::Origin;
 use super::propose::Proposal;
 use super::read::Shared;
 use super::types::{Timing, TypeConfig};
-use crate::member::{Pace, node_of};
+use crate::member::{TimingProfile, node_of};
 use crate::store::snapshot::Snapshots;
 use arc_swap::ArcSwap;
 use futures::FutureExt;
@@ -61,7 +61,7 @@ pub(crate) struct Core {
     pub(crate) origin: Origin,
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) timing: Timing,
-    pub(crate) pace: Pace,
+    pub(crate) profile: TimingProfile,
     pub(crate) queue: mpsc::Sender<Proposal>,
     pub(crate) forwards: Forwards,
     /// Nodes to ask for the leader while no leader contacts this replica.

@@ -10,7 +10,7 @@ use super::setup::Setup;
 use super::types::LogId;
 use crate::codec;
 use crate::machine::Machine;
-use crate::member::{Pace, node_of};
+use crate::member::{TimingProfile, node_of};
 use bytes::Bytes;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use pontoon_host::clock;
@@ -103,8 +103,8 @@ impl<M: Machine> Group<M> {
     }
 
     /// This replica's timing profile.
-    pub fn pace(&self) -> Pace {
-        self.core().pace
+    pub fn profile(&self) -> TimingProfile {
+        self.core().profile
     }
 
     /// This replica's member id.

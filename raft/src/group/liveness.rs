@@ -6,7 +6,7 @@ use super::lag::Lag;
 use super::turns::Turns;
 use super::types::LeaderId;
 use crate::maps::SortedMap;
-use crate::member::{Pace, node_of};
+use crate::member::{TimingProfile, node_of};
 use crate::placement::failure_tolerance;
 use crate::wakes;
 use parking_lot::{Mutex, MutexGuard};
@@ -62,7 +62,7 @@ pub(crate) struct Heartbeat {
     /// Its member id.
     pub(crate) member: u64,
     /// Its replica's timing.
-    pub(crate) pace: Pace,
+    pub(crate) profile: TimingProfile,
     /// It is about to leave.
     pub(crate) leaving: bool,
 }
@@ -180,11 +180,11 @@ impl HeartbeatTracker {
         self.leaving.load(Ordering::Relaxed)
     }
 
-    pub(super) fn receive(&self, member: u64, pace: Pace, leaving: bool) {
+    pub(super) fn receive(&self, member: u64, profile: TimingProfile, leaving: bool) {
         let heartbeat = Heartbeat {
             at: clock::now(),
             member,
-            pace,
+            profile,
             leaving,
         };
         let mut state = self.lock();
@@ -250,7 +250,7 @@ mod tests {
                 let heartbeat = || Heartbeat {
                     at,
                     member,
-                    pace: Pace::Lan,
+                    profile: TimingProfile::Lan,
                     leaving: false,
                 };
                 state

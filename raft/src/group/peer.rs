@@ -174,7 +174,7 @@ impl Peer {
         within: Duration,
     ) -> Option<AppendResult> {
         // If the open stream fails, the member may have restarted, so retry on a new one.
-        if let Some(heartbeats) = self.standing().take()
+        if let Some(heartbeats) = self.open_heartbeats().take()
             && heartbeats.requests.try_send(rpc.clone()).is_ok()
             && let Some(Ok(answer)) = self.answer(heartbeats).await
         {
@@ -191,7 +191,7 @@ impl Peer {
         }
     }
 
-    fn standing(&mut self) -> &mut Option<Heartbeats> {
+    fn open_heartbeats(&mut self) -> &mut Option<Heartbeats> {
         self.heartbeats.get_mut()
     }
 
@@ -199,7 +199,7 @@ impl Peer {
     async fn answer(&mut self, mut heartbeats: Heartbeats) -> Option<AppendResult> {
         let answer = heartbeats.replies.next().await;
         if matches!(answer, Some(Ok(Ok(_)))) {
-            *self.standing() = Some(heartbeats);
+            *self.open_heartbeats() = Some(heartbeats);
         }
         answer
     }

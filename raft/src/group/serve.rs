@@ -7,7 +7,7 @@ use super::propose::{self, Outcome};
 use super::types::{self, Malformed, TypeConfig, Vote};
 use crate::codec::{self, Role};
 use crate::maps::SortedMap;
-use crate::member::{Pace, node_of};
+use crate::member::{TimingProfile, node_of};
 use crate::store::snapshot::SnapshotFile;
 use bytes::Bytes;
 use futures::StreamExt;
@@ -287,13 +287,14 @@ impl Registry {
             .envelope
             .as_ref()
             .and_then(|envelope| super::core::node_number(envelope.node));
-        let pace = match request.pace() {
-            pb::Pace::Lan => Pace::Lan,
-            pb::Pace::Wan | pb::Pace::Unspecified => Pace::Wan,
+        let profile = match request.pace() {
+            pb::Pace::Lan => TimingProfile::Lan,
+            pb::Pace::Wan | pb::Pace::Unspecified => TimingProfile::Wan,
         };
         let answer = match (self.core(request.envelope.as_ref()), from) {
             (Ok(core), Some(from)) if node_of(request.member) == from => {
-                core.serve_beat(request.member, pace, request.leaving).await
+                core.serve_beat(request.member, profile, request.leaving)
+                    .await
             }
             _ => Err(Unanswered::Unavailable),
         };

@@ -2,7 +2,7 @@
 
 use super::network::Transport;
 use super::types::Timing;
-use crate::member::Pace;
+use crate::member::TimingProfile;
 use crate::store::Store;
 use arc_swap::ArcSwap;
 use pontoon_proto::cluster::JoinTokens;
@@ -32,7 +32,7 @@ pub struct Setup {
     /// The Raft timeouts, which must be the same on all voters.
     pub timing: Timing,
     /// The timing profile that heartbeats report.
-    pub pace: Pace,
+    pub profile: TimingProfile,
     /// The newest entry format that the cluster allows.
     pub format: Arc<AtomicU16>,
     /// Entries between two snapshots.

@@ -1,7 +1,7 @@
 //! openraft's type configuration and timeouts, and the encoding of its types on disk and on the wire.
 
 use crate::codec::{self, Corrupt, Role};
-use crate::member::Pace;
+use crate::member::TimingProfile;
 use bytes::Bytes;
 use openraft::EmptyNode;
 use openraft::entry::RaftEntry as _;
@@ -95,11 +95,11 @@ impl Timing {
         }
     }
 
-    /// The timing of a pace.
-    pub const fn of_pace(pace: Pace) -> Timing {
-        match pace {
-            Pace::Lan => Timing::LAN,
-            Pace::Wan => Timing::WAN,
+    /// The timing of a profile.
+    pub const fn of_profile(profile: TimingProfile) -> Timing {
+        match profile {
+            TimingProfile::Lan => Timing::LAN,
+            TimingProfile::Wan => Timing::WAN,
         }
     }
 

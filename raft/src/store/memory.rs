@@ -52,7 +52,7 @@ struct State {
     lying: bool,
     /// Bytes that still fit.
     room: Option<usize>,
-    pace: Duration,
+    sync_time: Duration,
 }
 
 #[derive(Clone, Debug)]
@@ -258,15 +258,15 @@ impl SimulatedDisk {
         self.state().room = room;
     }
 
-    /// Sets the duration of a sync. Nothing here waits: the caller reads [`SimulatedDisk::pace`], and steps the store that much
+    /// Sets the duration of a sync. Nothing here waits: the caller reads [`SimulatedDisk::sync_time`], and steps the store that much
     /// later.
-    pub fn slow(&self, pace: Duration) {
-        self.state().pace = pace;
+    pub fn slow(&self, sync_time: Duration) {
+        self.state().sync_time = sync_time;
     }
 
     /// See [`SimulatedDisk::slow`].
-    pub fn pace(&self) -> Duration {
-        self.state().pace
+    pub fn sync_time(&self) -> Duration {
+        self.state().sync_time
     }
 
     fn state(&self) -> MutexGuard<'_, State> {

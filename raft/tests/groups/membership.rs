@@ -7,7 +7,7 @@ use pontoon_proto::id::{FunctionId, NodeId, RegionId, VersionId, WorkerId};
 use pontoon_raft::catalog::command::{Command, NodeStatus, Reply};
 use pontoon_raft::directory::command as directory;
 use pontoon_raft::member::node_of;
-use pontoon_raft::member::{Pace, Survive};
+use pontoon_raft::member::{Survive, TimingProfile};
 use std::time::Duration;
 
 const THREE: [&str; 3] = ["a", "b", "c"];
@@ -81,7 +81,7 @@ async fn new_node_is_a_learner_until_it_replaces_a_dead_voter() {
         nodes.down(3).await;
         nodes.voters(1, &[1, 2, 4]).await;
         let state = nodes.running[&1].catalog().state();
-        assert_eq!(state.node(NodeId(3)).unwrap().standing, NodeStatus::Dead);
+        assert_eq!(state.node(NodeId(3)).unwrap().status, NodeStatus::Dead);
         let audit: Vec<String> = state.audit().map(|one| one.what.clone()).collect();
         assert!(
             audit.iter().any(|what| what == "mark node node-3 dead"),
@@ -174,7 +174,7 @@ async fn h_28_survival_changes_while_opens_run_and_nothing_is_lost() {
         nodes.voters(1, &[1, 2, 3]).await;
         eventually("the short timing at home", || async {
             let quick = |cluster: &pontoon_raft::cluster::Cluster| {
-                cluster.region(RegionId(1)).unwrap().pace() == Pace::Lan
+                cluster.region(RegionId(1)).unwrap().profile() == TimingProfile::Lan
             };
             nodes.running.values().all(quick).then_some(())
         })
@@ -214,10 +214,10 @@ async fn h_28_survival_changes_while_opens_run_and_nothing_is_lost() {
             nodes.finds(mark).await;
         }
         tokio::time::sleep(Duration::from_secs(570)).await;
-        assert_eq!(nodes.group(1, 1).pace(), Pace::Wan);
+        assert_eq!(nodes.group(1, 1).profile(), TimingProfile::Wan);
         tokio::time::sleep(Duration::from_secs(30)).await;
         eventually("the short timing again", || async {
-            (nodes.group(1, 1).pace() == Pace::Lan).then_some(())
+            (nodes.group(1, 1).profile() == TimingProfile::Lan).then_some(())
         })
         .await;
         nodes.equal(1).await;

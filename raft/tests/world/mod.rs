@@ -21,7 +21,7 @@ use pontoon_raft::cluster::Cluster;
 use pontoon_raft::group::network::{Transport, Unreachable};
 use pontoon_raft::group::serve::{Refused, Registry};
 use pontoon_raft::group::{Group, InitRole, Setup, Timing};
-use pontoon_raft::member::Pace;
+use pontoon_raft::member::TimingProfile;
 use pontoon_raft::member::member;
 use pontoon_raft::store::Store;
 use pontoon_raft::store::memory::SimulatedDisk;
@@ -587,7 +587,7 @@ pub fn setup(
             net: net.clone(),
         }),
         timing: Timing::LAN,
-        pace: Pace::Lan,
+        profile: TimingProfile::Lan,
         format: Arc::new(AtomicU16::new(1)),
         snapshot_every: 100_000,
         data_dir: dir.into(),

@@ -211,7 +211,7 @@ impl Nodes {
             folder: identity.folder(),
             life: identity.settled().map_or(0, |(_, life)| life),
             format: FORMAT,
-            standing: NodeStatus::Member,
+            status: NodeStatus::Member,
         }
     }
 

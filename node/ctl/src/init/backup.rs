@@ -5,7 +5,7 @@
 
 use super::options::usage;
 use super::source::Source;
-use crate::exit::{Code, Failure};
+use crate::exit::{Code, CommandError};
 use crate::nouns::Backup;
 use crate::reply::{CommandResult, note};
 use crate::table::show;
@@ -53,7 +53,7 @@ impl Contents {
     }
 
     /// Reads and checks a backup.
-    pub(super) fn read(path: &Path) -> Result<Self, Failure> {
+    pub(super) fn read(path: &Path) -> Result<Self, CommandError> {
         #[derive(Deserialize)]
         struct Header {
             pontoon_backup: u32,
@@ -135,7 +135,7 @@ pub(crate) async fn run(options: Backup) -> CommandResult {
     }
     let (export, summary) = export::fetch(&options.api, options.stale).await?;
     let export = String::from_utf8(export)
-        .map_err(|_| Failure::new(Code::Bug, "the node's export is not UTF-8"))?;
+        .map_err(|_| CommandError::new(Code::Bug, "the node's export is not UTF-8"))?;
     let has_ca_key = node.has_ca_key();
     let contents = Contents { node, export };
     let file = File {
@@ -145,7 +145,7 @@ pub(crate) async fn run(options: Backup) -> CommandResult {
         contents,
     };
     aside::put(path, crate::table::json(&file).as_bytes(), 0o600).map_err(|error| {
-        Failure::new(
+        CommandError::new(
             Code::Other,
             format!("cannot write {}: {error}", path.display()),
         )

@@ -2,7 +2,7 @@
 //! fails.
 
 use crate::aside;
-use crate::exit::{Code, Failure};
+use crate::exit::{Code, CommandError};
 use std::fs::{self, Permissions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _, chown};
@@ -28,7 +28,12 @@ pub(super) struct NewFiles {
 }
 
 impl NewFiles {
-    pub(super) fn write(&mut self, path: &Path, content: &str, mode: u32) -> Result<(), Failure> {
+    pub(super) fn write(
+        &mut self,
+        path: &Path,
+        content: &str,
+        mode: u32,
+    ) -> Result<(), CommandError> {
         require_absent(path)?;
         self.create_directory(path.parent().unwrap_or(path))?;
         let file = fs::OpenOptions::new()
@@ -51,7 +56,7 @@ impl NewFiles {
         path: &Path,
         content: &str,
         mode: u32,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), CommandError> {
         if pontoon_net::text::read(path).is_ok_and(|old| old.trim() == content.trim()) {
             return Ok(());
         }
@@ -63,7 +68,7 @@ impl NewFiles {
         &mut self,
         path: &Path,
         owner: Option<Owner>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), CommandError> {
         let is_new = !path.exists();
         self.create_directory(path)?;
         if !entries(path).map_err(failed(path))?.is_empty() {
@@ -71,7 +76,7 @@ impl NewFiles {
                 "the data directory {} is not empty: move it, or choose another directory with --dir",
                 path.display()
             );
-            return Err(Failure::new(Code::Usage, text));
+            return Err(CommandError::new(Code::Usage, text));
         }
         self.data = Some(path.to_owned());
         if is_new {
@@ -80,7 +85,7 @@ impl NewFiles {
         give(path, owner)
     }
 
-    fn create_directory(&mut self, path: &Path) -> Result<(), Failure> {
+    fn create_directory(&mut self, path: &Path) -> Result<(), CommandError> {
         if path.exists() {
             return Ok(());
         }
@@ -124,7 +129,7 @@ fn entries(directory: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(paths)
 }
 
-pub(super) fn require_absent(path: &Path) -> Result<(), Failure> {
+pub(super) fn require_absent(path: &Path) -> Result<(), CommandError> {
     if path.symlink_metadata().is_err() {
         return Ok(());
     }
@@ -132,24 +137,24 @@ pub(super) fn require_absent(path: &Path) -> Result<(), Failure> {
         "{} already exists and is not overwritten: move it, choose another directory with --dir, or add a node with --join",
         path.display()
     );
-    Err(Failure::new(Code::Usage, text))
+    Err(CommandError::new(Code::Usage, text))
 }
 
 /// Replaces a file that this run has created.
-pub(super) fn replace(path: &Path, content: &str, mode: u32) -> Result<(), Failure> {
+pub(super) fn replace(path: &Path, content: &str, mode: u32) -> Result<(), CommandError> {
     aside::write(path, content.as_bytes(), mode).map_err(failed(path))
 }
 
 /// Changes the owner, if there is one.
-pub(super) fn give(path: &Path, owner: Option<Owner>) -> Result<(), Failure> {
+pub(super) fn give(path: &Path, owner: Option<Owner>) -> Result<(), CommandError> {
     owner.map_or(Ok(()), |Owner { uid, gid }| {
         chown(path, Some(uid), Some(gid)).map_err(failed(path))
     })
 }
 
-pub(super) fn failed(path: &Path) -> impl Fn(io::Error) -> Failure {
+pub(super) fn failed(path: &Path) -> impl Fn(io::Error) -> CommandError {
     move |error| {
-        Failure::new(
+        CommandError::new(
             Code::Other,
             format!("cannot write {}: {error}", path.display()),
         )

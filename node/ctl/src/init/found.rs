@@ -13,7 +13,7 @@ use super::options::{Defaults, Options, SYSTEM_DATA, SYSTEM_DIRECTORY};
 use super::process::Service;
 use super::{public, unit};
 use crate::catalog::DEFAULT_TENANT;
-use crate::exit::Failure;
+use crate::exit::CommandError;
 use crate::reply::{CommandResult, into_reply};
 use crate::target::{self, Contexts, Target};
 use crate::{client, ensure, import};
@@ -224,7 +224,7 @@ async fn run(options: &Options, directory: &Path, mut plan: Plan) -> CommandResu
         service
             .start(&target.api())
             .await
-            .map_err(|failure| Failure {
+            .map_err(|failure| CommandError {
                 answer: report.clone(),
                 ..failure
             })?
@@ -234,7 +234,7 @@ async fn run(options: &Options, directory: &Path, mut plan: Plan) -> CommandResu
     // The name of a restored cluster still leads to its old machine.
     if has_acme && options.start && plan.export.is_none() {
         let issued = public::await_certificate(&target.api(), &plan.nodes[0]).await;
-        report += &issued.map_err(|failure| Failure {
+        report += &issued.map_err(|failure| CommandError {
             answer: report.clone(),
             ..failure
         })?;
@@ -264,7 +264,7 @@ fn write_local(
     directory: &Path,
     plan: &Plan,
     gets_ca_key: bool,
-) -> Result<Service, Failure> {
+) -> Result<Service, CommandError> {
     let is_system = directory == Path::new(SYSTEM_DIRECTORY);
     let data = if is_system {
         SYSTEM_DATA.into()
@@ -304,7 +304,7 @@ async fn first_run(
     target: &Target,
     token_hash: &str,
     plan: &Plan,
-) -> Result<(), Failure> {
+) -> Result<(), CommandError> {
     let api = &target.api();
     let has_acme = plan.cluster.settings.contains_key("acme");
     let _running = service.first_run(api, token_hash, has_acme).await?;

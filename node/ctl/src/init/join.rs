@@ -9,7 +9,7 @@ use super::options::usage;
 use super::options::{Defaults, Options};
 use super::source::{self, Source};
 use crate::client;
-use crate::exit::Failure;
+use crate::exit::CommandError;
 use crate::reply::{CommandResult, into_reply, note};
 use crate::target::{self, Contexts, Target};
 use pontoon_net::{clock, text};
@@ -181,7 +181,7 @@ fn known_nodes(source: &Source, directory: &Path, listed: &[pb::Node]) -> Vec<Se
         .collect()
 }
 
-fn require_reachable(known: &[Seed]) -> Result<(), Failure> {
+fn require_reachable(known: &[Seed]) -> Result<(), CommandError> {
     match known {
         [only]
             if only

@@ -22,7 +22,7 @@ pub use config::AGREED_SETTINGS;
 pub use options::Options;
 pub use public::{is_email, is_public_name};
 
-use super::exit::{Code, Failure};
+use super::exit::{Code, CommandError};
 use super::reply::CommandResult;
 
 /// Runs the command, and returns the text to print.
@@ -34,7 +34,7 @@ pub async fn run(options: Options) -> CommandResult {
     // Dropping the future stops the first run, and removes the files.
     tokio::select! {
         result = set_up(&options) => result,
-        Ok(()) = tokio::signal::ctrl_c() => Err(Failure::new(Code::Other, "interrupted")),
+        Ok(()) = tokio::signal::ctrl_c() => Err(CommandError::new(Code::Other, "interrupted")),
     }
 }
 

@@ -5,7 +5,7 @@ use super::files::{self, NewFiles, Owner};
 use super::options::usage;
 use super::options::{SYSTEM_DATA, SYSTEM_DIRECTORY};
 use crate::cert;
-use crate::exit::Failure;
+use crate::exit::CommandError;
 use crate::reply::CommandResult;
 use pontoon_net::text::shell_word;
 use pontoon_net::tls::make::{self, Authority, Pair};
@@ -32,7 +32,7 @@ pub(super) struct Secrets {
 }
 
 impl Secrets {
-    fn certificate(&self, node: &Node) -> Result<Pair, Failure> {
+    fn certificate(&self, node: &Node) -> Result<Pair, CommandError> {
         let own = [node.host.clone(), node.private_ip.to_string()];
         if let Some((authority, _)) = &self.issuer {
             let (pair, ..) = cert::issue(
@@ -104,7 +104,7 @@ pub(super) fn write(
     config: &str,
     secrets: &Secrets,
     owner: Option<Owner>,
-) -> Result<(), Failure> {
+) -> Result<(), CommandError> {
     let pair = secrets.certificate(node)?;
     let usual = [
         ("node.toml", config, files::PUBLIC),

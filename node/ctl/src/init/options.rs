@@ -1,7 +1,7 @@
 //! The flags of `pontoon init`, and their validation.
 
 use super::config::{Node, Ports};
-use crate::exit::{Code, Failure};
+use crate::exit::{Code, CommandError};
 use pontoon_net::discovery::address::Address;
 use pontoon_net::discovery::is_label;
 use std::collections::BTreeSet;
@@ -85,7 +85,7 @@ pub(super) struct Defaults {
 
 impl Options {
     /// The absolute path of the directory for the files.
-    pub(super) fn directory(&self) -> Result<PathBuf, Failure> {
+    pub(super) fn directory(&self) -> Result<PathBuf, CommandError> {
         check_label("--cluster", &self.cluster)?;
         let system = Path::new(SYSTEM_DIRECTORY);
         let local = PathBuf::from(format!("pontoon-{}", self.cluster));
@@ -105,7 +105,7 @@ impl Options {
         }
     }
 
-    fn ports(&self, usual: Ports) -> Result<Ports, Failure> {
+    fn ports(&self, usual: Ports) -> Result<Ports, CommandError> {
         let mut taken = BTreeSet::new();
         let mut port = |name: &str, given: Option<NonZeroU16>, usual| {
             let port = given.map_or(usual, NonZeroU16::get);
@@ -127,7 +127,7 @@ impl Options {
     }
 
     /// The nodes to set up: at least one.
-    pub(super) fn nodes(&self, defaults: &Defaults) -> Result<Vec<Node>, Failure> {
+    pub(super) fn nodes(&self, defaults: &Defaults) -> Result<Vec<Node>, CommandError> {
         let hosts: Vec<&String> = self
             .host
             .iter()
@@ -195,7 +195,7 @@ impl Options {
 }
 
 /// A host name in lower case, or an IP address without brackets.
-fn parse_host(text: &str) -> Result<String, Failure> {
+fn parse_host(text: &str) -> Result<String, CommandError> {
     let host = text
         .trim_start_matches('[')
         .trim_end_matches([']', '.'])
@@ -223,7 +223,7 @@ fn is_private(ip: &IpAddr) -> bool {
     }
 }
 
-fn check_label(flag: &str, text: &str) -> Result<(), Failure> {
+fn check_label(flag: &str, text: &str) -> Result<(), CommandError> {
     if is_label(text) {
         Ok(())
     } else {
@@ -233,8 +233,8 @@ fn check_label(flag: &str, text: &str) -> Result<(), Failure> {
     }
 }
 
-pub(super) fn usage(text: String) -> Failure {
-    Failure::new(Code::Usage, text)
+pub(super) fn usage(text: String) -> CommandError {
+    CommandError::new(Code::Usage, text)
 }
 
 #[cfg(test)]
@@ -248,7 +248,7 @@ mod tests {
         options: Options,
     }
 
-    fn nodes(flags: &str) -> Result<Vec<Node>, Failure> {
+    fn nodes(flags: &str) -> Result<Vec<Node>, CommandError> {
         let words = ["init"].into_iter().chain(flags.split(' '));
         Command::parse_from(words)
             .options

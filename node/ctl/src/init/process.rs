@@ -4,7 +4,7 @@ use super::files::{self, Owner};
 use super::unit;
 use crate::args::ApiArgs;
 use crate::client;
-use crate::exit::{Code, Failure};
+use crate::exit::{Code, CommandError};
 use crate::reply::{CommandResult, into_reply};
 use pontoon_net::clock;
 use pontoon_net::text::shell_word;
@@ -46,7 +46,7 @@ impl Service {
         data: &Path,
         is_system: bool,
         client_port: u16,
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self, CommandError> {
         let owner = (is_system && unit::is_installed())
             .then(unit_user)
             .transpose()?;
@@ -84,7 +84,7 @@ impl Service {
         api: &ApiArgs,
         token_hash: &str,
         has_acme: bool,
-    ) -> Result<Running, Failure> {
+    ) -> Result<Running, CommandError> {
         let token = format!("cluster.admin_token_sha256=\"{token_hash}\"");
         let flags = [
             "--exit-with-stdin",
@@ -112,7 +112,7 @@ impl Service {
                 .status();
             if !status.is_ok_and(|status| status.success()) {
                 let text = "`systemctl enable --now pontoon` failed: fix the cause, and run that command again";
-                return Err(Failure::new(Code::Other, text));
+                return Err(CommandError::new(Code::Other, text));
             }
             self.wait_until_ready(api, None).await?;
             return Ok("The node is ready. Its log: journalctl -u pontoon\n".to_owned());
@@ -127,9 +127,9 @@ impl Service {
         ))
     }
 
-    fn spawn(&self, flags: &[&str], stdin: Stdio) -> Result<Child, Failure> {
+    fn spawn(&self, flags: &[&str], stdin: Stdio) -> Result<Child, CommandError> {
         let cannot = |error: std::io::Error| {
-            Failure::new(Code::Other, format!("cannot start the node: {error}"))
+            CommandError::new(Code::Other, format!("cannot start the node: {error}"))
         };
         let path = &self.log;
         let log = fs::File::options()
@@ -175,7 +175,7 @@ impl Service {
         &self,
         api: &ApiArgs,
         mut child: Option<&mut Child>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), CommandError> {
         let began = clock::now();
         loop {
             let Err(failure) = check_ready(api).await else {
@@ -199,7 +199,7 @@ impl Service {
                         "the node is not ready after {READY_TIMEOUT:?}: {failure}; see `journalctl -u pontoon`"
                     ),
                 };
-                return Err(Failure::new(Code::Other, text));
+                return Err(CommandError::new(Code::Other, text));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -207,19 +207,19 @@ impl Service {
 }
 
 /// Succeeds if the node accepts the admin key, is ready for calls, and has reached its newest stored format.
-async fn check_ready(api: &ApiArgs) -> Result<(), Failure> {
+async fn check_ready(api: &ApiArgs) -> Result<(), CommandError> {
     let mut client = client::connect(api).await?;
     let nodes = into_reply(api, client.list_nodes(pb::ListNodesRequest {}).await)?.nodes;
     let cluster = into_reply(api, client.get_cluster(pb::GetClusterRequest {}).await)?;
     if nodes.iter().any(|node| node.ready) && cluster.format >= cluster.format_supported {
         Ok(())
     } else {
-        Err(Failure::new(Code::NotNow, "it is still starting"))
+        Err(CommandError::new(Code::NotNow, "it is still starting"))
     }
 }
 
 /// The user that the systemd unit names.
-fn unit_user() -> Result<Owner, Failure> {
+fn unit_user() -> Result<Owner, CommandError> {
     let id = |flag| {
         let output = Command::new("id").args([flag, "pontoon"]).output().ok()?;
         String::from_utf8(output.stdout).ok()?.trim().parse().ok()
@@ -227,6 +227,6 @@ fn unit_user() -> Result<Owner, Failure> {
     let owner = id("-u").zip(id("-g")).map(|(uid, gid)| Owner { uid, gid });
     owner.ok_or_else(|| {
         let text = "pontoon.service is installed, but its user is missing: create it with `useradd --system --user-group pontoon`";
-        Failure::new(Code::Usage, text)
+        CommandError::new(Code::Usage, text)
     })
 }

@@ -4,7 +4,7 @@ use super::config::Node;
 use super::options::usage;
 use crate::args::ApiArgs;
 use crate::client;
-use crate::exit::{Code, Failure};
+use crate::exit::{Code, CommandError};
 use crate::links::ORDER_WAIT;
 use crate::reply::into_reply;
 use crate::table::printable;
@@ -59,7 +59,7 @@ pub fn is_public_name(host: &str) -> bool {
 
 impl Flags {
     /// The nodes' settings by table, and the content of [`CA_FILE`].
-    pub(super) fn settings(&self, nodes: &[Node]) -> Result<(Table, Option<String>), Failure> {
+    pub(super) fn settings(&self, nodes: &[Node]) -> Result<(Table, Option<String>), CommandError> {
         let mut settings = Table::new();
         let mut set = |table: &str, key: &str, value: Value| {
             if let Value::Table(table) = settings.entry(table).or_insert(Table::new().into()) {
@@ -108,7 +108,7 @@ impl Flags {
 }
 
 /// Waits for the result of a running node's first order, and returns a line about it.
-pub(super) async fn await_certificate(api: &ApiArgs, node: &Node) -> Result<String, Failure> {
+pub(super) async fn await_certificate(api: &ApiArgs, node: &Node) -> Result<String, CommandError> {
     let mut client = client::connect(api).await?;
     let began = clock::now();
     let error = loop {
@@ -132,7 +132,7 @@ pub(super) async fn await_certificate(api: &ApiArgs, node: &Node) -> Result<Stri
     } else {
         format!(", and leads to port {port}")
     };
-    Err(Failure::new(
+    Err(CommandError::new(
         Code::NotNow,
         format!(
             "the node runs, but has no public certificate: {error}\n\

@@ -4,7 +4,7 @@
 use super::config::{AGREED_SETTINGS, Member, Ports, Seed};
 use super::node_files::Secrets;
 use super::options::usage;
-use crate::exit::Failure;
+use crate::exit::CommandError;
 use crate::reply::note;
 use pontoon_net::text;
 use pontoon_net::tls::make::{self, Authority};
@@ -84,7 +84,7 @@ pub(super) fn prepared(directory: &Path) -> Vec<PathBuf> {
 
 impl Source {
     /// Reads the node in `directory`, or else the first that was prepared there.
-    pub(super) fn read(directory: &Path) -> Result<Self, Failure> {
+    pub(super) fn read(directory: &Path) -> Result<Self, CommandError> {
         let own = Some(directory.to_owned()).filter(|own| own.join("node.toml").exists());
         let own = own.or_else(|| prepared(directory).into_iter().next()).ok_or_else(|| {
             usage(format!("{} has no cluster: give the directory that `pontoon init` has written with --dir", directory.display()))
@@ -136,7 +136,7 @@ impl Source {
     }
 
     /// Reads only the configuration in a directory.
-    pub(super) fn config_in(directory: &Path) -> Result<Self, Failure> {
+    pub(super) fn config_in(directory: &Path) -> Result<Self, CommandError> {
         let path = directory.join("node.toml");
         let config = read(&path)?;
         config
@@ -160,7 +160,7 @@ impl Source {
     }
 
     /// The value of a required key.
-    pub(super) fn require<T: DeserializeOwned>(&self, key: &str) -> Result<T, Failure> {
+    pub(super) fn require<T: DeserializeOwned>(&self, key: &str) -> Result<T, CommandError> {
         self.get(key).ok_or_else(|| usage(format!("the existing node's configuration has no valid {key}: check it with `pontoon node --check`")))
     }
 
@@ -314,7 +314,7 @@ impl Source {
     }
 
     /// The secrets for a new node of this cluster. Its certificate keeps the public names, so that DNS can be pointed at it.
-    pub(super) fn secrets(&self) -> Result<Secrets, Failure> {
+    pub(super) fn secrets(&self) -> Result<Secrets, CommandError> {
         let ca = self.file("tls.ca_file");
         let authority = self
             .files
@@ -351,7 +351,7 @@ impl Source {
 }
 
 /// Reads a file. A byte-order mark in a token file is kept, because it is part of the token.
-fn read(path: &Path) -> Result<String, Failure> {
+fn read(path: &Path) -> Result<String, CommandError> {
     let is_config = path
         .extension()
         .is_some_and(|extension| extension == "toml" || extension == "pem" || extension == "key");

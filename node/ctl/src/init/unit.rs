@@ -1,7 +1,7 @@
 //! Installs the node's systemd unit and its user, on a machine where no package has.
 
 use super::files;
-use crate::exit::{Code, Failure};
+use crate::exit::{Code, CommandError};
 use std::path::Path;
 use std::process::Command;
 
@@ -28,7 +28,7 @@ pub(super) fn has_systemd() -> bool {
 }
 
 /// Installs what is missing, if this is root under a running systemd.
-pub(super) fn install() -> Result<(), Failure> {
+pub(super) fn install() -> Result<(), CommandError> {
     if !has_systemd() || !rustix::process::geteuid().is_root() {
         return Ok(());
     }
@@ -66,7 +66,7 @@ pub(super) fn binary() -> Option<&'static Path> {
     BINARIES.iter().map(Path::new).find(|path| path.exists())
 }
 
-fn run(program: &str, arguments: &[&str]) -> Result<(), Failure> {
+fn run(program: &str, arguments: &[&str]) -> Result<(), CommandError> {
     let output = Command::new(program).args(arguments).output();
     let cause = match output {
         Ok(output) if output.status.success() => return Ok(()),
@@ -74,5 +74,5 @@ fn run(program: &str, arguments: &[&str]) -> Result<(), Failure> {
         Err(error) => error.to_string(),
     };
     let text = format!("`{program} {}` has failed: {cause}", arguments.join(" "));
-    Err(Failure::new(Code::Other, text))
+    Err(CommandError::new(Code::Other, text))
 }

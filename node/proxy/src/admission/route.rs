@@ -6,7 +6,7 @@
 
 use pontoon_proto::id::{FunctionId, RegionId, VersionId};
 use pontoon_raft::catalog::Catalog;
-use pontoon_raft::catalog::command::{Spill, Version, VersionState};
+use pontoon_raft::catalog::command::{RegionPolicy, Version, VersionState};
 use std::sync::Arc;
 
 /// A region and a version with which an open may be tried.
@@ -74,10 +74,10 @@ pub(crate) fn candidates(
     let mut candidates = Vec::with_capacity(regions.len() * versions.len());
     for version in versions.iter().filter(|one| is_active(catalog, one.id)) {
         for &region in regions {
-            let rank = match catalog.spill(version.id) {
-                Spill::Any => Some(distance(region)),
-                Spill::Home => (own == Some(region)).then_some(0),
-                Spill::Only(list) => list.iter().position(|one| *one == region),
+            let rank = match catalog.region_policy(version.id) {
+                RegionPolicy::Any => Some(distance(region)),
+                RegionPolicy::Home => (own == Some(region)).then_some(0),
+                RegionPolicy::Only(list) => list.iter().position(|one| *one == region),
             };
             if let Some(rank) = rank {
                 let version = version.clone();
@@ -171,10 +171,10 @@ mod tests {
         say(catalog, command);
     }
 
-    fn spill(catalog: &mut Catalog, spill: Spill) {
+    fn region_policy(catalog: &mut Catalog, region_policy: RegionPolicy) {
         let command = Command::SetSpill {
             version: id(1),
-            spill,
+            region_policy,
             actor: String::new(),
         };
         say(catalog, command);
@@ -227,11 +227,14 @@ mod tests {
     #[test]
     fn version_is_tried_only_in_its_allowed_regions() {
         let mut catalog = catalog();
-        spill(&mut catalog, Spill::Home);
+        region_policy(&mut catalog, RegionPolicy::Home);
         assert_eq!(regions(&catalog, 1), [1]);
         // The other version may live anywhere.
         assert_eq!(regions(&catalog, 2), [1, 1, 2, 3]);
-        spill(&mut catalog, Spill::Only(vec![RegionId(3), RegionId(1)]));
+        region_policy(
+            &mut catalog,
+            RegionPolicy::Only(vec![RegionId(3), RegionId(1)]),
+        );
         assert_eq!(regions(&catalog, 1), [3, 1]);
     }
 }

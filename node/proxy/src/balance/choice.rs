@@ -80,14 +80,14 @@ impl<'a> Choice<'a> {
         let is_skipped = self.except == Some(id)
             || (self.among.as_ref()).is_some_and(|among| among.binary_search(&id).is_err())
             || (self.skips_http1 && worker.is_http1)
-            || (self.skips_ejected && worker.known.standing == HealthState::Ejected);
+            || (self.skips_ejected && worker.known.health_state == HealthState::Ejected);
         worker.known.open && !is_skipped
     }
 
     fn is_last_choice(&self, worker: &Worker) -> bool {
-        match worker.known.standing {
+        match worker.known.health_state {
             HealthState::Trial => self.except.is_some(),
-            standing => standing == HealthState::LastChoice,
+            health_state => health_state == HealthState::LastChoice,
         }
     }
 
@@ -146,7 +146,7 @@ impl<'a> Choice<'a> {
             Some(best).filter(|_| !self.usable().any(is_awaited))?
         } else if let Some(trial) = near
             .clone()
-            .find(|(_, worker)| worker.known.standing == HealthState::Trial)
+            .find(|(_, worker)| worker.known.health_state == HealthState::Trial)
         {
             trial
         } else if packs {

@@ -30,7 +30,7 @@ const IDLE_TRIPS: u32 = 2;
 pub(super) struct Pool<T> {
     workers: Workers,
     queue: Queue<T>,
-    pace: ServiceRate,
+    rate: ServiceRate,
     pub(super) shares: Shares,
     /// Calls go to the busiest worker with a credit, so that other workers become idle.
     pub(super) packs: bool,
@@ -95,7 +95,7 @@ impl<T> Default for Pool<T> {
         Self {
             workers: BTreeMap::new(),
             queue: Queue::default(),
-            pace: ServiceRate::default(),
+            rate: ServiceRate::default(),
             shares: Shares::default(),
             packs: false,
             models: None,
@@ -143,7 +143,7 @@ impl<T> Pool<T> {
         // Under a per-user limit, the rate may be that of another user, and with models that of other workers. Durations
         // vary, so a call is rejected only if half of the estimate exceeds its time.
         let expected = self
-            .pace
+            .rate
             .of(ahead.saturating_sub(free))
             .filter(|_| self.shares.limit.is_none() && need.eligible == Eligible::All);
         if let Some(expected) = expected.filter(|expected| *expected / 2 > left) {
@@ -165,7 +165,7 @@ impl<T> Pool<T> {
     /// Removes a call from the queue. Returns whether it was still there.
     pub(super) fn leave(&mut self, place: Place) -> bool {
         let has_left = self.queue.remove(place).is_some();
-        self.pace.last.take_if(|_| self.queue.len() == 0);
+        self.rate.last.take_if(|_| self.queue.len() == 0);
         has_left
     }
 
@@ -173,7 +173,7 @@ impl<T> Pool<T> {
     pub(super) fn serve(&mut self, random: u64, now: Instant) -> Option<(T, Credit)> {
         let (place, user, id) = self.next(random, now)?;
         let waiter = self.queue.serve(place, now)?;
-        self.pace.served(now, self.has_waiting());
+        self.rate.served(now, self.has_waiting());
         Some((waiter, self.acquire(id, user, now)?))
     }
 
@@ -254,7 +254,7 @@ impl<T> Pool<T> {
         let order = |(id, worker): &(WorkerId, &Worker)| {
             (
                 worker.known.away,
-                worker.known.standing != HealthState::Good,
+                worker.known.health_state != HealthState::Good,
                 rank(random, *id),
             )
         };

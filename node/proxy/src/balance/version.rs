@@ -286,10 +286,14 @@ impl Drop for Slot {
         {
             self.shun(UNREACHED_FOR);
         }
-        let standing = self.link.health.as_ref().map(|health| health.standing());
+        let health_state = self
+            .link
+            .health
+            .as_ref()
+            .map(|health| health.health_state());
         let mut pool = self.version.lock();
         if let Some(worker) = pool.worker_of(self.credit) {
-            worker.known.standing = standing.unwrap_or_default();
+            worker.known.health_state = health_state.unwrap_or_default();
             // A sidecar of 0.2.0 frees the credits of an earlier stream only when all its tunnels have closed.
             if let Some((tunnel, kind, _)) = self.tunnel.take() {
                 self.link.release(kind, tunnel);

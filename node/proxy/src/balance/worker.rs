@@ -28,7 +28,7 @@ pub(super) struct Known {
     pub(super) away: Duration,
     /// The round-trip time from those nodes to its sidecar.
     pub(super) round_trip: Duration,
-    pub(super) standing: HealthState,
+    pub(super) health_state: HealthState,
 }
 
 /// The permission for one call at a worker.
@@ -183,8 +183,8 @@ impl Worker {
         self.stream.idle -= 1;
         self.stream.active += 1;
         // A worker on trial gets only one call.
-        if self.known.standing == HealthState::Trial {
-            self.known.standing = HealthState::LastChoice;
+        if self.known.health_state == HealthState::Trial {
+            self.known.health_state = HealthState::LastChoice;
         }
         Credit {
             worker,

@@ -67,7 +67,7 @@ pub(super) fn list(
                         .round_trip(worker.id)
                         .or(reported)
                         .unwrap_or_default(),
-                    standing: suspects.get(&worker.id).copied().unwrap_or_default(),
+                    health_state: suspects.get(&worker.id).copied().unwrap_or_default(),
                     open,
                     away,
                 },

@@ -16,7 +16,7 @@ use pontoon_proto::head::Head;
 use pontoon_proto::id::TenantId;
 use pontoon_proto::key::{self, Garbage};
 use pontoon_raft::catalog::Catalog;
-use pontoon_raft::catalog::command::{TrustRules, Voucher};
+use pontoon_raft::catalog::command::{TrustRules, TrustedParty};
 use std::sync::Arc;
 
 /// Returns the caller that a call's credential identifies.
@@ -143,14 +143,14 @@ struct Trust<'a> {
 /// The trusts that match a token; `None` if there are none.
 fn trusts<'a>(catalog: &Catalog, issuer: &str, audiences: &[&'a str]) -> Option<Vec<Trust<'a>>> {
     let trusts = audiences.iter().filter_map(|audience| {
-        let voucher = Voucher::Issuer {
+        let party = TrustedParty::Issuer {
             issuer: issuer.to_owned(),
             audience: (*audience).to_owned(),
         };
         Some(Trust {
             audience,
-            tenant: catalog.vouched(&voucher)?,
-            rules: Arc::clone(catalog.trust_rules(&voucher)),
+            tenant: catalog.tenant_trusting(&party)?,
+            rules: Arc::clone(catalog.trust_rules(&party)),
         })
     });
     Some(trusts.collect::<Vec<_>>()).filter(|trusts| !trusts.is_empty())
@@ -227,10 +227,10 @@ async fn by_authority<J: SessionService>(
         fault,
         reason: Some("the authority did not approve it"),
     })?;
-    let account = Voucher::Account(approval.account.clone());
+    let account = TrustedParty::Account(approval.account.clone());
     let trust = known(cx, |catalog| {
         Some((
-            catalog.vouched(&account)?,
+            catalog.tenant_trusting(&account)?,
             Arc::clone(catalog.trust_rules(&account)),
         ))
     });

@@ -51,7 +51,7 @@ pub enum HealthState {
 
 /// The way in which a call has failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Failure {
+pub(crate) enum CallFailure {
     Status(u16),
     Grpc(u8),
     /// The worker has reset the stream.
@@ -60,7 +60,7 @@ pub(crate) enum Failure {
     Stall,
 }
 
-impl Failure {
+impl CallFailure {
     /// The failure that a response is, if any: 500, 502 to 504, UNKNOWN, INTERNAL, UNAVAILABLE or DATA_LOSS.
     pub(crate) fn of(status: u16, grpc_status: Option<u8>) -> Option<Self> {
         match (status, grpc_status) {
@@ -71,7 +71,7 @@ impl Failure {
     }
 }
 
-impl fmt::Display for Failure {
+impl fmt::Display for CallFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Status(status) => write!(f, "status {status}"),
@@ -105,7 +105,7 @@ pub(super) struct Record {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Failures {
     pub(super) count: u32,
-    pub(super) last: Failure,
+    pub(super) last: CallFailure,
     pub(super) at: Instant,
     /// If set, only output resets the count, because a hung server still sends status 200.
     include_stall: bool,
@@ -142,7 +142,7 @@ pub(super) struct StalledCall {
 }
 
 impl Record {
-    pub(super) fn standing(&self, now: Instant) -> HealthState {
+    pub(super) fn health_state(&self, now: Instant) -> HealthState {
         let waits = |ejection: Ejection| now < ejection.until || self.trial.is_some();
         if self.is_unhealthy || self.ejection.is_some_and(waits) {
             return HealthState::Ejected;
@@ -195,7 +195,7 @@ impl Ejections {
     /// The worker was chosen for a call or a session. That is its trial, if one is due.
     pub(super) fn choose(&mut self, id: WorkerId, now: Instant) {
         if let Some(record) = self.0.get_mut(&id) {
-            let is_due = match record.standing(now) {
+            let is_due = match record.health_state(now) {
                 HealthState::Trial => true,
                 HealthState::LastChoice => record.ejection.is_some(),
                 HealthState::Good | HealthState::Ejected => false,
@@ -214,7 +214,7 @@ impl Ejections {
     /// After an ejection, a call of an existing session may be the trial, because no new work may come for a long time.
     pub(super) fn begin(&mut self, id: WorkerId, now: Instant) -> bool {
         let is_due = |record: &Record| {
-            record.ejection.is_some() && record.standing(now) == HealthState::Trial
+            record.ejection.is_some() && record.health_state(now) == HealthState::Trial
         };
         if self.0.get(&id).is_some_and(is_due) {
             self.choose(id, now);
@@ -245,7 +245,7 @@ impl Ejections {
     pub(super) fn fail(
         &mut self,
         id: WorkerId,
-        (failure, is_trial): (Failure, bool),
+        (failure, is_trial): (CallFailure, bool),
         policy: impl FnOnce() -> Option<Policy>,
         now: Instant,
     ) {
@@ -257,7 +257,7 @@ impl Ejections {
             count,
             last: failure,
             at: now,
-            include_stall: record.needs_output() || failure == Failure::Stall,
+            include_stall: record.needs_output() || failure == CallFailure::Stall,
         });
         if is_trial {
             record.end_trial(now);
@@ -283,7 +283,7 @@ impl Ejections {
         let is_due = |record: &&mut Record| {
             record.ejection.is_some()
                 && !record.is_absent
-                && record.standing(now) == HealthState::Trial
+                && record.health_state(now) == HealthState::Trial
         };
         if self.ejected() == policy.ready / 2
             && let Some(record) = self.0.values_mut().find(is_due)
@@ -315,7 +315,7 @@ impl Ejections {
             if counts {
                 self.fail(
                     call.worker,
-                    (Failure::Stall, call.is_trial),
+                    (CallFailure::Stall, call.is_trial),
                     || Some(policy),
                     now,
                 );

@@ -14,7 +14,7 @@ mod sweep;
 mod watch;
 mod worker;
 
-pub(crate) use ejections::Failure;
+pub(crate) use ejections::CallFailure;
 pub use ejections::HealthState;
 pub use fleet::{Facts, Fleet};
 pub(crate) use output::{OutputFilter, is_grpc_probe};
@@ -73,7 +73,7 @@ impl Health {
         Some(Arc::clone(by_id.entry(id).or_insert_with(new)))
     }
 
-    /// The workers of a version whose standing is not [`HealthState::Good`].
+    /// The workers of a version whose state is not [`HealthState::Good`].
     pub(crate) fn suspects(&self, version: VersionId) -> Vec<(WorkerId, HealthState)> {
         let versions = self.versions.lock();
         let version = versions.get(&version).map(|workers| &workers.version);

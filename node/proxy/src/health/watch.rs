@@ -1,7 +1,7 @@
 //! `Watch` follows one attempt of a call, and reports its waiting, output and success or failure to the passive health checking
 //! of its worker.
 
-use super::ejections::Failure;
+use super::ejections::CallFailure;
 use super::reports::Problem;
 use super::worker::WorkerHealth;
 use std::fmt;
@@ -31,7 +31,7 @@ impl fmt::Debug for HealthCell {
 enum Outcome {
     Pending,
     /// An attempt's failure, or `None` for a success. The worker is not known yet.
-    Unreported(Option<Failure>),
+    Unreported(Option<CallFailure>),
     Reported,
 }
 
@@ -92,11 +92,11 @@ impl Watch {
         self.end(None);
     }
 
-    pub(crate) fn fail(&mut self, failure: Failure) {
+    pub(crate) fn fail(&mut self, failure: CallFailure) {
         self.end(Some(failure));
     }
 
-    fn end(&mut self, failure: Option<Failure>) {
+    fn end(&mut self, failure: Option<CallFailure>) {
         if let Outcome::Pending = self.outcome {
             self.outcome = Outcome::Unreported(failure);
         }

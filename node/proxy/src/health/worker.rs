@@ -1,7 +1,7 @@
 //! `WorkerHealth` collects the outcomes and the output of this node's calls to one worker, finds those that have stalled, and
 //! passes both to the ejection rules. A call to a worker without failures takes no lock of its version.
 
-use super::ejections::{Ejections, FAILURES, Failure, HealthState, Record, StalledCall};
+use super::ejections::{CallFailure, Ejections, FAILURES, HealthState, Record, StalledCall};
 use super::fleet::Fleet;
 use parking_lot::Mutex;
 use pontoon_net::clock;
@@ -44,11 +44,11 @@ impl VersionHealth {
 
     pub(super) fn suspects(&self, now: Instant) -> Vec<(WorkerId, HealthState)> {
         let ejections = self.ejections.lock();
-        let standings = ejections
+        let states = ejections
             .iter()
-            .map(|(id, record)| (id, record.standing(now)));
-        standings
-            .filter(|(_, standing)| *standing != HealthState::Good)
+            .map(|(id, record)| (id, record.health_state(now)));
+        states
+            .filter(|(_, health_state)| *health_state != HealthState::Good)
             .collect()
     }
 }
@@ -102,9 +102,10 @@ impl WorkerHealth {
         }
     }
 
-    pub(crate) fn standing(&self) -> HealthState {
-        let standing = self.if_suspect(|all| Some(all.get(self.id)?.standing(clock::now())));
-        standing.flatten().unwrap_or_default()
+    pub(crate) fn health_state(&self) -> HealthState {
+        let health_state =
+            self.if_suspect(|all| Some(all.get(self.id)?.health_state(clock::now())));
+        health_state.flatten().unwrap_or_default()
     }
 
     /// The worker was chosen for a call or a session, which is its trial if one is due.
@@ -146,7 +147,7 @@ impl WorkerHealth {
         self.if_suspect(|all| all.cancel_trial(self.id, clock::now()));
     }
 
-    pub(super) fn fail(&self, failure: Failure, is_trial: bool) {
+    pub(super) fn fail(&self, failure: CallFailure, is_trial: bool) {
         let policy = || Some(self.version.shared.fleet.worker(self.id)?.policy);
         self.update(|all| all.fail(self.id, (failure, is_trial), policy, clock::now()));
     }

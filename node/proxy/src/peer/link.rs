@@ -63,18 +63,18 @@ pub(super) struct Connection {
 enum State {
     Dialing,
     Up(Connection),
-    Down(Failure),
+    Down(DialError),
 }
 
 /// The reason why there is no connection.
 #[derive(Clone)]
-struct Failure {
+struct DialError {
     cause: Arc<str>,
     /// The connection was refused: no process listens at the address.
     refused: bool,
 }
 
-impl From<String> for Failure {
+impl From<String> for DialError {
     fn from(cause: String) -> Self {
         Self {
             cause: cause.into(),
@@ -205,11 +205,11 @@ type Broken = oneshot::Receiver<&'static str>;
 
 impl Dialer {
     /// Dials. Returns a channel over that one connection, and a receiver that completes when it closes.
-    async fn connect(&self, peer: &PeerAddress) -> Result<(Channel, Broken), Failure> {
+    async fn connect(&self, peer: &PeerAddress) -> Result<(Channel, Broken), DialError> {
         let address = &peer.address;
         let socket = socket::dial(address, DIAL_MAX)
             .await
-            .map_err(|error| Failure {
+            .map_err(|error| DialError {
                 cause: format!("cannot connect to {address}: {error}").into(),
                 refused: error.kind() == io::ErrorKind::ConnectionRefused,
             })?;

@@ -225,8 +225,8 @@ async fn reload_applies_to_new_handshakes_and_keeps_connections() {
     let new = Ca::new();
     let tls = old.tls("n2");
     let node = Node::start(Some(tls.clone())).await;
-    let standing = dialing(1, Some(old.tls("n1")), &node.address);
-    standing.ping(OTHER, WITHIN).await.unwrap();
+    let connected = dialing(1, Some(old.tls("n1")), &node.address);
+    connected.ping(OTHER, WITHIN).await.unwrap();
 
     // Replace the CA and the certificate in place.
     fs::copy(new.pem(), &tls.files().ca).unwrap();
@@ -235,12 +235,12 @@ async fn reload_applies_to_new_handshakes_and_keeps_connections() {
     fs::copy(&pair.key, &tls.files().key).unwrap();
     tls.reload().unwrap();
 
-    standing.ping(OTHER, WITHIN).await.unwrap();
+    connected.ping(OTHER, WITHIN).await.unwrap();
     let fresh = dialing(1, Some(new.tls("n1")), &node.address);
     fresh.ping(OTHER, WITHIN).await.unwrap();
     let late = node.refuses(1, Some(Ca::new().tls("n1"))).await;
     assert!(late.contains("not signed by a trusted CA"), "{late}");
-    standing.ping(OTHER, WITHIN).await.unwrap();
+    connected.ping(OTHER, WITHIN).await.unwrap();
 
     // Invalid files leave the previous configuration in use.
     fs::write(&tls.files().cert, "").unwrap();

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use futures::future::join_all;
-use pontoon_ctl::exit::{Code, Failure};
+use pontoon_ctl::exit::{Code, CommandError};
 use pontoon_sim::{Client, Cluster, Function, Node, Process, Sidecar, Sim, secs};
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -50,7 +50,7 @@ pub(crate) fn assert_contains(text: &str, parts: &[&str]) {
 
 /// Asserts that a command has failed with this exit code and one line, and returns the line.
 #[track_caller]
-pub(crate) fn error_text(result: Result<String, Failure>, code: Code) -> String {
+pub(crate) fn error_text(result: Result<String, CommandError>, code: Code) -> String {
     let failure = result.expect_err("the command fails");
     assert_eq!(failure.code, code, "{failure:?}");
     assert_eq!(failure.text.lines().count(), 1, "{failure:?}");

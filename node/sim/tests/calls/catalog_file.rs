@@ -2,14 +2,14 @@
 //! `pontoon catalog show` lists them. `node/src/admin/apply/tests.rs` tests the file format.
 
 use crate::calls::support::{Fixture, ONE_NODE, text};
-use pontoon_ctl::exit::{Code, Failure};
+use pontoon_ctl::exit::{Code, CommandError};
 use pontoon_net::random;
 use pontoon_proto::key::{self, KeyClass};
 use pontoon_sim::{Cluster, Function, run};
 use serde_json::Value;
 use std::collections::BTreeSet;
 
-async fn apply(fixture: &Fixture, content: &str, flags: &[&str]) -> Result<String, Failure> {
+async fn apply(fixture: &Fixture, content: &str, flags: &[&str]) -> Result<String, CommandError> {
     let path = fixture.file("catalog.toml", content);
     fixture.nodes[0]
         .command(&[&["apply", "-f", &path], flags].concat())

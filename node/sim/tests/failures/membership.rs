@@ -173,17 +173,17 @@ fn dead_node_is_replaced_in_its_groups_and_rejoins_later() {
     run(async |sim| {
         let (cluster, initial) = start_cluster(&sim, &FOUR_NODES).await;
         let dead = voter(&cluster, &initial);
-        let await_standing = async |standing: &str| {
+        let await_status = async |status: &str| {
             let check = async || {
                 let shown = cluster.admin(&["node", "show", &dead.name]).await;
-                (shown["standing"] == standing).then_some(())
+                (shown["standing"] == status).then_some(())
             };
-            sim.until(&format!("the node is {standing}"), check).await;
+            sim.until(&format!("the node is {status}"), check).await;
         };
 
         dead.kill();
         let killed = sim.elapsed();
-        await_standing("dead").await;
+        await_status("dead").await;
         assert_between(sim.elapsed() - killed, secs(9), secs(13));
         await_placement(&cluster).await;
         // The leader that the dead node remembers must be out of date.
@@ -192,7 +192,7 @@ fn dead_node_is_replaced_in_its_groups_and_rejoins_later() {
         cluster.leader("eu").await;
 
         cluster.start_all().await;
-        await_standing("member").await;
+        await_status("member").await;
         await_placement(&cluster).await;
         groups::await_agreement(&cluster).await;
     });

@@ -333,8 +333,8 @@ fn k_con_8_idle_streams_and_links_send_a_frame_within_30_s() {
 
 #[test]
 fn k_con_8_worker_sees_the_close_within_10_s_after_the_entry_node_dies() {
-    type Failure = (fn(&Node), Duration);
-    let failures: [Failure; 2] = [
+    type Case = (fn(&Node), Duration);
+    let failures: [Case; 2] = [
         (Node::kill, PROMPTLY),
         (|node| node.process().power_off(), secs(10)),
     ];

@@ -4,7 +4,7 @@ use super::values::Fields;
 use pontoon_net::clock;
 use pontoon_proto::id::{FunctionId, KeyId, TenantId, VersionId};
 use pontoon_raft::catalog::Catalog;
-use pontoon_raft::catalog::command::{KeyKind, Limit, Limited, SigningKeys, Tenant, Voucher};
+use pontoon_raft::catalog::command::{KeyKind, Limit, Limited, SigningKeys, Tenant, TrustedParty};
 use serde_json::Value;
 use std::sync::Arc;
 use uuid::Uuid;
@@ -19,7 +19,7 @@ pub(super) enum Record {
     Function(FunctionId),
     Version(VersionId),
     Key(KeyId),
-    Trust(TenantId, Voucher),
+    Trust(TenantId, TrustedParty),
 }
 
 impl Fields {
@@ -134,8 +134,8 @@ impl Record {
                 }
                 KeyKind::Admin(_) => "of an operator".to_owned(),
             },
-            Record::Trust(tenant, voucher) => {
-                format!("of {} in {voucher}", catalog.tenant(*tenant)?.name)
+            Record::Trust(tenant, party) => {
+                format!("of {} in {party}", catalog.tenant(*tenant)?.name)
             }
         })
     }
@@ -195,26 +195,26 @@ impl Record {
                 fields.put("may_mint", catalog.may_mint(*id));
                 fields.put("allow", catalog.allowed(*id).to_vec());
             }
-            Record::Trust(tenant, voucher) => {
+            Record::Trust(tenant, party) => {
                 catalog
-                    .vouched(voucher)
-                    .filter(|vouched| vouched == tenant)?;
-                trust(catalog, *tenant, voucher, &mut fields);
+                    .tenant_trusting(party)
+                    .filter(|trusting| trusting == tenant)?;
+                trust(catalog, *tenant, party, &mut fields);
             }
         }
         Some(fields)
     }
 }
 
-fn trust(catalog: &Catalog, tenant: TenantId, voucher: &Voucher, fields: &mut Fields) {
-    match voucher {
-        Voucher::Issuer { issuer, audience } => {
+fn trust(catalog: &Catalog, tenant: TenantId, party: &TrustedParty, fields: &mut Fields) {
+    match party {
+        TrustedParty::Issuer { issuer, audience } => {
             fields.put("issuer", issuer.as_str());
             fields.put("audience", audience.as_str());
         }
-        Voucher::Account(account) => fields.put("account", account.as_str()),
+        TrustedParty::Account(account) => fields.put("account", account.as_str()),
     }
-    let rules = catalog.trust_rules(voucher);
+    let rules = catalog.trust_rules(party);
     fields.put("subjects", rules.restrictions.subjects.as_slice());
     fields.put(
         "claims",

@@ -32,11 +32,11 @@ pub(super) fn show(catalog: &Catalog, only: Option<TenantId>) -> String {
         .collect();
     tenants.sort_by_key(|tenant| &tenant.name);
     let mut trusts: BTreeMap<TenantId, Vec<Record>> = BTreeMap::new();
-    for (voucher, tenant) in catalog.vouchers() {
+    for (party, tenant) in catalog.parties() {
         trusts
             .entry(tenant)
             .or_default()
-            .push(Record::Trust(tenant, voucher.clone()));
+            .push(Record::Trust(tenant, party.clone()));
     }
     for tenant in tenants {
         let path = format!("tenants.{}", quoted(&tenant.name));

@@ -6,7 +6,7 @@
 
 use pontoon_proto::id::{FunctionId, KeyId, TenantId, VersionId};
 use pontoon_raft::catalog::command::VersionState;
-use pontoon_raft::catalog::command::{self, KeyKind, Limit, Limited, TrustRules, Voucher};
+use pontoon_raft::catalog::command::{self, KeyKind, Limit, Limited, TrustRules, TrustedParty};
 use pontoon_raft::catalog::{Catalog, Regions, VersionSpec};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
@@ -83,10 +83,10 @@ pub(super) struct Tenant {
     pub(super) limit: Limit,
     /// The issuers and accounts that it trusts.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub(super) trusts: Vec<Voucher>,
+    pub(super) trusts: Vec<TrustedParty>,
     /// The rules of those trusts that have any.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub(super) trust_rules: Vec<(Voucher, TrustRules)>,
+    pub(super) trust_rules: Vec<(TrustedParty, TrustRules)>,
 }
 
 /// An exported function.
@@ -156,18 +156,15 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 
 impl Tenant {
     pub(super) fn of(catalog: &Catalog, tenant: &command::Tenant) -> Tenant {
-        let rules = catalog.vouchers_of(tenant.id).map(|voucher| {
-            (
-                voucher.clone(),
-                TrustRules::clone(catalog.trust_rules(voucher)),
-            )
-        });
+        let rules = catalog
+            .parties_of(tenant.id)
+            .map(|party| (party.clone(), TrustRules::clone(catalog.trust_rules(party))));
         Tenant {
             id: tenant.id,
             name: tenant.name.clone(),
             suspended: catalog.suspended(tenant.id),
             limit: catalog.limit(Limited::Tenant(tenant.id)),
-            trusts: catalog.vouchers_of(tenant.id).cloned().collect(),
+            trusts: catalog.parties_of(tenant.id).cloned().collect(),
             trust_rules: rules.filter(|(_, rules)| !is_default(rules)).collect(),
         }
     }

@@ -139,8 +139,8 @@ impl Planner {
             group.push(self.set(Setting::Suspended(tenant.id), 1));
         }
         let trusts = tenant.trusts.iter();
-        group.extend(trusts.map(|voucher| Command::SetTrust {
-            voucher: voucher.clone(),
+        group.extend(trusts.map(|party| Command::SetTrust {
+            party: party.clone(),
             tenant: tenant.id,
             trusted: true,
             actor: self.actor.clone(),
@@ -149,8 +149,8 @@ impl Planner {
             tenant
                 .trust_rules
                 .iter()
-                .map(|(voucher, rules)| Command::SetTrustRules {
-                    voucher: voucher.clone(),
+                .map(|(party, rules)| Command::SetTrustRules {
+                    party: party.clone(),
                     restrictions: Some(rules.restrictions.clone()),
                     keys: Some(rules.keys.clone()),
                     actor: self.actor.clone(),

@@ -6,8 +6,8 @@ use pontoon_proto::id::{FunctionId, KeyId, NodeId, RegionId, TenantId, VersionId
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::{
     Command, Entity, FirstVoter, Function, Key, KeyKind, KeyTimes, LimitChange, Limited, Region,
-    Reply, Restrictions, Role, Setting, SigningKeys, Spill, Tenant, Version, VersionPolicy,
-    VersionState, Voucher,
+    RegionPolicy, Reply, Restrictions, Role, Setting, SigningKeys, Tenant, TrustedParty, Version,
+    VersionPolicy, VersionState,
 };
 use pontoon_raft::codec;
 use pontoon_raft::machine::{Clock, FORMAT, Machine as _};
@@ -136,12 +136,12 @@ fn full() -> Catalog {
         set(Setting::Protect(NEW), 5_000),
         Command::SetSpill {
             version: OLD,
-            spill: Spill::Only(vec![RegionId(2), RegionId(1)]),
+            region_policy: RegionPolicy::Only(vec![RegionId(2), RegionId(1)]),
             actor: by("a"),
         },
         Command::SetSpill {
             version: SPARE,
-            spill: Spill::Home,
+            region_policy: RegionPolicy::Home,
             actor: by("a"),
         },
         Command::SetWeights {
@@ -218,15 +218,15 @@ fn import_copies_everything_and_is_idempotent() {
         used: 0,
     };
     say(&mut all, Command::KeyTimes(vec![(key_id(31), times)]));
-    for voucher in [
-        Voucher::Issuer {
+    for party in [
+        TrustedParty::Issuer {
             issuer: by("https://id"),
             audience: by("calls"),
         },
-        Voucher::Account(by("nca-1")),
+        TrustedParty::Account(by("nca-1")),
     ] {
         let trust = Command::SetTrust {
-            voucher,
+            party,
             tenant: ACME,
             trusted: true,
             actor: by("a"),
@@ -360,11 +360,14 @@ fn a_missing_region_is_a_conflict_until_it_is_mapped() {
     export.rename_regions(|name| (name == "eu").then(|| "asia".to_owned()));
     import(&mut other, &export);
     let regions = vec![RegionId(2), RegionId(1)];
-    assert_eq!(*other.spill(OLD), Spill::Only(regions));
+    assert_eq!(*other.region_policy(OLD), RegionPolicy::Only(regions));
     export.rename_regions(|_| Some("us".to_owned()));
     let mut other = empty(&["us"]);
     import(&mut other, &export);
-    assert_eq!(*other.spill(OLD), Spill::Only(vec![RegionId(1)]));
+    assert_eq!(
+        *other.region_policy(OLD),
+        RegionPolicy::Only(vec![RegionId(1)])
+    );
 }
 
 #[test]
@@ -397,8 +400,8 @@ fn a_large_import_is_split_into_steps_and_can_be_resumed() {
     assert!(Plan::new(&other, &export, "b").steps.is_empty());
 }
 
-fn issuer() -> Voucher {
-    Voucher::Issuer {
+fn issuer() -> TrustedParty {
+    TrustedParty::Issuer {
         issuer: by("https://id"),
         audience: by("calls"),
     }
@@ -408,7 +411,7 @@ fn issuer() -> Voucher {
 fn trusting() -> Catalog {
     let mut catalog = full();
     let trust = Command::SetTrust {
-        voucher: issuer(),
+        party: issuer(),
         tenant: ACME,
         trusted: true,
         actor: by("a"),
@@ -419,7 +422,7 @@ fn trusting() -> Catalog {
 
 fn restrict() -> Command {
     Command::SetTrustRules {
-        voucher: issuer(),
+        party: issuer(),
         restrictions: Some(Restrictions {
             subjects: vec![by("repo:acme/*")],
             claims: vec![(by("scope"), by("invoke"))],

@@ -16,15 +16,15 @@ const FIRST: Incarnation = Incarnation {
     unix_ms: 1_800_000_000_000,
 };
 
-fn issuer() -> Voucher {
-    Voucher::Issuer {
+fn issuer() -> TrustedParty {
+    TrustedParty::Issuer {
         issuer: "https://id".to_owned(),
         audience: "calls".to_owned(),
     }
 }
 
-fn account() -> Voucher {
-    Voucher::Account("nca-1".to_owned())
+fn account() -> TrustedParty {
+    TrustedParty::Account("nca-1".to_owned())
 }
 
 fn subjects(pattern: &str) -> Restrictions {
@@ -45,9 +45,13 @@ fn uri() -> SigningKeys {
     SigningKeys::Uri("https://id/keys".to_owned())
 }
 
-fn rules(of: Voucher, restrictions: Option<Restrictions>, keys: Option<SigningKeys>) -> Command {
+fn rules(
+    of: TrustedParty,
+    restrictions: Option<Restrictions>,
+    keys: Option<SigningKeys>,
+) -> Command {
     Command::SetTrustRules {
-        voucher: of,
+        party: of,
         restrictions,
         keys,
         actor: "ada".to_owned(),
@@ -84,7 +88,7 @@ fn rules_of(state: &Catalog) -> (Restrictions, SigningKeys) {
 #[test]
 fn format_6_rejects_the_new_commands_and_creates_nothing() {
     let mut world = in_format(ACCESS_FORMAT - 1);
-    let other = Voucher::Account("nca-2".to_owned());
+    let other = TrustedParty::Account("nca-2".to_owned());
     let restrict = rules(other.clone(), Some(subjects("a*")), None);
     for command in [
         rules(issuer(), Some(subjects("a*")), None),
@@ -96,7 +100,7 @@ fn format_6_rejects_the_new_commands_and_creates_nothing() {
         let why = refused(world.say(command));
         assert!(why.contains("format"), "{why}");
     }
-    assert_eq!(world.state.vouched(&other), None);
+    assert_eq!(world.state.tenant_trusting(&other), None);
     assert_eq!(**world.state.trust_rules(&issuer()), TrustRules::default());
     assert!(!world.state.private(VERSION));
     assert_eq!(world.state.incarnation(), None);

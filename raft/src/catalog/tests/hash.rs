@@ -1,13 +1,13 @@
 //! Tests that the catalog's state hash covers every bit of every record.
 
 use super::limits::set;
-use super::routes::{only, spill, weigh};
+use super::routes::{only, region_policy, weigh};
 use super::rules::{World, client, key, node, region, worker};
 use super::shares::share;
 use super::trust::trust;
 use crate::catalog::command::{
     Command, Function, Incarnation, Limited, Origin, Reply, Restrictions, Setting, TokenSecret,
-    Voucher,
+    TrustedParty,
 };
 use crate::catalog::{Catalog, Records};
 use crate::machine::FORMAT;
@@ -36,7 +36,7 @@ fn varied() -> Catalog {
         region(1, "here", &[1, 2, 3]),
         node(1, 4, "one", 7001),
         weigh(11, &[(21, 95)]),
-        spill(21, only(&[1])),
+        region_policy(21, only(&[1])),
         share(11, 2, true),
         Command::Set {
             setting: protect,
@@ -55,9 +55,9 @@ fn varied() -> Catalog {
             },
             command: Box::new(key(33, 3, client(1, &[]))),
         },
-        trust(1, Voucher::Account("nca-1".to_owned()), true),
+        trust(1, TrustedParty::Account("nca-1".to_owned()), true),
         Command::SetTrustRules {
-            voucher: Voucher::Account("nca-1".to_owned()),
+            party: TrustedParty::Account("nca-1".to_owned()),
             restrictions: Some(Restrictions {
                 subjects: vec!["a*".to_owned()],
                 ..Restrictions::default()
@@ -123,13 +123,13 @@ fn a_bit_in_any_record_changes_the_state_hash() {
         audit,
         limits,
         weights,
-        spills,
+        region_policies,
         shares,
         more,
         stateless,
         dated,
         key_times,
-        vouchers,
+        parties,
         trust_rules,
         incarnation,
         routing,
@@ -155,10 +155,15 @@ fn a_bit_in_any_record_changes_the_state_hash() {
             other.weights.insert(of, one);
         });
     }
-    for (of, spill) in spills {
-        planted(&state, "spills", flipped(&spill), |other, one| {
-            other.spills.insert(of, one);
-        });
+    for (of, region_policy) in region_policies {
+        planted(
+            &state,
+            "region_policies",
+            flipped(&region_policy),
+            |other, one| {
+                other.region_policies.insert(of, one);
+            },
+        );
     }
     for (function, (), guest) in shares.iter() {
         let wrong = flipped(&(function, guest));
@@ -187,16 +192,16 @@ fn a_bit_in_any_record_changes_the_state_hash() {
             other.key_times.insert(key, one);
         });
     }
-    for (voucher, tenant) in vouchers {
-        let wrong = flipped(&(voucher.clone(), tenant));
-        planted(&state, "vouchers", wrong, |other, one| {
-            other.vouchers.remove(&voucher);
-            other.vouchers.insert(one.0, one.1);
+    for (party, tenant) in parties {
+        let wrong = flipped(&(party.clone(), tenant));
+        planted(&state, "parties", wrong, |other, one| {
+            other.parties.remove(&party);
+            other.parties.insert(one.0, one.1);
         });
     }
-    for (voucher, rules) in trust_rules {
+    for (party, rules) in trust_rules {
         planted(&state, "trust rules", flipped(&*rules), |other, one| {
-            other.trust_rules.insert(voucher.clone(), Arc::new(one));
+            other.trust_rules.insert(party.clone(), Arc::new(one));
         });
     }
     planted(
@@ -262,7 +267,7 @@ fn removing_a_record_changes_the_state_hash() {
         |records| records.incarnation = None,
         |records| drop(Arc::make_mut(&mut records.dated).pop_front()),
         |records| first(&mut records.key_times),
-        |records| first(&mut records.vouchers),
+        |records| first(&mut records.parties),
         |records| first_small(&mut records.more),
         |records| first(&mut records.stateless),
         |records| first(&mut records.tenants),
@@ -274,7 +279,7 @@ fn removing_a_record_changes_the_state_hash() {
         |records| drop(Arc::make_mut(&mut records.audit).pop_front()),
         |records| first_small(&mut records.limits),
         |records| first(&mut records.weights),
-        |records| first(&mut records.spills),
+        |records| first(&mut records.region_policies),
         |records| records.shares = ByOwner::default(),
     ];
     for (number, change) in changes.iter().enumerate() {

@@ -2,7 +2,7 @@
 
 use super::rules::{World, node, region};
 use crate::catalog::command::*;
-use crate::member::{Pace, Survive, boot_before};
+use crate::member::{Survive, TimingProfile, boot_before};
 use crate::outlook;
 use pontoon_proto::id::{GroupId, NodeBoot, NodeId, RegionId};
 
@@ -30,7 +30,7 @@ pub(super) fn admission(name: &str, region: &str, folder: u8, founder: Option<u3
             folder: [0; 16],
             life: 0,
             format: LIVES_FORMAT,
-            standing: NodeStatus::Member,
+            status: NodeStatus::Member,
         },
     }
 }
@@ -279,11 +279,11 @@ fn settings_are_audited_when_they_change_and_only_then() {
         },
         Command::SetPace {
             group: GroupId::Catalog,
-            pace: Pace::Lan,
+            profile: TimingProfile::Lan,
         },
         Command::SetPace {
             group: GroupId::Region(RegionId(2)),
-            pace: Pace::Lan,
+            profile: TimingProfile::Lan,
         },
         Command::SetNearest {
             region: RegionId(1),

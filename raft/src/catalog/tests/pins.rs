@@ -8,7 +8,7 @@ use crate::catalog::recovery::next_generation;
 use crate::codec::{self, Role as Kind};
 use crate::golden::{Golden, assert_variant_order};
 use crate::machine::{ACCESS_FORMAT, Clock, Machine};
-use crate::member::{Pace, Survive};
+use crate::member::{Survive, TimingProfile};
 use pontoon_proto::id::{
     FunctionId, GroupId, KeyId, NodeBoot, NodeId, RegionId, TenantId, VersionId,
 };
@@ -38,7 +38,7 @@ fn node() -> Node {
         folder: [9; 16],
         life: 1,
         format: 1,
-        standing: NodeStatus::Dead,
+        status: NodeStatus::Dead,
     }
 }
 
@@ -140,7 +140,7 @@ fn commands() -> Vec<Command> {
         },
         Command::SetPace {
             group: GroupId::Region(region_id),
-            pace: Pace::Lan,
+            profile: TimingProfile::Lan,
         },
         Command::SetNearest {
             region: region_id,
@@ -180,7 +180,7 @@ fn commands() -> Vec<Command> {
         },
         Command::SetSpill {
             version: VersionId(id(4)),
-            spill: Spill::Only(vec![RegionId(1)]),
+            region_policy: RegionPolicy::Only(vec![RegionId(1)]),
             actor: actor(),
         },
         Command::Record {
@@ -246,13 +246,13 @@ fn commands() -> Vec<Command> {
             actor: actor(),
         },
         Command::SetTrust {
-            voucher: issuer(),
+            party: issuer(),
             tenant: TenantId(id(1)),
             trusted: true,
             actor: actor(),
         },
         Command::SetTrustRules {
-            voucher: issuer(),
+            party: issuer(),
             restrictions: Some(Restrictions {
                 subjects: vec!["repo:acme/*".into()],
                 claims: vec![("scope".into(), "invoke".into())],
@@ -356,8 +356,8 @@ fn needs_access_format(command: &Command) -> bool {
     )
 }
 
-fn issuer() -> Voucher {
-    Voucher::Issuer {
+fn issuer() -> TrustedParty {
+    TrustedParty::Issuer {
         issuer: "https://id.example".into(),
         audience: "calls".into(),
     }
@@ -556,7 +556,7 @@ fn state_with_access() -> Catalog {
         }),
         Command::SetSpill {
             version: VersionId(id(40)),
-            spill: Spill::Only(vec![RegionId(1)]),
+            region_policy: RegionPolicy::Only(vec![RegionId(1)]),
             actor: actor(),
         },
     ];
@@ -626,12 +626,16 @@ fn variant_order_is_stable() {
     assert_variant_order(&[VersionState::Active, VersionState::Inactive]);
     assert_variant_order(&[Pin::Connection, Pin::Never]);
     assert_variant_order(&[Survive::Region, Survive::Zone]);
-    assert_variant_order(&[Pace::Lan, Pace::Wan]);
+    assert_variant_order(&[TimingProfile::Lan, TimingProfile::Wan]);
     assert_variant_order(&[
         Limited::Tenant(TenantId(id(1))),
         Limited::Version(VersionId(id(1))),
     ]);
-    assert_variant_order(&[Spill::Any, Spill::Home, Spill::Only(vec![])]);
+    assert_variant_order(&[
+        RegionPolicy::Any,
+        RegionPolicy::Home,
+        RegionPolicy::Only(vec![]),
+    ]);
     assert_variant_order(&[
         Setting::Protect(VersionId(id(1))),
         Setting::OneSession(KeyId(id(1))),
@@ -684,7 +688,7 @@ fn variant_order_is_stable() {
         Entity::Function(FunctionId(id(1))),
         Entity::Version(VersionId(id(1))),
     ]);
-    assert_variant_order(&[issuer(), Voucher::Account("a".into())]);
+    assert_variant_order(&[issuer(), TrustedParty::Account("a".into())]);
     assert_variant_order(&[Skipped::Nodes, Skipped::Lives, Skipped::Regions]);
     assert_variant_order(&[NodeStatus::Member, NodeStatus::Dead, NodeStatus::Removed]);
 }

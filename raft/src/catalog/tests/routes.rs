@@ -21,16 +21,16 @@ pub(super) fn weigh(function: u128, weights: &[(u128, u32)]) -> Command {
     }
 }
 
-pub(super) fn spill(version: u128, spill: Spill) -> Command {
+pub(super) fn region_policy(version: u128, region_policy: RegionPolicy) -> Command {
     Command::SetSpill {
         version: VersionId(Uuid::from_u128(version)),
-        spill,
+        region_policy,
         actor: "ada".to_owned(),
     }
 }
 
-pub(super) fn only(regions: &[u16]) -> Spill {
-    Spill::Only(regions.iter().map(|&number| RegionId(number)).collect())
+pub(super) fn only(regions: &[u16]) -> RegionPolicy {
+    RegionPolicy::Only(regions.iter().map(|&number| RegionId(number)).collect())
 }
 
 /// A function with two versions, another function, and two regions, in a format that supports routes.
@@ -74,7 +74,7 @@ fn each_change_of_a_route_is_audited_and_a_repetition_is_not() {
     let before = world.audited();
     for _ in 0..2 {
         assert_eq!(world.say(weigh(11, &[(21, 95), (23, 5)])), Reply::Done);
-        assert_eq!(world.say(spill(21, only(&[2, 1]))), Reply::Done);
+        assert_eq!(world.say(region_policy(21, only(&[2, 1]))), Reply::Done);
     }
     assert_eq!(
         world.said_since(before),
@@ -104,16 +104,16 @@ fn invalid_weights_are_rejected_with_a_reason() {
 #[test]
 fn a_version_can_be_restricted_only_to_existing_regions() {
     let mut world = world();
-    assert_eq!(*world.state.spill(STABLE), Spill::Any);
-    for right in [only(&[2, 1]), Spill::Home, Spill::Any] {
-        assert_eq!(world.say(spill(21, right.clone())), Reply::Done);
-        assert_eq!(*world.state.spill(STABLE), right);
+    assert_eq!(*world.state.region_policy(STABLE), RegionPolicy::Any);
+    for right in [only(&[2, 1]), RegionPolicy::Home, RegionPolicy::Any] {
+        assert_eq!(world.say(region_policy(21, right.clone())), Reply::Done);
+        assert_eq!(*world.state.region_policy(STABLE), right);
     }
     for (command, says) in [
-        (spill(99, Spill::Home), "there is no version"),
-        (spill(21, only(&[7])), "there is no region 7"),
-        (spill(21, only(&[])), "give 1 to 64 regions"),
-        (spill(21, only(&[1, 1])), "here is listed twice"),
+        (region_policy(99, RegionPolicy::Home), "there is no version"),
+        (region_policy(21, only(&[7])), "there is no region 7"),
+        (region_policy(21, only(&[])), "give 1 to 64 regions"),
+        (region_policy(21, only(&[1, 1])), "here is listed twice"),
     ] {
         let text = refused(world.say(command));
         assert!(text.contains(says), "{text}");
@@ -123,16 +123,16 @@ fn a_version_can_be_restricted_only_to_existing_regions() {
 #[test]
 fn routes_need_their_format_and_survive_a_snapshot() {
     let mut world = old_world();
-    for command in [weigh(11, &[(21, 1)]), spill(21, Spill::Home)] {
+    for command in [weigh(11, &[(21, 1)]), region_policy(21, RegionPolicy::Home)] {
         let text = refused(world.say(command));
         assert!(text.contains("entry format 3"), "{text}");
     }
     let format = ROUTES_FORMAT;
     assert_eq!(world.say(Command::RaiseFormat { format }), Reply::Done);
     assert_eq!(world.say(weigh(11, &[(21, 1)])), Reply::Done);
-    assert_eq!(world.say(spill(21, only(&[2]))), Reply::Done);
+    assert_eq!(world.say(region_policy(21, only(&[2]))), Reply::Done);
     let after = reborn(&world.state);
     assert_eq!(after.digest(), world.state.digest());
     assert_eq!(after.weight(FUNCTION, STABLE), Some(1));
-    assert_eq!(*after.spill(STABLE), only(&[2]));
+    assert_eq!(*after.region_policy(STABLE), only(&[2]));
 }

@@ -94,7 +94,7 @@ pub(super) fn node(number: u32, boot: u64, name: &str, port: u16) -> Command {
         folder: [number as u8; 16],
         life: 1,
         format: 1,
-        standing: NodeStatus::Member,
+        status: NodeStatus::Member,
     })
 }
 

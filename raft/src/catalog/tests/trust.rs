@@ -7,39 +7,39 @@ use uuid::Uuid;
 
 const ONE: TenantId = TenantId(Uuid::from_u128(1));
 
-pub(super) fn trust(tenant: u128, voucher: Voucher, trusted: bool) -> Command {
+pub(super) fn trust(tenant: u128, party: TrustedParty, trusted: bool) -> Command {
     Command::SetTrust {
-        voucher,
+        party,
         tenant: TenantId(Uuid::from_u128(tenant)),
         trusted,
         actor: "ada".to_owned(),
     }
 }
 
-fn issuer(issuer: &str, audience: &str) -> Voucher {
-    Voucher::Issuer {
+fn issuer(issuer: &str, audience: &str) -> TrustedParty {
+    TrustedParty::Issuer {
         issuer: issuer.to_owned(),
         audience: audience.to_owned(),
     }
 }
 
 #[test]
-fn each_voucher_maps_to_one_tenant() {
+fn each_trusted_party_maps_to_one_tenant() {
     let mut world = World::with_two_tenants();
     let calls = issuer("https://id", "calls");
     let other = issuer("https://id", "other");
-    let account = Voucher::Account("nca-1".to_owned());
+    let account = TrustedParty::Account("nca-1".to_owned());
     assert!(refused(world.say(trust(1, calls.clone(), true))).contains("format"));
     let format = SETTINGS_FORMAT;
     assert_eq!(world.say(Command::RaiseFormat { format }), Reply::Done);
-    for (tenant, voucher) in [(1, &calls), (2, &other), (1, &account)] {
+    for (tenant, party) in [(1, &calls), (2, &other), (1, &account)] {
         for _ in 0..2 {
-            assert_eq!(world.say(trust(tenant, voucher.clone(), true)), Reply::Done);
+            assert_eq!(world.say(trust(tenant, party.clone(), true)), Reply::Done);
         }
     }
-    assert_eq!(world.state.vouched(&calls), Some(ONE));
-    assert_eq!(world.state.vouched(&account), Some(ONE));
-    assert_eq!(world.state.vouched(&issuer("https://id", "")), None);
+    assert_eq!(world.state.tenant_trusting(&calls), Some(ONE));
+    assert_eq!(world.state.tenant_trusting(&account), Some(ONE));
+    assert_eq!(world.state.tenant_trusting(&issuer("https://id", "")), None);
     assert!(world.state.trusts_issuer("https://id"));
     for near in ["https://i", "https://id/", "", "nca-1"] {
         assert!(!world.state.trusts_issuer(near), "{near}");
@@ -75,6 +75,6 @@ fn each_voucher_maps_to_one_tenant() {
         assert_eq!(world.say(trust(1, calls.clone(), false)), Reply::Done);
     }
     assert_eq!(world.said_since(audited).len(), 1);
-    assert_eq!(world.state.vouched(&calls), None);
+    assert_eq!(world.state.tenant_trusting(&calls), None);
     assert!(world.state.trusts_issuer("https://id"));
 }

@@ -253,12 +253,12 @@ impl Inner {
             let attempt = timeout_at(until, self.attempt(request.clone()));
             let why = match attempt.await {
                 Ok(Ok(approved)) => return Ok(approval(approved)),
-                Ok(Err(Failure::Status(status))) => match refusal(&status) {
+                Ok(Err(AuthorityError::Status(status))) => match refusal(&status) {
                     Some(fault) => return Ok(Err(fault)),
                     // The status message may contain the credential.
                     None => format!("gRPC status {}", code_name(status.code())),
                 },
-                Ok(Err(Failure::Local(why))) => why,
+                Ok(Err(AuthorityError::Local(why))) => why,
                 Err(_) => "request timed out".to_owned(),
             };
             // The next attempt uses a new connection.
@@ -270,15 +270,18 @@ impl Inner {
         }
     }
 
-    async fn attempt(&self, request: ProxyAuthRequest) -> Result<ProxyAuthResponse, Failure> {
-        let token = self.own_token().await.map_err(Failure::Local)?;
+    async fn attempt(
+        &self,
+        request: ProxyAuthRequest,
+    ) -> Result<ProxyAuthResponse, AuthorityError> {
+        let token = self.own_token().await.map_err(AuthorityError::Local)?;
         let mut credential: MetadataValue<Ascii> =
             format!("Bearer {}", token.0).parse().map_err(|_| {
                 let file = self.settings.credential_file.display();
-                Failure::Local(format!("{file} does not contain a valid token"))
+                AuthorityError::Local(format!("{file} does not contain a valid token"))
             })?;
         credential.set_sensitive(true);
-        let channel = self.channel().await.map_err(Failure::Local)?;
+        let channel = self.channel().await.map_err(AuthorityError::Local)?;
         let mut client = ProxyClient::new(channel)
             .authorization(credential)
             .max_decoding_message_size(RESPONSE_MAX);
@@ -288,9 +291,9 @@ impl Inner {
             Ok(answer) => Ok(answer.into_inner()),
             // The authority uses one code for this node's token and for the caller's key.
             Err(status) if status.code() == Code::Unauthenticated && has_expired() => Err(
-                Failure::Local("this node's own token has expired".to_owned()),
+                AuthorityError::Local("this node's own token has expired".to_owned()),
             ),
-            Err(status) => Err(Failure::Status(status)),
+            Err(status) => Err(AuthorityError::Status(status)),
         }
     }
 
@@ -331,7 +334,7 @@ impl Inner {
     }
 }
 
-enum Failure {
+enum AuthorityError {
     Status(Status),
     Local(String),
 }

@@ -49,7 +49,7 @@ impl Test {
                 open: true,
                 away: MS * *away,
                 round_trip: Duration::ZERO,
-                standing: HealthState::Good,
+                health_state: HealthState::Good,
             };
             (worker(number as u8), known)
         };
@@ -368,7 +368,7 @@ fn c_any_7_grpc_call_waits_for_an_http2_worker_and_blocks_no_other_call() {
 #[test]
 fn c_eje_2_calls_leave_the_region_rather_than_use_an_ejected_worker() {
     let mut t = Test::new(&[0, 80]);
-    t.worker(0).known.standing = HealthState::Ejected;
+    t.worker(0).known.health_state = HealthState::Ejected;
     t.apply(0, grant(4, 0));
     t.wait(plain(), "call");
     assert_eq!([0, 1].map(|number| t.demand(number).waiting), [0, 1]);
@@ -388,7 +388,7 @@ fn c_eje_2_calls_leave_the_region_rather_than_use_an_ejected_worker() {
 #[test]
 fn c_eje_3_a_call_waits_for_the_credit_of_a_free_slot_in_the_region_of_a_stalled_worker() {
     let mut t = Test::new(&[0, 0, 80]);
-    t.worker(0).known.standing = HealthState::LastChoice;
+    t.worker(0).known.health_state = HealthState::LastChoice;
     [(0, 4), (1, 0), (2, 4)]
         .into_iter()
         .for_each(|(number, credits)| t.apply(number, grant(credits, 0)));

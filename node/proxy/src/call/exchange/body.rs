@@ -3,7 +3,7 @@
 //! Both behave like an HTTP/2 stream: a source yields bytes and then trailers; a sink has capacity, accepts bytes, and can be
 //! reset. The other protocols approximate this as closely as they can.
 
-use super::failure::Failure;
+use super::stream_error::StreamError;
 use crate::call::fault;
 use crate::call::rewrite::grpc_web::{self, GrpcWeb};
 use crate::call::rewrite::headers;
@@ -163,9 +163,9 @@ impl Source {
     pub(crate) fn poll_data(
         &mut self,
         cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Bytes, Failure>>> {
+    ) -> Poll<Option<Result<Bytes, StreamError>>> {
         match self {
-            Source::H2(stream) => stream.poll_data(cx).map_err(Failure::from),
+            Source::H2(stream) => stream.poll_data(cx).map_err(StreamError::from),
             Source::Buffered(rest, _) => {
                 Poll::Ready((!rest.is_empty()).then(|| Ok(rest.split_to(rest.len().min(SLICE)))))
             }
@@ -184,7 +184,7 @@ impl Source {
                     return Poll::Ready(None);
                 };
                 let Ok(frame) = frame else {
-                    return Poll::Ready(Some(Err(Failure::default())));
+                    return Poll::Ready(Some(Err(StreamError::default())));
                 };
                 match frame.into_data() {
                     Ok(data) => return Poll::Ready(Some(Ok(data))),
@@ -202,7 +202,7 @@ impl Source {
                 Poll::Ready(match ready!(Pin::new(io).poll_read(cx, &mut read)) {
                     Ok(()) if read.filled().is_empty() => None,
                     Ok(()) => Some(Ok(Bytes::copy_from_slice(read.filled()))),
-                    Err(_broken) => Some(Err(Failure::default())),
+                    Err(_broken) => Some(Err(StreamError::default())),
                 })
             }
             Source::Text(text, rest) => match ready!(text.poll_data(cx)) {
@@ -213,7 +213,7 @@ impl Source {
                     text.release(piece.len().saturating_sub(bytes.len()));
                     Poll::Ready(Some(Ok(bytes)))
                 }
-                None if !rest.is_empty() => Poll::Ready(Some(Err(Failure::default()))),
+                None if !rest.is_empty() => Poll::Ready(Some(Err(StreamError::default()))),
                 end => Poll::Ready(end),
             },
         }
@@ -223,10 +223,10 @@ impl Source {
     pub(crate) fn poll_trailers(
         &mut self,
         cx: &mut Context<'_>,
-    ) -> Poll<Result<Option<HeaderMap>, Failure>> {
+    ) -> Poll<Result<Option<HeaderMap>, StreamError>> {
         match self {
             Source::H2(stream) => {
-                let trailers = stream.poll_trailers(cx).map_err(Failure::from);
+                let trailers = stream.poll_trailers(cx).map_err(StreamError::from);
                 trailers.map_ok(|trailers| trailers.map(fault::within_bounds))
             }
             Source::H1(message) => {

@@ -4,7 +4,7 @@ use super::body::Source;
 use super::{End, Exchange};
 use crate::call::rewrite::grpc_web::GrpcWeb;
 use crate::call::rewrite::headers;
-use crate::health::Failure;
+use crate::health::CallFailure;
 use bytes::{Bytes, BytesMut};
 use h2::Reason;
 use http::{Response, StatusCode};
@@ -30,7 +30,8 @@ impl Exchange {
         self.may_fail_over
             && self.can_repeat()
             && head.status() != StatusCode::GATEWAY_TIMEOUT
-            && Failure::of(head.status().as_u16(), headers::grpc_status(head.headers())).is_some()
+            && CallFailure::of(head.status().as_u16(), headers::grpc_status(head.headers()))
+                .is_some()
     }
 
     /// Reads an error response, which frees its worker, and fails the attempt.

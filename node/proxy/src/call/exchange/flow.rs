@@ -10,7 +10,7 @@
 //! while the sink keeps up.
 
 use super::body::{Sink, Source};
-use super::failure::Failure;
+use super::stream_error::StreamError;
 use crate::call::rewrite::headers::{self, SESSION};
 use crate::call::rewrite::request_head;
 use crate::health::OutputFilter;
@@ -85,7 +85,7 @@ enum Arrived {
 #[derive(Debug)]
 pub(crate) enum Stop {
     /// The source was reset, or its connection broke.
-    Source(Failure),
+    Source(StreamError),
     /// The sink was reset, or its connection broke.
     Sink(Option<Reason>),
 }

@@ -12,11 +12,11 @@
 
 pub(crate) mod body;
 mod failover;
-pub(crate) mod failure;
 pub(crate) mod flow;
 pub(crate) mod interim;
 pub(crate) mod pending_response;
 pub(crate) mod responder;
+pub(crate) mod stream_error;
 pub(crate) mod upgrade;
 pub(super) mod verdict;
 
@@ -32,7 +32,6 @@ use crate::tunnel::{StreamPermit, TunnelState, WorkerStream};
 use body::{Sink, Source};
 use bytes::{Bytes, BytesMut};
 use failover::FirstResponse;
-use failure::Failure;
 use flow::{Flow, Stop};
 use futures::future::Either;
 use h2::Reason;
@@ -47,6 +46,7 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
+use stream_error::StreamError;
 use tokio::time::{sleep, timeout};
 
 /// How long to wait for the worker's end of stream after the client has received the whole body and left.
@@ -101,14 +101,14 @@ pub(super) struct Exchange {
 pub(super) enum Head {
     Response(Response<Source>),
     Client(Option<Reason>),
-    Worker(Failure),
+    Worker(StreamError),
 }
 
 /// The outcome of forwarding both directions.
 enum Carried {
     Whole,
     Client(Option<Reason>),
-    Worker(Failure),
+    Worker(StreamError),
 }
 
 impl Exchange {
@@ -525,7 +525,7 @@ impl Exchange {
         self.cancel(Some(Reason::CANCEL))
     }
 
-    pub(super) fn failed_before_head(&mut self, failure: Failure) -> End {
+    pub(super) fn failed_before_head(&mut self, failure: StreamError) -> End {
         let refused = failure.reset && failure.reason == Some(Reason::REFUSED_STREAM);
         self.was_refused |= refused;
         self.maybe_delivered |= !(refused || failure.left_out || self.was_rejected());
@@ -545,7 +545,7 @@ impl Exchange {
         }
     }
 
-    fn failed_after_head(&mut self, failure: Failure) -> End {
+    fn failed_after_head(&mut self, failure: StreamError) -> End {
         let reset = failure.reason.filter(|_| failure.reset).map(for_client);
         if let Some(down) = &mut self.down {
             down.reset(reset.unwrap_or(Reason::INTERNAL_ERROR));

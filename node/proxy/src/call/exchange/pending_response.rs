@@ -1,7 +1,7 @@
 //! Waits for a worker's response over HTTP/2 or HTTP/1.1: first any interim (1xx) responses, then the final headers.
 
 use super::body::Source;
-use super::failure::Failure;
+use super::stream_error::StreamError;
 use crate::call::rewrite::request_head;
 use crate::io::pipe::{self, Reader};
 use crate::tunnel::{Lease, WorkerStream};
@@ -34,7 +34,7 @@ pub(crate) struct OverH2 {
 }
 
 pub(crate) struct OverH1 {
-    response: BoxFuture<'static, Result<Response<Source>, Failure>>,
+    response: BoxFuture<'static, Result<Response<Source>, StreamError>>,
     interim: mpsc::Receiver<Response<()>>,
 }
 
@@ -61,7 +61,7 @@ impl PendingResponse {
         });
         let response = async move {
             let Some(response) = lease.send(request) else {
-                return Err(Failure::untouched());
+                return Err(StreamError::untouched());
             };
             match response.await {
                 Ok(answer) => {
@@ -69,9 +69,9 @@ impl PendingResponse {
                     Ok(answer.map(|body| Source::message(body, Some(lease))))
                 }
                 // hyper returns the request if none of it was written.
-                Err(error) if error.message().is_some() => Err(Failure::untouched()),
-                Err(_broken) if lease.is_undelivered() => Err(Failure::untouched()),
-                Err(_broken) => Err(Failure::default()),
+                Err(error) if error.message().is_some() => Err(StreamError::untouched()),
+                Err(_broken) if lease.is_undelivered() => Err(StreamError::untouched()),
+                Err(_broken) => Err(StreamError::default()),
             }
         };
         PendingResponse::H1(OverH1 {
@@ -85,7 +85,7 @@ impl PendingResponse {
         &mut self,
         cx: &mut Context<'_>,
         mut inform: impl FnMut(Response<()>),
-    ) -> Poll<Result<Response<Source>, Failure>> {
+    ) -> Poll<Result<Response<Source>, StreamError>> {
         match self {
             // The future discards interim responses, so it is polled only after the last one.
             PendingResponse::H2(over) => {

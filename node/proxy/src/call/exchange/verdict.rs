@@ -2,7 +2,7 @@
 
 use super::flow::Flow;
 use super::{End, Exchange};
-use crate::health::{Failure, OutputFilter, Watch};
+use crate::health::{CallFailure, OutputFilter, Watch};
 use crate::tunnel::WorkerStream;
 use h2::Reason;
 use http::{Response, StatusCode};
@@ -29,7 +29,7 @@ impl Exchange {
         if let Some((watch, failure)) = self
             .watch
             .as_mut()
-            .zip(Failure::of(status.as_u16(), grpc_status))
+            .zip(CallFailure::of(status.as_u16(), grpc_status))
         {
             watch.fail(failure);
         }
@@ -59,7 +59,7 @@ impl Exchange {
         };
         match end {
             End::Whole(status) => match (
-                Failure::of(status.as_u16(), self.grpc_status()),
+                CallFailure::of(status.as_u16(), self.grpc_status()),
                 self.grpc_status(),
             ) {
                 (Some(failure), _) => watch.fail(failure),
@@ -74,14 +74,14 @@ impl Exchange {
             End::WorkerReset(
                 Reason::CANCEL | Reason::REFUSED_STREAM | Reason::ENHANCE_YOUR_CALM,
             ) => {}
-            End::WorkerReset(_) => watch.fail(Failure::Reset),
+            End::WorkerReset(_) => watch.fail(CallFailure::Reset),
             End::Failed { again: false } | End::Broken
                 if !self
                     .tunnel
                     .as_ref()
                     .is_some_and(|tunnel| tunnel.was_ended_here()) =>
             {
-                watch.fail(Failure::Lost);
+                watch.fail(CallFailure::Lost);
             }
             End::Failed { .. } | End::Broken | End::Cancelled | End::Unsendable(_) => {}
         }

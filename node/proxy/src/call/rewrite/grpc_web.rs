@@ -1,7 +1,7 @@
 //! Translates between gRPC-Web clients and gRPC workers (gRPC's PROTOCOL-WEB). Pages can't read trailers, so these are sent
 //! as a final frame of the body. In text mode, the whole body is base64.
 
-use crate::call::exchange::failure::Failure;
+use crate::call::exchange::stream_error::StreamError;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::{BufMut as _, Bytes, BytesMut};
@@ -91,7 +91,7 @@ impl GrpcWeb {
 
 /// Decodes and removes the complete base64 groups of `text`. Padding may occur in the middle, because each chunk is encoded
 /// separately.
-pub(crate) fn decode(text: &mut BytesMut) -> Result<Bytes, Failure> {
+pub(crate) fn decode(text: &mut BytesMut) -> Result<Bytes, StreamError> {
     let whole = text.len() - text.len() % 4;
     let whole = text.split_to(whole);
     let mut rest = &whole[..];
@@ -100,7 +100,7 @@ pub(crate) fn decode(text: &mut BytesMut) -> Result<Bytes, Failure> {
         let padding = rest.iter().position(|byte| *byte == b'=');
         let end = padding.map_or(rest.len(), |at| (at / 4 + 1) * 4);
         let decoded = STANDARD.decode_vec(&rest[..end], &mut bytes);
-        decoded.map_err(|_malformed| Failure::default())?;
+        decoded.map_err(|_malformed| StreamError::default())?;
         rest = &rest[end..];
     }
     Ok(bytes.into())

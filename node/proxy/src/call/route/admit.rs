@@ -8,7 +8,7 @@ use pontoon_proto::fault::Fault;
 use pontoon_proto::head::Head;
 use pontoon_proto::id::{FunctionId, TenantId, VersionId};
 use pontoon_raft::catalog::Catalog;
-use pontoon_raft::catalog::command::{Function, Pin, Spill, Version, VersionState};
+use pontoon_raft::catalog::command::{Function, Pin, RegionPolicy, Version, VersionState};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -99,8 +99,8 @@ pub(crate) fn live_in_one_region(catalog: &Catalog, versions: &[Arc<Version>]) -
     }
     let mut regions = versions
         .iter()
-        .map(|version| match catalog.spill(version.id) {
-            Spill::Only(regions) if regions.len() == 1 => regions.first(),
+        .map(|version| match catalog.region_policy(version.id) {
+            RegionPolicy::Only(regions) if regions.len() == 1 => regions.first(),
             _ => None,
         });
     let first = regions.next().flatten();

@@ -4,7 +4,7 @@
 use super::world::{F, NEW, Plan, V, World};
 use crate::auth::nvcf::{self, Authority};
 use pontoon_net::outside::Outside;
-use pontoon_raft::catalog::command::Voucher;
+use pontoon_raft::catalog::command::TrustedParty;
 use pontoon_testing::{Algorithm, AuthorityServer, Issuer, SigningKey};
 use serde_json::json;
 use std::sync::atomic::Ordering;
@@ -14,12 +14,12 @@ use std::time::Duration;
 async fn c_key_3_and_h_7_a_token_of_a_trusted_issuer_calls_for_its_tenant_with_its_subject() {
     let key = SigningKey::new("one", Algorithm::Es256);
     let issuer = Issuer::start(vec![key.clone()]);
-    let voucher = Voucher::Issuer {
+    let party = TrustedParty::Issuer {
         issuer: issuer.url.clone(),
         audience: "calls".to_owned(),
     };
     let world = World::with(Plan {
-        vouchers: vec![voucher],
+        parties: vec![party],
         ..Plan::default()
     });
     let world = world.await;
@@ -71,7 +71,7 @@ async fn c_key_4_another_systems_credential_calls_for_the_tenant_that_trusts_its
         cache: Duration::from_secs(600),
     });
     let world = World::with(Plan {
-        vouchers: vec![Voucher::Account("nca-1".to_owned())],
+        parties: vec![TrustedParty::Account("nca-1".to_owned())],
         authority: Some(authority),
         ..Plan::default()
     });

@@ -29,8 +29,8 @@ use pontoon_proto::id::{FunctionId, KeyId, RegionId, RequestId, TenantId, Versio
 use pontoon_proto::key::{self, KeyClass};
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::{
-    Command, Function, Key, KeyKind, Pin, Reply, SETTINGS_FORMAT, SHARES_FORMAT, Tenant, Version,
-    VersionPolicy, VersionState, Voucher,
+    Command, Function, Key, KeyKind, Pin, Reply, SETTINGS_FORMAT, SHARES_FORMAT, Tenant,
+    TrustedParty, Version, VersionPolicy, VersionState,
 };
 use pontoon_raft::machine::{Clock, Machine as _};
 use std::collections::BTreeMap;
@@ -362,7 +362,7 @@ pub(super) struct Plan {
     /// Whether the other tenant may call function F.
     pub(super) shared: bool,
     /// The trusts of the first tenant. They are visible only to a linearizable read.
-    pub(super) vouchers: Vec<Voucher>,
+    pub(super) parties: Vec<TrustedParty>,
     /// The authority for credentials that are neither keys nor tokens.
     pub(super) authority: Option<Authority>,
 }
@@ -374,7 +374,7 @@ impl Default for Plan {
             policy: VersionPolicy::default(),
             opens: 1 << 20,
             shared: false,
-            vouchers: Vec::new(),
+            parties: Vec::new(),
             authority: None,
         }
     }
@@ -462,13 +462,13 @@ impl World {
             actor: actor(),
         };
         apply(&mut committed, Command::CreateVersion(new));
-        if !plan.vouchers.is_empty() {
+        if !plan.parties.is_empty() {
             let format = SETTINGS_FORMAT;
             apply(&mut committed, Command::RaiseFormat { format });
         }
-        for voucher in plan.vouchers {
+        for party in plan.parties {
             let trust = Command::SetTrust {
-                voucher,
+                party,
                 tenant: T,
                 trusted: true,
                 actor: actor(),

@@ -28,10 +28,10 @@ impl Version {
         }
     }
 
-    fn standing(&self, worker: u8) -> HealthState {
+    fn health_state(&self, worker: u8) -> HealthState {
         self.all
             .get(id(worker))
-            .map_or(Good, |record| record.standing(self.now))
+            .map_or(Good, |record| record.health_state(self.now))
     }
 
     /// Sends a call there, and returns whether it is the trial.
@@ -42,7 +42,7 @@ impl Version {
 
     fn fail(&mut self, worker: u8, calls: u32) {
         for _ in 0..calls {
-            let failure = (Failure::Status(500), self.call(worker));
+            let failure = (CallFailure::Status(500), self.call(worker));
             let policy = self.policy;
             self.all
                 .fail(id(worker), failure, || Some(policy), self.now);
@@ -68,9 +68,9 @@ impl Version {
 
 #[test]
 fn c_eje_1_only_server_errors_are_failures() {
-    let statuses = (100..600).filter(|status| Failure::of(*status, None).is_some());
+    let statuses = (100..600).filter(|status| CallFailure::of(*status, None).is_some());
     assert_eq!(statuses.collect::<Vec<_>>(), [500, 502, 503, 504]);
-    let codes = (0..=16).filter(|code| Failure::of(200, Some(*code)).is_some());
+    let codes = (0..=16).filter(|code| CallFailure::of(200, Some(*code)).is_some());
     assert_eq!(codes.collect::<Vec<_>>(), [2, 13, 14, 15]);
 }
 
@@ -80,21 +80,21 @@ fn c_eje_1_ejection_doubles_with_each_failed_trial_until_one_succeeds() {
     version.fail(1, 4);
     version.succeed(1);
     version.fail(1, 4);
-    assert_eq!(version.standing(1), Good);
+    assert_eq!(version.health_state(1), Good);
     for seconds in [10, 20, 40, 80, 160, 300, 300] {
         version.fail(1, 1);
         version.now += (seconds - 1) * SECOND;
         // Calls of its sessions continue, and decide nothing.
         version.succeed(1);
         version.fail(1, 1);
-        assert_eq!(version.standing(1), Ejected);
+        assert_eq!(version.health_state(1), Ejected);
         version.now += SECOND;
-        assert_eq!(version.standing(1), Trial);
+        assert_eq!(version.health_state(1), Trial);
     }
     assert!(version.call(1) && !version.call(1));
-    assert_eq!(version.standing(1), Ejected);
+    assert_eq!(version.health_state(1), Ejected);
     version.all.cancel_trial(id(1), version.now);
-    assert_eq!(version.standing(1), Ejected);
+    assert_eq!(version.health_state(1), Ejected);
     version.now += TRIAL_PAUSE;
     version.succeed(1);
     assert!(version.all.get(id(1)).is_none());
@@ -108,10 +108,10 @@ fn c_eje_1_trial_is_repeated_without_a_call_and_passed_by_a_long_one() {
     version.all.choose(id(1), version.now);
     version.now += TRIAL_BEGINS_WITHIN;
     version.all.refresh(id(1), Some(true), false, version.now);
-    assert!(version.standing(1) == Trial && version.call(1));
+    assert!(version.health_state(1) == Trial && version.call(1));
     version.now += TRIAL_PASSES_AFTER;
     version.all.refresh(id(1), Some(true), false, version.now);
-    assert_eq!(version.standing(1), Good);
+    assert_eq!(version.health_state(1), Good);
 }
 
 #[test]
@@ -133,7 +133,7 @@ fn c_eje_2_at_most_half_of_the_workers_are_ejected() {
         (0..ready).for_each(|worker| version.fail(worker, 9));
         let ejected = |version: &Version| {
             (0..ready)
-                .filter(|one| version.standing(*one) == Ejected)
+                .filter(|one| version.health_state(*one) == Ejected)
                 .count()
         };
         assert_eq!(ejected(&version), usize::from(ready / 2));
@@ -156,11 +156,11 @@ fn c_eje_2_worker_that_gets_no_trial_makes_room_for_a_failing_one() {
     version.fail(1, 5);
     version.now += 10 * SECOND;
     version.fail(2, 5);
-    assert_eq!([1, 2].map(|one| version.standing(one)), [Good, Ejected]);
+    assert_eq!([1, 2].map(|one| version.health_state(one)), [Good, Ejected]);
     version.now += 10 * SECOND;
     version.succeed(2);
     version.fail(1, 1);
-    assert_eq!([1, 2].map(|one| version.standing(one)), [Ejected, Good]);
+    assert_eq!([1, 2].map(|one| version.health_state(one)), [Ejected, Good]);
 }
 
 #[test]
@@ -170,7 +170,10 @@ fn c_eje_2_hung_worker_makes_no_room_for_the_only_other_one() {
     version.stall(&[1; 5]);
     version.now += 10 * SECOND;
     version.fail(2, 5);
-    assert_eq!([1, 2].map(|one| version.standing(one)), [LastChoice, Good]);
+    assert_eq!(
+        [1, 2].map(|one| version.health_state(one)),
+        [LastChoice, Good]
+    );
 }
 
 #[test]
@@ -187,9 +190,9 @@ fn c_eje_3_trial_without_output_is_repeated_only_after_a_pause() {
     version.stall(&[1]);
     version.now += STALL_TRIAL_AFTER;
     for end in endings {
-        assert_eq!(version.standing(1), Trial);
+        assert_eq!(version.health_state(1), Trial);
         end(&mut version);
-        assert_eq!(version.standing(1), LastChoice);
+        assert_eq!(version.health_state(1), LastChoice);
         version.now += TRIAL_PAUSE;
     }
 }
@@ -202,9 +205,9 @@ fn k_hlt_3_unhealthy_worker_gets_no_trial_and_takes_the_place_of_a_failing_one()
     version.all.limit(version.policy);
     version.now += 3_600 * SECOND;
     assert!(!version.call(1));
-    assert_eq!([1, 2].map(|one| version.standing(one)), [Ejected, Good]);
+    assert_eq!([1, 2].map(|one| version.health_state(one)), [Ejected, Good]);
     version.all.refresh(id(1), Some(true), false, version.now);
-    assert_eq!(version.standing(1), Good);
+    assert_eq!(version.health_state(1), Good);
 }
 
 #[test]
@@ -214,13 +217,13 @@ fn c_eje_3_stall_ends_only_with_output_or_a_later_canary() {
     version.succeed(1);
     version.all.clear_stall(id(1), version.now - SECOND);
     version.now += STALL_TRIAL_AFTER - SECOND;
-    assert_eq!(version.standing(1), LastChoice);
+    assert_eq!(version.health_state(1), LastChoice);
     version.now += SECOND;
-    assert_eq!(version.standing(1), Trial);
+    assert_eq!(version.health_state(1), Trial);
     version.stall(&[1]);
-    assert_eq!(version.standing(1), LastChoice);
+    assert_eq!(version.health_state(1), LastChoice);
     version.all.clear_stall(id(1), version.now + SECOND);
-    assert_eq!(version.standing(1), Good);
+    assert_eq!(version.health_state(1), Good);
     version.stall(&[1]);
     version.all.output(id(1));
     assert!(version.all.get(id(1)).is_none());
@@ -231,22 +234,22 @@ fn c_eje_3_stalls_eject_an_llm_server_only_while_another_has_none() {
     let mut version = Version::new(2);
     version.policy.counts_stalls = true;
     version.stall(&[1, 1, 1, 1, 1, 2]);
-    assert_eq!([1, 2].map(|one| version.standing(one)), [LastChoice; 2]);
+    assert_eq!([1, 2].map(|one| version.health_state(one)), [LastChoice; 2]);
     version.all.output(id(2));
     version.stall(&[1; 4]);
     version.succeed(1);
     version.fail(1, 1);
-    assert_eq!(version.standing(1), Ejected);
+    assert_eq!(version.health_state(1), Ejected);
     version.now += 10 * SECOND;
     version.succeed(1);
     assert_eq!(
-        version.standing(1),
+        version.health_state(1),
         LastChoice,
         "a status 200 passes no trial"
     );
     version.stall(&[1]);
     version.now += 19 * SECOND;
-    assert_eq!(version.standing(1), Ejected);
+    assert_eq!(version.health_state(1), Ejected);
     version.all.output(id(1));
     assert!(version.all.get(id(1)).is_none());
 }

@@ -86,7 +86,7 @@ impl Sessions {
             Others::Free(free) => placement = free,
             Others::Busy => return Ok(None),
         }
-        self.apply_standings(&mut placement);
+        self.apply_health(&mut placement);
         Ok(Some(placement))
     }
 
@@ -132,7 +132,7 @@ impl Sessions {
                 avoided = self.0.http1_workers.of(version.id, &state);
             }
             if avoid == Avoid::Http1AndEjected {
-                avoided.extend(self.with_standing(HealthState::Ejected, version.id, &state));
+                avoided.extend(self.with_health(HealthState::Ejected, version.id, &state));
             }
             has_avoided |= !avoided.is_empty();
             if group.connected() && state.has_worker_except(version.id, &avoided) {
@@ -158,7 +158,7 @@ impl Sessions {
     }
 
     /// Directs an open to a worker whose trial is due, or away from stalled workers.
-    fn apply_standings(
+    fn apply_health(
         &self,
         Placement {
             group,
@@ -171,7 +171,7 @@ impl Sessions {
         let version = version.id;
         let is_free = |id: &WorkerId| !avoid.contains(id) && state.free_slots_at(*id) > 0;
         let trial = self
-            .with_standing(HealthState::Trial, version, &state)
+            .with_health(HealthState::Trial, version, &state)
             .into_iter()
             .find(is_free);
         if let Some(trial) = trial.and_then(|id| self.port().health.worker(id)) {
@@ -181,7 +181,7 @@ impl Sessions {
             *avoid = others.map(|one| one.id).take(WORKERS_MAX).collect();
             return trial.choose();
         }
-        let mut more = self.with_standing(HealthState::LastChoice, version, &state);
+        let mut more = self.with_health(HealthState::LastChoice, version, &state);
         if !more.is_empty() {
             more.extend(&*avoid);
             if state.has_slot_except(version, &more) {
@@ -190,16 +190,16 @@ impl Sessions {
         }
     }
 
-    /// The workers of a version in one directory that have this standing.
-    fn with_standing(
+    /// The workers of a version in one directory that are in this state.
+    fn with_health(
         &self,
         wanted: HealthState,
         version: VersionId,
         state: &Directory,
     ) -> BTreeSet<WorkerId> {
         let suspects = self.suspects(version).into_iter();
-        let found =
-            suspects.filter(|(id, standing)| *standing == wanted && state.worker(*id).is_some());
+        let found = suspects
+            .filter(|(id, health_state)| *health_state == wanted && state.worker(*id).is_some());
         found.map(|(id, _)| id).take(WORKERS_MAX).collect()
     }
 

@@ -59,7 +59,7 @@ pub(super) struct Redial<'a> {
 
 /// The reasons why a round got no link.
 #[derive(Clone, Copy, Default)]
-struct Failure {
+struct FailedRound {
     /// The entry node no longer has the tunnel.
     is_unknown: bool,
     /// Its own address, which worked before, refuses connections.
@@ -120,8 +120,8 @@ impl Redial<'_> {
                 () = self.incarnation.over.cancelled() => return reset("the worker is dead"),
                 Some(round) = rounds.next() => match round {
                     Ok(dialed) => return Ok(dialed),
-                    Err(Failure { is_unknown: true, .. }) => return reset("the entry node has closed the tunnel"),
-                    Err(Failure { is_refused: true, is_unreachable: true, .. }) => return reset("the entry node is down"),
+                    Err(FailedRound { is_unknown: true, .. }) => return reset("the entry node has closed the tunnel"),
+                    Err(FailedRound { is_refused: true, is_unreachable: true, .. }) => return reset("the entry node is down"),
                     Err(failure) => {
                         is_paused = failure.is_paused && matches!(self.reason, Reason::Silent(_));
                         next = next.min(clock::now() + backoff.next_delay());
@@ -145,10 +145,10 @@ impl Redial<'_> {
     }
 
     /// Tries each route once: the next when the previous one has failed, or its head start is over.
-    async fn round(&self, routes: Vec<Route>) -> Result<(NodeLink, bool), Failure> {
+    async fn round(&self, routes: Vec<Route>) -> Result<(NodeLink, bool), FailedRound> {
         let mut waiting = routes.iter().enumerate();
         let mut attempts = FuturesUnordered::new();
-        let mut failure = Failure::default();
+        let mut failure = FailedRound::default();
         loop {
             let next = waiting.next();
             if let Some((position, route)) = next {

@@ -11,7 +11,7 @@ use pontoon_net::outside::Outside;
 use pontoon_proto::id::{FunctionId, KeyId, TenantId, VersionId};
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::{
-    Command, Key, KeyKind, Restrictions, Setting, SigningKeys, Voucher,
+    Command, Key, KeyKind, Restrictions, Setting, SigningKeys, TrustedParty,
 };
 use std::collections::BTreeSet;
 
@@ -129,9 +129,8 @@ impl Planner<'_> {
         let place = &wanted.place;
         let request = &wanted.request;
         let clear_text = self.options.clear_text;
-        let voucher =
-            trust::voucher(request).map_err(|status| place.error("", status.message()))?;
-        self.list(Record::Trust(tenant, voucher.clone()), place, "")?;
+        let party = trust::party(request).map_err(|status| place.error("", status.message()))?;
+        self.list(Record::Trust(tenant, party.clone()), place, "")?;
         let keys_key = if place.has("jwks") {
             "jwks"
         } else {
@@ -139,11 +138,11 @@ impl Planner<'_> {
         };
         let keys = trust::signing_keys(request, clear_text)
             .map_err(|status| place.error(keys_key, status.message()))?;
-        if let (Voucher::Issuer { issuer, .. }, None) = (&voucher, &keys) {
+        if let (TrustedParty::Issuer { issuer, .. }, None) = (&party, &keys) {
             Outside::parse(issuer, clear_text).map_err(|why| place.error("issuer", why))?;
         }
         let functions = self.function_ids(place, tenant, &wanted.functions)?;
-        let present = &self.catalog.trust_rules(&voucher).restrictions.functions;
+        let present = &self.catalog.trust_rules(&party).restrictions.functions;
         if let Some(id) = functions
             .iter()
             .find(|id| !self.catalog.may_call(tenant, **id) && !present.contains(id))
@@ -162,7 +161,7 @@ impl Planner<'_> {
             place,
             "",
             Command::SetTrust {
-                voucher: voucher.clone(),
+                party: party.clone(),
                 tenant,
                 trusted: true,
                 actor: self.actor(),
@@ -173,7 +172,7 @@ impl Planner<'_> {
             place,
             "",
             Command::SetTrustRules {
-                voucher,
+                party,
                 restrictions: Some(restrictions),
                 keys,
                 actor: self.actor(),

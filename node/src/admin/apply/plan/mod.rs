@@ -77,7 +77,7 @@ pub(super) fn plan(
         .filter_map(|record| change(record, catalog, &planner.catalog))
         .collect();
     let warnings = planner.listed.iter().filter_map(|record| match record {
-        Record::Trust(tenant, voucher) => trust::warning(&planner.catalog, voucher, *tenant),
+        Record::Trust(tenant, party) => trust::warning(&planner.catalog, party, *tenant),
         _ => None,
     });
     let cure = || "add `subjects` or `claims` to it".to_owned();

@@ -34,7 +34,7 @@ impl Planner<'_> {
                 tenant
                     .trusts
                     .iter()
-                    .filter_map(|one| Some(Record::Trust(*id, trust::voucher(&one.request).ok()?))),
+                    .filter_map(|one| Some(Record::Trust(*id, trust::party(&one.request).ok()?))),
             );
         }
         let catalog = &self.catalog;
@@ -47,9 +47,9 @@ impl Planner<'_> {
                 }
                 KeyKind::Admin(_) => None,
             });
-        let vouchers = catalog
-            .vouchers()
-            .map(|(voucher, tenant)| (Record::Trust(tenant, voucher.clone()), tenant));
+        let parties = catalog
+            .parties()
+            .map(|(party, tenant)| (Record::Trust(tenant, party.clone()), tenant));
         let functions = places
             .keys()
             .flat_map(|tenant| catalog.functions_of(*tenant))
@@ -62,7 +62,7 @@ impl Planner<'_> {
                     .map(|record| (record, function.tenant))
             });
         let all = keys
-            .chain(vouchers)
+            .chain(parties)
             .chain(functions)
             .filter(|(record, _)| !self.listed.contains(record) && !trusts.contains(record));
         all.filter_map(|(record, tenant)| Some((record, *places.get(&tenant)?)))
@@ -76,12 +76,12 @@ impl Planner<'_> {
             Record::Key(id) => {
                 return self.run_command(place, "", Command::RevokeKey { id, actor });
             }
-            Record::Trust(tenant, voucher) => {
+            Record::Trust(tenant, party) => {
                 return self.run_command(
                     place,
                     "",
                     Command::SetTrust {
-                        voucher,
+                        party,
                         tenant,
                         trusted: false,
                         actor,

@@ -4,7 +4,7 @@ use h2::Reason;
 
 /// How a stream failed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Failure {
+pub(crate) struct StreamError {
     /// The HTTP/2 error code, if there is one.
     pub(crate) reason: Option<Reason>,
     /// The peer reset this stream.
@@ -13,7 +13,7 @@ pub(crate) struct Failure {
     pub(crate) left_out: bool,
 }
 
-impl Failure {
+impl StreamError {
     /// The failure of a request that never reached the peer.
     pub(crate) fn untouched() -> Self {
         Self {
@@ -23,7 +23,7 @@ impl Failure {
     }
 }
 
-impl From<h2::Error> for Failure {
+impl From<h2::Error> for StreamError {
     fn from(error: h2::Error) -> Self {
         Self {
             reason: error.reason(),
