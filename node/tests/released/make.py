@@ -10,7 +10,7 @@ import json, os, signal, subprocess, sys, tarfile, tempfile, time
 PONTOON, ARCHIVE = map(os.path.abspath, sys.argv[1:3])
 
 # The stored format of each release. The archive's name says which one it is, because 0.3.0 reports itself as 0.2.0.
-FORMATS = {"0.1.0": 5, "0.2.0": 6, "0.3.0": 7}
+FORMATS = {"0.1.0": 5, "0.2.0": 6, "0.3.0": 7, "0.4.0": 8}
 
 CATALOG = """
 [tenants.lab.functions.llm]
@@ -28,6 +28,17 @@ issuer = "https://localhost:1"
 audience = "pontoon"
 subjects = ["team-*"]
 claims = ["groups=inference"]
+"""
+
+CATALOG_8 = """
+[tenants.lab.functions.pool.versions.v1]
+api = "openai"
+models = ["large", "small"]
+per_user = 2
+retry = true
+eject = false
+[tenants.lab.functions.notebooks.versions.v1]
+session_key = "subject"
 """
 
 folder = tempfile.TemporaryDirectory(prefix="released-")
@@ -81,13 +92,15 @@ try:
         ask("tenant", "suspend", late)
     if stored_format >= 7:
         with open(os.path.join(home, "catalog.toml"), "w") as file:
-            file.write(CATALOG)
+            file.write(CATALOG + (CATALOG_8 if stored_format >= 8 else ""))
         ask("apply", "-f", file.name)
         # Creates the secret of session tokens, and leaves an open with wrappers in a directory's log.
         ask("link", demo)
         address = info["regions"][0]["nodes"][0]["client"]
         subprocess.run([PONTOON, "call", "--x", "1", "--endpoint", address, "--function-id", demo],
                        env={**os.environ, "API_KEY": info["api_key"]}, check=True, stdout=subprocess.DEVNULL)
+    if stored_format >= 8:
+        ask("key", "create", "--kind", "client", "--tenant", acme, "--allow", "POST /v1/chat/*")
     if stored_format >= 6:
         seen["trusts"] = ask("tenant", "trusts")
     seen.update({noun: ask(noun, "list") for noun in ["tenant", "function", "version", "key", "region"]})
