@@ -3,6 +3,10 @@
 //! Each map is written as a sequence, and keys that a record already contains are not repeated: a bound session takes 183
 //! bytes. Reading inserts one record at a time, so the state is never copied as a whole. It rejects keys that are not
 //! ascending, so each state has exactly one encoding.
+//!
+//! Spare bits of the region number mark the two optional parts, and only two bits are left. So the next part takes one of them
+//! to mark a list of sections, and all later parts are sections in that list: a `u16` tag, a length, and the part's bytes.
+//! Tags ascend, empty parts are omitted, and an unknown tag is an error.
 
 use super::access::Access;
 use super::command::{Credential, EnvelopeKey, Owner, SidecarHost};
