@@ -37,6 +37,12 @@ pub const ISOLATION_FORMAT: u16 = 8;
 /// The first entry format with the access control that is listed for 7 above.
 pub const ACCESS_FORMAT: u16 = 7;
 
+/// The first entry format with settings beside the records.
+pub const SETTINGS_FORMAT: u16 = 6;
+
+/// The first entry format with limits.
+pub const LIMITS_FORMAT: u16 = 2;
+
 /// Maximum number of slots per worker (contract K-SLOT-1). The catalog rejects versions with more, and directories reject such
 /// workers.
 pub const SLOTS_MAX: u32 = 16_384;

@@ -1,6 +1,6 @@
 //! Counts the workers, used slots and sessions that are left after a run, and lists and ends sessions through the admin API.
 
-use super::admin::timed;
+use super::admin::{is_in_service, timed};
 use super::world::World;
 use crate::error::Error;
 use pontoon_proto::admin as pb;
@@ -20,11 +20,6 @@ pub struct Balance {
     pub queued: usize,
     /// Up to three of these sessions, for error messages.
     pub examples: Vec<String>,
-}
-
-/// Whether a worker takes calls. A fault that breaks its connections may eject it, and without further calls it has no trial.
-pub(super) fn is_in_service(worker: &pb::Worker) -> bool {
-    matches!(&*worker.state, "ready" | "ejected")
 }
 
 impl World {

@@ -3,7 +3,7 @@
 //! They are in the catalog so that one node orders, any node responds to the challenge, all serve the result, and the backoff
 //! survives restarts. Exports have none of this.
 
-use super::command::Reply;
+use super::reply::Reply;
 use super::valid::{self, ensure};
 use super::{Catalog, Outcome};
 use crate::machine::ISOLATION_FORMAT;

@@ -9,15 +9,16 @@
 pub use super::entities::*;
 pub use super::interface::{Api, Interface, SessionKey};
 pub use super::policy::PolicyChange;
+pub use super::reply::Reply;
 pub use super::setting::Setting;
 pub use super::token_secret::TokenSecret;
 pub use super::trust_rules::{Restrictions, SigningKeys, TrustRules};
+pub use crate::machine::{LIMITS_FORMAT, SETTINGS_FORMAT};
 use crate::member::{FolderId, Survive, TimingProfile};
 use pontoon_proto::id::{
     FunctionId, GroupId, KeyId, NodeId, RegionId, TenantId, VersionId, WorkerId,
 };
 use serde::{Deserialize, Serialize};
-use std::fmt;
 
 /// A proposal to the catalog.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -389,32 +390,6 @@ pub enum Entity {
     Version(VersionId),
 }
 
-/// An external party that a tenant trusts to authenticate its callers.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum TrustedParty {
-    /// An identity provider's tokens for one audience.
-    Issuer {
-        /// The tokens' `iss` claim, a URL.
-        issuer: String,
-        /// The tokens' `aud` claim.
-        audience: String,
-    },
-    /// An account of the authority, the external service that nodes query to authorize callers.
-    Account(String),
-}
-
-impl fmt::Display for TrustedParty {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            TrustedParty::Issuer { issuer, audience } => {
-                write!(f, "issuer {issuer:?} with audience {audience:?}")
-            }
-            TrustedParty::Account(account) => write!(f, "account {account:?}"),
-        }
-    }
-}
-
 /// A new generation of the catalog.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Recovery {
@@ -435,20 +410,6 @@ pub struct Held {
     pub life: u32,
     /// The highest region number.
     pub region: u16,
-}
-
-/// The first entry format with settings beside the records.
-pub const SETTINGS_FORMAT: u16 = 6;
-
-/// The kinds of numbers that must never be assigned twice, so that a recovery skips ahead in each.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Skipped {
-    /// Node numbers.
-    Nodes,
-    /// Lives, which number a node's data directories.
-    Lives,
-    /// Region numbers.
-    Regions,
 }
 
 /// The first entry format with shared functions.
@@ -477,9 +438,6 @@ pub const RECORDS_FORMAT: u16 = 3;
 
 /// Maximum length of such an entry, in bytes. A verb and a node's name take 100.
 pub const RECORD_MAX: usize = 256;
-
-/// The first entry format with limits.
-pub const LIMITS_FORMAT: u16 = 2;
 
 /// The scope of a limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -534,44 +492,6 @@ pub struct Admission {
     pub survive: Survive,
     /// The node's record. Its number, boot epoch, region number, `folder` and life are ignored.
     pub node: Node,
-}
-
-/// The result of a command.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Reply {
-    /// The command was applied, or there was nothing to change.
-    Done,
-    /// The id, name or hash is in use by another record, which the message names.
-    Conflict(String),
-    /// A referenced record does not exist. The message names it.
-    NotFound(String),
-    /// A value is out of range. The message names it and the valid range.
-    Invalid(String),
-    /// `PutNode` had an older boot epoch, life or data directory than the stored record.
-    Stale,
-    /// The node was admitted.
-    Admitted {
-        /// Its number.
-        node: NodeId,
-        /// Its life.
-        life: u32,
-    },
-    /// The command is not allowed in the current state. The message has the reason and the remedy.
-    Refused(String),
-}
-
-impl fmt::Display for Reply {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Reply::Done => f.write_str("done"),
-            Reply::Stale => f.write_str("the catalog has a newer record of this node"),
-            Reply::Admitted { node, .. } => write!(f, "admitted as node {node}"),
-            Reply::Conflict(text)
-            | Reply::NotFound(text)
-            | Reply::Invalid(text)
-            | Reply::Refused(text) => f.write_str(text),
-        }
-    }
 }
 
 /// A hint that something changed.

@@ -4,6 +4,7 @@
 use crate::member::{FolderId, Survive, TimingProfile};
 use pontoon_proto::id::{FunctionId, KeyId, NodeBoot, NodeId, RegionId, TenantId, VersionId};
 use serde::{Deserialize, Serialize};
+use std::fmt;
 
 /// A tenant: an account that owns functions and keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -239,4 +240,41 @@ pub enum NodeStatus {
     Dead,
     /// It was removed permanently.
     Removed,
+}
+
+/// An external party that a tenant trusts to authenticate its callers.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum TrustedParty {
+    /// An identity provider's tokens for one audience.
+    Issuer {
+        /// The tokens' `iss` claim, a URL.
+        issuer: String,
+        /// The tokens' `aud` claim.
+        audience: String,
+    },
+    /// An account of the authority, the external service that nodes query to authorize callers.
+    Account(String),
+}
+
+impl fmt::Display for TrustedParty {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            TrustedParty::Issuer { issuer, audience } => {
+                write!(f, "issuer {issuer:?} with audience {audience:?}")
+            }
+            TrustedParty::Account(account) => write!(f, "account {account:?}"),
+        }
+    }
+}
+
+/// The kinds of numbers that must never be assigned twice, so that a recovery skips ahead in each.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Skipped {
+    /// Node numbers.
+    Nodes,
+    /// Lives, which number a node's data directories.
+    Lives,
+    /// Region numbers.
+    Regions,
 }

@@ -1,7 +1,7 @@
 //! Stores the *interface* of a version: the parts of a request, such as OpenAI's `model` field or a query parameter, that name
 //! its function and session in place of Pontoon's own headers.
 
-use super::command::Reply;
+use super::reply::Reply;
 use super::valid::{self, ensure};
 use super::{Catalog, Outcome};
 use crate::machine::{ACCESS_FORMAT, ISOLATION_FORMAT};

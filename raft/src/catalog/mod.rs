@@ -25,6 +25,7 @@ mod node;
 mod policy;
 pub mod recovery;
 mod region;
+mod reply;
 pub mod route;
 mod setting;
 mod settings;
@@ -508,6 +509,27 @@ impl Catalog {
     /// All nodes, removed ones included, by number; see [`Self::members`].
     pub fn nodes(&self) -> impl Iterator<Item = &Arc<Node>> {
         self.records.nodes.values()
+    }
+
+    /// Applies commands atomically: if one is rejected, all are rolled back.
+    fn all(
+        &mut self,
+        index: u64,
+        now: Clock,
+        commands: Vec<Command>,
+        effects: &mut Vec<Effect>,
+    ) -> Reply {
+        let before = self.clone();
+        let effect_count = effects.len();
+        for command in commands {
+            let reply = self.apply(index, now, command, effects);
+            if reply != Reply::Done {
+                *self = before;
+                effects.truncate(effect_count);
+                return reply;
+            }
+        }
+        Reply::Done
     }
 }
 

@@ -1,6 +1,7 @@
 //! The catalog command that changes the slots and timeouts of an existing version.
 
-use super::command::{Reply, Version, VersionPolicy};
+use super::entities::{Version, VersionPolicy};
+use super::reply::Reply;
 use super::{Catalog, Outcome, valid};
 use crate::machine::ACCESS_FORMAT;
 use pontoon_proto::id::VersionId;

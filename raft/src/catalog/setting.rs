@@ -3,12 +3,13 @@
 //!
 //! Each setting defaults to 0.
 
-use super::command::{Command, KeyKind, LIMITS_FORMAT, Reply, SETTINGS_FORMAT, Skipped};
+use super::entities::{KeyKind, Skipped};
+use super::reply::Reply;
 use super::valid::{SPAN_MS_MAX, ensure};
-use super::{Catalog, Effect, Outcome};
+use super::{Catalog, Outcome};
 use crate::machine::{
-    ACCESS_FORMAT, Clock, GRACE_DEFAULT, GRACE_MAX, GRACE_MIN, ISOLATION_FORMAT, Machine as _,
-    SLOTS_MAX,
+    ACCESS_FORMAT, GRACE_DEFAULT, GRACE_MAX, GRACE_MIN, ISOLATION_FORMAT, LIMITS_FORMAT,
+    SETTINGS_FORMAT, SLOTS_MAX,
 };
 use pontoon_proto::id::{KeyId, TenantId, VersionId};
 use serde::{Deserialize, Serialize};
@@ -177,27 +178,6 @@ impl Catalog {
             Some(KeyKind::Client { .. }) => Ok(()),
             _ => Err(Reply::NotFound(format!("there is no client key {key}"))),
         }
-    }
-
-    /// Applies commands atomically: if one is rejected, all are rolled back.
-    pub(super) fn all(
-        &mut self,
-        index: u64,
-        now: Clock,
-        commands: Vec<Command>,
-        effects: &mut Vec<Effect>,
-    ) -> Reply {
-        let before = self.clone();
-        let effect_count = effects.len();
-        for command in commands {
-            let reply = self.apply(index, now, command, effects);
-            if reply != Reply::Done {
-                *self = before;
-                effects.truncate(effect_count);
-                return reply;
-            }
-        }
-        Reply::Done
     }
 
     /// Preserves the behavior of existing versions when the entry format is raised from `before`.

@@ -1,7 +1,8 @@
 //! Validates the values in catalog commands. Each error names the value and its valid range.
 
 use super::Outcome;
-use super::command::{Reply, TrustedParty, VersionPolicy};
+use super::entities::{TrustedParty, VersionPolicy};
+use super::reply::Reply;
 use super::trust_rules::{ITEMS_MAX, JWKS_MAX, Restrictions, SigningKeys, TrustRules, URI_MAX};
 use crate::machine::SLOTS_MAX;
 

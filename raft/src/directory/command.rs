@@ -4,8 +4,7 @@
 //! idempotent, so that a retry after an unknown outcome is safe: `Open` by its request id, `Enter` and `Leave` by (node, boot
 //! epoch, sequence number), the rest inherently.
 
-use super::released;
-use crate::machine::{Clock, ISOLATION_FORMAT};
+use crate::machine::Clock;
 use pontoon_proto::id::{FunctionId, KeyId, NodeBoot, RequestId, TenantId, VersionId, WorkerId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -123,10 +122,10 @@ pub enum Command {
     /// Applies several commands in order, in one entry, and returns the last one's reply. From format
     /// [`LEFT_FORMAT`](super::session::LEFT_FORMAT) on.
     All(Vec<Command>),
-    /// See [`released`].
-    Share(released::Wrapper<Vec<VersionId>>),
-    /// See [`released`]. This and the following commands need format [`ACCESS_FORMAT`](crate::machine::ACCESS_FORMAT).
-    Own(released::Wrapper<(RequestId, Owner)>),
+    /// See [`super::released`].
+    Share(Wrapper<Vec<VersionId>>),
+    /// See [`super::released`]. This and the following commands need format [`ACCESS_FORMAT`](crate::machine::ACCESS_FORMAT).
+    Own(Wrapper<(RequestId, Owner)>),
     /// Runs an `AttachWorker` with the worker's key and health, so that no waiting open is bound in between.
     Admit {
         /// The `AttachWorker`.
@@ -179,12 +178,12 @@ pub enum Command {
         /// The number of tunnels that its sidecar has resumed.
         resumed_tunnels: u64,
     },
-    /// See [`released`].
-    Avoid(released::Wrapper<BTreeSet<WorkerId>>),
-    /// See [`released`].
-    OpenedBy(released::Wrapper<(RequestId, Owner)>),
-    /// See [`released`].
-    Named(released::Wrapper<(RequestId, NameClaim)>),
+    /// See [`super::released`].
+    Avoid(Wrapper<BTreeSet<WorkerId>>),
+    /// See [`super::released`].
+    OpenedBy(Wrapper<(RequestId, Owner)>),
+    /// See [`super::released`].
+    Named(Wrapper<(RequestId, NameClaim)>),
     /// From now on, a function's names of this epoch are `Stale`. If it has named sessions, the reply is `InUse` instead.
     RetireNames {
         /// The function.
@@ -199,13 +198,13 @@ pub enum Command {
         /// 1..=16384.
         slots: u32,
     },
-    /// See [`released`].
-    Pack(released::Wrapper<()>),
-    /// See [`released`].
-    WithCredential(released::Wrapper<(RequestId, Credential)>),
-    /// An open with options; from format [`ISOLATION_FORMAT`] on. Build it with [`Command::open`].
+    /// See [`super::released`].
+    Pack(Wrapper<()>),
+    /// See [`super::released`].
+    WithCredential(Wrapper<(RequestId, Credential)>),
+    /// An open with options; from format [`ISOLATION_FORMAT`](crate::machine::ISOLATION_FORMAT) on. Build it with [`Command::open`].
     OpenWith(Box<(Open, OpenOptions)>),
-    /// An `Admit` with the sidecar's machine; from [`ISOLATION_FORMAT`] on.
+    /// An `Admit` with the sidecar's machine; from [`ISOLATION_FORMAT`](crate::machine::ISOLATION_FORMAT) on.
     AdmitFrom {
         /// The `Admit`.
         admit: Box<Command>,
@@ -216,15 +215,9 @@ pub enum Command {
     },
 }
 
-impl Command {
-    /// The command for an open, in the form that a cluster of this format can read.
-    pub fn open(open: Open, options: OpenOptions, format: u16) -> Self {
-        if format < ISOLATION_FORMAT {
-            return released::wrap(open, options);
-        }
-        Self::OpenWith(Box::new((open, options)))
-    }
-}
+/// An open, or another wrapper, with one option.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Wrapper<T>(pub(super) Box<Command>, pub(super) T);
 
 /// The request for a new session. It is also the session's first `Enter`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -270,9 +263,9 @@ pub struct OpenOptions {
     pub opened_by: Option<Owner>,
     /// The caller's credential.
     pub credential: Option<Credential>,
-    /// The key that signs the application's session ids. Formats before [`ISOLATION_FORMAT`] drop it.
+    /// The key that signs the application's session ids. Formats before [`ISOLATION_FORMAT`](crate::machine::ISOLATION_FORMAT) drop it.
     pub envelope_key: Option<EnvelopeKey>,
-    /// The caller, for its turn in the queue and its limit. Formats before [`ISOLATION_FORMAT`] drop it.
+    /// The caller, for its turn in the queue and its limit. Formats before [`ISOLATION_FORMAT`](crate::machine::ISOLATION_FORMAT) drop it.
     pub user: Option<User>,
 }
 
@@ -413,7 +406,7 @@ pub enum EndReason {
     NodeLost,
     /// An operator ended it.
     Operator,
-    /// It waited in a full queue, and its user had the most opens there. From format [`ISOLATION_FORMAT`] on.
+    /// It waited in a full queue, and its user had the most opens there. From format [`ISOLATION_FORMAT`](crate::machine::ISOLATION_FORMAT) on.
     QueueFull,
 }
 
@@ -540,3 +533,6 @@ pub struct Leaving {
     /// How long its version protects the slot after a clean close, in milliseconds.
     pub protect_ms: u64,
 }
+
+/// A user of one version.
+pub(super) type UserId = (VersionId, TenantId, Owner);

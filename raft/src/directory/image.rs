@@ -9,13 +9,13 @@
 //! Tags ascend, empty parts are omitted, and an unknown tag is an error.
 
 use super::access::Access;
-use super::command::{Credential, EnvelopeKey, Owner, SidecarHost};
+use super::command::{Credential, EnvelopeKey, Owner, SidecarHost, UserId};
 use super::contact::Contact;
 use super::index::Indexes;
 use super::names::Scoped;
 use super::records::{self, Item};
 use super::session::Session;
-use super::users::{Line, UserId, Users};
+use super::users::{Line, Users};
 use super::worker::Worker;
 use super::{Directory, EndedBoots, Tomb};
 use crate::machine::{Clock, FORMAT};

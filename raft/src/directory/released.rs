@@ -4,12 +4,18 @@
 //! Older logs contain that form, and nodes write it until the cluster has format 8. Commands are translated when they are applied,
 //! not when they are decoded: a leader must log a forwarded command in the form that its oldest follower reads.
 
-use super::command::{Command, Open, OpenOptions};
-use serde::{Deserialize, Serialize};
+use super::command::{Command, Open, OpenOptions, Wrapper};
+use crate::machine::ISOLATION_FORMAT;
 
-/// An open, or another wrapper, with one option.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Wrapper<T>(pub(super) Box<Command>, pub(super) T);
+impl Command {
+    /// The command for an open, in the form that a cluster of this format can read.
+    pub fn open(open: Open, options: OpenOptions, format: u16) -> Self {
+        if format < ISOLATION_FORMAT {
+            return wrap(open, options);
+        }
+        Self::OpenWith(Box::new((open, options)))
+    }
+}
 
 /// Wraps an open in the order in which releases do. They apply the wrappers from the outside in.
 pub(super) fn wrap(open: Open, options: OpenOptions) -> Command {

@@ -23,9 +23,8 @@
 //! ([`Directory::hold`](super::Directory::hold)).
 
 pub use super::command::Leaving;
-use super::command::{Binding, Effect, EndReason, Reply, User};
+use super::command::{Binding, Effect, EndReason, Reply, User, UserId};
 use super::precedence::{PREEMPT_AFTER, Precedence};
-use super::users::UserId;
 use super::{Directory, EndedBoots, Found, SESSIONS_MAX, Step};
 use crate::machine::Clock;
 use crate::maps::SortedMap;

@@ -3,7 +3,7 @@
 //! A user is an [`Owner`] of one tenant on one version. Only opens from format 8 on name theirs. The records here exist while an open
 //! waits, or until a session that was opened under a limit ends.
 
-use super::command::{EndReason, Owner};
+use super::command::{EndReason, Owner, UserId};
 use super::queue::{QUEUE_MAX, QUEUE_TENANT_MAX};
 use super::session::Session;
 use super::{Directory, Step};
@@ -12,8 +12,6 @@ use pontoon_proto::id::{RequestId, TenantId, VersionId};
 use serde::{Deserialize, Serialize};
 use std::ops::RangeInclusive;
 use uuid::Uuid;
-
-pub(super) type UserId = (VersionId, TenantId, Owner);
 
 const OWNERS: RangeInclusive<Owner> = Owner([0; 16])..=Owner([u8::MAX; 16]);
 

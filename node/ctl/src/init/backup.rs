@@ -3,8 +3,8 @@
 //! The file is JSON: a warning, the format, one node's configuration and files, an export of the catalog, and a checksum. Admin keys
 //! are in the export, as hashes, so they work again after a restore.
 
-use super::options::usage;
 use super::source::Source;
+use super::usage;
 use crate::exit::{Code, CommandError};
 use crate::nouns::Backup;
 use crate::reply::{CommandResult, note};

@@ -5,9 +5,9 @@
 use super::config::{Cluster, Member, Node, Seed};
 use super::files::NewFiles;
 use super::node_files::{REMOTE_STEPS, prepare_remote};
-use super::options::usage;
 use super::options::{Defaults, Options};
 use super::source::{self, Source};
+use super::usage;
 use crate::client;
 use crate::exit::CommandError;
 use crate::reply::{CommandResult, into_reply, note};

@@ -46,3 +46,7 @@ async fn set_up(options: &Options) -> CommandResult {
         None => found::new(options, &directory).await,
     }
 }
+
+fn usage(text: String) -> CommandError {
+    CommandError::new(Code::Usage, text)
+}

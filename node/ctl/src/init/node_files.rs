@@ -2,8 +2,8 @@
 
 use super::config::{self, Cluster, Node, Paths};
 use super::files::{self, NewFiles, Owner};
-use super::options::usage;
 use super::options::{SYSTEM_DATA, SYSTEM_DIRECTORY};
+use super::usage;
 use crate::cert;
 use crate::exit::CommandError;
 use crate::reply::CommandResult;

@@ -1,7 +1,8 @@
 //! The flags of `pontoon init`, and their validation.
 
 use super::config::{Node, Ports};
-use crate::exit::{Code, CommandError};
+use super::usage;
+use crate::exit::CommandError;
 use pontoon_net::discovery::address::Address;
 use pontoon_net::discovery::is_label;
 use std::collections::BTreeSet;
@@ -231,10 +232,6 @@ fn check_label(flag: &str, text: &str) -> Result<(), CommandError> {
             "{flag} {text:?} is not a DNS label: use a-z, 0-9 and inner hyphens, at most 63 characters"
         )))
     }
-}
-
-pub(super) fn usage(text: String) -> CommandError {
-    CommandError::new(Code::Usage, text)
 }
 
 #[cfg(test)]

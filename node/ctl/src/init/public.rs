@@ -1,7 +1,7 @@
 //! `pontoon init --acme` and `--function-domain`: the settings of a public server, and the wait for its first certificate.
 
 use super::config::Node;
-use super::options::usage;
+use super::usage;
 use crate::args::ApiArgs;
 use crate::client;
 use crate::exit::{Code, CommandError};

@@ -3,7 +3,7 @@
 
 use super::config::{AGREED_SETTINGS, Member, Ports, Seed};
 use super::node_files::Secrets;
-use super::options::usage;
+use super::usage;
 use crate::exit::CommandError;
 use crate::reply::note;
 use pontoon_net::text;

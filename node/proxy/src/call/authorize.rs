@@ -9,6 +9,7 @@ use super::route::admit::{self, Terms};
 use super::route::buffer::Limits;
 use super::route::buffer_budget::User;
 use super::route::function::{self, Route};
+use super::route::function_name;
 use super::route::{allow, browser, host, management};
 use super::{Call, is_unambiguous_subject};
 use crate::auth::identity::Caller;
@@ -135,11 +136,11 @@ impl<J: SessionService> Call<'_, J> {
         let function = match route? {
             Route::Id(id) => id,
             Route::Name(name) => {
-                self.in_catalog(|catalog| function::by_name(catalog, &caller, name))
+                self.in_catalog(|catalog| function_name::by_name(catalog, &caller, name))
                     .await?
             }
             Route::Host(label) => {
-                self.in_catalog(|catalog| function::by_host(catalog, &caller, label))
+                self.in_catalog(|catalog| function_name::by_host(catalog, &caller, label))
                     .await?
             }
             Route::Model if self.content.is_none() => {

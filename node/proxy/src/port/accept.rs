@@ -5,6 +5,7 @@
 //! dispatched like a new connection.
 
 use super::attach::Attach;
+use super::confirm::confirm;
 use super::unauthenticated::Unauthenticated;
 use super::{WorkerPort, relaying};
 use crate::io::prefixed::Prefixed;
@@ -27,7 +28,7 @@ use pontoon_proto::worker::worker_server::WorkerServer;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::io::{AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
@@ -239,13 +240,6 @@ async fn serve_connection(
     }
 }
 
-/// Sends the response that accepts a CONNECT. TLS buffers it if the socket is not yet known to be writable, and nothing else is
-/// written until the sidecar has received it.
-pub(super) async fn confirm(stream: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
-    stream.write_all(connect::CONNECTED.as_bytes()).await?;
-    stream.flush().await
-}
-
 /// Reads the first request, or the first one inside its WebSocket. Also returns the bytes that were read from that stream.
 async fn read_request(mut stream: Stream) -> io::Result<(Stream, BytesMut, Option<Parsed>)> {
     let mut read = BytesMut::with_capacity(1024);
@@ -297,16 +291,4 @@ async fn respond(mut stream: Stream, text: &str) -> io::Result<()> {
     let _or_timed_out =
         tokio::time::timeout(LINGER.0, tokio::io::copy(&mut rest, &mut tokio::io::sink())).await;
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test]
-    async fn k_con_12_response_to_a_connect_does_not_stay_in_a_buffer() {
-        let mut stream = tokio::io::BufWriter::new(Vec::new());
-        confirm(&mut stream).await.unwrap();
-        assert_eq!(stream.get_ref(), connect::CONNECTED.as_bytes());
-    }
 }

@@ -8,6 +8,7 @@
 
 mod accept;
 mod attach;
+mod confirm;
 mod control;
 mod directories;
 mod heartbeat;

@@ -198,7 +198,7 @@ impl AcceptedRelay {
         port: &Arc<WorkerPort>,
         mut stream: Prefixed<Stream>,
     ) -> io::Result<()> {
-        if let Err(error) = super::accept::confirm(&mut stream).await {
+        if let Err(error) = super::confirm::confirm(&mut stream).await {
             self.relayed.reset();
             return Err(error);
         }

@@ -3,8 +3,9 @@
 use super::access::{ALICE, OLD, admit, open_as, set_key};
 use super::script::{Ask, World, at, session, version, worker};
 use crate::codec::{self, Role};
+use crate::directory::command::Wrapper;
 use crate::directory::command::*;
-use crate::directory::released::{self, Wrapper};
+use crate::directory::released;
 use crate::directory::session::{LEFT_FORMAT, Leaving};
 use crate::directory::{Directory, State};
 use crate::golden::{Golden, assert_variant_order};

@@ -6,7 +6,7 @@ use crate::auth::session_token::{
 };
 use crate::call::exchange::Exchange;
 use crate::call::route::buffer::Limits;
-use crate::call::route::function;
+use crate::call::route::function_name;
 use crate::call::route::wanted;
 use crate::call::{Call, SUBJECT_RULE, is_unambiguous_subject, local};
 use crate::session::SessionService;
@@ -124,7 +124,7 @@ impl<J: SessionService> Call<'_, J> {
         let function = match (&wanted.function, caller.only_function()) {
             (Some(name), _) => {
                 let find = |catalog: &Catalog| {
-                    let function = function::by_name(catalog, caller, name)?;
+                    let function = function_name::by_name(catalog, caller, name)?;
                     match (
                         caller.may_invoke(function),
                         catalog.may_call(caller.tenant, function),

@@ -2,7 +2,7 @@
 
 use crate::auth::identity::Caller;
 use crate::call::local;
-use crate::call::route::function;
+use crate::call::route::function_name;
 use crate::call::route::listed::{self, Entry};
 use bytes::Bytes;
 use http::{Response, StatusCode, request};
@@ -29,7 +29,7 @@ pub(crate) fn models(
         let exact = entries.iter().find(|one| one.name == name);
         // A function's id works as a model too, but is not listed.
         let by_id = || {
-            let id = function::by_model(catalog, caller, &name)?.ok()?;
+            let id = function_name::by_model(catalog, caller, &name)?.ok()?;
             let function = catalog.function(id)?;
             let is_listed = |one: &Entry<'_>| one.function.id == id && one.listed.is_none();
             entries.iter().any(is_listed).then_some(Entry {

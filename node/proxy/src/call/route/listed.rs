@@ -1,7 +1,7 @@
 //! Resolves the `model` of an OpenAI request to a function, by function names, aliases and the model lists that workers report.
 //! Also builds the entries of `GET /v1/models` (C-MOD). Pure.
 
-use super::function;
+use super::function_name;
 use crate::auth::identity::Caller;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::FunctionId;
@@ -104,7 +104,7 @@ pub(crate) fn function_of(
     caller: &Caller,
     model: &str,
 ) -> Result<FunctionId, Fault> {
-    function::by_model(catalog, caller, model).unwrap_or_else(|| {
+    function_name::by_model(catalog, caller, model).unwrap_or_else(|| {
         match claimants(catalog, caller, model)[..] {
             [only] => Ok(only.id),
             _ => Err(Fault::FunctionNotFound),
@@ -122,7 +122,7 @@ pub(crate) fn entries<'a>(
     let mut listed: BTreeMap<&str, (Entry<'_>, bool)> = BTreeMap::new();
     let mut entries = BTreeMap::new();
     let resolves =
-        |name, id| function::by_model(catalog, caller, name).map(|found| found == Ok(id));
+        |name, id| function_name::by_model(catalog, caller, name).map(|found| found == Ok(id));
     for function in callable(catalog, caller).filter(|one| of.is_none_or(|id| one.id == id)) {
         let entry = |name, listed| Entry {
             name,

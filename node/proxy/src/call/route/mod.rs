@@ -11,6 +11,7 @@ pub(super) mod buffer;
 pub(super) mod buffer_budget;
 pub(super) mod content;
 pub(super) mod function;
+pub(super) mod function_name;
 pub(super) mod holder;
 pub(super) mod host;
 pub(super) mod interface;

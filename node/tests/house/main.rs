@@ -3,6 +3,8 @@
 //!
 //! Every exception is listed here with its reason. An exception that is no longer needed also fails.
 
+mod cycles;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -269,7 +271,7 @@ fn confined_apis_are_used_only_in_their_modules() {
     let mut wrong = Vec::new();
     let mut used = BTreeSet::new();
     for source in sources() {
-        if source.path == "node/tests/house.rs" {
+        if source.path == "node/tests/house/main.rs" {
             continue;
         }
         let code = source.code(true);
@@ -298,120 +300,6 @@ fn confined_apis_are_used_only_in_their_modules() {
     report(wrong);
 }
 
-/// The source paths of the packages that are checked for module cycles.
-const PACKAGES: &[&str] = &[
-    "proto/src",
-    "raft/src",
-    "node/net/src",
-    "node/sim/src",
-    "node/netem/src",
-    "node/proxy/src",
-    "node/sidecar/src",
-    "node/ctl/src",
-    "node/src",
-    "chaos/src",
-];
-
-/// The sidecar's subdirectories. Each both defines and uses a part of the state in `incarnation.rs`, so their files count as modules.
-const GROUPS: [&str; 4] = ["worker", "control", "tunnel", "stateless"];
-
-/// Maps each module of a package to the modules that it uses, by the first name after `crate::`. Ignores tests.
-fn uses(package: &str, sources: &[Source]) -> BTreeMap<String, BTreeSet<String>> {
-    let mut uses: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-    for source in sources {
-        let Some(path) = source.path.strip_prefix(&format!("{package}/")) else {
-            continue;
-        };
-        let mut path = path;
-        let mut code = source.code(false);
-        for group in GROUPS.iter().filter(|_| package == "node/sidecar/src") {
-            path = path.strip_prefix(&format!("{group}/")).unwrap_or(path);
-            code = code.replace(&format!("::{group}::"), "::");
-        }
-        let module = path.split(['/', '.']).next().unwrap_or_default();
-        if ["lib", "main", "mod"].contains(&module) || path.contains("tests") {
-            continue;
-        }
-        let used = uses.entry(module.to_owned()).or_default();
-        // In a file beside lib.rs, `super` is the crate root.
-        let from_root = [
-            "crate::",
-            if path.contains('/') {
-                "crate::"
-            } else {
-                "super::"
-            },
-        ];
-        let starts: BTreeSet<(usize, &str)> = from_root
-            .iter()
-            .flat_map(|start| code.match_indices(start))
-            .collect();
-        for (at, start) in starts {
-            let rest = &code[at + start.len()..];
-            let names = match rest.strip_prefix('{') {
-                Some(group) => top_level(group),
-                None => vec![rest],
-            };
-            for name in names {
-                let end = name.find(|c: char| !c.is_alphanumeric() && c != '_');
-                used.insert(name[..end.unwrap_or(name.len())].to_owned());
-            }
-        }
-    }
-    let modules: BTreeSet<String> = uses.keys().cloned().collect();
-    for (module, used) in &mut uses {
-        used.retain(|other| other != module && modules.contains(other));
-    }
-    uses
-}
-
-/// Splits a `use` group into its top-level items.
-fn top_level(group: &str) -> Vec<&str> {
-    let mut depth = 0;
-    let mut from = 0;
-    let mut items = Vec::new();
-    for (at, c) in group.char_indices() {
-        match c {
-            '{' => depth += 1,
-            '}' if depth > 0 => depth -= 1,
-            ',' | '}' if depth == 0 => {
-                items.push(group[from..at].trim());
-                from = at + 1;
-                if c == '}' {
-                    break;
-                }
-            }
-            _ => {}
-        }
-    }
-    items
-}
-
-#[test]
-fn modules_have_no_dependency_cycles() {
-    let sources = sources();
-    let mut wrong = Vec::new();
-    for package in PACKAGES {
-        let mut uses = uses(package, &sources);
-        assert!(uses.len() > 2, "{package} has only the modules {uses:?}");
-        // Remove modules without remaining dependencies. Whatever is left is in a cycle, or depends on one.
-        while let Some(done) = uses
-            .iter()
-            .find(|(_, used)| used.is_empty())
-            .map(|(module, _)| module.clone())
-        {
-            uses.remove(&done);
-            uses.values_mut().for_each(|used| {
-                used.remove(&done);
-            });
-        }
-        if !uses.is_empty() {
-            wrong.push(format!("{package}: these modules use each other: {uses:?}"));
-        }
-    }
-    report(wrong);
-}
-
 #[test]
 fn no_file_exceeds_the_line_limit() {
     report(
@@ -431,7 +319,7 @@ fn no_file_exceeds_the_line_limit() {
 fn nothing_is_left_unfinished_in_the_code() {
     let mut wrong = Vec::new();
     for source in sources() {
-        if source.path == "node/tests/house.rs" {
+        if source.path == "node/tests/house/main.rs" {
             continue;
         }
         let code = source.code(true);
@@ -463,7 +351,7 @@ fn every_disabled_lint_has_a_reason() {
         for start in ["#[expect(", "#![expect(", "#[allow(", "#![allow("] {
             for (at, _) in code.match_indices(start) {
                 let attribute = code[at..].split(")]").next().unwrap_or_default();
-                if !attribute.contains("reason") && source.path != "node/tests/house.rs" {
+                if !attribute.contains("reason") && source.path != "node/tests/house/main.rs" {
                     wrong.push(format!("{}: {attribute})] gives no reason", source.path));
                 }
             }
@@ -479,7 +367,7 @@ fn tests_wait_for_a_state_and_never_for_a_time() {
             .iter()
             .filter(|source| source.path.starts_with("node/tests/"))
             .filter(|source| {
-                !["node/tests/house.rs", "node/tests/support/wait.rs"].contains(&&*source.path)
+                !["node/tests/house/main.rs", "node/tests/support/wait.rs"].contains(&&*source.path)
             })
             .filter(|source| names(&source.code(true), "sleep"))
             .map(|source| format!("{} sleeps: use support::wait", source.path))

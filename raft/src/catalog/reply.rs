@@ -1,0 +1,43 @@
+//! The result of a catalog command.
+
+use pontoon_proto::id::NodeId;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+/// The result of a command.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Reply {
+    /// The command was applied, or there was nothing to change.
+    Done,
+    /// The id, name or hash is in use by another record, which the message names.
+    Conflict(String),
+    /// A referenced record does not exist. The message names it.
+    NotFound(String),
+    /// A value is out of range. The message names it and the valid range.
+    Invalid(String),
+    /// `PutNode` had an older boot epoch, life or data directory than the stored record.
+    Stale,
+    /// The node was admitted.
+    Admitted {
+        /// Its number.
+        node: NodeId,
+        /// Its life.
+        life: u32,
+    },
+    /// The command is not allowed in the current state. The message has the reason and the remedy.
+    Refused(String),
+}
+
+impl fmt::Display for Reply {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Reply::Done => f.write_str("done"),
+            Reply::Stale => f.write_str("the catalog has a newer record of this node"),
+            Reply::Admitted { node, .. } => write!(f, "admitted as node {node}"),
+            Reply::Conflict(text)
+            | Reply::NotFound(text)
+            | Reply::Invalid(text)
+            | Reply::Refused(text) => f.write_str(text),
+        }
+    }
+}
