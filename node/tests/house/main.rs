@@ -332,6 +332,49 @@ fn nothing_is_left_unfinished_in_the_code() {
     report(wrong);
 }
 
+/// Whether a statement that began with `let (` binds the elements of a tuple expression. `let ... else` needs its tuple.
+fn binds_tuple_expression(statement: &str) -> bool {
+    let Some((_, value)) = statement.split_once('=') else {
+        return false;
+    };
+    let value = value.trim_start();
+    let mut depth = 0;
+    let mut has_comma = false;
+    for (at, c) in value.char_indices() {
+        match c {
+            '(' | '[' | '{' => depth += 1,
+            ')' | ']' | '}' => depth -= 1,
+            ',' => has_comma |= depth == 1,
+            _ => {}
+        }
+        if depth == 0 {
+            return value.starts_with('(') && has_comma && value[at + 1..].starts_with(';');
+        }
+    }
+    false
+}
+
+#[test]
+fn each_binding_has_its_own_let() {
+    assert!(binds_tuple_expression("a, b) =\n (f(1, 2), y);"));
+    assert!(!binds_tuple_expression("Some(a), Some(b)) = (x, y) else {"));
+    assert!(!binds_tuple_expression("a, b) = (self.pair)(x, y);"));
+    let mut wrong = Vec::new();
+    for source in sources() {
+        let code = source.code(true);
+        for (at, _) in code.match_indices(" let (") {
+            if binds_tuple_expression(&code[at..]) {
+                let line = code[..at].lines().count();
+                wrong.push(format!(
+                    "{}:{line}: write one `let` for each binding",
+                    source.path
+                ));
+            }
+        }
+    }
+    report(wrong);
+}
+
 #[test]
 fn every_file_begins_with_module_documentation() {
     report(
