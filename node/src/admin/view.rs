@@ -298,7 +298,7 @@ pub(super) fn ended_session(region: &str, id: RequestId, reason: EndReason) -> p
     pb::Session {
         request_id: id.to_string(),
         region: region.into(),
-        state: format!("ended ({})", end_reason(reason)),
+        state: format!("ended ({})", reason.texts().state),
         ..pb::Session::default()
     }
 }
@@ -310,20 +310,5 @@ fn drain_reason(reason: DrainReason) -> &'static str {
         DrainReason::Operator => "operator",
         DrainReason::NoLink => "no link",
         DrainReason::Key => "key",
-    }
-}
-
-fn end_reason(reason: EndReason) -> &'static str {
-    match reason {
-        EndReason::Released => "released",
-        EndReason::Expired => "expired",
-        EndReason::WorkerLost => "worker lost",
-        EndReason::Cancelled => "cancelled",
-        EndReason::NoLink => "no link",
-        EndReason::Preempted => "preempted",
-        EndReason::TimedOut => "timed out",
-        EndReason::NodeLost => "node lost",
-        EndReason::Operator => "operator",
-        EndReason::QueueFull => "queue_full",
     }
 }

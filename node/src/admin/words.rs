@@ -3,25 +3,11 @@
 //! The reason labels come from other nodes, whose build may be newer. An unknown label is shown unchanged.
 
 use pontoon_proto::peer::{Closed, Ended};
+use pontoon_raft::directory::command::EndReason;
 
 /// Describes the reason label of an ended session.
 pub(super) fn why(reason: &str) -> &str {
-    match reason {
-        "released" => "its client closed it",
-        "expired" => {
-            "its client disconnected, and did not resume it within the reconnect window, or before its worker drained"
-        }
-        "worker_lost" => {
-            "its worker was lost: it died, or its sidecar could no longer reach any node"
-        }
-        "cancelled" => "its client cancelled the call before the session was open",
-        "no_link" => "no tunnel to its worker could be opened",
-        "preempted" => "its client had disconnected, and another call needed its slot",
-        "timed_out" => "it timed out waiting for a free slot",
-        "node_lost" => "the node at which it waited for a slot was lost",
-        "operator" => "an operator ended it",
-        other => other,
-    }
+    EndReason::from_label(reason).map_or(reason, |known| known.texts().description)
 }
 
 /// Describes a session's end in one sentence.

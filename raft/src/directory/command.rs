@@ -4,6 +4,7 @@
 //! idempotent, so that a retry after an unknown outcome is safe: `Open` by its request id, `Enter` and `Leave` by (node, boot
 //! epoch, sequence number), the rest inherently.
 
+pub use super::end_reason::{EndReason, EndTexts};
 use crate::machine::Clock;
 use pontoon_proto::id::{FunctionId, KeyId, NodeBoot, RequestId, TenantId, VersionId, WorkerId};
 use serde::{Deserialize, Serialize};
@@ -383,31 +384,6 @@ pub enum DrainReason {
     Key,
     /// As `Sidecar`, but a successor may take over, so sessions without a connection are kept.
     Restart,
-}
-
-/// How a session ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub enum EndReason {
-    /// A client or operator released it.
-    Released,
-    /// Its reconnect window passed.
-    Expired,
-    /// Its worker died or was lost.
-    WorkerLost,
-    /// Its open was cancelled.
-    Cancelled,
-    /// No tunnel came up for its open.
-    NoLink,
-    /// A waiting open needed its slot.
-    Preempted,
-    /// It waited for a slot until its deadline.
-    TimedOut,
-    /// The entry node of its queued open was lost.
-    NodeLost,
-    /// An operator ended it.
-    Operator,
-    /// It waited in a full queue, and its user had the most opens there. From format [`ISOLATION_FORMAT`](crate::machine::ISOLATION_FORMAT) on.
-    QueueFull,
 }
 
 /// A session's worker and slot. Immutable once assigned.

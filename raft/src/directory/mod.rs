@@ -13,6 +13,7 @@ mod check;
 pub mod command;
 pub mod contact;
 mod due;
+mod end_reason;
 mod expiry;
 mod image;
 mod index;

@@ -4,7 +4,6 @@
 //! attached, and its silence will end the stream.
 
 use crate::timeouts;
-use crate::tunnel::close::end_label;
 use parking_lot::Mutex;
 use pontoon_net::clock;
 use pontoon_proto::id::{RequestId, VersionId, WorkerId};
@@ -44,7 +43,7 @@ pub(crate) fn end_session(
     Message::EndSession(EndSession {
         request_id: id.to_bytes().to_vec().into(),
         binding_index,
-        reason: reason.map_or("gone", end_label).to_owned(),
+        reason: reason.map_or("gone", EndReason::label).to_owned(),
         generation,
         no_reply: true,
     })

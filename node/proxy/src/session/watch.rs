@@ -9,7 +9,6 @@ use super::Sessions;
 use super::enter::CONCURRENCY;
 use crate::telemetry::history::End;
 use crate::timeouts;
-use crate::tunnel::close::end_label;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
 use pontoon_net::clock;
@@ -193,7 +192,7 @@ impl Sessions {
                     let subject = account.and_then(|account| account.credential.subject.as_deref());
                     tracing::info!(
                         session = %id,
-                        reason = %end_label(reason),
+                        reason = %reason.label(),
                         lasted_ms,
                         %worker,
                         tenant = account.map(|account| display(account.tenant)),

@@ -3,7 +3,7 @@
 //!
 //! Each node keeps its own in memory, and the admin API gathers them. Successful calls record nothing.
 
-use crate::tunnel::close::{Close, CloseReason, end_label};
+use crate::tunnel::close::{Close, CloseReason};
 use crate::tunnel::{Destination, Target};
 use parking_lot::{Mutex, MutexGuard};
 use pontoon_net::clock;
@@ -368,7 +368,7 @@ impl End {
                 .map(|key| key.to_bytes().to_vec())
                 .unwrap_or_default()
                 .into(),
-            reason: end_label(self.reason).to_owned(),
+            reason: self.reason.label().to_owned(),
             name: self
                 .name
                 .as_ref()

@@ -198,22 +198,6 @@ impl Closing {
     }
 }
 
-/// The label of a session's end reason, for sidecars and operators.
-pub(crate) fn end_label(reason: EndReason) -> &'static str {
-    match reason {
-        EndReason::Released => "released",
-        EndReason::Expired => "expired",
-        EndReason::WorkerLost => "worker_lost",
-        EndReason::Cancelled => "cancelled",
-        EndReason::NoLink => "no_link",
-        EndReason::Preempted => "preempted",
-        EndReason::TimedOut => "timed_out",
-        EndReason::NodeLost => "node_lost",
-        EndReason::Operator => "operator",
-        EndReason::QueueFull => "queue_full",
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
