@@ -2,7 +2,7 @@
 
 use super::read::parse_or_none;
 use super::{Context, view};
-use futures::future::{BoxFuture, join_all};
+use futures::future::{FutureExt as _, OptionFuture};
 use pontoon_proto::admin as pb;
 use pontoon_proto::id::{NodeId, RequestId, WorkerId};
 use pontoon_proto::peer::{Closed, ClosesReply, ClosesRequest};
@@ -53,24 +53,39 @@ impl Context {
     }
 
     /// Each node's records that match the request. `None` for a node that does not respond.
-    pub(crate) async fn ask_nodes(
+    pub(super) async fn ask_nodes(
         &self,
         question: &ClosesRequest,
     ) -> Vec<(NodeId, Option<ClosesReply>)> {
-        let at = |node| self.peers.closes(node, question.clone(), RESPONSE_TIMEOUT);
+        let at = |node| {
+            self.peers
+                .closes(node, question.clone(), RESPONSE_TIMEOUT)
+                .map(Result::ok)
+        };
         self.with_other_nodes((self.closes)(question), at).await
     }
 
-    /// This node's reply, and that of each other node to `request`; `None` from one that does not respond.
-    pub(super) async fn with_other_nodes<T, E>(
+    /// The replies of those nodes that respond.
+    pub(crate) async fn closes_replies(
+        &self,
+        request: &ClosesRequest,
+    ) -> impl Iterator<Item = ClosesReply> + use<> {
+        let replies = self.ask_nodes(request).await;
+        replies.into_iter().filter_map(|(_, reply)| reply)
+    }
+
+    /// This node's reply, and that of each other node that was not removed; `None` from one that does not respond.
+    pub(crate) async fn with_other_nodes<T, F: Future<Output = Option<T>>>(
         &self,
         own: T,
-        request: impl Fn(NodeId) -> BoxFuture<'static, Result<T, E>>,
+        request: impl Fn(NodeId) -> F,
     ) -> Vec<(NodeId, Option<T>)> {
-        let mut nodes = self.peers.known();
-        nodes.retain(|node| !view::is_removed(&self.catalog(), *node));
-        let others = join_all(nodes.iter().map(|node| request(*node))).await;
-        let others = nodes.into_iter().zip(others.into_iter().map(Result::ok));
+        let unless_removed = |node| {
+            let is_member = !view::is_removed(&self.catalog(), node);
+            OptionFuture::from(is_member.then(|| request(node)))
+        };
+        let others = self.peers.ask_all(unless_removed).await.into_iter();
+        let others = others.filter_map(|(node, reply)| Some((node, reply?)));
         [(self.peers.at().node, Some(own))]
             .into_iter()
             .chain(others)

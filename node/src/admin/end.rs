@@ -3,6 +3,7 @@
 use super::access::Caller;
 use super::read::{parse, region_name};
 use super::{Context, view};
+use futures::FutureExt as _;
 use futures::future::join_all;
 use futures::{StreamExt as _, stream};
 use pontoon_proto::admin as pb;
@@ -220,6 +221,7 @@ impl Context {
         let at = |node| {
             self.peers
                 .end_calls(node, request.clone(), RESPONSE_TIMEOUT)
+                .map(Result::ok)
         };
         for (node, of_node) in self.with_other_nodes(own, at).await {
             let node = view::node_name(&catalog, node);

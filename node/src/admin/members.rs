@@ -3,7 +3,6 @@
 use super::access::Caller;
 use super::write::Written;
 use super::{Context, GROUP_WAIT, view};
-use futures::future::join_all;
 use pontoon_proto::admin as pb;
 use pontoon_proto::id::NodeId;
 use pontoon_proxy::peer;
@@ -79,22 +78,20 @@ impl Context {
     /// Checks the seed, whose replica replaces all others: it must respond, and must not be empty while another has data.
     async fn check_seed(&self, region: &Region, seed: &Node) -> Result<(), Status> {
         let catalog = self.catalog();
-        let answers = catalog.members().map(async |node| {
-            let of = |applied: &BTreeMap<u32, u64>| {
-                let number = u32::from(region.number.0);
-                applied.get(&number).copied().unwrap_or(0)
-            };
-            let applied = if node.at.node == self.peers.at().node {
-                Some(of(&peer::regions_applied(&self.cluster)))
-            } else {
-                let (said, _) = self.peers.hello(node.at.node, SEED_WAIT).await.ok()?;
-                // Older builds don't report their indexes.
-                said.says_regions.then(|| of(&said.regions_applied))
-            };
-            Some((applied, node.name.clone()))
-        });
-        let answers = join_all(answers).await;
-        let answers: Vec<(Option<u64>, String)> = answers.into_iter().flatten().collect();
+        let of = |applied: &BTreeMap<u32, u64>| {
+            let number = u32::from(region.number.0);
+            applied.get(&number).copied().unwrap_or(0)
+        };
+        let applied_at = |node| async move {
+            let (said, _) = self.peers.hello(node, SEED_WAIT).await.ok()?;
+            // Older builds don't report their indexes.
+            Some(said.says_regions.then(|| of(&said.regions_applied)))
+        };
+        let own = Some(of(&peer::regions_applied(&self.cluster)));
+        let answers = self.with_other_nodes(own, applied_at).await.into_iter();
+        let answers: Vec<(Option<u64>, String)> = answers
+            .filter_map(|(node, applied)| Some((applied?, catalog.node(node)?.name.clone())))
+            .collect();
         let Some((has, _)) = answers.iter().find(|(_, name)| *name == seed.name) else {
             return Err(Status::failed_precondition(format!(
                 "node {} is not responding, and its replica would replace all others: start it, or name another seed",

@@ -5,7 +5,6 @@ use super::access::Caller;
 
 use super::read::{parse, parse_or_none};
 use super::{Context, GROUP_WAIT, view};
-use futures::future::join_all;
 
 use pontoon_net::{clock, random};
 use pontoon_proto::LAGGARDS;
@@ -230,21 +229,24 @@ impl Context {
     /// retried.
     async fn laggards(&self, index: u64) -> Vec<NodeId> {
         let deadline = clock::now() + SPREAD_WAIT;
-        let nodes = self.peers.known().into_iter();
-        let asked = nodes.map(|node| async move {
+        let has_applied = |node| async move {
             let mut backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(50));
             while let Ok(applied) = self.peers.catalog_applied(node, SPREAD_WAIT).await {
                 if applied >= index {
-                    return None;
+                    return true;
                 }
                 if clock::now() >= deadline {
                     break;
                 }
                 tokio::time::sleep(backoff.next_delay()).await;
             }
-            Some(node)
-        });
-        join_all(asked).await.into_iter().flatten().collect()
+            false
+        };
+        let nodes = self.peers.ask_all(has_applied).await.into_iter();
+        nodes
+            .filter(|(_, has_applied)| !has_applied)
+            .map(|(node, _)| node)
+            .collect()
     }
 }
 

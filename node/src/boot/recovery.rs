@@ -8,7 +8,6 @@ use super::addresses;
 use super::command::{self, layers, open_tls, read_config};
 use super::error::Error;
 use crate::config::{Config, ConfigError};
-use futures::future::join_all;
 use pontoon_ctl::exit::{Code, CommandError};
 use pontoon_net::clock;
 use pontoon_proto::id::NodeId;
@@ -169,13 +168,13 @@ struct Others {
 
 async fn ask(peers: &Peers) -> Others {
     let deadline = clock::now() + ASK_WITHIN;
-    let asked = peers.known().into_iter().map(async |node| {
+    let asked = peers.ask_all(|node| async move {
         loop {
             let left = deadline.saturating_duration_since(clock::now());
             match peers.hello(node, left).await {
-                Ok((said, _)) => return (node, Ok(said)),
+                Ok((said, _)) => return Ok(said),
                 Err(_) if left > PAUSE => tokio::time::sleep(PAUSE).await,
-                Err(error) => return (node, Err(error.cause)),
+                Err(error) => return Err(error.cause),
             }
         }
     });
@@ -183,7 +182,7 @@ async fn ask(peers: &Peers) -> Others {
         answers: BTreeMap::new(),
         silent: BTreeMap::new(),
     };
-    for (node, answer) in join_all(asked).await {
+    for (node, answer) in asked.await {
         match answer {
             Ok(said) => drop(others.answers.insert(node, said)),
             Err(cause) => drop(others.silent.insert(node, cause)),

@@ -197,6 +197,16 @@ impl Peers {
         addresses.keys().copied().filter(|n| *n != own).collect()
     }
 
+    /// Runs a request for each of the [known](Self::known) nodes concurrently. The request must have a timeout.
+    pub async fn ask_all<F: Future>(
+        &self,
+        request: impl Fn(NodeId) -> F,
+    ) -> Vec<(NodeId, F::Output)> {
+        let nodes = self.known();
+        let replies = futures::future::join_all(nodes.iter().copied().map(request)).await;
+        nodes.into_iter().zip(replies).collect()
+    }
+
     /// This node's certificates and trusted CAs; `None` without TLS.
     pub fn tls(&self) -> Option<&Tls> {
         self.0.dialer.tls.as_ref()

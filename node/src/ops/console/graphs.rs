@@ -1,7 +1,6 @@
 //! The data of the console's graphs: the calls of the last hour, summed over all nodes.
 
 use crate::admin;
-use futures::future::join_all;
 use pontoon_net::clock;
 use pontoon_net::metrics::BUCKETS;
 use pontoon_proto::id::FunctionId;
@@ -43,26 +42,19 @@ impl Graphs {
         };
         let peers = &admin.peers;
         let catalog = admin.catalog();
-        let others: Vec<_> = catalog
-            .members()
-            .filter(|node| node.at.node != peers.at().node)
-            .collect();
-        let requests = others.iter().map(async |node| {
-            if peers.answers(node.at.node) {
-                peers
-                    .traffic_at(node.at.node, request.clone(), TIMEOUT)
-                    .await
-                    .ok()
-            } else {
-                None
-            }
-        });
-        let mut replies = vec![peers.traffic().history(&request)];
+        let history_at = |node| {
+            let history = peers
+                .answers(node)
+                .then(|| peers.traffic_at(node, request.clone(), TIMEOUT));
+            async move { history?.await.ok() }
+        };
+        let own = peers.traffic().history(&request);
+        let mut replies = Vec::new();
         let mut missing = Vec::new();
-        for (node, reply) in others.iter().zip(join_all(requests).await) {
+        for (node, reply) in admin.with_other_nodes(own, history_at).await {
             match reply {
                 Some(reply) => replies.push(reply),
-                None => missing.push(node.name.clone()),
+                None => missing.extend(catalog.node(node).map(|node| node.name.clone())),
             }
         }
         let now = clock::unix_seconds();

@@ -71,11 +71,7 @@ async fn departed(admin: &admin::Context) -> Vec<Departed> {
         without_tunnels: true,
         ..Default::default()
     };
-    let replies = admin
-        .ask_nodes(&request)
-        .await
-        .into_iter()
-        .filter_map(|(_, reply)| reply);
+    let replies = admin.closes_replies(&request).await;
     let mut closed: Vec<Closed> = replies.flat_map(|reply| reply.closed).collect();
     closed.retain(|one| one.request_id.is_empty() && one.ago_ms < DEPARTED_FOR_MS);
     closed.sort_by_key(|one| one.ago_ms);
