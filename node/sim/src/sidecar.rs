@@ -105,14 +105,16 @@ impl Sidecar {
             .process(&format!("{}-sidecar", worker.name));
         process.main(async move {
             let served = async {
-                match (options.check, options.settings()?) {
-                    (true, settings) => {
-                        pontoon_sidecar::check::run(&settings, false, |line| {
-                            tracing::info!("{line}")
-                        })
-                        .await
-                    }
-                    (false, settings) => pontoon_sidecar::serve_until_signal(settings).await,
+                let is_check = options.check;
+                let any_node = options.any_node;
+                let settings = options.settings()?;
+                if is_check {
+                    pontoon_sidecar::check::run(&settings, any_node, |line| {
+                        tracing::info!("{line}")
+                    })
+                    .await
+                } else {
+                    pontoon_sidecar::serve_until_signal(settings).await
                 }
             };
             served.await.map_or_else(

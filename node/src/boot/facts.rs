@@ -104,9 +104,11 @@ fn trouble(parts: &Parts) -> impl Fn() -> Option<String> + Send + Sync + 'static
         let disk = cluster.storage_failure();
         let disk = disk.map(|why| format!("it can no longer write to its data directory: {why}"));
         let expired = || {
-            let until = tls.as_ref()?.expiry().node;
-            let is_over = until <= clock::unix_seconds();
-            is_over.then(|| format!("its certificate expired on {}", explain::date(until)))
+            let until = tls.as_ref().filter(|tls| tls.has_expired())?.expiry().node;
+            Some(format!(
+                "its certificate expired on {}",
+                explain::date(until)
+            ))
         };
         let stale = || freshness.stale().map(str::to_owned);
         let token = || match authority.as_ref()?.expiry()? {
@@ -150,9 +152,7 @@ fn facts(parts: &Parts, draining: Draining, counted: bool) -> Arc<dyn Fn() -> Fa
             age: began.elapsed(),
             founding: cluster.catalog().state().members().next().is_none(),
             stale: freshness.stale(),
-            is_expired: peers
-                .tls()
-                .is_some_and(|tls| tls.expiry().node <= clock::unix_seconds()),
+            is_expired: peers.tls().is_some_and(|tls| tls.has_expired()),
             draining,
             groups: groups(&cluster, &peers, &catalog, counted),
             groups_expected: 1 + catalog.regions().count().max(configured.len()),

@@ -155,6 +155,11 @@ impl Tls {
         self.0.now.load().expiry
     }
 
+    /// Whether this node's certificate has expired.
+    pub fn has_expired(&self) -> bool {
+        self.expiry().node <= crate::clock::unix_seconds()
+    }
+
     /// Whether this node renews its certificate.
     pub fn renews(&self) -> Renews {
         self.0.now.load().renews.clone()

@@ -18,7 +18,6 @@ use crate::telemetry::counters::Counters;
 use crate::telemetry::log_limiter::LogLimiter;
 use futures::future::BoxFuture;
 use http::HeaderMap;
-use pontoon_net::clock;
 use pontoon_net::tls::Tls;
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::Command;
@@ -73,8 +72,7 @@ pub struct Context<J: SessionService> {
 impl<J: SessionService> Context<J> {
     /// Whether clients should use another node: this one's replicas are stale, or its certificate has expired.
     pub(super) fn is_unhealthy(&self) -> bool {
-        let is_expired = |tls: &Tls| tls.expiry().node <= clock::unix_seconds();
-        self.catalog.stale().is_some() || self.tls.as_ref().is_some_and(is_expired)
+        self.catalog.stale().is_some() || self.tls.as_ref().is_some_and(Tls::has_expired)
     }
 
     /// The origin of a call: the connection's peer, or the client that a trusted load balancer reports.
