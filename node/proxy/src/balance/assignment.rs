@@ -103,7 +103,11 @@ impl Assignment {
 
     /// Whether a failure is retried on another worker (C-ANY-8).
     pub(crate) fn may_fail_over(&self) -> bool {
-        self.failed_at.is_none() && self.version.retries.load(Ordering::Relaxed)
+        !self.has_failed_over() && self.version.retries.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn has_failed_over(&self) -> bool {
+        self.failed_at.is_some()
     }
 
     /// The call has failed at its current worker, so its next stream leads to another one.

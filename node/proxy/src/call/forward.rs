@@ -1,15 +1,17 @@
-//! Forwards a call to its worker, and retries it if the worker has certainly not acted on it, or if its version has `--retry`.
+//! Forwards a call to its worker, in as many attempts as [`retry`] allows.
 
 use super::connection::Joining;
 use super::exchange::verdict::Counts;
 use super::exchange::{End, Exchange};
 use super::prepare::Prepared;
+use super::retry::{self, Decision, Delivery, FailedAttempt, Failover, Target};
 use super::rewrite::grpc_web::GrpcWeb;
 use super::rewrite::introduction::IdentityValues;
 use super::rewrite::request_head::{self, CallInfo, CredentialSource};
 use super::rewrite::worker_host::WorkerHost;
 use super::route::locate::{Backend, CallError, Located};
 use crate::telemetry::access_log::Ending;
+use pontoon_proto::id::RequestId;
 
 use super::Call;
 use super::rewrite::{caching, cors, envelope, headers};
@@ -17,7 +19,7 @@ use super::route::wanted::Ends;
 use crate::admission::CallRequest;
 use crate::health::is_grpc_probe;
 use crate::relay::AttemptId;
-use crate::session::SessionHandle as _;
+use crate::session::SessionHandle;
 use crate::session::SessionService;
 use crate::timeouts;
 use crate::tunnel::{CallKind, WorkerStream};
@@ -36,12 +38,6 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout_at;
-
-/// The maximum number of attempts of a call in a session.
-const SESSION_ATTEMPTS: u32 = 2;
-
-/// The same for a stateless call, whose attempts go to different workers.
-const STATELESS_ATTEMPTS: u32 = 4;
 
 /// The extra time after a retry's tunnel has timed out, in which the directory may be queried for the cause.
 const EXPLAIN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -66,7 +62,6 @@ impl<J: SessionService> Call<'_, J> {
 
             self.connection.needs_cookie(call.located.id);
         }
-        let mut has_failed_over = false;
         let fault = loop {
             if self.needs_grpc_port(call) {
                 call.request.kind = CallKind::Grpc;
@@ -95,7 +90,7 @@ impl<J: SessionService> Call<'_, J> {
                 }
             };
             exchange.end_attempt(&end);
-            let is_safe = match end {
+            let is_harmless = match end {
                 End::Failed { again } => again,
                 End::Unsendable(fault @ Fault::SessionNotFound) => {
                     return self.reject(exchange, fault.into());
@@ -103,36 +98,24 @@ impl<J: SessionService> Call<'_, J> {
                 End::Unsendable(fault) => break fault,
                 end => return Ending::Carried(end),
             };
-            let (is_safe, attempts_max) = match &mut call.located.backend {
-                Backend::Stateless(assignment) => {
-                    let is_kept = exchange.may_fail_over && exchange.has_first_response();
-                    let is_safe = is_safe || (!is_kept && assignment.is_undelivered().await);
-                    exchange.may_fail_over &= !is_safe;
-                    if exchange.may_fail_over {
-                        assignment.fail_over();
-                        // The first attempt may have taken longer than the call's wait timeout.
-                        call.request.deadline =
-                            clock::now() + (call.request.deadline - call.request.began);
-                    }
-                    (is_safe, STATELESS_ATTEMPTS)
-                }
-                _ => (is_safe && self.log.attempts == 1, SESSION_ATTEMPTS),
+            let attempt = FailedAttempt {
+                number: self.log.attempts,
+                delivery: delivery(exchange, &call.located, sent_to, is_harmless).await,
+                target: target(&call.located.backend, exchange),
+                has_request: exchange.can_repeat(),
             };
-            // The sidecar knows whether a speculative attempt was delivered, unless the open has moved to another worker.
-            let unless_delivered = exchange
-                .speculative_attempt()
-                .filter(|_| !is_safe && call.located.id == sent_to);
-            let may_retry = is_safe || exchange.may_fail_over || unless_delivered.is_some();
-            if !may_retry || self.log.attempts >= attempts_max || !exchange.can_repeat() {
-                // The client still has the whole request, and may retry it.
-                if is_safe && !has_failed_over && exchange.responder.reset(Reason::REFUSED_STREAM) {
+            let unless_delivered = match retry::decide(attempt) {
+                Decision::Retry { unless_delivered } => unless_delivered,
+                Decision::FailOver => {
+                    fail_over(call);
+                    None
+                }
+                Decision::Refuse if exchange.responder.reset(Reason::REFUSED_STREAM) => {
                     return Ending::Carried(End::WorkerReset(Reason::REFUSED_STREAM));
                 }
-                break exchange.last_fault();
-            }
+                Decision::Refuse | Decision::Fail => break exchange.last_fault(),
+            };
             self.cx.counters.calls_retried.add();
-            has_failed_over |= exchange.may_fail_over;
-            let was_rejected = exchange.was_rejected();
             let failed_at = clock::now();
             let stream = tokio::select! {
                 biased;
@@ -144,7 +127,7 @@ impl<J: SessionService> Call<'_, J> {
                 Ok(stream) => call.located.stream = Some(stream),
                 Err(fault @ Fault::DirectoryUnavailable) => break exchange.unless_delivered(fault),
                 // The session had ended before the call arrived.
-                Err(fault @ Fault::SessionNotFound) if was_rejected => {
+                Err(fault @ Fault::SessionNotFound) if exchange.was_rejected() => {
                     return self.reject(exchange, fault.into());
                 }
                 Err(_) => break exchange.last_fault(),
@@ -153,11 +136,7 @@ impl<J: SessionService> Call<'_, J> {
         if let Some(end) = Box::pin(exchange.send_first_response()).await {
             return Ending::Carried(end);
         }
-        let fault = if has_failed_over {
-            Fault::WorkerLost
-        } else {
-            fault
-        };
+        let fault = retry::final_fault(target(&call.located.backend, exchange), fault);
         let error = CallError {
             is_stateless,
             ..CallError::of(call.located.id, fault)
@@ -349,7 +328,7 @@ impl<J: SessionService> Call<'_, J> {
             Counts::OutcomeAndOutput
         };
         exchange.begin_attempt(&stream, counts);
-        exchange.may_fail_over = matches!(&call.located.backend, Backend::Stateless(assignment) if assignment.may_fail_over());
+        exchange.keeps_errors = matches!(&call.located.backend, Backend::Stateless(assignment) if assignment.may_fail_over());
         let tunnel = stream.count_call(self.log.trace);
         self.log.sent(tunnel, request.headers_mut());
         if let (Some(upgrade), WorkerStream::H1(_)) = (&call.upgrade, &stream) {
@@ -414,5 +393,51 @@ impl<J: SessionService> Call<'_, J> {
             cors::allow_by_default(headers, origin);
         }
         cors::expose(headers);
+    }
+}
+
+fn target<H: SessionHandle>(backend: &Backend<H>, exchange: &Exchange) -> Target {
+    match backend {
+        Backend::Stateless(assignment) if assignment.has_failed_over() => {
+            Target::Pool(Failover::Used)
+        }
+        // `--retry` applies as it was when the attempt began.
+        Backend::Stateless(_) if exchange.keeps_errors => Target::Pool(Failover::Available),
+        Backend::Stateless(_) => Target::Pool(Failover::Off),
+        Backend::Session(_) | Backend::Opening(_) => Target::Session,
+    }
+}
+
+/// Finds out whether the worker may have acted on the attempt that has just failed, which was `sent_to` this id.
+async fn delivery<H: SessionHandle>(
+    exchange: &mut Exchange,
+    located: &Located<H>,
+    sent_to: RequestId,
+    is_harmless: bool,
+) -> Delivery {
+    match &located.backend {
+        _ if is_harmless => Delivery::Harmless,
+        Backend::Stateless(assignment) => {
+            let has_responded = exchange.keeps_errors && exchange.has_first_response();
+            if !has_responded && assignment.is_undelivered().await {
+                Delivery::Harmless
+            } else {
+                Delivery::Possible
+            }
+        }
+        // The open has moved to another worker, whose sidecar knows nothing of the attempt.
+        _ if located.id != sent_to => Delivery::Possible,
+        _ => exchange
+            .speculative_attempt()
+            .map_or(Delivery::Possible, Delivery::Speculative),
+    }
+}
+
+/// Excludes the worker of a stateless call from its next attempt.
+fn fail_over<H: SessionHandle>(call: &mut Prepared<H>) {
+    if let Backend::Stateless(assignment) = &mut call.located.backend {
+        assignment.fail_over();
+        // The first attempt may have taken longer than the call's wait timeout.
+        call.request.deadline = clock::now() + (call.request.deadline - call.request.began);
     }
 }

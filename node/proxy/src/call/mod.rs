@@ -21,6 +21,7 @@ mod in_flight;
 mod limits;
 mod local;
 mod prepare;
+mod retry;
 pub(crate) mod rewrite;
 mod route;
 #[cfg(test)]

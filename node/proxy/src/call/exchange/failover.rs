@@ -27,7 +27,7 @@ pub(super) struct FirstResponse {
 impl Exchange {
     /// Whether a response is an error that another worker may not have.
     pub(super) fn is_retried(&self, head: &Response<()>) -> bool {
-        self.may_fail_over
+        self.keeps_errors
             && self.can_repeat()
             && head.status() != StatusCode::GATEWAY_TIMEOUT
             && CallFailure::of(head.status().as_u16(), headers::grpc_status(head.headers()))

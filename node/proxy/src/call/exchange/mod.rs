@@ -75,8 +75,8 @@ pub(super) struct Exchange {
     /// The tunnel of the last attempt.
     tunnel: Option<Arc<TunnelState>>,
     watch: Option<Watch>,
-    /// If this attempt fails, the call is retried on another worker.
-    pub(super) may_fail_over: bool,
+    /// An error response fails this attempt, and is kept in case no other worker does better.
+    pub(super) keeps_errors: bool,
     first: Option<Box<FirstResponse>>,
     /// The bytes that the client's connection has received and can't forward yet.
     pub(super) held: Held,
@@ -122,7 +122,7 @@ impl Exchange {
             permit: None,
             tunnel: None,
             watch: None,
-            may_fail_over: false,
+            keeps_errors: false,
             first: None,
             held,
             head_only: false,
