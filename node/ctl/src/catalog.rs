@@ -2,7 +2,7 @@
 
 use super::args::{ApiArgs, ListArgs, Output};
 use super::values::{count, duration, lifetime, rate, weight};
-use super::version_flags::{Placement, Policy, Switch};
+use super::version_flags::{Mutable, Policy};
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand, ValueEnum};
 use std::path::PathBuf;
@@ -324,41 +324,27 @@ pub struct Share {
     pub api: ApiArgs,
 }
 
+const VERSION_NAME: &str =
+    "Name of the version, unique within its function. Commands take it in place of the id";
+
 /// The arguments of `pontoon version set`.
 #[derive(Args, Clone, Debug)]
-#[command(group = clap::ArgGroup::new("change").args(["slots", "window", "window_max", "idle", "wait", "placement", "per_user", "retry", "eject"]).multiple(true).required(true))]
+#[command(group = clap::ArgGroup::new("change").args(Mutable::ids()).args(["name", "state", "regions", "sessions", "rate", "burst"]).multiple(true).required(true))]
 pub struct SetVersion {
     /// Id, name or FUNCTION/NAME of the version.
     pub id: String,
-    /// Concurrent sessions or stateless calls per worker. Applies to attached workers within 10 s, without
-    /// ending sessions or calls.
-    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=16384))]
-    pub slots: Option<u32>,
-    /// Reconnect window of new sessions.
-    #[arg(long, value_name = "DURATION", value_parser = duration)]
-    pub window: Option<Duration>,
-    /// Longest reconnect window that a client may request.
-    #[arg(long, value_name = "DURATION", value_parser = duration)]
-    pub window_max: Option<Duration>,
-    /// How long a connection without calls keeps its session in use.
-    #[arg(long, value_name = "DURATION", value_parser = duration)]
-    pub idle: Option<Duration>,
-    /// How long a call may wait for a free slot.
-    #[arg(long, value_name = "DURATION", value_parser = duration)]
-    pub wait: Option<Duration>,
-    /// How a worker is selected for a new session or call.
+    #[command(flatten)]
+    pub mutable: Mutable,
+    #[arg(long, help = VERSION_NAME, value_parser = NonEmptyStringValueParser::new())]
+    pub name: Option<String>,
+    /// Whether the version can be called.
     #[arg(long, value_enum)]
-    pub placement: Option<Placement>,
-    /// Maximum number of slots that one key, JWT subject or token subject holds; 0 removes the limit. Sessions that were opened
-    /// without a limit don't count.
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(0..=16384))]
-    pub per_user: Option<u32>,
-    /// Whether a failed stateless call is retried once on another worker. The call may then run twice.
-    #[arg(long, value_enum, num_args = 0..=1, default_missing_value = "on")]
-    pub retry: Option<Switch>,
-    /// Whether a worker gets no new work for a while after five consecutive failures.
-    #[arg(long, value_enum)]
-    pub eject: Option<Switch>,
+    pub state: Option<VersionState>,
+    /// Regions for new sessions: any, home, or a list in the order in which they are tried.
+    #[arg(long, value_name = "any|home|REGION,...", value_delimiter = ',', value_parser = NonEmptyStringValueParser::new())]
+    pub regions: Vec<String>,
+    #[command(flatten)]
+    pub limit: LimitArgs,
     /// Validate the request, but change nothing.
     #[arg(long)]
     pub dry_run: bool,
@@ -460,8 +446,7 @@ pub enum VersionVerb {
         /// Function of the version.
         #[arg(long, value_name = "NAME|UUID")]
         function: String,
-        /// Name of the version, unique within its function. Commands take it in place of the id.
-        #[arg(long, value_parser = NonEmptyStringValueParser::new())]
+        #[arg(long, help = VERSION_NAME, value_parser = NonEmptyStringValueParser::new())]
         name: Option<String>,
         /// Id to use [default: a new one].
         #[arg(long, value_name = "UUID")]
@@ -471,7 +456,10 @@ pub enum VersionVerb {
         #[command(flatten)]
         api: ApiArgs,
     },
-    /// Changes the slots, timeouts, placement or failure handling of a version. Its workers and their keys are unaffected.
+    /// Changes settings of a version. Its workers and their keys are unaffected.
+    ///
+    /// Settings without a flag keep their values; the defaults below are those of a new version. A change of slots reaches attached
+    /// workers within 10 s, and ends no session or call.
     ///
     /// Example: pontoon version set llm/v1 --slots 16
     Set(SetVersion),

@@ -68,7 +68,7 @@ pub(super) async fn version(
 }
 
 /// The change that the flags ask for; `None` without flags.
-fn change(limit: LimitArgs) -> Option<pb::LimitChange> {
+pub(super) fn change(limit: LimitArgs) -> Option<pb::LimitChange> {
     let change = pb::LimitChange {
         sessions_max: limit.sessions,
         rate: limit.rate,

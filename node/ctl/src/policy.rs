@@ -3,11 +3,11 @@
 
 use super::client::{self, Client};
 use super::exit::{Code, CommandError};
-use super::format;
-use super::nouns::{ApiArgs, SetVersion};
-use super::reply::{CommandResult, into_reply, note_dry_run};
+use super::nouns::{ApiArgs, SetVersion, VersionState};
+use super::reply::{CommandResult, into_reply, note, note_dry_run};
 use super::table::show;
-use super::version_flags::{Policy, Switch, VERSION, first_of_format_8, ms, placement};
+use super::version_flags::{Newer, Policy, VERSION, newest, value_name};
+use super::{format, limits, routes, unchanged};
 use pontoon_proto::admin as pb;
 
 impl Policy {
@@ -17,13 +17,7 @@ impl Policy {
         api: &ApiArgs,
         client: &mut Client,
     ) -> Result<(), CommandError> {
-        if let Some(flag) = self.first_of_format_8() {
-            return format::require(8, api, client, flag).await;
-        }
-        match self.first_of_format_7() {
-            Some(flag) => format::require_access(api, client, flag).await,
-            None => Ok(()),
-        }
+        require(self.newest(), api, client).await
     }
 
     /// An empty `id` lets the node choose one.
@@ -55,38 +49,55 @@ impl Policy {
     }
 }
 
+async fn require(
+    flag: Option<Newer>,
+    api: &ApiArgs,
+    client: &mut Client,
+) -> Result<(), CommandError> {
+    match flag {
+        Some((needed, flag)) => format::require(needed, api, client, flag).await,
+        None => Ok(()),
+    }
+}
+
 /// `pontoon version set`.
 pub(super) async fn set(options: SetVersion) -> CommandResult {
     let SetVersion {
         id,
-        slots,
+        mutable,
+        name,
+        state,
+        regions,
+        limit,
         dry_run,
         api,
-        ..
     } = options;
+    let (spill, regions) = match &regions[..] {
+        [] => (String::new(), Vec::new()),
+        [word] if word == "any" || word == "home" => (word.clone(), Vec::new()),
+        _ => ("only".to_owned(), regions),
+    };
     let request = pb::UpdateVersionRequest {
         id,
-        slots,
-        window_ms: ms(options.window),
-        window_max_ms: ms(options.window_max),
-        idle_ms: ms(options.idle),
-        wait_ms: ms(options.wait),
-        placement: placement(options.placement),
-        per_user: options.per_user,
-        retry: options.retry.map(Switch::is_on),
-        eject: options.eject.map(Switch::is_on),
+        name: name.unwrap_or_default(),
+        state: value_name(state),
+        limit: limits::change(limit),
+        spill,
+        regions,
         dry_run,
+        ..mutable.request()
     };
     let mut client = client::connect(&api).await?;
-    let newer = first_of_format_8(
-        request.per_user.is_some(),
-        request.retry.is_some(),
-        request.eject.is_some(),
-    );
-    if let Some(flag) = newer {
-        format::require(8, &api, &mut client, flag).await?;
-    }
+    require(newest(mutable.newer()), &api, &mut client).await?;
+    let unchanged = match state {
+        Some(VersionState::Inactive) => unchanged::deactivate(&mut client, &request.id).await,
+        _ => None,
+    };
     let version = into_reply(&api, client.update_version(request).await)?;
+    unchanged.inspect(|text| note(text));
+    if state.is_some() {
+        routes::note_unweighted(&api, &mut client, &version).await?;
+    }
     note_dry_run(dry_run, "change this version");
     Ok(show(api.output, &version, VERSION))
 }

@@ -7,7 +7,6 @@ use super::pages;
 use super::reply::{CommandResult, into_reply, not_found, note};
 use super::table::{json, printable};
 use super::target::Target;
-use super::version_flags::Policy;
 use super::{ensure, format};
 use pontoon_net::clock;
 use pontoon_net::text::shell_word;
@@ -152,10 +151,8 @@ async fn version(
     let mut versions = into_reply(api, pages::versions(client, request).await)?;
     if versions.is_empty() {
         let id = ensure::derived_id(&["version", &function.id]).to_string();
-        let policy = Policy {
-            grace: policy.grace.or(Some(GRACE)),
-            ..policy.clone()
-        };
+        let mut policy = policy.clone();
+        policy.mutable.grace.get_or_insert(GRACE);
         return policy
             .create_version(api, client, function.id.clone(), id, "v1".to_owned())
             .await;

@@ -4,16 +4,16 @@ use super::values::duration;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, ValueEnum};
 use pontoon_proto::admin as pb;
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// Session settings of a version.
+/// The settings that `version create`, `publish` and `version set` share.
 #[derive(Args, Clone, Debug)]
-#[command(group = clap::ArgGroup::new("no_sessions").args(["stateless", "worker_api"]).multiple(true))]
-pub struct Policy {
-    /// Number of concurrent sessions per worker.
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=16384))]
-    pub slots: u32,
+pub struct Mutable {
+    /// Number of concurrent sessions or stateless calls per worker.
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=16384))]
+    pub slots: Option<u32>,
     /// Reconnect window: how long a session keeps its slot after its client's connection breaks [default: 30s].
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     pub window: Option<Duration>,
@@ -34,6 +34,31 @@ pub struct Policy {
     /// "not found" for a machine that has died [default: 9s; 60s with `publish` or `apply`].
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     pub grace: Option<Duration>,
+    /// How a worker is selected for a new session or call [default: spread].
+    #[arg(long, value_enum)]
+    pub placement: Option<Placement>,
+    /// Maximum number of slots that one key, JWT subject or token subject holds; further calls wait. `version set` takes 0 to
+    /// remove the limit. Sessions that were opened without one don't count [default: no limit].
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(0..=16384))]
+    pub per_user: Option<u32>,
+    /// Retry a call once on another worker after a lost connection or a 500, 502 or 503. The call may then run twice.
+    #[arg(long, value_enum, num_args = 0..=1, default_missing_value = "on")]
+    pub retry: Option<Switch>,
+    /// Whether a worker gets no new work for a while after five consecutive failures [default: on].
+    #[arg(long, value_enum)]
+    pub eject: Option<Switch>,
+}
+
+/// The settings of a new version.
+#[derive(Args, Clone, Debug)]
+#[command(group = clap::ArgGroup::new("no_sessions").args(["stateless", "worker_api"]).multiple(true))]
+#[command(mut_arg("slots", |slots| slots.default_value("1")))]
+#[command(mut_arg("per_user", |limit| limit.value_parser(clap::value_parser!(u32).range(1..=16384))))]
+// With an optional value, `publish --retry NAME` would take the name for it.
+#[command(mut_arg("retry", |retry| retry.num_args(0).requires("no_sessions")))]
+pub struct Policy {
+    #[command(flatten)]
+    pub mutable: Mutable,
     /// Forward the clients' credentials to the worker.
     #[arg(long)]
     pub forward_credentials: bool,
@@ -64,18 +89,6 @@ pub struct Policy {
     /// With `subject`, each user has one session; that implies --private.
     #[arg(long, value_name = "KEY", conflicts_with = "no_sessions", value_parser = NonEmptyStringValueParser::new())]
     pub session_key: Option<String>,
-    /// How a worker is selected for a new session or call [default: spread].
-    #[arg(long, value_enum)]
-    pub placement: Option<Placement>,
-    /// Maximum number of slots that one key, JWT subject or token subject holds; further calls wait [default: no limit].
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=16384))]
-    pub per_user: Option<u32>,
-    /// Retry a call once on another worker after a lost connection or a 500, 502 or 503. The call may then run twice.
-    #[arg(long, requires = "no_sessions")]
-    pub retry: bool,
-    /// Whether a worker gets no new work for a while after five consecutive failures [default: on].
-    #[arg(long, value_enum)]
-    pub eject: Option<Switch>,
 }
 
 /// The fields of a version in tables.
@@ -124,7 +137,7 @@ pub enum Switch {
 }
 
 impl Switch {
-    pub(super) fn is_on(self) -> bool {
+    fn is_on(self) -> bool {
         self == Self::On
     }
 }
@@ -154,37 +167,136 @@ pub enum Api {
     Openai,
 }
 
-impl Policy {
-    /// The first flag that is set, and that nodes before format 7 would ignore.
-    pub(super) fn first_of_format_7(&self) -> Option<&'static str> {
-        let newer = [
-            ("--private", self.private),
-            ("--grace", self.grace.is_some()),
-            ("--api", self.api.is_some()),
-            ("--session-header", self.session_header.is_some()),
-            ("--session-key", self.session_key.is_some()),
-            ("--placement", self.placement.is_some()),
-        ];
-        newer
-            .into_iter()
-            .find_map(|(flag, is_set)| is_set.then_some(flag))
+/// A flag that is set, with the entry format that it needs. Older nodes would ignore it.
+pub(super) type Newer = (u32, &'static str);
+
+/// Of the flags that are set, the first that needs the newest format.
+pub(super) fn newest(flags: impl IntoIterator<Item = (bool, Newer)>) -> Option<Newer> {
+    let set = flags
+        .into_iter()
+        .filter_map(|(is_set, flag)| is_set.then_some(flag));
+    set.min_by_key(|(format, _)| Reverse(*format))
+}
+
+impl Mutable {
+    /// The names of its flags' fields.
+    pub(super) fn ids() -> Vec<clap::Id> {
+        let command = Self::augment_args(clap::Command::new(""));
+        command
+            .get_arguments()
+            .map(|flag| flag.get_id().clone())
+            .collect()
     }
 
-    /// The same for format 8.
-    pub(super) fn first_of_format_8(&self) -> Option<&'static str> {
-        let key = self.session_key.as_deref().unwrap_or_default();
-        if !self.models.is_empty() {
-            Some("--models")
-        } else if key == "subject" || key.starts_with("path:") {
-            Some("--session-key with a path or subject")
-        } else {
-            first_of_format_8(self.per_user.is_some(), self.retry, self.eject.is_some())
+    pub(super) fn newer(&self) -> impl Iterator<Item = (bool, Newer)> + use<> {
+        let Self {
+            slots: _,
+            window: _,
+            window_max: _,
+            idle: _,
+            wait: _,
+            protect: _,
+            grace,
+            placement,
+            per_user,
+            retry,
+            eject,
+        } = self;
+        [
+            (grace.is_some(), (7, "--grace")),
+            (placement.is_some(), (7, "--placement")),
+            (per_user.is_some(), (8, "--per-user")),
+            (retry.is_some(), (8, "--retry")),
+            (eject.is_some(), (8, "--eject")),
+        ]
+        .into_iter()
+    }
+
+    /// A request with these settings.
+    pub(super) fn request(&self) -> pb::UpdateVersionRequest {
+        let Self {
+            slots,
+            window,
+            window_max,
+            idle,
+            wait,
+            protect,
+            grace,
+            placement,
+            per_user,
+            retry,
+            eject,
+        } = *self;
+        pb::UpdateVersionRequest {
+            slots,
+            window_ms: ms(window),
+            window_max_ms: ms(window_max),
+            idle_ms: ms(idle),
+            wait_ms: ms(wait),
+            protect_ms: ms(protect),
+            grace_ms: ms(grace),
+            placement: value_name(placement),
+            per_user,
+            retry: retry.map(Switch::is_on),
+            eject: eject.map(Switch::is_on),
+            ..Default::default()
         }
+    }
+}
+
+impl Policy {
+    pub(super) fn newest(&self) -> Option<Newer> {
+        let Self {
+            forward_credentials: _,
+            pin: _,
+            stateless: _,
+            affinity: _,
+            mutable,
+            private,
+            api,
+            models,
+            session_header,
+            session_key,
+        } = self;
+        let key = session_key.as_deref().unwrap_or_default();
+        let immutable = [
+            (*private, (7, "--private")),
+            (api.is_some(), (7, "--api")),
+            (session_header.is_some(), (7, "--session-header")),
+            (!key.is_empty(), (7, "--session-key")),
+            (!models.is_empty(), (8, "--models")),
+            (
+                key == "subject" || key.starts_with("path:"),
+                (8, "--session-key with a path or subject"),
+            ),
+        ];
+        newest(immutable.into_iter().chain(mutable.newer()))
     }
 
     /// The first flag that differs from the settings of an existing version. Flags with their default values never differ.
     pub(super) fn differs_from(&self, existing: &pb::VersionPolicy) -> Option<&'static str> {
-        let wanted = self.message();
+        let pb::VersionPolicy {
+            slots,
+            window_ms,
+            window_max_ms,
+            idle_ms,
+            wait_ms,
+            forward_credentials,
+            pin,
+            protect_ms,
+            stateless,
+            affinity,
+            private,
+            grace_ms,
+            api,
+            session_header,
+            session_key,
+            placement,
+            per_user,
+            retry,
+            eject,
+            models,
+        } = self.message();
         let time = |wanted: Option<u64>, existing: Option<u64>| {
             wanted.is_some_and(|ms| ms != existing.unwrap_or(0))
         };
@@ -195,54 +307,35 @@ impl Policy {
             all.iter().map(|name| name.trim().to_owned()).collect()
         };
         let flags = [
-            (
-                "--slots",
-                wanted.slots != 1 && wanted.slots != existing.slots,
-            ),
-            ("--window", time(wanted.window_ms, existing.window_ms)),
-            (
-                "--window-max",
-                time(wanted.window_max_ms, existing.window_max_ms),
-            ),
-            ("--idle", time(wanted.idle_ms, existing.idle_ms)),
-            ("--wait", time(wanted.wait_ms, existing.wait_ms)),
-            ("--protect", time(wanted.protect_ms, existing.protect_ms)),
-            ("--grace", time(wanted.grace_ms, existing.grace_ms)),
+            ("--slots", slots != 1 && slots != existing.slots),
+            ("--window", time(window_ms, existing.window_ms)),
+            ("--window-max", time(window_max_ms, existing.window_max_ms)),
+            ("--idle", time(idle_ms, existing.idle_ms)),
+            ("--wait", time(wait_ms, existing.wait_ms)),
+            ("--protect", time(protect_ms, existing.protect_ms)),
+            ("--grace", time(grace_ms, existing.grace_ms)),
             (
                 "--forward-credentials",
-                wanted.forward_credentials && !existing.forward_credentials,
+                forward_credentials && !existing.forward_credentials,
             ),
-            ("--private", wanted.private && !existing.private),
-            ("--stateless", wanted.stateless && !existing.stateless),
-            (
-                "--pin",
-                self.pin == Pin::Never && wanted.pin != existing.pin,
-            ),
-            ("--affinity", text(&wanted.affinity, &existing.affinity)),
-            ("--api", text(&wanted.api, &existing.api)),
+            ("--private", private && !existing.private),
+            ("--stateless", stateless && !existing.stateless),
+            ("--pin", self.pin == Pin::Never && pin != existing.pin),
+            ("--affinity", text(&affinity, &existing.affinity)),
+            ("--api", text(&api, &existing.api)),
             (
                 "--models",
-                !wanted.models.is_empty() && names(&wanted.models) != names(&existing.models),
+                !models.is_empty() && names(&models) != names(&existing.models),
             ),
-            ("--placement", text(&wanted.placement, &existing.placement)),
-            (
-                "--per-user",
-                self.per_user
-                    .is_some_and(|limit| limit != existing.per_user),
-            ),
-            ("--retry", wanted.retry && !existing.retry),
-            (
-                "--eject",
-                wanted.eject.is_some() && wanted.eject != existing.eject,
-            ),
+            ("--placement", text(&placement, &existing.placement)),
+            ("--per-user", per_user != 0 && per_user != existing.per_user),
+            ("--retry", retry && !existing.retry),
+            ("--eject", eject.is_some() && eject != existing.eject),
             (
                 "--session-header",
-                text(&wanted.session_header, &existing.session_header),
+                text(&session_header, &existing.session_header),
             ),
-            (
-                "--session-key",
-                text(&wanted.session_key, &existing.session_key),
-            ),
+            ("--session-key", text(&session_key, &existing.session_key)),
         ];
         flags
             .into_iter()
@@ -250,54 +343,38 @@ impl Policy {
     }
 
     pub(super) fn message(&self) -> pb::VersionPolicy {
+        let mutable = self.mutable.request();
         pb::VersionPolicy {
-            slots: self.slots,
-            window_ms: ms(self.window),
-            window_max_ms: ms(self.window_max),
-            idle_ms: ms(self.idle),
-            wait_ms: ms(self.wait),
-            protect_ms: ms(self.protect),
-            grace_ms: ms(self.grace),
+            slots: mutable.slots.unwrap_or(1),
+            window_ms: mutable.window_ms,
+            window_max_ms: mutable.window_max_ms,
+            idle_ms: mutable.idle_ms,
+            wait_ms: mutable.wait_ms,
+            protect_ms: mutable.protect_ms,
+            grace_ms: mutable.grace_ms,
+            placement: mutable.placement,
+            per_user: mutable.per_user.unwrap_or(0),
+            retry: mutable.retry.unwrap_or(false),
+            eject: mutable.eject,
             forward_credentials: self.forward_credentials,
-            pin: match self.pin {
-                Pin::Connection => "connection",
-                Pin::Never => "never",
-            }
-            .into(),
+            pin: value_name(Some(self.pin)),
             stateless: self.stateless,
             private: self.private,
-            api: self.api.map_or("", |Api::Openai| "openai").into(),
+            api: value_name(self.api),
             session_header: self.session_header.clone().unwrap_or_default(),
             session_key: self.session_key.clone().unwrap_or_default(),
             affinity: self.affinity.clone().unwrap_or_default(),
-            placement: placement(self.placement),
-            per_user: self.per_user.unwrap_or(0),
-            retry: self.retry,
-            eject: self.eject.map(Switch::is_on),
             models: self.models.clone(),
         }
     }
 }
 
-/// The first of these flags that is set.
-pub(super) fn first_of_format_8(per_user: bool, retry: bool, eject: bool) -> Option<&'static str> {
-    [
-        ("--per-user", per_user),
-        ("--retry", retry),
-        ("--eject", eject),
-    ]
-    .into_iter()
-    .find_map(|(flag, is_set)| is_set.then_some(flag))
-}
-
-pub(super) fn ms(span: Option<Duration>) -> Option<u64> {
+fn ms(span: Option<Duration>) -> Option<u64> {
     span.map(|span| span.as_millis() as u64)
 }
 
-pub(super) fn placement(placement: Option<Placement>) -> String {
-    let name = placement.map(|placement| match placement {
-        Placement::Spread => "spread",
-        Placement::Pack => "pack",
-    });
-    name.unwrap_or_default().to_owned()
+/// A flag's value as it is typed, which is also its name in the admin API; empty if it is not set.
+pub(super) fn value_name(value: Option<impl ValueEnum>) -> String {
+    let value = value.and_then(|value| value.to_possible_value());
+    value.map_or_else(String::new, |value| value.get_name().to_owned())
 }

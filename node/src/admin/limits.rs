@@ -1,6 +1,7 @@
-//! Sets the session limits of tenants and versions, and reports their current usage.
+//! Sets the session limits of tenants, and reports the usage of tenants and versions.
 
 use super::access::Caller;
+use super::version_settings::limit_change;
 
 use super::write::{Written, unknown};
 use super::{Context, view};
@@ -9,7 +10,7 @@ use pontoon_proto::id::{TenantId, VersionId};
 use pontoon_proxy::admission::count_sessions;
 use pontoon_proxy::peer::Counted;
 use pontoon_raft::catalog::Catalog;
-use pontoon_raft::catalog::command::{Command, LimitChange, Limited, Tenant, Version};
+use pontoon_raft::catalog::command::{Command, Limited, Tenant, Version};
 use tonic::{Response, Status};
 
 impl Context {
@@ -19,49 +20,15 @@ impl Context {
         request: pb::SetTenantLimitRequest,
     ) -> Result<Response<pb::Tenant>, Status> {
         let id = self.tenant_named(&request.tenant)?;
-        let of = Limited::Tenant(id);
-        let written = self
-            .set_limit(caller, of, request.change, request.dry_run)
-            .await?;
-        self.tenant_written(written, id)
-    }
-
-    pub(super) async fn set_version_limit(
-        &self,
-        caller: Caller,
-        request: pb::SetVersionLimitRequest,
-    ) -> Result<Response<pb::Version>, Status> {
-        let id = self.version_named("id", &request.id)?;
-        let of = Limited::Version(id);
-        let written = self
-            .set_limit(caller, of, request.change, request.dry_run)
-            .await?;
-        self.version_written(written, id)
-    }
-
-    async fn set_limit(
-        &self,
-        caller: Caller,
-        of: Limited,
-        asked: Option<pb::LimitChange>,
-        dry_run: bool,
-    ) -> Result<Written, Status> {
         let command = Command::SetLimit {
-            of,
-            change: change(asked.unwrap_or_default())?,
+            of: Limited::Tenant(id),
+            change: limit_change(request.change.unwrap_or_default())?,
             actor: caller.actor.clone(),
         };
-        // Check first, because an older build must not find a limit in its log. The format never decreases, so the check stays
-        // valid.
-        self.check_command(command.clone())?;
-        if dry_run {
-            return Ok(Written::default());
-        }
-        let id = match of {
-            Limited::Tenant(id) => id.to_string(),
-            Limited::Version(id) => id.to_string(),
-        };
-        self.write(&caller, command, &id).await
+        let written = self
+            .write_newer(&caller, command, &id.to_string(), request.dry_run)
+            .await?;
+        self.tenant_written(written, id)
     }
 
     /// A tenant by its id or name. The id wins, because a name may equal another tenant's id.
@@ -121,56 +88,5 @@ impl Context {
     /// The number of sessions and stateless calls.
     fn count(&self, of: Limited) -> u64 {
         count_sessions(&self.cluster, of) + self.peers.usage().total(of.into())
-    }
-}
-
-/// Converts a change to the catalog's form, in which rates are whole numbers per 1,000 seconds.
-fn change(asked: pb::LimitChange) -> Result<LimitChange, Status> {
-    if asked == pb::LimitChange::default() {
-        return Err(Status::invalid_argument(
-            "no limit to set: give at least one of sessions_max, rate and burst; 0 means no limit",
-        ));
-    }
-    let per_1000s = match asked.rate {
-        None => None,
-        Some(rate) if rate == 0.0 || (0.001..=1e6).contains(&rate) => {
-            Some((rate * 1000.0).round() as u64)
-        }
-        Some(rate) => {
-            return Err(Status::invalid_argument(format!(
-                "rate is {rate}: give 0.001 to 1000000 new sessions per second, or 0 for no limit"
-            )));
-        }
-    };
-    Ok(LimitChange {
-        sessions: asked.sessions_max,
-        per_1000s,
-        burst: asked.burst,
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn rate(rate: f64) -> Result<Option<u64>, Status> {
-        let asked = pb::LimitChange {
-            rate: Some(rate),
-            ..pb::LimitChange::default()
-        };
-        change(asked).map(|change| change.per_1000s)
-    }
-
-    #[test]
-    fn c_err_8_rates_are_stored_in_thousandths_and_invalid_ones_are_rejected() {
-        for (asked, kept) in [(0.0, 0), (0.001, 1), (2.5, 2_500), (1e6, 1_000_000_000)] {
-            assert_eq!(rate(asked).unwrap(), Some(kept), "{asked}");
-        }
-        for wrong in [-1.0, 0.0001, 1e7, f64::NAN, f64::INFINITY] {
-            let status = rate(wrong).unwrap_err();
-            assert!(status.message().contains("0 for no limit"), "{status}");
-        }
-        let nothing = change(pb::LimitChange::default()).unwrap_err();
-        assert!(nothing.message().contains("sessions_max"), "{nothing}");
     }
 }

@@ -1,4 +1,4 @@
-//! Admin requests that change routing: the weights of a function's versions, its aliases and shares, and a version's regions.
+//! Admin requests that change routing: the weights of a function's versions, and its aliases and shares.
 
 use super::access::Caller;
 use super::read::parse;
@@ -7,8 +7,7 @@ use super::{Context, view};
 use pontoon_net::clock;
 use pontoon_proto::admin as pb;
 use pontoon_proto::id::FunctionId;
-use pontoon_raft::catalog::Catalog;
-use pontoon_raft::catalog::command::{Command, RegionPolicy};
+use pontoon_raft::catalog::command::Command;
 
 use std::time::Duration;
 use tonic::{Response, Status};
@@ -83,31 +82,6 @@ impl Context {
         Ok(written.with(view::function(&catalog, function)))
     }
 
-    pub(super) async fn set_version_regions(
-        &self,
-        caller: Caller,
-        request: pb::SetVersionRegionsRequest,
-    ) -> Result<Response<pb::Version>, Status> {
-        let id = self.version_named("id", &request.id)?;
-        let command = Command::SetSpill {
-            version: id,
-            region_policy: region_policy(&self.catalog(), &request.spill, &request.regions)?,
-            actor: caller.actor.clone(),
-        };
-        // An invalid request must fail before the names are retired.
-        let with_release = |release: Option<Command>| match release {
-            Some(release) => Command::All(vec![release, command.clone()]),
-            None => command.clone(),
-        };
-        self.newest_format().await;
-        let function = self.catalog().version(id).map(|version| version.function);
-        let function = function.ok_or_else(|| unknown("version", &request.id))?;
-        self.check_command(with_release(self.release_names(function, true).await?))?;
-        let command = with_release(self.release_names(function, request.dry_run).await?);
-        let written = self.write_newer(&caller, command, &request.id, request.dry_run);
-        self.version_written(written.await?, id)
-    }
-
     /// Waits while the entry format rises, as in the first seconds of a cluster.
     pub(super) async fn newest_format(&self) {
         let deadline = clock::now() + self.format_wait;
@@ -136,39 +110,5 @@ impl Context {
             return Ok(Written::default());
         }
         self.write(caller, command, target).await
-    }
-}
-
-/// Parses the allowed regions of a version, and resolves their names to numbers.
-fn region_policy(
-    catalog: &Catalog,
-    spill: &str,
-    regions: &[String],
-) -> Result<RegionPolicy, Status> {
-    let alone = |policy| match regions {
-        [] => Ok(policy),
-        _ => Err(Status::invalid_argument(
-            "regions need spill `only`: omit them, or set spill to `only`",
-        )),
-    };
-    match spill {
-        "any" => alone(RegionPolicy::Any),
-        "home" => alone(RegionPolicy::Home),
-        "only" => {
-            let numbers = regions.iter().map(|name| {
-                let region = catalog.region_by_name(name).map(|region| region.number);
-                region.ok_or_else(|| {
-                    let known: Vec<_> = catalog.regions().map(|one| one.name.as_str()).collect();
-                    Status::not_found(format!(
-                        "there is no region {name:?}; regions: {}",
-                        known.join(", ")
-                    ))
-                })
-            });
-            Ok(RegionPolicy::Only(numbers.collect::<Result<_, _>>()?))
-        }
-        _ => Err(Status::invalid_argument(
-            "spill must be `any`, `home` or `only`",
-        )),
     }
 }

@@ -249,7 +249,14 @@ impl Admin for Service {
         &self,
         request: Request<pb::UpdateVersionRequest>,
     ) -> RpcResult<pb::Version> {
-        let caller = self.0.admit(&request, Role::Operator).await?;
+        // As for `RenameVersion` and `SetVersionState`.
+        let needs_admin = !request.get_ref().name.is_empty() || !request.get_ref().state.is_empty();
+        let role = if needs_admin {
+            Role::Admin
+        } else {
+            Role::Operator
+        };
+        let caller = self.0.admit(&request, role).await?;
         self.0.update_version(caller, request.into_inner()).await
     }
 

@@ -5,8 +5,10 @@ use pontoon_proto::admin as pb;
 use pontoon_proto::head::AFFINITY;
 use pontoon_proto::id::{FunctionId, VersionId};
 use pontoon_proto::{MODEL_NAME_MAX, MODELS_MAX};
-use pontoon_raft::catalog::command::{Api, Interface, Pin, SessionKey, VersionPolicy};
-use pontoon_raft::catalog::{VersionSpec, is_model_name};
+use pontoon_raft::catalog::command::{
+    Api, Interface, LimitChange, Pin, PolicyChange, SessionKey, VersionPolicy, VersionState,
+};
+use pontoon_raft::catalog::{Regions, VersionChange, VersionSpec, is_model_name};
 use std::str::FromStr as _;
 use tonic::Status;
 use uuid::Uuid;
@@ -98,6 +100,116 @@ pub(super) fn to_message(spec: &VersionSpec) -> pb::VersionPolicy {
             .as_ref()
             .map(|header| format!("header:{header}"))
             .unwrap_or_default(),
+    }
+}
+
+/// Validates the request to change a version.
+pub(super) fn change(
+    request: &pb::UpdateVersionRequest,
+    is_stateless: bool,
+) -> Result<VersionChange, Status> {
+    let pb::UpdateVersionRequest {
+        id: _,
+        dry_run: _,
+        slots,
+        window_ms,
+        window_max_ms,
+        idle_ms,
+        wait_ms,
+        placement,
+        per_user,
+        retry,
+        eject,
+        protect_ms,
+        grace_ms,
+        state,
+        name,
+        limit,
+        spill,
+        regions,
+    } = request.clone();
+    if is_stateless && window_ms.or(window_max_ms).or(idle_ms).is_some() {
+        return Err(Status::invalid_argument(
+            "a stateless version has no sessions, so it has no windows and no idle time: omit them",
+        ));
+    }
+    if is_stateless && protect_ms.is_some() {
+        return Err(Status::invalid_argument(
+            "a stateless version has no sessions to protect: omit that setting",
+        ));
+    }
+    let given = |text: String| Some(text).filter(|text| !text.is_empty());
+    let has_regions = !spill.is_empty() || !regions.is_empty();
+    Ok(VersionChange {
+        policy: PolicyChange {
+            slots,
+            window_ms,
+            window_max_ms,
+            idle_ms,
+            wait_ms,
+        },
+        protect_ms,
+        grace_ms,
+        packs: given(placement).map(|name| packs(&name)).transpose()?,
+        per_user,
+        retries: retry,
+        no_ejection: eject.map(|is_on| !is_on),
+        state: given(state).map(|name| self::state(&name)).transpose()?,
+        name: given(name),
+        limit: limit.map(limit_change).transpose()?,
+        regions: has_regions
+            .then(|| self::regions(&spill, &regions))
+            .transpose()?,
+    })
+}
+
+/// Converts a change to the catalog's form, in which rates are whole numbers per 1,000 seconds.
+pub(super) fn limit_change(asked: pb::LimitChange) -> Result<LimitChange, Status> {
+    if asked == pb::LimitChange::default() {
+        return Err(Status::invalid_argument(
+            "no limit to set: give at least one of sessions_max, rate and burst; 0 means no limit",
+        ));
+    }
+    let per_1000s = match asked.rate {
+        None => None,
+        Some(rate) if rate == 0.0 || (0.001..=1e6).contains(&rate) => {
+            Some((rate * 1000.0).round() as u64)
+        }
+        Some(rate) => {
+            return Err(Status::invalid_argument(format!(
+                "rate is {rate}: give 0.001 to 1000000 new sessions per second, or 0 for no limit"
+            )));
+        }
+    };
+    Ok(LimitChange {
+        sessions: asked.sessions_max,
+        per_1000s,
+        burst: asked.burst,
+    })
+}
+
+pub(super) fn state(name: &str) -> Result<VersionState, Status> {
+    match name {
+        "active" => Ok(VersionState::Active),
+        "inactive" => Ok(VersionState::Inactive),
+        _ => Err(Status::invalid_argument(
+            "state must be `active` or `inactive`",
+        )),
+    }
+}
+
+/// Reads the fields `spill` and `regions` of a request.
+pub(super) fn regions(spill: &str, names: &[String]) -> Result<Regions, Status> {
+    match (spill, names) {
+        ("any", []) => Ok(Regions::Any),
+        ("home", []) => Ok(Regions::Home),
+        ("only", _) => Ok(Regions::Only(names.to_vec())),
+        ("any" | "home", _) => Err(Status::invalid_argument(
+            "regions need spill `only`: omit them, or set spill to `only`",
+        )),
+        _ => Err(Status::invalid_argument(
+            "spill must be `any`, `home` or `only`",
+        )),
     }
 }
 
@@ -225,7 +337,7 @@ fn request_header(field: &str, name: &str) -> Result<String, Status> {
 }
 
 /// Whether a placement is `pack`.
-pub(super) fn packs(placement: &str) -> Result<bool, Status> {
+fn packs(placement: &str) -> Result<bool, Status> {
     match placement {
         "" | "spread" => Ok(false),
         "pack" => Ok(true),
@@ -313,6 +425,27 @@ fn policy(asked: pb::VersionPolicy) -> Result<VersionPolicy, Status> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn rate(rate: f64) -> Result<Option<u64>, Status> {
+        let asked = pb::LimitChange {
+            rate: Some(rate),
+            ..pb::LimitChange::default()
+        };
+        limit_change(asked).map(|change| change.per_1000s)
+    }
+
+    #[test]
+    fn c_err_8_rates_are_stored_in_thousandths_and_invalid_ones_are_rejected() {
+        for (asked, kept) in [(0.0, 0), (0.001, 1), (2.5, 2_500), (1e6, 1_000_000_000)] {
+            assert_eq!(rate(asked).unwrap(), Some(kept), "{asked}");
+        }
+        for wrong in [-1.0, 0.0001, 1e7, f64::NAN, f64::INFINITY] {
+            let status = rate(wrong).unwrap_err();
+            assert!(status.message().contains("0 for no limit"), "{status}");
+        }
+        let nothing = limit_change(pb::LimitChange::default()).unwrap_err();
+        assert!(nothing.message().contains("sessions_max"), "{nothing}");
+    }
 
     #[test]
     fn omitted_settings_get_their_defaults() {

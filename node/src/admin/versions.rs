@@ -1,18 +1,16 @@
-//! Admin requests that create, rename, update, activate and deactivate versions. [`super::version_settings`] validates their
+//! Admin requests that create versions and change their settings. [`super::version_settings`] validates their
 //! settings.
 
 use super::Context;
 use super::access::Caller;
 use super::read::{parse, parse_or_none};
-use super::version_settings::{from_message, packs};
-use super::write::Written;
+use super::version_settings::{self, from_message, limit_change};
+use super::write::{atomic, unknown};
 use pontoon_net::random;
 use pontoon_proto::admin as pb;
-use pontoon_proto::id::VersionId;
-use pontoon_raft::catalog::VersionSpec;
-use pontoon_raft::catalog::command::{
-    Command, Entity, PolicyChange, Setting, Version, VersionState,
-};
+use pontoon_proto::id::{FunctionId, VersionId};
+use pontoon_raft::catalog::command::{Command, Version};
+use pontoon_raft::catalog::{Catalog, SpecError, VersionChange, VersionSpec};
 use tonic::{Response, Status};
 
 impl Context {
@@ -61,18 +59,54 @@ impl Context {
             ..settings
         };
         let commands = spec.commands(None, &self.catalog(), &caller.actor);
-        let commands = commands.map_err(|error| Status::internal(format!("{error:?}")))?;
-        let mut commands: Vec<Command> = commands.into_iter().map(|(_, command)| command).collect();
+        let commands = commands.map_err(|error| spec_error(&self.catalog(), error))?;
         let version = spec.record(caller.actor.clone());
-        let id = version.id.to_string();
-        let written = match commands.len() {
-            1 => self.write(&caller, commands.remove(0), &id).await?,
-            _ => {
-                self.write_newer(&caller, Command::All(commands), &id, false)
-                    .await?
-            }
-        };
+        let written = self
+            .create(&caller, commands, &version.id.to_string())
+            .await?;
         Ok(written.with(self.show_version(&self.catalog(), &version)))
+    }
+
+    /// Changes settings of the version that `target` names, atomically.
+    pub(super) async fn change_version(
+        &self,
+        caller: Caller,
+        target: &str,
+        change: VersionChange,
+        dry_run: bool,
+    ) -> Result<Response<pb::Version>, Status> {
+        let id = self.version_named("id", target)?;
+        let moves = change.regions.is_some();
+        let catalog = self.catalog();
+        let commands = change
+            .commands(id, &catalog, &caller.actor)
+            .map_err(|error| spec_error(&catalog, error))?;
+        let mut commands: Vec<Command> = commands.into_iter().map(|(_, command)| command).collect();
+        if moves {
+            let version = catalog
+                .version(id)
+                .ok_or_else(|| unknown("version", target))?;
+            commands = self
+                .with_names_released(version.function, commands, dry_run)
+                .await?;
+        }
+        let written = self.write_newer(&caller, atomic(commands), target, dry_run);
+        self.version_written(written.await?, id)
+    }
+
+    /// Precedes a change of regions with the release of the function's names, if it has no named sessions.
+    async fn with_names_released(
+        &self,
+        function: FunctionId,
+        commands: Vec<Command>,
+        dry_run: bool,
+    ) -> Result<Vec<Command>, Status> {
+        let after =
+            |release: Option<Command>| release.into_iter().chain(commands.clone()).collect();
+        // An invalid request must fail before the names are retired.
+        self.newest_format().await;
+        self.check_command(atomic(after(self.release_names(function, true).await?)))?;
+        Ok(after(self.release_names(function, dry_run).await?))
     }
 
     pub(super) async fn update_version(
@@ -80,58 +114,12 @@ impl Context {
         caller: Caller,
         request: pb::UpdateVersionRequest,
     ) -> Result<Response<pb::Version>, Status> {
-        let id = self.version_named("id", &request.id)?;
-        let pb::UpdateVersionRequest {
-            slots,
-            window_ms,
-            window_max_ms,
-            idle_ms,
-            wait_ms,
-            ..
-        } = request;
-        if self.catalog().stateless(id) && window_ms.or(window_max_ms).or(idle_ms).is_some() {
-            return Err(Status::invalid_argument(
-                "a stateless version has no sessions, so it has no windows and no idle time: omit them",
-            ));
-        }
-        let change = PolicyChange {
-            slots,
-            window_ms,
-            window_max_ms,
-            idle_ms,
-            wait_ms,
-        };
-        let actor = || caller.actor.clone();
-        let mut commands = vec![Command::ChangePolicy {
-            version: id,
-            change,
-            actor: actor(),
-        }];
-        let placement = Some(&request.placement).filter(|name| !name.is_empty());
-        let packs = placement.map(|name| packs(name)).transpose()?;
-        let settings = [
-            (Setting::Pack(id), packs.map(u64::from)),
-            (Setting::PerUser(id), request.per_user.map(u64::from)),
-            (Setting::Retry(id), request.retry.map(u64::from)),
-            (
-                Setting::NoEjection(id),
-                request.eject.map(|on| u64::from(!on)),
-            ),
-        ];
-        commands.extend(settings.into_iter().filter_map(|(setting, value)| {
-            Some(Command::Set {
-                setting,
-                value: value?,
-                actor: actor(),
-            })
-        }));
-        let written = self.write_newer(
-            &caller,
-            Command::All(commands),
-            &request.id,
-            request.dry_run,
-        );
-        self.version_written(written.await?, id)
+        let is_stateless = self
+            .catalog()
+            .stateless(self.version_named("id", &request.id)?);
+        let change = version_settings::change(&request, is_stateless)?;
+        self.change_version(caller, &request.id, change, request.dry_run)
+            .await
     }
 
     pub(super) async fn rename_version(
@@ -139,14 +127,12 @@ impl Context {
         caller: Caller,
         request: pb::RenameRequest,
     ) -> Result<Response<pb::Version>, Status> {
-        let id = self.version_named("id", &request.id)?;
-        let command = Command::Rename {
-            entity: Entity::Version(id),
-            name: request.name,
-            actor: caller.actor.clone(),
+        let change = VersionChange {
+            name: Some(request.name),
+            ..VersionChange::default()
         };
-        let written = self.write_newer(&caller, command, &request.id, request.dry_run);
-        self.version_written(written.await?, id)
+        self.change_version(caller, &request.id, change, request.dry_run)
+            .await
     }
 
     pub(super) async fn set_version_protect(
@@ -154,14 +140,12 @@ impl Context {
         caller: Caller,
         request: pb::SetVersionProtectRequest,
     ) -> Result<Response<pb::Version>, Status> {
-        let id = self.version_named("id", &request.id)?;
-        let command = Command::Set {
-            setting: Setting::Protect(id),
-            value: request.protect_ms,
-            actor: caller.actor.clone(),
+        let change = VersionChange {
+            protect_ms: Some(request.protect_ms),
+            ..VersionChange::default()
         };
-        let written = self.write_newer(&caller, command, &request.id, request.dry_run);
-        self.version_written(written.await?, id)
+        self.change_version(caller, &request.id, change, request.dry_run)
+            .await
     }
 
     pub(super) async fn set_version_grace(
@@ -169,14 +153,12 @@ impl Context {
         caller: Caller,
         request: pb::SetVersionGraceRequest,
     ) -> Result<Response<pb::Version>, Status> {
-        let id = self.version_named("id", &request.id)?;
-        let command = Command::Set {
-            setting: Setting::Grace(id),
-            value: request.grace_ms,
-            actor: caller.actor.clone(),
+        let change = VersionChange {
+            grace_ms: Some(request.grace_ms),
+            ..VersionChange::default()
         };
-        let written = self.write_newer(&caller, command, &request.id, request.dry_run);
-        self.version_written(written.await?, id)
+        self.change_version(caller, &request.id, change, request.dry_run)
+            .await
     }
 
     pub(super) async fn set_version_state(
@@ -184,25 +166,53 @@ impl Context {
         caller: Caller,
         request: pb::SetVersionStateRequest,
     ) -> Result<Response<pb::Version>, Status> {
-        let id = self.version_named("id", &request.id)?;
-        let state = match request.state.as_str() {
-            "active" => VersionState::Active,
-            "inactive" => VersionState::Inactive,
-            _ => {
-                return Err(Status::invalid_argument(
-                    "state must be `active` or `inactive`",
-                ));
-            }
+        let change = VersionChange {
+            state: Some(version_settings::state(&request.state)?),
+            ..VersionChange::default()
         };
-        let mut written = Written::default();
-        if !request.dry_run {
-            let command = Command::SetVersionState {
-                id,
-                state,
-                actor: caller.actor.clone(),
-            };
-            written = self.write(&caller, command, &request.id).await?;
+        self.change_version(caller, &request.id, change, request.dry_run)
+            .await
+    }
+
+    pub(super) async fn set_version_limit(
+        &self,
+        caller: Caller,
+        request: pb::SetVersionLimitRequest,
+    ) -> Result<Response<pb::Version>, Status> {
+        let change = VersionChange {
+            limit: Some(limit_change(request.change.unwrap_or_default())?),
+            ..VersionChange::default()
+        };
+        self.change_version(caller, &request.id, change, request.dry_run)
+            .await
+    }
+
+    pub(super) async fn set_version_regions(
+        &self,
+        caller: Caller,
+        request: pb::SetVersionRegionsRequest,
+    ) -> Result<Response<pb::Version>, Status> {
+        let change = VersionChange {
+            regions: Some(version_settings::regions(&request.spill, &request.regions)?),
+            ..VersionChange::default()
+        };
+        self.change_version(caller, &request.id, change, request.dry_run)
+            .await
+    }
+}
+
+fn spec_error(catalog: &Catalog, error: SpecError) -> Status {
+    match error {
+        SpecError::Immutable(key) => {
+            Status::invalid_argument(format!("{key} can't be changed: create a new version"))
         }
-        self.version_written(written, id)
+        SpecError::UnknownRegions(unknown) => {
+            let known: Vec<_> = catalog.regions().map(|one| one.name.as_str()).collect();
+            Status::not_found(format!(
+                "there is no region {:?}; regions: {}",
+                unknown[0],
+                known.join(", ")
+            ))
+        }
     }
 }

@@ -5,7 +5,7 @@ use pontoon_proto::id::{NodeId, RegionId, RequestId, TenantId};
 use pontoon_raft::catalog::command::{
     Function, Key, KeyKind, Limit, Limited, NodeStatus, Region, Tenant, Version, VersionState,
 };
-use pontoon_raft::catalog::{Catalog, Regions};
+use pontoon_raft::catalog::{Catalog, KeySpec, Regions};
 use pontoon_raft::directory::command::{Credential, DrainReason, EndReason};
 use pontoon_raft::directory::{Directory, Session, State, Worker};
 use pontoon_raft::member::{Survive, TimingProfile};
@@ -80,8 +80,12 @@ fn limit(limit: Limit) -> pb::Limit {
 
 /// A key, without its hash.
 pub(super) fn key(catalog: &Catalog, key: &Key) -> pb::Key {
-    let times = catalog.key_times(key.id);
-    let creator = key.actor.strip_prefix("key ");
+    key_spec(catalog, catalog.key_spec(key), &key.actor)
+}
+
+/// The same for a key that `actor` has created, and that the replica may not have yet.
+pub(super) fn key_spec(catalog: &Catalog, key: KeySpec, actor: &str) -> pb::Key {
+    let creator = actor.strip_prefix("key ");
     let creator = creator.and_then(|id| catalog.key(id.parse().ok()?));
     let creator = creator
         .map(|key| &key.subject)
@@ -91,16 +95,16 @@ pub(super) fn key(catalog: &Catalog, key: &Key) -> pb::Key {
         tenant.map_or_else(String::new, |tenant| tenant.name.clone())
     };
     let mut view = pb::Key {
-        created_unix: times.created,
-        used_unix: times.used,
-        created_by: creator.unwrap_or(&key.actor).clone(),
+        created_unix: key.created_unix,
+        used_unix: catalog.key_times(key.id).used,
+        created_by: creator.map_or(actor, String::as_str).to_owned(),
         id: key.id.to_string(),
-        subject: key.subject.clone(),
+        subject: key.subject,
         expires_unix: key.expires_unix.unwrap_or(0),
         revoked: key.revoked,
-        one_session: catalog.one_session(key.id),
-        may_mint: catalog.may_mint(key.id),
-        allow: catalog.allowed(key.id).to_vec(),
+        one_session: key.one_session,
+        may_mint: key.may_mint,
+        allow: key.allow,
         ..pb::Key::default()
     };
     match &key.kind {

@@ -14,10 +14,8 @@ use pontoon_proto::backoff::Backoff;
 use pontoon_proto::id::{FunctionId, KeyId, NodeId, TenantId};
 use pontoon_proto::key::{self, KeyClass};
 use pontoon_proxy::call::{SUBJECT_RULE, is_unambiguous_subject};
-use pontoon_raft::catalog::Catalog;
-use pontoon_raft::catalog::command::{
-    Command, Function, Key, KeyKind, Reply, Role, Setting, Tenant,
-};
+use pontoon_raft::catalog::command::{Command, Function, KeyKind, Reply, Role, Tenant};
+use pontoon_raft::catalog::{Catalog, KeySpec};
 use pontoon_raft::group::ProposeError;
 use pontoon_raft::machine::Machine as _;
 
@@ -89,51 +87,26 @@ impl Context {
             self.newest_format().await;
         }
         let secret = key::mint(class, random::bytes());
-        let key = Key {
-            id: KeyId::from_random(random::bytes()),
-            hash: key::hash(secret.expose()),
-            kind,
+        let spec = KeySpec {
             subject: request.subject,
             expires_unix: (request.expires_unix != 0).then_some(request.expires_unix),
-            revoked: false,
-            actor: caller.actor.clone(),
+            one_session: request.one_session,
+            may_mint: request.may_mint,
+            allow: request.allow,
+            ..KeySpec::new(
+                KeyId::from_random(random::bytes()),
+                kind,
+                key::hash(secret.expose()),
+            )
         };
-        let mut view = view::key(&self.catalog(), &key);
-        let id = key.id;
-        let actor = key.actor.clone();
-        let create = Command::CreateKey(key);
-        let settings = [
-            (request.one_session, Setting::OneSession(id)),
-            (request.may_mint, Setting::MayMint(id)),
-        ];
-        let settings = settings.into_iter().filter(|(is_set, _)| *is_set);
-        let mut commands: Vec<Command> = settings
-            .map(|(_, setting)| Command::Set {
-                setting,
-                value: 1,
-                actor: actor.clone(),
-            })
-            .collect();
-        view.one_session = request.one_session;
-        view.may_mint = request.may_mint;
-        if !request.allow.is_empty() {
-            view.allow.clone_from(&request.allow);
-            commands.push(Command::SetAllow {
-                key: id,
-                rules: request.allow,
-                actor,
-            });
-        }
-        let written = if commands.is_empty() {
-            self.write(&caller, create, &view.id).await?
-        } else {
-            let all = Command::All([create].into_iter().chain(commands).collect());
-            self.write_newer(&caller, all, &view.id, false).await?
-        };
+        let written = self
+            .create(&caller, spec.commands(&caller.actor), &spec.id.to_string())
+            .await?;
         let catalog = self.catalog();
-        if let Some(key) = catalog.key(id) {
-            view = view::key(&catalog, key);
-        }
+        let view = match catalog.key(spec.id) {
+            Some(key) => view::key(&catalog, key),
+            None => view::key_spec(&catalog, spec, &caller.actor),
+        };
         Ok(written.with(pb::CreateKeyReply {
             key: Some(view),
             secret: secret.expose().into(),
@@ -157,6 +130,19 @@ impl Context {
         let catalog = self.catalog();
         let key = catalog.key(id).ok_or_else(|| unknown("key", &request.id))?;
         Ok(written.with(view::key(&catalog, key)))
+    }
+
+    /// Creates a record with its settings. One without any needs only one command, which every format has.
+    pub(super) async fn create(
+        &self,
+        caller: &Caller,
+        commands: Vec<(&str, Command)>,
+        id: &str,
+    ) -> Result<Written, Status> {
+        match atomic(commands.into_iter().map(|(_, command)| command).collect()) {
+            all @ Command::All(_) => self.write_newer(caller, all, id, false).await,
+            only => self.write(caller, only, id).await,
+        }
     }
 
     /// Proposes a command to the catalog, and waits until all responsive nodes have applied it. `target` is the id or name of
@@ -247,6 +233,14 @@ impl Context {
             .filter(|(_, has_applied)| !has_applied)
             .map(|(node, _)| node)
             .collect()
+    }
+}
+
+/// One command that applies all of these, or none.
+pub(super) fn atomic(commands: Vec<Command>) -> Command {
+    match <[Command; 1]>::try_from(commands) {
+        Ok([only]) => only,
+        Err(several) => Command::All(several),
     }
 }
 

@@ -1503,7 +1503,7 @@ pub struct Version {
     pub function: ::prost::alloc::string::String,
 }
 /// Changes the settings of a version. Unset fields keep their values. VersionPolicy has the details.
-#[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(serde::Serialize, Clone, PartialEq, ::prost::Message)]
 pub struct UpdateVersionRequest {
     /// The version's id or name.
     #[prost(string, tag = "1")]
@@ -1538,6 +1538,27 @@ pub struct UpdateVersionRequest {
     /// Whether failing workers are ejected.
     #[prost(bool, optional, tag = "11")]
     pub eject: ::core::option::Option<bool>,
+    /// As in VersionPolicy. Releases up to 0.4.0 ignore this field and those below.
+    #[prost(uint64, optional, tag = "12")]
+    pub protect_ms: ::core::option::Option<u64>,
+    /// As in VersionPolicy.
+    #[prost(uint64, optional, tag = "13")]
+    pub grace_ms: ::core::option::Option<u64>,
+    /// `active` or `inactive`; empty keeps the current value.
+    #[prost(string, tag = "14")]
+    pub state: ::prost::alloc::string::String,
+    /// The version's new name; empty keeps the current one.
+    #[prost(string, tag = "15")]
+    pub name: ::prost::alloc::string::String,
+    /// The limits to change.
+    #[prost(message, optional, tag = "16")]
+    pub limit: ::core::option::Option<LimitChange>,
+    /// As in SetVersionRegionsRequest; empty keeps the current regions.
+    #[prost(string, tag = "17")]
+    pub spill: ::prost::alloc::string::String,
+    /// As in SetVersionRegionsRequest.
+    #[prost(string, repeated, tag = "18")]
+    pub regions: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Selects a version, and the regions for its new sessions.
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -18,6 +18,7 @@ mod function;
 mod image;
 mod interface;
 mod key;
+mod key_spec;
 mod limit;
 mod models;
 mod name_region;
@@ -46,6 +47,7 @@ use audit::Dated;
 
 pub use allow::{rule_covers, validate_rules};
 pub use audit::Audit;
+pub use key_spec::{KeyHash, KeySpec};
 pub use limit::LIMITS_MAX;
 pub use models::{Model, ModelList, Models, base_name, is_model_name};
 pub use name_region::NameRegion;
@@ -54,7 +56,7 @@ pub use share::GUESTS_MAX;
 pub use trust::PARTIES_MAX;
 pub use trust_rules::JWKS_MAX;
 pub use valid::SPAN_MS_MAX;
-pub use version_spec::{Regions, SpecError, VersionSpec};
+pub use version_spec::{Regions, SpecError, VersionChange, VersionSpec};
 
 use crate::machine::{Clock, Machine};
 use crate::maps::{ByOwner, SortedMap};

@@ -1,14 +1,14 @@
 //! All settings of a version as one record. The catalog stores them in several maps, because they came with different formats.
 //!
-//! [`Catalog::version_spec`] reads the record, and [`VersionSpec::commands`] writes it. `CONTRIBUTING.md` lists the files that a new
-//! setting touches.
+//! [`Catalog::version_spec`] reads the record, [`VersionSpec::commands`] writes it, and a [`VersionChange`] writes some of its mutable
+//! settings. `CONTRIBUTING.md` lists the files that a new setting touches.
 
 use super::Catalog;
 use super::command::{
-    Command, Entity, Interface, Limit, LimitChange, Limited, PolicyChange, RegionPolicy, Setting,
-    Version, VersionPolicy, VersionState,
+    Command, Entity, Interface, Limit, LimitChange, Limited, PolicyChange, RegionPolicy,
+    SessionKey, Setting, Version, VersionPolicy, VersionState,
 };
-use crate::machine::GRACE_DEFAULT;
+use crate::machine::{ACCESS_FORMAT, GRACE_DEFAULT, ISOLATION_FORMAT, SETTINGS_FORMAT};
 use pontoon_proto::id::{FunctionId, RegionId, VersionId};
 use serde::{Deserialize, Serialize};
 
@@ -65,6 +65,25 @@ pub struct VersionSpec {
     pub models: Option<Vec<String>>,
 }
 
+/// New values for the mutable settings of a [`VersionSpec`]. `None` keeps a value, so concurrent changes of different settings
+/// don't overwrite each other.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[expect(missing_docs, reason = "as in VersionSpec")]
+pub struct VersionChange {
+    pub policy: PolicyChange,
+    pub protect_ms: Option<u64>,
+    pub grace_ms: Option<u64>,
+    pub packs: Option<bool>,
+    /// 0 removes the limit.
+    pub per_user: Option<u32>,
+    pub retries: Option<bool>,
+    pub no_ejection: Option<bool>,
+    pub state: Option<VersionState>,
+    pub name: Option<String>,
+    pub limit: Option<LimitChange>,
+    pub regions: Option<Regions>,
+}
+
 /// [`RegionPolicy`] with the names of regions, whose numbers differ between clusters.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -85,7 +104,17 @@ pub enum SpecError {
     UnknownRegions(Vec<String>),
 }
 
-fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+/// The commands that are there, each with its key.
+pub(super) fn present<const N: usize>(
+    commands: [(&'static str, Option<Command>); N],
+) -> Vec<(&'static str, Command)> {
+    let commands = commands.into_iter();
+    commands
+        .filter_map(|(key, command)| Some((key, command?)))
+        .collect()
+}
+
+pub(super) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
@@ -199,136 +228,114 @@ impl VersionSpec {
         if let Some(key) = present.and_then(|present| self.immutable_difference(present)) {
             return Err(SpecError::Immutable(key));
         }
-        let defaults = Self::new(self.id, self.function);
-        let id = self.id;
-        let before = present.unwrap_or(&defaults);
-        let is_new = present.is_none();
-        let actor = || actor.to_owned();
-        let set = |setting, value| Command::Set {
-            setting,
-            value,
-            actor: actor(),
+        let created = Self {
+            state: self.state,
+            policy: self.policy.clone(),
+            ..Self::new(self.id, self.function)
         };
-        // A catalog file can't name the settings of sessions on a stateless version.
-        let has_sessions = self.affinity.is_none();
-
-        let mut commands = vec![("", self.policy_command(is_new, actor()))];
-        if self.protect_ms != before.protect_ms && (is_new || has_sessions) {
-            commands.push(("protect", set(Setting::Protect(id), self.protect_ms)));
-        }
-        if let Some(affinity) = self.affinity.clone().filter(|_| is_new) {
-            commands.push((
-                "",
-                Command::SetStateless {
-                    version: id,
-                    affinity,
-                    actor: actor(),
-                },
-            ));
-        }
-        if self.private && is_new {
-            commands.push(("", set(Setting::Private(id), 1)));
-        }
-        if self.grace_ms != before.grace_ms {
-            commands.push(("grace", set(Setting::Grace(id), self.effective_grace_ms())));
-        }
-        if let Some(interface) = self.interface.clone().filter(|_| is_new) {
-            commands.push((
-                "",
-                Command::SetInterface {
-                    version: id,
-                    interface,
-                    actor: actor(),
-                },
-            ));
-        }
-        if let Some(only) = self.models.clone().filter(|_| is_new) {
-            let command = Command::SetModels {
-                version: id,
-                only,
-                actor: actor(),
-            };
-            commands.push(("models", command));
-        }
-        if self.packs != before.packs {
-            commands.push(("placement", set(Setting::Pack(id), self.packs.into())));
-        }
-        if self.per_user != before.per_user {
-            let limit = self.per_user.unwrap_or(0);
-            commands.push(("per_user", set(Setting::PerUser(id), limit.into())));
-        }
-        if self.retries != before.retries {
-            commands.push(("retry", set(Setting::Retry(id), self.retries.into())));
-        }
-        if self.no_ejection != before.no_ejection {
-            commands.push((
-                "eject",
-                set(Setting::NoEjection(id), self.no_ejection.into()),
-            ));
-        }
-        if self.state != before.state && !is_new {
-            commands.push((
-                "state",
-                Command::SetVersionState {
-                    id,
-                    state: self.state,
-                    actor: actor(),
-                },
-            ));
-        }
-        if let Some(name) = self.name.clone().filter(|_| self.name != before.name) {
-            commands.push((
-                "",
-                Command::Rename {
-                    entity: Entity::Version(id),
-                    name,
-                    actor: actor(),
-                },
-            ));
-        }
-        if self.limit != before.limit {
-            let of = Limited::Version(id);
-            let change = LimitChange::to(self.limit);
-            commands.push((
-                "limit",
-                Command::SetLimit {
-                    of,
-                    change,
-                    actor: actor(),
-                },
-            ));
-        }
-        if self.regions != before.regions {
-            let region_policy = self.regions.resolve(catalog)?;
-            commands.push((
-                "regions",
-                Command::SetSpill {
-                    version: id,
-                    region_policy,
-                    actor: actor(),
-                },
-            ));
-        }
+        let mut commands = present.map_or_else(|| self.create(actor), |_| Vec::new());
+        let change = self.change_from(present.unwrap_or(&created));
+        commands.extend(change.commands(self.id, catalog, actor)?);
         Ok(commands)
     }
 
-    fn policy_command(&self, is_new: bool, actor: String) -> Command {
-        let policy = &self.policy;
-        if is_new {
-            return Command::CreateVersion(self.record(actor));
+    /// The oldest entry format that can store this version, and at least [`SETTINGS_FORMAT`].
+    pub fn format(&self) -> u16 {
+        let Self {
+            id: _,
+            function: _,
+            state: _,
+            policy: _,
+            protect_ms: _,
+            affinity: _,
+            limit: _,
+            regions: _,
+            private,
+            grace_ms,
+            interface,
+            name,
+            packs,
+            per_user,
+            retries,
+            no_ejection,
+            models,
+        } = self;
+        let key = interface.as_ref().and_then(|one| one.session_key.as_ref());
+        let has_newer_key = matches!(key, Some(SessionKey::Path(_) | SessionKey::Subject));
+        if per_user.is_some() || *retries || *no_ejection || models.is_some() || has_newer_key {
+            ISOLATION_FORMAT
+        } else if *private || grace_ms.is_some() || interface.is_some() || name.is_some() || *packs
+        {
+            ACCESS_FORMAT
+        } else {
+            SETTINGS_FORMAT
         }
-        let of_sessions = |ms| self.affinity.is_none().then_some(ms);
-        let change = PolicyChange {
-            slots: Some(policy.slots),
-            window_ms: of_sessions(policy.window_ms),
-            window_max_ms: of_sessions(policy.window_max_ms),
-            idle_ms: of_sessions(policy.idle_ms),
-            wait_ms: Some(policy.wait_ms),
+    }
+
+    /// The commands that create the version with its immutable settings.
+    fn create(&self, actor: &str) -> Vec<(&'static str, Command)> {
+        let version = self.id;
+        let actor = || actor.to_owned();
+        let stateless = |affinity| Command::SetStateless {
+            version,
+            affinity,
+            actor: actor(),
         };
-        Command::ChangePolicy {
-            version: self.id,
-            change,
-            actor,
+        let private = || Command::Set {
+            setting: Setting::Private(version),
+            value: 1,
+            actor: actor(),
+        };
+        let interface = |interface| Command::SetInterface {
+            version,
+            interface,
+            actor: actor(),
+        };
+        let models = |only| Command::SetModels {
+            version,
+            only,
+            actor: actor(),
+        };
+        present([
+            ("", Some(Command::CreateVersion(self.record(actor())))),
+            ("", self.affinity.clone().map(stateless)),
+            ("", self.private.then(private)),
+            ("", self.interface.clone().map(interface)),
+            ("models", self.models.clone().map(models)),
+        ])
+    }
+
+    /// The mutable settings that differ from `before`.
+    fn change_from(&self, before: &Self) -> VersionChange {
+        fn changed<T: PartialEq>(
+            spec: [&VersionSpec; 2],
+            get: impl Fn(&VersionSpec) -> T,
+        ) -> Option<T> {
+            let [after, before] = spec.map(get);
+            (after != before).then_some(after)
+        }
+        let both = [self, before];
+        // A catalog file can't name the settings of sessions on a stateless version.
+        let of_sessions = |ms: Option<u64>| ms.filter(|_| before.affinity.is_none());
+        let windows = changed(both, |one| (one.policy.window_ms, one.policy.window_max_ms));
+        VersionChange {
+            policy: PolicyChange {
+                slots: changed(both, |one| one.policy.slots),
+                window_ms: of_sessions(windows.map(|(window, _)| window)),
+                window_max_ms: of_sessions(windows.map(|(_, max)| max)),
+                idle_ms: of_sessions(changed(both, |one| one.policy.idle_ms)),
+                wait_ms: changed(both, |one| one.policy.wait_ms),
+            },
+            protect_ms: of_sessions(changed(both, |one| one.protect_ms)),
+            grace_ms: changed(both, |one| one.grace_ms).map(|_| self.effective_grace_ms()),
+            packs: changed(both, |one| one.packs),
+            per_user: changed(both, |one| one.per_user.unwrap_or(0)),
+            retries: changed(both, |one| one.retries),
+            no_ejection: changed(both, |one| one.no_ejection),
+            state: changed(both, |one| one.state),
+            name: changed(both, |one| one.name.clone()).flatten(),
+            limit: changed(both, |one| one.limit).map(LimitChange::to),
+            regions: changed(both, |one| one.regions.clone()),
         }
     }
 
@@ -361,6 +368,86 @@ impl VersionSpec {
     }
 }
 
+impl VersionChange {
+    /// The commands for this change of a version, each with its key in a catalog file.
+    ///
+    /// # Errors
+    ///
+    /// If `catalog` lacks a region.
+    pub fn commands(
+        self,
+        id: VersionId,
+        catalog: &Catalog,
+        actor: &str,
+    ) -> Result<Vec<(&'static str, Command)>, SpecError> {
+        let Self {
+            policy,
+            protect_ms,
+            grace_ms,
+            packs,
+            per_user,
+            retries,
+            no_ejection,
+            state,
+            name,
+            limit,
+            regions,
+        } = self;
+        let actor = || actor.to_owned();
+        let set = |setting: fn(VersionId) -> Setting, value: Option<u64>| {
+            value.map(|value| Command::Set {
+                setting: setting(id),
+                value,
+                actor: actor(),
+            })
+        };
+        let policy = (policy != PolicyChange::default()).then(|| Command::ChangePolicy {
+            version: id,
+            change: policy,
+            actor: actor(),
+        });
+        let state = state.map(|state| Command::SetVersionState {
+            id,
+            state,
+            actor: actor(),
+        });
+        let name = name.map(|name| Command::Rename {
+            entity: Entity::Version(id),
+            name,
+            actor: actor(),
+        });
+        let limit = limit.map(|change| Command::SetLimit {
+            of: Limited::Version(id),
+            change,
+            actor: actor(),
+        });
+        let regions = regions
+            .map(|regions| regions.resolve(catalog))
+            .transpose()?;
+        let regions = regions.map(|region_policy| Command::SetSpill {
+            version: id,
+            region_policy,
+            actor: actor(),
+        });
+        Ok(present([
+            ("", policy),
+            ("protect", set(Setting::Protect, protect_ms)),
+            ("grace", set(Setting::Grace, grace_ms)),
+            ("placement", set(Setting::Pack, packs.map(u64::from))),
+            ("per_user", set(Setting::PerUser, per_user.map(u64::from))),
+            ("retry", set(Setting::Retry, retries.map(u64::from))),
+            (
+                "eject",
+                set(Setting::NoEjection, no_ejection.map(u64::from)),
+            ),
+            ("state", state),
+            ("", name),
+            ("limit", limit),
+            ("regions", regions),
+        ]))
+    }
+}
+
 impl Regions {
     fn resolve(&self, catalog: &Catalog) -> Result<RegionPolicy, SpecError> {
         let names = match self {
@@ -380,7 +467,7 @@ impl Regions {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalog::command::{Function, Rate, Reply, SessionKey, Tenant};
+    use crate::catalog::command::{Function, Rate, Reply, Tenant};
     use crate::machine::{Clock, FORMAT, Machine as _};
     use pontoon_proto::id::TenantId;
 

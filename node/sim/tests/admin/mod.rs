@@ -1,7 +1,7 @@
 //! Admin commands, cluster membership, and the ops and client listeners, on simulated time.
 //!
 //! * Membership: [`bootstrap`], [`admission`], [`data_directory`], [`membership`], [`join_token`].
-//! * The catalog: [`catalog`], [`limits`], [`backup`].
+//! * The catalog: [`catalog`], [`settings`], [`limits`], [`backup`].
 //! * Observability: [`lists`], [`health`], [`explain`], [`console`], [`metrics`], [`webhook`].
 //! * Listeners: [`listener`], [`sidecar_errors`].
 //!
@@ -21,6 +21,7 @@ mod listener;
 mod lists;
 mod membership;
 mod metrics;
+mod settings;
 mod sidecar_errors;
 mod support;
 mod webhook;

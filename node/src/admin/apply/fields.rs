@@ -171,8 +171,8 @@ impl Record {
                 fields.put_limit(spec.limit);
             }
             Record::Key(id) => {
-                let key = catalog.key(*id).filter(|key| !key.revoked)?;
-                fields.put("sha256", hex::encode(key.hash));
+                let key = catalog.key_spec(catalog.key(*id).filter(|key| !key.revoked)?);
+                fields.put("sha256", String::from(key.sha256));
                 fields.put("subject", key.subject.as_str());
                 match &key.kind {
                     KeyKind::Client { tenant, functions } => {
@@ -191,9 +191,9 @@ impl Record {
                         }
                     }),
                 );
-                fields.put("one_session", catalog.one_session(*id));
-                fields.put("may_mint", catalog.may_mint(*id));
-                fields.put("allow", catalog.allowed(*id).to_vec());
+                fields.put("one_session", key.one_session);
+                fields.put("may_mint", key.may_mint);
+                fields.put("allow", key.allow);
             }
             Record::Trust(tenant, party) => {
                 catalog

@@ -3,13 +3,13 @@
 
 use super::table::{self, Error, Place, Table};
 use super::version;
-use crate::admin::backup::Hash;
 use pontoon_net::clock;
 use pontoon_proto::admin as pb;
+use pontoon_proto::id::KeyId;
 use pontoon_proto::key;
-use pontoon_raft::catalog::VersionSpec;
-use pontoon_raft::catalog::command::{LimitChange, Role};
+use pontoon_raft::catalog::command::{KeyKind, LimitChange, Role};
 use pontoon_raft::catalog::route::WEIGHT_MAX;
+use pontoon_raft::catalog::{KeyHash, KeySpec, VersionSpec};
 use toml::de::DeValue;
 use uuid::Uuid;
 
@@ -56,14 +56,10 @@ pub(super) struct Version {
 
 pub(super) struct Key {
     pub(super) place: Place,
-    pub(super) hash: [u8; 32],
-    pub(super) subject: String,
-    pub(super) expires_unix: Option<u64>,
-    /// This and the following fields are for client keys.
+    /// Without its id and kind, which the plan finds.
+    pub(super) spec: KeySpec,
+    /// The functions of a client key, by name.
     pub(super) functions: Vec<String>,
-    pub(super) one_session: bool,
-    pub(super) may_mint: bool,
-    pub(super) allow: Vec<String>,
 }
 
 pub(super) struct Trust {
@@ -169,7 +165,7 @@ fn version(key: &str, table: &mut Table<'_>) -> Option<Version> {
 fn key(table: &mut Table<'_>) -> Option<Key> {
     let expected = "the 64 hexadecimal digits of the secret's SHA-256, as `pontoon key generate` prints them; never the secret itself";
     let hash = table.get("sha256", expected, |value| {
-        Hash::try_from(value.as_str()?.to_owned()).ok()
+        KeyHash::try_from(value.as_str()?.to_owned()).ok()
     });
     let subject = table.string("subject").unwrap_or_default();
     let expires_unix = table.get(
@@ -186,7 +182,7 @@ fn key(table: &mut Table<'_>) -> Option<Key> {
             "sha256",
             "is missing: `pontoon key generate` prints a secret and its hash",
         );
-    } else if hash == Some(Hash(key::hash(""))) {
+    } else if hash == Some(KeyHash(key::hash(""))) {
         table.fail(
             "sha256",
             "is the hash of an empty string: the secret was probably not set",
@@ -194,13 +190,12 @@ fn key(table: &mut Table<'_>) -> Option<Key> {
     }
     Some(Key {
         place: table.place.clone(),
-        hash: hash?.0,
-        subject,
-        expires_unix,
+        spec: KeySpec {
+            subject,
+            expires_unix,
+            ..KeySpec::new(KeyId(Uuid::nil()), KeyKind::Admin(Role::Viewer), hash?.0)
+        },
         functions: Vec::new(),
-        one_session: false,
-        may_mint: false,
-        allow: Vec::new(),
     })
 }
 
@@ -214,12 +209,16 @@ fn client_key(table: &mut Table<'_>) -> Option<Key> {
     if let Err(problem) = pontoon_raft::catalog::validate_rules(&allow) {
         table.fail("allow", problem);
     }
+    let key = key(table)?;
     Some(Key {
-        allow,
+        spec: KeySpec {
+            one_session,
+            may_mint,
+            allow,
+            ..key.spec
+        },
         functions,
-        one_session,
-        may_mint,
-        ..key(table)?
+        ..key
     })
 }
 

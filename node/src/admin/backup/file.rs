@@ -1,21 +1,25 @@
 //! The file format of a catalog export: JSON with one line per record, and a checksum at the end.
 //!
 //! Limits, policies and similar values use the catalog's own types, whose form never changes. Other settings are fields beside
-//! them. Regions appear by name, because their numbers differ between clusters. Any change to this format must raise
-//! [`FORMAT`].
+//! them. Regions appear by name, because their numbers differ between clusters. A new field needs a new [`FORMAT`].
 
-use pontoon_proto::id::{FunctionId, KeyId, TenantId, VersionId};
+use pontoon_proto::id::{FunctionId, TenantId, VersionId};
 use pontoon_raft::catalog::command::VersionState;
-use pontoon_raft::catalog::command::{self, KeyKind, Limit, Limited, TrustRules, TrustedParty};
-use pontoon_raft::catalog::{Catalog, Regions, VersionSpec};
+use pontoon_raft::catalog::command::{self, Limit, Limited, TrustRules, TrustedParty};
+use pontoon_raft::catalog::{Catalog, KeyHash, KeySpec, Regions, VersionSpec};
+use pontoon_raft::machine::{self, ACCESS_FORMAT, SETTINGS_FORMAT};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use std::collections::BTreeSet;
 
-/// The newest format that this build reads. Format 2 added the rules of trusts, private versions, grace periods, interfaces,
-/// aliases, names and placements of versions, and keys that mint. Format 3 added per-user limits, retries and the switch for ejection. An
-/// export is written in the oldest format that has its settings: 0.2.0 reads 1, and 0.3.0 reads 2.
-const FORMAT: u32 = 3;
+/// The newest format that this build reads. An export is written in the oldest format that has its settings: 0.2.0 reads 1, 0.3.0
+/// reads 2, and 0.4.0 reads 3.
+const FORMAT: u32 = export_format(machine::FORMAT);
+
+/// Each entry format from [`SETTINGS_FORMAT`] on has its export format, with the same settings.
+const fn export_format(entry_format: u16) -> u32 {
+    (entry_format - SETTINGS_FORMAT) as u32 + 1
+}
 
 /// The first field, which identifies the file as an export. Its value is the format.
 const MARK: &str = "\"pontoon_catalog_export\":";
@@ -68,7 +72,7 @@ pub(super) struct Export {
     pub(super) tenants: Vec<Tenant>,
     pub(super) functions: Vec<Function>,
     pub(super) versions: Vec<VersionSpec>,
-    pub(super) keys: Vec<Key>,
+    pub(super) keys: Vec<KeySpec>,
 }
 
 /// An exported tenant.
@@ -104,52 +108,6 @@ pub(super) struct Function {
     pub(super) aliases: Vec<String>,
 }
 
-/// An exported key, without its secret.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct Key {
-    pub(super) id: KeyId,
-    pub(super) kind: KeyKind,
-    pub(super) subject: String,
-    /// The hash of the whole secret.
-    pub(super) sha256: Hash,
-    /// 0 if unknown.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub(super) created_unix: u64,
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub(super) expires_unix: Option<u64>,
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub(super) one_session: bool,
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub(super) may_mint: bool,
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub(super) allow: Vec<String>,
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub(super) revoked: bool,
-}
-
-/// A hash, in hexadecimal digits.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
-pub(in crate::admin) struct Hash(pub(in crate::admin) [u8; 32]);
-
-impl From<Hash> for String {
-    fn from(Hash(bytes): Hash) -> String {
-        hex::encode(bytes)
-    }
-}
-
-impl TryFrom<String> for Hash {
-    type Error = &'static str;
-
-    fn try_from(text: String) -> Result<Hash, &'static str> {
-        let bytes = hex::FromHex::from_hex(text);
-        Ok(Hash(
-            bytes.map_err(|_| "a hash must have 64 hexadecimal digits")?,
-        ))
-    }
-}
-
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
@@ -183,23 +141,6 @@ impl Function {
     }
 }
 
-impl Key {
-    pub(super) fn of(catalog: &Catalog, key: &command::Key) -> Key {
-        Key {
-            id: key.id,
-            kind: key.kind.clone(),
-            subject: key.subject.clone(),
-            sha256: Hash(key.hash),
-            created_unix: catalog.key_times(key.id).created,
-            expires_unix: key.expires_unix,
-            one_session: catalog.one_session(key.id),
-            may_mint: catalog.may_mint(key.id),
-            allow: catalog.allowed(key.id).to_vec(),
-            revoked: key.revoked,
-        }
-    }
-}
-
 impl Export {
     /// Exports all records of a catalog.
     pub(super) fn of(catalog: &Catalog, cluster: String, time: String, stale: bool) -> Export {
@@ -217,55 +158,23 @@ impl Export {
                 .map(|one| Function::of(catalog, one))
                 .collect(),
             versions: versions.map(|one| catalog.version_spec(one)).collect(),
-            keys: catalog.keys().map(|one| Key::of(catalog, one)).collect(),
+            keys: catalog.keys().map(|one| catalog.key_spec(one)).collect(),
         }
     }
 
-    /// Serializes the export, in the oldest format that supports its settings.
+    /// The oldest format that has all its settings.
+    fn format(&self) -> u32 {
+        let has_rules = self.tenants.iter().any(|one| !one.trust_rules.is_empty());
+        let has_aliases = self.functions.iter().any(|one| !one.aliases.is_empty());
+        let formats = (self.versions.iter().map(VersionSpec::format))
+            .chain(self.keys.iter().map(KeySpec::format))
+            .chain((has_rules || has_aliases).then_some(ACCESS_FORMAT));
+        export_format(formats.max().unwrap_or(SETTINGS_FORMAT))
+    }
+
+    /// Serializes the export.
     pub(super) fn write(&self) -> Result<String, serde_json::Error> {
-        let has_rules = self
-            .tenants
-            .iter()
-            .any(|tenant| !tenant.trust_rules.is_empty());
-        let is_newer = |version: &VersionSpec| {
-            let in_format_1 = VersionSpec {
-                state: version.state,
-                policy: version.policy.clone(),
-                protect_ms: version.protect_ms,
-                affinity: version.affinity.clone(),
-                limit: version.limit,
-                regions: version.regions.clone(),
-                ..VersionSpec::new(version.id, version.function)
-            };
-            *version != in_format_1
-        };
-        let has_aliases = self
-            .functions
-            .iter()
-            .any(|function| !function.aliases.is_empty());
-        let mints = self.keys.iter().any(|key| key.may_mint);
-        let needs_3 = |one: &VersionSpec| {
-            let key = one
-                .interface
-                .as_ref()
-                .and_then(|one| one.session_key.as_ref());
-            one.per_user.is_some()
-                || one.retries
-                || one.no_ejection
-                || one.models.is_some()
-                || matches!(
-                    key,
-                    Some(command::SessionKey::Path(_) | command::SessionKey::Subject)
-                )
-        };
-        let has_allow = self.keys.iter().any(|key| !key.allow.is_empty());
-        let format = if has_allow || self.versions.iter().any(needs_3) {
-            3
-        } else if has_rules || has_aliases || mints || self.versions.iter().any(is_newer) {
-            2
-        } else {
-            1
-        };
+        let format = self.format();
         let mut text = format!("{{\n  {MARK} {format},\n");
         text += &format!(
             "  \"cluster\": {},\n",
@@ -392,6 +301,6 @@ fn list<T: Serialize>(name: &str, records: &[T]) -> Result<String, serde_json::E
 
 /// The end of a file with these lines: their checksum and the closing brace.
 fn end(lines: &str) -> String {
-    let sum = String::from(Hash(Sha256::digest(lines).into()));
+    let sum = String::from(KeyHash(Sha256::digest(lines).into()));
     format!("{CHECKSUM} \"{sum}\"\n}}\n")
 }

@@ -7,8 +7,6 @@ mod plan;
 #[cfg(test)]
 mod tests;
 
-pub(super) use file::Hash;
-
 use super::access::Caller;
 use super::steps::{PART, in_background};
 use super::{Context, GROUP_WAIT};

@@ -10,10 +10,9 @@ use super::file::{self, Export};
 use crate::admin::steps::Steps;
 use pontoon_proto::id::{FunctionId, TenantId, VersionId};
 use pontoon_raft::catalog::command::{
-    Command, Function, Key, KeyKind, KeyTimes, Limit, LimitChange, Limited, Reply, Setting, Tenant,
-    VersionState,
+    Command, Function, KeyKind, Limit, LimitChange, Limited, Reply, Setting, Tenant, VersionState,
 };
-use pontoon_raft::catalog::{Catalog, Regions, SpecError, VersionSpec};
+use pontoon_raft::catalog::{Catalog, KeySpec, Regions, SpecError, VersionSpec};
 use pontoon_raft::machine::Machine as _;
 use serde::Serialize;
 use serde_json::Value;
@@ -261,11 +260,11 @@ impl Planner {
             .collect()
     }
 
-    fn key(&mut self, key: &file::Key) {
+    fn key(&mut self, key: &KeySpec) {
         if let Some(known) = self.catalog.key(key.id) {
-            let known = file::Key::of(&self.catalog, known);
+            let known = self.catalog.key_spec(known);
             // A key that is revoked on either side is revoked. Its creation time may be unknown on one side.
-            let wanted = file::Key {
+            let wanted = KeySpec {
                 revoked: known.revoked,
                 created_unix: known.created_unix,
                 ..key.clone()
@@ -310,7 +309,7 @@ impl Planner {
         }
     }
 
-    fn create_key(&self, key: &file::Key) -> Vec<Command> {
+    fn create_key(&self, key: &KeySpec) -> Vec<Command> {
         // A new key can only name functions that its tenant may call, but an existing one keeps naming those that are no longer
         // shared. Share them temporarily.
         let ended: Vec<(FunctionId, TenantId)> = match &key.kind {
@@ -328,38 +327,11 @@ impl Planner {
             each.map(move |(function, tenant)| self.share(*function, *tenant, shared))
         };
         let mut group: Vec<Command> = share(true).collect();
-        group.push(Command::CreateKey(Key {
-            id: key.id,
-            hash: key.sha256.0,
-            kind: key.kind.clone(),
-            subject: key.subject.clone(),
-            expires_unix: key.expires_unix,
-            revoked: false,
-            actor: self.actor.clone(),
-        }));
-        if key.created_unix > 0 {
-            let times = KeyTimes {
-                created: key.created_unix,
-                used: 0,
-            };
-            group.push(Command::KeyTimes(vec![(key.id, times)]));
-        }
-        if key.one_session {
-            group.push(self.set(Setting::OneSession(key.id), 1));
-        }
-        if key.may_mint {
-            group.push(self.set(Setting::MayMint(key.id), 1));
-        }
-        if !key.allow.is_empty() {
-            group.push(Command::SetAllow {
-                key: key.id,
-                rules: key.allow.clone(),
-                actor: self.actor.clone(),
-            });
-        }
-        if key.revoked {
-            group.push(self.revoke(key));
-        }
+        group.extend(
+            key.commands(&self.actor)
+                .into_iter()
+                .map(|(_, command)| command),
+        );
         group.extend(share(false));
         group
     }
@@ -436,7 +408,7 @@ impl Planner {
         }
     }
 
-    fn revoke(&self, key: &file::Key) -> Command {
+    fn revoke(&self, key: &KeySpec) -> Command {
         Command::RevokeKey {
             id: key.id,
             actor: self.actor.clone(),

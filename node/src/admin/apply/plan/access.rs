@@ -9,11 +9,8 @@ use crate::admin::trust;
 use crate::admin::write::check_subject;
 use pontoon_net::outside::Outside;
 use pontoon_proto::id::{FunctionId, KeyId, TenantId, VersionId};
-use pontoon_raft::catalog::Catalog;
-use pontoon_raft::catalog::command::{
-    Command, Key, KeyKind, Restrictions, Setting, SigningKeys, TrustedParty,
-};
-use std::collections::BTreeSet;
+use pontoon_raft::catalog::KeySpec;
+use pontoon_raft::catalog::command::{Command, KeyKind, Restrictions, SigningKeys, TrustedParty};
 
 impl Planner<'_> {
     pub(super) fn keys_and_trusts(
@@ -72,7 +69,11 @@ impl Planner<'_> {
 
     fn key(&mut self, key: &file::Key, kind: KeyKind) -> Outcome {
         let place = &key.place;
-        if let Some(known) = self.catalog.key_by_hash(&key.hash).cloned() {
+        let mut spec = KeySpec {
+            kind,
+            ..key.spec.clone()
+        };
+        if let Some(known) = self.catalog.key_by_hash(&spec.sha256.0).cloned() {
             self.list(Record::Key(known.id), place, "sha256")?;
             if known.revoked {
                 return Err(place.error(
@@ -83,44 +84,21 @@ impl Planner<'_> {
                     ),
                 ));
             }
-            return match difference(&self.catalog, &known, key, &kind) {
+            return match self.catalog.key_spec(&known).difference(&spec) {
                 Some(name) => Err(place.error(name, format!("key {} has this hash with another scope or other settings, and keys can't be changed: generate a new key", known.id))),
                 None => Ok(()),
             };
         }
-        if matches!(kind, KeyKind::Client { .. }) {
-            check_subject(&key.subject)
+        if matches!(spec.kind, KeyKind::Client { .. }) {
+            check_subject(&spec.subject)
                 .map_err(|status| place.error("subject", status.message()))?;
         }
-        let id = KeyId(free_id(&["key", &hex::encode(key.hash)], |id| {
+        spec.id = KeyId(free_id(&["key", &String::from(spec.sha256)], |id| {
             self.catalog.key(KeyId(id)).is_some()
         }));
-        self.list(Record::Key(id), place, "sha256")?;
-        let new = Key {
-            id,
-            hash: key.hash,
-            kind,
-            subject: key.subject.clone(),
-            expires_unix: key.expires_unix,
-            revoked: false,
-            actor: self.actor(),
-        };
-        self.run_command(place, "", Command::CreateKey(new))?;
-        for (name, setting, is_set) in [
-            ("one_session", Setting::OneSession(id), key.one_session),
-            ("may_mint", Setting::MayMint(id), key.may_mint),
-        ] {
-            if is_set {
-                self.set(place, name, setting, 1)?;
-            }
-        }
-        if !key.allow.is_empty() {
-            let command = Command::SetAllow {
-                key: id,
-                rules: key.allow.clone(),
-                actor: self.actor(),
-            };
-            self.run_command(place, "allow", command)?;
+        self.list(Record::Key(spec.id), place, "sha256")?;
+        for (key, command) in spec.commands(&self.actor()) {
+            self.run_command(place, key, command)?;
         }
         Ok(())
     }
@@ -179,41 +157,4 @@ impl Planner<'_> {
             },
         )
     }
-}
-
-/// The first key of the file in which an existing key differs.
-fn difference(
-    catalog: &Catalog,
-    known: &Key,
-    wanted: &file::Key,
-    kind: &KeyKind,
-) -> Option<&'static str> {
-    let scope = match (&known.kind, kind) {
-        (
-            KeyKind::Client { tenant, functions },
-            KeyKind::Client {
-                tenant: other,
-                functions: others,
-            },
-        ) if tenant == other => (
-            "functions",
-            BTreeSet::from_iter(functions) != BTreeSet::from_iter(others),
-        ),
-        (KeyKind::Admin(role), KeyKind::Admin(other)) => ("role", role != other),
-        (present, other) => ("sha256", present != other),
-    };
-    let differences = [
-        scope,
-        ("subject", known.subject != wanted.subject),
-        ("expires", known.expires_unix != wanted.expires_unix),
-        (
-            "one_session",
-            catalog.one_session(known.id) != wanted.one_session,
-        ),
-        ("may_mint", catalog.may_mint(known.id) != wanted.may_mint),
-        ("allow", catalog.allowed(known.id) != wanted.allow),
-    ];
-    differences
-        .into_iter()
-        .find_map(|(key, differs)| differs.then_some(key))
 }

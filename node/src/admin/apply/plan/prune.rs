@@ -29,7 +29,13 @@ impl Planner<'_> {
                 .iter()
                 .flat_map(|function| &function.versions)
                 .flat_map(|version| &version.worker_keys);
-            hashes.extend(tenant.keys.iter().chain(worker_keys).map(|key| key.hash));
+            hashes.extend(
+                tenant
+                    .keys
+                    .iter()
+                    .chain(worker_keys)
+                    .map(|key| key.spec.sha256.0),
+            );
             trusts.extend(
                 tenant
                     .trusts
