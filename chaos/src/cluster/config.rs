@@ -6,7 +6,6 @@ use crate::error::Error;
 use crate::net::Ports;
 use pontoon::config::raw::{self, Listen, Member, Raw};
 use pontoon_net::random;
-use pontoon_proxy::call::BUFFER_BYTES;
 use sha2::{Digest as _, Sha256};
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -79,13 +78,9 @@ pub(super) fn path(folder: &Path, node: &str) -> PathBuf {
 
 /// Writes a node's configuration file.
 pub(super) fn save(folder: &Path, config: &Raw) -> Result<(), Error> {
-    let text = toml::to_string(config).map_err(|error| Error(error.to_string()))?;
-    // `--pontoon` may name a release that rejects these keys. The values are their defaults.
-    let text = text
-        .replace("worker_bbr = true\n", "")
-        .replace("client_tls_sidecars = false\n", "")
-        .replace("installer = false\n", "")
-        .replace("[acme]\n", "")
-        .replace(&format!("buffer_bytes = {BUFFER_BYTES}\n"), "");
-    write(&path(folder, &config.name), &text)
+    // `--pontoon` may name a release that rejects newer keys.
+    let table = config
+        .without_defaults(&toml::Table::new())
+        .map_err(|error| Error(error.to_string()))?;
+    write(&path(folder, &config.name), &table.to_string())
 }

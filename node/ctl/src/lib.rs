@@ -5,7 +5,7 @@
 //! Commands: [`verbs`] dispatches them. [`members`] has those for nodes, regions and the cluster, `routes` those for weights,
 //! regions and sharing, `entities` those that suspend, rename and delete, and `policy` those for a version's settings.
 //! [`apply`] handles catalog files, [`init`] sets up and backs up a cluster, and [`cert`] issues certificates without a
-//! cluster. The other command modules are named after their commands.
+//! cluster. [`node_config`] is the schema of the files that `init` writes. The other command modules are named after their commands.
 //!
 //! Connections: `target` selects the cluster, `client` connects and explains errors, `pages` reads long lists, `names` resolves
 //! names to ids, and `ensure` creates missing records. `format` rejects options that older nodes would ignore.
@@ -35,6 +35,7 @@ mod limits;
 mod links;
 pub mod members;
 mod names;
+pub mod node_config;
 mod nouns;
 mod pages;
 mod policy;

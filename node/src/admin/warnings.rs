@@ -2,7 +2,7 @@
 //! settings on which nodes disagree.
 
 use super::{Context, FunctionStatus, function_statuses, trust};
-use pontoon_ctl::init::AGREED_SETTINGS;
+use pontoon_ctl::node_config::AGREED_SETTINGS;
 use pontoon_proto::admin as pb;
 use pontoon_proto::peer::NodeState;
 use pontoon_proxy::health::Problem;

@@ -1,7 +1,7 @@
 //! Extracts the configuration values on which all nodes must agree, so that a call gets the same result at any node.
 
 use super::raw::Raw;
-use pontoon_ctl::init::AGREED_SETTINGS;
+use pontoon_ctl::node_config::AGREED_SETTINGS;
 use std::collections::BTreeMap;
 use toml::Value;
 

@@ -13,13 +13,13 @@ mod listeners;
 mod page;
 pub mod prefixes;
 mod ranges;
-pub mod raw;
 mod shown;
 mod slips;
 mod webhook;
 
 pub use dns_service::DnsService;
 pub use layers::{Layers, Origin};
+pub use pontoon_ctl::node_config as raw;
 
 use crate::waits::Webhook;
 use pontoon_net::discovery::address::Address;

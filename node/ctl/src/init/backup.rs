@@ -3,6 +3,7 @@
 //! The file is JSON: a warning, the format, one node's configuration and files, an export of the catalog, and a checksum. Admin keys
 //! are in the export, as hashes, so they work again after a restore.
 
+use super::named_file::NamedFile;
 use super::source::Source;
 use super::usage;
 use crate::exit::{Code, CommandError};
@@ -111,7 +112,7 @@ pub(crate) async fn run(options: Backup) -> CommandResult {
     let mut node = Source::read(&directory)?;
     node.keep_admin_token(&client::token(&target)?);
     let is_this_cluster = |ca: &str| {
-        ca.contains(node.file("tls.ca_file").trim()) || node.file("tls.ca_file").contains(ca.trim())
+        ca.contains(node.file(NamedFile::Ca).trim()) || node.file(NamedFile::Ca).contains(ca.trim())
     };
     if target
         .ca_file
@@ -125,7 +126,7 @@ pub(crate) async fn run(options: Backup) -> CommandResult {
         )));
     }
     let is_earlier_backup = || {
-        Contents::read(path).is_ok_and(|earlier| is_this_cluster(earlier.node.file("tls.ca_file")))
+        Contents::read(path).is_ok_and(|earlier| is_this_cluster(earlier.node.file(NamedFile::Ca)))
     };
     if !options.force && !aside::is_stream(path) && path.exists() && !is_earlier_backup() {
         return Err(usage(format!(
@@ -136,7 +137,7 @@ pub(crate) async fn run(options: Backup) -> CommandResult {
     let (export, summary) = export::fetch(&options.api, options.stale).await?;
     let export = String::from_utf8(export)
         .map_err(|_| CommandError::new(Code::Bug, "the node's export is not UTF-8"))?;
-    let has_ca_key = node.has_ca_key();
+    let has_ca_key = node.has(NamedFile::CaKey);
     let contents = Contents { node, export };
     let file = File {
         warning: WARNING.to_owned(),

@@ -5,8 +5,9 @@
 //! their cluster together when they first connect, and verify each other's data directories afterwards.
 
 use super::backup::Contents;
-use super::config::{self, Cluster, Node, Paths};
+use super::config::{Node, Paths, Ports, Shared};
 use super::files::{self, NewFiles};
+use super::named_file::NamedFile;
 use super::node_files::{self, REMOTE_STEPS, Secrets};
 use super::options::{Defaults, Options, SYSTEM_DATA, SYSTEM_DIRECTORY};
 use super::process::Service;
@@ -21,7 +22,7 @@ use pontoon_net::tls::make::{self, Authority, Validity};
 use pontoon_net::{clock, random, text};
 use pontoon_proto::admin as pb;
 use pontoon_proto::key::{self, KeyClass};
-use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, UdpSocket};
 use std::path::Path;
 
 const CA_DAYS: u64 = 3650;
@@ -29,7 +30,7 @@ const CA_DAYS: u64 = 3650;
 /// A cluster to bootstrap.
 struct Plan {
     nodes: Vec<Node>,
-    cluster: Cluster,
+    shared: Shared,
     secrets: Secrets,
     /// The catalog of a restored cluster.
     export: Option<String>,
@@ -42,7 +43,11 @@ pub(super) async fn new(options: &Options, directory: &Path) -> CommandResult {
     }
     let nodes = options.nodes(&defaults)?;
     let name = &options.cluster;
-    let (settings, acme_ca) = options.public.settings(&nodes)?;
+    let (config, acme_ca) = options.public.settings(&nodes)?;
+    let mut shared = Shared {
+        config,
+        ..Shared::default()
+    };
     let ca =
         make::authority(name, Validity::of_days(clock::unix_seconds(), CA_DAYS)).map_err(usage)?;
     let secrets = Secrets {
@@ -51,19 +56,15 @@ pub(super) async fn new(options: &Options, directory: &Path) -> CommandResult {
         existing: None,
         join_token: new_join_token(),
         names: Vec::new(),
-        files: Vec::from_iter(acme_ca.map(|ca| (public::CA_FILE, ca))),
+        files: Vec::from_iter(acme_ca.map(|ca| (NamedFile::AcmeCa, ca))),
     };
-    let cluster = Cluster {
-        name: name.clone(),
-        settings,
-        ..Cluster::default()
-    };
+    shared.config.cluster.name = name.clone();
     run(
         options,
         directory,
         Plan {
             nodes,
-            cluster,
+            shared,
             secrets,
             export: None,
         },
@@ -80,31 +81,24 @@ pub(super) async fn restored(options: &Options, directory: &Path, backup: &Path)
         source.add_ca_key(key);
     }
     source.drop_expired_client_certificate(clock::unix_seconds());
+    let old = source.config();
+    let given = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
     let defaults = Defaults {
         // Without the CA's key, the node keeps its certificate.
-        name: source.get("name").filter(|_| !source.has_ca_key()),
+        name: given(&old.name).filter(|_| !source.has(NamedFile::CaKey)),
         host: source.host(),
         private_ip: source.private_ip().filter(|ip| is_local(*ip)),
-        region: source.get("region"),
-        ports: source.ports(),
+        region: given(&old.region),
+        ports: Ports::of(&old.listen),
         ..Defaults::default()
     };
     let nodes = options.nodes(&defaults)?;
     // On the old machine, the DNS server keeps its address.
-    let dns_ip = source.get("dns_service.listen");
-    let dns_ip = dns_ip.map(|listen: SocketAddr| listen.ip());
+    let dns_ip = old.dns_service.listen.map(|listen| listen.ip());
     let dns_ip = dns_ip.filter(|ip| is_local(*ip));
-    let mut settings = source.settings(dns_ip.unwrap_or(nodes[0].private_ip));
-    settings
-        .get_mut("cluster")
-        .and_then(toml::Value::as_table_mut)
-        .map(|cluster| cluster.remove("max_format"));
-    let cluster = Cluster {
-        name: source.require("cluster.name")?,
-        admin_token_sha256: source.admin_token_sha256.clone(),
-        settings,
-        ..Cluster::default()
-    };
+    let mut shared = source.settings(dns_ip.unwrap_or(nodes[0].private_ip));
+    shared.config.cluster.name = source.cluster_name()?;
+    shared.config.cluster.max_format = None;
     // The token is part of the cluster's id. A new one keeps out any node of the old cluster that comes back.
     let secrets = Secrets {
         join_token: new_join_token(),
@@ -115,7 +109,7 @@ pub(super) async fn restored(options: &Options, directory: &Path, backup: &Path)
         directory,
         Plan {
             nodes,
-            cluster,
+            shared,
             secrets,
             export: Some(export),
         },
@@ -133,7 +127,7 @@ fn is_local(ip: IpAddr) -> bool {
 }
 
 async fn run(options: &Options, directory: &Path, mut plan: Plan) -> CommandResult {
-    let name = plan.cluster.name.clone();
+    let name = plan.shared.config.cluster.name.clone();
     let is_single = plan.nodes.len() == 1;
     files::require_absent(&directory.join("node.toml"))?;
     let mut contexts = Contexts::read(&target::path())?;
@@ -167,7 +161,7 @@ async fn run(options: &Options, directory: &Path, mut plan: Plan) -> CommandResu
         files.write_unless_equal(&directory.join("ca/ca.pem"), &ca.cert, files::PUBLIC)?;
     }
     let token_hash = hex::encode(key::hash(first_token.expose()));
-    plan.cluster.members = plan.nodes.iter().map(Node::member).collect();
+    plan.shared.config.cluster.members = plan.nodes.iter().map(Node::member).collect();
     let target = Target {
         endpoint: plan
             .nodes
@@ -195,14 +189,13 @@ async fn run(options: &Options, directory: &Path, mut plan: Plan) -> CommandResu
             "Move ca/ca.key to a safe place, and renew the certificates by hand within a year.\n";
     }
     if !is_single {
-        plan.cluster.admin_token_sha256 = Some(token_hash);
-        plan.cluster.bootstraps = true;
+        plan.shared.config.cluster.admin_token_sha256 = Some(token_hash);
         for node in &plan.nodes {
             report += &node_files::prepare_remote(
                 &mut files,
                 directory,
                 node,
-                &plan.cluster,
+                &plan.shared,
                 &plan.secrets,
                 !options.offline_ca,
             )?;
@@ -212,10 +205,11 @@ async fn run(options: &Options, directory: &Path, mut plan: Plan) -> CommandResu
         return Ok(report + REMOTE_STEPS);
     }
 
+    plan.shared.config.cluster.bootstrap = Some(false);
     if options.start && directory == Path::new(SYSTEM_DIRECTORY) {
         unit::install()?;
     }
-    let has_acme = plan.cluster.settings.contains_key("acme");
+    let has_acme = plan.shared.config.acme.email.is_some();
     let service = write_local(&mut files, directory, &plan, !options.offline_ca)?;
     first_run(&service, &target, &token_hash, &plan).await?;
     contexts.write(&target::path())?;
@@ -240,7 +234,7 @@ async fn run(options: &Options, directory: &Path, mut plan: Plan) -> CommandResu
         })?;
     }
     let Node { host, ports, .. } = &plan.nodes[0];
-    let open = if plan.cluster.shares_client_port() {
+    let open = if plan.shared.config.listen.client_tls_sidecars {
         format!("port {}", ports.client_tls)
     } else {
         format!(
@@ -277,15 +271,14 @@ fn write_local(
     ca_key
         .iter()
         .try_for_each(|name| files::give(&directory.join(name), service.owner()))?;
-    let config = config::render(
+    let config = plan.shared.render(
         &plan.nodes[0],
-        &plan.cluster,
         &Paths {
             config: directory,
             data: &data,
             ca_key,
         },
-    );
+    )?;
     node_files::write(
         files,
         directory,
@@ -306,7 +299,7 @@ async fn first_run(
     plan: &Plan,
 ) -> Result<(), CommandError> {
     let api = &target.api();
-    let has_acme = plan.cluster.settings.contains_key("acme");
+    let has_acme = plan.shared.config.acme.email.is_some();
     let _running = service.first_run(api, token_hash, has_acme).await?;
     let client = &mut client::connect(api).await?;
     if let Some(export) = &plan.export {

@@ -2,14 +2,16 @@
 //!
 //! It gets the list of nodes from the cluster. If that is unreachable, it falls back to the configurations in `--dir`.
 
-use super::config::{Cluster, Member, Node, Seed};
+use super::config::{Node, Ports};
 use super::files::NewFiles;
+use super::named_file::NamedFile;
 use super::node_files::{REMOTE_STEPS, prepare_remote};
 use super::options::{Defaults, Options};
 use super::source::{self, Source};
 use super::usage;
 use crate::client;
 use crate::exit::CommandError;
+use crate::node_config::{Member, Seed};
 use crate::reply::{CommandResult, into_reply, note};
 use crate::target::{self, Contexts, Target};
 use pontoon_net::{clock, text};
@@ -18,21 +20,23 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
-use toml::Value;
 
 /// How long the cluster may take to list its nodes.
 const LIST_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) async fn run(options: &Options, directory: &Path) -> CommandResult {
     let mut source = Source::read(directory)?;
-    let members: Vec<Member> = source.require("cluster.members")?;
+    let members = source.config().cluster.members.clone();
+    if members.is_empty() {
+        return Err(source::missing("cluster.members"));
+    }
     let mut contexts = Contexts::read(&target::path())?;
     let is_this_cluster = |target: &&mut Target| {
         let ca = target
             .ca_file
             .as_deref()
             .and_then(|file| text::read(file).ok());
-        ca.is_some_and(|ca| source.file("tls.ca_file").contains(ca.trim()))
+        ca.is_some_and(|ca| source.file(NamedFile::Ca).contains(ca.trim()))
     };
     let mut targets: Vec<&mut Target> = contexts
         .contexts
@@ -71,8 +75,9 @@ pub(super) async fn run(options: &Options, directory: &Path) -> CommandResult {
         .or(as_member.map(|member| member.region.clone()));
     let nodes = options.nodes(&Defaults {
         first,
-        region: region.or_else(|| source.get("region")),
-        ports: source.ports(),
+        region: region
+            .or_else(|| Some(source.config().region.clone()).filter(|own| !own.is_empty())),
+        ports: Ports::of(&source.config().listen),
         ..Defaults::default()
     })?;
 
@@ -92,31 +97,31 @@ pub(super) async fn run(options: &Options, directory: &Path) -> CommandResult {
             && !is_removed(seed)
             && !nodes.iter().any(|node| node.name == seed.name)
     });
-    let mut cluster = Cluster {
-        name: source.require("cluster.name")?,
-        members,
-        admin_token_sha256: source.admin_token_sha256.clone(),
-        ..Cluster::default()
-    };
+    source.cluster_name()?;
     let secrets = source.secrets()?;
     let gets_ca_key = !options.offline_ca;
     let mut files = NewFiles::default();
     let mut report = String::new();
     for node in &nodes {
-        cluster.settings = source.settings(node.private_ip);
-        if let Some(Value::Table(acme)) = cluster.settings.get_mut("acme") {
-            acme.insert("hosts".to_owned(), source.acme_hosts(&node.host).into());
+        let mut shared = source.settings(node.private_ip);
+        if shared.config.acme.email.is_some() {
+            shared.config.acme.hosts = Some(source.acme_hosts(&node.host));
         }
+        // An initial member that is replaced must not bootstrap a second cluster.
+        shared.config.cluster.bootstrap = members
+            .iter()
+            .any(|member| member.name == node.name)
+            .then_some(false);
         let siblings = nodes
             .iter()
             .filter(|other| other.name != node.name)
             .map(Node::member);
-        cluster.seeds = known
+        shared.config.cluster.seeds = known
             .iter()
             .cloned()
             .chain(siblings.map(|Member { name, peer, .. }| Seed { name, peer }))
             .collect();
-        report += &prepare_remote(&mut files, directory, node, &cluster, &secrets, gets_ca_key)?;
+        report += &prepare_remote(&mut files, directory, node, &shared, &secrets, gets_ca_key)?;
     }
     for target in &mut targets {
         nodes.iter().for_each(|node| target.add(&node.admin_url()));
@@ -138,7 +143,7 @@ pub(super) async fn run(options: &Options, directory: &Path) -> CommandResult {
     if secrets
         .files
         .iter()
-        .any(|(name, _)| *name == "fullchain.pem")
+        .any(|(file, _)| *file == NamedFile::ClientCert)
     {
         report += "They include a copy of the certificate for clients: install its renewals on those machines too.\n";
     }

@@ -1,15 +1,18 @@
 //! `pontoon init`: sets up a cluster, restores one, or prepares further nodes for one; and `pontoon backup`.
 //!
 //! `options` validates the flags. `found` bootstraps a cluster, and `join` prepares further nodes. `source` reads an existing
-//! node's configuration directory, which `backup` saves. `node_files` writes a new one: `config` renders its configuration, and
-//! `files` creates files without overwriting any. `process` starts a node,
-//! `unit` installs its service, and `public` has the parts of `--acme`.
+//! node's configuration directory, which `backup` saves, and `inherit` decides what a new node gets from it. `node_files` writes a new
+//! directory: `config` builds its configuration, `layout` formats that, and `files` creates files without overwriting any. `process`
+//! starts a node, `unit` installs its service, and `public` has the parts of `--acme`.
 
 mod backup;
 mod config;
 mod files;
 mod found;
+mod inherit;
 mod join;
+mod layout;
+mod named_file;
 mod node_files;
 mod options;
 mod process;
@@ -18,7 +21,6 @@ mod source;
 mod unit;
 
 pub(crate) use backup::run as backup;
-pub use config::AGREED_SETTINGS;
 pub use options::Options;
 pub use public::{is_email, is_public_name};
 

@@ -1,7 +1,8 @@
 //! Writes one node's configuration directory: its configuration file, certificates and secrets.
 
-use super::config::{self, Cluster, Node, Paths};
+use super::config::{Node, Paths, Shared};
 use super::files::{self, NewFiles, Owner};
+use super::named_file::NamedFile;
 use super::options::{SYSTEM_DATA, SYSTEM_DIRECTORY};
 use super::usage;
 use crate::cert;
@@ -27,8 +28,8 @@ pub(super) struct Secrets {
     pub(super) join_token: String,
     /// The cluster's public names, which every certificate gets.
     pub(super) names: Vec<String>,
-    /// Further secrets, by file name.
-    pub(super) files: Vec<(&'static str, String)>,
+    /// Further secrets.
+    pub(super) files: Vec<(NamedFile, String)>,
 }
 
 impl Secrets {
@@ -68,7 +69,7 @@ pub(super) fn prepare_remote(
     files: &mut NewFiles,
     directory: &Path,
     node: &Node,
-    cluster: &Cluster,
+    shared: &Shared,
     secrets: &Secrets,
     gets_ca_key: bool,
 ) -> CommandResult {
@@ -77,18 +78,18 @@ pub(super) fn prepare_remote(
     let paths = Paths {
         config: Path::new(SYSTEM_DIRECTORY),
         data: Path::new(SYSTEM_DATA),
-        ca_key: ca_key.map(|_| "ca.key"),
+        ca_key: ca_key.map(|_| NamedFile::CaKey.name()),
     };
     write(
         files,
         &own,
         node,
-        &config::render(node, cluster, &paths),
+        &shared.render(node, &paths)?,
         secrets,
         None,
     )?;
     if let Some((_, ca)) = ca_key {
-        files.write(&own.join("ca.key"), &ca.key, files::SECRET)?;
+        files.write(&own.join(NamedFile::CaKey.name()), &ca.key, files::SECRET)?;
     }
     Ok(format!(
         "The files for {} are in {}\n",
@@ -108,15 +109,19 @@ pub(super) fn write(
     let pair = secrets.certificate(node)?;
     let usual = [
         ("node.toml", config, files::PUBLIC),
-        ("ca.pem", &secrets.ca, files::PUBLIC),
-        ("node.pem", &pair.cert, files::PUBLIC),
-        ("node.key", &pair.key, files::SECRET),
-        ("join-token", &secrets.join_token, files::SECRET),
+        (NamedFile::Ca.name(), &secrets.ca, files::PUBLIC),
+        (NamedFile::Cert.name(), &pair.cert, files::PUBLIC),
+        (NamedFile::Key.name(), &pair.key, files::SECRET),
+        (
+            NamedFile::JoinToken.name(),
+            &secrets.join_token,
+            files::SECRET,
+        ),
     ];
     let further = secrets
         .files
         .iter()
-        .map(|(name, content)| (*name, &**content, files::SECRET));
+        .map(|(file, content)| (file.name(), &**content, files::SECRET));
     for (name, content, mode) in usual.into_iter().chain(further) {
         let path = directory.join(name);
         files.write(&path, content, mode)?;

@@ -1,11 +1,13 @@
 //! `pontoon init --acme` and `--function-domain`: the settings of a public server, and the wait for its first certificate.
 
 use super::config::Node;
+use super::named_file::NamedFile;
 use super::usage;
 use crate::args::ApiArgs;
 use crate::client;
 use crate::exit::{Code, CommandError};
 use crate::links::ORDER_WAIT;
+use crate::node_config::Raw;
 use crate::reply::into_reply;
 use crate::table::printable;
 use pontoon_net::discovery::is_label;
@@ -15,10 +17,6 @@ use pontoon_proto::admin as pb;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
-use toml::{Table, Value};
-
-/// The name of the copy of `--acme-ca-file` in a node's directory.
-pub(super) const CA_FILE: &str = "acme-ca.pem";
 
 /// The flags of a public server. Nodes from `--join` and `--restore` copy their settings instead.
 #[derive(Clone, Debug, clap::Args)]
@@ -58,14 +56,9 @@ pub fn is_public_name(host: &str) -> bool {
 }
 
 impl Flags {
-    /// The nodes' settings by table, and the content of [`CA_FILE`].
-    pub(super) fn settings(&self, nodes: &[Node]) -> Result<(Table, Option<String>), CommandError> {
-        let mut settings = Table::new();
-        let mut set = |table: &str, key: &str, value: Value| {
-            if let Value::Table(table) = settings.entry(table).or_insert(Table::new().into()) {
-                table.insert(key.to_owned(), value);
-            }
-        };
+    /// The nodes' settings, and the content of `--acme-ca-file`.
+    pub(super) fn settings(&self, nodes: &[Node]) -> Result<(Raw, Option<String>), CommandError> {
+        let mut settings = Raw::default();
         if let Some(domain) = &self.function_domain {
             let domain = domain
                 .trim_start_matches("*.")
@@ -76,7 +69,7 @@ impl Flags {
                     "--function-domain {domain:?} is not a DNS name, such as apps.example.com"
                 )));
             }
-            set("clients", "function_domain", domain.into());
+            settings.clients.function_domain = Some(domain);
         }
         let Some(email) = &self.acme else {
             return Ok((settings, None));
@@ -90,17 +83,17 @@ impl Flags {
                 node.host
             )));
         }
-        set("acme", "email", email.as_str().into());
-        set("listen", "client_tls_sidecars", true.into());
-        set("clients", "installer", true.into());
+        settings.acme.email = Some(email.clone());
+        settings.listen.client_tls_sidecars = true;
+        settings.clients.installer = true;
         if let Some(url) = &self.acme_directory {
             Outside::parse(url, false).map_err(|why| usage(format!("--acme-directory {why}")))?;
-            set("acme", "directory", url.as_str().into());
+            settings.acme.directory = Some(url.clone());
         }
         let Some(path) = &self.acme_ca_file else {
             return Ok((settings, None));
         };
-        set("acme", "ca_file", CA_FILE.into());
+        settings.acme.ca_file = Some(NamedFile::AcmeCa.name().into());
         let ca = text::read(path)
             .map_err(|error| usage(format!("--acme-ca-file {}: {error}", path.display())))?;
         Ok((settings, Some(ca)))

@@ -1,69 +1,29 @@
 //! Reads an existing node's configuration and the files that it names. `init --join` copies from them, and a backup stores
 //! them.
 
-use super::config::{AGREED_SETTINGS, Member, Ports, Seed};
-use super::node_files::Secrets;
+use super::named_file::NamedFile;
 use super::usage;
 use crate::exit::CommandError;
+use crate::node_config::{Raw, Seed};
 use crate::reply::note;
 use pontoon_net::text;
-use pontoon_net::tls::make::{self, Authority};
+use pontoon_net::tls::make::Authority;
 use pontoon_net::tls::public::Certified;
 use pontoon_proto::key;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use toml::{Table, Value};
-
-/// The tables that a new node gets whole.
-const COPIED_TABLES: [&str; 8] = [
-    "acme",
-    "authority",
-    "clients",
-    "dns",
-    "limits",
-    "log",
-    "traces",
-    "webhook",
-];
-
-/// The keys that it gets besides those and [`AGREED_SETTINGS`].
-const COPIED_KEYS: [&str; 7] = [
-    "cluster.max_format",
-    "listen.client_forwarded_from",
-    "listen.client_proxy_from",
-    "listen.client_tls_proxy_from",
-    "listen.client_tls_sidecars",
-    "listen.ops_proxy_from",
-    "listen.worker_bbr",
-];
-
-/// The files that every node with TLS has, by key.
-const REQUIRED_FILES: [&str; 4] = [
-    "cluster.join_token_file",
-    "tls.ca_file",
-    "tls.cert_file",
-    "tls.key_file",
-];
-
-/// The other files, each with its name in a new node's directory.
-const OPTIONAL_FILES: [(&str, &str); 5] = [
-    ("acme.ca_file", super::public::CA_FILE),
-    ("authority.credential_file", "authority-token"),
-    ("webhook.secret_file", "webhook-secret"),
-    ("tls.client_cert_file", "fullchain.pem"),
-    ("tls.client_key_file", "privkey.pem"),
-];
-
-const CA_KEY: &str = "tls.ca_key_file";
 
 /// A node's configuration and files.
 #[derive(Deserialize, Serialize)]
 pub(super) struct Source {
     /// The text of `node.toml`.
     config: String,
+    #[serde(skip)]
+    parsed: OnceLock<Raw>,
     /// The content of each file, by the key that names it.
     files: BTreeMap<String, String>,
     /// `cluster.admin_token_sha256`, if that token is still in use.
@@ -104,13 +64,15 @@ impl Source {
                 .filter(|beside| beside.exists() && !path.starts_with(&own));
             beside.unwrap_or(path)
         };
-        for key in REQUIRED_FILES
+        for file in NamedFile::ALL
             .into_iter()
-            .chain(OPTIONAL_FILES.map(|(key, _)| key))
+            .filter(|file| *file != NamedFile::CaKey)
         {
-            if let Some(path) = source.get(key) {
-                source.files.insert(key.to_owned(), read(&locate(path))?);
-            } else if REQUIRED_FILES.contains(&key) {
+            let key = file.key();
+            if let Some(path) = file.path(source.config()) {
+                let content = read(&locate(path.to_owned()))?;
+                source.files.insert(key.to_owned(), content);
+            } else if file.is_required() {
                 return Err(usage(format!(
                     "{} has no {key}, and this command needs a cluster with TLS: copy its configuration by hand",
                     own.join("node.toml").display()
@@ -119,11 +81,11 @@ impl Source {
         }
         let ca_keys = [directory.join("ca/ca.key"), own.join("ca.key")]
             .into_iter()
-            .chain(source.get(CA_KEY));
+            .chain(source.config().tls.ca_key_file.clone());
         for path in ca_keys.filter(|path| path.exists()) {
             // The key of a replaced CA may still be there.
             let key = read(&path)?;
-            if Authority::find(source.file("tls.ca_file"), &key).is_ok() {
+            if Authority::find(source.file(NamedFile::Ca), &key).is_ok() {
                 source.add_ca_key(key);
                 break;
             }
@@ -144,63 +106,71 @@ impl Source {
             .map_err(|error| usage(format!("{}: {error}", path.display())))?;
         Ok(Self {
             config,
+            parsed: OnceLock::new(),
             files: BTreeMap::new(),
             admin_token_sha256: None,
         })
     }
 
-    /// The value of a dotted key; `None` if it is unset or has another type.
-    pub(super) fn get<T: DeserializeOwned>(&self, key: &str) -> Option<T> {
-        let file = Value::Table(self.config.parse().ok()?);
-        key.split('.')
-            .try_fold(&file, |table, name| table.get(name))?
-            .clone()
-            .try_into()
-            .ok()
+    pub(super) fn config(&self) -> &Raw {
+        self.parsed.get_or_init(|| parse(&self.config))
     }
 
-    /// The value of a required key.
-    pub(super) fn require<T: DeserializeOwned>(&self, key: &str) -> Result<T, CommandError> {
-        self.get(key).ok_or_else(|| usage(format!("the existing node's configuration has no valid {key}: check it with `pontoon node --check`")))
+    /// The keys of the file, without defaults.
+    pub(super) fn explicit(&self) -> Table {
+        self.config.parse().unwrap_or_default()
     }
 
-    /// The content of the file that a key names; empty if there is none.
-    pub(super) fn file(&self, key: &str) -> &str {
-        self.files.get(key).map_or("", String::as_str)
+    /// `listen.peer`, if it is in the file. The node may get it from its environment.
+    fn listen_peer(&self) -> Option<SocketAddr> {
+        self.explicit().get("listen")?.get("peer")?;
+        Some(self.config().listen.peer)
     }
 
-    pub(super) fn has_ca_key(&self) -> bool {
-        self.files.contains_key(CA_KEY)
+    /// The cluster's name, which must be in the file.
+    pub(super) fn cluster_name(&self) -> Result<String, CommandError> {
+        let name = Some(self.config().cluster.name.clone()).filter(|name| !name.is_empty());
+        name.ok_or_else(|| missing("cluster.name"))
+    }
+
+    /// The content of a file; empty if there is none.
+    pub(super) fn file(&self, file: NamedFile) -> &str {
+        self.files.get(file.key()).map_or("", String::as_str)
+    }
+
+    pub(super) fn has(&self, file: NamedFile) -> bool {
+        self.files.contains_key(file.key())
     }
 
     pub(super) fn add_ca_key(&mut self, key: String) {
-        self.files.insert(CA_KEY.to_owned(), key);
+        self.files.insert(NamedFile::CaKey.key().to_owned(), key);
     }
 
     /// Keeps the configuration's admin token if it is `token`, which the operator uses. Any other one may have been retired on
     /// the nodes, and copying it would make it valid again.
     pub(super) fn keep_admin_token(&mut self, token: &str) {
         let hash = hex::encode(key::hash(token));
-        let configured = self.get::<String>("cluster.admin_token_sha256");
+        let configured = self.config().cluster.admin_token_sha256.clone();
         self.admin_token_sha256 = configured.filter(|own| own.eq_ignore_ascii_case(&hash));
     }
 
     /// Drops a separate certificate for clients that has expired by `now`, because a node would not start with it.
     pub(super) fn drop_expired_client_certificate(&mut self, now: u64) {
-        let keys = ["tls.client_cert_file", "tls.client_key_file"];
+        let keys = [NamedFile::ClientCert, NamedFile::ClientKey];
         let [chain, key] = keys.map(|key| self.file(key));
         let is_expired = Certified::parse(chain, key).is_ok_and(|(_, valid)| valid.end <= now);
-        if is_expired && chain != self.file("tls.cert_file") {
+        if is_expired && chain != self.file(NamedFile::Cert) {
             note(
                 "the certificate for clients has expired, so the node uses its own: name a new one in tls.client_cert_file",
             );
-            self.files.retain(|key, _| !keys.contains(&key.as_str()));
+            self.files
+                .retain(|key, _| keys.iter().all(|file| file.key() != key));
         }
     }
 
     /// The node's public host.
     pub(super) fn host(&self) -> Option<String> {
-        let address: String = self.get("advertise.client")?;
+        let address = self.config().advertise.client.as_ref()?;
         Some(
             address
                 .rsplit_once(':')?
@@ -211,143 +181,69 @@ impl Source {
     }
 
     pub(super) fn private_ip(&self) -> Option<IpAddr> {
-        self.get::<SocketAddr>("listen.peer")
-            .map(|peer| peer.ip())
-            .filter(|ip| !ip.is_unspecified())
-    }
-
-    pub(super) fn ports(&self) -> Ports {
-        let usual = Ports::default();
-        let port = |name, usual| {
-            self.get::<SocketAddr>(&format!("listen.{name}"))
-                .map_or(usual, |address| address.port())
-        };
-        Ports {
-            client_tls: port("client_tls", usual.client_tls),
-            worker: port("worker", usual.worker),
-            peer: port("peer", usual.peer),
-            admin: port("admin", usual.admin),
-            ops: port("ops", usual.ops),
-            plaintext: port("client", usual.plaintext),
-        }
+        let peer = self.listen_peer()?;
+        Some(peer.ip()).filter(|ip| !ip.is_unspecified())
     }
 
     /// The nodes that this configuration knows: the node itself, its seeds and the initial members.
     pub(super) fn known_nodes(&self) -> Vec<Seed> {
-        let own = self.get("name").zip(
-            self.get("advertise.peer")
-                .or_else(|| self.get("listen.peer")),
-        );
-        let members = self
-            .get::<Vec<Member>>("cluster.members")
-            .into_iter()
-            .flatten()
-            .map(|member| (member.name, member.peer));
-        let seeds = self
-            .get::<Vec<Seed>>("cluster.seeds")
-            .into_iter()
-            .flatten()
-            .map(|seed| (seed.name, seed.peer));
-        own.into_iter()
-            .chain(seeds)
-            .chain(members)
-            .map(|(name, peer)| Seed { name, peer })
-            .collect()
-    }
-
-    /// The settings that a new node at `private_ip` gets, as [`super::config::Cluster::settings`].
-    pub(super) fn settings(&self, private_ip: IpAddr) -> Table {
-        let tables = COPIED_TABLES
-            .into_iter()
-            .filter_map(|name| Some((name.to_owned(), self.get(name)?)));
-        let dns_service = self.dns_service(private_ip);
-        let dns_service = dns_service.map(|table| ("dns_service".to_owned(), table.into()));
-        let mut settings: Table = tables.chain(dns_service).collect();
-        let values = AGREED_SETTINGS
-            .into_iter()
-            .chain(COPIED_KEYS)
-            .filter_map(|key| Some((key, self.get(key)?)));
-        for (key, value) in values.chain(self.copied_files().map(|(key, name)| (key, name.into())))
-        {
-            if let Some((table, name)) = key.split_once('.')
-                && let Value::Table(table) =
-                    settings.entry(table).or_insert_with(|| Table::new().into())
-            {
-                table.insert(name.to_owned(), value);
-            }
-        }
-        settings
-    }
-
-    /// The `acme.hosts` of a new node: the cluster's names, which must be renewed even after this node is gone, and `own`.
-    pub(super) fn acme_hosts(&self, own: &str) -> Vec<String> {
-        let members = self.get::<Vec<Value>>("cluster.members");
-        let is_first_server = members.is_some_and(|members| members.len() == 1)
-            && self.get("cluster.join") != Some(true);
-        let mut hosts: Vec<String> = self
-            .get("acme.hosts")
-            .unwrap_or(Vec::from_iter(self.host()));
-        // Only the name of a first server is that of the cluster.
-        hosts.retain(|host| (is_first_server || Some(host) != self.host().as_ref()) && host != own);
-        hosts.push(own.to_owned());
-        hosts.retain(|host| super::is_public_name(host));
-        hosts
-    }
-
-    /// The table of the DNS server, if the node has one. It listens on `private_ip`, unless it listened on all addresses.
-    fn dns_service(&self, private_ip: IpAddr) -> Option<Table> {
-        let mut listen: SocketAddr = self.get("dns_service.listen")?;
-        if !listen.ip().is_unspecified() {
-            listen.set_ip(private_ip);
-        }
-        let mut table: Table = self.get("dns_service")?;
-        table.insert("listen".to_owned(), listen.to_string().into());
-        Some(table)
-    }
-
-    /// Those of [`OPTIONAL_FILES`] that a new node gets. A certificate for clients that is the node's own is not among them.
-    fn copied_files(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
-        let is_own = self.file("tls.client_cert_file") == self.file("tls.cert_file");
-        OPTIONAL_FILES.into_iter().filter(move |(key, _)| {
-            self.files.contains_key(*key) && !(is_own && key.starts_with("tls."))
-        })
-    }
-
-    /// The secrets for a new node of this cluster. Its certificate keeps the public names, so that DNS can be pointed at it.
-    pub(super) fn secrets(&self) -> Result<Secrets, CommandError> {
-        let ca = self.file("tls.ca_file");
-        let authority = self
-            .files
-            .get(CA_KEY)
-            .map(|key| Ok((Authority::find(ca, key).map_err(usage)?, key)));
-        let mut names = make::names_in(self.file("tls.cert_file"));
-        names.retain(|name| {
-            !name.ends_with(".pontoon")
-                && (name.parse::<IpAddr>().is_err() || Some(name) == self.host().as_ref())
+        let config = self.config();
+        let peer = config
+            .advertise
+            .peer
+            .clone()
+            .or_else(|| Some(self.listen_peer()?.to_string()));
+        let own = peer.map(|peer| Seed {
+            name: config.name.clone(),
+            peer,
         });
-        Ok(Secrets {
-            issuer: authority.transpose()?.map(|((authority, cert), key)| {
-                (
-                    authority,
-                    make::Pair {
-                        cert,
-                        key: key.clone(),
-                    },
-                )
-            }),
-            existing: Some(make::Pair {
-                cert: self.file("tls.cert_file").to_owned(),
-                key: self.file("tls.key_file").to_owned(),
-            }),
-            ca: ca.to_owned(),
-            join_token: self.file("cluster.join_token_file").to_owned(),
-            names,
-            files: self
-                .copied_files()
-                .map(|(key, name)| (name, self.file(key).to_owned()))
-                .collect(),
-        })
+        let members = config.cluster.members.iter().map(|member| Seed {
+            name: member.name.clone(),
+            peer: member.peer.clone(),
+        });
+        let all = own
+            .into_iter()
+            .chain(config.cluster.seeds.iter().cloned())
+            .chain(members);
+        all.filter(|node| !node.name.is_empty()).collect()
     }
+}
+
+/// The error for a required key that the file lacks.
+pub(super) fn missing(key: &str) -> CommandError {
+    usage(format!(
+        "the existing node's configuration has no valid {key}: check it with `pontoon node --check`"
+    ))
+}
+
+/// Reads the valid values of a file. It may lack required keys, which the node gets from its environment, and a backup must open
+/// even if its file had a mistake.
+fn parse(text: &str) -> Raw {
+    let mut config = Raw::default();
+    let mut set = |table: Option<&str>, key: String, value: Value| {
+        let mut file = Table::try_from(&config).unwrap_or_default();
+        let target = match table {
+            Some(name) => file.get_mut(name).and_then(Value::as_table_mut),
+            None => Some(&mut file),
+        };
+        let name = table.map_or(key.clone(), |table| format!("{table}.{key}"));
+        let is_known = target.map(|target| target.insert(key, value)).is_some();
+        match file.try_into() {
+            Ok(changed) if is_known => config = changed,
+            _ => note(&format!(
+                "ignoring {name:?} of the existing node's configuration, which is unknown or invalid"
+            )),
+        }
+    };
+    for (name, value) in text.parse::<Table>().unwrap_or_default() {
+        match value {
+            Value::Table(table) => table
+                .into_iter()
+                .for_each(|(key, value)| set(Some(&name), key, value)),
+            value => set(None, name, value),
+        }
+    }
+    config
 }
 
 /// Reads a file. A byte-order mark in a token file is kept, because it is part of the token.

@@ -33,7 +33,7 @@ pub use in_flight::InFlight;
 pub use limits::Limits;
 pub use local::install::Installer;
 pub use rewrite::headers::{CookiePolicy, SUBJECT_RULE, is_unambiguous_subject};
-pub use route::buffer_budget::{BUFFER_BYTES, BufferBudget};
+pub use route::buffer_budget::BufferBudget;
 pub use route::holder::Objects;
 
 use crate::session::SessionHandle as _;

@@ -2,7 +2,7 @@
 
 use super::*;
 use pontoon_net::clock;
-use pontoon_net::tls::make::{Pair, Validity};
+use pontoon_net::tls::make::{self, Pair, Validity};
 use std::fs;
 use tempfile::TempDir;
 
@@ -48,7 +48,7 @@ fn o_bak_1_key_of_a_replaced_ca_is_ignored() {
     let secrets = Source::read(path).unwrap().secrets().unwrap();
     assert!(secrets.issuer.is_some());
     fs::remove_file(path.join("ca.key")).unwrap();
-    assert!(!Source::read(path).unwrap().has_ca_key());
+    assert!(!Source::read(path).unwrap().has(NamedFile::CaKey));
 }
 
 #[test]
@@ -66,24 +66,39 @@ fn o_bak_1_client_certificate_is_dropped_once_it_has_expired() {
     for (days, files) in [(29, 2), (31, 0)] {
         source.drop_expired_client_certificate(clock::unix_seconds() + days * DAY);
         assert_eq!(source.secrets().unwrap().files.len(), files);
-        assert_eq!(source.settings(PRIVATE_IP).contains_key("tls"), files > 0);
+        assert_eq!(
+            source
+                .settings(PRIVATE_IP)
+                .config
+                .tls
+                .client_cert_file
+                .is_some(),
+            files > 0
+        );
     }
 }
 
 #[test]
 fn dns_server_of_a_new_node_listens_on_its_address() {
-    let settings = source().settings(PRIVATE_IP);
-    let value = |key: &str| settings["dns_service"][key].as_str();
-    assert_eq!(value("listen"), Some("10.0.0.4:53"));
-    assert_eq!(value("zone"), Some("gw.test"));
+    let service = source().settings(PRIVATE_IP).config.dns_service;
+    assert_eq!(service.listen, Some((PRIVATE_IP, 53).into()));
+    assert_eq!(service.zone.as_deref(), Some("gw.test"));
+}
+
+#[test]
+fn mistakes_in_a_configuration_do_not_hide_its_other_values() {
+    let config = parse(
+        "colour = 1\nregion = 'eu'\n[cluster]\njoin = 'yes'\nname = 'main'\n[typo]\nname = 'x'",
+    );
+    assert_eq!((&*config.region, &*config.cluster.name), ("eu", "main"));
 }
 
 #[test]
 fn o_acm_1_new_node_renews_the_name_of_the_cluster_and_its_own() {
-    let first = "cluster.members = [{}]\nadvertise.client = 'gw.test:443'";
-    let joined = "cluster = { members = [{}], join = true }\nadvertise.client = 'two.test:443'\n\
+    let first = "cluster.members = [{ name = 'a', region = 'b', peer = 'c' }]\nadvertise.client = 'gw.test:443'";
+    let joined = "cluster = { members = [{ name = 'a', region = 'b', peer = 'c' }], join = true }\nadvertise.client = 'two.test:443'\n\
                   acme.hosts = ['gw.test', 'two.test']";
-    let one_of_two = "cluster.members = [{}, {}]\nadvertise.client = 'one.test:443'";
+    let one_of_two = "cluster.members = [{ name = 'a', region = 'b', peer = 'c' }, { name = 'a', region = 'b', peer = 'c' }]\nadvertise.client = 'one.test:443'";
     for (config, own, expected) in [
         (first, "new.test", "gw.test new.test"),
         (first, "gw.test", "gw.test"),
@@ -93,8 +108,25 @@ fn o_acm_1_new_node_renews_the_name_of_the_cluster_and_its_own() {
     ] {
         let source = Source {
             config: config.to_owned(),
+            parsed: OnceLock::new(),
             ..source()
         };
         assert_eq!(source.acme_hosts(own).join(" "), expected);
     }
+}
+
+#[test]
+fn new_node_keeps_a_default_that_the_existing_one_states() {
+    let source = Source {
+        config: "[cluster]\ntiming = 'auto'".to_owned(),
+        parsed: OnceLock::new(),
+        ..source()
+    };
+    let shared = source.settings(PRIVATE_IP);
+    let text = crate::init::layout::render(&shared.config, &shared.explicit).unwrap();
+    assert!(
+        text.contains("timing = \"auto\"") && !text.contains("survive"),
+        "{text}"
+    );
+    assert!(source.private_ip().is_none() && source.known_nodes().is_empty());
 }

@@ -11,9 +11,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::Notify;
 
-/// The default budget, in bytes.
-pub const BUFFER_BYTES: usize = 256 << 20;
-
 /// A caller, by its tenant and its identity in it.
 pub(crate) type User = (TenantId, Owner);
 

@@ -514,7 +514,7 @@ impl World {
             tls: None,
             link_base: None,
             bootstrap: None,
-            buffers: crate::call::BufferBudget::new(crate::call::BUFFER_BYTES),
+            buffers: crate::call::BufferBudget::new(256 << 20),
             forwards_address: false,
         });
         let listener = pontoon_net::socket::listen("test", "127.0.0.1:0")

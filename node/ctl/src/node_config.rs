@@ -1,10 +1,32 @@
-//! The schema of the configuration file, before validation. Keys have their unit in their name, and their default here.
+//! The schema of a node's configuration file, before validation. Keys have their unit in their name, and their default here.
+//!
+//! The node reads it, and `init`, `dev` and the chaos tools write it.
 
 pub use pontoon_net::log::{FILTER, LogFormat};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use toml::{Table, Value};
+
+/// The settings in which all nodes of a cluster should agree. `cluster health` compares them, and `init --join` copies them.
+pub const AGREED_SETTINGS: [&str; 15] = [
+    "acme.directory",
+    "authority.endpoint",
+    "clients.cookie_cross_site",
+    "clients.cookie_http_only",
+    "clients.forward_client_address",
+    "clients.function_domain",
+    "clients.link_port",
+    "cluster.credentials_without_quorum_ms",
+    "cluster.node_dead_after_ms",
+    "cluster.node_lost_after_ms",
+    "cluster.resume_without_quorum_ms",
+    "cluster.survive",
+    "cluster.timing",
+    "cluster.withdraw_without_quorum",
+    "webhook.url",
+];
 
 /// The whole file.
 #[derive(Clone, Debug, Deserialize, Serialize)]
@@ -73,7 +95,43 @@ pub struct Acme {
     pub hosts: Option<Vec<String>>,
 }
 
+impl Default for Raw {
+    /// The required keys are empty.
+    fn default() -> Self {
+        Self::new(
+            &Member::default(),
+            PathBuf::new(),
+            Cluster::new("", PathBuf::new(), Vec::new()),
+        )
+    }
+}
+
+/// Removes the values of `table` that equal those of `defaults` and not those of `except`, and the tables that this empties.
+fn remove_defaults(table: &mut Table, defaults: &Table, except: Option<&Table>) {
+    table.retain(|key, value| {
+        let except = except.and_then(|except| except.get(key));
+        match (value, defaults.get(key)) {
+            (Value::Table(table), Some(Value::Table(defaults))) => {
+                remove_defaults(table, defaults, except.and_then(Value::as_table));
+                !table.is_empty()
+            }
+            (value, default) => Some(&*value) != default || Some(&*value) == except,
+        }
+    });
+}
+
 impl Raw {
+    /// The values that differ from their defaults, or that `except` has. An older release reads them, unless a newer key is set.
+    ///
+    /// # Errors
+    ///
+    /// If a path is not UTF-8.
+    pub fn without_defaults(&self, except: &Table) -> Result<Table, toml::ser::Error> {
+        let mut table = Table::try_from(self)?;
+        remove_defaults(&mut table, &Table::try_from(Self::default())?, Some(except));
+        Ok(table)
+    }
+
     /// The configuration of one member, with the defaults for all that is left out.
     pub fn new(member: &Member, data_dir: PathBuf, cluster: Cluster) -> Self {
         Self {
@@ -130,7 +188,7 @@ pub struct Cluster {
     /// How long after its last contact with a quorum of the catalog a node accepts credentials. Default: without limit.
     pub credentials_without_quorum_ms: Option<u64>,
     /// Whether this node may bootstrap the cluster if its data directory is empty. Default true, unless there are
-    /// `seeds`. Optional, so that written configurations stay readable by 0.2.0.
+    /// `seeds`.
     pub bootstrap: Option<bool>,
     /// This node is not an initial member, and requests admission. Default false, so that a misspelled name does not
     /// become a new node.
@@ -184,7 +242,7 @@ fn node_dead_after_ms() -> u64 {
 }
 
 /// An initial member.
-#[derive(Clone, Debug, Deserialize, Serialize, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, Deserialize, Serialize, PartialEq, Eq)]
 #[serde(deny_unknown_fields)]
 pub struct Member {
     /// Its name.
@@ -390,7 +448,7 @@ pub struct Limits {
     /// Bytes of the request bodies that are buffered to find their `model`. Default 256 MiB.
     pub buffer_bytes: u64,
     /// How long a draining node still accepts new clients, so that load balancers can notice, in milliseconds. Default
-    /// 0, or derived from the TTL if the node serves DNS; see [`super::Config::drain_notice`].
+    /// 0, or derived from the TTL if the node serves DNS.
     pub drain_notice_ms: Option<u64>,
     /// How long calls may take to finish after SIGTERM, milliseconds. Default 30,000.
     pub drain_deadline_ms: Option<u64>,
@@ -406,7 +464,7 @@ impl Default for Limits {
             idle_ms: None,
             http1_idle_ms: None,
             window_bytes: None,
-            buffer_bytes: pontoon_proxy::call::BUFFER_BYTES as u64,
+            buffer_bytes: 256 << 20,
             drain_notice_ms: None,
             drain_deadline_ms: None,
         }

@@ -1,0 +1,106 @@
+//! Decides which settings, files and secrets a new or restored node takes from an existing one.
+
+use super::config::Shared;
+use super::named_file::NamedFile;
+use super::node_files::Secrets;
+use super::source::Source;
+use super::usage;
+use crate::exit::CommandError;
+use crate::node_config::{Advertise, Cluster, DnsService, Raw, Tls};
+use pontoon_net::tls::make::{self, Authority};
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+impl Source {
+    /// The settings for a new node at `private_ip`.
+    pub(super) fn settings(&self, private_ip: IpAddr) -> Shared {
+        let own = self.config().clone();
+        let mut settings = Raw {
+            insecure: false,
+            cluster: Cluster {
+                old_join_token_file: None,
+                admin_token_sha256: self.admin_token_sha256.clone(),
+                bootstrap: None,
+                new_region: false,
+                seeds: Vec::new(),
+                ..own.cluster
+            },
+            advertise: Advertise::default(),
+            tls: Tls::default(),
+            dns_service: dns_service(own.dns_service, private_ip),
+            ..own
+        };
+        for file in NamedFile::ALL {
+            let name = self.is_copied(file).then(|| PathBuf::from(file.name()));
+            file.set_path(&mut settings, name);
+        }
+        Shared {
+            config: settings,
+            explicit: self.explicit(),
+        }
+    }
+
+    /// The `acme.hosts` of a new node: the cluster's names, which must be renewed even after this node is gone, and `own`.
+    pub(super) fn acme_hosts(&self, own: &str) -> Vec<String> {
+        let Raw { cluster, acme, .. } = self.config();
+        let is_first_server = cluster.members.len() == 1 && !cluster.join;
+        let mut hosts = acme.hosts.clone().unwrap_or(Vec::from_iter(self.host()));
+        // Only the name of a first server is that of the cluster.
+        hosts.retain(|host| (is_first_server || Some(host) != self.host().as_ref()) && host != own);
+        hosts.push(own.to_owned());
+        hosts.retain(|host| super::is_public_name(host));
+        hosts
+    }
+
+    /// Whether a new node gets a copy of an optional file. It gets none of a certificate for clients that is the node's own.
+    fn is_copied(&self, file: NamedFile) -> bool {
+        let is_own = self.file(NamedFile::ClientCert) == self.file(NamedFile::Cert);
+        match file {
+            NamedFile::CaKey => false,
+            NamedFile::ClientCert | NamedFile::ClientKey if is_own => false,
+            _ => !file.is_required() && self.has(file),
+        }
+    }
+
+    /// The secrets for a new node of this cluster. Its certificate keeps the public names, so that DNS can be pointed at it.
+    pub(super) fn secrets(&self) -> Result<Secrets, CommandError> {
+        let ca = self.file(NamedFile::Ca);
+        let mut issuer = None;
+        if self.has(NamedFile::CaKey) {
+            let key = self.file(NamedFile::CaKey).to_owned();
+            let (authority, cert) = Authority::find(ca, &key).map_err(usage)?;
+            issuer = Some((authority, make::Pair { cert, key }));
+        }
+        let mut names = make::names_in(self.file(NamedFile::Cert));
+        names.retain(|name| {
+            !name.ends_with(".pontoon")
+                && (name.parse::<IpAddr>().is_err() || Some(name) == self.host().as_ref())
+        });
+        let copied = NamedFile::ALL
+            .into_iter()
+            .filter(|file| self.is_copied(*file));
+        Ok(Secrets {
+            issuer,
+            existing: Some(make::Pair {
+                cert: self.file(NamedFile::Cert).to_owned(),
+                key: self.file(NamedFile::Key).to_owned(),
+            }),
+            ca: ca.to_owned(),
+            join_token: self.file(NamedFile::JoinToken).to_owned(),
+            names,
+            files: copied
+                .map(|file| (file, self.file(file).to_owned()))
+                .collect(),
+        })
+    }
+}
+
+/// The DNS server of a new node listens on `private_ip`, unless the existing one listens on all addresses.
+fn dns_service(mut service: DnsService, private_ip: IpAddr) -> DnsService {
+    match &mut service.listen {
+        Some(listen) if !listen.ip().is_unspecified() => listen.set_ip(private_ip),
+        Some(_) => {}
+        None => return DnsService::default(),
+    }
+    service
+}
