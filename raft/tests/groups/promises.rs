@@ -529,6 +529,8 @@ async fn s_4_replica_with_failed_storage_reports_itself_disconnected() {
         hurt.beat_age().is_none().then_some(())
     })
     .await;
+    // It may have applied the write that it failed to store, and could then still serve a linearizable read.
+    world.group(leader).propose(write(3), LONG).await.unwrap();
     // Check for longer than a heartbeat interval: no confirmation by others may mark it as connected again.
     for _ in 0..10 {
         assert!(hurt.read(Duration::from_millis(200)).await.is_err());
