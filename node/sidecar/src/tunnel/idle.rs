@@ -20,6 +20,9 @@ use tokio::time::timeout;
 /// How often an idle link checks whether a keepalive is due.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
+/// How long an idle link outlives its worker, plus two round trips.
+const LINGER: Duration = Duration::from_secs(1);
+
 /// Serves the idle links of a worker until it is dead.
 pub(crate) async fn run(incarnation: Arc<WorkerIncarnation>) {
     while let Some(links) = incarnation
@@ -43,7 +46,19 @@ async fn serve(incarnation: Arc<WorkerIncarnation>, mut idle: NodeLink) {
     {
         Some(Ok(open)) => open,
         Some(Err(error)) => return tracing::debug!(%error, "an idle link has ended"),
-        None => return,
+        None => {
+            drop(counted);
+            // A call may be in transit. The rejection tells its node that it can go to another worker (C-SCH-3).
+            if let Ok(Ok(_)) = timeout(
+                LINGER + 2 * idle.link.round_trip().smoothed,
+                next_order(&mut idle),
+            )
+            .await
+            {
+                reject(idle, "the worker is dead").await;
+            }
+            return;
+        }
     };
     drop(counted);
     let order = match incarnation.addressed(&open) {
