@@ -122,7 +122,7 @@ pub enum Fault {
     MalformedSessionName,
     /// C-ERR-24.
     NamesInSeveralRegions,
-    /// C-ERR-7, if the timeout is certain in advance; otherwise like [`Fault::NoWorkerInTime`].
+    /// Only releases up to 0.4.0 produce it, for a timeout that they predict; otherwise like [`Fault::NoWorkerInTime`].
     TooManyWait {
         /// Seconds, at least 1.
         retry_after: u32,

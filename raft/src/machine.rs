@@ -28,8 +28,13 @@ use std::time::Duration;
 ///   functions have aliases, sessions have names, and there are session tokens;
 /// * 8 an open has options instead of wrapping commands, private sessions sign their application's ids, functions have
 ///   epochs, users take turns in a directory's queues, versions have a per-user limit, retries and a switch for ejection,
-///   and workers have a host.
-pub const FORMAT: u16 = 8;
+///   and workers have a host;
+/// * 9 opens and queues rank workers by their health, a user's session without a client yields at the per-user limit, versions
+///   have a queue timeout, and the models of departed workers are remembered.
+pub const FORMAT: u16 = 9;
+
+/// The first entry format with the rules that are listed for 9 above.
+pub const SCHEDULER_FORMAT: u16 = 9;
 
 /// The first entry format with the records that are listed for 8 above.
 pub const ISOLATION_FORMAT: u16 = 8;

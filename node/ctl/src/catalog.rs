@@ -463,6 +463,20 @@ pub enum VersionVerb {
     ///
     /// Example: pontoon version set llm/v1 --slots 16
     Set(SetVersion),
+    /// Forgets a model whose workers have departed, so that its calls get 404 instead of waiting.
+    ///
+    /// Otherwise a version remembers it for seven days.
+    ForgetModel {
+        /// Id, name or FUNCTION/NAME of the version.
+        id: String,
+        /// Name of the model.
+        model: String,
+        /// Validate the request, but change nothing.
+        #[arg(long)]
+        dry_run: bool,
+        #[command(flatten)]
+        api: ApiArgs,
+    },
     /// Names or renames a version; its id does not change.
     Rename(Rename),
     /// Limits a version's new sessions on all nodes, or shows the limits if no flag is given.

@@ -88,7 +88,22 @@ pub(super) async fn set(options: SetVersion) -> CommandResult {
         ..mutable.request()
     };
     let mut client = client::connect(&api).await?;
-    require(newest(mutable.newer()), &api, &mut client).await?;
+    // Releases up to 0.4.0 ignore these fields of the request.
+    let only_since_9 = [
+        ("--protect", request.protect_ms.is_some()),
+        ("--grace", request.grace_ms.is_some()),
+        ("--name", !request.name.is_empty()),
+        ("--state", !request.state.is_empty()),
+        ("--regions", !request.spill.is_empty()),
+        ("a limit in `version set`", request.limit.is_some()),
+    ];
+    let only_since_9 = only_since_9.map(|(flag, is_set)| (is_set, (9, flag)));
+    require(
+        newest(mutable.newer().chain(only_since_9)),
+        &api,
+        &mut client,
+    )
+    .await?;
     let unchanged = match state {
         Some(VersionState::Inactive) => unchanged::deactivate(&mut client, &request.id).await,
         _ => None,
@@ -99,5 +114,15 @@ pub(super) async fn set(options: SetVersion) -> CommandResult {
         routes::note_unweighted(&api, &mut client, &version).await?;
     }
     note_dry_run(dry_run, "change this version");
+    Ok(show(api.output, &version, VERSION))
+}
+
+/// `pontoon version forget-model`.
+pub(super) async fn forget_model(request: pb::ForgetModelRequest, api: ApiArgs) -> CommandResult {
+    let dry_run = request.dry_run;
+    let mut client = client::connect(&api).await?;
+    format::require(9, &api, &mut client, "remembered models").await?;
+    let version = into_reply(&api, client.forget_model(request).await)?;
+    note_dry_run(dry_run, "forget this model");
     Ok(show(api.output, &version, VERSION))
 }

@@ -23,6 +23,9 @@ const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(3);
 /// The default grace period of `publish` and of catalog files. `version create` keeps the shorter one of earlier releases.
 pub const GRACE: Duration = Duration::from_secs(60);
 
+/// The `--queue` of a new version with `--api openai`: one response may take minutes.
+const LLM_QUEUE: Duration = Duration::from_secs(600);
+
 /// The maximum number of addresses in a token. A sidecar learns of the other nodes when it has attached.
 const TOKEN_NODES_MAX: usize = 8;
 
@@ -153,6 +156,13 @@ async fn version(
         let id = ensure::derived_id(&["version", &function.id]).to_string();
         let mut policy = policy.clone();
         policy.mutable.grace.get_or_insert(GRACE);
+        let is_default = policy.mutable.wait.or(policy.mutable.queue).is_none();
+        if policy.api.is_some()
+            && is_default
+            && format::require(9, api, client, "--queue").await.is_ok()
+        {
+            policy.mutable.queue = Some(LLM_QUEUE);
+        }
         return policy
             .create_version(api, client, function.id.clone(), id, "v1".to_owned())
             .await;

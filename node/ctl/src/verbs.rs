@@ -403,6 +403,12 @@ async fn version(verb: VersionVerb) -> CommandResult {
             api,
         } => limits::version(id, limit, dry_run, api).await,
         VersionVerb::Set(options) => super::policy::set(options).await,
+        VersionVerb::ForgetModel {
+            id,
+            model,
+            dry_run,
+            api,
+        } => super::policy::forget_model(pb::ForgetModelRequest { id, model, dry_run }, api).await,
         VersionVerb::Rename(of) => entities::rename_version(of).await,
         VersionVerb::Delete { id, dry_run, api } => {
             entities::delete_version(id, dry_run, api).await

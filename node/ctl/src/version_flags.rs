@@ -23,9 +23,12 @@ pub struct Mutable {
     /// Idle timeout: how long a connection without calls keeps its session in use [default: 30s].
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     pub idle: Option<Duration>,
-    /// How long a new session may wait for a free worker [default: 30s].
+    /// How long a call or a new session may wait for a worker, if there is none or all have failed [default: 30s].
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     pub wait: Option<Duration>,
+    /// How long it may wait while its workers are busy [default: --wait; 10m with `publish --api openai`].
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    pub queue: Option<Duration>,
     /// How long a session keeps its slot after its client disconnects; after that, a waiting call can preempt
     /// it [default: 0s].
     #[arg(long, value_name = "DURATION", value_parser = duration)]
@@ -41,10 +44,10 @@ pub struct Mutable {
     /// remove the limit. Sessions that were opened without one don't count [default: no limit].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(0..=16384))]
     pub per_user: Option<u32>,
-    /// Retry a call once on another worker after a lost connection or a 500, 502 or 503. The call may then run twice.
+    /// Retry a call once on another worker after a lost connection or a 429, 500, 502 or 503. The call may then run twice.
     #[arg(long, value_enum, num_args = 0..=1, default_missing_value = "on")]
     pub retry: Option<Switch>,
-    /// Whether a worker gets no new work for a while after five consecutive failures [default: on].
+    /// Whether a worker gets only trial calls for a model after five consecutive failures [default: on].
     #[arg(long, value_enum)]
     pub eject: Option<Switch>,
 }
@@ -125,6 +128,7 @@ pub(super) const VERSION: &[&str] = &[
     "policy.retry",
     "policy.eject",
     "policy.models",
+    "policy.queue_ms",
 ];
 
 /// The value of a setting that is on or off.
@@ -195,6 +199,7 @@ impl Mutable {
             window_max: _,
             idle: _,
             wait: _,
+            queue,
             protect: _,
             grace,
             placement,
@@ -203,6 +208,7 @@ impl Mutable {
             eject,
         } = self;
         [
+            (queue.is_some(), (9, "--queue")),
             (grace.is_some(), (7, "--grace")),
             (placement.is_some(), (7, "--placement")),
             (per_user.is_some(), (8, "--per-user")),
@@ -220,6 +226,7 @@ impl Mutable {
             window_max,
             idle,
             wait,
+            queue,
             protect,
             grace,
             placement,
@@ -233,6 +240,7 @@ impl Mutable {
             window_max_ms: ms(window_max),
             idle_ms: ms(idle),
             wait_ms: ms(wait),
+            queue_ms: ms(queue),
             protect_ms: ms(protect),
             grace_ms: ms(grace),
             placement: value_name(placement),
@@ -281,6 +289,7 @@ impl Policy {
             window_max_ms,
             idle_ms,
             wait_ms,
+            queue_ms,
             forward_credentials,
             pin,
             protect_ms,
@@ -312,6 +321,10 @@ impl Policy {
             ("--window-max", time(window_max_ms, existing.window_max_ms)),
             ("--idle", time(idle_ms, existing.idle_ms)),
             ("--wait", time(wait_ms, existing.wait_ms)),
+            (
+                "--queue",
+                time(queue_ms, existing.queue_ms.or(existing.wait_ms)),
+            ),
             ("--protect", time(protect_ms, existing.protect_ms)),
             ("--grace", time(grace_ms, existing.grace_ms)),
             (
@@ -350,6 +363,7 @@ impl Policy {
             window_max_ms: mutable.window_max_ms,
             idle_ms: mutable.idle_ms,
             wait_ms: mutable.wait_ms,
+            queue_ms: mutable.queue_ms,
             protect_ms: mutable.protect_ms,
             grace_ms: mutable.grace_ms,
             placement: mutable.placement,

@@ -5,15 +5,18 @@
 
 use pontoon_proto::id::{FunctionId, VersionId};
 use pontoon_proxy::peer::{Counted, Peers};
+use pontoon_raft::catalog::base_name;
 use pontoon_raft::cluster::Cluster;
+use pontoon_raft::directory::Directory;
+use pontoon_raft::directory::worker::Worker;
 use serde::Serialize;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A function with ready workers is reported as failing if at least one of this many recent calls has failed.
 const FAILING_FROM: u64 = 100;
 
-/// A function's workers and calls, in all regions.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+/// The workers and calls of a function, or of one of its models, in all regions.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct FunctionStatus {
     /// Workers that are not lost.
     pub workers: u64,
@@ -33,6 +36,12 @@ pub struct FunctionStatus {
     /// Calls wait for a version that has no ready worker.
     #[serde(skip)]
     pub lacks_worker: bool,
+    /// The cause of the last failure; empty if it is unknown.
+    #[serde(skip)]
+    pub cause: String,
+    /// The function's models whose calls wait or have failed.
+    #[serde(skip)]
+    pub models: BTreeMap<String, FunctionStatus>,
 }
 
 impl FunctionStatus {
@@ -43,6 +52,21 @@ impl FunctionStatus {
 
     pub(crate) fn is_failing(&self) -> bool {
         self.failed > 0 && self.failed.saturating_mul(FAILING_FROM) >= self.calls
+    }
+
+    pub(crate) fn has_failing_model(&self) -> bool {
+        self.models
+            .values()
+            .any(|model| model.is_down() || model.is_failing())
+    }
+
+    fn add_worker(&mut self, directory: &Directory, worker: &Worker, stateless_calls: u64) {
+        self.workers += 1;
+        self.slots_used += u64::from(directory.slots_used(worker.id)) + stateless_calls;
+        if worker.draining.is_empty() && directory.attached(worker).next().is_some() {
+            self.workers_ready += 1;
+            self.slots += u64::from(worker.slots);
+        }
     }
 }
 
@@ -59,6 +83,7 @@ pub(crate) fn function_statuses(
         .collect();
     let mut statuses: BTreeMap<FunctionId, FunctionStatus> = BTreeMap::new();
     let stateless = peers.usage().totals();
+    let count = |counted| stateless.get(&counted).copied().unwrap_or(0);
     let mut waiting: Vec<(VersionId, u64)> = Vec::new();
     for (counted, calls) in &stateless {
         if let Counted::Waiting(version) = counted {
@@ -71,16 +96,6 @@ pub(crate) fn function_statuses(
                 .versions_in_use()
                 .map(|version| (version, directory.queued(version).into())),
         );
-        for worker in directory.workers() {
-            let status = statuses.entry(worker.function).or_default();
-            status.workers += 1;
-            status.slots_used += u64::from(directory.slots_used(worker.id))
-                + stateless.get(&Counted::Worker(worker.id)).unwrap_or(&0);
-            if worker.draining.is_empty() && directory.attached(worker).next().is_some() {
-                status.workers_ready += 1;
-                status.slots += u64::from(worker.slots);
-            }
-        }
     }
     for (id, calls) in waiting {
         if let Some(version) = catalog.version(id).filter(|_| calls > 0) {
@@ -89,10 +104,46 @@ pub(crate) fn function_statuses(
             status.lacks_worker |= !directories.iter().any(|directory| directory.has_worker(id));
         }
     }
-    for (id, recent) in peers.traffic().failures() {
-        let status = statuses.entry(id).or_default();
-        status.calls = recent.calls;
-        status.failed = recent.failed;
+    if stateless
+        .keys()
+        .any(|counted| matches!(counted, Counted::WaitingForModel(_)))
+    {
+        for (version, models) in catalog.versions_with_models() {
+            let listed = models.entries().map(|model| &model.id);
+            let names: BTreeSet<&str> = listed
+                .chain(models.only())
+                .map(|name| base_name(name))
+                .collect();
+            for name in names {
+                let calls = count(Counted::waiting_for(version, name));
+                if let Some(version) = catalog.version(version).filter(|_| calls > 0) {
+                    let models = &mut statuses.entry(version.function).or_default().models;
+                    models.entry(name.to_owned()).or_default().waiting += calls;
+                }
+            }
+        }
+    }
+    for ((id, model), failures) in peers.traffic().failures() {
+        let mut status = statuses.entry(id).or_default();
+        if let Some(model) = model {
+            status = status.models.entry(model).or_default();
+        }
+        status.calls = failures.recent.calls;
+        status.failed = failures.recent.failed;
+        status.cause = failures.cause;
+    }
+    for directory in &directories {
+        for worker in directory.workers() {
+            let calls = count(Counted::Worker(worker.id));
+            let status = statuses.entry(worker.function).or_default();
+            status.add_worker(directory, worker, calls);
+            let lists = catalog.models(worker.version);
+            for (name, model) in &mut status.models {
+                if lists.is_some_and(|lists| lists.worker_has(worker.id, name) == Some(true)) {
+                    model.add_worker(directory, worker, calls);
+                }
+            }
+        }
     }
     statuses.retain(|id, _| catalog.function(*id).is_some());
     statuses

@@ -260,6 +260,14 @@ impl Admin for Service {
         self.0.update_version(caller, request.into_inner()).await
     }
 
+    async fn forget_model(
+        &self,
+        request: Request<pb::ForgetModelRequest>,
+    ) -> RpcResult<pb::Version> {
+        let caller = self.0.admit(&request, Role::Operator).await?;
+        self.0.forget_model(caller, request.into_inner()).await
+    }
+
     async fn rename_version(&self, request: Request<pb::RenameRequest>) -> RpcResult<pb::Version> {
         let caller = self.0.admit(&request, Role::Admin).await?;
         self.0.rename_version(caller, request.into_inner()).await

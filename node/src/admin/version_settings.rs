@@ -50,6 +50,7 @@ pub(super) fn from_message(mut asked: pb::VersionPolicy) -> Result<VersionSpec, 
         protect_ms: asked.protect_ms.unwrap_or(0),
         private: asked.private,
         grace_ms: asked.grace_ms,
+        queue_ms: asked.queue_ms,
         affinity,
         interface,
         models,
@@ -70,6 +71,7 @@ pub(super) fn to_message(spec: &VersionSpec) -> pb::VersionPolicy {
         window_max_ms: of_sessions(policy.window_max_ms),
         idle_ms: of_sessions(policy.idle_ms),
         wait_ms: Some(policy.wait_ms),
+        queue_ms: spec.queue_ms,
         forward_credentials: policy.forward_credentials,
         pin: match policy.pin {
             _ if stateless => "",
@@ -127,6 +129,7 @@ pub(super) fn change(
         limit,
         spill,
         regions,
+        queue_ms,
     } = request.clone();
     if is_stateless && window_ms.or(window_max_ms).or(idle_ms).is_some() {
         return Err(Status::invalid_argument(
@@ -153,6 +156,7 @@ pub(super) fn change(
         packs: given(placement).map(|name| packs(&name)).transpose()?,
         per_user,
         retries: retry,
+        queue_ms: queue_ms.map(Some),
         no_ejection: eject.map(|is_on| !is_on),
         state: given(state).map(|name| self::state(&name)).transpose()?,
         name: given(name),

@@ -10,7 +10,8 @@ use pontoon_net::random;
 use pontoon_proto::admin as pb;
 use pontoon_proto::id::{FunctionId, VersionId};
 use pontoon_raft::catalog::command::{Command, Version};
-use pontoon_raft::catalog::{Catalog, SpecError, VersionChange, VersionSpec};
+use pontoon_raft::catalog::{Catalog, Claim, Models, SpecError, VersionChange, VersionSpec};
+use std::sync::Arc;
 use tonic::{Response, Status};
 
 impl Context {
@@ -120,6 +121,36 @@ impl Context {
         let change = version_settings::change(&request, is_stateless)?;
         self.change_version(caller, &request.id, change, request.dry_run)
             .await
+    }
+
+    pub(super) async fn forget_model(
+        &self,
+        caller: Caller,
+        request: pb::ForgetModelRequest,
+    ) -> Result<Response<pb::Version>, Status> {
+        let version = self.version_named("id", &request.id)?;
+        let claim = |models: &Arc<Models>| {
+            models
+                .claim(&request.model)
+                .filter(|claim| *claim != Claim::Possible)
+        };
+        if self
+            .catalog()
+            .models(version)
+            .is_some_and(|models| claim(models).is_none())
+        {
+            return Err(Status::not_found(format!(
+                "the version has no model {:?}: see remembered_models in `pontoon version list -o json`",
+                request.model
+            )));
+        }
+        let command = Command::ForgetModel {
+            version,
+            model: request.model,
+            actor: caller.actor.clone(),
+        };
+        let written = self.write_newer(&caller, command, &request.id, request.dry_run);
+        self.version_written(written.await?, version)
     }
 
     pub(super) async fn rename_version(

@@ -175,6 +175,12 @@ pub(super) fn version(
         regions,
         waiting,
         name: spec.name.unwrap_or_default(),
+        remembered_models: catalog
+            .models(version.id)
+            .into_iter()
+            .flat_map(|models| models.remembered())
+            .map(|model| model.id.clone())
+            .collect(),
         function: catalog
             .function(version.function)
             .map(|function| function.name.clone())

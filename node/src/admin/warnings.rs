@@ -67,12 +67,13 @@ impl Context {
         warnings
     }
 
-    /// One warning for each function whose calls wait or fail.
+    /// One warning for each function or model whose calls wait or fail.
     fn function_warnings(&self, catalog: &Catalog) -> Vec<pb::Warning> {
         let statuses = function_statuses(&self.cluster, &self.peers);
         statuses
             .iter()
-            .filter_map(|(id, status)| of_function(&catalog.function(*id)?.name, status))
+            .filter_map(|(id, status)| Some(of_function(&catalog.function(*id)?.name, status)))
+            .flatten()
             .collect()
     }
 }
@@ -133,7 +134,20 @@ fn of_worker(worker: &Worker, host: &str, function: &str, problem: &Problem) -> 
     }
 }
 
-fn of_function(name: &str, status: &FunctionStatus) -> Option<pb::Warning> {
+/// The warnings of a function's models, and its own unless those cover all its calls.
+fn of_function(name: &str, status: &FunctionStatus) -> Vec<pb::Warning> {
+    let models = status.models.iter();
+    let mut warnings: Vec<_> = models
+        .filter_map(|(model, status)| of_calls(name, Some(model), status))
+        .collect();
+    let affected = |status: &FunctionStatus| status.waiting + status.failed;
+    if warnings.is_empty() || status.models.values().map(affected).sum::<u64>() < affected(status) {
+        warnings.extend(of_calls(name, None, status));
+    }
+    warnings
+}
+
+fn of_calls(name: &str, model: Option<&str>, status: &FunctionStatus) -> Option<pb::Warning> {
     const START_WORKER: &str =
         "start a worker, or check its sidecar with `pontoon sidecar --check`";
     let (problem, cure) = if status.is_down() && status.workers > 0 {
@@ -145,6 +159,11 @@ fn of_function(name: &str, status: &FunctionStatus) -> Option<pb::Warning> {
         ("has no ready worker", START_WORKER)
     } else if status.lacks_worker {
         ("has a version without a ready worker", START_WORKER)
+    } else if status.waiting > 0 && status.slots_used < status.slots {
+        (
+            "has free slots that its waiting calls may not use",
+            "see `pontoon worker list` for ejected workers, and `pontoon version list` for limits",
+        )
     } else if status.waiting > 0 {
         (
             "has no free slot",
@@ -163,9 +182,14 @@ fn of_function(name: &str, status: &FunctionStatus) -> Option<pb::Warning> {
     } else {
         "calls wait"
     };
+    let model = model.map_or_else(String::new, |model| format!(" for model {model}"));
+    let cause = match status.cause.as_str() {
+        "" => String::new(),
+        cause => format!(" (the last: {cause})"),
+    };
     Some(pb::Warning {
         what: format!(
-            "function {name} {problem}: {} {wait}, {} failed in 5 min",
+            "function {name} {problem}{model}: {} {wait}, {} failed in 5 min{cause}",
             status.waiting, status.failed
         ),
         cure: cure.to_owned(),
@@ -206,7 +230,9 @@ mod tests {
                 calls,
                 ..FunctionStatus::default()
             };
-            let warning = of_function("llm", &status).map(|warning| warning.what);
+            let warning = of_function("llm", &status)
+                .pop()
+                .map(|warning| warning.what);
             assert_eq!(
                 warning,
                 expected.map(|text| format!("function llm {text} in 5 min"))

@@ -80,6 +80,8 @@ impl Parts {
             name: config.name.clone(),
         };
         let directories = Arc::new(replicas.clone());
+        let retiring = pontoon_proxy::port::retire_models(cluster.clone(), directories.clone());
+        tasks::spawn(Kind::Critical, "model lists", retiring);
         let nodes = Arc::new(peers.clone());
         let health = Health::start(cluster.clone(), peers.workers().clone());
         let port = WorkerPort::new(

@@ -180,6 +180,35 @@ impl Overview {
                 sample(out, name, &labels, count(&function.status) as f64);
             }
         }
+        let name = "pontoon_function_failed_calls";
+        header(
+            out,
+            name,
+            "Calls of a function or a model that failed in the last 5 minutes, with the last cause.",
+            "gauge",
+        );
+        for FunctionFacts { labels, status } in &self.functions {
+            let [function, tenant, id] = labels
+                .each_ref()
+                .map(|(label, value)| (*label, value.as_str()));
+            let models = status
+                .models
+                .iter()
+                .map(|(model, status)| (model.as_str(), status));
+            for (model, status) in models
+                .chain([("", status)])
+                .filter(|(_, status)| status.failed > 0)
+            {
+                let labels = [
+                    function,
+                    tenant,
+                    id,
+                    ("model", model),
+                    ("cause", &status.cause),
+                ];
+                sample(out, name, &labels, status.failed as f64);
+            }
+        }
     }
 
     fn render_latencies(&self, out: &mut String) {

@@ -92,6 +92,31 @@ const ELSEWHERE: &[(&str, &str)] = &[
     ("C-QUE-1", "needs a flood: turns.rs"),
     ("C-QUE-2", "needs --per-user: turns.rs"),
     ("C-QUE-3", "needs versions without a free slot: turns.rs"),
+    ("C-QUE-4", "needs versions without a free slot: turns.rs"),
+    (
+        "C-SCH-1",
+        "needs random load and faults: chaos/src/sim/pool",
+    ),
+    (
+        "C-SCH-2",
+        "needs random load and faults: chaos/src/sim/pool",
+    ),
+    (
+        "C-SCH-3",
+        "needs random load and faults: chaos/src/sim/pool",
+    ),
+    (
+        "C-SCH-4",
+        "needs random load and faults: chaos/src/sim/pool",
+    ),
+    (
+        "C-SCH-5",
+        "needs random load and faults: chaos/src/sim/pool",
+    ),
+    (
+        "C-SCH-6",
+        "needs random load and faults: chaos/src/sim/pool",
+    ),
     ("C-EJE-1", "needs a worker that fails: ejection.rs"),
     ("C-EJE-2", "needs workers that fail: ejection.rs"),
     ("C-EJE-3", "needs a worker that hangs: stalls.rs"),

@@ -32,6 +32,7 @@ const PURE: &[&str] = &[
     "raft/src/catalog",
     "raft/src/placement.rs",
     "raft/src/codec.rs",
+    "node/proxy/src/balance/rank.rs",
     "node/proxy/src/call/retry.rs",
     "node/proxy/src/call/rewrite/caching.rs",
     "node/proxy/src/call/route/management.rs",

@@ -1460,6 +1460,9 @@ pub struct VersionPolicy {
     /// Needs format 8.
     #[prost(string, repeated, tag = "20")]
     pub models: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// How long a call may wait while its workers are busy, in milliseconds; unset: `wait_ms`. Needs format 9.
+    #[prost(uint64, optional, tag = "21")]
+    pub queue_ms: ::core::option::Option<u64>,
 }
 /// A revision of a function.
 #[derive(serde::Serialize, Clone, PartialEq, ::prost::Message)]
@@ -1501,6 +1504,9 @@ pub struct Version {
     /// The name of its function.
     #[prost(string, tag = "12")]
     pub function: ::prost::alloc::string::String,
+    /// The models that only departed workers have listed. Their calls wait for a worker.
+    #[prost(string, repeated, tag = "13")]
+    pub remembered_models: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Changes the settings of a version. Unset fields keep their values. VersionPolicy has the details.
 #[derive(serde::Serialize, Clone, PartialEq, ::prost::Message)]
@@ -1559,6 +1565,22 @@ pub struct UpdateVersionRequest {
     /// As in SetVersionRegionsRequest.
     #[prost(string, repeated, tag = "18")]
     pub regions: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// As in VersionPolicy.
+    #[prost(uint64, optional, tag = "19")]
+    pub queue_ms: ::core::option::Option<u64>,
+}
+/// Selects a version, and one of its remembered models.
+#[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ForgetModelRequest {
+    /// The version's id or name.
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    /// The name of the model.
+    #[prost(string, tag = "2")]
+    pub model: ::prost::alloc::string::String,
+    /// Validate the request, but change nothing.
+    #[prost(bool, tag = "3")]
+    pub dry_run: bool,
 }
 /// Selects a version, and the regions for its new sessions.
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2265,6 +2287,15 @@ pub mod admin_client {
                 request.into_request(),
             )
         }
+        pub fn forget_model(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ForgetModelRequest>,
+        ) -> Answer<super::Version> {
+            self.0.unary(
+                "/pontoon.admin.v1.Admin/ForgetModel",
+                request.into_request(),
+            )
+        }
         pub fn rename_version(
             &mut self,
             request: impl tonic::IntoRequest<super::RenameRequest>,
@@ -2527,6 +2558,10 @@ pub mod admin_server {
         async fn update_version(
             &self,
             request: tonic::Request<super::UpdateVersionRequest>,
+        ) -> Result<tonic::Response<super::Version>, tonic::Status>;
+        async fn forget_model(
+            &self,
+            request: tonic::Request<super::ForgetModelRequest>,
         ) -> Result<tonic::Response<super::Version>, tonic::Status>;
         async fn rename_version(
             &self,
@@ -2828,6 +2863,11 @@ pub mod admin_server {
                 "/pontoon.admin.v1.Admin/UpdateVersion" => {
                     grpc::serve_unary(self.limits, request, move |request| {
                         Box::pin(async move { inner.update_version(request).await })
+                    })
+                }
+                "/pontoon.admin.v1.Admin/ForgetModel" => {
+                    grpc::serve_unary(self.limits, request, move |request| {
+                        Box::pin(async move { inner.forget_model(request).await })
                     })
                 }
                 "/pontoon.admin.v1.Admin/RenameVersion" => {

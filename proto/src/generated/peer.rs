@@ -485,6 +485,9 @@ pub struct WorkerReport {
     /// The last canary that passed, if its sidecar is attached to the node.
     #[prost(uint64, optional, tag = "10")]
     pub canary_passed_ms: ::core::option::Option<u64>,
+    /// Some of the models whose calls have failed or stalled.
+    #[prost(string, repeated, tag = "11")]
+    pub models: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Selects the worker whose idle credits to return.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -506,7 +509,7 @@ pub struct RecallRequest {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RecallReply {}
 /// A function's calls at one node in the last five minutes.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RecentCalls {
     /// The function's id, 16 bytes.
     #[prost(bytes = "bytes", tag = "1")]
@@ -517,6 +520,15 @@ pub struct RecentCalls {
     /// The number of those that failed.
     #[prost(uint64, tag = "3")]
     pub failed: u64,
+    /// The cause of the last failure.
+    #[prost(string, tag = "4")]
+    pub cause: ::prost::alloc::string::String,
+    /// The same for those of its models that have failures.
+    #[prost(message, repeated, tag = "5")]
+    pub models: ::prost::alloc::vec::Vec<RecentCalls>,
+    /// In `models`: the name of the model.
+    #[prost(string, tag = "6")]
+    pub model: ::prost::alloc::string::String,
 }
 /// One counter of a node's stateless calls.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -552,6 +564,10 @@ pub mod call_count {
         Waiting = 4,
         /// Those in flight of one user on a version with a per-user limit. The id is a hash of both.
         User = 5,
+        /// Not a count: `now` is the time in milliseconds for which that user has waited for the limit.
+        UserWait = 6,
+        /// Those that wait for one model of a version. The id is a hash of both.
+        WaitingForModel = 7,
     }
     impl Of {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -566,6 +582,8 @@ pub mod call_count {
                 Self::Worker => "OF_WORKER",
                 Self::Waiting => "OF_WAITING",
                 Self::User => "OF_USER",
+                Self::UserWait => "OF_USER_WAIT",
+                Self::WaitingForModel => "OF_WAITING_FOR_MODEL",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -577,6 +595,8 @@ pub mod call_count {
                 "OF_WORKER" => Some(Self::Worker),
                 "OF_WAITING" => Some(Self::Waiting),
                 "OF_USER" => Some(Self::User),
+                "OF_USER_WAIT" => Some(Self::UserWait),
+                "OF_WAITING_FOR_MODEL" => Some(Self::WaitingForModel),
                 _ => None,
             }
         }

@@ -342,6 +342,25 @@ pub enum Command {
         /// The step.
         step: super::acme::Step,
     },
+    /// Replaces the lists of departed workers with a memory of their models, and forgets old ones. This and the next command need
+    /// format 9.
+    RetireModels {
+        /// The workers' version.
+        version: VersionId,
+        /// The workers.
+        gone: Vec<WorkerId>,
+        /// The proposer's wall clock, in seconds since 1970.
+        unix: u64,
+    },
+    /// Forgets a model that only departed workers have listed.
+    ForgetModel {
+        /// Its version.
+        version: VersionId,
+        /// Its name.
+        model: String,
+        /// For the audit trail.
+        actor: String,
+    },
 }
 
 /// The catalog incarnation, which identifies one bootstrap of a cluster. The cluster id can't: it hashes the configuration.

@@ -4,12 +4,14 @@
 //! encoded exactly as older builds encode it, and they can read it.
 
 use super::command::{LIMITS_FORMAT, ROUTES_FORMAT, SETTINGS_FORMAT, SHARES_FORMAT};
+use super::models::Remembered;
 use super::{Catalog, Indexes, Records};
-use crate::machine::{ACCESS_FORMAT, ISOLATION_FORMAT};
+use crate::machine::{ACCESS_FORMAT, ISOLATION_FORMAT, SCHEDULER_FORMAT};
 use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::ser::SerializeTuple as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
+use std::sync::Arc;
 
 /// A catalog without its indexes.
 pub(super) struct Image(Records);
@@ -45,6 +47,11 @@ fn has_epochs(records: &Records) -> bool {
     records.settings.format >= ISOLATION_FORMAT
 }
 
+/// Whether the remembered models of each version with models follow the ACME records.
+fn has_remembered(records: &Records) -> bool {
+    records.settings.format >= SCHEDULER_FORMAT
+}
+
 impl From<Catalog> for Image {
     fn from(catalog: Catalog) -> Image {
         Image(catalog.records)
@@ -77,7 +84,8 @@ impl Serialize for Image {
             + usize::from(shares)
             + 5 * usize::from(settings)
             + 4 * usize::from(access)
-            + 4 * usize::from(has_epochs(records));
+            + 4 * usize::from(has_epochs(records))
+            + usize::from(has_remembered(records));
         let mut parts = to.serialize_tuple(count)?;
         parts.serialize_element(records)?;
         parts.serialize_element(&records.limits)?;
@@ -107,13 +115,17 @@ impl Serialize for Image {
             parts.serialize_element(&records.allowed)?;
             parts.serialize_element(&records.acme)?;
         }
+        if has_remembered(records) {
+            let all = records.models.values().map(|models| &models.remembered);
+            parts.serialize_element(&Vec::from_iter(all))?;
+        }
         parts.end()
     }
 }
 
 impl<'de> Deserialize<'de> for Image {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Image, D::Error> {
-        from.deserialize_tuple(18, Parts)
+        from.deserialize_tuple(19, Parts)
     }
 }
 
@@ -157,6 +169,19 @@ impl<'de> Visitor<'de> for Parts {
             records.models = parts.next_element()?.ok_or_else(missing)?;
             records.allowed = parts.next_element()?.ok_or_else(missing)?;
             records.acme = parts.next_element()?.ok_or_else(missing)?;
+        }
+        if has_remembered(&records) {
+            let all: Vec<Remembered> = parts.next_element()?.ok_or_else(missing)?;
+            if all.len() != records.models.len() {
+                return Err(missing());
+            }
+            let versions = records.models.into_iter().zip(all);
+            records.models = versions
+                .map(|((id, mut models), remembered)| {
+                    Arc::make_mut(&mut models).remembered = remembered;
+                    (id, models)
+                })
+                .collect();
         }
         Ok(Image(records))
     }

@@ -49,7 +49,7 @@ pub use allow::{rule_covers, validate_rules};
 pub use audit::Audit;
 pub use key_spec::{KeyHash, KeySpec};
 pub use limit::LIMITS_MAX;
-pub use models::{Model, ModelList, Models, base_name, is_model_name};
+pub use models::{Claim, Model, ModelList, Models, base_name, is_model_name};
 pub use name_region::NameRegion;
 pub use settings::Settings;
 pub use share::GUESTS_MAX;
@@ -358,6 +358,16 @@ impl Machine for Catalog {
                 list,
                 gone,
             } => self.list_models(version, worker, list, &gone),
+            Command::RetireModels {
+                version,
+                gone,
+                unix,
+            } => self.retire_models(version, &gone, unix),
+            Command::ForgetModel {
+                version,
+                model,
+                actor,
+            } => self.forget_model(index, version, &model, &actor),
             Command::Acme { host, step } => self.acme_step(host, step),
             Command::SetAllow { key, rules, actor } => self.set_allow(index, key, rules, &actor),
             Command::SetTokenSecret { secret, rotated_by } => {

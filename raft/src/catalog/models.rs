@@ -1,20 +1,25 @@
 //! Stores the inference models that a version with `--models` serves: the operator's selection, and the list that each worker
 //! has reported (C-MOD).
 //!
-//! The lists are replicated so that every node routes by them, and so that a version without workers keeps its last ones.
+//! The lists are replicated so that every node routes by them. The models of departed workers are remembered, so that their calls
+//! wait (C-SCH-5).
 
 use super::command::{Api, Reply};
 use super::valid::{self, ensure};
 use super::{Catalog, Outcome};
-use crate::machine::ISOLATION_FORMAT;
+use crate::machine::{ISOLATION_FORMAT, SCHEDULER_FORMAT};
 use imbl::OrdMap;
 use pontoon_proto::id::{VersionId, WorkerId};
 use pontoon_proto::{MODEL_LIST_BYTES_MAX, MODEL_NAME_MAX, MODELS_MAX};
 use serde::{Deserialize, Serialize};
+use std::cmp::Reverse;
 use std::sync::Arc;
 
 /// The maximum size of all lists of one version, in bytes.
 const VERSION_BYTES_MAX: usize = 4 << 20;
+
+/// How long the models of a departed worker are remembered, in seconds.
+const REMEMBERED_FOR: u64 = 7 * 86_400;
 
 /// An entry of a worker's `GET /v1/models`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,6 +38,25 @@ pub type ModelList = Option<Arc<[Model]>>;
 pub struct Models {
     only: Arc<[String]>,
     by_worker: OrdMap<WorkerId, ModelList>,
+    /// From [`SCHEDULER_FORMAT`] on, in a later part of the catalog's image.
+    #[serde(skip)]
+    pub(super) remembered: Remembered,
+}
+
+/// The models that only departed workers have listed, by [`base_name`]. Each has the time of the departure, in seconds since 1970.
+pub(super) type Remembered = OrdMap<String, (Model, u64)>;
+
+/// The reason why a version takes calls for a model, the strongest first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Claim {
+    /// `--models` names it.
+    Declared,
+    /// A worker lists it.
+    Listed,
+    /// A departed worker has listed it.
+    Remembered,
+    /// A worker's list is unknown, or none has been reported.
+    Possible,
 }
 
 /// The name by which models are compared. Ollama takes a name without a tag to mean `:latest`.
@@ -72,9 +96,26 @@ impl Models {
         self.lists().find_map(|list| find(list, name))
     }
 
-    /// The entries of all workers, with duplicates.
+    /// The entries of all workers, with duplicates, and the remembered ones.
     pub fn entries(&self) -> impl Iterator<Item = &Model> {
-        self.lists().flatten()
+        self.lists().flatten().chain(self.remembered())
+    }
+
+    /// The models that only departed workers have listed.
+    pub fn remembered(&self) -> impl Iterator<Item = &Model> {
+        self.remembered.values().map(|(model, _)| model)
+    }
+
+    /// Whether a worker has reported, and is not forgotten.
+    pub fn is_started(&self) -> bool {
+        !self.by_worker.is_empty() || !self.remembered.is_empty()
+    }
+
+    /// Whether a remembered model should be forgotten by this time, in seconds since 1970.
+    pub fn has_expired(&self, unix: u64) -> bool {
+        self.remembered
+            .values()
+            .any(|(_, since)| is_expired(*since, unix))
     }
 
     fn lists(&self) -> impl Iterator<Item = &[Model]> {
@@ -83,12 +124,20 @@ impl Models {
 
     /// Whether any model may exist, because a worker's list is unknown or none has been reported.
     pub fn is_incomplete(&self) -> bool {
-        self.by_worker.is_empty() || self.by_worker.values().any(Option::is_none)
+        !self.is_started() || self.by_worker.values().any(Option::is_none)
     }
 
-    /// Whether a call for a model may run on this version.
-    pub fn may_serve(&self, name: &str) -> bool {
-        self.allows(name) && (self.find(name).is_some() || self.is_incomplete())
+    /// `None` if a call for a model may not run on this version.
+    pub fn claim(&self, name: &str) -> Option<Claim> {
+        if !self.only.is_empty() {
+            self.allows(name).then_some(Claim::Declared)
+        } else if self.find(name).is_some() {
+            Some(Claim::Listed)
+        } else if self.remembered.contains_key(base_name(name)) {
+            Some(Claim::Remembered)
+        } else {
+            self.is_incomplete().then_some(Claim::Possible)
+        }
     }
 
     /// Whether a worker has a model, or counts as having all; `None` until its first report.
@@ -102,7 +151,7 @@ impl Models {
         self.by_worker.get(&worker)
     }
 
-    /// The workers that have reported, including dead ones whose lists are kept.
+    /// The workers that have reported, including dead ones whose lists have not been retired yet.
     pub fn workers(&self) -> impl Iterator<Item = WorkerId> {
         self.by_worker.keys().copied()
     }
@@ -113,6 +162,24 @@ impl Models {
         let others = others.filter(|(id, _)| **id != worker && !gone.contains(id));
         others.map(|(_, list)| size(list)).sum::<usize>() + size(list) <= VERSION_BYTES_MAX
     }
+
+    /// Forgets the oldest remembered models until the version is within its size limit.
+    fn trim(&mut self) {
+        let listed: usize = self.by_worker.values().map(size).sum();
+        let mut room = VERSION_BYTES_MAX.saturating_sub(listed);
+        let mut newest_first = Vec::from_iter(self.remembered.clone());
+        newest_first.sort_by_key(|(_, (_, since))| Reverse(*since));
+        for (name, (model, _)) in newest_first {
+            match room.checked_sub(model.entry.len()) {
+                Some(left) => room = left,
+                None => drop(self.remembered.remove(&name)),
+            }
+        }
+    }
+}
+
+fn is_expired(since: u64, unix: u64) -> bool {
+    unix.saturating_sub(since) >= REMEMBERED_FOR
 }
 
 impl Catalog {
@@ -152,7 +219,7 @@ impl Catalog {
         self.log(index, actor, what);
         let models = Models {
             only: only.into(),
-            by_worker: OrdMap::new(),
+            ..Models::default()
         };
         self.records.models.insert(version, Arc::new(models));
         Ok(())
@@ -181,9 +248,78 @@ impl Catalog {
         for id in gone {
             models.by_worker.remove(id);
         }
+        for model in list.iter().flat_map(|list| list.iter()) {
+            models.remembered.remove(base_name(&model.id));
+        }
         models.by_worker.insert(worker, list);
+        models.trim();
         self.records.models.insert(version, Arc::new(models));
         Ok(())
+    }
+
+    pub(super) fn retire_models(
+        &mut self,
+        version: VersionId,
+        gone: &[WorkerId],
+        unix: u64,
+    ) -> Outcome {
+        let mut models = self.models_to_change(version)?;
+        let lists = Vec::from_iter(gone.iter().filter_map(|id| models.by_worker.remove(id)?));
+        for model in lists.iter().flat_map(|list| list.iter()) {
+            if models.find(&model.id).is_none() {
+                models
+                    .remembered
+                    .insert(base_name(&model.id).to_owned(), (model.clone(), unix));
+            }
+        }
+        let remembered = models.remembered.into_iter();
+        models.remembered = remembered
+            .filter(|(_, (_, since))| !is_expired(*since, unix))
+            .collect();
+        self.records.models.insert(version, Arc::new(models));
+        Ok(())
+    }
+
+    pub(super) fn forget_model(
+        &mut self,
+        index: u64,
+        version: VersionId,
+        name: &str,
+        actor: &str,
+    ) -> Outcome {
+        let mut models = self.models_to_change(version)?;
+        valid::filled("the name of a model", name)?;
+        let why = match models.claim(name) {
+            Some(Claim::Declared) => "the version declares it: create a version without it",
+            Some(Claim::Listed) => {
+                "a worker lists it: remove it there, or stop that worker and retry once it is lost"
+            }
+            Some(Claim::Possible) | None => return Ok(()),
+            Some(Claim::Remembered) => {
+                models.remembered.remove(base_name(name));
+                self.log(
+                    index,
+                    actor,
+                    format!("forget model {name:?} of version {version}"),
+                );
+                self.records.models.insert(version, Arc::new(models));
+                return Ok(());
+            }
+        };
+        Err(Reply::Refused(format!(
+            "model {name:?} can't be forgotten, because {why}"
+        )))
+    }
+
+    fn models_to_change(&self, version: VersionId) -> Result<Models, Reply> {
+        self.in_format(SCHEDULER_FORMAT, "remembered models need")?;
+        let models = self.models(version).map(|models| Models::clone(models));
+        models.ok_or_else(|| Reply::NotFound(format!("version {version} has no models")))
+    }
+
+    /// The versions with `--models`.
+    pub fn versions_with_models(&self) -> impl Iterator<Item = (VersionId, &Arc<Models>)> {
+        self.records.models.iter().map(|(id, models)| (*id, models))
     }
 
     /// The models of a version; `None` without `--models`.

@@ -7,6 +7,7 @@ use super::entities::{KeyKind, Skipped};
 use super::reply::Reply;
 use super::valid::{SPAN_MS_MAX, ensure};
 use super::{Catalog, Outcome};
+use crate::machine::SCHEDULER_FORMAT;
 use crate::machine::{
     ACCESS_FORMAT, GRACE_DEFAULT, GRACE_MAX, GRACE_MIN, ISOLATION_FORMAT, LIMITS_FORMAT,
     SETTINGS_FORMAT, SLOTS_MAX,
@@ -46,6 +47,8 @@ pub enum Setting {
     Retry(VersionId),
     /// 1: the failing workers of a version are not ejected.
     NoEjection(VersionId),
+    /// 1 more than the milliseconds that a call may wait while the workers of its version are busy. Needs format 9.
+    Queue(VersionId),
 }
 
 impl Catalog {
@@ -58,7 +61,8 @@ impl Catalog {
             | Setting::Pack(version)
             | Setting::PerUser(version)
             | Setting::Retry(version)
-            | Setting::NoEjection(version) => self.version(version).is_some(),
+            | Setting::NoEjection(version)
+            | Setting::Queue(version) => self.version(version).is_some(),
             Setting::OneSession(key) | Setting::MayMint(key) => self.key(key).is_some(),
             Setting::Suspended(tenant) => self.tenant(tenant).is_some(),
             Setting::Generation(_) | Setting::Skipped(_) => true,
@@ -156,6 +160,17 @@ impl Catalog {
                 let state = if value == 1 { "off" } else { "on" };
                 format!("turn ejection of version {version} {state}")
             }
+            Setting::Queue(version) => {
+                self.in_format(SCHEDULER_FORMAT, "a queue timeout needs")?;
+                self.has_version(version)?;
+                ensure(value <= SPAN_MS_MAX + 1, || {
+                    format!("queue_ms must be at most {SPAN_MS_MAX}")
+                })?;
+                match value.checked_sub(1) {
+                    Some(ms) => format!("set the queue timeout of version {version} to {ms} ms"),
+                    None => format!("remove the queue timeout of version {version}"),
+                }
+            }
             Setting::Generation(_) | Setting::Skipped(_) => {
                 return Err(Reply::Refused("only a recovery sets this".to_owned()));
             }
@@ -244,6 +259,11 @@ impl Catalog {
             0 => GRACE_DEFAULT,
             ms => Duration::from_millis(ms),
         }
+    }
+
+    /// How long a call may wait while the workers of a version are busy, in milliseconds; `None` if that is its `wait_ms`.
+    pub fn queue_ms(&self, version: VersionId) -> Option<u64> {
+        self.setting(Setting::Queue(version)).checked_sub(1)
     }
 
     /// Whether calls for a tenant are rejected.

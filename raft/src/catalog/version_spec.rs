@@ -8,7 +8,9 @@ use super::command::{
     Command, Entity, Interface, Limit, LimitChange, Limited, PolicyChange, RegionPolicy,
     SessionKey, Setting, Version, VersionPolicy, VersionState,
 };
-use crate::machine::{ACCESS_FORMAT, GRACE_DEFAULT, ISOLATION_FORMAT, SETTINGS_FORMAT};
+use crate::machine::{
+    ACCESS_FORMAT, GRACE_DEFAULT, ISOLATION_FORMAT, SCHEDULER_FORMAT, SETTINGS_FORMAT,
+};
 use pontoon_proto::id::{FunctionId, RegionId, VersionId};
 use serde::{Deserialize, Serialize};
 
@@ -63,6 +65,9 @@ pub struct VersionSpec {
     /// Set if calls are routed by the models of its workers: the allowed ones, or empty for all.
     #[serde(default, skip_serializing_if = "is_default")]
     pub models: Option<Vec<String>>,
+    /// How long a call may wait while its workers are busy, in milliseconds; `None` for the policy's `wait_ms`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub queue_ms: Option<u64>,
 }
 
 /// New values for the mutable settings of a [`VersionSpec`]. `None` keeps a value, so concurrent changes of different settings
@@ -78,6 +83,7 @@ pub struct VersionChange {
     pub per_user: Option<u32>,
     pub retries: Option<bool>,
     pub no_ejection: Option<bool>,
+    pub queue_ms: Option<Option<u64>>,
     pub state: Option<VersionState>,
     pub name: Option<String>,
     pub limit: Option<LimitChange>,
@@ -148,6 +154,7 @@ impl Catalog {
             retries: self.retries(id),
             no_ejection: !self.ejects(id),
             models: self.models(id).map(|models| models.only().to_vec()),
+            queue_ms: self.queue_ms(id),
         }
     }
 
@@ -167,6 +174,7 @@ impl Catalog {
             Setting::PerUser,
             Setting::Retry,
             Setting::NoEjection,
+            Setting::Queue,
         ] {
             self.put_setting(setting(id), 0);
         }
@@ -194,6 +202,7 @@ impl VersionSpec {
             retries: false,
             no_ejection: false,
             models: None,
+            queue_ms: None,
         }
     }
 
@@ -259,10 +268,18 @@ impl VersionSpec {
             retries,
             no_ejection,
             models,
+            queue_ms,
         } = self;
         let key = interface.as_ref().and_then(|one| one.session_key.as_ref());
         let has_newer_key = matches!(key, Some(SessionKey::Path(_) | SessionKey::Subject));
-        if per_user.is_some() || *retries || *no_ejection || models.is_some() || has_newer_key {
+        if queue_ms.is_some() {
+            SCHEDULER_FORMAT
+        } else if per_user.is_some()
+            || *retries
+            || *no_ejection
+            || models.is_some()
+            || has_newer_key
+        {
             ISOLATION_FORMAT
         } else if *private || grace_ms.is_some() || interface.is_some() || name.is_some() || *packs
         {
@@ -332,6 +349,7 @@ impl VersionSpec {
             per_user: changed(both, |one| one.per_user.unwrap_or(0)),
             retries: changed(both, |one| one.retries),
             no_ejection: changed(both, |one| one.no_ejection),
+            queue_ms: changed(both, |one| one.queue_ms),
             state: changed(both, |one| one.state),
             name: changed(both, |one| one.name.clone()).flatten(),
             limit: changed(both, |one| one.limit).map(LimitChange::to),
@@ -388,6 +406,7 @@ impl VersionChange {
             per_user,
             retries,
             no_ejection,
+            queue_ms,
             state,
             name,
             limit,
@@ -439,6 +458,13 @@ impl VersionChange {
             (
                 "eject",
                 set(Setting::NoEjection, no_ejection.map(u64::from)),
+            ),
+            (
+                "queue",
+                set(
+                    Setting::Queue,
+                    queue_ms.map(|ms| ms.map_or(0, |ms| ms.saturating_add(1))),
+                ),
             ),
             ("state", state),
             ("", name),

@@ -9,6 +9,7 @@ use super::command::{
 };
 use super::contact::Contact;
 use super::names::Names;
+use super::ranking::Rankings;
 use super::users::Users;
 use super::worker::{Attaching, Worker};
 use super::{Directory, Step};
@@ -45,6 +46,9 @@ pub(super) struct Access {
     /// The machine of each worker's sidecar, also from format 8 on.
     #[serde(skip)]
     pub(super) hosts: OrdMap<WorkerId, SidecarHost>,
+    /// From format 9 on, in a section of the image.
+    #[serde(skip)]
+    pub(super) rankings: Rankings,
 }
 
 impl Directory {

@@ -173,6 +173,7 @@ fn indexes(kept: &Indexes, fresh: &Indexes) -> Result<(), String> {
         &fresh.yielding_workers,
     )?;
     same("pools", &kept.pools, &fresh.pools)?;
+    same("blocking", &kept.blocking, &fresh.blocking)?;
     same("lost", &kept.lost, &fresh.lost)?;
     same("due", &kept.due, &fresh.due)?;
     same("ends", &kept.ends, &fresh.ends)?;

@@ -6,7 +6,9 @@
 
 pub use super::end_reason::{EndReason, EndTexts};
 use crate::machine::Clock;
-use pontoon_proto::id::{FunctionId, KeyId, NodeBoot, RequestId, TenantId, VersionId, WorkerId};
+use pontoon_proto::id::{
+    FunctionId, KeyId, NodeBoot, NodeId, RequestId, TenantId, VersionId, WorkerId,
+};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fmt;
@@ -214,6 +216,40 @@ pub enum Command {
         /// Reject a new worker that has a [twin](super::Directory::twin).
         exclusive: bool,
     },
+    /// An open that considers the health of workers; from [`SCHEDULER_FORMAT`](crate::machine::SCHEDULER_FORMAT) on, like the next
+    /// command.
+    OpenRanked(Box<RankedOpen>),
+    /// Replaces the ranking that applies to a node's waiting opens.
+    Rank {
+        /// The version for which they wait.
+        version: VersionId,
+        /// Their entry node.
+        node: NodeId,
+        /// Its new ranking.
+        ranking: Ranking,
+    },
+}
+
+/// An open with its entry node's view of the workers.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RankedOpen {
+    /// The open.
+    pub open: Open,
+    /// Its options.
+    pub options: OpenOptions,
+    /// It also replaces the ranking of the node's waiting opens.
+    pub ranking: Ranking,
+    /// The worker that should get the session, as a trial.
+    pub trial: Option<WorkerId>,
+}
+
+/// The workers of a version that a node does not trust.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ranking {
+    /// Their slots count as absent, unless the directory has no other ready worker.
+    pub failed: BTreeSet<WorkerId>,
+    /// Their unused slots come after the other unused ones, and likewise their preemptible ones.
+    pub suspects: BTreeSet<WorkerId>,
 }
 
 /// An open, or another wrapper, with one option.

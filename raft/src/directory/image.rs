@@ -4,9 +4,8 @@
 //! bytes. Reading inserts one record at a time, so the state is never copied as a whole. It rejects keys that are not
 //! ascending, so each state has exactly one encoding.
 //!
-//! Spare bits of the region number mark the two optional parts, and only two bits are left. So the next part takes one of them
-//! to mark a list of sections, and all later parts are sections in that list: a `u16` tag, a length, and the part's bytes.
-//! Tags ascend, empty parts are omitted, and an unknown tag is an error.
+//! Spare bits of the region number mark the optional parts, and only one bit is left. So every new part is a section: a `u16` tag, a
+//! length, and the part's bytes. Tags ascend, empty parts are omitted, and an unknown tag is an error.
 
 use super::access::Access;
 use super::command::{Credential, EnvelopeKey, Owner, SidecarHost, UserId};
@@ -18,6 +17,7 @@ use super::session::Session;
 use super::users::{Line, Users};
 use super::worker::Worker;
 use super::{Directory, EndedBoots, Tomb};
+use crate::codec;
 use crate::machine::{Clock, FORMAT};
 use crate::maps::SortedMap;
 use imbl::OrdMap;
@@ -25,6 +25,7 @@ use pontoon_proto::id::{FunctionId, KeyId, NodeId, RegionId, RequestId, WorkerId
 use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
+use std::io;
 use std::sync::Arc;
 
 /// A directory without its indexes.
@@ -54,6 +55,44 @@ const HAS_ACCESS: u16 = 1 << 15;
 /// Also set if the parts of [`Format8`] follow that.
 const HAS_FORMAT_8: u16 = 1 << 14;
 
+/// Also set if a list of [`Section`]s follows that.
+const HAS_SECTIONS: u16 = 1 << 13;
+
+/// The tag of [`super::ranking::Rankings`].
+const RANKINGS: u16 = 1;
+
+#[derive(Serialize, Deserialize)]
+struct Section(u16, #[serde(with = "serde_bytes")] Vec<u8>);
+
+fn write_sections(access: &Access) -> io::Result<Vec<Section>> {
+    let mut sections = Vec::new();
+    if !access.rankings.is_empty() {
+        let mut bytes = Vec::new();
+        codec::write_state(&access.rankings, &mut bytes)?;
+        sections.push(Section(RANKINGS, bytes));
+    }
+    Ok(sections)
+}
+
+fn read_sections(sections: Vec<Section>, access: &mut Access) -> io::Result<()> {
+    if !sections.is_sorted_by(|one, next| one.0 < next.0) {
+        return Err(io::Error::other(
+            "the sections of the directory are not ascending",
+        ));
+    }
+    for Section(tag, bytes) in sections {
+        match tag {
+            RANKINGS => access.rankings = codec::read_state(&bytes[..])?,
+            _ => {
+                return Err(io::Error::other(format!(
+                    "the directory has the unknown section {tag}"
+                )));
+            }
+        }
+    }
+    Ok(())
+}
+
 #[derive(Serialize, Deserialize)]
 struct Format8(
     #[serde(with = "records")] OrdMap<RequestId, EnvelopeKey>,
@@ -80,17 +119,31 @@ impl Serialize for Stored {
             hosts,
             ..
         } = &image.access;
-        if envelope_keys.is_empty() && hosts.is_empty() && *users == Users::default() {
+        let sections = write_sections(&image.access).map_err(serde::ser::Error::custom)?;
+        if sections.is_empty()
+            && envelope_keys.is_empty()
+            && hosts.is_empty()
+            && *users == Users::default()
+        {
             return (marked(HAS_ACCESS), &image.access).serialize(to);
         }
         let newer = Format8(envelope_keys.clone(), users.clone(), hosts.clone());
-        (marked(HAS_ACCESS | HAS_FORMAT_8), &image.access, newer).serialize(to)
+        if sections.is_empty() {
+            return (marked(HAS_ACCESS | HAS_FORMAT_8), &image.access, newer).serialize(to);
+        }
+        (
+            marked(HAS_ACCESS | HAS_FORMAT_8 | HAS_SECTIONS),
+            &image.access,
+            newer,
+            sections,
+        )
+            .serialize(to)
     }
 }
 
 impl<'de> Deserialize<'de> for Stored {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Stored, D::Error> {
-        from.deserialize_tuple(3, Parts)
+        from.deserialize_tuple(4, Parts)
     }
 }
 
@@ -117,6 +170,11 @@ impl<'de> Visitor<'de> for Parts {
                 image.access.users,
                 image.access.hosts,
             ) = parts.next_element()?.ok_or_else(missing)?;
+        }
+        if image.region.0 & HAS_SECTIONS != 0 {
+            image.region.0 &= !HAS_SECTIONS;
+            let sections = parts.next_element()?.ok_or_else(missing)?;
+            read_sections(sections, &mut image.access).map_err(A::Error::custom)?;
         }
         Ok(Stored(image))
     }

@@ -16,6 +16,7 @@ pub(super) use slots::Slots;
 pub(super) use stakes::{Stake, Stakes};
 pub(super) use tally::Tally;
 
+use super::command::Ranking;
 use super::due::{Due, EndedBoots};
 use super::precedence::Precedence;
 use super::session::{Session, State};
@@ -24,6 +25,8 @@ use crate::machine::Clock;
 use crate::maps::{ByOwner, Rank};
 use imbl::{OrdMap, OrdSet};
 use pontoon_proto::id::{NodeBoot, NodeId, RequestId, TenantId, VersionId, WorkerId};
+use std::collections::BTreeSet;
+use std::sync::Arc;
 use uuid::Uuid;
 
 /// The indexes of a directory.
@@ -51,6 +54,8 @@ pub(super) struct Indexes {
     pub(super) pools: OrdMap<VersionId, Pool>,
     /// The indexed state of each worker.
     pub(super) loads: OrdMap<WorkerId, Load>,
+    /// A copy of the directory's record of the same name.
+    pub(super) blocking: OrdMap<VersionId, Arc<Ranking>>,
     /// Lost workers that are being swept, by the UUIDs of their ids.
     pub(super) lost: OrdSet<Uuid>,
     /// All deadlines except those in the next two sets, which may have a million items: an item takes 32 bytes here, and 24
@@ -493,16 +498,36 @@ impl Indexes {
         self.put_pool(version, pool);
     }
 
+    /// The time from which the first open of a queue has a slot.
+    fn next_slot(&self, version: VersionId, ready: u32) -> Option<Clock> {
+        let failed = self.blocking.get(&version).map(|ranking| &ranking.failed);
+        let has_others = |failed: &&BTreeSet<WorkerId>| {
+            failed.iter().filter(|id| self.is_ready(**id)).count() < ready as usize
+        };
+        let failed = failed.filter(has_others);
+        let is_usable = |id: &WorkerId| failed.is_none_or(|failed| !failed.contains(id));
+        if self.free_workers(version).any(|id| is_usable(&id)) {
+            return Some(Clock(0));
+        }
+        let first = self.yielding_workers(version).find(is_usable)?;
+        Some(self.first_yielding(first)?.0.free_from())
+    }
+
+    /// Updates the indexes after the ranking that blocks a version's queue has changed.
+    pub(super) fn blocking_changed(
+        &mut self,
+        version: VersionId,
+        all: &OrdMap<VersionId, Arc<Ranking>>,
+    ) {
+        self.blocking = all.clone();
+        self.put_pool(version, self.pool(version));
+    }
+
     /// Stores a version's sums, and schedules the next check of its queue.
     fn put_pool(&mut self, version: VersionId, mut pool: Pool) {
-        let wake = if pool.queued == 0 {
-            None
-        } else if self.free_workers(version).next().is_some() {
-            Some(Clock(0))
-        } else {
-            let first = self.yielding_workers.of(version).next();
-            first.map(|(place, _)| place.free_from())
-        };
+        let wake = (pool.queued > 0)
+            .then(|| self.next_slot(version, pool.ready))
+            .flatten();
         self.moved(Due::Queue(version), pool.wake, wake);
         pool.wake = wake;
         if pool == Pool::default() {

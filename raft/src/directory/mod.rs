@@ -22,6 +22,7 @@ mod open;
 mod pack;
 mod precedence;
 pub mod queue;
+mod ranking;
 mod read;
 mod records;
 pub mod released;
@@ -47,7 +48,6 @@ use imbl::OrdMap;
 use index::Indexes;
 use pontoon_proto::id::{NodeId, RegionId, RequestId, WorkerId};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -121,8 +121,6 @@ struct Step<'a> {
     index: u64,
     /// Number of sessions and workers that may still be touched.
     touches: u32,
-    /// The workers that the open of this command must not be bound to.
-    avoided: BTreeSet<WorkerId>,
     /// Whether this command binds to the busiest worker, not to the least busy one.
     packs: bool,
     effects: &'a mut Vec<Effect>,
@@ -218,8 +216,23 @@ impl Step<'_> {
                 }
                 reply
             }
+            Command::OpenRanked(open) => self.open_with(*open),
+            Command::Rank {
+                version,
+                node,
+                ranking,
+            } => {
+                self.rank(version, node, &ranking);
+                self.serve(version);
+                Reply::Done
+            }
             open => match released::unwrap(open) {
-                Some((open, options)) => self.open_with(open, options),
+                Some((open, options)) => self.open_with(command::RankedOpen {
+                    open,
+                    options,
+                    ranking: Default::default(),
+                    trial: None,
+                }),
                 None => Reply::Stale,
             },
         }
@@ -258,7 +271,6 @@ impl Machine for Directory {
             state: self,
             index,
             touches,
-            avoided: BTreeSet::new(),
             packs: false,
             effects,
         };

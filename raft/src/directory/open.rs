@@ -1,16 +1,39 @@
-//! Applies the options of the command that opens a session: its name, owner and placement, and whether it may share an existing
-//! session. [`super::session`] creates the session itself.
+//! Opens a session: applies its name, owner and placement, finds a session that it may share, and binds or queues it.
 
-use super::Step;
-use super::command::{Open, OpenOptions, Reply, User};
-use super::session::{Opening, Session, State, Waiting};
-use crate::machine::Clock;
+use super::command::{Effect, Open, OpenOptions, RankedOpen, Ranking, Reply, User, UserId};
+use super::session::{Session, State, TOMBSTONE, Waiting};
+use super::{Found, SESSIONS_MAX, Step};
+use crate::machine::{Clock, SCHEDULER_FORMAT};
 use imbl::OrdMap;
-use pontoon_proto::id::RequestId;
+use pontoon_proto::id::{NodeBoot, RequestId, WorkerId};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
+/// The arguments of an `Open`; the fields are those of the command.
+struct Opening {
+    session: Session,
+    at: NodeBoot,
+    seq: u64,
+    asked: Clock,
+    wait: Duration,
+    user: Option<User>,
+}
+
+/// The workers that an open may be bound to.
+struct Targets {
+    avoided: BTreeSet<WorkerId>,
+    ranking: Ranking,
+    trial: Option<WorkerId>,
+}
+
 impl Step<'_> {
-    pub(super) fn open_with(&mut self, open: Open, options: OpenOptions) -> Reply {
+    pub(super) fn open_with(&mut self, ranked: RankedOpen) -> Reply {
+        let RankedOpen {
+            open,
+            options,
+            ranking,
+            trial,
+        } = ranked;
         let OpenOptions {
             pack,
             avoid,
@@ -34,10 +57,15 @@ impl Step<'_> {
             return Reply::Shared(other.id);
         }
         self.packs = pack;
-        self.avoided = avoid;
-        let reply = self.open(self.opening(open, user));
+        let reply = self.open(
+            self.opening(open, user),
+            &Targets {
+                avoided: avoid,
+                ranking,
+                trial,
+            },
+        );
         self.packs = false;
-        self.avoided.clear();
 
         if self.state.sessions.contains_key(&id) {
             let access = &mut self.state.access;
@@ -50,6 +78,90 @@ impl Step<'_> {
             self.state.access.names.insert(id, name);
         }
         reply
+    }
+
+    /// Opens a session, or repeats the reply to an earlier copy of the same `Open`.
+    fn open(&mut self, opening: Opening, targets: &Targets) -> Reply {
+        let Opening {
+            session,
+            at,
+            seq,
+            asked,
+            wait,
+            user,
+        } = opening;
+        let id = session.id;
+        let version = session.version;
+        match self.state.find(id) {
+            Found::Live(session) => return session.answer(),
+            Found::Ended(reason) => return Reply::Ended(reason),
+            Found::Unknown => {}
+        }
+        let foreign = id.region() != Some(self.state.region);
+        if foreign || self.now().since(asked) >= TOMBSTONE || self.state.boot_over(at) {
+            return Reply::Stale;
+        }
+        self.retire_before(at);
+        if self.state.sessions.len() >= SESSIONS_MAX {
+            return Reply::QueueFull;
+        }
+        let Targets {
+            avoided,
+            ranking,
+            trial,
+        } = targets;
+        self.rank(version, at.node, ranking);
+        // Queued opens come first, even if slots have only just become free.
+        self.serve(version);
+        let limit = user.and_then(|user| user.limit);
+        let user = user.map(|user| (version, session.tenant, user.owner));
+        let limited = user.zip(limit);
+        if limited.is_some_and(|(user, limit)| !self.fits_limit(user, limit)) {
+            return Reply::InUse;
+        }
+        // Any slot that is left now is one that the queue can't use, or the user's own.
+        let may_overtake = self.state.format >= SCHEDULER_FORMAT && self.touches > 0;
+        if (self.state.queued(version) == 0 || may_overtake)
+            && let Some(worker) = trial
+                .and_then(|worker| self.make_room_for_trial(version, worker, ranking))
+                .or_else(|| self.make_room_ranked(version, session.tenant, avoided, ranking))
+        {
+            self.announce(&session, at, limited.map(|(user, _)| user));
+            return Reply::Bound(self.bind(session, worker, at, seq));
+        }
+        if wait.is_zero() {
+            return Reply::NoSlot;
+        }
+        if !self.fits_queue(&session, user) {
+            return Reply::QueueFull;
+        }
+        self.announce(&session, at, limited.map(|(user, _)| user));
+        self.enqueue(session, at, seq, wait);
+        self.rank(version, at.node, ranking);
+        if let Some(user) = user {
+            self.state
+                .access
+                .users
+                .enqueue(id, user, self.state.arrivals);
+        }
+        self.serve(version);
+        match self.state.find(id) {
+            Found::Live(session) => session.answer(),
+            Found::Ended(reason) => Reply::Ended(reason),
+            Found::Unknown => Reply::NotFound,
+        }
+    }
+
+    /// Counts a new session against the rate limits of other nodes, and against its user's limit if there is one.
+    fn announce(&mut self, session: &Session, at: NodeBoot, limited: Option<UserId>) {
+        if let Some(user) = limited {
+            self.state.access.users.count(session.id, user);
+        }
+        self.effects.push(Effect::Opened {
+            tenant: session.tenant,
+            version: session.version,
+            at,
+        });
     }
 
     fn opening(&self, open: Open, user: Option<User>) -> Opening {

@@ -10,7 +10,7 @@
 //! cleanly ([`Precedence`]), preferably of its own tenant, so that one looping client doesn't evict the idle sessions of all
 //! others. A waiting open whose node's boot epoch has ended is ended too, and never takes a slot.
 
-use super::command::{Binding, Effect, EndReason};
+use super::command::{Binding, Effect, EndReason, Ranking};
 use super::precedence::Precedence;
 use super::session::{LEFT_FORMAT, Session, State, Waiting};
 use super::{Directory, Step};
@@ -46,6 +46,7 @@ impl Step<'_> {
     /// Binds the waiting opens of a version until opens, slots or the step's touches run out. In the last case the next tick
     /// continues.
     pub(super) fn serve(&mut self, version: VersionId) {
+        self.block(version, None);
         while let Some(oldest) = self.state.indexes.first_queued(version) {
             let id = self.state.access.users.next(oldest);
             let Some(session) = self.state.sessions.get(&id).cloned() else {
@@ -54,6 +55,7 @@ impl Step<'_> {
             let Some(waiting) = session.waiting().copied() else {
                 return;
             };
+            let ranking = self.state.ranking(version, waiting.at.node).cloned();
             if self.state.boot_over(waiting.at) {
                 if !self.spend() {
                     return;
@@ -64,7 +66,12 @@ impl Step<'_> {
                     return;
                 }
                 self.finish(id, EndReason::TimedOut);
-            } else if let Some(worker) = self.make_room(version, session.tenant, &BTreeSet::new()) {
+            } else if let Some(worker) = self.make_room_ranked(
+                version,
+                session.tenant,
+                &BTreeSet::new(),
+                ranking.as_deref().unwrap_or(&Ranking::default()),
+            ) {
                 if !self.spend() {
                     return;
                 }
@@ -83,9 +90,10 @@ impl Step<'_> {
                 }
                 self.finish(victim, EndReason::Preempted);
             } else {
-                return;
+                return self.block(version, ranking);
             }
         }
+        self.forget_rankings(version);
     }
 
     /// Moves a tenant that was just served behind the other waiting tenants.

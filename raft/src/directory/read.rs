@@ -222,9 +222,21 @@ impl Directory {
         })
     }
 
-    /// The number of a version's ready workers. A hint, like [`Self::free_slots`].
-    pub fn ready_workers(&self, version: VersionId) -> u32 {
-        self.indexes.pool(version).ready
+    /// The ready workers of a version. A hint, like [`Self::free_slots`].
+    pub fn ready_workers_of(&self, version: VersionId) -> impl Iterator<Item = WorkerId> {
+        let workers = self
+            .workers()
+            .filter(move |worker| worker.version == version);
+        workers
+            .map(|worker| worker.id)
+            .filter(|id| self.indexes.is_ready(*id))
+    }
+
+    /// The number of a worker's slots without a session; 0 if it is not ready.
+    pub fn unused_slots_at(&self, id: WorkerId) -> u32 {
+        let worker = self.worker(id).filter(|_| self.indexes.is_ready(id));
+        let used = self.indexes.loads.get(&id).map_or(0, |load| load.used);
+        worker.map_or(0, |worker| worker.slots.saturating_sub(used))
     }
 
     /// As [`Self::free_slots`], without those of these workers, which must be workers of that version.

@@ -23,10 +23,10 @@
 //! ([`Directory::hold`](super::Directory::hold)).
 
 pub use super::command::Leaving;
-use super::command::{Binding, Effect, EndReason, Reply, User, UserId};
+use super::command::{Binding, EndReason, Reply};
 use super::precedence::{PREEMPT_AFTER, Precedence};
-use super::{Directory, EndedBoots, Found, SESSIONS_MAX, Step};
-use crate::machine::Clock;
+use super::{Directory, EndedBoots, Found, Step};
+use crate::machine::{Clock, SCHEDULER_FORMAT};
 use crate::maps::SortedMap;
 use pontoon_proto::id::{FunctionId, NodeBoot, NodeId, RequestId, TenantId, VersionId};
 use serde::{Deserialize, Serialize};
@@ -220,7 +220,7 @@ impl Session {
     }
 
     /// The reply to an `Open` or `Enter` for it.
-    fn answer(&self) -> Reply {
+    pub(super) fn answer(&self) -> Reply {
         self.binding().map_or(Reply::Queued, Reply::Bound)
     }
 
@@ -435,91 +435,7 @@ enum HoldCause {
     NodeLost,
 }
 
-/// The arguments of an `Open`; the fields are those of the command.
-pub(super) struct Opening {
-    pub(super) session: Session,
-    pub(super) at: NodeBoot,
-    pub(super) seq: u64,
-    pub(super) asked: Clock,
-    pub(super) wait: Duration,
-    pub(super) user: Option<User>,
-}
-
 impl Step<'_> {
-    /// Opens a session, or repeats the reply to an earlier copy of the same `Open`.
-    pub(super) fn open(&mut self, opening: Opening) -> Reply {
-        let Opening {
-            session,
-            at,
-            seq,
-            asked,
-            wait,
-            user,
-        } = opening;
-        let id = session.id;
-        let version = session.version;
-        match self.state.find(id) {
-            Found::Live(session) => return session.answer(),
-            Found::Ended(reason) => return Reply::Ended(reason),
-            Found::Unknown => {}
-        }
-        let foreign = id.region() != Some(self.state.region);
-        if foreign || self.now().since(asked) >= TOMBSTONE || self.state.boot_over(at) {
-            return Reply::Stale;
-        }
-        self.retire_before(at);
-        if self.state.sessions.len() >= SESSIONS_MAX {
-            return Reply::QueueFull;
-        }
-        // Queued opens come first, even if slots have only just become free.
-        self.serve(version);
-        let limit = user.and_then(|user| user.limit);
-        let user = user.map(|user| (version, session.tenant, user.owner));
-        let limited = user.zip(limit);
-        if limited.is_some_and(|(user, limit)| !self.fits_limit(user, limit)) {
-            return Reply::InUse;
-        }
-        let avoided = std::mem::take(&mut self.avoided);
-        if self.state.queued(version) == 0
-            && let Some(worker) = self.make_room(version, session.tenant, &avoided)
-        {
-            self.announce(&session, at, limited.map(|(user, _)| user));
-            return Reply::Bound(self.bind(session, worker, at, seq));
-        }
-        if wait.is_zero() {
-            return Reply::NoSlot;
-        }
-        if !self.fits_queue(&session, user) {
-            return Reply::QueueFull;
-        }
-        self.announce(&session, at, limited.map(|(user, _)| user));
-        self.enqueue(session, at, seq, wait);
-        if let Some(user) = user {
-            self.state
-                .access
-                .users
-                .enqueue(id, user, self.state.arrivals);
-        }
-        self.serve(version);
-        match self.state.find(id) {
-            Found::Live(session) => session.answer(),
-            Found::Ended(reason) => Reply::Ended(reason),
-            Found::Unknown => Reply::NotFound,
-        }
-    }
-
-    /// Counts a new session against the rate limits of other nodes, and against its user's limit if there is one.
-    fn announce(&mut self, session: &Session, at: NodeBoot, limited: Option<UserId>) {
-        if let Some(user) = limited {
-            self.state.access.users.count(session.id, user);
-        }
-        self.effects.push(Effect::Opened {
-            tenant: session.tenant,
-            version: session.version,
-            at,
-        });
-    }
-
     /// Cancels an open: ends the session that it may have created, and leaves a tombstone so that no late copy revives it.
     pub(super) fn cancel(&mut self, id: RequestId) -> Reply {
         match self.state.find(id) {
@@ -731,7 +647,8 @@ impl Directory {
     /// Whether a session is certain to keep its slot until `until`, regardless of later reports on its connections. `protect`
     /// is how long its version protects a slot after a clean close.
     pub fn is_safe(&self, session: &Session, protect: Duration, until: Clock) -> bool {
-        if session.is_takeable() {
+        let may_yield = self.format >= SCHEDULER_FORMAT && self.access.users.is_limited(session.id);
+        if session.is_takeable() || may_yield {
             return false;
         }
         if let Some(hold) = self.hold(session) {

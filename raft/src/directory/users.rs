@@ -7,6 +7,7 @@ use super::command::{EndReason, Owner, UserId};
 use super::queue::{QUEUE_MAX, QUEUE_TENANT_MAX};
 use super::session::Session;
 use super::{Directory, Step};
+use crate::machine::SCHEDULER_FORMAT;
 use imbl::{OrdMap, OrdSet};
 use pontoon_proto::id::{RequestId, TenantId, VersionId};
 use serde::{Deserialize, Serialize};
@@ -103,6 +104,10 @@ impl Users {
         self.sessions.insert((user, id));
     }
 
+    pub(super) fn is_limited(&self, id: RequestId) -> bool {
+        self.records.limited.contains_key(&id)
+    }
+
     /// Removes all records of a session that has ended.
     pub(super) fn remove(&mut self, id: RequestId) {
         self.dequeue(id, None);
@@ -176,17 +181,23 @@ impl Users {
 }
 
 impl Directory {
-    /// The number of slots that a user holds or waits for under a limit. Preemptible sessions don't count.
-    pub fn slots_of_user(&self, version: VersionId, tenant: TenantId, owner: Owner) -> u32 {
+    /// The number of a user's sessions under a limit that are `counted`, including waiting ones. Preemptible ones never count.
+    pub fn slots_of_user(
+        &self,
+        version: VersionId,
+        tenant: TenantId,
+        owner: Owner,
+        counted: impl Fn(&Session) -> bool,
+    ) -> u32 {
         let sessions = self.limited((version, tenant, owner));
-        sessions.filter(|session| !session.is_takeable()).count() as u32
+        sessions
+            .filter(|session| !session.is_takeable() && counted(session))
+            .count() as u32
     }
 
-    /// As [`Self::slots_of_user`], without the opens that are still queued.
-    pub fn bound_slots_of_user(&self, version: VersionId, tenant: TenantId, owner: Owner) -> u32 {
-        let sessions = self.limited((version, tenant, owner));
-        let bound = sessions.filter(|session| session.waiting().is_none());
-        bound.filter(|session| !session.is_takeable()).count() as u32
+    /// Whether a session would be ended for a new one of its user, at the per-user limit.
+    pub fn yields_to_its_user(&self, session: &Session) -> bool {
+        session.is_takeable() || (self.format >= SCHEDULER_FORMAT && self.hold(session).is_some())
     }
 
     fn limited(&self, user: UserId) -> impl Iterator<Item = &Session> {
@@ -197,14 +208,23 @@ impl Directory {
 }
 
 impl Step<'_> {
-    /// Whether a user may have one more session. Its preemptible sessions count, because a resume never waits, so they are
-    /// ended to make room.
+    /// Whether a user may have one more session. Its sessions without a client count, because a resume never waits, so they
+    /// are ended to make room, the preemptible ones first.
     pub(super) fn fits_limit(&mut self, user: UserId, limit: u32) -> bool {
         let mut held = 0;
         let mut preemptible = Vec::new();
         for session in self.state.limited(user) {
-            match session.precedence().filter(|_| session.is_takeable()) {
-                Some(place) => preemptible.push((place, session.id)),
+            match self
+                .state
+                .hold(session)
+                .filter(|_| self.state.yields_to_its_user(session))
+            {
+                Some(hold) => preemptible.push((
+                    !session.is_takeable(),
+                    session.precedence(),
+                    hold.since,
+                    session.id,
+                )),
                 None => held += 1,
             }
         }
@@ -213,7 +233,7 @@ impl Step<'_> {
         };
         preemptible.sort_unstable();
         preemptible.truncate(preemptible.len().saturating_sub(kept));
-        for (_, id) in preemptible {
+        for (.., id) in preemptible {
             // After the limit was lowered, the rest is left to the next open.
             if self.spend() {
                 self.finish(id, EndReason::Preempted);

@@ -9,9 +9,11 @@
 //! [`ledger`] decides; this file reads the clock, the catalog and the replicas.
 
 mod ledger;
+mod patience;
 mod request;
 pub(crate) mod route;
 
+pub use patience::Patience;
 pub use request::{CallRequest, Eligible};
 
 use crate::peer::{Counted, Usage};
@@ -20,12 +22,13 @@ use ledger::{Ledger, LimitCheck, Rejection};
 use parking_lot::{Mutex, MutexGuard};
 use pontoon_net::{clock, random, tasks};
 use pontoon_proto::fault::{Fault, retry_after};
-use pontoon_proto::id::{RegionId, TenantId, VersionId};
+use pontoon_proto::id::{TenantId, VersionId};
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::{Limited, Version};
 use pontoon_raft::cluster::Cluster;
 use pontoon_raft::directory::Directory;
 use pontoon_raft::directory::command::Effect;
+use pontoon_raft::directory::session::Session;
 use pontoon_raft::group::Group;
 use pontoon_raft::wakes;
 use route::Candidate;
@@ -130,7 +133,10 @@ impl Limiter {
                 let of = match of {
                     Counted::Tenant(id) => Limited::Tenant(id),
                     Counted::Version(id) => Limited::Version(id),
-                    Counted::Waiting(_) | Counted::Worker(_) | Counted::User(_) => continue,
+                    Counted::Waiting(_)
+                    | Counted::WaitingForModel(_)
+                    | Counted::Worker(_)
+                    | Counted::User(_) => continue,
                 };
                 if let Some(rate) = catalog.limit(of).rate {
                     let mut ledger = self.lock();
@@ -193,25 +199,20 @@ pub fn count_sessions(cluster: &Cluster, of: Limited) -> u64 {
     counts.sum()
 }
 
-/// The number of further sessions that a version's per-user limit allows a caller; `None` without a limit. Its sessions in the
-/// region `except` are not counted.
-pub(crate) fn sessions_left(
+/// The number of a caller's sessions that count against a version's per-user limit. `counted` gets each with its directory.
+pub(crate) fn sessions_of_user(
     cluster: &Cluster,
     request: &CallRequest,
     version: VersionId,
-    except: Option<RegionId>,
-) -> Option<u32> {
-    let limit = cluster.catalog().state().per_user(version)?;
-    let regions = cluster
-        .regions()
-        .into_iter()
-        .filter(|(region, _)| Some(*region) != except);
-    let held = regions.map(|(_, group)| {
-        group
-            .state()
-            .slots_of_user(version, request.tenant, request.owner)
+    counted: impl Fn(&Directory, &Session) -> bool,
+) -> u32 {
+    let held = cluster.regions().into_iter().map(|(_, group)| {
+        let state = group.state();
+        state.slots_of_user(version, request.tenant, request.owner, |session| {
+            counted(&state, session)
+        })
     });
-    Some(limit.saturating_sub(held.sum()))
+    held.sum()
 }
 
 /// The check of one open or stateless call against its limits. It is charged once to its tenant, and once to each version that

@@ -1,7 +1,9 @@
 //! `CallRequest`, the authorized facts by which a call gets a worker: its caller, function, eligible versions and deadline. It
 //! is the input of admission, of opening a session, and of the balancer.
 
+use super::Patience;
 use crate::auth::identity::Reach;
+use crate::health::Model;
 use crate::tunnel::CallKind;
 use pontoon_net::clock;
 use pontoon_proto::id::{FunctionId, TenantId, VersionId, WorkerId};
@@ -37,6 +39,8 @@ pub struct CallRequest {
     pub window: Option<Duration>,
     /// The end of the wait for a worker: min(`grpc-timeout`, the version's `wait`).
     pub deadline: Instant,
+    /// Extends `deadline` while the call waits for busy workers.
+    pub patience: Patience,
     /// The kind of the call.
     pub kind: CallKind,
     /// When its headers arrived.
@@ -49,6 +53,8 @@ pub struct CallRequest {
     pub unslotted: bool,
     /// The workers that can serve a stateless call.
     pub eligible: Eligible,
+    /// Its model, for health and metrics.
+    pub model: Model,
 }
 
 /// The workers that can serve a stateless call.
@@ -82,6 +88,11 @@ impl CallRequest {
             versions,
             ..self.clone()
         }
+    }
+
+    /// The latest time at which it may get a worker.
+    pub(crate) fn latest_deadline(&self) -> Instant {
+        self.deadline.max(self.patience.queue_deadline)
     }
 
     /// The time until the deadline.

@@ -1,21 +1,25 @@
 //! Assigns a worker to one stateless call: admits the call against its limits, waits for a slot, and opens a stream.
 
 use super::Balancer;
+use super::choice::Need;
 use super::pool::Counts;
-use super::queue::QueuedCall;
 use super::unslotted::Unslotted;
 use super::version::{Slot, Version};
-use crate::admission::{Admission, CallRequest};
+use crate::admission::{Admission, CallRequest, Patience};
 use crate::peer::{Counted, CountedCall};
 use crate::tunnel::{TunnelError, WorkerStream};
 use crate::upstream::Reuse;
 use pontoon_net::clock;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::{VersionId, WorkerId};
-use pontoon_raft::catalog::command as catalog;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use tokio::time::timeout_at;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout_at};
+
+/// How often a waiting call checks the other versions that it may run on.
+const OTHER_VERSIONS_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Admits stateless calls. Tests of `call` have an implementation without a cluster.
 pub trait Balance: Send + Sync + 'static {
@@ -41,7 +45,11 @@ pub struct Assignment {
     failed_at: Option<WorkerId>,
     slot: Option<Slot>,
     unslotted: Option<Box<Unslotted>>,
-    _admission: Admission,
+    admission: Admission,
+    /// The other versions that it may move to before its first attempt.
+    others: Vec<VersionId>,
+    deadline: Instant,
+    patience: Patience,
     /// Counts the call as in flight, once it has had a slot.
     counted: Option<CountedCall>,
 }
@@ -54,9 +62,9 @@ impl Balance for Balancer {
         loop {
             // Limits count the calls that take a slot.
             let version = if request.unslotted {
-                self.least_busy(&request.versions)
+                self.least_busy(request)
             } else {
-                self.least_busy(&admission.allowed(request)?.versions)
+                self.least_busy(admission.allowed(request)?.as_ref())
             };
             let version = version.ok_or(Fault::FunctionNotFound)?;
             if request.unslotted || admission.charge(version) {
@@ -66,7 +74,15 @@ impl Balance for Balancer {
                     failed_at: None,
                     slot: None,
                     unslotted: None,
-                    _admission: admission,
+                    admission,
+                    others: request
+                        .versions
+                        .iter()
+                        .map(|one| one.id)
+                        .filter(|id| *id != version)
+                        .collect(),
+                    deadline: request.deadline,
+                    patience: request.patience,
                     counted: None,
                 });
             }
@@ -83,16 +99,55 @@ impl Balance for Balancer {
 }
 
 impl Balancer {
-    fn least_busy(&self, among: &[Arc<catalog::Version>]) -> Option<VersionId> {
-        if let [only] = among {
+    fn least_busy(&self, request: &CallRequest) -> Option<VersionId> {
+        if let [only] = &request.versions[..] {
             return Some(only.id);
         }
-        let busy = |version: &&Arc<catalog::Version>| {
-            let counts = self.use_version(version.id).lock().counts();
+        let need = need(request, None, None);
+        let busy = |id: &VersionId| {
+            let version = self.use_version(*id);
+            let pool = version.lock();
+            let choice = pool.choice(&need, clock::now());
+            let counts = pool.counts();
             let load = u64::from(counts.active) * 1_000 / u64::from(counts.slots.max(1));
-            (counts.slots == 0, counts.waiting, load)
+            let has_worker = choice.permitted().next().is_some();
+            (!has_worker, !choice.has_free_slot(), counts.waiting, load)
         };
-        among.iter().min_by_key(busy).map(|version| version.id)
+        request
+            .versions
+            .iter()
+            .map(|version| version.id)
+            .min_by_key(busy)
+    }
+
+    /// Waits until one of these versions has a free slot for a call, and no queue for it.
+    async fn await_free(&self, versions: &[VersionId], need: &Need) -> Arc<Version> {
+        if versions.is_empty() {
+            return std::future::pending().await;
+        }
+        loop {
+            sleep(OTHER_VERSIONS_INTERVAL).await;
+            let is_free = |version: &Arc<Version>| {
+                let pool = version.lock();
+                !pool.has_waiting() && pool.choice(need, clock::now()).has_free_slot()
+            };
+            let allowed = versions
+                .iter()
+                .filter(|id| self.0.limiter.has_capacity(**id));
+            if let Some(version) = allowed.map(|id| self.use_version(*id)).find(is_free) {
+                return version;
+            }
+        }
+    }
+}
+
+pub(super) fn need(request: &CallRequest, affinity: Option<u64>, except: Option<WorkerId>) -> Need {
+    Need {
+        kind: request.kind,
+        affinity,
+        except,
+        eligible: request.eligible.clone(),
+        model: request.model.clone(),
     }
 }
 
@@ -117,6 +172,9 @@ impl Assignment {
             .as_ref()
             .map(|tunnel| tunnel.0.state.destination().worker());
         self.failed_at = self.slot.as_ref().map(Slot::worker).or(unslotted);
+        // The first attempt may have taken longer than the call's wait.
+        self.deadline = clock::now() + self.patience.wait;
+        self.patience.queue_deadline = self.deadline;
     }
 
     /// Frees the call's previous slot, and returns a stream to a worker with a free one. Calls with the same `affinity` are routed
@@ -124,8 +182,7 @@ impl Assignment {
     ///
     /// # Errors
     ///
-    /// `NoWorkerInTime` at the deadline, `TooManyWait` if the wait would certainly exceed the deadline, and `RateExceeded` if
-    /// a queue is full.
+    /// `NoWorkerInTime` at the deadline, and `RateExceeded` if a queue is full.
     pub(crate) async fn stream(
         &mut self,
         request: &CallRequest,
@@ -134,8 +191,11 @@ impl Assignment {
         if request.unslotted {
             self.unslotted = None;
             let found = timeout_at(
-                request.deadline,
-                Box::pin(self.version.unslotted(self.need(request, affinity))),
+                self.deadline,
+                Box::pin(
+                    self.version
+                        .unslotted(need(request, affinity, self.failed_at)),
+                ),
             )
             .await;
             let (tunnel, stream) = found.unwrap_or(Err(Fault::NoWorkerInTime))?;
@@ -150,22 +210,18 @@ impl Assignment {
                 .map_or(Reuse::Pipelined, |_| Reuse::Confirmed);
             // The scope keeps the slot out of the future's state.
             let stream = {
-                let free = self.version.take(&self.need(request, affinity));
+                let free = self.version.take(
+                    (request.tenant, request.owner),
+                    &need(request, affinity, self.failed_at),
+                );
                 let slot = match free {
                     Some(slot) => slot,
-                    None => {
-                        Box::pin(self.version.wait(
-                            self.need(request, affinity),
-                            request.deadline,
-                            || self.count_wait(request),
-                        ))
-                        .await?
-                    }
+                    None => Box::pin(self.wait(request, affinity)).await?,
                 };
                 self.count(request, slot.worker());
                 self.slot.insert(slot).stream(request.kind, reuse)
             };
-            match timeout_at(request.deadline, stream).await {
+            match timeout_at(self.deadline, stream).await {
                 Ok(Ok(stream)) => return Ok(stream),
                 Ok(Err(TunnelError::SpeaksHttp1)) => return Err(Fault::WorkerSpeaksHttp1),
                 Ok(Err(TunnelError::Full)) => return Err(Fault::RateExceeded),
@@ -184,20 +240,37 @@ impl Assignment {
         }
     }
 
-    fn need(&self, request: &CallRequest, affinity: Option<u64>) -> QueuedCall {
-        let user = (request.tenant, request.owner);
-        let kind = request.kind;
-        QueuedCall {
-            user,
-            kind,
-            affinity,
-            except: self.failed_at,
-            eligible: request.eligible.clone(),
+    /// Waits for a slot. Before its first attempt, the call moves to another version that has a free one.
+    async fn wait(&mut self, request: &CallRequest, affinity: Option<u64>) -> Result<Slot, Fault> {
+        let need = need(request, affinity, self.failed_at);
+        let patience = self.patience;
+        if self.counted.is_some() {
+            self.others.clear();
+        }
+        loop {
+            let mut deadline = self.deadline;
+            let next_check = |is_busy, now| patience.next_check(&mut deadline, || is_busy, now);
+            let user = (request.tenant, request.owner);
+            let moved = tokio::select! {
+                biased;
+                slot = self.version.wait(user, need.clone(), next_check, || self.count_wait(request)) => ControlFlow::Break(slot),
+                other = self.balancer.await_free(&self.others, &need) => ControlFlow::Continue(other),
+            };
+            self.deadline = deadline;
+            let other = match moved {
+                ControlFlow::Break(slot) => return slot,
+                ControlFlow::Continue(other) => other,
+            };
+            // It moves to each version once, so a limit that binds there doesn't make it alternate.
+            self.others.retain(|id| *id != other.id);
+            if self.admission.charge(other.id) {
+                self.version = other;
+            }
         }
     }
 
     /// Logs a call that waits, and counts it until the result is dropped.
-    fn count_wait(&self, request: &CallRequest) -> Option<CountedCall> {
+    fn count_wait(&self, request: &CallRequest) -> CountedCall {
         let shared = &self.balancer.0;
         let version = self.version.id;
         let function = request.function;
@@ -213,12 +286,15 @@ impl Assignment {
             tracing::info!(%function, %version, waiting, active, slots, "calls are waiting for a free worker");
         }
         let counts_itself = self.version.lock().shares.limit.is_none();
-        counts_itself.then(|| {
-            shared
-                .limiter
-                .usage
-                .count([Some(Counted::Waiting(version)), None, None])
-        })
+        let model = request
+            .model
+            .as_deref()
+            .map(|model| Counted::waiting_for(version, model));
+        shared.limiter.usage.count([
+            counts_itself.then_some(Counted::Waiting(version)),
+            model,
+            None,
+        ])
     }
 
     fn count(&mut self, request: &CallRequest, worker: WorkerId) {

@@ -1,18 +1,17 @@
-//! Chooses the worker of a stateless call by load, distance and health (C-ANY-5, C-EJE). It reads no clock.
+//! Chooses the worker of a stateless call by its [`rank`] and this node's credits, each of which permits one call (C-ANY-5). It reads no
+//! clock.
 //!
-//! A call takes the less busy of two of the nearest workers for which this node has credits (permits for one call each). It may
-//! use a more distant worker once it has waited for as long as the additional round trip takes. While there are other workers,
-//! gRPC calls avoid those that only support HTTP/1.1, and all calls avoid ejected ones. A stalled worker is avoided while
-//! another one in its region has a free slot. All this applies among the workers that are [`Eligible`] for the call.
+//! A call may use a more distant worker once it has waited for as long as the additional round trip takes. It waits for the credit of a
+//! free slot rather than use a last choice. While there are other workers, gRPC calls avoid those that only support HTTP/1.1. All
+//! this applies among the workers that are [`Eligible`] for the call.
 
-use super::queue::QueuedCall;
+use super::rank::{Offer, Order, Rank, Rivals, Tier, rank, score};
 use super::worker::Worker;
 use crate::admission::Eligible;
-use crate::health::HealthState;
+use crate::health::{HealthState, HealthStates, Model};
 use crate::tunnel::CallKind;
 use pontoon_proto::id::WorkerId;
-use pontoon_raft::catalog::Models;
-use std::cmp::Reverse;
+use pontoon_raft::catalog::{Claim, Models};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
@@ -25,6 +24,31 @@ const PATIENCE_TRIPS: u32 = 8;
 
 pub(super) type Workers = BTreeMap<WorkerId, Worker>;
 
+/// The properties of a call on which its worker depends.
+#[derive(Clone, Debug)]
+pub(super) struct Need {
+    pub(super) kind: CallKind,
+    /// Calls with the same value prefer the same worker.
+    pub(super) affinity: Option<u64>,
+    /// For a retry, the worker at which the call has failed.
+    pub(super) except: Option<WorkerId>,
+    pub(super) eligible: Eligible,
+    pub(super) model: Model,
+}
+
+impl Need {
+    /// A first attempt that any worker may serve.
+    pub(super) fn any(kind: CallKind) -> Self {
+        Self {
+            kind,
+            affinity: None,
+            except: None,
+            eligible: Eligible::All,
+            model: None,
+        }
+    }
+}
+
 /// The workers that a call may use at one moment.
 #[derive(Clone)]
 pub(super) struct Choice<'a> {
@@ -34,17 +58,20 @@ pub(super) struct Choice<'a> {
     now: Instant,
     except: Option<WorkerId>,
     skips_http1: bool,
-    skips_ejected: bool,
-    /// The distance of the nearest usable worker.
+    /// `None` if all are trusted.
+    health: Option<Rc<HealthStates>>,
+    rivals: Rivals,
+    /// The distance of the best usable worker.
     nearest: Duration,
 }
 
 impl<'a> Choice<'a> {
+    /// `health` gets a function that lists the workers that may serve the call.
     pub(super) fn new(
         workers: &'a Workers,
-        among: Option<Rc<[WorkerId]>>,
-        kind: CallKind,
-        except: Option<WorkerId>,
+        models: Option<&Models>,
+        need: &Need,
+        health: impl FnOnce(&dyn Fn() -> Vec<WorkerId>) -> HealthStates,
         now: Instant,
     ) -> Self {
         let has_http2 = || {
@@ -54,121 +81,144 @@ impl<'a> Choice<'a> {
         };
         let mut choice = Self {
             workers,
-            among,
+            among: eligible(workers, models, &need.eligible),
             now,
-            except,
-            skips_http1: kind == CallKind::Grpc && has_http2(),
-            skips_ejected: true,
+            except: None,
+            skips_http1: need.kind == CallKind::Grpc && has_http2(),
+            health: None,
+            rivals: Rivals::default(),
             nearest: Duration::ZERO,
         };
-        // A retry never uses an ejected worker: returning the first attempt's result is better.
-        choice.skips_ejected = except.is_some() || choice.usable().next().is_some();
-        choice.nearest = choice
-            .usable()
-            .map(|(_, worker)| worker.known.away)
-            .min()
-            .unwrap_or_default();
+        let states = health(&|| choice.permitted().map(|(id, _)| id).collect());
+        if !states.is_empty() {
+            choice.health = Some(Rc::new(states));
+            let mut rivals = Rivals::default();
+            for (id, worker) in choice.permitted() {
+                rivals.add(
+                    choice.health(id),
+                    worker.calls() == 0 && worker.has_free_slot(now),
+                );
+            }
+            choice.rivals = rivals;
+        }
+        // The worker at which a call has failed still counts as a rival: its result is better than that of an ejected one.
+        choice.except = need.except;
+        let best = choice.usable().map(|(.., rank)| rank).min();
+        choice.nearest = best.map_or(Duration::ZERO, |rank| rank.distance);
         choice
     }
 
-    pub(super) fn usable(&self) -> impl Iterator<Item = (WorkerId, &'a Worker)> + Clone {
-        let workers = self.workers.iter().map(|(id, worker)| (*id, worker));
-        workers.filter(|(id, worker)| self.is_usable(*id, worker))
+    /// Identifies the set of eligible workers, at which calls take turns.
+    pub(super) fn set(&self) -> u64 {
+        let among = self.among.iter().flat_map(|among| among.iter());
+        among.fold(0, |hash, id| score(hash, *id))
     }
 
-    fn is_usable(&self, id: WorkerId, worker: &Worker) -> bool {
+    /// The workers that may serve the call, regardless of their health.
+    pub(super) fn permitted(&self) -> impl Iterator<Item = (WorkerId, &'a Worker)> + Clone {
+        let workers = self.workers.iter().map(|(id, worker)| (*id, worker));
+        workers.filter(|(id, worker)| self.is_permitted(*id, worker))
+    }
+
+    pub(super) fn usable(&self) -> impl Iterator<Item = (WorkerId, &'a Worker, Rank)> + Clone {
+        let workers = self.workers.iter();
+        workers.filter_map(|(id, worker)| Some((*id, worker, self.rank(*id, worker)?)))
+    }
+
+    pub(super) fn health(&self, id: WorkerId) -> HealthState {
+        let state = self.health.as_ref().and_then(|states| states.get(&id));
+        state.copied().unwrap_or_default()
+    }
+
+    /// Whether a usable worker has a free slot, regardless of which node has its credit.
+    pub(super) fn has_free_slot(&self) -> bool {
+        self.usable()
+            .any(|(_, worker, rank)| !rank.is_last_resort && worker.has_free_slot(self.now))
+    }
+
+    /// Whether the call's workers are there, and busy rather than failed.
+    pub(super) fn is_busy(&self) -> bool {
+        let mut workers = self.permitted();
+        workers.any(|(id, worker)| self.health(id).is_working() && worker.is_connected(self.now))
+    }
+
+    fn is_permitted(&self, id: WorkerId, worker: &Worker) -> bool {
         let is_skipped = self.except == Some(id)
             || (self.among.as_ref()).is_some_and(|among| among.binary_search(&id).is_err())
-            || (self.skips_http1 && worker.is_http1)
-            || (self.skips_ejected && worker.known.health_state == HealthState::Ejected);
+            || (self.skips_http1 && worker.is_http1);
         worker.known.open && !is_skipped
     }
 
-    fn is_last_choice(&self, worker: &Worker) -> bool {
-        match worker.known.health_state {
-            HealthState::Trial => self.except.is_some(),
-            health_state => health_state == HealthState::LastChoice,
-        }
+    fn rank(&self, id: WorkerId, worker: &Worker) -> Option<Rank> {
+        let offer = self.is_permitted(id, worker).then(|| Offer {
+            health: self.health(id),
+            distance: worker.known.away,
+            preempts: false,
+            is_idle: worker.calls() == 0,
+        });
+        rank(offer?, self.rivals)
     }
 
-    fn is_passed_over(&self, worker: &Worker) -> bool {
-        let is_better = |other: &Worker| {
-            other.known.region == worker.known.region
-                && !self.is_last_choice(other)
-                && other.has_free_slot(self.now)
+    /// Whether a last choice must wait, because a better worker has a free slot. A suspect yields only to its own region.
+    fn is_passed_over(&self, worker: &Worker, rank: Rank) -> bool {
+        let is_better = |other: &Worker, of_other: Rank| {
+            of_other < rank
+                && (of_other.is_last_resort != rank.is_last_resort
+                    || other.known.region == worker.known.region)
         };
-        self.is_last_choice(worker) && self.usable().any(|(_, other)| is_better(other))
+        rank.tier == Tier::LastChoice
+            && self.usable().any(|(_, other, of_other)| {
+                is_better(other, of_other) && other.has_free_slot(self.now)
+            })
+    }
+
+    /// The rank of a worker whose credit a call may take, and how long it must have waited for that.
+    fn admit(&self, id: WorkerId, worker: &Worker) -> Option<(Rank, Duration)> {
+        let rank = self.rank(id, worker)?;
+        let is_allowed = !worker.is_shunned(self.now) && !self.is_passed_over(worker, rank);
+        is_allowed.then(|| (rank, rank.distance.saturating_sub(self.nearest)))
     }
 
     /// How long a call must have waited to take a credit of this worker; `None` if it may not.
     pub(super) fn delay(&self, id: WorkerId, worker: &Worker) -> Option<Duration> {
-        let is_allowed = self.is_usable(id, worker)
-            && !worker.is_shunned(self.now)
-            && !self.is_passed_over(worker);
-        is_allowed.then(|| worker.known.away - self.nearest)
+        self.admit(id, worker).map(|(_, delay)| delay)
     }
 
-    /// The usable workers for which this node has a credit, with their delays.
+    /// The usable workers for which this node has a credit, with their ranks and delays.
     pub(super) fn with_credit(
         &self,
-    ) -> impl Iterator<Item = (WorkerId, &'a Worker, Duration)> + Clone {
+    ) -> impl Iterator<Item = (WorkerId, &'a Worker, (Rank, Duration))> {
         let workers = self
             .workers
             .iter()
             .filter(|(_, worker)| worker.has_credit(self.now));
-        workers.filter_map(|(id, worker)| Some((*id, worker, self.delay(*id, worker)?)))
+        workers.filter_map(|(id, worker)| Some((*id, worker, self.admit(*id, worker)?)))
     }
 
-    /// The worker for a call that has waited this long. With `packs` it is the busiest, so that others become idle.
-    pub(super) fn pick(
-        &self,
-        affinity: Option<u64>,
-        waited: Duration,
-        packs: bool,
-        random: u64,
-    ) -> Option<WorkerId> {
-        let least = self
+    /// The worker for a call that has waited this long.
+    pub(super) fn pick(&self, order: Order, waited: Duration) -> Option<WorkerId> {
+        let key =
+            |id, worker: &Worker, rank| (rank, order.key(id, worker.calls(), worker.known.slots));
+        let allowed = self
             .with_credit()
-            .map(|(.., delay)| delay)
-            .min()
-            .filter(|delay| *delay <= waited)?;
-        let near = self.with_credit().filter(|(.., delay)| *delay == least);
-        let near = near.map(|(id, worker, _)| (id, worker));
-        let (id, _) = if let Some(affinity) = affinity {
-            let best = near.max_by_key(|(id, _)| rank(affinity, *id))?;
-            let is_awaited = |(id, worker): (WorkerId, &Worker)| {
-                worker.known.away == best.1.known.away
-                    && rank(affinity, id) > rank(affinity, best.0)
-                    && worker.has_free_slot(self.now)
-                    && !self.is_last_choice(worker)
-                    && waited < patience(worker)
-            };
-            Some(best).filter(|_| !self.usable().any(is_awaited))?
-        } else if let Some(trial) = near
-            .clone()
-            .find(|(_, worker)| worker.known.health_state == HealthState::Trial)
-        {
-            trial
-        } else if packs {
-            near.max_by_key(|(id, worker)| (worker.calls(), Reverse(*id)))?
-        } else {
-            let count = near.clone().count() as u64;
-            let [one, other] =
-                [random, random >> 32].map(|random| near.clone().nth((random % count) as usize));
-            let (one, other) = one.zip(other)?;
-            if other.1.is_less_busy(one.1) {
-                other
-            } else {
-                one
-            }
+            .filter(|(.., (_, delay))| *delay <= waited);
+        let (best, id) = allowed
+            .map(|(id, worker, (rank, _))| (key(id, worker, rank), id))
+            .min()?;
+        let is_awaited = |(id, worker, rank): (WorkerId, &Worker, Rank)| {
+            rank == best.0
+                && key(id, worker, rank) < best
+                && worker.has_free_slot(self.now)
+                && waited < patience(worker)
         };
-        Some(id)
+        let waits = matches!(order, Order::Affinity(_)) && self.usable().any(is_awaited);
+        (!waits).then_some(id)
     }
 
     /// The next time at which a waiting call may use another worker, if nothing else changes.
-    pub(super) fn next_change(&self, need: &QueuedCall, since: Instant) -> Option<Instant> {
-        let times = self.usable().flat_map(|(_, worker)| {
-            let farther = since + (worker.known.away - self.nearest);
+    pub(super) fn next_change(&self, need: &Need, since: Instant) -> Option<Instant> {
+        let times = self.usable().flat_map(|(_, worker, rank)| {
+            let farther = since + rank.distance.saturating_sub(self.nearest);
             [
                 Some(farther),
                 worker.stream.shunned,
@@ -179,8 +229,8 @@ impl<'a> Choice<'a> {
     }
 }
 
-/// The eligible workers, for [`Choice::new`]. One that has not reported its models yet counts only if no other one has the model.
-pub(super) fn eligible(
+/// The eligible workers. One that has not reported its models yet counts only for a model that is not known to exist.
+fn eligible(
     workers: &Workers,
     models: Option<&Models>,
     eligible: &Eligible,
@@ -201,28 +251,17 @@ pub(super) fn eligible(
                     .collect()
             };
             let listed = with(Some(true));
-            Some(if listed.is_empty() {
-                with(None)
-            } else {
-                listed
-            })
+            Some(
+                if listed.is_empty() && models.claim(name) == Some(Claim::Possible) {
+                    with(None)
+                } else {
+                    listed
+                },
+            )
         }
     }
 }
 
 fn patience(worker: &Worker) -> Duration {
     PATIENCE + worker.round_trip() * PATIENCE_TRIPS
-}
-
-/// A worker's score for an affinity (rendezvous hashing). The highest wins, and removing a worker doesn't reorder the others.
-pub(super) fn rank(affinity: u64, worker: WorkerId) -> u64 {
-    let (high, low) = worker.0.as_u64_pair();
-    mix(mix(affinity ^ high) ^ low)
-}
-
-/// The finalizer of SplitMix64: each input bit changes about half of the output bits.
-pub(super) fn mix(number: u64) -> u64 {
-    let mixed = (number ^ (number >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    mixed ^ (mixed >> 31)
 }

@@ -1,56 +1,110 @@
 //! Explains why a call or a new session got no slot before its deadline (C-QUE-3).
 
 use super::Balancer;
+use super::assignment::need;
 use crate::admission::{self, CallRequest};
 use pontoon_net::clock;
 use pontoon_proto::id::VersionId;
+use pontoon_raft::directory::Directory;
+use pontoon_raft::directory::session::Session;
+
+/// The state of one version for a call. Of several versions, the last state in this order is reported.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Reason {
+    NoWorker,
+    OtherRegions,
+    Limited,
+    Failed,
+    Busy,
+}
 
 impl Balancer {
     pub(super) fn timeout_reason(&self, request: &CallRequest) -> &'static str {
-        let cluster = &self.0.limiter.cluster;
-        let allowed = admission::candidates(cluster, &self.0.region, &request.versions);
-        let served = allowed
+        let reasons = request
+            .versions
             .iter()
-            .filter(|(one, group)| group.state().has_worker(one.version.id));
-        let served: Vec<VersionId> = served.map(|(one, _)| one.version.id).collect();
-        if served.is_empty() {
-            let is_anywhere = |id| {
-                cluster
-                    .regions()
-                    .iter()
-                    .any(|(_, group)| group.state().has_worker(id))
-            };
-            let has_worker = request
-                .versions
+            .map(|version| self.reason(request, version.id));
+        match reasons.max().unwrap_or(Reason::NoWorker) {
+            Reason::NoWorker => "no worker",
+            Reason::OtherRegions => "no worker in the allowed regions",
+            Reason::Limited => "per-user limit",
+            Reason::Failed => "workers have failed",
+            Reason::Busy => "all slots busy",
+        }
+    }
+
+    fn reason(&self, request: &CallRequest, id: VersionId) -> Reason {
+        let cluster = &self.0.limiter.cluster;
+        let mut allowed = admission::candidates(cluster, &self.0.region, &request.versions);
+        allowed.retain(|(one, group)| one.version.id == id && group.state().has_worker(id));
+        if allowed.is_empty() {
+            let is_anywhere = cluster
+                .regions()
                 .iter()
-                .any(|version| is_anywhere(version.id));
-            return if has_worker {
-                "no worker in the allowed regions"
+                .any(|(_, group)| group.state().has_worker(id));
+            return if is_anywhere {
+                Reason::OtherRegions
             } else {
-                "no worker"
+                Reason::NoWorker
             };
         }
-        let is_limited = |id: &VersionId| match self.find(*id) {
-            Some(version) => version.lock().shares.room((request.tenant, request.owner)) == 0,
-            None => {
-                let held = cluster.regions().into_iter().map(|(_, group)| {
-                    let state = group.state();
-                    state.bound_slots_of_user(*id, request.tenant, request.owner)
-                });
-                let limit = cluster.catalog().state().per_user(*id);
-                limit.is_some_and(|limit| held.sum::<u32>() >= limit)
-            }
-        };
-        let is_connected = |id: &VersionId| {
-            self.find(*id)
-                .is_none_or(|version| version.lock().is_connected(clock::now()))
-        };
-        if served.iter().all(is_limited) {
-            "per-user limit"
-        } else if served.iter().any(is_connected) {
-            "all slots busy"
+        let now = clock::now();
+        // Each worker that is there: whether it works, and whether it has a free slot.
+        let workers: Vec<(bool, bool)>;
+        let is_limited;
+        if let Some(version) = self.find(id) {
+            let pool = version.lock();
+            let choice = pool.choice(&need(request, None, None), now);
+            let connected = choice
+                .permitted()
+                .filter(|(_, worker)| worker.is_connected(now));
+            workers = connected
+                .map(|(id, worker)| (choice.health(id).is_working(), worker.has_free_slot(now)))
+                .collect();
+            is_limited = pool.shares.room((request.tenant, request.owner)) == 0;
         } else {
-            "no worker"
+            let catalog = cluster.catalog().state();
+            let mut free = Vec::new();
+            for (_, group) in &allowed {
+                let state = group.state();
+                free.extend(
+                    state
+                        .ready_workers_of(id)
+                        .map(|worker| (worker, state.free_slots_at(worker) > 0)),
+                );
+            }
+            let ids = || free.iter().map(|(worker, _)| *worker).collect();
+            let states =
+                self.0
+                    .upstream
+                    .port
+                    .health
+                    .version(id)
+                    .states(&None, ids, catalog.ejects(id), now);
+            workers = free
+                .iter()
+                .map(|(worker, is_free)| {
+                    (
+                        states.get(worker).is_none_or(|state| state.is_working()),
+                        *is_free,
+                    )
+                })
+                .collect();
+            let is_held = |state: &Directory, session: &Session| {
+                session.waiting().is_none() && !state.yields_to_its_user(session)
+            };
+            is_limited = catalog.per_user(id).is_some_and(|limit| {
+                admission::sessions_of_user(cluster, request, id, is_held) >= limit
+            });
+        }
+        if workers.is_empty() {
+            Reason::NoWorker
+        } else if is_limited {
+            Reason::Limited
+        } else if workers.contains(&(false, true)) {
+            Reason::Failed
+        } else {
+            Reason::Busy
         }
     }
 }

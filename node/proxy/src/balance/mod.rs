@@ -1,8 +1,8 @@
 //! Balances stateless calls: each goes to a worker with a free slot, in any region.
 //!
 //! A worker's sidecar counts the calls of all nodes, and grants each node credits, each of which permits one call
-//! ([`credit_stream`]). A [`version`] has a [`pool`] of the [`workers`] that the directories list. Its [`choice`] picks one
-//! for which this node has a credit, and its [`queue`] holds the waiting calls. A call's [`Assignment`] takes it through
+//! ([`credit_stream`]). A [`version`] has a [`pool`] of the [`workers`] that the directories list. Its [`choice`] picks the best
+//! by [`rank`] for which this node has a credit, and its [`queue`] holds the waiting calls. A call's [`Assignment`] takes it through
 //! these steps. No state of a call is replicated or outlives it.
 
 mod assignment;
@@ -10,7 +10,8 @@ mod choice;
 mod credit_stream;
 mod explain;
 mod pool;
-mod queue;
+pub(crate) mod queue;
+pub(crate) mod rank;
 mod shares;
 mod unslotted;
 mod version;
@@ -126,7 +127,11 @@ impl Balancer {
     fn update(&self, id: VersionId, change: impl FnOnce(&Version) -> bool) -> Arc<Version> {
         let mut versions = self.0.versions.lock();
         let version = versions.entry(id).or_insert_with(|| {
-            let version = Arc::new(Version::new(id, self.0.limiter.usage.clone()));
+            let version = Arc::new(Version::new(
+                id,
+                self.0.limiter.usage.clone(),
+                self.0.upstream.port.health.version(id),
+            ));
             tasks::spawn(
                 tasks::Kind::Worker,
                 "workers-watch",
@@ -206,7 +211,12 @@ impl Balancer {
         pool.packs = catalog.packs(version.id);
         pool.shares.limit = catalog.per_user(version.id);
         pool.models = catalog.models(version.id).cloned();
-        pool.refresh_shares(|user| version.calls_elsewhere(user));
+        pool.ejects = catalog.ejects(version.id);
+        let exchange = |user, waits_since| {
+            version.usage.set_wait(version.key(user), waits_since);
+            version.elsewhere(user)
+        };
+        pool.refresh_shares(exchange, clock::now());
         links.retain(|id, _| match pool.worker(*id) {
             Some(worker) if !is_needed(id) => {
                 worker.next_stream();

@@ -3,14 +3,15 @@
 //! Each worker's sidecar grants credits, each of which permits one call; see `credits.rs` of the sidecar. The pool gives them
 //! to calls in the order of the [`Queue`], by the rules of [`Choice`] and [`Shares`], and reports its demand to the sidecars.
 
-use super::choice::{self, Choice, Workers, rank};
-use super::queue::{Place, Queue, QueuedCall, User};
-use super::shares::Shares;
+use super::choice::{Choice, Need, Workers};
+use super::queue::{Place, Queue, User};
+use super::rank::{Order, Rank, score};
+use super::shares::{Elsewhere, Shares};
 use super::worker::{Credit, Known, Worker};
 use crate::admission::Eligible;
-use crate::health::HealthState;
+use crate::health::{Model, VersionHealth};
 use crate::tunnel::CallKind;
-use pontoon_proto::fault::{Fault, retry_after};
+use pontoon_proto::fault::Fault;
 use pontoon_proto::id::{NodeId, WorkerId};
 use pontoon_proto::worker::{Demand, Grant};
 use pontoon_raft::catalog::Models;
@@ -29,8 +30,10 @@ const IDLE_TRIPS: u32 = 2;
 #[derive(Debug)]
 pub(super) struct Pool<T> {
     workers: Workers,
-    queue: Queue<T>,
-    rate: ServiceRate,
+    queue: Queue<(Need, T)>,
+    health: Arc<VersionHealth>,
+    /// The version does not have `--eject off`.
+    pub(super) ejects: bool,
     pub(super) shares: Shares,
     /// Calls go to the busiest worker with a credit, so that other workers become idle.
     pub(super) packs: bool,
@@ -38,39 +41,6 @@ pub(super) struct Pool<T> {
     /// A call for which not all workers are eligible has been queued since the queue was last empty.
     is_selective: bool,
 }
-
-/// An estimate of the rate at which waiting calls are served.
-#[derive(Debug, Default)]
-struct ServiceRate {
-    /// The time at which the last call was served, if the queue has not been empty since.
-    last: Option<Instant>,
-    /// The moving average of the interval between served calls. `count` is the number of samples.
-    interval: Duration,
-    count: u32,
-}
-
-impl ServiceRate {
-    fn served(&mut self, now: Instant, more_wait: bool) {
-        if let Some(last) = self.last {
-            let interval = now.saturating_duration_since(last);
-            self.interval = match self.count {
-                0 => interval,
-                _ => (self.interval * 15 + interval) / 16,
-            };
-            self.count = self.count.saturating_add(1);
-        }
-        self.last = more_wait.then_some(now);
-    }
-
-    /// The estimated time to serve this many calls; `None` until there are enough samples.
-    fn of(&self, calls: usize) -> Option<Duration> {
-        let calls = u32::try_from(calls).unwrap_or(u32::MAX);
-        (self.count >= SAMPLES_MIN).then(|| self.interval.saturating_mul(calls))
-    }
-}
-
-/// The number of samples that an estimate of the wait needs.
-const SAMPLES_MIN: u32 = 32;
 
 /// The calls of a version, as far as one node knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -87,46 +57,50 @@ struct Choices<'a> {
     /// Among all workers: one for non-gRPC calls, and one for gRPC calls.
     usual: [Choice<'a>; 2],
     /// Among fewer workers, computed on demand. Such calls are never gRPC.
-    selective: RefCell<BTreeMap<&'a Eligible, Choice<'a>>>,
+    selective: RefCell<BTreeMap<(&'a Eligible, &'a Model), Choice<'a>>>,
 }
 
-impl<T> Default for Pool<T> {
-    fn default() -> Self {
+/// Calls.
+impl<T> Pool<T> {
+    pub(super) fn new(health: Arc<VersionHealth>) -> Self {
         Self {
             workers: BTreeMap::new(),
             queue: Queue::default(),
-            rate: ServiceRate::default(),
+            health,
+            ejects: true,
             shares: Shares::default(),
             packs: false,
             models: None,
             is_selective: false,
         }
     }
-}
 
-/// Calls.
-impl<T> Pool<T> {
     /// A credit for a new call, if it need not wait.
-    pub(super) fn take(&mut self, need: &QueuedCall, random: u64, now: Instant) -> Option<Credit> {
-        if self.has_waiting() || self.shares.room(need.user) == 0 {
+    pub(super) fn take(
+        &mut self,
+        user: User,
+        need: &Need,
+        random: u64,
+        now: Instant,
+    ) -> Option<Credit> {
+        if self.has_waiting() || self.shares.room(user) == 0 {
             return None;
         }
         let id = self
             .choice(need, now)
-            .pick(need.affinity, Duration::ZERO, self.packs, random)?;
-        self.acquire(id, need.user, now)
+            .pick(self.order(need, random), Duration::ZERO)?;
+        self.acquire(id, user, need, now)
     }
 
-    /// Queues a call that can wait for `left`. If that evicts another call, its `T` is dropped.
+    /// Queues a call. If that evicts another call, its `T` is dropped.
     ///
     /// # Errors
     ///
-    /// `RateExceeded` if the queue is full, `TooManyWait` if the call would certainly time out, and `NoWorkerInTime` for a
-    /// retry that no worker may serve.
+    /// `RateExceeded` if the queue is full, and `NoWorkerInTime` for a retry that no worker may serve.
     pub(super) fn wait(
         &mut self,
-        need: QueuedCall,
-        left: Duration,
+        user: User,
+        need: Need,
         now: Instant,
         waiter: T,
     ) -> Result<Place, Fault> {
@@ -136,48 +110,31 @@ impl<T> Pool<T> {
         }
         let free = choice
             .usable()
-            .map(|(_, worker)| worker.known.slots.saturating_sub(worker.calls()) as usize);
+            .map(|(_, worker, _)| worker.known.slots.saturating_sub(worker.calls()) as usize);
         let free = free.sum();
-        let ahead = self.queue.ahead_of(need.user);
+        let set = choice.set();
         drop(choice);
-        // Under a per-user limit, the rate may be that of another user, and with models that of other workers. Durations
-        // vary, so a call is rejected only if half of the estimate exceeds its time.
-        let expected = self
-            .rate
-            .of(ahead.saturating_sub(free))
-            .filter(|_| self.shares.limit.is_none() && need.eligible == Eligible::All);
-        if let Some(expected) = expected.filter(|expected| *expected / 2 > left) {
-            let retry_after = retry_after(expected - left);
-            let waiting = self.queue.len() as u32;
-            return Err(Fault::TooManyWait {
-                retry_after,
-                waiting,
-            });
-        }
-        if !self.queue.make_room(need.user, free) {
+        if !self.queue.make_room(user, free) {
             return Err(Fault::RateExceeded);
         }
         self.is_selective =
             need.eligible != Eligible::All || (self.is_selective && self.has_waiting());
-        Ok(self.queue.push(need, now, waiter))
+        Ok(self.queue.push(set, user, now, (need, waiter)))
     }
 
     /// Removes a call from the queue. Returns whether it was still there.
     pub(super) fn leave(&mut self, place: Place) -> bool {
-        let has_left = self.queue.remove(place).is_some();
-        self.rate.last.take_if(|_| self.queue.len() == 0);
-        has_left
+        self.queue.remove(place).is_some()
     }
 
     /// The next waiting call for which there is a credit.
     pub(super) fn serve(&mut self, random: u64, now: Instant) -> Option<(T, Credit)> {
-        let (place, user, id) = self.next(random, now)?;
-        let waiter = self.queue.serve(place, now)?;
-        self.rate.served(now, self.has_waiting());
-        Some((waiter, self.acquire(id, user, now)?))
+        let (place, id) = self.next(random, now)?;
+        let (need, waiter) = self.queue.serve(place, now)?;
+        Some((waiter, self.acquire(id, place.user, &need, now)?))
     }
 
-    fn next(&self, random: u64, now: Instant) -> Option<(Place, User, WorkerId)> {
+    fn next(&self, random: u64, now: Instant) -> Option<(Place, WorkerId)> {
         if !self.has_waiting() {
             return None;
         }
@@ -185,7 +142,7 @@ impl<T> Pool<T> {
         let delays = choices
             .usual
             .each_ref()
-            .map(|choice| choice.with_credit().map(|(.., delay)| delay).min());
+            .map(|choice| choice.with_credit().map(|(.., (_, delay))| delay).min());
         // A call that is limited to some workers may immediately use one that other calls may not use at all.
         let least = if self.is_selective {
             let mut workers = self.workers.values();
@@ -202,26 +159,30 @@ impl<T> Pool<T> {
         let mut calls = lines
             .flat_map(|(_, line, _)| line.values().take_while(|call| call.since + least <= now));
         calls.find_map(|call| {
-            let need = &call.need;
-            let kind = Choices::index(call.need.kind);
-            let pick =
-                |choice: &Choice| choice.pick(need.affinity, now - call.since, self.packs, random);
-            let id = if need.eligible == Eligible::All {
-                delays[kind]?;
-                need.except.map_or_else(
-                    || pick(&choices.usual[kind]),
-                    |_| pick(&self.choice(need, now)),
-                )?
-            } else {
-                pick(&self.selective_choice(&choices, need, now))?
-            };
-            Some((call.place, need.user, id))
+            let need = &call.item.0;
+            if need.eligible == Eligible::All && need.except.is_none() {
+                delays[Choices::index(need.kind)]?;
+            }
+            let choice = self.shared_choice(&choices, need, now);
+            Some((
+                call.place,
+                choice.pick(self.order(need, random), now - call.since)?,
+            ))
         })
     }
 
-    fn acquire(&mut self, id: WorkerId, user: User, now: Instant) -> Option<Credit> {
+    fn order(&self, need: &Need, random: u64) -> Order {
+        match need.affinity {
+            Some(value) => Order::Affinity(value),
+            None if self.packs => Order::Busiest,
+            None => Order::LeastBusy(random),
+        }
+    }
+
+    fn acquire(&mut self, id: WorkerId, user: User, need: &Need, now: Instant) -> Option<Credit> {
         let mut credit = self.workers.get_mut(&id)?.take(id, now);
-        credit.user = self.shares.take(user);
+        credit.user = self.shares.take(user, now);
+        self.health.choose(&need.model, id, now);
         Some(credit)
     }
 
@@ -233,39 +194,21 @@ impl<T> Pool<T> {
         worker.is_some_and(|worker| worker.give_back(credit, has_waiting, now))
     }
 
-    /// The next time at which a call that has waited since `since` may use another worker.
-    pub(super) fn next_change(
-        &self,
-        need: &QueuedCall,
-        since: Instant,
-        now: Instant,
-    ) -> Option<Instant> {
-        self.choice(need, now).next_change(need, since)
-    }
-
-    /// A random one of the nearest workers among these, whether or not it has a free slot.
+    /// A random one of the best workers among these, whether or not it has a free slot.
     pub(super) fn any_worker(
         &self,
-        need: &QueuedCall,
+        need: &Need,
         among: impl Fn(WorkerId) -> bool,
         random: u64,
         now: Instant,
     ) -> Option<WorkerId> {
-        let order = |(id, worker): &(WorkerId, &Worker)| {
-            (
-                worker.known.away,
-                worker.known.health_state != HealthState::Good,
-                rank(random, *id),
-            )
-        };
         let choice = self.choice(need, now);
-        Some(
-            choice
-                .usable()
-                .filter(|(id, _)| among(*id))
-                .min_by_key(order)?
-                .0,
-        )
+        let usable = choice.usable().filter(|(id, ..)| among(*id));
+        // Such a call is no trial.
+        let order = |id, rank: Rank| (!choice.health(id).is_working(), rank, score(random, id));
+        usable
+            .min_by_key(|(id, _, rank)| order(*id, *rank))
+            .map(|(id, ..)| id)
     }
 
     pub(super) fn has_waiting(&self) -> bool {
@@ -280,22 +223,19 @@ impl<T> Pool<T> {
             .sum()
     }
 
-    /// Updates the calls that users have at other nodes.
-    pub(super) fn refresh_shares(&mut self, elsewhere: impl Fn(User) -> u32) {
+    /// Exchanges the state of users with the other nodes, see [`Shares::refresh`].
+    pub(super) fn refresh_shares(
+        &mut self,
+        exchange: impl Fn(User, Option<Instant>) -> Elsewhere,
+        now: Instant,
+    ) {
         self.shares
-            .refresh(|user| self.queue.len_of(user) > 0, elsewhere);
+            .refresh(|user| self.queue.len_of(user) > 0, exchange, now);
     }
 
     /// Whether this node has calls in flight at any worker, including those that take no new ones.
     pub(super) fn has_local_calls(&self) -> bool {
         self.workers.values().any(Worker::has_local_calls)
-    }
-
-    /// Whether any worker could take a call, given a credit.
-    pub(super) fn is_connected(&self, now: Instant) -> bool {
-        self.workers
-            .values()
-            .any(|worker| worker.known.open && worker.is_connected(now))
     }
 
     pub(super) fn counts(&self) -> Counts {
@@ -313,31 +253,34 @@ impl<T> Pool<T> {
         }
     }
 
-    fn choice(&self, need: &QueuedCall, now: Instant) -> Choice<'_> {
-        let among = choice::eligible(&self.workers, self.models.as_deref(), &need.eligible);
-        Choice::new(&self.workers, among, need.kind, need.except, now)
+    pub(super) fn choice(&self, need: &Need, now: Instant) -> Choice<'_> {
+        let health =
+            |workers: &dyn Fn() -> _| self.health.states(&need.model, workers, self.ejects, now);
+        Choice::new(&self.workers, self.models.as_deref(), need, health, now)
     }
 
     fn choices(&self, now: Instant) -> Choices<'_> {
         Choices {
-            usual: [CallKind::Plain, CallKind::Grpc]
-                .map(|kind| Choice::new(&self.workers, None, kind, None, now)),
+            usual: [CallKind::Plain, CallKind::Grpc].map(|kind| self.choice(&Need::any(kind), now)),
             selective: RefCell::default(),
         }
     }
 
-    /// The choice of a waiting call for which not all workers are eligible.
-    fn selective_choice<'a>(
+    /// The choice of a waiting call.
+    fn shared_choice<'a>(
         &'a self,
         choices: &Choices<'a>,
-        need: &'a QueuedCall,
+        need: &'a Need,
         now: Instant,
     ) -> Choice<'a> {
         if need.except.is_some() {
             return self.choice(need, now);
         }
+        if need.eligible == Eligible::All {
+            return choices.usual[Choices::index(need.kind)].clone();
+        }
         let mut known = choices.selective.borrow_mut();
-        let choice = known.entry(&need.eligible);
+        let choice = known.entry((&need.eligible, &need.model));
         choice.or_insert_with(|| self.choice(need, now)).clone()
     }
 
@@ -436,13 +379,13 @@ impl<T> Pool<T> {
             let calls = line.values();
             let calls = calls.take_while(|call| call.since + earliest <= now);
             let calls = calls.filter(|call| {
-                let delay = if call.need.eligible == Eligible::All {
-                    delays[Choices::index(call.need.kind)]
+                let need = &call.item.0;
+                let delay = if need.eligible == Eligible::All && need.except.is_none() {
+                    delays[Choices::index(need.kind)]
                 } else {
-                    self.selective_choice(choices, &call.need, now)
-                        .delay(id, worker)
+                    self.shared_choice(choices, need, now).delay(id, worker)
                 };
-                call.need.except != Some(id) && delay.is_some_and(|delay| call.since + delay <= now)
+                delay.is_some_and(|delay| call.since + delay <= now)
             });
             calls
                 .take(self.shares.room(user))

@@ -1,63 +1,90 @@
-//! A fair queue of the calls that wait for a free worker: round-robin among tenants, and among the users of each tenant
-//! (C-QUE-1).
+//! A fair queue of the stateless calls or the new sessions that wait at this node (C-QUE-1). It reads no clock.
 //!
-//! It reads no clock.
+//! Each set of workers has its own turns: round-robin among tenants, and among the users of each tenant. So a call that is served
+//! by other workers costs no turn. The sets take turns too, because they may overlap.
 
-use crate::admission::Eligible;
-use crate::tunnel::CallKind;
-use pontoon_proto::id::{TenantId, WorkerId};
+use pontoon_proto::id::TenantId;
 use pontoon_raft::directory::command::Owner;
 use pontoon_raft::directory::queue::{QUEUE_MAX, QUEUE_TENANT_MAX};
 use std::collections::{BTreeMap, VecDeque};
 use tokio::time::Instant;
 
-pub(super) type User = (TenantId, Owner);
-
-/// The properties of a call on which its turn and its worker depend.
-#[derive(Clone, Debug)]
-pub(super) struct QueuedCall {
-    pub(super) user: User,
-    pub(super) kind: CallKind,
-    /// Calls with the same value prefer the same worker.
-    pub(super) affinity: Option<u64>,
-    /// For a retry, the worker at which the call has failed.
-    pub(super) except: Option<WorkerId>,
-    pub(super) eligible: Eligible,
-}
+pub(crate) type User = (TenantId, Owner);
 
 /// Identifies a waiting call.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Place {
-    user: User,
+pub(crate) struct Place {
+    set: u64,
+    pub(crate) user: User,
     number: u64,
 }
 
 #[derive(Debug)]
-pub(super) struct Call<T> {
-    pub(super) place: Place,
-    pub(super) need: QueuedCall,
-    pub(super) since: Instant,
-    waiter: T,
+pub(crate) struct Call<T> {
+    pub(crate) place: Place,
+    pub(crate) since: Instant,
+    pub(crate) item: T,
 }
 
-/// The waiting calls of one user, by arrival.
-pub(super) type Line<T> = BTreeMap<u64, Call<T>>;
+/// The calls of one user that wait for one set of workers, by arrival.
+pub(crate) type Line<T> = BTreeMap<u64, Call<T>>;
+
+/// A map whose entries take turns.
+#[derive(Debug)]
+struct Turns<K, V> {
+    order: VecDeque<K>,
+    entries: BTreeMap<K, V>,
+}
+
+impl<K: Copy + Ord, V> Turns<K, V> {
+    fn new() -> Self {
+        Self {
+            order: VecDeque::new(),
+            entries: BTreeMap::new(),
+        }
+    }
+
+    /// A new entry gets the last turn.
+    fn entry(&mut self, key: K, new: impl FnOnce() -> V) -> &mut V {
+        self.entries.entry(key).or_insert_with(|| {
+            self.order.push_back(key);
+            new()
+        })
+    }
+
+    fn iter(&self) -> impl Iterator<Item = (K, &V)> {
+        self.order
+            .iter()
+            .filter_map(|key| Some((*key, self.entries.get(key)?)))
+    }
+
+    /// Removes an entry that `is_empty`, or moves one that `has_had_turn` to the back. It is usually the first.
+    fn update(&mut self, key: K, is_empty: bool, has_had_turn: bool) {
+        if is_empty || has_had_turn {
+            let at = self.order.iter().position(|other| *other == key);
+            at.and_then(|at| self.order.remove(at));
+        }
+        if is_empty {
+            self.entries.remove(&key);
+        } else if has_had_turn {
+            self.order.push_back(key);
+        }
+    }
+}
 
 #[derive(Debug)]
-struct Tenant {
-    /// Its users, in the order of their turns.
-    owners: VecDeque<Owner>,
-    calls: usize,
+struct Tenant<T> {
+    lines: Turns<Owner, Line<T>>,
     /// The time of its last turn, or of the arrival of its first call.
     since: Instant,
 }
 
 /// The waiting calls of one version at one node.
 #[derive(Debug)]
-pub(super) struct Queue<T> {
-    lines: BTreeMap<User, Line<T>>,
-    tenants: BTreeMap<TenantId, Tenant>,
-    turns: VecDeque<TenantId>,
+pub(crate) struct Queue<T> {
+    sets: Turns<u64, Turns<TenantId, Tenant<T>>>,
+    of_tenant: BTreeMap<TenantId, usize>,
+    of_user: BTreeMap<User, usize>,
     len: usize,
     last: u64,
 }
@@ -65,9 +92,9 @@ pub(super) struct Queue<T> {
 impl<T> Default for Queue<T> {
     fn default() -> Self {
         Self {
-            lines: BTreeMap::new(),
-            tenants: BTreeMap::new(),
-            turns: VecDeque::new(),
+            sets: Turns::new(),
+            of_tenant: BTreeMap::new(),
+            of_user: BTreeMap::new(),
             len: 0,
             last: 0,
         }
@@ -75,139 +102,108 @@ impl<T> Default for Queue<T> {
 }
 
 impl<T> Queue<T> {
-    /// Whether one more call may wait. The limits are those of sessions, plus `spare`. A full queue evicts the newest call of
-    /// the user with the most calls, if that user has at least two more than this one.
-    pub(super) fn make_room(&mut self, user: User, spare: usize) -> bool {
-        let is_tenant_full = self.calls_of(user.0) >= QUEUE_TENANT_MAX as usize + spare;
+    /// Whether one more call may wait. The limits are those of a directory's queue, plus `spare`. A full queue drops the newest call
+    /// of the user with the most calls, if that user has at least two more than this one.
+    pub(crate) fn make_room(&mut self, user: User, spare: usize) -> bool {
+        let is_tenant_full = self
+            .of_tenant
+            .get(&user.0)
+            .is_some_and(|calls| *calls >= QUEUE_TENANT_MAX as usize + spare);
         if !is_tenant_full && self.len < QUEUE_MAX as usize + spare {
             return true;
         }
         let rivals = self
-            .lines
+            .of_user
             .iter()
             .filter(|(other, _)| !is_tenant_full || other.0 == user.0);
-        let longest = rivals.map(|(_, line)| line).max_by_key(|line| line.len());
-        let last = longest
-            .filter(|line| line.len() > self.len_of(user) + 1)
-            .and_then(|line| line.values().next_back());
-        last.map(|call| call.place)
-            .and_then(|place| self.remove(place))
-            .is_some()
+        let most = rivals
+            .max_by_key(|(_, calls)| **calls)
+            .filter(|(_, calls)| **calls > self.len_of(user) + 1);
+        let newest = most.and_then(|((tenant, owner), _)| {
+            let lines = self
+                .sets
+                .entries
+                .values()
+                .filter_map(|set| set.entries.get(tenant)?.lines.entries.get(owner));
+            let last = lines.filter_map(|line| line.values().next_back());
+            last.map(|call| call.place).max_by_key(|place| place.number)
+        });
+        newest.and_then(|place| self.remove(place)).is_some()
     }
 
-    pub(super) fn push(&mut self, need: QueuedCall, since: Instant, waiter: T) -> Place {
+    /// `set` identifies the workers for which the call competes.
+    pub(crate) fn push(&mut self, set: u64, user: User, since: Instant, item: T) -> Place {
         self.last += 1;
         self.len += 1;
-        let user @ (id, owner) = need.user;
-        let number = self.last;
-        let tenant = self.tenants.entry(id).or_insert_with(|| {
-            self.turns.push_back(id);
-            Tenant {
-                owners: VecDeque::new(),
-                calls: 0,
-                since,
-            }
+        *self.of_tenant.entry(user.0).or_default() += 1;
+        *self.of_user.entry(user).or_default() += 1;
+        let place = Place {
+            set,
+            user,
+            number: self.last,
+        };
+        let tenant = self.sets.entry(set, Turns::new).entry(user.0, || Tenant {
+            lines: Turns::new(),
+            since,
         });
-        tenant.calls += 1;
-        let line = self.lines.entry(user).or_insert_with(|| {
-            tenant.owners.push_back(owner);
-            Line::new()
-        });
-        let place = Place { user, number };
-        line.insert(
-            number,
-            Call {
-                place,
-                need,
-                since,
-                waiter,
-            },
-        );
+        let line = tenant.lines.entry(user.1, Line::new);
+        line.insert(place.number, Call { place, since, item });
         place
     }
 
-    /// The users with their lines, in the order of their turns. Each has the time of its tenant's last turn.
-    pub(super) fn in_turn(&self) -> impl Iterator<Item = (User, &Line<T>, Instant)> {
-        let tenants = self
-            .turns
-            .iter()
-            .filter_map(|id| self.tenants.get_key_value(id));
-        tenants.flat_map(move |(id, tenant)| {
-            let users = tenant.owners.iter().map(move |owner| (*id, *owner));
-            users.filter_map(move |user| Some((user, self.lines.get(&user)?, tenant.since)))
+    /// The lines with their users, in the order of their turns. Each has the time of its tenant's last turn.
+    pub(crate) fn in_turn(&self) -> impl Iterator<Item = (User, &Line<T>, Instant)> {
+        let tenants = self.sets.iter().flat_map(|(_, tenants)| tenants.iter());
+        tenants.flat_map(|(id, tenant)| {
+            tenant
+                .lines
+                .iter()
+                .map(move |(owner, line)| ((id, owner), line, tenant.since))
         })
     }
 
-    /// Removes a call that is served, and moves its user and its tenant to the back.
-    pub(super) fn serve(&mut self, place: Place, now: Instant) -> Option<T> {
-        let (id, owner) = place.user;
-        let waiter = self.remove(place)?;
-        if let Some(tenant) = self.tenants.get_mut(&id) {
-            tenant.since = now;
-            if take(&mut tenant.owners, &owner) {
-                tenant.owners.push_back(owner);
-            }
-            take(&mut self.turns, &id);
-            self.turns.push_back(id);
-        }
-        Some(waiter)
+    /// Removes a call that is served, and moves its user, its tenant and its set to the back.
+    pub(crate) fn serve(&mut self, place: Place, now: Instant) -> Option<T> {
+        self.take(place, Some(now))
     }
 
-    pub(super) fn remove(&mut self, Place { user, number }: Place) -> Option<T> {
-        let line = self.lines.get_mut(&user)?;
-        let tenant = self.tenants.get_mut(&user.0)?;
+    pub(crate) fn remove(&mut self, place: Place) -> Option<T> {
+        self.take(place, None)
+    }
+
+    fn take(&mut self, Place { set, user, number }: Place, turn: Option<Instant>) -> Option<T> {
+        let tenants = self.sets.entries.get_mut(&set)?;
+        let tenant = tenants.entries.get_mut(&user.0)?;
+        let line = tenant.lines.entries.get_mut(&user.1)?;
         let call = line.remove(&number)?;
+        let is_empty = line.is_empty();
+        tenant.lines.update(user.1, is_empty, turn.is_some());
+        tenant.since = turn.unwrap_or(tenant.since);
+        let is_empty = tenant.lines.entries.is_empty();
+        tenants.update(user.0, is_empty, turn.is_some());
+        let is_empty = tenants.entries.is_empty();
+        self.sets.update(set, is_empty, turn.is_some());
         self.len -= 1;
-        tenant.calls -= 1;
-        if line.is_empty() {
-            self.lines.remove(&user);
-            take(&mut tenant.owners, &user.1);
-        }
-        if tenant.calls == 0 {
-            self.tenants.remove(&user.0);
-            take(&mut self.turns, &user.0);
-        }
-        Some(call.waiter)
+        decrement(&mut self.of_tenant, user.0);
+        decrement(&mut self.of_user, user);
+        Some(call.item)
     }
 
-    /// An upper bound of the number of calls that will have been served once one more of this user is.
-    pub(super) fn ahead_of(&self, user: User) -> usize {
-        let in_turns = |own: usize, others: usize, parties: usize| own + others.min(own * parties);
-        let of_user = self.len_of(user);
-        let of_tenant = self.calls_of(user.0);
-        let users = self
-            .tenants
-            .get(&user.0)
-            .map_or(0, |tenant| tenant.owners.len());
-        let in_tenant = in_turns(
-            of_user + 1,
-            of_tenant - of_user,
-            users - usize::from(of_user > 0),
-        );
-        in_turns(
-            in_tenant,
-            self.len - of_tenant,
-            self.tenants.len() - usize::from(of_tenant > 0),
-        )
-    }
-
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.len
     }
 
-    pub(super) fn len_of(&self, user: User) -> usize {
-        self.lines.get(&user).map_or(0, Line::len)
-    }
-
-    fn calls_of(&self, tenant: TenantId) -> usize {
-        self.tenants.get(&tenant).map_or(0, |tenant| tenant.calls)
+    pub(crate) fn len_of(&self, user: User) -> usize {
+        self.of_user.get(&user).copied().unwrap_or(0)
     }
 }
 
-/// Removes an item, which is usually the first. Returns whether it was there.
-fn take<I: PartialEq>(turns: &mut VecDeque<I>, item: &I) -> bool {
-    let at = turns.iter().position(|other| other == item);
-    at.and_then(|at| turns.remove(at)).is_some()
+/// Lowers a count, and removes it at 0.
+pub(crate) fn decrement<K: Ord>(counts: &mut BTreeMap<K, usize>, key: K) {
+    match counts.get_mut(&key) {
+        Some(count @ 2..) => *count -= 1,
+        _ => drop(counts.remove(&key)),
+    }
 }
 
 #[cfg(test)]
@@ -215,18 +211,17 @@ pub(super) mod tests {
     use super::*;
     use pontoon_net::clock;
 
-    pub(in crate::balance) fn need(tenant: u8, owner: u8) -> QueuedCall {
-        QueuedCall {
-            user: (TenantId::from_random([tenant; 16]), Owner([owner; 16])),
-            kind: CallKind::Plain,
-            affinity: None,
-            except: None,
-            eligible: Eligible::All,
-        }
+    pub(in crate::balance) fn user(tenant: u8, owner: u8) -> User {
+        (TenantId::from_random([tenant; 16]), Owner([owner; 16]))
     }
 
-    fn pop<T>(queue: &mut Queue<T>) -> Option<T> {
-        let place = queue.in_turn().next()?.1.values().next()?.place;
+    /// Serves the first call whose name passes.
+    fn pop(queue: &mut Queue<&'static str>, passes: fn(&str) -> bool) -> Option<&'static str> {
+        let mut calls = queue
+            .in_turn()
+            .filter_map(|(_, line, _)| line.values().next());
+        let place = calls.find(|call| passes(call.item))?.place;
+        drop(calls);
         queue.serve(place, clock::now())
     }
 
@@ -242,44 +237,51 @@ pub(super) mod tests {
             (2, 1, "c1"),
             (2, 1, "c2"),
         ] {
-            queue.push(need(tenant, owner), now, call);
+            queue.push(0, user(tenant, owner), now, call);
         }
-        let leaves = queue.push(need(3, 1), now, "d1");
+        let leaves = queue.push(0, user(3, 1), now, "d1");
         assert_eq!(
             [queue.remove(leaves), queue.remove(leaves)],
             [Some("d1"), None]
         );
-        let ahead = [(1, 1), (1, 3), (9, 1)]
-            .map(|(tenant, owner)| queue.ahead_of(need(tenant, owner).user));
-        assert_eq!(ahead, [7, 5, 3]);
-        let served: Vec<_> = std::iter::from_fn(|| pop(&mut queue)).collect();
+        let served: Vec<_> = std::iter::from_fn(|| pop(&mut queue, |_| true)).collect();
         assert_eq!(served, ["a1", "c1", "b1", "c2", "a2", "a3"]);
         assert_eq!(
-            (queue.len(), queue.turns.len(), queue.lines.len()),
+            (queue.len(), queue.sets.order.len(), queue.of_user.len()),
             (0, 0, 0)
         );
+    }
+
+    #[test]
+    fn c_sch_4_call_at_other_workers_costs_no_turn() {
+        let mut queue = Queue::default();
+        for (set, owner, call) in [(1, 1, "chat 1"), (1, 2, "chat 2"), (2, 1, "embedding")] {
+            queue.push(set, user(1, owner), clock::now(), call);
+        }
+        assert!(pop(&mut queue, |call| call == "embedding").is_some());
+        assert_eq!(pop(&mut queue, |_| true), Some("chat 1"));
     }
 
     #[test]
     fn c_any_6_a_full_queue_rejects_the_user_with_the_most_calls() {
         let mut queue = Queue::default();
         let now = clock::now();
-        let mut fill = |need: QueuedCall| {
-            std::iter::from_fn(|| {
+        let mut fill = |user| {
+            let push = |call: u64| {
                 queue
-                    .make_room(need.user, 0)
-                    .then(|| queue.push(need.clone(), now, ()))
-            })
-            .count()
+                    .make_room(user, 0)
+                    .then(|| queue.push(call % 3, user, now, ()))
+            };
+            (0..).map_while(push).count()
         };
-        assert_eq!([1, 2].map(|owner| fill(need(0, owner))), [1_000, 500]);
-        assert!((1..10).all(|tenant| fill(need(tenant, 1)) == 1_000));
-        assert_eq!(fill(need(10, 1)), 900);
+        assert_eq!([1, 2].map(|owner| fill(user(0, owner))), [1_000, 500]);
+        assert!((1..10).all(|tenant| fill(user(tenant, 1)) == 1_000));
+        assert_eq!(fill(user(10, 1)), 900);
         let lengths =
-            [(0, 1), (0, 2), (1, 1)].map(|(tenant, owner)| queue.len_of(need(tenant, owner).user));
+            [(0, 1), (0, 2), (1, 1)].map(|(tenant, owner)| queue.len_of(user(tenant, owner)));
         assert_eq!((lengths, queue.len()), ([500, 500, 900], 10_000));
         assert!(
-            queue.make_room(need(1, 1).user, 1),
+            queue.make_room(user(1, 1), 1),
             "a call for a free slot only waits for its credit"
         );
     }

@@ -1,8 +1,16 @@
 //! Counts each user's calls in flight, to enforce the per-user limit of a stateless version (C-QUE-2). Calls at this node count
 //! exactly, those at others as last reported.
+//!
+//! A node whose calls fill a user's limit would keep it forever. So nodes report how long the user has waited for the limit, and each
+//! leaves one slot to every node at which that is longer (C-SCH-4).
 
 use super::queue::User;
 use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The wait from which other nodes leave a slot. A handover takes up to a second, in which the slot is idle.
+const TURN: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
 pub(super) struct Shares {
@@ -11,10 +19,31 @@ pub(super) struct Shares {
     held: BTreeMap<User, Held>,
 }
 
+/// A user's state at the other nodes.
+#[derive(Debug, Default)]
+pub(super) struct Elsewhere {
+    pub(super) calls: u32,
+    /// For each node at which the user waits for the limit, since when.
+    pub(super) waits: Vec<Instant>,
+}
+
 #[derive(Debug, Default)]
 struct Held {
     here: u32,
+    /// The calls at other nodes, and the slots that are left to them.
     elsewhere: u32,
+    /// Since when calls have waited here without one beginning.
+    waits_since: Option<Instant>,
+}
+
+impl Held {
+    fn set_elsewhere(&mut self, elsewhere: &Elsewhere, now: Instant) {
+        let is_ahead = |since: &&Instant| {
+            **since + TURN <= now && self.waits_since.is_none_or(|own| **since < own)
+        };
+        let ahead = elsewhere.waits.iter().filter(is_ahead).count();
+        self.elsewhere = elsewhere.calls.saturating_add(ahead as u32);
+    }
 }
 
 impl Shares {
@@ -30,9 +59,11 @@ impl Shares {
     }
 
     /// Counts a call. Returns its user if there is a limit.
-    pub(super) fn take(&mut self, user: User) -> Option<User> {
+    pub(super) fn take(&mut self, user: User, now: Instant) -> Option<User> {
         self.limit?;
-        self.held.entry(user).or_default().here += 1;
+        let held = self.held.entry(user).or_default();
+        held.here += 1;
+        held.waits_since = held.waits_since.map(|_| now);
         Some(user)
     }
 
@@ -42,19 +73,31 @@ impl Shares {
         }
     }
 
-    pub(super) fn set_elsewhere(&mut self, user: User, calls: u32) {
-        self.held.entry(user).or_default().elsewhere = calls;
+    pub(super) fn set_elsewhere(&mut self, user: User, elsewhere: &Elsewhere, now: Instant) {
+        self.held
+            .entry(user)
+            .or_default()
+            .set_elsewhere(elsewhere, now);
     }
 
-    /// Updates the calls at other nodes, and forgets the users without calls here.
+    /// Forgets the users without calls here. `exchange` gets the start of a user's wait for the limit, and returns the state at the
+    /// other nodes.
     pub(super) fn refresh(
         &mut self,
         waits: impl Fn(User) -> bool,
-        elsewhere: impl Fn(User) -> u32,
+        exchange: impl Fn(User, Option<Instant>) -> Elsewhere,
+        now: Instant,
     ) {
         self.held.retain(|user, held| {
-            held.elsewhere = elsewhere(*user);
-            held.here > 0 || waits(*user)
+            let waits = waits(*user);
+            held.waits_since = waits.then(|| held.waits_since.unwrap_or(now));
+            // A call that waits for a worker has no use for a slot that another node leaves.
+            let is_limited = self
+                .limit
+                .is_some_and(|limit| held.here.saturating_add(held.elsewhere) >= limit);
+            let elsewhere = exchange(*user, held.waits_since.filter(|_| is_limited));
+            held.set_elsewhere(&elsewhere, now);
+            held.here > 0 || waits
         });
     }
 }

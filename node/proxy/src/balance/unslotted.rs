@@ -3,7 +3,7 @@
 //!
 //! Each gets a tunnel of its own instead of a credit. The sidecar limits the number of these tunnels, for all nodes together.
 
-use super::queue::QueuedCall;
+use super::choice::Need;
 use super::version::{Version, number};
 use crate::tunnel::{Tunnel, TunnelError, WorkerStream};
 use crate::upstream::StatelessWorker;
@@ -20,10 +20,7 @@ pub(super) type Unslotted = (Tunnel, OwnedSemaphorePermit);
 
 impl Version {
     /// Waits for a stream to any worker. The caller applies the timeout.
-    pub(super) async fn unslotted(
-        &self,
-        need: QueuedCall,
-    ) -> Result<(Unslotted, WorkerStream), Fault> {
+    pub(super) async fn unslotted(&self, need: Need) -> Result<(Unslotted, WorkerStream), Fault> {
         let _waiting = self
             .unslotted_waiting
             .try_acquire()
@@ -46,7 +43,7 @@ impl Version {
     }
 
     /// One of the nearest workers that take calls and have a credit stream, over which tunnels are requested.
-    fn any_worker(&self, need: &QueuedCall) -> Option<Arc<StatelessWorker>> {
+    fn any_worker(&self, need: &Need) -> Option<Arc<StatelessWorker>> {
         let links = self.links();
         let is_connected = |id| {
             links

@@ -1,10 +1,13 @@
 //! Gives the stateless calls of one version their slots at this node. Wraps the version's [`Pool`] with a lock, the clock and
 //! the connections to its workers. A call waits here for a [`Slot`], opens its stream with it, and frees it on drop.
 
-use super::choice::mix;
+use super::choice::Need;
 use super::pool::Pool;
-use super::queue::{Place, QueuedCall, User};
+use super::queue::{Place, User};
+use super::rank::mix;
+use super::shares::Elsewhere;
 use super::worker::Credit;
+use crate::health::VersionHealth;
 use crate::peer::{Counted, CountedCall, Usage};
 use crate::tunnel::{CallKind, Tunnel, TunnelError, WorkerStream};
 use crate::upstream::{Reuse, StatelessWorker};
@@ -62,11 +65,11 @@ impl Drop for Linked {
 }
 
 impl Version {
-    pub(super) fn new(id: VersionId, usage: Usage) -> Self {
+    pub(super) fn new(id: VersionId, usage: Usage, health: Arc<VersionHealth>) -> Self {
         Self {
             id,
             usage,
-            pool: Mutex::default(),
+            pool: Mutex::new(Pool::new(health)),
             links: Mutex::default(),
             used: Mutex::default(),
             attached: Mutex::default(),
@@ -85,18 +88,19 @@ impl Version {
     }
 
     /// A slot for a call, if it need not wait.
-    pub(super) fn take(self: &Arc<Self>, need: &QueuedCall) -> Option<Slot> {
+    pub(super) fn take(self: &Arc<Self>, user: User, need: &Need) -> Option<Slot> {
+        let now = clock::now();
         let mut pool = self.lock();
         if pool.shares.limit.is_some() {
-            pool.shares
-                .set_elsewhere(need.user, self.calls_elsewhere(need.user));
+            pool.shares.set_elsewhere(user, &self.elsewhere(user), now);
         }
-        let credit = pool.take(need, number(), clock::now())?;
+        let credit = pool.take(user, need, number(), now)?;
         drop(pool);
         self.slot(credit)
     }
 
     /// Waits in the queue for a slot. If none is free immediately, it calls `waits`, and holds the result while it waits.
+    /// `next_check` is [`crate::admission::Patience::next_check`], given whether the call's workers are busy.
     ///
     /// # Errors
     ///
@@ -104,15 +108,14 @@ impl Version {
     /// [`Pool::wait`].
     pub(super) async fn wait<G>(
         self: &Arc<Self>,
-        need: QueuedCall,
-        deadline: Instant,
+        user: User,
+        need: Need,
+        mut next_check: impl FnMut(bool, Instant) -> Option<Instant>,
         waits: impl FnOnce() -> G,
     ) -> Result<Slot, Fault> {
         let since = clock::now();
         let (sender, mut slot) = oneshot::channel();
-        let place = self
-            .lock()
-            .wait(need.clone(), deadline - since, since, sender)?;
+        let place = self.lock().wait(user, need.clone(), since, sender)?;
         let _until_served = Waiting {
             version: self,
             place,
@@ -123,13 +126,24 @@ impl Version {
         }
         let _guard = waits();
         while !slot.is_terminated() {
-            let change = self.lock().next_change(&need, since, clock::now());
-            let change = change.filter(|change| *change < deadline);
-            match timeout_at(change.unwrap_or(deadline), &mut slot).await {
+            let now = clock::now();
+            let (change, is_busy) = {
+                let pool = self.lock();
+                let choice = pool.choice(&need, now);
+                // A call that only waits for the credit of a free slot is not queued.
+                let is_queued = !choice.has_free_slot() || pool.shares.room(user) == 0;
+                (
+                    choice.next_change(&need, since),
+                    is_queued && choice.is_busy(),
+                )
+            };
+            let check = next_check(is_busy, now).ok_or(Fault::NoWorkerInTime)?;
+            let change = change.filter(|change| *change < check);
+            match timeout_at(change.unwrap_or(check), &mut slot).await {
                 Ok(Ok(slot)) => return Ok(slot),
                 Ok(Err(_dropped)) => break,
                 Err(_elapsed) if change.is_some() => self.serve(false),
-                Err(_elapsed) => return Err(Fault::NoWorkerInTime),
+                Err(_elapsed) => {}
             }
         }
         Err(Fault::RateExceeded)
@@ -168,12 +182,12 @@ impl Version {
             self.lock().give_back(credit, clock::now());
             return None;
         };
-        link.health.as_ref().inspect(|health| health.choose());
         // The sidecar reports its load to other nodes.
         link.notify(false);
-        let counted = credit
-            .user
-            .map(|user| self.usage.count([Some(self.counted(user)), None, None]));
+        let counted = credit.user.map(|user| {
+            self.usage
+                .count([Some(Counted::User(self.key(user))), None, None])
+        });
         Some(Slot {
             version: Arc::clone(self),
             link,
@@ -183,15 +197,18 @@ impl Version {
         })
     }
 
-    /// The number of a user's calls in flight at other nodes.
-    pub(super) fn calls_elsewhere(&self, user: User) -> u32 {
-        u32::try_from(self.usage.elsewhere(self.counted(user))).unwrap_or(u32::MAX)
+    /// A user's calls and waits at other nodes.
+    pub(super) fn elsewhere(&self, user: User) -> Elsewhere {
+        let key = self.key(user);
+        Elsewhere {
+            calls: u32::try_from(self.usage.elsewhere(Counted::User(key))).unwrap_or(u32::MAX),
+            waits: self.usage.waits_elsewhere(key),
+        }
     }
 
     /// The usage key of a user. Owners are hashes and the ids are random, so no user can choose the key of another.
-    fn counted(&self, (tenant, owner): User) -> Counted {
-        let key = self.id.0.as_u128() ^ tenant.0.as_u128() ^ u128::from_be_bytes(owner.0);
-        Counted::User(key.to_be_bytes())
+    pub(super) fn key(&self, (tenant, owner): User) -> [u8; 16] {
+        (self.id.0.as_u128() ^ tenant.0.as_u128() ^ u128::from_be_bytes(owner.0)).to_be_bytes()
     }
 }
 
@@ -286,14 +303,8 @@ impl Drop for Slot {
         {
             self.shun(UNREACHED_FOR);
         }
-        let health_state = self
-            .link
-            .health
-            .as_ref()
-            .map(|health| health.health_state());
         let mut pool = self.version.lock();
-        if let Some(worker) = pool.worker_of(self.credit) {
-            worker.known.health_state = health_state.unwrap_or_default();
+        if pool.worker_of(self.credit).is_some() {
             // A sidecar of 0.2.0 frees the credits of an earlier stream only when all its tunnels have closed.
             if let Some((tunnel, kind, _)) = self.tunnel.take() {
                 self.link.release(kind, tunnel);

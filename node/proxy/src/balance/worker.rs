@@ -1,7 +1,6 @@
-//! The state of one worker at one node: its credits, its calls and its health. It reads no clock.
+//! The state of one worker at one node: its credits and its calls. It reads no clock.
 
 use super::queue::User;
-use crate::health::HealthState;
 use pontoon_proto::id::{NodeId, RegionId, WorkerId};
 use pontoon_proto::worker::Grant;
 use std::time::Duration;
@@ -17,7 +16,7 @@ const KEPT_MAX: Duration = Duration::from_millis(1500);
 /// How long a worker counts as having a free slot while its first credit stream is dialed.
 const FIRST_GRANT_WITHIN: Duration = Duration::from_secs(2);
 
-/// A worker, as the directories and the node's [`crate::health`] know it.
+/// A worker, as the directories know it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Known {
     pub(super) region: RegionId,
@@ -28,7 +27,6 @@ pub(super) struct Known {
     pub(super) away: Duration,
     /// The round-trip time from those nodes to its sidecar.
     pub(super) round_trip: Duration,
-    pub(super) health_state: HealthState,
 }
 
 /// The permission for one call at a worker.
@@ -149,12 +147,6 @@ impl Worker {
         (self.stream.active + self.carried).saturating_add(self.stream.elsewhere)
     }
 
-    /// Whether it has fewer calls per slot than another worker.
-    pub(super) fn is_less_busy(&self, other: &Self) -> bool {
-        let load = |one: &Self, other: &Self| u64::from(one.calls()) * u64::from(other.known.slots);
-        load(self, other) < load(other, self)
-    }
-
     /// The round trip to its sidecar.
     pub(super) fn round_trip(&self) -> Duration {
         self.known.away + self.known.round_trip
@@ -182,10 +174,6 @@ impl Worker {
     pub(super) fn take(&mut self, worker: WorkerId, now: Instant) -> Credit {
         self.stream.idle -= 1;
         self.stream.active += 1;
-        // A worker on trial gets only one call.
-        if self.known.health_state == HealthState::Trial {
-            self.known.health_state = HealthState::LastChoice;
-        }
         Credit {
             worker,
             stream: self.number,

@@ -1,4 +1,4 @@
-//! Lists the workers of a stateless version for the balancer, with their distance and health, from the directories of the
+//! Lists the workers of a stateless version for the balancer, with their distance, from the directories of the
 //! regions where it may run.
 
 use super::worker::Known;
@@ -28,7 +28,6 @@ pub(super) fn list(
     let now = clock::unix_seconds();
     let own_number = catalog.region_by_name(own).map(|region| region.number);
     let version = catalog.version(id).map_or(&[][..], std::slice::from_ref);
-    let suspects = BTreeMap::from_iter(port.health.suspects(id));
     let mut known = BTreeMap::new();
     for (Candidate { region, .. }, group) in admission::candidates(cluster, own, version) {
         let state = group.state();
@@ -67,7 +66,6 @@ pub(super) fn list(
                         .round_trip(worker.id)
                         .or(reported)
                         .unwrap_or_default(),
-                    health_state: suspects.get(&worker.id).copied().unwrap_or_default(),
                     open,
                     away,
                 },

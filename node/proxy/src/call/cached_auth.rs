@@ -100,6 +100,7 @@ impl CachedAuth {
         let is_same = self.target.map(|name| &**name) == target && head.version == Ok(self.version);
         is_same.then(|| Terms {
             interfaces: self.terms.interfaces.clone(),
+            queue: self.terms.queue,
             ..admit::terms(
                 self.terms.function.clone(),
                 self.terms.versions.clone(),

@@ -83,9 +83,6 @@ pub(crate) fn render(fault: Fault, format: &ReplyFormat, extras: Extras) -> Resp
     if let Some(id) = extras.log_id {
         let _infallible = write!(text, " {id:016x}");
     }
-    if let Fault::TooManyWait { waiting, .. } = fault {
-        let _infallible = write!(text, ": {waiting} calls wait");
-    }
     let mut response = match format.dialect {
         Dialect::Grpc => {
             let mut response = Response::new(Bytes::new());

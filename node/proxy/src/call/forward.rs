@@ -1,7 +1,6 @@
 //! Forwards a call to its worker, in as many attempts as [`retry`] allows.
 
 use super::connection::Joining;
-use super::exchange::verdict::Counts;
 use super::exchange::{End, Exchange};
 use super::prepare::Prepared;
 use super::retry::{self, Decision, Delivery, FailedAttempt, Failover, Target};
@@ -17,7 +16,7 @@ use super::Call;
 use super::rewrite::{caching, cors, envelope, headers};
 use super::route::wanted::Ends;
 use crate::admission::CallRequest;
-use crate::health::is_grpc_probe;
+use crate::health::{Watched, is_grpc_probe};
 use crate::relay::AttemptId;
 use crate::session::SessionHandle;
 use crate::session::SessionService;
@@ -107,7 +106,9 @@ impl<J: SessionService> Call<'_, J> {
             let unless_delivered = match retry::decide(attempt) {
                 Decision::Retry { unless_delivered } => unless_delivered,
                 Decision::FailOver => {
-                    fail_over(call);
+                    if let Backend::Stateless(assignment) = &mut call.located.backend {
+                        assignment.fail_over();
+                    }
                     None
                 }
                 Decision::Refuse if exchange.responder.reset(Reason::REFUSED_STREAM) => {
@@ -317,17 +318,14 @@ impl<J: SessionService> Call<'_, J> {
         if self.log.attempts == 0 && self.content.is_none() && parts.headers.contains_key(EXPECT) {
             exchange.responder.send_continue();
         }
-        let counts = if call.request.unslotted {
-            Counts::Nothing
-        } else if call.upgrade.is_some()
-            || parts.method == Method::GET
-            || is_grpc_probe(parts.uri.path())
-        {
-            Counts::Outcome
-        } else {
-            Counts::OutcomeAndOutput
-        };
-        exchange.begin_attempt(&stream, counts);
+        let is_watched = !call.request.unslotted && !is_grpc_probe(parts.uri.path());
+        let watched = is_watched.then(|| Watched {
+            model: call.request.model.clone(),
+            is_in_session: !matches!(call.located.backend, Backend::Stateless(_)),
+            is_grpc: call.request.kind == CallKind::Grpc,
+            expects_output: call.upgrade.is_none() && !parts.method.is_safe(),
+        });
+        exchange.begin_attempt(&stream, watched);
         exchange.keeps_errors = matches!(&call.located.backend, Backend::Stateless(assignment) if assignment.may_fail_over());
         let tunnel = stream.count_call(self.log.trace);
         self.log.sent(tunnel, request.headers_mut());
@@ -430,14 +428,5 @@ async fn delivery<H: SessionHandle>(
         _ => exchange
             .speculative_attempt()
             .map_or(Delivery::Possible, Delivery::Speculative),
-    }
-}
-
-/// Excludes the worker of a stateless call from its next attempt.
-fn fail_over<H: SessionHandle>(call: &mut Prepared<H>) {
-    if let Backend::Stateless(assignment) = &mut call.located.backend {
-        assignment.fail_over();
-        // The first attempt may have taken longer than the call's wait timeout.
-        call.request.deadline = clock::now() + (call.request.deadline - call.request.began);
     }
 }

@@ -163,6 +163,7 @@ pub(crate) fn serve<J: SessionService>(
             _ => false,
         };
         log.grpc_status = exchange.grpc_status();
+        log.has_stalled = exchange.has_stalled;
         log.worker = exchange.worker().cloned();
         log.finish(
             &parts,

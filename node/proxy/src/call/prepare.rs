@@ -9,9 +9,11 @@ use super::rewrite::request_head;
 use super::rewrite::request_head::CredentialSource;
 use super::route::admit::{self, Terms};
 use super::route::content::Narrowed;
+use super::route::listed;
 use super::route::locate::{CallError, Located, Lookup};
 use super::route::wanted::{self, Ends};
 use super::route::{browser, function, interface, openai_path};
+use crate::admission::Patience;
 use crate::admission::{CallRequest, Eligible};
 use crate::auth::identity::Caller;
 use crate::auth::identity::Reach;
@@ -142,10 +144,7 @@ impl<'a, J: SessionService> Call<'a, J> {
 
     /// Records why a call without a session has timed out in its queue.
     fn explain_timeout(&mut self, error: &CallError, lookup: &Lookup<'_, J>) {
-        let is_timeout = matches!(
-            error.fault,
-            Fault::NoWorkerInTime | Fault::TooManyWait { .. }
-        );
+        let is_timeout = error.fault == Fault::NoWorkerInTime;
         let is_resume = lookup.head.session != Wanted::Any
             && lookup
                 .request
@@ -261,6 +260,12 @@ impl<'a, J: SessionService> Call<'a, J> {
         }
         request.shared = shared;
         request.name = name;
+        if eligible != Eligible::All {
+            request.model = self
+                .model()
+                .and_then(|name| listed::known_name(catalog, &terms.versions, name));
+            self.log.model.clone_from(&request.model);
+        }
         request.eligible = eligible;
         Ok(request)
     }
@@ -285,12 +290,20 @@ impl<'a, J: SessionService> Call<'a, J> {
             named: false,
             window: terms.window,
             deadline: began + terms.wait,
+            patience: Patience {
+                wait: terms.wait,
+                queue_deadline: began
+                    + terms
+                        .timeout
+                        .map_or(terms.queue, |timeout| timeout.min(terms.queue)),
+            },
             began,
             kind,
             shared: None,
             name: None,
             unslotted: false,
             eligible: Eligible::All,
+            model: None,
         }
     }
 

@@ -1,7 +1,7 @@
-//! Looks up a worker's readiness and its version's ejection policy in the directories and the catalog.
+//! Looks up a worker's version, and the other workers of its models, in the directories and the catalog.
 
+use super::table::Model;
 use pontoon_proto::id::{VersionId, WorkerId};
-use pontoon_raft::catalog::command::Api;
 use pontoon_raft::cluster::Cluster;
 use pontoon_raft::machine::ISOLATION_FORMAT;
 use std::sync::Arc;
@@ -11,19 +11,8 @@ use std::sync::Arc;
 pub struct Facts {
     pub(super) version: VersionId,
     pub(super) name: Arc<str>,
-    /// It is attached, and does not drain.
-    pub(super) is_ready: bool,
-    pub(super) policy: Policy,
-}
-
-/// The facts about a version on which ejections depend.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Policy {
-    /// The number of its ready workers, in all regions.
-    pub(super) ready: usize,
+    /// Its version does not have `--eject off`.
     pub(super) ejects: bool,
-    /// Stalls count as failures: its API is known to produce output within seconds.
-    pub(super) counts_stalls: bool,
 }
 
 /// The source of [`Facts`]. Unit tests of tunnels have one without a cluster.
@@ -31,34 +20,35 @@ pub trait Fleet: Send + Sync + 'static {
     /// `None` if no directory has the worker.
     fn worker(&self, id: WorkerId) -> Option<Facts>;
 
+    /// The ready workers of a version that have a model, in all regions.
+    fn ready_workers(&self, version: VersionId, model: &Model) -> Vec<WorkerId>;
+
     /// Whether all nodes are new enough to report stalls.
     fn all_report_stalls(&self) -> bool;
 }
 
 impl Fleet for Cluster {
     fn worker(&self, id: WorkerId) -> Option<Facts> {
-        let regions = self.regions().into_iter();
-        let directories: Vec<_> = regions.map(|(_, group)| group.state()).collect();
-        let (home, worker) = directories
-            .iter()
-            .find_map(|one| Some((one, one.worker(id)?)))?;
-        let catalog = self.catalog().state();
-        let version = worker.version;
-        let ready = directories
-            .iter()
-            .map(|one| one.ready_workers(version) as usize);
-        Some(Facts {
-            version,
-            name: Arc::from(&*worker.name),
-            is_ready: worker.draining.is_empty() && home.attached(worker).next().is_some(),
-            policy: Policy {
-                ready: ready.sum(),
-                ejects: catalog.ejects(version),
-                counts_stalls: catalog
-                    .interface(version)
-                    .is_some_and(|one| one.api == Some(Api::Openai)),
-            },
+        self.regions().into_iter().find_map(|(_, group)| {
+            let state = group.state();
+            let worker = state.worker(id)?;
+            Some(Facts {
+                version: worker.version,
+                name: Arc::from(&*worker.name),
+                ejects: self.catalog().state().ejects(worker.version),
+            })
         })
+    }
+
+    fn ready_workers(&self, version: VersionId, model: &Model) -> Vec<WorkerId> {
+        let mut workers = Vec::new();
+        for (_, group) in self.regions() {
+            workers.extend(group.state().ready_workers_of(version));
+        }
+        if let Some((models, name)) = self.catalog().state().models(version).zip(model.as_ref()) {
+            workers.retain(|worker| models.worker_has(*worker, name) == Some(true));
+        }
+        workers
     }
 
     fn all_report_stalls(&self) -> bool {

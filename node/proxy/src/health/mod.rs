@@ -1,39 +1,45 @@
-//! Passive health checking of workers, from this node's calls: failing workers are ejected, and stalled ones are the
-//! last choice.
+//! Passive health checking of workers, from this node's calls, for each of their models.
 //!
-//! Each attempt of a call has a [`Watch`], which reports its outcome and its [`output`] to its worker's
-//! [`WorkerHealth`]. [`ejections`] decides for all workers of a version, and worker selection uses the resulting
-//! [`HealthState`]. Once a second, [`sweep`] finds stalled calls, and exchanges [`reports`] with the other nodes. None of
-//! this state is replicated.
+//! Each attempt of a call has a [`Watch`], which reports its [`failure`] or its [`output`] to its [`worker`]'s health for its
+//! [`model`]. Those events drive a [`state`] machine. The [`table`] of a [`version`] turns all states into the [`HealthState`]s by which
+//! workers are ranked. Once a second, [`sweep`] finds stalled calls, and exchanges [`reports`] with the other nodes.
 
-mod ejections;
+mod failure;
 mod fleet;
+mod model;
 mod output;
 mod reports;
+mod state;
 mod sweep;
+mod table;
+mod version;
 mod watch;
 mod worker;
 
-pub(crate) use ejections::CallFailure;
-pub use ejections::HealthState;
+pub(crate) use failure::CallFailure;
 pub use fleet::{Facts, Fleet};
 pub(crate) use output::{OutputFilter, is_grpc_probe};
 pub use reports::{Problem, Reports};
-pub(crate) use watch::{HealthCell, Watch};
+pub use table::Model;
+pub(crate) use table::{HealthState, HealthStates};
+pub(crate) use version::VersionHealth;
+pub(crate) use watch::{HealthCell, Outcome, Watch, Watched};
 pub(crate) use worker::WorkerHealth;
 
 use parking_lot::Mutex;
-use pontoon_net::{clock, tasks};
+use pontoon_net::tasks;
 use pontoon_proto::id::{VersionId, WorkerId};
 use pontoon_proto::worker::Stall;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use worker::{Shared, VersionHealth};
+use tokio::sync::Notify;
 
 /// The health of the workers that this node's calls use. Clones share the state.
 #[derive(Clone)]
 pub struct Health {
-    shared: Arc<Shared>,
+    fleet: Arc<dyn Fleet>,
+    /// Requests a sweep.
+    sweep: Arc<Notify>,
     versions: Arc<Mutex<BTreeMap<VersionId, Workers>>>,
     reports: Reports,
 }
@@ -49,7 +55,8 @@ impl Health {
     /// Starts the task that finds stalls, and exchanges `reports`.
     pub fn start(fleet: impl Fleet, reports: Reports) -> Self {
         let health = Self {
-            shared: Arc::new(Shared::new(Box::new(fleet))),
+            fleet: Arc::new(fleet),
+            sweep: Arc::default(),
             versions: Arc::default(),
             reports,
         };
@@ -63,29 +70,32 @@ impl Health {
 
     /// The health of a worker; `None` if no directory has it.
     pub(crate) fn worker(&self, id: WorkerId) -> Option<Arc<WorkerHealth>> {
-        let facts = self.shared.fleet.worker(id)?;
+        let facts = self.fleet.worker(id)?;
         let mut versions = self.versions.lock();
-        let Workers { version, by_id } = versions.entry(facts.version).or_insert_with(|| Workers {
-            version: Arc::new(VersionHealth::new(Arc::clone(&self.shared))),
-            by_id: BTreeMap::new(),
-        });
+        let Workers { version, by_id } = self.entry(&mut versions, facts.version);
         let new = || Arc::new(WorkerHealth::new(id, facts.name, Arc::clone(version)));
         Some(Arc::clone(by_id.entry(id).or_insert_with(new)))
     }
 
-    /// The workers of a version whose state is not [`HealthState::Good`].
-    pub(crate) fn suspects(&self, version: VersionId) -> Vec<(WorkerId, HealthState)> {
-        let versions = self.versions.lock();
-        let version = versions.get(&version).map(|workers| &workers.version);
-        version.map_or_else(Vec::new, |version| version.suspects(clock::now()))
+    /// The health of a version's workers.
+    pub(crate) fn version(&self, id: VersionId) -> Arc<VersionHealth> {
+        Arc::clone(&self.entry(&mut self.versions.lock(), id).version)
+    }
+
+    fn entry<'a>(
+        &self,
+        versions: &'a mut BTreeMap<VersionId, Workers>,
+        id: VersionId,
+    ) -> &'a mut Workers {
+        versions.entry(id).or_insert_with(|| Workers {
+            version: Arc::new(VersionHealth::new(Arc::clone(&self.sweep))),
+            by_id: BTreeMap::new(),
+        })
     }
 
     /// The stall of a worker at any node, for its sidecar; and whether all nodes report theirs.
     pub(crate) fn stall(&self, id: WorkerId) -> (Option<Stall>, bool) {
         let stall = self.reports.stall(id);
-        (
-            stall,
-            stall.is_some() && self.shared.fleet.all_report_stalls(),
-        )
+        (stall, stall.is_some() && self.fleet.all_report_stalls())
     }
 }

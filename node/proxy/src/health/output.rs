@@ -26,6 +26,7 @@ pub(crate) struct OutputFilter {
     counts_from: Option<Instant>,
     /// `None` unless the response is an event stream.
     line: Option<Line>,
+    has_content: bool,
     has_output: bool,
 }
 
@@ -40,6 +41,7 @@ impl OutputFilter {
             line: start
                 .filter(|start| start.eq_ignore_ascii_case(EVENTS))
                 .map(|_| Line::Start),
+            has_content: false,
             has_output: false,
         }
     }
@@ -47,7 +49,13 @@ impl OutputFilter {
     pub(crate) fn observe(&mut self, data: &[u8]) {
         let has_content = self.line.as_mut().is_none_or(|line| scan(line, data));
         self.counts_from.take_if(|from| *from <= clock::now());
+        self.has_content |= has_content;
         self.has_output |= has_content && self.counts_from.is_none();
+    }
+
+    /// Whether there was any data other than comments, also in the preamble.
+    pub(crate) fn has_content(&self) -> bool {
+        self.has_content
     }
 
     /// Whether there was output since the last call.

@@ -4,21 +4,25 @@
 //! Each node ejects based on its own calls. From other nodes it applies only a failing `/health`, and the canaries and
 //! output that clear a stall.
 
-use super::ejections::{FAILURES, Record};
+use super::state::{FAILURES, State};
+use super::table::Model;
 use parking_lot::Mutex;
 use pontoon_net::clock;
 use pontoon_proto::connect::printable;
 use pontoon_proto::id::{NodeId, WorkerId};
 use pontoon_proto::peer::WorkerReport;
 use pontoon_proto::worker::Stall;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The maximum number of workers in one ping: about 60 KB.
+/// The maximum number of workers in one ping: about 60 KB, and the names of their models.
 const REPORTED_MAX: usize = 1_000;
+
+/// The maximum number of models that a problem names.
+const MODELS_MAX: usize = 3;
 
 /// How long failures are shown after the last one. A worker without calls can't show that it has recovered.
 const FAILURES_SHOWN_FOR: Duration = Duration::from_secs(600);
@@ -30,27 +34,32 @@ pub struct Problem {
     pub is_ejected: bool,
     pub(super) is_unhealthy: bool,
     /// The number of consecutive failures and the last one, if they are enough for an ejection.
-    failures: Option<(u32, String)>,
+    pub(super) failures: Option<(u32, String)>,
+    /// Some of the models that are affected.
+    pub(super) models: BTreeSet<String>,
     /// The number of calls that have stalled since its last output.
     pub stalled_calls: u32,
     /// The time of the last stalled call, and when output stopped.
-    stall: Option<(Instant, Instant)>,
+    pub(super) stall: Option<(Instant, Instant)>,
     pub(super) output: Option<Instant>,
     pub(super) canary_passed: Option<Instant>,
 }
 
 impl Problem {
-    pub(super) fn of(record: &Record) -> Self {
-        let failures = record.failures.filter(|all| all.count >= FAILURES);
-        let is_old = failures.is_some_and(|all| all.at.elapsed() >= FAILURES_SHOWN_FOR);
+    pub(super) fn of(state: State, model: &Model, is_ejected: bool) -> Self {
+        let failures = state
+            .failures()
+            .filter(|all| all.count >= FAILURES && all.at.elapsed() < FAILURES_SHOWN_FOR);
+        let stall = state.stall();
+        let model = model
+            .as_deref()
+            .filter(|_| failures.is_some() || stall.is_some());
         Self {
-            is_ejected: record.is_unhealthy || (record.is_ejected() && !is_old),
-            is_unhealthy: record.is_unhealthy,
-            failures: failures
-                .filter(|_| !is_old)
-                .map(|all| (all.count, all.last.to_string())),
-            stalled_calls: record.stall.map_or(0, |stall| stall.calls),
-            stall: record.stall.map(|stall| (stall.last, stall.silent_since)),
+            is_ejected: is_ejected && failures.is_some(),
+            failures: failures.map(|all| (all.count, all.last.to_string())),
+            models: model.map(str::to_owned).into_iter().collect(),
+            stalled_calls: stall.map_or(0, |stall| stall.calls),
+            stall: stall.map(|stall| (stall.last, stall.silent_since)),
             ..Self::default()
         }
     }
@@ -65,7 +74,9 @@ impl Problem {
         self.is_ejected || self.is_unhealthy || self.failures.is_some() || self.stall.is_some()
     }
 
-    fn merge(mut self, other: &Self) -> Self {
+    pub(super) fn merge(mut self, other: &Self) -> Self {
+        let room = MODELS_MAX.saturating_sub(self.models.len());
+        self.models.extend(other.models.iter().take(room).cloned());
         self.is_ejected |= other.is_ejected;
         self.is_unhealthy |= other.is_unhealthy;
         self.failures = self.failures.max(other.failures.clone());
@@ -87,6 +98,7 @@ impl Problem {
             unhealthy: self.is_unhealthy,
             failures,
             last_failure,
+            models: self.models.iter().cloned().collect(),
             stalled_calls: self.stalled_calls,
             stalled_ms: self.stall.map_or(0, |(last, _)| age(last)),
             silent_ms: self.stall.map_or(0, |(_, since)| age(since)),
@@ -102,6 +114,12 @@ impl Problem {
             is_unhealthy: report.unhealthy,
             failures: (report.failures > 0)
                 .then(|| (report.failures, printable(&report.last_failure))),
+            models: report
+                .models
+                .iter()
+                .take(MODELS_MAX)
+                .map(|name| printable(name))
+                .collect(),
             stalled_calls: report.stalled_calls,
             stall: ago(report.stalled_ms)
                 .zip(ago(report.silent_ms))
@@ -127,7 +145,12 @@ impl fmt::Display for Problem {
             failures
                 .map(|(count, last)| format!("{count} consecutive failures, the last with {last}")),
         ];
-        f.write_str(&reasons.into_iter().flatten().collect::<Vec<_>>().join("; "))
+        f.write_str(&reasons.into_iter().flatten().collect::<Vec<_>>().join("; "))?;
+        if !self.models.is_empty() {
+            let models: Vec<&str> = self.models.iter().map(String::as_str).collect();
+            write!(f, ", for model {}", models.join(", "))?;
+        }
+        Ok(())
     }
 }
 
@@ -135,10 +158,10 @@ type ByWorker = BTreeMap<WorkerId, Problem>;
 
 /// The latest report of each node. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub struct Reports(Arc<Mutex<State>>);
+pub struct Reports(Arc<Mutex<ByNode>>);
 
 #[derive(Debug, Default)]
-struct State {
+struct ByNode {
     own: ByWorker,
     others: BTreeMap<NodeId, ByWorker>,
 }

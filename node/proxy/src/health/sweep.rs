@@ -2,6 +2,9 @@
 //! node's report.
 
 use super::reports::Problem;
+use super::state::Event;
+use super::table::{HealthState, HealthStates, Model};
+use super::version::VersionHealth;
 use super::worker::WorkerHealth;
 use super::{Health, Workers};
 use pontoon_net::clock;
@@ -28,7 +31,7 @@ impl Health {
         loop {
             tokio::select! {
                 _ = ticks.tick() => self.sweep(),
-                () = self.shared.changed.notified() => {
+                () = self.sweep.notified() => {
                     self.sweep();
                     sleep(PAUSE).await;
                 }
@@ -39,24 +42,39 @@ impl Health {
     fn sweep(&self) {
         let elsewhere = self.reports.elsewhere();
         let now = clock::now();
-        // This node must avoid an unhealthy worker from its first call on.
-        let unhealthy = elsewhere.iter().filter(|(_, problem)| problem.is_unhealthy);
-        let unhealthy: Vec<_> = unhealthy.filter_map(|(id, _)| self.worker(*id)).collect();
+        // This node must avoid an unhealthy worker from its first call on, and report the output of a stalled one.
+        let reported = elsewhere
+            .iter()
+            .filter(|(_, problem)| problem.is_unhealthy || problem.stalled_calls > 0);
+        let reported: Vec<_> = reported.filter_map(|(id, _)| self.worker(*id)).collect();
         let versions: Vec<Workers> = {
             let mut versions = self.versions.lock();
-            let is_needed = |worker: &Arc<WorkerHealth>| {
-                Arc::strong_count(worker) > 1 || worker.is_suspect() || worker.has_stalled_calls()
-            };
             versions.retain(|_, workers| {
-                workers.by_id.retain(|_, worker| is_needed(worker));
-                !workers.by_id.is_empty()
+                workers.by_id.retain(|id, worker| {
+                    let is_needed = worker.prune() || Arc::strong_count(worker) > 1;
+                    if !is_needed {
+                        workers.version.update(|table| table.unhealthy.remove(id));
+                    }
+                    is_needed
+                });
+                Arc::strong_count(&workers.version) > 1
             });
             versions.values().cloned().collect()
         };
-        drop(unhealthy);
+        drop(reported);
         let mut own = ByWorker::new();
         for workers in &versions {
-            self.sweep_version(workers, &elsewhere, &mut own, now);
+            let mut states = BTreeMap::new();
+            for (id, worker) in &workers.by_id {
+                let problem = self.sweep_worker(
+                    &workers.version,
+                    worker,
+                    elsewhere.get(id),
+                    &mut states,
+                    now,
+                );
+                own.extend(problem.map(|problem| (*id, problem)));
+            }
         }
         let before = self.reports.publish(own.clone());
         for worker in versions.iter().flat_map(|workers| workers.by_id.values()) {
@@ -64,70 +82,72 @@ impl Health {
         }
     }
 
-    fn sweep_version(
+    /// Returns the worker's report, if other nodes need one. `states` caches those of its version, by model.
+    fn sweep_worker(
         &self,
-        workers: &Workers,
-        elsewhere: &ByWorker,
-        own: &mut ByWorker,
+        version: &VersionHealth,
+        worker: &WorkerHealth,
+        elsewhere: Option<&Problem>,
+        states: &mut BTreeMap<Model, HealthStates>,
         now: Instant,
-    ) {
-        let mut stalled = Vec::new();
-        let mut affected = Vec::new();
-        for (id, worker) in &workers.by_id {
-            let before = stalled.len();
-            let sidecar = *worker.sidecar.lock();
-            let output = worker.sweep(&mut stalled, now);
-            let is_reported = elsewhere.contains_key(id)
-                || sidecar.is_unhealthy
-                || sidecar.canary_passed.is_some();
-            if stalled.len() > before || worker.is_suspect() || is_reported {
-                affected.push((worker, sidecar, output, self.shared.fleet.worker(*id)));
+    ) -> Option<Problem> {
+        let id = worker.id;
+        let models = worker.all_models();
+        let output = models.iter().filter_map(|model| model.sweep(now)).max();
+        let seen = {
+            let mut seen = worker.seen.lock();
+            seen.output = seen.output.max(output);
+            seen.canary_passed
+                .take_if(|at| now >= *at + CANARY_REPORTED_FOR);
+            *seen
+        };
+        let is_unhealthy = seen.is_unhealthy || elsewhere.is_some_and(|other| other.is_unhealthy);
+        let has_changed = version.update(|table| {
+            if is_unhealthy {
+                table.unhealthy.insert(id)
+            } else {
+                table.unhealthy.remove(&id)
             }
+        });
+        if has_changed {
+            version.changed.notify_waiters();
         }
-        if affected.is_empty() {
-            return;
+        let has_state = models.iter().any(|model| model.has_state());
+        if !has_state && !is_unhealthy && elsewhere.is_none() && seen.canary_passed.is_none() {
+            return None;
         }
-        let policy = affected
-            .iter()
-            .find_map(|(.., facts)| Some(facts.as_ref()?.policy));
-        let ejections = &mut *workers.version.ejections.lock();
-        policy.inspect(|policy| ejections.stall(&stalled, *policy, now));
-        for (worker, sidecar, _, facts) in &affected {
-            let other = elsewhere.get(&worker.id);
-            let worked_elsewhere = other.and_then(|other| other.canary_passed.max(other.output));
-            if let Some(at) = sidecar.canary_passed.max(worked_elsewhere) {
-                ejections.clear_stall(worker.id, at);
-            }
-            let is_unhealthy =
-                sidecar.is_unhealthy || other.is_some_and(|other| other.is_unhealthy);
-            let is_ready = facts.as_ref().map(|facts| facts.is_ready);
-            ejections.refresh(
-                worker.id,
-                is_ready,
-                is_unhealthy && policy.is_some_and(|one| one.ejects),
-                now,
-            );
-        }
-        policy.inspect(|policy| ejections.limit(*policy));
-        for (worker, sidecar, output, _) in affected {
-            worker.note(ejections);
-            let mut problem = ejections
-                .get(worker.id)
-                .map(Problem::of)
-                .unwrap_or_default();
+        let Some(facts) = self.fleet.worker(id) else {
+            models.iter().for_each(|model| model.clear());
+            return None;
+        };
+        let worked = seen
+            .canary_passed
+            .max(elsewhere.and_then(|other| other.canary_passed.max(other.output)));
+        let mut problem = Problem {
+            is_ejected: is_unhealthy && facts.ejects,
             // Nodes must not repeat each other's reports, or none would ever end.
-            problem.is_unhealthy = sidecar.is_unhealthy;
-            problem.canary_passed = sidecar
-                .canary_passed
-                .filter(|at| at.elapsed() < CANARY_REPORTED_FOR);
-            let is_stalled_elsewhere = elsewhere
-                .get(&worker.id)
-                .is_some_and(|other| other.stalled_calls > 0);
-            if problem.is_shown() || problem.canary_passed.is_some() || is_stalled_elsewhere {
-                problem.output = output;
-                own.insert(worker.id, problem);
-            }
+            is_unhealthy: seen.is_unhealthy,
+            canary_passed: seen.canary_passed,
+            output: seen.output,
+            ..Problem::default()
+        };
+        for health in models.iter().filter(|model| model.has_state()) {
+            worked.inspect(|at| health.step(Event::WorkedAt(*at)));
+            let model = &health.model;
+            let workers = || self.fleet.ready_workers(facts.version, model);
+            let states = states
+                .entry(model.clone())
+                .or_insert_with(|| version.states(model, workers, facts.ejects, now));
+            let is_ejected = match states.get(&id) {
+                Some(HealthState::Ejected) => true,
+                Some(HealthState::TrialDue) => workers().len() > 1,
+                _ => false,
+            };
+            problem = problem.merge(&Problem::of(health.state(), model, is_ejected));
         }
+        let is_stalled_elsewhere = elsewhere.is_some_and(|other| other.stalled_calls > 0);
+        (problem.is_shown() || problem.canary_passed.is_some() || is_stalled_elsewhere)
+            .then_some(problem)
     }
 }
 

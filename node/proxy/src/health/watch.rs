@@ -1,23 +1,47 @@
-//! `Watch` follows one attempt of a call, and reports its waiting, output and success or failure to the passive health checking
-//! of its worker.
+//! `Watch` follows one attempt of a call, and reports its waiting, its output and its end to the health of its worker.
 
-use super::ejections::CallFailure;
-use super::reports::Problem;
+use super::failure::CallFailure;
+use super::model::ModelHealth;
+use super::state::{Event, Verdict};
+use super::table::Model;
 use super::worker::WorkerHealth;
+use pontoon_net::clock;
 use std::fmt;
+use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, OnceLock};
+use tokio::time::Instant;
 
 /// The health of a tunnel's worker. A speculative tunnel gets it only once its session is bound.
 #[derive(Clone, Default)]
-pub(crate) struct HealthCell(Arc<OnceLock<Arc<WorkerHealth>>>);
+pub(crate) struct HealthCell(Arc<Cell>);
+
+#[derive(Default)]
+struct Cell {
+    worker: OnceLock<Arc<WorkerHealth>>,
+    /// 0, [`NEW_SESSION`] or [`HAS_VERDICT`].
+    session: AtomicU8,
+}
+
+/// This is the first tunnel of a session, none of whose calls has succeeded or failed yet.
+const NEW_SESSION: u8 = 1;
+const HAS_VERDICT: u8 = 2;
 
 impl HealthCell {
     pub(crate) fn set(&self, worker: Option<Arc<WorkerHealth>>) {
-        let _or_known = worker.map(|worker| self.0.set(worker));
+        let _or_known = worker.map(|worker| self.0.worker.set(worker));
     }
 
     pub(crate) fn get(&self) -> Option<&Arc<WorkerHealth>> {
-        self.0.get()
+        self.0.worker.get()
+    }
+
+    /// Marks the first tunnel of a session. Errors in a session are usually its user's own, so only that tunnel reports a failure,
+    /// once, and not after a success.
+    pub(crate) fn mark_new_session(&self) {
+        let _or_marked =
+            self.0
+                .session
+                .compare_exchange(0, NEW_SESSION, Ordering::Relaxed, Ordering::Relaxed);
     }
 }
 
@@ -27,121 +51,187 @@ impl fmt::Debug for HealthCell {
     }
 }
 
-#[derive(Clone, Copy)]
-enum Outcome {
-    Pending,
-    /// An attempt's failure, or `None` for a success. The worker is not known yet.
-    Unreported(Option<CallFailure>),
-    Reported,
+/// The properties of a call that determine its effect on its worker's health.
+pub(crate) struct Watched {
+    pub(crate) model: Model,
+    pub(crate) is_in_session: bool,
+    pub(crate) is_grpc: bool,
+    /// Its output counts, and it may stall: it is no upgrade, and its method is not safe, as GET is.
+    pub(crate) expects_output: bool,
 }
 
-/// One attempt. If it is dropped without an outcome, it counts neither way.
+/// The end of an attempt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Outcome {
+    Succeeded,
+    Failed(CallFailure),
+    /// The client left after a successful response had begun. Many close a stream after its last event.
+    Left,
+    /// Any other end, such as a rejection by the worker.
+    Unknown,
+}
+
+/// One attempt. Dropping it ends it with [`Outcome::Unknown`].
 pub(crate) struct Watch {
-    worker: HealthCell,
-    /// Whether this is the trial call, once the worker is known.
-    is_trial: Option<bool>,
-    /// Its output counts, and it may stall: it is neither a GET nor an upgrade.
-    expects_output: bool,
-    /// Its request is complete, and its client has accepted all of the response so far.
-    is_waiting: bool,
+    cell: HealthCell,
+    call: Watched,
+    /// Its worker, once that is known, and the time of that.
+    begun: Option<(Arc<ModelHealth>, Instant)>,
     /// Its entry among the worker's waiting calls.
     key: Option<usize>,
     has_stalled: bool,
-    outcome: Outcome,
+    has_content: bool,
+    phase: Phase,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    /// The client is sending, or has not read all of the response so far.
+    WaitsForClient,
+    WaitsForWorker,
+    /// The worker is not known yet.
+    Ended(Outcome),
+    Reported,
 }
 
 impl Watch {
-    pub(crate) fn begin(worker: HealthCell, expects_output: bool) -> Self {
+    pub(crate) fn begin(cell: HealthCell, call: Watched) -> Self {
         let mut watch = Self {
-            worker,
-            is_trial: None,
-            expects_output,
-            is_waiting: false,
+            cell,
+            call,
+            begun: None,
             key: None,
             has_stalled: false,
-            outcome: Outcome::Pending,
+            has_content: false,
+            phase: Phase::WaitsForClient,
         };
         watch.catch_up();
         watch
     }
 
     pub(crate) fn expects_output(&self) -> bool {
-        self.expects_output
+        self.call.expects_output
+            && matches!(self.phase, Phase::WaitsForClient | Phase::WaitsForWorker)
+    }
+
+    /// Whether the call may stall while its request is still open: it is a gRPC stream that has never received a message.
+    pub(crate) fn awaits_first_message(&self) -> bool {
+        self.call.is_grpc && !self.has_content
+    }
+
+    /// Whether the call has stalled, and has ended without output.
+    pub(crate) fn has_stalled(&self) -> bool {
+        self.has_stalled && !(self.has_content && self.call.is_grpc)
     }
 
     /// Sets whether the call waits only for its worker.
     pub(crate) fn set_waiting(&mut self, is_waiting: bool) {
-        let is_waiting = is_waiting && self.expects_output;
-        if is_waiting != self.is_waiting || self.is_trial.is_none() {
-            self.is_waiting = is_waiting;
+        let before = self.phase;
+        if self.expects_output() {
+            self.phase = if is_waiting {
+                Phase::WaitsForWorker
+            } else {
+                Phase::WaitsForClient
+            };
+        }
+        if self.phase != before || self.begun.is_none() {
             self.catch_up();
         }
     }
 
+    /// The response has data other than comments. It may be too early to be output.
+    pub(crate) fn content(&mut self) {
+        self.has_content = true;
+    }
+
     /// The worker has sent output.
-    pub(crate) fn output(&self) {
-        if self.is_waiting
-            && let Some(worker) = self.worker.get()
-        {
-            worker.output();
+    pub(crate) fn output(&mut self) {
+        self.has_stalled = false;
+        if let Some((health, _)) = &self.begun {
+            health.output();
+            self.take_verdict();
         }
     }
 
-    /// The call has succeeded, or the worker has rejected it. The first outcome counts.
-    pub(crate) fn succeed(&mut self) {
-        self.end(None);
-    }
-
-    pub(crate) fn fail(&mut self, failure: CallFailure) {
-        self.end(Some(failure));
-    }
-
-    fn end(&mut self, failure: Option<CallFailure>) {
-        if let Outcome::Pending = self.outcome {
-            self.outcome = Outcome::Unreported(failure);
+    /// The first outcome counts.
+    pub(crate) fn end(&mut self, outcome: Outcome) {
+        if matches!(self.phase, Phase::WaitsForClient | Phase::WaitsForWorker) {
+            self.phase = Phase::Ended(outcome);
+            if let (Outcome::Failed(CallFailure::Lost), Some(worker)) = (outcome, self.cell.get()) {
+                worker.seen.lock().lost = Some(clock::now());
+            }
         }
-        self.expects_output = false;
-        self.is_waiting = false;
         self.catch_up();
+    }
+
+    /// Whether the call's failure would count.
+    fn counts(&self) -> bool {
+        !self.call.is_in_session || self.cell.0.session.load(Ordering::Relaxed) == NEW_SESSION
+    }
+
+    /// The same, and no later failure in its session counts.
+    fn take_verdict(&self) -> bool {
+        self.counts()
+            && (!self.call.is_in_session
+                || self.cell.0.session.swap(HAS_VERDICT, Ordering::Relaxed) == NEW_SESSION)
     }
 
     /// Reports the current state, if the worker is known.
     fn catch_up(&mut self) {
-        let Some(worker) = self.worker.get() else {
+        if self.begun.is_none()
+            && let Some(worker) = self.cell.get()
+        {
+            let health = worker.for_model(&self.call.model);
+            if self.counts() {
+                health.step(Event::Begun);
+            }
+            self.begun = Some((health, clock::now()));
+        }
+        let Some((health, began)) = &self.begun else {
             return;
         };
-        let is_trial = *self.is_trial.get_or_insert_with(|| worker.begin());
-        if let Some(key) = self.key.take_if(|_| !self.is_waiting) {
-            self.has_stalled = worker.stop_waiting(key);
-        } else if self.is_waiting && self.key.is_none() && !self.has_stalled {
-            self.key = Some(worker.wait(is_trial));
+        if self.phase == Phase::WaitsForWorker {
+            self.key.get_or_insert_with(|| health.wait());
+            return;
         }
-        if let Outcome::Unreported(failure) = self.outcome {
-            self.outcome = Outcome::Reported;
-            match failure {
-                Some(failure) => worker.fail(failure, is_trial),
-                None => worker.succeed(is_trial),
+        if self.phase == Phase::Ended(Outcome::Succeeded) && self.call.expects_output {
+            health.output();
+        }
+        if let Some(key) = self.key.take() {
+            self.has_stalled = health.stop_waiting(key);
+        }
+        if let Phase::Ended(outcome) = self.phase {
+            let verdict = self.verdict(outcome);
+            let counts = if verdict == Verdict::None {
+                self.counts()
+            } else {
+                self.take_verdict()
+            };
+            if counts || verdict == Verdict::Success {
+                health.step(Event::Ended {
+                    began: *began,
+                    verdict,
+                });
             }
+            self.phase = Phase::Reported;
+        }
+    }
+
+    fn verdict(&self, outcome: Outcome) -> Verdict {
+        match outcome {
+            Outcome::Succeeded => Verdict::Success,
+            Outcome::Failed(failure) => Verdict::Failure(failure),
+            // A subscription may be silent after its first message. A hung HTTP server still sends its first event.
+            Outcome::Left if self.has_content && self.call.is_grpc => Verdict::Success,
+            _ if self.has_stalled => Verdict::Failure(CallFailure::Stall),
+            Outcome::Left if self.has_content || !self.call.expects_output => Verdict::Success,
+            Outcome::Left | Outcome::Unknown => Verdict::None,
         }
     }
 }
 
 impl Drop for Watch {
     fn drop(&mut self) {
-        self.is_waiting = false;
-        self.catch_up();
-        // The sweep handles a trial call that has stalled.
-        if let (Outcome::Pending, Some(true), false) =
-            (self.outcome, self.is_trial, self.has_stalled)
-        {
-            self.worker.get().inspect(|worker| worker.cancel_trial());
-        }
-    }
-}
-
-impl WorkerHealth {
-    /// Its problem at this node, for the log line of a call.
-    pub(crate) fn problem(&self) -> Option<Problem> {
-        Some(Problem::of(&self.record()?))
+        self.end(Outcome::Unknown);
     }
 }

@@ -28,6 +28,17 @@ pub enum Counted {
     Worker(WorkerId),
     /// One user's calls in flight on a version with a per-user limit, by a hash of both.
     User([u8; 16]),
+    /// The calls that wait for one model of a version, by a hash of both.
+    WaitingForModel([u8; 16]),
+}
+
+impl Counted {
+    /// The counter of the calls that wait for a model, given its base name.
+    pub fn waiting_for(version: VersionId, model: &str) -> Self {
+        let hash = ring::digest::digest(&ring::digest::SHA256, model.as_bytes());
+        let version = version.to_bytes();
+        Self::WaitingForModel(std::array::from_fn(|at| version[at] ^ hash.as_ref()[at]))
+    }
 }
 
 impl From<Limited> for Counted {
@@ -52,6 +63,9 @@ struct State {
     others: BTreeMap<NodeId, BTreeMap<Counted, ReportedCount>>,
     /// The number of calls started at other nodes since the last `begun_elsewhere`.
     fresh: BTreeMap<Counted, u64>,
+    /// Since when users have waited for their limit at this node, by the hash of [`Counted::User`].
+    waits: BTreeMap<[u8; 16], Instant>,
+    waits_elsewhere: BTreeMap<NodeId, BTreeMap<[u8; 16], Instant>>,
 }
 
 #[derive(Debug)]
@@ -112,6 +126,25 @@ impl Usage {
         others.map(|said| u64::from(said.now)).sum()
     }
 
+    /// Sets since when a user has waited for the per-user limit here.
+    pub(crate) fn set_wait(&self, user: [u8; 16], since: Option<Instant>) {
+        let waits = &mut self.lock().waits;
+        match since {
+            Some(since) => waits.insert(user, since),
+            None => waits.remove(&user),
+        };
+    }
+
+    /// Those times at the other nodes.
+    pub(crate) fn waits_elsewhere(&self, user: [u8; 16]) -> Vec<Instant> {
+        let state = self.lock();
+        state
+            .waits_elsewhere
+            .values()
+            .filter_map(|waits| waits.get(&user).copied())
+            .collect()
+    }
+
     /// The count at all nodes.
     pub fn total(&self, of: Counted) -> u64 {
         let here = self.lock().own.get(&of).map_or(0, |count| count.now);
@@ -143,7 +176,9 @@ impl Usage {
     pub(super) fn own(&self) -> Vec<CallCount> {
         let mut state = self.lock();
         state.own.retain(|of, count| {
-            count.now > 0 || (count.last.elapsed() < KEPT_FOR && !matches!(of, Counted::User(_)))
+            count.now > 0
+                || (count.last.elapsed() < KEPT_FOR
+                    && !matches!(of, Counted::User(_) | Counted::WaitingForModel(_)))
         });
         let told = state.own.iter().map(|(of, count)| {
             let (of, id) = match of {
@@ -152,6 +187,7 @@ impl Usage {
                 Counted::Waiting(id) => (Of::Waiting, id.to_bytes()),
                 Counted::Worker(id) => (Of::Worker, id.to_bytes()),
                 Counted::User(id) => (Of::User, *id),
+                Counted::WaitingForModel(id) => (Of::WaitingForModel, *id),
             };
             CallCount {
                 of: of.into(),
@@ -160,15 +196,31 @@ impl Usage {
                 begun: count.begun,
             }
         });
-        told.collect()
+        let waits = state.waits.iter().map(|(user, since)| CallCount {
+            of: Of::UserWait.into(),
+            id: user.to_vec().into(),
+            now: u32::try_from(since.elapsed().as_millis()).unwrap_or(u32::MAX),
+            begun: 0,
+        });
+        told.chain(waits).collect()
     }
 
     /// Replaces a peer's counters. `told` is empty if the peer did not respond.
     pub(super) fn hear(&self, node: NodeId, told: Vec<CallCount>) {
         let mut state = self.lock();
+        let waits = told
+            .iter()
+            .filter(|one| one.of() == Of::UserWait)
+            .filter_map(|one| {
+                let since = clock::now().checked_sub(Duration::from_millis(one.now.into()))?;
+                Some((one.id[..].try_into().ok()?, since))
+            });
+        state.waits_elsewhere.insert(node, waits.collect());
+        state.waits_elsewhere.retain(|_, waits| !waits.is_empty());
         let said = told.into_iter().filter_map(|one| {
             let of = match one.of() {
-                Of::Unspecified => return None,
+                Of::Unspecified | Of::UserWait => return None,
+                Of::WaitingForModel => Counted::WaitingForModel(one.id[..].try_into().ok()?),
                 Of::Tenant => Counted::Tenant(TenantId::from_slice(&one.id)?),
                 Of::Version => Counted::Version(VersionId::from_slice(&one.id)?),
                 Of::Waiting => Counted::Waiting(VersionId::from_slice(&one.id)?),

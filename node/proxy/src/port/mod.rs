@@ -32,6 +32,7 @@ pub use accept::serve;
 pub(crate) use directories::binding;
 pub use directories::{Directories, Grant, KeyRefused, Unanswered};
 pub(crate) use links::{Retention, WorkerLink};
+pub use models::retire_models;
 pub use nodes::{Nodes, RelayState};
 pub(crate) use request::session_order;
 pub(crate) use resumes::{ConnectInfo, Resumable, Secret};

@@ -1,4 +1,4 @@
-//! Copies the model list that a sidecar reports into the catalog (C-MOD-4).
+//! Copies the model list that a sidecar reports into the catalog, and retires it once its worker is dead (C-MOD-4).
 //!
 //! Like the rest of a sidecar's status it is level-triggered. Only the worker's first attached node proposes it.
 
@@ -9,6 +9,9 @@ use pontoon_proto::id::{NodeId, WorkerId};
 use pontoon_proto::{MODEL_LIST_BYTES_MAX, MODELS_MAX};
 use pontoon_raft::catalog::command::Command;
 use pontoon_raft::catalog::{Model, ModelList, Models, base_name, is_model_name};
+use pontoon_raft::cluster::Cluster;
+use pontoon_raft::machine::SCHEDULER_FORMAT;
+use pontoon_raft::wakes;
 use serde_json::Value;
 use std::sync::Arc;
 use std::time::Duration;
@@ -69,8 +72,9 @@ impl ModelWatch {
         if list.is_none() && began.elapsed() < REPORT_TIMEOUT {
             return;
         }
-        // The lists of dead workers stay until another worker has one.
-        let is_replaced = |id| list.is_some() || models.list(id) == Some(&None);
+        // Older formats remember no models, so the lists of dead workers stay until another worker has one.
+        let is_old = directories.format() < SCHEDULER_FORMAT;
+        let is_replaced = |id| is_old && (list.is_some() || models.list(id) == Some(&None));
         let gone: Vec<WorkerId> = models
             .workers()
             .filter(|id| *id != worker && is_replaced(*id) && is_dead(&**directories, *id))
@@ -95,6 +99,34 @@ impl ModelWatch {
         tasks::spawn(tasks::Kind::Worker, "worker models", async move {
             directories.propose_to_catalog(command).await;
         });
+    }
+}
+
+/// Retires the lists of dead workers and old remembered models, while this node leads the catalog.
+pub async fn retire_models(cluster: Cluster, directories: Arc<dyn Directories>) {
+    let mut ticks = wakes::ticks(PROPOSE_INTERVAL);
+    loop {
+        ticks.tick().await;
+        let catalog = cluster.catalog().state();
+        if !cluster.catalog().leads() || catalog.format() < SCHEDULER_FORMAT {
+            continue;
+        }
+        for (version, models) in catalog.versions_with_models() {
+            let gone: Vec<WorkerId> = models
+                .workers()
+                .filter(|id| is_dead(&*directories, *id))
+                .collect();
+            let unix = clock::unix_seconds();
+            if !gone.is_empty() || models.has_expired(unix) {
+                directories
+                    .propose_to_catalog(Command::RetireModels {
+                        version,
+                        gone,
+                        unix,
+                    })
+                    .await;
+            }
+        }
     }
 }
 

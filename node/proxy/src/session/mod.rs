@@ -66,6 +66,10 @@ struct Inner {
     lines: open::Lines,
     /// When the last free slot of each version in each region was taken.
     used_up: LastSeen,
+    /// Lets one of the opens that wait in a directory propose a new ranking, or pass that of another node.
+    rankings: RepeatFilter<(RegionId, VersionId)>,
+    /// Lets one of them leave the queue for a trial.
+    trials: RepeatFilter<(RegionId, VersionId)>,
     /// Rate-limits the log lines about waiting calls.
     wait_log: RepeatFilter<(RegionId, VersionId)>,
     started: Instant,
@@ -92,6 +96,8 @@ impl Sessions {
             http1_workers: open::Http1Workers::default(),
             lines: open::Lines::default(),
             used_up: LastSeen::default(),
+            rankings: RepeatFilter::every(Duration::from_millis(100)),
+            trials: RepeatFilter::every(Duration::from_secs(5)),
             wait_log: RepeatFilter::every(WAIT_LOG_INTERVAL),
             started: clock::now(),
         }));

@@ -29,17 +29,19 @@ use crate::relay::DeliveryState;
 use crate::timeouts;
 use crate::tunnel::{Target, Tunnel, TunnelError};
 use crate::upstream::{Return, SpeculativeTunnel, TunnelRequest};
-use lines::Member;
+use lines::{Claim, Turn};
 use placement::Placement;
 use pontoon_net::clock;
 use pontoon_net::tasks::{self, Kind};
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::{GroupId, NodeBoot, RegionId, RequestId, VersionId};
 use pontoon_raft::directory::Directory;
-use pontoon_raft::directory::command::{self, Command, EndReason, EnvelopeKey, OpenOptions, Reply};
+use pontoon_raft::directory::command::{
+    self, Command, EndReason, EnvelopeKey, OpenOptions, RankedOpen, Ranking, Reply,
+};
 use pontoon_raft::directory::session::Leaving;
 use pontoon_raft::group::{Group, ProposeError};
-use pontoon_raft::machine::Machine as _;
+use pontoon_raft::machine::{Machine as _, SCHEDULER_FORMAT};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -60,7 +62,8 @@ struct Opened {
 
 /// The state of one open across its attempts.
 struct Open<'a> {
-    request: &'a CallRequest,
+    /// A wait for busy workers extends its deadline.
+    request: &'a mut CallRequest,
     admission: Admission,
     /// The session starts held.
     absorbed: bool,
@@ -98,6 +101,7 @@ impl Sessions {
         speculative: oneshot::Sender<SpeculativeStream>,
     ) -> Result<JoinedSession, Fault> {
         let mut speculative = Some(speculative).filter(|_| !request.is_shared());
+        let request = &mut request.clone();
         let opened = loop {
             let id = match self
                 .open_session(request, false, speculative.take())
@@ -131,7 +135,7 @@ impl Sessions {
 
     /// Opens a session that starts held: its tunnel is parked, and a later call enters it (C-ABS-1).
     pub(super) async fn open_held(&self, request: &CallRequest) -> Result<RequestId, Fault> {
-        let opened = match self.open_session(request, true, None).await? {
+        let opened = match self.open_session(&mut request.clone(), true, None).await? {
             Found::New(opened) => opened,
             Found::Shared(id) => return Ok(id),
         };
@@ -142,26 +146,38 @@ impl Sessions {
 
     async fn open_session(
         &self,
-        request: &CallRequest,
+        request: &mut CallRequest,
         absorbed: bool,
         speculative: Option<oneshot::Sender<SpeculativeStream>>,
     ) -> Result<Found, Fault> {
         let mut why = RetryReason::NoSlot;
         let admission = self.0.limiter.admission(request.tenant);
-        let drawn = admission.draw_version(request)?;
-        let request = drawn.as_ref().unwrap_or(request);
+        let versions = Arc::clone(&request.versions);
+        if let Some(drawn) = admission.draw_version(request)? {
+            *request = drawn;
+        }
         let mut open = Open {
             request,
             admission,
             absorbed,
             speculative,
         };
-        while !request.left().is_zero() {
+        while !open.request.left().is_zero() {
+            let request = &*open.request;
             match self.find_shared(request) {
                 None => {}
-                Some((id, true)) => return Ok(Found::Shared(id)),
+                Some((id, true)) => {
+                    open.request.versions = versions;
+                    return Ok(Found::Shared(id));
+                }
                 // The shared session is queued for a slot, so this call waits too.
                 Some((_, false)) => {
+                    let mut deadline = request.deadline;
+                    request
+                        .patience
+                        .next_check(&mut deadline, || self.is_busy(request), clock::now())
+                        .ok_or(Fault::NoWorkerInTime)?;
+                    open.request.deadline = deadline;
                     tokio::time::sleep(SHARED_PAUSE).await;
                     continue;
                 }
@@ -170,11 +186,15 @@ impl Sessions {
                 continue;
             }
             let allowed = open.admission.allowed(request)?;
-            let (placement, member) = match self.await_turn(&allowed).await {
-                Ok(Some(turn)) => turn,
-                Ok(None) => continue,
+            let mut deadline = request.deadline;
+            let turn = self.await_turn(&allowed, &mut deadline).await;
+            drop(allowed);
+            open.request.deadline = deadline;
+            let (placement, claim) = match turn {
+                Ok(Turn::Attempt(placement, claim)) => (placement, claim),
+                Ok(Turn::Shared) => continue,
                 // All groups are between leaders, or this node was paused for a moment.
-                Err(Fault::DirectoryUnavailable) if self.may_recover(request) => {
+                Err(Fault::DirectoryUnavailable) if self.may_recover(open.request) => {
                     why = RetryReason::Unavailable;
                     tokio::time::sleep(RETRY_PAUSE).await;
                     continue;
@@ -184,8 +204,11 @@ impl Sessions {
             if !open.admission.charge(placement.version.id) {
                 continue;
             }
-            match self.attempt(&mut open, placement, member).await? {
+            let attempt = self.attempt(&mut open, placement, claim).await?;
+            let request = &mut *open.request;
+            match attempt {
                 Attempt::Found(found) => {
+                    request.versions = versions;
                     if let Found::New(Opened { version, .. }) = found {
                         let function = request.function;
                         let tenant = request.tenant;
@@ -271,16 +294,18 @@ impl Sessions {
         &self,
         open: &mut Open<'_>,
         placement: Placement,
-        member: Option<Member<'_>>,
+        claim: Option<Claim>,
     ) -> Result<Attempt, Fault> {
         let Placement {
             ref group,
             version,
             wait,
             avoid,
+            ranking,
+            trial,
         } = placement;
         let Open {
-            request,
+            ref mut request,
             ref mut admission,
             absorbed,
             ref mut speculative,
@@ -288,6 +313,9 @@ impl Sessions {
         let GroupId::Region(region) = group.id() else {
             return Err(Fault::Internal);
         };
+        let health = || self.port().health.version(version.id);
+        // A concurrent open may have taken the trial.
+        let trial = trial.filter(|worker| health().choose(&None, *worker, clock::now()));
         let random = pontoon_net::random::bytes();
         let id = match request.shared {
             None => RequestId::mint(region, random),
@@ -340,7 +368,9 @@ impl Sessions {
             seq: self.0.locals.next_sequence(),
             asked: group.state().clock(),
             wait_ms: if wait {
-                request.left().as_millis().max(1) as u64
+                (request.latest_deadline() - clock::now())
+                    .as_millis()
+                    .max(1) as u64
             } else {
                 0
             },
@@ -350,17 +380,23 @@ impl Sessions {
         };
         let user = Some(command::User {
             owner: request.owner,
-            limit: admission::sessions_left(&self.0.cluster, request, version.id, Some(region)),
+            limit: self.user_limit_in(request, version.id, region),
         });
-        let open = Command::open(
-            open,
-            OpenOptions {
-                avoid,
-                user,
-                ..options
-            },
-            format,
-        );
+        let options = OpenOptions {
+            avoid,
+            user,
+            ..options
+        };
+        let open = if format >= SCHEDULER_FORMAT && ranking != Ranking::default() {
+            Command::OpenRanked(Box::new(RankedOpen {
+                open,
+                options,
+                ranking,
+                trial,
+            }))
+        } else {
+            Command::open(open, options, format)
+        };
         // A speculative call reaches its worker once the open is committed, so the deadline must not cancel it in flight.
         let within = match guard.speculative {
             Some(_) => request
@@ -373,7 +409,7 @@ impl Sessions {
         if proposed.is_ok() {
             leave_batch.told();
         }
-        drop((leave_batch, member));
+        drop((leave_batch, claim));
         let binding = match proposed {
             Ok(proposed) => match proposed.reply {
                 Reply::Bound(binding) => {
@@ -384,10 +420,7 @@ impl Sessions {
                     admission.replicated();
                     self.report_wait(request, region, version.id, &group.state());
                     match guard.wait_in_queue(request, region, version.id).await? {
-                        Some(binding)
-                            if self.is_misplaced(request, version.id, binding.worker)
-                                && !request.is_shared() =>
-                        {
+                        Some(binding) if self.is_misplaced(request, version.id, binding.worker) => {
                             return guard.cancel(request, RetryReason::NoSlot).await;
                         }
                         Some(binding) => binding,
@@ -575,6 +608,7 @@ impl OpenGuard<'_> {
         {
             Ok(tunnel) => {
                 self.waiter = None;
+                tunnel.state.health.mark_new_session();
                 self.clear_failed_links(&target);
                 return Ok(Attempt::Found(Found::New(Opened {
                     target,

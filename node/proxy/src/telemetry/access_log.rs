@@ -8,6 +8,7 @@ use super::log_limiter::LogLimiter;
 use super::traffic::{Finished, Status};
 use crate::auth::identity::Caller;
 use crate::health::WorkerHealth;
+use crate::health::{CallFailure, Model};
 use h2::Reason;
 use http::{HeaderMap, StatusCode, request};
 use pontoon_net::clock;
@@ -38,6 +39,10 @@ pub(crate) struct AccessLog {
     pub(crate) trace: Option<Trace>,
     pub(crate) caller: Option<Caller>,
     pub(crate) function: Option<FunctionId>,
+    /// Its model, if its version knows it.
+    pub(crate) model: Model,
+    /// It has stalled, and has ended without output.
+    pub(crate) has_stalled: bool,
     /// When the wait for a worker began; set once the caller is authorized for the function.
     pub(crate) admitted_at: Option<Instant>,
     /// The time from then to the first attempt, and between attempts.
@@ -102,6 +107,8 @@ impl AccessLog {
             admitted_at: None,
             queued: None,
             function: None,
+            model: None,
+            has_stalled: false,
             version: None,
             session: None,
             wanted: None,
@@ -177,6 +184,8 @@ impl AccessLog {
         let counted = self.status(ending, queued);
         counters.traffic.record(&Finished {
             function: self.admitted_at.and(self.function),
+            model: self.model.take(),
+            cause: counted.is_failure().then(|| self.cause(ending)),
             status: counted,
             duration: total,
             first_byte,
@@ -252,12 +261,29 @@ impl AccessLog {
         });
     }
 
+    /// The cause of a failure, for operators.
+    fn cause(&self, ending: &Ending) -> String {
+        match (ending, self.grpc_status) {
+            (Ending::Fault(fault), _) => self.reason.unwrap_or(fault.row().text).to_owned(),
+            (Ending::Carried(End::Whole(_)), Some(code @ 1..)) => {
+                format!("gRPC status {code} from a worker")
+            }
+            (Ending::Carried(End::Whole(status)), _) => {
+                format!("status {} from a worker", status.as_u16())
+            }
+            (Ending::LeftEarly, _) => "the client left the queue".to_owned(),
+            _ if self.has_stalled => "no output from a worker".to_owned(),
+            _ => "a broken response".to_owned(),
+        }
+    }
+
     fn status(&self, ending: &Ending, queued: Option<Duration>) -> Status {
         match ending {
             Ending::Here => Status::Ok,
             Ending::LeftEarly if self.attempts == 0 && queued >= Some(ABANDONED_AFTER) => {
                 Status::Abandoned
             }
+            Ending::Carried(End::Cancelled) if self.has_stalled => Status::WorkerError,
             Ending::LeftEarly | Ending::Carried(End::Cancelled) => Status::Cancelled,
             Ending::Fault(fault) => match fault.row().http_status {
                 429 => Status::Limited,
@@ -266,6 +292,7 @@ impl AccessLog {
             },
             Ending::Carried(End::Whole(status)) => match (status.as_u16(), self.grpc_status) {
                 (500.., _) => Status::WorkerError,
+                (status, code) if CallFailure::of(status, code).is_some() => Status::WorkerError,
                 (_, Some(code)) if GRPC_SERVER_ERRORS.contains(&code) => Status::WorkerError,
                 (400.., _) | (_, Some(1..)) => Status::ClientError,
                 _ => Status::Ok,

@@ -108,6 +108,7 @@ impl Upstream {
                     .port
                     .dial_timeout(target.worker(), timeouts::FIRST_TUNNEL);
                 let tunnel = speculative.bind(*target);
+                tunnel.state.health.mark_new_session();
                 tunnel
                     .state
                     .health

@@ -4,7 +4,6 @@
 use super::Upstream;
 use super::route::Reuse;
 use super::set::{Scope, TunnelSet};
-use crate::health::WorkerHealth;
 use crate::port::RelayState;
 use crate::timeouts;
 use crate::tunnel::close::CloseReason;
@@ -38,7 +37,6 @@ const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 pub(crate) struct StatelessWorker {
     pub(crate) to: WorkerRef,
     pub(crate) upstream: Arc<Upstream>,
-    pub(crate) health: Option<Arc<WorkerHealth>>,
     tunnels: TunnelSet,
     state: Mutex<State>,
     /// The number of the open credit stream; 0 if there is none.
@@ -74,7 +72,6 @@ impl StatelessWorker {
     pub(crate) fn new(upstream: Arc<Upstream>, to: WorkerRef) -> Self {
         Self {
             to,
-            health: upstream.port.health.worker(to.worker),
             upstream,
             tunnels: TunnelSet::new(Scope::Node),
             state: Mutex::default(),
@@ -148,6 +145,14 @@ impl StatelessWorker {
             ..OpenTunnel::default()
         };
         let to = (Destination::Stateless(id, self.to), kind);
+        // A sidecar that has died with its worker can't report that a pipelined call never ran (C-SCH-3).
+        let health = self.upstream.port.health.worker(self.to.worker);
+        let reuse = match reuse {
+            Reuse::Pipelined if health.is_some_and(|health| health.may_have_crashed()) => {
+                Reuse::Confirmed
+            }
+            reuse => reuse,
+        };
         // The sidecar admits a tunnel on an idle link by its lease.
         let reuse = order.lease.map_or(Reuse::Never, |_| reuse);
         let within = self

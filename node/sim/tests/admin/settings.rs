@@ -66,6 +66,7 @@ fn cases() -> [Case; 2] {
         retries: false,
         no_ejection: true,
         models: None,
+        queue_ms: Some(90_000),
     };
     let stateless = VersionSpec {
         affinity: Some("x-user".to_owned()),
@@ -84,7 +85,7 @@ fn cases() -> [Case; 2] {
             spec: with_sessions,
             immutable: "--forward-credentials --private --session-header x-app --session-key path:2",
             shared: "--name sessions --slots 3 --window 40s --window-max 400s --idle 50s --wait 70s --protect 6s --grace 80s \
-                     --placement pack --per-user 2 --eject off",
+                     --queue 90s --placement pack --per-user 2 --eject off",
             later: "--state inactive --sessions 7 --rate 0.5 --burst 4 --regions eu",
         },
         Case {
@@ -158,7 +159,7 @@ fn every_setting_of_a_version_survives_every_path() {
         interface: Some(Interface::default()),
         ..VersionSpec::new(specs[0].id, specs[0].function)
     };
-    assert_no_default_is_left(&default, &specs, &[]);
+    assert_no_default_is_left(&default, &specs, &["id", "function"]);
     run(async |sim| {
         let (_, node) = single_node(&sim).await;
         command(&node, "tenant create acme").await;

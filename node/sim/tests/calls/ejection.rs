@@ -68,7 +68,7 @@ fn c_eje_1_a_failing_worker_is_ejected_and_tried_with_one_call() {
 }
 
 #[test]
-fn c_eje_1_grpc_failures_eject_and_the_workers_sessions_continue() {
+fn c_eje_1_errors_in_a_session_that_has_had_a_success_eject_nothing() {
     run(async |sim| {
         let fixture = Fixture::start(&sim, &ONE_NODE).await;
         let (function, broken) = fixture.serve("broken", &["--slots", "4"]).await;
@@ -80,18 +80,14 @@ fn c_eje_1_grpc_failures_eject_and_the_workers_sessions_continue() {
         for _ in 0..5 {
             assert!(!sum().await.is_ok());
         }
-        broken.worker.set_condition(Condition::Good);
-        assert_eq!(sum().await.sum(), 2);
-        for _ in 0..8 {
-            assert_eq!(
-                fixture
-                    .client
-                    .sum(&fixture.nodes[0], &function, &[])
-                    .await
-                    .worker(),
-                "good"
-            );
+        assert_eq!(state(&fixture, &broken).await, ["ready", ""]);
+        // Each of these is a new session.
+        for _ in 0..3 {
+            join_all((0..7).map(|_| fixture.client.sum(&fixture.nodes[0], &function, &[]))).await;
         }
+        assert_eq!(state(&fixture, &broken).await[0], "ejected");
+        broken.worker.set_condition(Condition::Good);
+        assert_eq!(sum().await.sum(), 2, "its sessions continue");
     });
 }
 
@@ -224,4 +220,62 @@ fn c_any_8_a_lost_call_is_retried_and_never_reported_as_not_run() {
             assert_eq!(lost.await.status, status);
         });
     }
+}
+
+#[test]
+fn c_sch_3_a_crash_fails_no_queued_call() {
+    for kills_sidecar in [false, true] {
+        run(async |sim| {
+            let fixture = Fixture::start(&sim, &ONE_NODE).await;
+            let function = fixture
+                .create("pool", &["--slots", "4", "--stateless"])
+                .await;
+            let victim = fixture.attach_http1(&function, "victim", "eu").await;
+            let other = fixture.attach_http1(&function, "other", "eu").await;
+            sim.advance(secs(5)).await;
+            let headers = function.headers(&[("x-delay-ms", "2000")]);
+            let (replies, ()) = tokio::join!(
+                join_all((0..16).map(|_| fixture.post(0, &headers))),
+                async {
+                    sim.advance(secs(1)).await;
+                    victim.worker.process().kill();
+                    if kills_sidecar {
+                        sim.advance(millis(1)).await;
+                        victim.process.kill();
+                    }
+                }
+            );
+            let succeeded = replies.iter().filter(|reply| reply.status == 200).count();
+            assert_eq!((succeeded, other.worker.received().len()), (12, 12));
+        });
+    }
+}
+
+#[test]
+fn c_sch_1_queued_open_uses_a_worker_that_has_failed_only_at_another_node() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &Cluster::ONE_REGION).await;
+        let (function, [doubted, other]) = fixture.pool::<2>(&["--slots", "1"]).await;
+        doubted.worker.set_condition(Condition::Failing);
+        failures(&fixture, 0, &function, 40).await;
+        doubted.worker.set_condition(Condition::Good);
+        let _held = fixture.hold(0, &function, &other.worker).await;
+        let ending = fixture.hold(1, &function, &doubted.worker).await;
+        let headers = function.headers(&[]);
+        let second = async {
+            sim.advance(millis(200)).await;
+            let release = async {
+                sim.advance(millis(200)).await;
+                doubted.worker.release();
+                ending.await
+            };
+            tokio::join!(fixture.post(1, &headers), release).0
+        };
+        let reply = tokio::select! {
+            biased;
+            reply = second => reply,
+            reply = fixture.post(0, &headers) => panic!("the ejected worker has got {reply:?}"),
+        };
+        assert!(reply.status == 200 && reply.elapsed < secs(2), "{reply:?}");
+    });
 }

@@ -88,7 +88,7 @@ fn c_mod_1_c_mod_2_k_mod_1_calls_reach_a_worker_with_their_model_from_any_node()
 }
 
 #[test]
-fn c_mod_4_last_list_outlives_its_workers_and_a_restart() {
+fn c_mod_4_c_sch_5_models_outlive_their_workers_and_a_restart() {
     run(async |sim| {
         let fixture = Fixture::start(&sim, &ONE_NODE).await;
         let llm = fixture.create("llm", &AUTO).await;
@@ -110,7 +110,42 @@ fn c_mod_4_last_list_outlives_its_workers_and_a_restart() {
         assert!(applied() - before < 4, "{} entries", applied() - before);
 
         b.sidecar.process.terminate();
-        await_list(&fixture, &llm, &["first"]).await;
+        sim.advance(secs(15)).await;
+        let reply = chat(&fixture, &llm, "second").await;
+        assert_eq!(
+            (reply.status, reply.header("x-pontoon-reason")),
+            (504, Some("no worker"))
+        );
+        let health = fixture.health(&[]).await.1.to_string();
+        assert!(
+            health.contains("has no ready worker for model second"),
+            "{health}"
+        );
+        let (_, page) = fixture.nodes[0].page("/metrics").await.expect("metrics");
+        for (metric, labels) in [
+            (
+                "pontoon_model_calls_total",
+                r#"model="second",status="unavailable"} 1"#,
+            ),
+            (
+                "pontoon_function_failed_calls",
+                r#"model="second",cause="no worker"} 1"#,
+            ),
+        ] {
+            assert!(
+                page.lines()
+                    .any(|line| line.starts_with(metric) && line.ends_with(labels)),
+                "{page}"
+            );
+        }
+        let forget = async |model| {
+            fixture.nodes[0]
+                .try_admin(&["version", "forget-model", &llm.version, model])
+                .await
+        };
+        assert!(forget("first").await.is_err(), "a worker lists it");
+        forget("second").await.expect("forgotten");
+        assert_eq!(chat(&fixture, &llm, "second").await.status, 404);
         a.sidecar.process.kill();
         sim.advance(secs(120)).await;
         fixture.nodes[0].kill();
@@ -149,7 +184,7 @@ fn c_mod_3_explicit_list_rejects_every_other_way_to_a_model() {
         let flags = ["--api", "openai", "--models", "small,tiny"];
         let llm = fixture.create("llm", &flags).await;
         let _a = Llm::attach(&fixture, &llm, "a", &["small", "secret"]).await;
-        await_list(&fixture, &llm, &["small"]).await;
+        await_list(&fixture, &llm, &["small", "tiny"]).await;
         let connection = fixture.http(0).await;
         let small = r#"{"model":"small"}"#;
         let json = ("content-type", "application/json");
@@ -157,7 +192,7 @@ fn c_mod_3_explicit_list_rejects_every_other_way_to_a_model() {
             (CHAT, json, small, 200),
             ("/v1/files", json, "a file", 200),
             (CHAT, json, r#"{"model":"secret"}"#, 404),
-            (CHAT, json, r#"{"model":"tiny"}"#, 404),
+            (CHAT, json, r#"{"model":"tiny"}"#, 504),
             ("/api/pull", json, r#"{"model":"secret"}"#, 404),
             (CHAT, json, "{}", 400),
             (

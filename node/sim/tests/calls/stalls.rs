@@ -63,6 +63,11 @@ fn c_eje_3_output_at_another_node_clears_a_stall() {
         only.worker.set_condition(Condition::Hung);
         successes(&fixture, &function, 1, 22).await;
         assert!(field(&only, "problem").await.starts_with("no output"));
+        let health = fixture.health(&[]).await.1.to_string();
+        assert!(
+            health.contains("(the last: no output from a worker)"),
+            "{health}"
+        );
         only.worker.set_condition(Condition::Good);
         assert_eq!(fixture.post(0, &function.headers(&[])).await.status, 200);
         sim.advance(secs(6)).await;
@@ -79,59 +84,33 @@ async fn stalled_calls(sidecar: &Sidecar) -> String {
 }
 
 #[test]
-fn c_eje_3_a_stalled_worker_is_tried_with_one_call_after_five_minutes() {
+fn c_eje_3_a_suspect_gets_a_trial_only_while_no_trusted_worker_is_idle() {
     run(async |sim| {
         let fixture = Fixture::start(&sim, &ONE_NODE).await;
         let (function, [hung, _]) = fixture.pool::<2>(&["--slots", "2", "--stateless"]).await;
         hung.worker.set_condition(Condition::Hung);
         successes(&fixture, &function, 4, 22).await;
-        sim.advance(secs(290)).await;
-        assert_eq!(successes(&fixture, &function, 2, 1).await, 2);
         sim.advance(secs(10)).await;
+        assert_eq!(successes(&fixture, &function, 1, 1).await, 1);
         assert_eq!(successes(&fixture, &function, 2, 22).await, 1);
         assert_eq!(successes(&fixture, &function, 2, 22).await, 2);
     });
 }
 
 #[test]
-fn c_eje_3_stalls_eject_from_an_openai_version_unless_all_workers_stall() {
+fn c_sch_1_a_slow_worker_is_never_ejected() {
     run(async |sim| {
         let fixture = Fixture::start(&sim, &ONE_NODE).await;
-        let (function, [one, other]) = fixture
-            .pool::<2>(&["--slots", "5", "--api", "openai"])
+        let (function, [slow, _]) = fixture
+            .pool::<2>(&["--slots", "6", "--api", "openai"])
             .await;
-        for sidecar in [&one, &other] {
-            sidecar.worker.set_condition(Condition::Slow(secs(25)));
-        }
-        assert_eq!(successes(&fixture, &function, 10, 30).await, 10);
-        assert_eq!(
-            [field(&one, "problem").await, field(&other, "problem").await],
-            ["", ""]
-        );
-
-        other.worker.set_condition(Condition::Good);
-        let headers = function.headers(&[HOLD]);
-        let held = async {
-            sim.advance(secs(1)).await;
-            other.worker.release();
-            sim.advance(secs(22)).await;
-            assert_eq!(field(&one, "state").await, "ejected");
-            one.worker.release();
-        };
-        let (replies, ()) = tokio::join!(
-            join_all((0..10).map(|_| fixture.post(0, &headers))),
-            async {
-                one.worker.set_condition(Condition::Good);
-                held.await;
-            }
-        );
-        assert!(replies.iter().all(|reply| reply.status == 200));
-        sim.advance(secs(1)).await;
-        assert_eq!(
-            field(&one, "state").await,
-            "ready",
-            "output ends the ejection"
-        );
+        slow.worker.set_condition(Condition::Slow(secs(45)));
+        let (succeeded, ()) = tokio::join!(successes(&fixture, &function, 12, 50), async {
+            sim.advance(secs(40)).await;
+            assert_eq!(field(&slow, "state").await, "ready");
+            assert!(field(&slow, "problem").await.starts_with("no output"));
+        });
+        assert_eq!((succeeded, &*field(&slow, "problem").await), (12, ""));
     });
 }
 

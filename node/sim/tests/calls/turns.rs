@@ -206,3 +206,27 @@ fn c_any_6_a_flood_that_fills_the_queue_loses_its_last_call_to_another_user() {
         );
     });
 }
+
+#[test]
+fn c_que_4_calls_wait_longer_for_a_busy_worker_than_for_an_absent_one() {
+    for kind in BOTH_KINDS {
+        run(async |sim| {
+            let fixture = Fixture::start(&sim, &ONE_NODE).await;
+            let policy = ["--slots", "1", "--wait", "6s", "--queue", "40s", kind];
+            let function = fixture.create("work", &policy).await;
+            // Later calls of a connection skip the admission.
+            let connection = fixture.http(0).await;
+            let times_out = async |reason, after| {
+                let reply = connection
+                    .post("/", &function.headers(&[]), String::new())
+                    .await;
+                assert_reason(&reply, reason);
+                assert_eq!(reply.elapsed.as_secs(), after, "{kind}");
+            };
+            times_out("no worker", 6).await;
+            let sidecar = fixture.attach(&function, "worker").await;
+            let _held = fixture.hold(0, &function, &sidecar.worker).await;
+            times_out("all slots busy", 40).await;
+        });
+    }
+}

@@ -263,7 +263,10 @@ fn o_wrn_1_health_names_a_held_format_and_settings_that_differ() {
             "{health}"
         );
         held.stop().await;
-        held.set("cluster.max_format", 8);
+        held.set(
+            "cluster.max_format",
+            i64::from(pontoon_raft::machine::FORMAT),
+        );
         // This waits for the newest format.
         cluster.start_all().await;
     });

@@ -78,6 +78,7 @@ fn policy(table: &mut Table<'_>) -> Option<VersionSpec> {
         window_max_ms: duration(table, "window_max", zero, week),
         idle_ms: duration(table, "idle", Duration::from_millis(1), week),
         wait_ms: duration(table, "wait", zero, week),
+        queue_ms: duration(table, "queue", zero, week),
         protect_ms: duration(table, "protect", zero, week),
         grace_ms: duration(table, "grace", GRACE_MIN, GRACE_MAX).or(Some(GRACE_MS)),
         forward_credentials: table.boolean("forward_credentials").unwrap_or(false),
@@ -203,6 +204,7 @@ pub(super) fn show(spec: &VersionSpec, fields: &mut Fields) {
         ),
         ("idle", policy.idle_ms, Some(default.idle_ms)),
         ("wait", policy.wait_ms, Some(default.wait_ms)),
+        ("queue", policy.queue_ms, None),
         ("protect", policy.protect_ms, has_defaults.then_some(0)),
         ("grace", policy.grace_ms, Some(GRACE_MS)),
     ] {

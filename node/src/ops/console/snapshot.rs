@@ -310,10 +310,10 @@ fn functions(admin: &admin::Context, catalog: &Catalog) -> Vec<FunctionRow> {
     const STATES: [&str; 5] = ["down", "failing", "busy", "serving", "no worker"];
     let statuses = admin::function_statuses(&admin.cluster, &admin.peers);
     let rows = catalog.functions().map(|function| {
-        let status = statuses.get(&function.id).copied().unwrap_or_default();
+        let status = statuses.get(&function.id).cloned().unwrap_or_default();
         let applies = [
             status.is_down(),
-            status.is_failing(),
+            status.is_failing() || status.has_failing_model(),
             status.waiting > 0,
             status.workers_ready > 0,
         ];

@@ -5,6 +5,7 @@ mod entities;
 mod hash;
 mod limits;
 mod members;
+mod models;
 mod pins;
 mod recovery;
 mod routes;

@@ -339,6 +339,16 @@ fn commands() -> Vec<Command> {
                 not_after: 2,
             }),
         },
+        Command::RetireModels {
+            version: VersionId(id(4)),
+            gone: vec![pontoon_proto::id::WorkerId(id(8))],
+            unix: 1_800_000_000,
+        },
+        Command::ForgetModel {
+            version: VersionId(id(4)),
+            model: "a".to_owned(),
+            actor: actor(),
+        },
     ]
 }
 
@@ -407,6 +417,8 @@ fn state() -> Catalog {
                 | Command::ListModels { .. }
                 | Command::SetAllow { .. }
                 | Command::Acme { .. }
+                | Command::RetireModels { .. }
+                | Command::ForgetModel { .. }
         );
         !removes && !needs_access_format(command)
     });
@@ -593,6 +605,72 @@ fn state_with_epoch() -> Catalog {
     state
 }
 
+/// The version of `state_with_models` that has `--models auto`.
+pub(super) const VERSION: VersionId = VersionId(id(41));
+
+/// A state of format 9, with a queue timeout and a remembered model.
+pub(super) fn state_with_models() -> Catalog {
+    let mut state = state_with_epoch();
+    let format = crate::machine::SCHEDULER_FORMAT;
+    let version = VERSION;
+    let worker = pontoon_proto::id::WorkerId(id(8));
+    let model = crate::catalog::Model {
+        id: "a".to_owned(),
+        entry: "{}".to_owned(),
+    };
+    let interface = Interface {
+        api: Some(Api::Openai),
+        ..Interface::default()
+    };
+    let commands = [
+        Command::PutNode(Node { format, ..node() }),
+        Command::RaiseFormat { format },
+        Command::CreateVersion(Version {
+            id: version,
+            function: FunctionId(id(30)),
+            state: VersionState::Active,
+            policy: VersionPolicy::default(),
+            actor: actor(),
+        }),
+        Command::SetStateless {
+            version,
+            affinity: "x-user".into(),
+            actor: actor(),
+        },
+        Command::SetInterface {
+            version,
+            interface,
+            actor: actor(),
+        },
+        Command::SetModels {
+            version,
+            only: Vec::new(),
+            actor: actor(),
+        },
+        Command::Set {
+            setting: Setting::Queue(version),
+            value: 600_001,
+            actor: actor(),
+        },
+        Command::ListModels {
+            version,
+            worker,
+            list: Some([model].into()),
+            gone: Vec::new(),
+        },
+        Command::RetireModels {
+            version,
+            gone: vec![worker],
+            unix: 50,
+        },
+    ];
+    for (command, index) in commands.into_iter().zip(800..) {
+        let reply = state.apply(index, Clock(index * 100), command, &mut Vec::new());
+        assert_eq!(reply, Reply::Done, "{index}");
+    }
+    state
+}
+
 #[test]
 fn catalog_encoding_matches_the_golden_files() {
     let mut golden = Golden::of("catalog-");
@@ -607,6 +685,7 @@ fn catalog_encoding_matches_the_golden_files() {
         ("state-recovered", recovered_state()),
         ("state-access", state_with_access()),
         ("state-epoch", state_with_epoch()),
+        ("state-models", state_with_models()),
     ] {
         let mut bytes = Vec::new();
         codec::write_state(&state, &mut bytes).unwrap();
@@ -649,6 +728,7 @@ fn variant_order_is_stable() {
         Setting::PerUser(VersionId(id(1))),
         Setting::Retry(VersionId(id(1))),
         Setting::NoEjection(VersionId(id(1))),
+        Setting::Queue(VersionId(id(1))),
     ]);
     assert_variant_order(&[
         SessionKey::Query("a".into()),

@@ -41,7 +41,10 @@ fn by_worker<K>(items: &[Item<K>]) -> impl Iterator<Item = (WorkerId, &[Item<K>]
 impl Indexes {
     /// Builds everything from the records.
     pub(in crate::directory) fn of(image: &Image) -> Indexes {
-        let mut indexes = Indexes::default();
+        let mut indexes = Indexes {
+            blocking: image.access.rankings.blocking.clone(),
+            ..Indexes::default()
+        };
         for worker in image.workers.values() {
             indexes.worker_changed(None, Some(worker));
         }

@@ -13,6 +13,7 @@ mod names;
 mod oracle;
 mod pins;
 mod placement;
+mod ranking;
 mod rules;
 mod script;
 mod turns;

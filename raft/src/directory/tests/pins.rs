@@ -1,6 +1,7 @@
 //! Golden-file tests of the directory's commands, replies and snapshots. Append variants, never insert, and add each one here.
 
 use super::access::{ALICE, OLD, admit, open_as, set_key};
+use super::ranking::{blocked, open_ranked, ranking};
 use super::script::{Ask, World, at, session, version, worker};
 use crate::codec::{self, Role};
 use crate::directory::command::Wrapper;
@@ -179,6 +180,12 @@ fn commands() -> Vec<Command> {
             },
             exclusive: true,
         },
+        open_ranked(&World::new(), 5, ranking(&[1], &[2]), Some(1)),
+        Command::Rank {
+            version: version(1),
+            node: at.node,
+            ranking: ranking(&[1], &[2]),
+        },
     ]
 }
 
@@ -315,6 +322,7 @@ fn directory_records_match_golden_files() {
         ("state-left", state_with_left()),
         ("state-access", state_with_access()),
         ("state-envelope-key", state_with_options(ISOLATION_FORMAT)),
+        ("state-rankings", blocked().state),
     ] {
         let mut bytes = Vec::new();
         codec::write_state(&state, &mut bytes).unwrap();

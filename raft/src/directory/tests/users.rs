@@ -121,7 +121,7 @@ fn c_que_2_user_at_its_limit_preempts_only_its_own_sessions() {
     assert_eq!(
         world
             .state
-            .slots_of_user(version(1), tenant(1), Owner([1; 16])),
+            .slots_of_user(version(1), tenant(1), Owner([1; 16]), |_| true),
         1
     );
     assert!(matches!(open(&mut world, 1, 5), Reply::Bound(_)));
@@ -137,4 +137,23 @@ fn c_que_2_waiting_opens_count_against_the_limit() {
     assert_eq!(open_as(&mut world, 1, 1, Some(1), 2), Reply::InUse);
     world.cancel(1);
     assert_eq!(open_as(&mut world, 1, 1, Some(1), 3), Reply::Queued);
+}
+
+#[test]
+fn c_sch_4_reserved_session_yields_to_its_user_at_the_limit_from_format_9_on() {
+    for (format, expected) in [(8, "held 1/0"), (9, "ended Preempted")] {
+        let mut world = World::of(format);
+        world.attach(1, 8, at(1, 1), 1);
+        open_as(&mut world, 1, 1, Some(1), 1);
+        let leaving = Leaving {
+            protect_ms: 20_000,
+            ..Leaving::default()
+        };
+        world.depart(1, at(1, 1), 9, leaving);
+        let reply = open_as(&mut world, 1, 1, Some(1), 2);
+        assert_eq!(
+            (&*world.place(1), reply == Reply::InUse),
+            (expected, format == 8)
+        );
+    }
 }

@@ -2,7 +2,7 @@
 //! reported to sidecars.
 
 use super::*;
-use crate::balance::queue::tests::need;
+use crate::balance::queue::tests::user;
 use pontoon_net::clock;
 use pontoon_proto::id::RegionId;
 
@@ -13,8 +13,8 @@ fn worker(number: u8) -> WorkerId {
     WorkerId::from_random([number; 16])
 }
 
-fn plain() -> QueuedCall {
-    need(1, 1)
+fn plain() -> Need {
+    Need::any(CallKind::Plain)
 }
 
 fn grant(credits: u32, wanted: u32) -> Grant {
@@ -49,11 +49,10 @@ impl Test {
                 open: true,
                 away: MS * *away,
                 round_trip: Duration::ZERO,
-                health_state: HealthState::Good,
             };
             (worker(number as u8), known)
         };
-        let mut pool = Pool::default();
+        let mut pool = Pool::new(Arc::default());
         let now = clock::now();
         pool.list(&away.iter().enumerate().map(known).collect());
         Self {
@@ -72,13 +71,12 @@ impl Test {
             .apply(worker(number), &grant, self.epoch, self.now);
     }
 
-    fn take(&mut self, need: QueuedCall) -> Option<Credit> {
-        // This random number makes the pool compare the first two workers.
-        self.pool.take(&need, 1 << 32, self.now)
+    fn take(&mut self, need: Need) -> Option<Credit> {
+        self.pool.take(user(1, 1), &need, 0, self.now)
     }
 
-    fn wait(&mut self, need: QueuedCall, call: &'static str) {
-        self.pool.wait(need, LONG, self.now, call).unwrap();
+    fn wait(&mut self, need: Need, call: &'static str) {
+        self.pool.wait(user(1, 1), need, self.now, call).unwrap();
     }
 
     fn serve(&mut self) -> Option<(&'static str, WorkerId)> {
@@ -102,7 +100,7 @@ impl Test {
 }
 
 #[test]
-fn a_call_takes_the_less_busy_of_two() {
+fn a_call_takes_the_least_busy_worker() {
     let mut t = Test::new(&[0, 0]);
     t.apply(
         0,
@@ -126,13 +124,20 @@ fn call_uses_a_remote_worker_after_waiting_one_round_trip() {
     assert_eq!(t.pool.outdated(false, t.now), [worker(0)]);
     assert_eq!(t.demand(0).waiting, 1);
     assert_eq!(
-        t.pool.next_change(&plain(), t.epoch, t.now),
+        t.pool
+            .choice(&plain(), t.now)
+            .next_change(&plain(), t.epoch),
         Some(t.epoch + 80 * MS)
     );
     t.now += 79 * MS;
     assert!(t.pool.outdated(true, t.now).is_empty() && t.serve().is_none());
     t.now += MS;
-    assert_eq!(t.pool.next_change(&plain(), t.epoch, t.now), None);
+    assert_eq!(
+        t.pool
+            .choice(&plain(), t.now)
+            .next_change(&plain(), t.epoch),
+        None
+    );
     assert_eq!(t.demand(1).waiting, 1);
     assert_eq!(t.serve(), Some(("call", worker(1))));
     assert_eq!(t.pool.outdated(false, t.now), [worker(0), worker(1)]);
@@ -149,27 +154,6 @@ fn c_que_1_reported_wait_counts_from_last_turn_minus_distance() {
     assert!(t.serve().is_some());
     t.now += 10 * MS;
     assert_eq!([0, 1].map(|number| t.demand(number).waited_ms), [10, 0]);
-}
-
-#[test]
-fn c_err_7_call_that_would_time_out_is_rejected_immediately() {
-    let mut t = Test::new(&[0]);
-    (0..100).for_each(|_| t.wait(plain(), "call"));
-    // One call is served every 100 ms.
-    for _ in 0..=SAMPLES_MIN {
-        t.apply(0, grant(1, 0));
-        assert!(t.serve().is_some());
-        t.now += 100 * MS;
-    }
-    let mut wait = |need, left| t.pool.wait(need, MS * left, t.now, "late").map(drop);
-    assert_eq!(
-        wait(plain(), 3_300),
-        Err(Fault::TooManyWait {
-            retry_after: 4,
-            waiting: 67
-        })
-    );
-    assert_eq!([wait(plain(), 3_400), wait(need(1, 2), 100)], [Ok(()); 2]);
 }
 
 #[test]
@@ -294,8 +278,8 @@ fn k_crd_1_calls_in_flight_are_carried_across_streams_until_they_end() {
     }
 }
 
-fn with_affinity(affinity: u64) -> QueuedCall {
-    QueuedCall {
+fn with_affinity(affinity: u64) -> Need {
+    Need {
         affinity: Some(affinity),
         ..plain()
     }
@@ -326,7 +310,9 @@ fn c_any_5_affinity_is_balanced_and_stable_when_a_worker_leaves() {
 #[test]
 fn c_any_5_a_call_waits_for_the_credit_of_its_worker_only_while_a_slot_is_free_there() {
     let affinity = (0..)
-        .find(|one| rank(*one, worker(0)) > rank(*one, worker(1)))
+        .find(|one| {
+            Order::Affinity(*one).key(worker(0), 0, 4) < Order::Affinity(*one).key(worker(1), 0, 4)
+        })
         .unwrap();
     let full = Grant {
         active_elsewhere: 4,
@@ -348,7 +334,7 @@ fn c_any_5_a_call_waits_for_the_credit_of_its_worker_only_while_a_slot_is_free_t
 #[test]
 fn c_any_7_grpc_call_waits_for_an_http2_worker_and_blocks_no_other_call() {
     let mut t = Test::new(&[0, 0]);
-    let grpc = QueuedCall {
+    let grpc = Need {
         kind: CallKind::Grpc,
         ..plain()
     };
@@ -368,19 +354,20 @@ fn c_any_7_grpc_call_waits_for_an_http2_worker_and_blocks_no_other_call() {
 #[test]
 fn c_eje_2_calls_leave_the_region_rather_than_use_an_ejected_worker() {
     let mut t = Test::new(&[0, 80]);
-    t.worker(0).known.health_state = HealthState::Ejected;
+    t.pool.health.fail(worker(0), t.now);
     t.apply(0, grant(4, 0));
     t.wait(plain(), "call");
     assert_eq!([0, 1].map(|number| t.demand(number).waiting), [0, 1]);
     assert_eq!(t.serve(), None);
     t.worker(1).known.open = false;
     assert_eq!(t.serve(), Some(("call", worker(0))));
-    let retry = QueuedCall {
+    t.worker(1).known.open = true;
+    let retry = Need {
         except: Some(worker(1)),
         ..plain()
     };
     assert_eq!(
-        t.pool.wait(retry, LONG, t.now, "retry").err(),
+        t.pool.wait(user(1, 1), retry, t.now, "retry").err(),
         Some(Fault::NoWorkerInTime)
     );
 }
@@ -388,7 +375,7 @@ fn c_eje_2_calls_leave_the_region_rather_than_use_an_ejected_worker() {
 #[test]
 fn c_eje_3_a_call_waits_for_the_credit_of_a_free_slot_in_the_region_of_a_stalled_worker() {
     let mut t = Test::new(&[0, 0, 80]);
-    t.worker(0).known.health_state = HealthState::LastChoice;
+    t.pool.health.stall(worker(0), t.now);
     [(0, 4), (1, 0), (2, 4)]
         .into_iter()
         .for_each(|(number, credits)| t.apply(number, grant(credits, 0)));
@@ -408,13 +395,20 @@ fn c_eje_3_a_call_waits_for_the_credit_of_a_free_slot_in_the_region_of_a_stalled
 fn c_que_2_calls_beyond_a_users_limit_wait_and_ask_for_no_credit() {
     let mut t = Test::new(&[0]);
     t.pool.shares.limit = Some(2);
-    t.pool.shares.set_elsewhere(plain().user, 1);
+    t.pool.shares.set_elsewhere(
+        user(1, 1),
+        &Elsewhere {
+            calls: 1,
+            waits: Vec::new(),
+        },
+        t.now,
+    );
     t.apply(0, grant(4, 0));
     let credit = t.take(plain()).unwrap();
     assert_eq!(t.take(plain()), None);
     t.wait(plain(), "limited");
     assert_eq!((t.demand(0).waiting, t.pool.waiting_for_slots()), (0, 0));
-    t.wait(need(1, 2), "other");
+    t.pool.wait(user(1, 2), plain(), t.now, "other").unwrap();
     assert_eq!([t.serve(), t.serve()], [Some(("other", worker(0))), None]);
     t.give_back(credit);
     assert_eq!(t.serve(), Some(("limited", worker(0))));

@@ -200,7 +200,7 @@ impl Flow {
         self
     }
 
-    /// Sets the filter that inspects the data for [`Self::take_output`].
+    /// Sets the filter that inspects the data for [`Self::output`].
     pub(crate) fn filtered(mut self, filter: Option<OutputFilter>) -> Self {
         self.output = filter;
         self
@@ -212,9 +212,8 @@ impl Flow {
         self
     }
 
-    /// Whether output has arrived since the last call.
-    pub(crate) fn take_output(&mut self) -> bool {
-        self.output.as_mut().is_some_and(OutputFilter::take)
+    pub(crate) fn output(&mut self) -> Option<&mut OutputFilter> {
+        self.output.as_mut()
     }
 
     /// Whether bytes wait for the sink.

@@ -18,7 +18,7 @@ pub(crate) mod pending_response;
 pub(crate) mod responder;
 pub(crate) mod stream_error;
 pub(crate) mod upgrade;
-pub(super) mod verdict;
+mod verdict;
 
 pub(super) use crate::telemetry::access_log::End;
 
@@ -75,6 +75,8 @@ pub(super) struct Exchange {
     /// The tunnel of the last attempt.
     tunnel: Option<Arc<TunnelState>>,
     watch: Option<Watch>,
+    /// The last attempt has stalled, and has ended without output.
+    pub(super) has_stalled: bool,
     /// An error response fails this attempt, and is kept in case no other worker does better.
     pub(super) keeps_errors: bool,
     first: Option<Box<FirstResponse>>,
@@ -122,6 +124,7 @@ impl Exchange {
             permit: None,
             tunnel: None,
             watch: None,
+            has_stalled: false,
             keeps_errors: false,
             first: None,
             held,

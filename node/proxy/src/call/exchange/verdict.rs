@@ -2,88 +2,86 @@
 
 use super::flow::Flow;
 use super::{End, Exchange};
-use crate::health::{CallFailure, OutputFilter, Watch};
+use crate::health::{CallFailure, Outcome, OutputFilter, Watch, Watched};
 use crate::tunnel::WorkerStream;
 use h2::Reason;
 use http::{Response, StatusCode};
 use std::sync::Arc;
 
-/// The effect of a call on its worker's health.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Counts {
-    Nothing,
-    Outcome,
-    /// Its output is tracked too, so that a stall is detected.
-    OutcomeAndOutput,
-}
-
 impl Exchange {
-    pub(crate) fn begin_attempt(&mut self, stream: &WorkerStream, counts: Counts) {
+    /// Without `watched`, the attempt has no effect on its worker's health.
+    pub(crate) fn begin_attempt(&mut self, stream: &WorkerStream, watched: Option<Watched>) {
         let tunnel = self.tunnel.insert(Arc::clone(stream.state()));
-        let begin = || Watch::begin(tunnel.health.clone(), counts == Counts::OutcomeAndOutput);
-        self.watch = (counts != Counts::Nothing).then(begin);
+        self.watch = watched.map(|call| Watch::begin(tunnel.health.clone(), call));
     }
 
-    /// Reports a failure without waiting for its body, so that the next call can avoid the worker.
+    /// Reports an error without waiting for its body, so that the next call can avoid the worker.
     pub(super) fn watch_head(&mut self, status: StatusCode, grpc_status: Option<u8>) {
-        if let Some((watch, failure)) = self
+        let outcome = outcome_of(status, grpc_status);
+        if let Some(watch) = self
             .watch
             .as_mut()
-            .zip(CallFailure::of(status.as_u16(), grpc_status))
+            .filter(|_| outcome != Outcome::Succeeded)
         {
-            watch.fail(failure);
+            watch.end(outcome);
         }
     }
 
     pub(super) fn output_filter(&self, head: &Response<()>, ends: bool) -> Option<OutputFilter> {
-        let counts = !ends
-            && head.status().is_success()
-            && self.watch.as_ref().is_some_and(Watch::expects_output);
+        let counts = !ends && self.watch.as_ref().is_some_and(Watch::expects_output);
         counts.then(|| OutputFilter::new(head.headers()))
     }
 
-    /// Reports whether the call waits only for its worker, and any output.
+    /// Reports any output, and whether the call waits only for its worker.
     pub(super) fn watch_progress(&mut self) {
-        if let Some(watch) = &mut self.watch {
-            let is_sent = self.up.as_ref().is_none_or(Flow::is_done);
-            watch.set_waiting(is_sent && !self.down.as_ref().is_some_and(Flow::has_backlog));
-            if self.down.as_mut().is_some_and(Flow::take_output) {
+        let Some(watch) = &mut self.watch else {
+            return;
+        };
+        if let Some(filter) = self.down.as_mut().and_then(Flow::output) {
+            if filter.has_content() {
+                watch.content();
+            }
+            if filter.take() {
                 watch.output();
             }
         }
+        let is_sent = |up: &Flow| up.is_done() || (watch.awaits_first_message() && up.sent() > 0);
+        let is_sent = self.up.as_ref().is_none_or(is_sent);
+        watch.set_waiting(is_sent && !self.down.as_ref().is_some_and(Flow::has_backlog));
     }
 
     pub(crate) fn end_attempt(&mut self, end: &End) {
         let Some(mut watch) = self.watch.take() else {
             return;
         };
-        match end {
-            End::Whole(status) => match (
-                CallFailure::of(status.as_u16(), self.grpc_status()),
-                self.grpc_status(),
-            ) {
-                (Some(failure), _) => watch.fail(failure),
-                (None, None | Some(0)) if status.is_success() => {
-                    watch.output();
-                    watch.succeed();
-                }
-                (None, _) => watch.succeed(),
-            },
-            // Many clients close a stream after its last event, before its end.
-            End::Cancelled if self.is_answered() => watch.succeed(),
+        let was_ended_here = || {
+            self.tunnel
+                .as_ref()
+                .is_some_and(|tunnel| tunnel.was_ended_here())
+        };
+        watch.end(match end {
+            End::Whole(status) => outcome_of(*status, self.grpc_status()),
+            End::Cancelled if self.is_answered() => Outcome::Left,
             End::WorkerReset(
                 Reason::CANCEL | Reason::REFUSED_STREAM | Reason::ENHANCE_YOUR_CALM,
-            ) => {}
-            End::WorkerReset(_) => watch.fail(CallFailure::Reset),
-            End::Failed { again: false } | End::Broken
-                if !self
-                    .tunnel
-                    .as_ref()
-                    .is_some_and(|tunnel| tunnel.was_ended_here()) =>
-            {
-                watch.fail(CallFailure::Lost);
+            ) => Outcome::Unknown,
+            End::WorkerReset(_) => Outcome::Failed(CallFailure::Reset),
+            End::Failed { again: false } | End::Broken if !was_ended_here() => {
+                Outcome::Failed(CallFailure::Lost)
             }
-            End::Failed { .. } | End::Broken | End::Cancelled | End::Unsendable(_) => {}
-        }
+            End::Failed { .. } | End::Broken | End::Cancelled | End::Unsendable(_) => {
+                Outcome::Unknown
+            }
+        });
+        self.has_stalled = watch.has_stalled();
+    }
+}
+
+/// A broken engine still validates requests, so a rejection is no success.
+fn outcome_of(status: StatusCode, grpc_status: Option<u8>) -> Outcome {
+    match (CallFailure::of(status.as_u16(), grpc_status), grpc_status) {
+        (Some(failure), _) => Outcome::Failed(failure),
+        (None, None | Some(0)) if status.as_u16() < 400 => Outcome::Succeeded,
+        (None, _) => Outcome::Unknown,
     }
 }

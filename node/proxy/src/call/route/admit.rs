@@ -23,6 +23,10 @@ pub(crate) struct Terms {
     pub window: Option<Duration>,
     /// The longest wait for a worker: the smaller of `grpc-timeout` and the version's `wait`.
     pub wait: Duration,
+    /// The version's `queue`, regardless of `grpc-timeout`.
+    pub queue: Duration,
+    /// The call's `grpc-timeout`.
+    pub timeout: Option<Duration>,
     /// Whether calls without an id stay with their connection's session.
     pub pins: bool,
     /// The interfaces of `versions`.
@@ -73,8 +77,13 @@ pub(crate) fn admit(
         return Err(Fault::FunctionNotFound);
     }
     let interfaces = Interfaces::of(catalog, &versions);
+    let queue_ms = versions
+        .iter()
+        .map(|one| catalog.queue_ms(one.id).unwrap_or(one.policy.wait_ms));
+    let queue = Duration::from_millis(queue_ms.max().unwrap_or(0));
     Ok(Terms {
         interfaces,
+        queue,
         ..terms(known.clone(), versions, head)
     })
 }
@@ -130,11 +139,14 @@ pub(crate) fn terms(
         Duration::from_millis(versions.iter().map(|v| limit(v)).max().unwrap_or(0))
     };
     let wait = most(|version| version.policy.wait_ms);
+    let wait = head.timeout.map_or(wait, |timeout| timeout.min(wait));
     let window_max = most(|version| version.policy.window_max_ms);
     Terms {
         function,
         window: head.window.map(|asked| asked.min(window_max)),
-        wait: head.timeout.map_or(wait, |timeout| timeout.min(wait)),
+        wait,
+        queue: wait,
+        timeout: head.timeout,
         pins: versions
             .iter()
             .any(|version| version.policy.pin == Pin::Connection),

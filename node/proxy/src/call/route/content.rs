@@ -65,7 +65,7 @@ impl Uses<'_> {
     fn fits(self, models: &Models) -> bool {
         match self {
             Uses::Nothing => true,
-            Uses::Model(name) => models.may_serve(name),
+            Uses::Model(name) => models.claim(name).is_some(),
             Uses::Unknown => models.only().is_empty(),
         }
     }
@@ -297,7 +297,18 @@ impl<J: SessionService> Call<'_, J> {
                     uses.fits(models) && !listed::is_unstarted(models, all.map(AsRef::as_ref))
                 })
             };
-            let versions: Arc<[_]> = terms.versions.iter().filter(fits).cloned().collect();
+            // Weights must not draw a version whose workers lack the model, while those of another have it.
+            let is_served = |one: &&Arc<Version>| match (uses, catalog.models(one.id)) {
+                (Uses::Model(name), Some(models)) => {
+                    models.find(name).is_some() || models.is_incomplete()
+                }
+                _ => true,
+            };
+            let fitting = terms.versions.iter().filter(fits);
+            let mut versions: Arc<[_]> = fitting.clone().filter(is_served).cloned().collect();
+            if versions.is_empty() {
+                versions = fitting.cloned().collect();
+            }
             match uses {
                 _ if !versions.is_empty() => Ok(versions),
                 Uses::Model(_) => Err(Fault::FunctionNotFound),

@@ -6,7 +6,7 @@ use crate::auth::identity::Caller;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::FunctionId;
 use pontoon_raft::catalog::command::{Api, Function, Version, VersionState};
-use pontoon_raft::catalog::{Catalog, Models, base_name};
+use pontoon_raft::catalog::{Catalog, Claim, Models, base_name};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -42,8 +42,7 @@ fn versions<'a>(
 
 /// Whether a version has never had a worker, while a sibling has. It then doesn't count as having every model.
 pub(crate) fn is_unstarted<'a>(models: &Models, mut all: impl Iterator<Item = &'a Models>) -> bool {
-    let is_started = |models: &Models| models.workers().next().is_some();
-    models.only().is_empty() && !is_started(models) && all.any(is_started)
+    models.only().is_empty() && !models.is_started() && all.any(Models::is_started)
 }
 
 /// The caller's own function with `--models auto`, if it has exactly one.
@@ -72,25 +71,34 @@ pub(crate) fn any_openai(catalog: &Catalog, caller: &Caller) -> bool {
     callable(catalog, caller).any(|one| versions(catalog, one.id).next().is_some())
 }
 
-/// The functions with the best claim to a model: the caller's own that list it, then own ones whose lists are
-/// unknown, then shared ones that list it. So a worker's list never takes calls from its guests' functions.
+/// The base name of a model that one of these versions declares, lists or remembers.
+pub(crate) fn known_name(
+    catalog: &Catalog,
+    versions: &[Arc<Version>],
+    model: &str,
+) -> Option<Arc<str>> {
+    let mut claims = versions
+        .iter()
+        .filter_map(|one| catalog.models(one.id)?.claim(model));
+    claims
+        .any(|claim| claim != Claim::Possible)
+        .then(|| base_name(model).into())
+}
+
+/// The functions with the best [`Claim`] to a model. The caller's own come first, so a worker's list never takes calls from its
+/// guests' functions. A shared function must name the model.
 fn claimants<'a>(catalog: &'a Catalog, caller: &'a Caller, model: &str) -> Vec<&'a Function> {
     let rank = |function: &Function| {
-        let is_own = function.tenant == caller.tenant;
-        let serving = versions(catalog, function.id).flatten();
-        let ranks = serving
-            .filter(|models| models.may_serve(model))
-            .map(|models| {
-                let is_named = !models.only().is_empty() || models.find(model).is_some();
-                match (is_named, is_own) {
-                    (true, true) => Some(0),
-                    (false, _) => is_own.then_some(1),
-                    (true, false) => Some(2),
-                }
-            });
-        ranks.flatten().min()
+        let is_shared = function.tenant != caller.tenant;
+        let claims = versions(catalog, function.id)
+            .flatten()
+            .filter_map(|models| models.claim(model));
+        let claim = claims
+            .min()
+            .filter(|claim| !is_shared || *claim != Claim::Possible)?;
+        Some((is_shared, claim))
     };
-    let ranked: Vec<(u8, &Function)> = callable(catalog, caller)
+    let ranked: Vec<_> = callable(catalog, caller)
         .filter_map(|function| Some((rank(function)?, &**function)))
         .collect();
     let best = ranked.iter().map(|(rank, _)| *rank).min();
@@ -118,8 +126,8 @@ pub(crate) fn entries<'a>(
     caller: &'a Caller,
     of: Option<FunctionId>,
 ) -> Vec<Entry<'a>> {
-    // By base name: the entry, and whether another function has the same claim to it.
-    let mut listed: BTreeMap<&str, (Entry<'_>, bool)> = BTreeMap::new();
+    // By base name: the entry of the best claim, and whether another function has the same claim.
+    let mut listed: BTreeMap<&str, ((bool, Claim), Entry<'_>, bool)> = BTreeMap::new();
     let mut entries = BTreeMap::new();
     let resolves =
         |name, id| function_name::by_model(catalog, caller, name).map(|found| found == Ok(id));
@@ -140,17 +148,24 @@ pub(crate) fn entries<'a>(
         }
         for models in versions(catalog, function.id).flatten() {
             let reported = models.entries().map(|one| entry(&one.id, Some(&one.entry)));
-            let expected = models.only().iter().filter(|_| models.is_incomplete());
-            for new in reported.chain(expected.map(|name| entry(name, None))) {
-                let (first, is_ambiguous) =
-                    listed.entry(base_name(new.name)).or_insert((new, false));
-                let is_shadowed =
-                    first.function.tenant == caller.tenant && function.tenant != caller.tenant;
-                *is_ambiguous |= first.function.id != function.id && !is_shadowed;
+            let declared = models.only().iter().map(|name| entry(name, None));
+            for new in reported.chain(declared) {
+                let rank = (
+                    function.tenant != caller.tenant,
+                    models.claim(new.name).unwrap_or(Claim::Possible),
+                );
+                let best = listed
+                    .entry(base_name(new.name))
+                    .or_insert((rank, new, false));
+                if rank < best.0 {
+                    *best = (rank, new, false);
+                } else if rank == best.0 {
+                    best.2 |= best.1.function.id != function.id;
+                }
             }
         }
     }
-    for (entry, is_ambiguous) in listed.into_values() {
+    for (_, entry, is_ambiguous) in listed.into_values() {
         let is_own = |function: &Function| function.tenant == caller.tenant;
         let is_ambiguous = is_ambiguous
             || !is_own(entry.function)

@@ -276,34 +276,44 @@ impl<J: SessionService> Lookup<'_, J> {
 
     /// The pinned session or a new one. `None` if the pinned one has ended, or its open had an earlier deadline.
     pub(crate) async fn find_pinned_or_open(&self) -> Search<J::Handle> {
-        let (id, found) = match self.pinned() {
-            Pinned::Session(id) => (id, self.join(id).await),
-            pinned => {
-                let (sender, speculative) = oneshot::channel();
-                let open = match pinned {
-                    Pinned::Opening(open) => open,
-                    _ => self.open(sender),
-                };
-                let opened = tokio::select! {
-                                    biased;
-                                    Ok(SpeculativeStream { id, version, envelope_key, stream }) = speculative => {
-                                        let backend = Backend::Opening(open);
-                let stream = Some(stream);
-                                        return Ok(Some(Located { id, version, envelope_key, backend, stream }));
-                                    }
-                                    opened = within(&self.request, open.clone()) => opened,
-                                };
-                let held = match opened {
-                    Ok(joined) => self.connection.hold_new(&joined, &self.request),
-                    Err(failed) if failed.had_less_time(&self.request) => return Ok(None),
-                    Err(failed) => return Err(failed.fault.into()),
-                };
-                match (held.joined.id(), self.with_stream(held).await) {
-                    (id, located) if self.pins => (id, if_found(located)),
-                    (_, located) => return Ok(Some(located?)),
-                }
-            }
+        match self.pinned() {
+            Pinned::Session(id) => self.unpin_if_ended(id, self.join(id).await),
+            // Boxed, because most calls don't need its memory.
+            pinned => Box::pin(self.await_open(pinned)).await,
+        }
+    }
+
+    async fn await_open(&self, pinned: Pinned<J::Handle>) -> Search<J::Handle> {
+        let (sender, speculative) = oneshot::channel();
+        let open = match pinned {
+            Pinned::Opening(open) => open,
+            _ => self.open(sender),
         };
+        let opened = tokio::select! {
+            biased;
+            Ok(SpeculativeStream { id, version, envelope_key, stream }) = speculative => {
+                let backend = Backend::Opening(open);
+                let stream = Some(stream);
+                return Ok(Some(Located { id, version, envelope_key, backend, stream }));
+            }
+            opened = until(self.request.latest_deadline(), open.clone()) => opened,
+        };
+        let held = match opened {
+            Ok(joined) => self.connection.hold_new(&joined, &self.request),
+            Err(failed) if failed.had_less_time(&self.request) => return Ok(None),
+            Err(failed) => return Err(failed.fault.into()),
+        };
+        match (held.joined.id(), self.with_stream(held).await) {
+            (id, located) if self.pins => self.unpin_if_ended(id, if_found(located)),
+            (_, located) => Ok(Some(located?)),
+        }
+    }
+
+    fn unpin_if_ended(
+        &self,
+        id: RequestId,
+        found: Result<Option<Located<J::Handle>>, Fault>,
+    ) -> Search<J::Handle> {
         if let Ok(None) = found {
             self.connection.unpin(&self.key, id);
         }
@@ -395,7 +405,7 @@ impl<J: SessionService> Lookup<'_, J> {
                 }
                 .boxed()
             };
-            match within(request, self.connection.resumes(id, key, resume)).await {
+            match until(request.deadline, self.connection.resumes(id, key, resume)).await {
                 Ok(joined) => return Ok(self.connection.hold_new(&joined, request)),
                 Err(failed) if failed.had_less_time(request) => {}
                 Err(failed) => return Err(failed.fault),
@@ -431,19 +441,24 @@ impl<J: SessionService> Lookup<'_, J> {
         if let Some(window) = request.window {
             held.joined.request_window(window);
         }
-        let stream = held
-            .joined
-            .stream(request.kind, Purpose::Normal, request.deadline);
-        let stream = within(request, stream).await?;
+        // The session may have waited in a queue.
+        let deadline = request
+            .patience
+            .extended(request.deadline, pontoon_net::clock::now());
+        let stream = until(
+            deadline,
+            held.joined.stream(request.kind, Purpose::Normal, deadline),
+        )
+        .await?;
         Ok(Located::session(held, Some(stream)))
     }
 }
 
-/// Waits until the call's deadline at most.
-fn within<T, E: From<Fault>>(
-    request: &CallRequest,
+/// Fails with `NoWorkerInTime` at the deadline.
+fn until<T, E: From<Fault>>(
+    deadline: tokio::time::Instant,
     future: impl Future<Output = Result<T, E>>,
 ) -> impl Future<Output = Result<T, E>> {
-    let in_time = timeout_at(request.deadline, future);
+    let in_time = timeout_at(deadline, future);
     in_time.map(|result| result.unwrap_or_else(|_elapsed| Err(Fault::NoWorkerInTime.into())))
 }

@@ -53,11 +53,11 @@ impl<J: SessionService> Call<'_, J> {
     /// Admits a stateless call, and waits for a stream to a worker.
     pub(crate) async fn assign(&self, request: &CallRequest) -> Result<Located<J::Handle>, Fault> {
         let mut assignment = Box::new(self.cx.balancer.admit(request)?);
-        let version = assignment.version();
-        let stream = Some(assignment.stream(request, self.affinity(version)).await?);
+        let affinity = self.affinity(assignment.version());
+        let stream = Some(assignment.stream(request, affinity).await?);
         Ok(Located {
             id: RequestId::from_random(random::bytes()),
-            version,
+            version: assignment.version(),
             envelope_key: None,
             backend: Backend::Stateless(assignment),
             stream,

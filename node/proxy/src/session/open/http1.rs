@@ -24,10 +24,6 @@ impl Http1Workers {
         versions.entry(version).or_default().insert(worker);
     }
 
-    pub(super) fn has(&self, version: VersionId) -> bool {
-        self.0.lock().contains_key(&version)
-    }
-
     /// The known HTTP/1.1 workers of a version that are still in `directory`.
     pub(super) fn of(&self, version: VersionId, directory: &Directory) -> BTreeSet<WorkerId> {
         let versions = self.0.lock();

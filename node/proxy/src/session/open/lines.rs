@@ -1,107 +1,77 @@
-//! Local wait queues (*lines*) for new sessions (*opens*) that no directory's queue can hold: their user is at the per-user
-//! limit, or only workers that they avoid have free slots.
+//! Holds the opens that no directory's queue can: their user is at the per-user limit, or only workers that they can't use have free
+//! slots.
 //!
-//! They take turns as in a directory's queue (C-QUE-1). Each waits for the lock of its user, then of its tenant, then of its version,
-//! and these locks are fair. Only the holders poll the replicas.
+//! Each version has a [`Queue`], as for stateless calls. While that is not empty, a task serves it whenever a directory has changed.
 
 use super::Sessions;
-use super::placement::Placement;
+use super::placement::{Claimed, Placement};
 use crate::admission::CallRequest;
+use crate::balance::queue::{Place, Queue, User, decrement};
 use crate::peer::Counted;
 use crate::tunnel::CallKind;
+use futures::StreamExt as _;
 use parking_lot::Mutex;
+use pontoon_net::clock;
+use pontoon_net::tasks::{self, Kind};
 use pontoon_proto::fault::Fault;
-use pontoon_proto::id::{TenantId, VersionId};
-use pontoon_raft::directory::command::Owner;
-use pontoon_raft::directory::queue::{QUEUE_MAX, QUEUE_TENANT_MAX};
+use pontoon_proto::id::VersionId;
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
-use tokio::time::{sleep, timeout_at};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio_stream::wrappers::WatchStream;
 
-/// How often a version's first waiting open polls for a free slot.
-const SLOT_POLL: Duration = Duration::from_millis(20);
+/// The shortest time between two passes over a queue, because a directory may change thousands of times a second.
+const PAUSE: Duration = Duration::from_millis(10);
 
-/// How often a user's first waiting open checks the per-user limit, and how often any open polls for the session that it
-/// shares.
-const LIMIT_POLL: Duration = Duration::from_millis(100);
+/// The longest time, for changes of health and of the catalog.
+const PAUSE_MAX: Duration = Duration::from_millis(250);
 
-/// A user with fewer waiting opens is admitted to full lines, so that another user's flood doesn't lock it out.
-const LIGHT_USER: u32 = QUEUE_TENANT_MAX / 10;
-
-/// gRPC calls have their own lines, because they avoid other workers.
-type Key = (VersionId, bool, Option<TenantId>, Option<Owner>);
-
-/// The lines that have members.
+/// The lines of each version that has waiting opens or claims.
 #[derive(Default)]
-pub(in crate::session) struct Lines(Mutex<BTreeMap<Key, Arc<Line>>>);
+pub(in crate::session) struct Lines(Mutex<BTreeMap<VersionId, Waiting>>);
 
 #[derive(Default)]
-struct Line {
-    turn: tokio::sync::Mutex<()>,
-    /// The members that have had their turn, and whose opens the replicas don't show yet.
-    claims: AtomicU32,
+struct Waiting {
+    queue: Queue<(CallRequest, TurnSender)>,
+    /// The number of each user's [`Claim`]s.
+    claims: BTreeMap<User, usize>,
 }
 
-/// An open in the lines of its version, its tenant and its user.
-pub(super) struct Member<'a> {
-    all: &'a Lines,
-    keys: [Key; 3],
-    lines: Vec<Arc<Line>>,
-    has_claim: bool,
+type TurnSender = oneshot::Sender<Result<Turn, Fault>>;
+
+/// The end of an open's wait at this node.
+pub(super) enum Turn {
+    /// The claim must be kept until the directory has replied.
+    Attempt(Placement, Option<Claim>),
+    /// Another call has opened the session that it shares.
+    Shared,
 }
 
-/// The result of the wait for an attempt. The member must be kept until the directory has replied.
-type Turn<'a> = (Placement, Option<Member<'a>>);
+/// Counts an open that has had its turn, and that the replicas don't show yet.
+pub(super) struct Claim(Sessions, VersionId, User);
 
-fn keys(request: &CallRequest) -> Option<[Key; 3]> {
-    let version = request.versions.first()?.id;
-    let is_grpc = request.kind == CallKind::Grpc;
-    let tenant = Some(request.tenant);
-    let owner = Some(request.owner);
-    Some(
-        [(None, None), (tenant, None), (tenant, owner)]
-            .map(|(tenant, owner)| (version, is_grpc, tenant, owner)),
-    )
-}
-
-impl Lines {
-    /// `None` if the lines are full. A [`LIGHT_USER`] is admitted even then, up to twice the limits.
-    fn join(&self, keys: [Key; 3]) -> Option<Member<'_>> {
-        let mut all = self.0.lock();
-        let [version, tenant, user] = keys.map(|key| {
-            all.get(&key)
-                .map_or(0, |line| Arc::strong_count(line) as u32 - 1)
-        });
-        let factor = if user < LIGHT_USER { 2 } else { 1 };
-        (version < QUEUE_MAX * factor && tenant < QUEUE_TENANT_MAX * factor).then(|| Member {
-            all: self,
-            keys,
-            lines: keys
-                .iter()
-                .map(|key| Arc::clone(all.entry(*key).or_default()))
-                .collect(),
-            has_claim: false,
-        })
+impl Drop for Claim {
+    fn drop(&mut self) {
+        if let Some(waiting) = self.0.0.lines.0.lock().get_mut(&self.1) {
+            decrement(&mut waiting.claims, self.2);
+        }
     }
 }
 
-impl Drop for Member<'_> {
+/// Removes an open from its queue when it is dropped.
+struct InQueue<'a>(&'a Lines, VersionId, Place);
+
+impl Drop for InQueue<'_> {
     fn drop(&mut self) {
-        let mut all = self.all.0.lock();
-        for (key, line) in self.keys.iter().zip(self.lines.drain(..)) {
-            line.claims
-                .fetch_sub(self.has_claim.into(), Ordering::Relaxed);
-            if Arc::strong_count(&line) == 2 {
-                all.remove(key);
-            }
+        if let Some(waiting) = self.0.0.lock().get_mut(&self.1) {
+            waiting.queue.remove(self.2);
         }
     }
 }
 
 impl Sessions {
-    /// Waits until an open may make its next attempt; `None` if another call has opened the session that it shares.
+    /// Waits until an open may make its next attempt. That may extend its `deadline`.
     ///
     /// # Errors
     ///
@@ -109,102 +79,119 @@ impl Sessions {
     pub(super) async fn await_turn(
         &self,
         request: &CallRequest,
-    ) -> Result<Option<Turn<'_>>, Fault> {
-        let keys = keys(request).ok_or(Fault::FunctionNotFound)?;
-        let has_line = self.0.lines.0.lock().contains_key(&keys[0]);
-        if !has_line
-            && let Some(allowed) = self.within_user_limit(request, 0)
-            && let Some(placement) = self.place(&allowed, 0)?
-        {
-            return Ok(Some((placement, None)));
+        deadline: &mut Instant,
+    ) -> Result<Turn, Fault> {
+        let version = request.versions.first().ok_or(Fault::FunctionNotFound)?.id;
+        let has_lines = self.0.lines.0.lock().contains_key(&version);
+        if !has_lines && let Some(placement) = self.place(request, Claimed::default())? {
+            return Ok(Turn::Attempt(placement, None));
         }
-        let mut member = self
-            .0
-            .lines
-            .join(keys)
-            .ok_or_else(|| self.0.limiter.reject_full_queue())?;
-        let shared = async {
-            while self.find_shared(request).is_none() {
-                sleep(LIMIT_POLL).await;
-            }
-        };
-        let placed = tokio::select! {
-            biased;
-            placed = Box::pin(timeout_at(request.deadline, self.wait_in_lines(request, &member))) => placed,
-            () = shared, if request.is_shared() => return Ok(None),
-        };
-        let placement = placed.unwrap_or(Err(Fault::NoWorkerInTime))?;
-        member.has_claim = true;
-        Ok(Some((placement, Some(member))))
-    }
-
-    /// Returns with a claim in each line.
-    async fn wait_in_lines(
-        &self,
-        request: &CallRequest,
-        member: &Member<'_>,
-    ) -> Result<Placement, Fault> {
-        let [version, tenant, user] = &member.lines[..] else {
-            return Err(Fault::Internal);
-        };
-        let id = member.keys[0].0;
-        // More workers would not help the calls that wait for their user's limit.
-        let count = || {
-            self.0
-                .limiter
-                .usage
-                .count([Some(Counted::Waiting(id)), None, None])
-        };
-        let unlimited = self
-            .0
-            .cluster
-            .catalog()
-            .state()
-            .per_user(id)
-            .is_none()
-            .then(count);
-        let allowed = || self.within_user_limit(request, user.claims.load(Ordering::Relaxed));
-        let _of_user = user.turn.lock().await;
+        let (sender, mut turn) = oneshot::channel();
+        let _in_queue = self.enqueue(version, request, sender)?;
+        self.serve_lines(version);
+        // More workers would not help an open that waits for its user's limit.
+        let is_limited = !self
+            .sites(request)
+            .iter()
+            .any(|site| self.is_within_user_limit(request, site, 0));
+        let _counted = self.0.limiter.usage.count([
+            (!is_limited).then_some(Counted::Waiting(version)),
+            None,
+            None,
+        ]);
         loop {
-            while allowed().is_none() {
-                sleep(LIMIT_POLL).await;
-            }
-            let _limited = unlimited.is_none().then(count);
-            let _turns = (tenant.turn.lock().await, version.turn.lock().await);
-            while let Some(allowed) = allowed() {
-                if let Some(placement) =
-                    self.place(&allowed, version.claims.load(Ordering::Relaxed))?
-                {
-                    for line in &member.lines {
-                        line.claims.fetch_add(1, Ordering::Relaxed);
-                    }
-                    return Ok(placement);
-                }
-                sleep(SLOT_POLL).await;
-            }
+            let check =
+                request
+                    .patience
+                    .next_check(deadline, || self.is_busy(request), clock::now());
+            match timeout_at(check.unwrap_or_else(clock::now), &mut turn).await {
+                Ok(Ok(turn)) => return turn,
+                Ok(Err(_displaced)) => return Err(self.0.limiter.reject_full_queue()),
+                Err(_elapsed) => check.ok_or(Fault::NoWorkerInTime)?,
+            };
         }
     }
-}
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+    fn enqueue(
+        &self,
+        version: VersionId,
+        request: &CallRequest,
+        turn: TurnSender,
+    ) -> Result<InQueue<'_>, Fault> {
+        let mut lines = self.0.lines.0.lock();
+        let waiting = lines.entry(version).or_insert_with(|| {
+            tasks::spawn(
+                Kind::Worker,
+                "waiting opens",
+                self.clone().serve_while_waiting(version),
+            );
+            Waiting::default()
+        });
+        let user = (request.tenant, request.owner);
+        if !waiting.queue.make_room(user, 0) {
+            return Err(self.0.limiter.reject_full_queue());
+        }
+        // gRPC calls compete for other workers.
+        let set = u64::from(request.kind == CallKind::Grpc);
+        let place = waiting
+            .queue
+            .push(set, user, clock::now(), (request.clone(), turn));
+        Ok(InQueue(&self.0.lines, version, place))
+    }
 
-    #[test]
-    fn c_que_1_full_lines_reject_the_flooder_and_admit_a_colleague() {
-        let lines = Lines::default();
-        let version = VersionId::from_random([1; 16]);
-        let tenant = Some(TenantId::from_random([2; 16]));
-        let join = |owner| {
-            let keys = [
-                (None, None),
-                (tenant, None),
-                (tenant, Some(Owner([owner; 16]))),
-            ];
-            lines.join(keys.map(|(tenant, owner)| (version, false, tenant, owner)))
-        };
-        let flood: Vec<_> = (0..2 * QUEUE_TENANT_MAX).filter_map(|_| join(1)).collect();
-        let burst: Vec<_> = (0..6).filter_map(|_| join(2)).collect();
-        assert_eq!((flood.len(), burst.len()), (QUEUE_TENANT_MAX as usize, 6));
+    async fn serve_while_waiting(self, version: VersionId) {
+        loop {
+            let groups = self.0.cluster.regions().into_iter();
+            let mut changes = futures::stream::select_all(
+                groups.map(|(_, group)| WatchStream::from_changes(group.changed())),
+            );
+            self.serve_lines(version);
+            {
+                let mut lines = self.0.lines.0.lock();
+                if lines
+                    .get(&version)
+                    .is_none_or(|waiting| waiting.queue.len() == 0 && waiting.claims.is_empty())
+                {
+                    lines.remove(&version);
+                    return;
+                }
+            }
+            let _or_elapsed = timeout(PAUSE_MAX, changes.next()).await;
+            sleep(PAUSE).await;
+        }
+    }
+
+    /// Gives their turns to the opens that can proceed.
+    fn serve_lines(&self, version: VersionId) {
+        // A turn without a receiver drops its claim, which takes the lock.
+        while let Some((sender, turn)) = self.next_turn(version) {
+            let _or_gone = sender.send(turn);
+        }
+    }
+
+    fn next_turn(&self, version: VersionId) -> Option<(TurnSender, Result<Turn, Fault>)> {
+        let mut lines = self.0.lines.0.lock();
+        let Waiting { queue, claims } = lines.get_mut(&version)?;
+        let by_all = claims.values().sum();
+        let (place, placement) = queue.in_turn().find_map(|(user, line, _)| {
+            let mut shared = line.values().filter(|call| call.item.0.is_shared());
+            if let Some(call) = shared.find(|call| self.find_shared(&call.item.0).is_some()) {
+                return Some((call.place, Ok(None)));
+            }
+            let first = line.values().next()?;
+            let by_user = claims.get(&user).copied().unwrap_or(0);
+            let placement = self
+                .place(&first.item.0, Claimed { by_all, by_user })
+                .transpose()?;
+            Some((first.place, placement.map(Some)))
+        })?;
+        let (_, sender) = queue.serve(place, clock::now())?;
+        let turn = placement.map(|placement| {
+            placement.map_or(Turn::Shared, |placement| {
+                *claims.entry(place.user).or_default() += 1;
+                Turn::Attempt(placement, Some(Claim(self.clone(), version, place.user)))
+            })
+        });
+        Some((sender, turn))
     }
 }

@@ -1,23 +1,27 @@
-//! Chooses the region and the version for the next attempt to open a session, and the workers that it avoids there.
+//! Chooses the region and the version for the next attempt to open a session, by the [`rank`] of their workers.
 //!
-//! Directories know neither the protocols nor the health of workers, so each open names those to avoid: ejected ones, stalled ones
-//! while another has a slot (C-EJE), and for gRPC those that only support HTTP/1.1 (C-ANY-7). A directory's queue would bind an open
-//! to such a worker, so while only they have free slots, it waits in this node's [`super::lines`].
+//! Directories know neither the protocols nor the health of workers. So each open has this node's [`Ranking`], and for gRPC it names
+//! the workers that only support HTTP/1.1 (C-ANY-7). A directory's queue would bind an open to those, so while only they have free
+//! slots, it waits in this node's [`super::lines`]. So does an open whose user is at the per-user limit.
 
 use super::Sessions;
 use super::http1::WORKERS_MAX;
 use crate::admission::route::{self, Candidate};
 use crate::admission::{self, CallRequest};
-use crate::health::HealthState;
+use crate::balance::rank::{Offer, Rank, Rivals, Tier, rank};
+use crate::health::{HealthState, HealthStates};
 use crate::tunnel::CallKind;
+use pontoon_net::clock;
 use pontoon_proto::fault::Fault;
-use pontoon_proto::id::{VersionId, WorkerId};
+use pontoon_proto::id::{RegionId, VersionId, WorkerId};
 use pontoon_raft::catalog::command::Version;
 use pontoon_raft::directory::Directory;
+use pontoon_raft::directory::command::Ranking;
 use pontoon_raft::group::Group;
-use std::borrow::Cow;
+use pontoon_raft::machine::SCHEDULER_FORMAT;
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// The target of an attempt.
 pub(super) struct Placement {
@@ -26,226 +30,341 @@ pub(super) struct Placement {
     /// No slot is free, so it may be queued there.
     pub(super) wait: bool,
     pub(super) avoid: BTreeSet<WorkerId>,
+    pub(super) ranking: Ranking,
+    pub(super) trial: Option<WorkerId>,
 }
 
-/// The workers that an open avoids.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Avoid {
-    Http1AndEjected,
-    Http1,
+/// The opens that have left this node's lines, and that the replicas don't show yet.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Claimed {
+    pub(super) by_all: usize,
+    pub(super) by_user: usize,
 }
 
-/// The availability of the workers that an open does not avoid.
-enum Others {
-    /// None is avoided, or all are.
-    Any,
-    Free(Placement),
-    Busy,
+/// One version in one region, as this node sees it.
+pub(super) struct Site {
+    pub(super) region: RegionId,
+    pub(super) group: Group<Directory>,
+    pub(super) version: Arc<Version>,
+    state: Arc<Directory>,
+    /// The position of its region in the open's order.
+    position: u64,
+    /// Its ready workers that are not trusted.
+    health: HealthStates,
+    /// Its workers that can't serve the call.
+    http1: BTreeSet<WorkerId>,
+}
+
+/// A rank, the number of its slots, and their worker unless that is any trusted one.
+type Slots = (Rank, u32, Option<WorkerId>);
+
+impl Site {
+    fn workers_in(&self, is_in: impl Fn(HealthState) -> bool) -> BTreeSet<WorkerId> {
+        let workers = self.health.iter().filter(|(_, state)| is_in(**state));
+        workers.map(|(id, _)| *id).take(WORKERS_MAX).collect()
+    }
+
+    pub(super) fn ranking(&self) -> Ranking {
+        let is_absent = |state| matches!(state, HealthState::Ejected | HealthState::TrialDue);
+        Ranking {
+            failed: self.workers_in(is_absent),
+            suspects: self.workers_in(|state| !is_absent(state)),
+        }
+    }
+
+    /// The workers that can't serve the call, or are in such a state.
+    fn unusable(&self, is_in: impl Fn(HealthState) -> bool) -> BTreeSet<WorkerId> {
+        &self.workers_in(is_in) | &self.http1
+    }
+
+    /// Whether it has a worker that has not failed.
+    pub(super) fn works(&self) -> bool {
+        self.state
+            .has_worker_except(self.version.id, &self.unusable(|state| !state.is_working()))
+    }
+
+    /// The free slots of the workers that have not failed.
+    pub(super) fn free_slots(&self) -> u32 {
+        self.state
+            .free_slots_except(self.version.id, &self.unusable(|state| !state.is_working()))
+    }
+
+    /// Whether a failed worker could get its trial.
+    pub(super) fn has_trial(&self) -> bool {
+        let mut due = self
+            .workers_in(|state| state == HealthState::TrialDue)
+            .into_iter();
+        due.any(|id| !self.http1.contains(&id) && self.state.free_slots_at(id) > 0)
+    }
+
+    fn add_to(&self, rivals: &mut Rivals) {
+        let version = self.version.id;
+        let others = self.unusable(|_| true);
+        if self.state.has_worker_except(version, &others) {
+            let is_idle = |id| !others.contains(&id) && self.state.slots_used(id) == 0;
+            // Only the trial of a suspect depends on this.
+            let has_idle =
+                !self.health.is_empty() && self.state.ready_workers_of(version).any(is_idle);
+            rivals.add(HealthState::Trusted, has_idle);
+        }
+        self.health
+            .values()
+            .for_each(|state| rivals.add(*state, false));
+    }
+
+    /// Its free slots. `freeing` more become preemptible with the leaves that go with the open.
+    fn slots(&self, freeing: u32, rivals: Rivals) -> Vec<Slots> {
+        let state = &self.state;
+        let version = self.version.id;
+        let others = self.unusable(|_| true);
+        let unused_at_others: u32 = others.iter().map(|id| state.unused_slots_at(*id)).sum();
+        let trusted = (
+            None,
+            HealthState::Trusted,
+            state.unused_slots(version).saturating_sub(unused_at_others),
+            state.free_slots_except(version, &others) + freeing,
+        );
+        let untrusted = self
+            .health
+            .iter()
+            .filter(|(id, _)| !self.http1.contains(id));
+        let untrusted = untrusted.map(|(id, health)| {
+            (
+                Some(*id),
+                *health,
+                state.unused_slots_at(*id),
+                state.free_slots_at(*id),
+            )
+        });
+        let with_slots = untrusted.chain([trusted]).filter(|(.., free)| *free > 0);
+        let ranked = with_slots.filter_map(|(worker, health, unused, free)| {
+            // A suspect's trial is not due while it has calls at this node.
+            let offer = Offer {
+                health,
+                distance: Duration::from_secs(self.position),
+                preempts: unused == 0,
+                is_idle: true,
+            };
+            Some((rank(offer, rivals)?, free, worker))
+        });
+        ranked.collect()
+    }
+
+    fn placement(&self, wait: bool, trial: Option<WorkerId>) -> Placement {
+        Placement {
+            group: self.group.clone(),
+            version: Arc::clone(&self.version),
+            wait,
+            avoid: self.http1.clone(),
+            ranking: self.ranking(),
+            trial,
+        }
+    }
+
+    /// The placement for a cluster whose directories know no rankings.
+    fn placement_without_ranking(&self, best: Rank, trial: Option<WorkerId>) -> Placement {
+        let avoid = match (trial, best.tier) {
+            (Some(trial), _) => self
+                .state
+                .ready_workers_of(self.version.id)
+                .filter(|id| *id != trial)
+                .take(WORKERS_MAX)
+                .collect(),
+            _ if best.is_last_resort => self.http1.clone(),
+            (None, Tier::LastChoice) => self.unusable(|state| !state.is_working()),
+            (None, Tier::Trial | Tier::Trusted) => self.unusable(|_| true),
+        };
+        Placement {
+            avoid,
+            ranking: Ranking::default(),
+            ..self.placement(false, trial)
+        }
+    }
 }
 
 impl Sessions {
-    /// The request without the versions at whose per-user limit the caller is, with `claimed` opens in flight; `None` if that is all.
-    pub(super) fn within_user_limit<'a>(
-        &self,
-        request: &'a CallRequest,
-        claimed: u32,
-    ) -> Option<Cow<'a, CallRequest>> {
-        let has_room = |version: &&Arc<Version>| {
-            admission::sessions_left(&self.0.cluster, request, version.id, None)
-                .is_none_or(|left| left > claimed)
-        };
-        if request.versions.iter().all(|version| has_room(&version)) {
-            return Some(Cow::Borrowed(request));
+    /// The versions and regions that an open may use now, best first.
+    pub(super) fn sites(&self, request: &CallRequest) -> Vec<Site> {
+        let mut sites: Vec<Site> = Vec::new();
+        // Avoiding workers needs format 7, which is also the format that introduced links.
+        let can_avoid = self.port().supports_links();
+        for (
+            Candidate {
+                region, version, ..
+            },
+            group,
+        ) in self.candidates(request)
+        {
+            if !group.connected() {
+                continue;
+            }
+            let state = group.state();
+            let same_region = sites.iter().find(|site| site.region == region);
+            let position = same_region.map_or(sites.len() as u64, |site| site.position);
+            let mut http1 = BTreeSet::new();
+            if can_avoid && request.kind == CallKind::Grpc {
+                http1 = self.0.http1_workers.of(version.id, &state);
+            }
+            sites.push(Site {
+                region,
+                group,
+                version,
+                state,
+                position,
+                health: HealthStates::new(),
+                http1,
+            });
         }
-        let versions: Arc<[_]> = request.versions.iter().filter(has_room).cloned().collect();
-        (!versions.is_empty()).then(|| Cow::Owned(request.with_versions(versions)))
+        if !sites
+            .iter()
+            .any(|site| site.state.has_worker_except(site.version.id, &site.http1))
+        {
+            sites.iter_mut().for_each(|site| site.http1.clear());
+        }
+        for version in request.versions.iter().filter(|_| can_avoid) {
+            for (worker, state) in self.health_states(version.id) {
+                let home = sites.iter_mut().find(|site| {
+                    site.version.id == version.id && site.state.worker(worker).is_some()
+                });
+                home.map(|site| site.health.insert(worker, state));
+            }
+        }
+        sites
     }
 
-    /// The target of the next attempt; `None` while only avoided workers have free slots, apart from `claimed` ones.
+    fn health_states(&self, version: VersionId) -> HealthStates {
+        let cluster = &self.0.cluster;
+        let workers = || crate::health::Fleet::ready_workers(cluster, version, &None);
+        let ejects = cluster.catalog().state().ejects(version);
+        self.port()
+            .health
+            .version(version)
+            .states(&None, workers, ejects, clock::now())
+    }
+
+    /// The number of sessions that the per-user limit allows a caller in one region; `None` without a limit.
+    pub(super) fn user_limit_in(
+        &self,
+        request: &CallRequest,
+        version: VersionId,
+        region: RegionId,
+    ) -> Option<u32> {
+        let limit = self.0.cluster.catalog().state().per_user(version)?;
+        let elsewhere =
+            admission::sessions_of_user(&self.0.cluster, request, version, |state, _| {
+                state.region() != region
+            });
+        Some(limit.saturating_sub(elsewhere))
+    }
+
+    /// Whether the per-user limit allows one more session at a site.
+    pub(super) fn is_within_user_limit(
+        &self,
+        request: &CallRequest,
+        site: &Site,
+        claimed: usize,
+    ) -> bool {
+        let version = site.version.id;
+        self.user_limit_in(request, version, site.region)
+            .is_none_or(|limit| {
+                let held =
+                    site.state
+                        .slots_of_user(version, request.tenant, request.owner, |session| {
+                            !site.state.yields_to_its_user(session)
+                        });
+                held as usize + claimed < limit as usize
+            })
+    }
+
+    /// The target of the next attempt; `None` if the open must wait at this node.
     pub(super) fn place(
         &self,
         request: &CallRequest,
-        claimed: u32,
+        claimed: Claimed,
     ) -> Result<Option<Placement>, Fault> {
-        let (group, version, wait) = self.choose(request)?;
-        let mut placement = Placement {
-            group,
-            version,
-            wait,
-            avoid: BTreeSet::new(),
-        };
-        if wait {
-            return Ok(Some(placement));
+        let catalog = self.0.cluster.catalog().state();
+        let mut sites = self.sites(request);
+        if sites.is_empty() {
+            let is_active = request
+                .versions
+                .iter()
+                .any(|version| route::is_active(&catalog, version.id));
+            return Err(if is_active {
+                Fault::DirectoryUnavailable
+            } else {
+                Fault::FunctionNotFound
+            });
         }
-        let others = match self.others(request, Avoid::Http1AndEjected, claimed) {
-            Others::Any => self.others(request, Avoid::Http1, claimed),
-            others => others,
-        };
-        match others {
-            Others::Any => {}
-            Others::Free(free) => placement = free,
-            Others::Busy => return Ok(None),
+        let has_worker = |site: &Site| site.state.has_worker(site.version.id);
+        let is_served = sites.iter().any(has_worker);
+        sites.retain(|site| {
+            (has_worker(site) || !is_served)
+                && self.is_within_user_limit(request, site, claimed.by_user)
+        });
+        let mut rivals = Rivals::default();
+        sites.iter().for_each(|site| site.add_to(&mut rivals));
+        let slots = sites.iter().flat_map(|site| {
+            let freeing = self.0.leaves.freeing(site.region, site.version.id) as u32;
+            site.slots(freeing, rivals)
+                .into_iter()
+                .map(move |slots| (site, slots))
+        });
+        let slots = Vec::from_iter(slots);
+        let has_rankings = catalog.format() >= SCHEDULER_FORMAT;
+        let would_be_misplaced = sites.iter().any(|site| {
+            let avoided = site.unusable(|state| !has_rankings && state == HealthState::Ejected);
+            avoided.iter().any(|id| site.state.free_slots_at(*id) > 0)
+        });
+        let free: usize = slots.iter().map(|(_, (_, count, _))| *count as usize).sum();
+        if would_be_misplaced && free <= claimed.by_all {
+            return Ok(None);
         }
-        self.apply_health(&mut placement);
-        Ok(Some(placement))
+        let Some(&(site, (best, _, worker))) = slots.iter().min_by_key(|(_, (rank, ..))| *rank)
+        else {
+            return Ok(queue_site(&sites).map(|site| site.placement(true, None)));
+        };
+        let trial = worker.filter(|_| best.tier == Tier::Trial);
+        Ok(Some(if has_rankings {
+            site.placement(false, trial)
+        } else {
+            site.placement_without_ranking(best, trial)
+        }))
     }
 
     /// Whether a gRPC call has workers that may support HTTP/2.
     pub(super) fn has_http2_worker(&self, request: &CallRequest) -> bool {
-        !matches!(self.others(request, Avoid::Http1, 0), Others::Any)
+        self.sites(request)
+            .iter()
+            .any(|site| !site.http1.is_empty())
     }
 
-    /// Whether a queue has bound an open to an ejected worker, although there are others.
+    /// Whether a queue that knows no rankings has bound an open to an ejected worker, although there are others.
     pub(super) fn is_misplaced(
         &self,
         request: &CallRequest,
         version: VersionId,
         worker: WorkerId,
     ) -> bool {
-        self.suspects(version)
-            .contains(&(worker, HealthState::Ejected))
-            && !matches!(self.others(request, Avoid::Http1AndEjected, 0), Others::Any)
+        self.0.cluster.catalog().state().format() < SCHEDULER_FORMAT
+            && !request.is_shared()
+            && self.health_states(version).get(&worker) == Some(&HealthState::Ejected)
+            && self.is_busy(request)
     }
 
-    fn others(&self, request: &CallRequest, avoid: Avoid, claimed: u32) -> Others {
-        let avoids_http1 = request.kind == CallKind::Grpc && self.port().supports_links();
-        let avoids_ejected = |version: &Arc<Version>| {
-            avoid == Avoid::Http1AndEjected && !self.suspects(version.id).is_empty()
-        };
-        let has_http1 =
-            |version: &Arc<Version>| avoids_http1 && self.0.http1_workers.has(version.id);
-        if !request
-            .versions
-            .iter()
-            .any(|version| avoids_ejected(version) || has_http1(version))
-        {
-            return Others::Any;
-        }
-        let mut has_avoided = false;
-        let mut has_other = false;
-        let mut slots = 0;
-        let mut free = None;
-        for (Candidate { version, .. }, group) in self.candidates(request) {
-            let state = group.state();
-            let mut avoided = BTreeSet::new();
-            if avoids_http1 {
-                avoided = self.0.http1_workers.of(version.id, &state);
-            }
-            if avoid == Avoid::Http1AndEjected {
-                avoided.extend(self.with_health(HealthState::Ejected, version.id, &state));
-            }
-            has_avoided |= !avoided.is_empty();
-            if group.connected() && state.has_worker_except(version.id, &avoided) {
-                has_other = true;
-                if state.has_slot_except(version.id, &avoided) {
-                    slots += state.free_slots_except(version.id, &avoided).max(1);
-                    if free.is_none() && slots > claimed {
-                        free = Some(Placement {
-                            group,
-                            version,
-                            wait: false,
-                            avoid: avoided,
-                        });
-                    }
-                }
-            }
-        }
-        if has_avoided && has_other {
-            free.map_or(Others::Busy, Others::Free)
-        } else {
-            Others::Any
-        }
+    /// Whether the workers of an open are there, and busy rather than failed.
+    pub(super) fn is_busy(&self, request: &CallRequest) -> bool {
+        self.sites(request).iter().any(Site::works)
     }
+}
 
-    /// Directs an open to a worker whose trial is due, or away from stalled workers.
-    fn apply_health(
-        &self,
-        Placement {
-            group,
-            version,
-            avoid,
-            ..
-        }: &mut Placement,
-    ) {
-        let state = group.state();
-        let version = version.id;
-        let is_free = |id: &WorkerId| !avoid.contains(id) && state.free_slots_at(*id) > 0;
-        let trial = self
-            .with_health(HealthState::Trial, version, &state)
-            .into_iter()
-            .find(is_free);
-        if let Some(trial) = trial.and_then(|id| self.port().health.worker(id)) {
-            let others = state
-                .workers()
-                .filter(|one| one.version == version && one.id != trial.id);
-            *avoid = others.map(|one| one.id).take(WORKERS_MAX).collect();
-            return trial.choose();
-        }
-        let mut more = self.with_health(HealthState::LastChoice, version, &state);
-        if !more.is_empty() {
-            more.extend(&*avoid);
-            if state.has_slot_except(version, &more) {
-                *avoid = more;
-            }
-        }
-    }
-
-    /// The workers of a version in one directory that are in this state.
-    fn with_health(
-        &self,
-        wanted: HealthState,
-        version: VersionId,
-        state: &Directory,
-    ) -> BTreeSet<WorkerId> {
-        let suspects = self.suspects(version).into_iter();
-        let found = suspects
-            .filter(|(id, health_state)| *health_state == wanted && state.worker(*id).is_some());
-        found.map(|(id, _)| id).take(WORKERS_MAX).collect()
-    }
-
-    fn suspects(&self, version: VersionId) -> Vec<(WorkerId, HealthState)> {
-        let mut suspects = self.port().health.suspects(version);
-        // Avoiding workers needs format 7, which is also the format that introduced links.
-        suspects.retain(|_| self.port().supports_links());
-        suspects
-    }
-
-    /// The group and version for the next attempt, and whether it may be queued there.
-    fn choose(
-        &self,
-        request: &CallRequest,
-    ) -> Result<(Group<Directory>, Arc<Version>, bool), Fault> {
-        let candidates = self.candidates(request);
-        if candidates.is_empty() {
-            let catalog = self.0.cluster.catalog().state();
-            let mut versions = request.versions.iter();
-            if !versions.any(|version| route::is_active(&catalog, version.id)) {
-                return Err(Fault::FunctionNotFound);
-            }
-        }
-        let connected = || candidates.iter().filter(|(_, group)| group.connected());
-        let free = |(candidate, group): &&(Candidate, Group<Directory>)| {
-            let version = candidate.version.id;
-            let freeing = self.0.leaves.freeing(candidate.region, version);
-            freeing > 0 || group.state().free_slots(version) > 0
-        };
-        if let Some(first) = connected().find(free) {
-            // Prefer an unused slot in the same region, so that a session whose client has left keeps its slot.
-            let near = connected().filter(|(one, _)| one.region == first.0.region);
-            let mut unused =
-                near.filter(|(one, group)| group.state().unused_slots(one.version.id) > 0);
-            let (candidate, group) = unused.next().unwrap_or(first);
-            return Ok((group.clone(), candidate.version.clone(), false));
-        }
-        let served = |(candidate, group): &&(Candidate, Group<Directory>)| {
-            group.state().has_worker(candidate.version.id)
-        };
-        let nearest = connected().find(served).or_else(|| connected().next());
-        let nearest = nearest.ok_or(Fault::DirectoryUnavailable)?;
-        let near = connected().filter(|(one, _)| one.region == nearest.0.region);
-        let queues = near.filter(served);
-        let shortest = queues.min_by_key(|(one, group)| group.state().queued(one.version.id));
-        let (candidate, group) = shortest.unwrap_or(nearest);
-        Ok((group.clone(), candidate.version.clone(), true))
-    }
+/// The shortest queue in the nearest region with a working worker, or else with any.
+fn queue_site(sites: &[Site]) -> Option<&Site> {
+    let order = |site: &&Site| {
+        (
+            !site.works(),
+            site.position,
+            site.state.queued(site.version.id),
+        )
+    };
+    sites.iter().min_by_key(order)
 }

@@ -1,17 +1,20 @@
 //! Makes a new session wait for a slot in a directory's queue, which is per version and region.
 //!
 //! If a slot becomes free in another region, or in another version that the call may use, the opens at the front of the queue
-//! move there.
+//! move there. While opens wait, they keep their node's ranking of the workers current in the directory.
 
+use super::placement::Site;
 use super::{OpenGuard, RetryReason};
 use crate::admission::CallRequest;
 use crate::timeouts;
 use futures::future::join_all;
+use pontoon_net::tasks::{self, Kind};
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::{RegionId, VersionId};
 use pontoon_raft::directory::Directory;
-use pontoon_raft::directory::command::{Binding, Command, EndReason};
+use pontoon_raft::directory::command::{Binding, Command, EndReason, Ranking};
 use pontoon_raft::group::Group;
+use pontoon_raft::machine::SCHEDULER_FORMAT;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -29,6 +32,9 @@ const SETTLED: Duration = Duration::from_millis(100);
 /// How long slots must stay free before opens further back move to them. The opens at the front may be unable to use them,
 /// because they can't reach that region or need another version.
 const PASSED_OVER: Duration = Duration::from_secs(3);
+
+/// How long an open waits beside a free slot of its own queue, which a new ranking of this node would have assigned by then.
+const BLOCKED_FOR: Duration = Duration::from_millis(500);
 
 /// The maximum number of opens that leave a queue per check, which keeps a check cheap.
 const MOVE_MAX: usize = 256;
@@ -56,18 +62,21 @@ async fn catch_up(group: &Group<Directory>, within: Duration) -> bool {
 }
 
 impl OpenGuard<'_> {
-    /// Waits until the queue has bound this open. `None` if it has left the queue, because a slot is free elsewhere or its
-    /// version may no longer run in this region.
+    /// Waits until the queue has bound this open. `None` if it has left the queue, because a slot is free elsewhere, its
+    /// version may no longer run in this region, or a failed worker needs a trial. The wait may extend the request's deadline.
     pub(super) async fn wait_in_queue(
         &mut self,
-        request: &CallRequest,
+        request: &mut CallRequest,
         region: RegionId,
         version: VersionId,
     ) -> Result<Option<Binding>, Fault> {
         let mut free_since = None;
         let mut first_since = None;
+        let mut blocked_since = None;
         let mut caught_up = false;
+        let health = self.sessions.port().health.version(version);
         loop {
+            let health_changed = health.changed.notified();
             let state = self.group.state();
             if let Some(binding) = state.session(self.id).and_then(|session| session.binding()) {
                 return Ok(Some(binding));
@@ -88,15 +97,24 @@ impl OpenGuard<'_> {
                     return Ok(None);
                 }
             }
-            if request.left().is_zero() {
-                return Err(Fault::NoWorkerInTime);
-            }
+            let sites = self.sessions.sites(request);
+            let now = pontoon_net::clock::now();
+            let check = request.patience.next_check(
+                &mut request.deadline,
+                || sites.iter().any(Site::works),
+                now,
+            );
+            let check = check.ok_or(Fault::NoWorkerInTime)?;
+            let here = sites
+                .iter()
+                .find(|site| site.region == region && site.version.id == version);
+            here.inspect(|site| self.update_ranking(site, &state));
             let Elsewhere {
                 free,
                 passed_over,
                 trip,
                 groups,
-            } = self.elsewhere(request, version);
+            } = self.elsewhere(&sites, version);
             let free = free.min(MOVE_MAX);
             let lasts = |is: bool, since: &mut Option<Instant>| {
                 *since = is.then(|| since.unwrap_or_else(pontoon_net::clock::now));
@@ -121,7 +139,17 @@ impl OpenGuard<'_> {
                 && pontoon_net::random::fraction() < chance;
             let must_leave = !self.sessions.may_live(request, region, version)
                 || self.sessions.are_names_stranded(request);
-            if is_next || is_other || must_leave {
+            // The directory would use its failed workers, because it has no others.
+            let has_failed = here.is_some_and(|site| !site.works() && state.has_worker(version))
+                && sites.iter().any(Site::works);
+            let is_trial = here.is_some_and(Site::has_trial)
+                && self.sessions.0.trials.is_due(&(region, version));
+            // A new open passes a queue that waits for another node's ranking.
+            let is_blocked =
+                state.is_blocked(version) && here.is_some_and(|site| site.free_slots() > 0);
+            let passes = lasts(is_blocked, &mut blocked_since) >= BLOCKED_FOR
+                && self.sessions.0.rankings.is_due(&(region, version));
+            if is_next || is_other || must_leave || has_failed || is_trial || passes {
                 self.cancel(request, RetryReason::NoSlot).await?;
                 return Ok(None);
             }
@@ -130,34 +158,67 @@ impl OpenGuard<'_> {
             } else {
                 POLL_INTERVAL
             };
-            let nap = nap.min(request.left());
+            let nap = nap.min(check - now);
             if let Some(waiter) = &self.waiter {
-                waiter.woken(nap).await;
+                tokio::select! {
+                    biased;
+                    _ = waiter.woken(nap) => {}
+                    () = health_changed => {}
+                }
             }
         }
     }
 
+    /// Proposes this node's ranking, if the directory has another one.
+    fn update_ranking(&self, site: &Site, state: &Directory) {
+        let sessions = &self.sessions.0;
+        let version = site.version.id;
+        let node = sessions.cluster.at().node;
+        let ranking = site.ranking();
+        let stored = state
+            .ranking(version, node)
+            .map(|ranking| Ranking::clone(ranking));
+        let is_outdated = stored.unwrap_or_default() != ranking
+            && sessions.cluster.catalog().state().format() >= SCHEDULER_FORMAT;
+        if is_outdated && sessions.rankings.is_due(&(site.region, version)) {
+            let group = site.group.clone();
+            tasks::spawn(Kind::Worker, "ranking", async move {
+                let _or_repeated = group
+                    .propose(
+                        Command::Rank {
+                            version,
+                            node,
+                            ranking,
+                        },
+                        timeouts::GROUP,
+                    )
+                    .await;
+            });
+        }
+    }
+
     /// Finds free slots elsewhere that the open could use.
-    fn elsewhere(&self, request: &CallRequest, version: VersionId) -> Elsewhere {
+    fn elsewhere(&self, sites: &[Site], version: VersionId) -> Elsewhere {
         let limiter = &self.sessions.0.limiter;
         let mut found = Elsewhere::default();
-        for (candidate, group) in self.sessions.candidates(request) {
-            let other = candidate.version.id;
+        for site in sites {
+            let group = &site.group;
+            let other = site.version.id;
             let is_here = group.id() == self.group.id() && other == version;
             // The open has already passed the limits of its own version.
             let is_allowed = || other == version || limiter.has_capacity(other);
-            if is_here || !group.connected() || !is_allowed() {
+            if is_here || !is_allowed() {
                 continue;
             }
-            let slots = group.state().free_slots(other) as usize;
+            let slots = site.free_slots() as usize;
             if slots > 0 {
-                let of = (candidate.region, other);
+                let of = (site.region, other);
                 let leader = group.leader();
                 let trip = leader.and_then(|node| self.sessions.port().nodes.distance(node));
                 found.free += slots;
                 found.passed_over |= !self.sessions.0.used_up.within(of, PASSED_OVER);
                 found.trip = found.trip.max(trip.unwrap_or_default());
-                found.groups.push(group);
+                found.groups.push(group.clone());
             }
         }
         found

@@ -1,4 +1,4 @@
-//! Counts the calls, failures and latencies of each function, as its callers experience them, for `/metrics`, `cluster health`
+//! Counts the calls, failures and latencies of each function and model, as its callers experience them, for `/metrics`, `cluster health`
 //! and the console.
 //!
 //! Each node counts its own calls in memory. Pings carry the recent failures to the other nodes, and the console requests their
@@ -10,10 +10,12 @@ mod render;
 pub use history::{MINUTES, Recent};
 pub use render::function_labels;
 
+use crate::health::Model;
 use history::History;
 use parking_lot::{Mutex, MutexGuard};
 use pontoon_net::clock;
 use pontoon_net::metrics::Histogram;
+use pontoon_proto::connect::printable;
 use pontoon_proto::id::{FunctionId, NodeId};
 use pontoon_proto::peer as pb;
 use std::cmp::Reverse;
@@ -28,7 +30,10 @@ const FUNCTIONS_MAX: usize = 2_000;
 /// The maximum number of them with histograms of their own, which take 10 KB in each scrape.
 const HISTOGRAMS_MAX: usize = 200;
 
-/// The maximum number of functions in one message to another node.
+/// The maximum number of models that are counted separately, of all functions. Each is as large as a function.
+const MODELS_MAX: usize = 1_000;
+
+/// The maximum number of functions, and of models, in one message to another node.
 pub const REPORTED_MAX: usize = 100;
 
 /// The result of a call.
@@ -60,7 +65,7 @@ impl Status {
         "worker_error",
     ];
 
-    fn is_failure(self) -> bool {
+    pub(crate) fn is_failure(self) -> bool {
         matches!(
             self,
             Status::Abandoned | Status::Unavailable | Status::WorkerError
@@ -72,7 +77,10 @@ impl Status {
 pub(crate) struct Finished {
     /// Set once the caller is authorized for it, so that clients can't make up label values.
     pub(crate) function: Option<FunctionId>,
+    pub(crate) model: Model,
     pub(crate) status: Status,
+    /// Set if it has failed.
+    pub(crate) cause: Option<String>,
     pub(crate) duration: Duration,
     /// The time until the worker's response headers.
     pub(crate) first_byte: Option<Duration>,
@@ -87,6 +95,8 @@ pub struct Traffic(Arc<Mutex<State>>);
 #[derive(Debug, Default)]
 struct State {
     functions: BTreeMap<FunctionId, Box<Counts>>,
+    /// They have no histograms.
+    models: BTreeMap<(FunctionId, Arc<str>), Box<Counts>>,
     /// Calls beyond [`FUNCTIONS_MAX`], and failures before the function was known.
     other_calls: [u64; Status::LABELS.len()],
     /// Calls of functions without histograms of their own.
@@ -103,6 +113,28 @@ struct Counts {
     calls: [u64; Status::LABELS.len()],
     histograms: Option<Arc<Histograms>>,
     history: History,
+    /// The cause of the last failure.
+    cause: String,
+}
+
+impl Counts {
+    fn record(&mut self, minute: u64, call: &Finished) {
+        self.calls[call.status as usize] += 1;
+        self.history
+            .record(minute, call.status.is_failure(), call.first_byte);
+        call.cause
+            .as_ref()
+            .inspect(|cause| self.cause.clone_from(cause));
+    }
+}
+
+/// The recent failures of a function, or of one of its models.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Failures {
+    /// The calls at the nodes that have had failures.
+    pub recent: Recent,
+    /// The cause of the last one at some node; empty from releases up to 0.4.0.
+    pub cause: String,
 }
 
 #[derive(Debug, Default)]
@@ -145,16 +177,25 @@ impl Traffic {
         state
             .total
             .record(state.minute, has_failed, call.first_byte);
-        let (calls, histograms) = match call.function.and_then(|id| state.functions.get_mut(&id)) {
+        if let Some(key) = call.function.zip(call.model.clone())
+            && (state.models.len() < MODELS_MAX || state.models.contains_key(&key))
+        {
+            state
+                .models
+                .entry(key)
+                .or_default()
+                .record(state.minute, call);
+        }
+        let histograms = match call.function.and_then(|id| state.functions.get_mut(&id)) {
             Some(counts) => {
-                counts
-                    .history
-                    .record(state.minute, has_failed, call.first_byte);
-                (&mut counts.calls, counts.histograms.as_ref())
+                counts.record(state.minute, call);
+                counts.histograms.as_ref()
             }
-            None => (&mut state.other_calls, None),
+            None => {
+                state.other_calls[call.status as usize] += 1;
+                None
+            }
         };
-        calls[call.status as usize] += 1;
         let histograms = histograms.unwrap_or(&state.other_histograms);
         histograms.duration.observe(call.duration);
         call.first_byte
@@ -162,23 +203,47 @@ impl Traffic {
         call.queued.inspect(|time| histograms.queued.observe(*time));
     }
 
-    /// The functions with recent failures at this node, those with the most first.
+    /// The functions with recent failures at this node, each with its models that have any.
     pub(crate) fn own_failures(&self) -> Vec<pb::RecentCalls> {
         let state = self.lock();
-        let recent = state
-            .functions
-            .iter()
-            .map(|(id, counts)| (id, counts.history.recent(state.minute)));
-        let mut failures: Vec<_> = recent.filter(|(_, recent)| recent.failed > 0).collect();
-        failures.sort_by_key(|(_, recent)| Reverse(recent.failed));
-        let reports = failures.into_iter().take(REPORTED_MAX);
-        reports
-            .map(|(id, Recent { calls, failed })| pb::RecentCalls {
+        let report = |id: &FunctionId, model: &str, counts: &Counts| {
+            let Recent { calls, failed } = counts.history.recent(state.minute);
+            (failed > 0).then(|| pb::RecentCalls {
                 function: id.to_bytes().to_vec().into(),
                 calls,
                 failed,
+                cause: counts.cause.clone(),
+                model: model.to_owned(),
+                models: Vec::new(),
             })
-            .collect()
+        };
+        let worst = |mut reports: Vec<pb::RecentCalls>| {
+            reports.sort_by_key(|report| Reverse(report.failed));
+            reports.truncate(REPORTED_MAX);
+            reports
+        };
+        let mut functions = worst(
+            state
+                .functions
+                .iter()
+                .filter_map(|(id, counts)| report(id, "", counts))
+                .collect(),
+        );
+        for model in worst(
+            state
+                .models
+                .iter()
+                .filter_map(|((id, name), counts)| report(id, name, counts))
+                .collect(),
+        ) {
+            if let Some(function) = functions
+                .iter_mut()
+                .find(|one| one.function == model.function)
+            {
+                function.models.push(model);
+            }
+        }
+        functions
     }
 
     /// Replaces the reports of other nodes with those of the latest round of pings.
@@ -186,26 +251,21 @@ impl Traffic {
         self.0.lock().failures_elsewhere = reports;
     }
 
-    /// The functions with recent failures, summed over the nodes at which they have any.
-    pub fn failures(&self) -> BTreeMap<FunctionId, Recent> {
+    /// The recent failures of functions and of their models, summed over the nodes at which they have any.
+    pub fn failures(&self) -> BTreeMap<(FunctionId, Option<String>), Failures> {
         let own = self.own_failures();
-        let mut sums: BTreeMap<FunctionId, Recent> = BTreeMap::new();
-        for report in self
-            .0
-            .lock()
-            .failures_elsewhere
-            .values()
-            .flatten()
-            .chain(&own)
-        {
-            if let Some(sum) =
-                FunctionId::from_slice(&report.function).map(|id| sums.entry(id).or_default())
-            {
-                *sum = Recent {
-                    calls: sum.calls.saturating_add(report.calls),
-                    failed: sum.failed.saturating_add(report.failed),
-                };
-            }
+        let state = self.0.lock();
+        let functions = state.failures_elsewhere.values().flatten().chain(&own);
+        let mut sums: BTreeMap<_, Failures> = BTreeMap::new();
+        for report in functions.flat_map(|function| function.models.iter().chain([function])) {
+            let Some(id) = FunctionId::from_slice(&report.function) else {
+                continue;
+            };
+            let model = Some(report.model.clone()).filter(|name| !name.is_empty());
+            let sum = sums.entry((id, model)).or_default();
+            sum.recent.calls = sum.recent.calls.saturating_add(report.calls);
+            sum.recent.failed = sum.recent.failed.saturating_add(report.failed);
+            sum.cause = printable(&report.cause);
         }
         sums
     }
@@ -236,6 +296,9 @@ impl Traffic {
             state
                 .functions
                 .retain(|_, counts| counts.history.expire(minute));
+            state
+                .models
+                .retain(|_, counts| counts.history.expire(minute));
         }
         state
     }
@@ -250,7 +313,9 @@ mod tests {
         let time = Duration::from_millis(2);
         Finished {
             function: Some(FunctionId(uuid::Uuid::from_u128(function))),
+            model: Some("qwen".into()),
             status,
+            cause: status.is_failure().then(|| "no worker".to_owned()),
             duration: time,
             first_byte: Some(time),
             queued: None,
@@ -288,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn failures_are_summed_over_nodes() {
+    fn c_sch_6_failures_of_functions_and_models_are_summed_over_nodes() {
         let [here, there] = [(); 2].map(|()| Traffic::default());
         for (traffic, function, status) in [
             (&here, 1, Status::Unavailable),
@@ -299,12 +364,15 @@ mod tests {
             traffic.record(&call(function, status));
         }
         here.set_failures_elsewhere([(NodeId(2), there.own_failures())].into());
-        assert_eq!(
-            Vec::from_iter(here.failures().into_values()),
-            [Recent {
+        let failures = Failures {
+            recent: Recent {
                 calls: 3,
-                failed: 2
-            }]
-        );
+                failed: 2,
+            },
+            cause: "no worker".to_owned(),
+        };
+        let id = FunctionId(uuid::Uuid::from_u128(1));
+        let expected = [None, Some("qwen".to_owned())].map(|model| ((id, model), failures.clone()));
+        assert_eq!(here.failures(), expected.into());
     }
 }

@@ -1,4 +1,4 @@
-//! Writes each function's call counters and latency histograms for `/metrics`.
+//! Writes the call counters of functions and models, and latency histograms for `/metrics`.
 
 use super::{Histograms, Status, Traffic};
 use pontoon_net::metrics::{Histogram, header, sample};
@@ -27,6 +27,34 @@ pub fn function_labels<'a>(
 }
 
 impl Traffic {
+    fn render_models(&self, catalog: &Catalog, out: &mut String) {
+        let rows = Vec::from_iter(
+            self.lock()
+                .models
+                .iter()
+                .map(|(key, counts)| (key.clone(), counts.calls)),
+        );
+        let name = "pontoon_model_calls_total";
+        header(
+            out,
+            name,
+            "Calls that have ended, by model and status.",
+            "counter",
+        );
+        for ((id, model), calls) in rows {
+            let id_text = id.to_string();
+            let [function, tenant, id] = function_labels(catalog, id, &id_text);
+            for (status, count) in Status::LABELS.iter().zip(calls) {
+                sample(
+                    out,
+                    name,
+                    &[function, tenant, id, ("model", &model), ("status", status)],
+                    count as f64,
+                );
+            }
+        }
+    }
+
     /// Writes the metrics, with the names that the catalog has now.
     pub fn render(&self, catalog: &Catalog, out: &mut String) {
         // Calls wait for the lock, so nothing is formatted while it is held.
@@ -70,6 +98,7 @@ impl Traffic {
                 );
             }
         }
+        self.render_models(catalog, out);
         type Select = fn(&Histograms) -> &Histogram;
         let families: [(&str, &str, Select); 3] = [
             (

@@ -486,6 +486,14 @@ impl Fleet for NoFleet {
         None
     }
 
+    fn ready_workers(
+        &self,
+        _: pontoon_proto::id::VersionId,
+        _: &crate::health::Model,
+    ) -> Vec<WorkerId> {
+        Vec::new()
+    }
+
     fn all_report_stalls(&self) -> bool {
         true
     }

@@ -1,0 +1,184 @@
+//! Ranks the workers that may serve a stateless call or a new session. Pure.
+//!
+//! [`super::choice`] gives a call to the best worker for which the node has a credit. `session/open/placement.rs` sends an open to
+//! the directory of the best one.
+
+use crate::health::HealthState;
+use pontoon_proto::id::WorkerId;
+use std::time::Duration;
+
+/// A slot that a worker has, or may get.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Offer {
+    pub(crate) health: HealthState,
+    /// The round trip to its region. Sessions use the region's position in their order instead.
+    pub(crate) distance: Duration,
+    /// A session without a client holds the slot.
+    pub(crate) preempts: bool,
+    /// The worker has no calls.
+    pub(crate) is_idle: bool,
+}
+
+/// The facts about all workers that may serve the call.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Rivals {
+    /// At least one is not ejected.
+    has_alternative: bool,
+    has_idle_trusted: bool,
+}
+
+/// The position of an offer; the lowest is the best. The fields are compared in this order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Rank {
+    /// The worker has failed, and gets only the calls for which no other has a slot.
+    pub(crate) is_last_resort: bool,
+    pub(crate) distance: Duration,
+    pub(crate) preempts: bool,
+    pub(crate) tier: Tier,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Tier {
+    Trial,
+    Trusted,
+    LastChoice,
+}
+
+impl Rivals {
+    pub(crate) fn add(&mut self, health: HealthState, is_idle: bool) {
+        self.has_alternative |= health != HealthState::Ejected;
+        self.has_idle_trusted |= health == HealthState::Trusted && is_idle;
+    }
+}
+
+/// `None` if the worker's slots count as absent.
+pub(crate) fn rank(offer: Offer, rivals: Rivals) -> Option<Rank> {
+    // A trial of a hung worker costs a user's call, so a suspect gets one only if its slot is of use.
+    let is_worth_a_trial = offer.is_idle && !offer.preempts && !rivals.has_idle_trusted;
+    let (is_last_resort, tier) = match offer.health {
+        HealthState::Trusted => (false, Tier::Trusted),
+        HealthState::TrialDue => (false, Tier::Trial),
+        HealthState::Suspect { is_trial_due: true } if is_worth_a_trial => (false, Tier::Trial),
+        HealthState::Suspect { .. } => (false, Tier::LastChoice),
+        HealthState::Ejected if rivals.has_alternative => return None,
+        HealthState::Failing | HealthState::Ejected => (true, Tier::LastChoice),
+    };
+    Some(Rank {
+        is_last_resort,
+        distance: offer.distance,
+        preempts: offer.preempts,
+        tier,
+    })
+}
+
+/// The order among workers of the same rank.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Order {
+    /// The fewest calls per slot. The number breaks ties.
+    LeastBusy(u64),
+    /// The most calls, so that other workers become idle.
+    Busiest,
+    /// The same worker for the same value.
+    Affinity(u64),
+}
+
+impl Order {
+    /// The lowest key is the best.
+    pub(super) fn key(self, id: WorkerId, calls: u32, slots: u32) -> (u64, u64) {
+        match self {
+            Order::LeastBusy(random) => (
+                (u64::from(calls) << 32) / u64::from(slots.max(1)),
+                score(random, id),
+            ),
+            Order::Busiest => (!u64::from(calls), 0),
+            Order::Affinity(value) => (!score(value, id), 0),
+        }
+    }
+}
+
+/// A worker's score for an affinity (rendezvous hashing). The highest wins, and removing a worker doesn't reorder the others.
+pub(super) fn score(affinity: u64, worker: WorkerId) -> u64 {
+    let (high, low) = worker.0.as_u64_pair();
+    mix(mix(affinity ^ high) ^ low)
+}
+
+/// The finalizer of SplitMix64: each input bit changes about half of the output bits.
+pub(super) fn mix(number: u64) -> u64 {
+    let mixed = (number ^ (number >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    mixed ^ (mixed >> 31)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::HealthState::{Ejected, Failing, Suspect, TrialDue, Trusted};
+    use super::*;
+
+    const BUSY: Rivals = Rivals {
+        has_alternative: true,
+        has_idle_trusted: false,
+    };
+
+    fn offer(health: HealthState, distance_ms: u64, preempts: bool) -> Offer {
+        Offer {
+            health,
+            distance: Duration::from_millis(distance_ms),
+            preempts,
+            is_idle: true,
+        }
+    }
+
+    #[test]
+    fn c_sch_2_unused_slots_of_suspects_come_before_any_preemption() {
+        let suspect = Suspect {
+            is_trial_due: false,
+        };
+        let best_first = [
+            offer(TrialDue, 0, false),
+            offer(Trusted, 0, false),
+            offer(suspect, 0, false),
+            offer(TrialDue, 0, true),
+            offer(Trusted, 0, true),
+            offer(suspect, 0, true),
+            offer(TrialDue, 80, false),
+            offer(Trusted, 80, false),
+            offer(Failing, 0, false),
+        ];
+        let ranks = best_first.map(|offer| rank(offer, BUSY).unwrap());
+        assert!(ranks.is_sorted_by(|one, next| one < next), "{ranks:?}");
+    }
+
+    #[test]
+    fn c_eje_2_ejected_worker_gets_only_calls_that_no_other_may_serve() {
+        let ejected = offer(Ejected, 0, false);
+        assert_eq!(rank(ejected, BUSY), None);
+        assert!(rank(ejected, Rivals::default()).is_some());
+    }
+
+    #[test]
+    fn c_eje_3_suspect_gets_a_trial_only_if_it_is_idle_and_no_trusted_worker_is() {
+        let due = offer(Suspect { is_trial_due: true }, 0, false);
+        let tier = |offer, rivals| rank(offer, rivals).unwrap().tier;
+        assert_eq!(tier(due, BUSY), Tier::Trial);
+        assert_eq!(
+            tier(
+                Offer {
+                    is_idle: false,
+                    ..due
+                },
+                BUSY
+            ),
+            Tier::LastChoice
+        );
+        assert_eq!(
+            tier(
+                due,
+                Rivals {
+                    has_idle_trusted: true,
+                    ..BUSY
+                }
+            ),
+            Tier::LastChoice
+        );
+    }
+}

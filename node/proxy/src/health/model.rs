@@ -1,0 +1,174 @@
+//! `ModelHealth` collects the outcomes and the output of this node's calls to one worker for one model, and finds those that have
+//! stalled. While the worker is trusted, output costs one load.
+
+use super::state::{Event, State, Verdict};
+use super::table::Model;
+use super::version::VersionHealth;
+use parking_lot::Mutex;
+use pontoon_net::clock;
+use pontoon_proto::id::WorkerId;
+use slab::Slab;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// How long a call waits, while its worker produces no output for its model, until it has stalled.
+const STALLS_AFTER: Duration = Duration::from_secs(20);
+
+pub(super) struct ModelHealth {
+    worker: WorkerId,
+    pub(super) model: Model,
+    version: Arc<VersionHealth>,
+    /// Its state is not [`State::NEW`].
+    has_state: AtomicBool,
+    /// There was output since [`Calls::output`].
+    has_output: AtomicBool,
+    calls: Mutex<Calls>,
+}
+
+#[derive(Default)]
+struct Calls {
+    /// The calls that may stall.
+    waiting: Slab<Waiting>,
+    /// The time of the last output, up to a second too late.
+    output: Option<Instant>,
+}
+
+struct Waiting {
+    since: Instant,
+    /// Its stall has been reported.
+    is_reported: bool,
+}
+
+impl Waiting {
+    /// The start of its silence, if it has stalled.
+    fn stalled_since(&self, output: Option<Instant>, now: Instant) -> Option<Instant> {
+        let silent_since = output.map_or(self.since, |at| at.max(self.since));
+        (now >= silent_since + STALLS_AFTER).then_some(silent_since)
+    }
+}
+
+impl ModelHealth {
+    pub(super) fn new(worker: WorkerId, model: Model, version: Arc<VersionHealth>) -> Self {
+        Self {
+            worker,
+            model,
+            version,
+            has_state: AtomicBool::new(false),
+            has_output: AtomicBool::new(false),
+            calls: Mutex::default(),
+        }
+    }
+
+    pub(super) fn has_state(&self) -> bool {
+        self.has_state.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn needs_sweep(&self) -> bool {
+        self.has_state() || self.has_output.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn state(&self) -> State {
+        if !self.has_state() {
+            return State::NEW;
+        }
+        self.version
+            .update(|table| table.get(&self.model, self.worker))
+    }
+
+    /// Forgets a departed worker.
+    pub(super) fn clear(&self) {
+        self.version.update(|table| {
+            table.set(&self.model, self.worker, State::NEW);
+            self.has_state.store(false, Ordering::Relaxed);
+        });
+    }
+
+    pub(super) fn step(&self, event: Event) {
+        let is_failure = matches!(
+            event,
+            Event::Ended {
+                verdict: Verdict::Failure(_),
+                ..
+            }
+        );
+        if !self.has_state() && !is_failure && !matches!(event, Event::Stalled { .. }) {
+            return;
+        }
+        let now = clock::now();
+        let note = |state| self.has_state.store(state != State::NEW, Ordering::Relaxed);
+        self.version
+            .step(&self.model, self.worker, event, now, note);
+        if is_failure {
+            // The next output must end this run of failures.
+            self.take_output(&mut self.calls.lock(), now);
+        }
+    }
+
+    pub(super) fn output(&self) {
+        if !self.has_output.load(Ordering::Relaxed) {
+            self.has_output.store(true, Ordering::Relaxed);
+            self.step(Event::Output);
+        }
+    }
+
+    fn take_output(&self, calls: &mut Calls, now: Instant) {
+        if self.has_output.swap(false, Ordering::Relaxed) {
+            calls.output = Some(now);
+            calls
+                .waiting
+                .iter_mut()
+                .for_each(|(_, call)| call.is_reported = false);
+        }
+    }
+
+    /// A call waits for output from now on. Returns its key.
+    pub(super) fn wait(&self) -> usize {
+        self.calls.lock().waiting.insert(Waiting {
+            since: clock::now(),
+            is_reported: false,
+        })
+    }
+
+    /// The call no longer waits. Returns whether it has stalled, and there was no output since.
+    pub(super) fn stop_waiting(&self, key: usize) -> bool {
+        let mut calls = self.calls.lock();
+        let call = calls.waiting.remove(key);
+        if self.has_output.load(Ordering::Relaxed) {
+            return false;
+        }
+        let stalled = call.stalled_since(calls.output, clock::now());
+        drop(calls);
+        if let Some(silent_since) = stalled.filter(|_| !call.is_reported) {
+            self.step(Event::Stalled { silent_since });
+        }
+        stalled.is_some()
+    }
+
+    /// Reports the calls that have stalled since the last sweep. Returns the time of the last output.
+    pub(super) fn sweep(&self, now: Instant) -> Option<Instant> {
+        let mut calls = self.calls.lock();
+        self.take_output(&mut calls, now);
+        let output = calls.output;
+        let unreported = calls
+            .waiting
+            .iter_mut()
+            .filter(|(_, call)| !call.is_reported);
+        let stalled = unreported.filter_map(|(_, call)| {
+            let silent_since = call.stalled_since(output, now)?;
+            call.is_reported = true;
+            Some(Event::Stalled { silent_since })
+        });
+        let stalled = Vec::from_iter(stalled);
+        let has_waiting_calls = !calls.waiting.is_empty();
+        drop(calls);
+        stalled.into_iter().for_each(|event| self.step(event));
+        self.step(Event::Tick { has_waiting_calls });
+        // Output may have raced with a stall.
+        if self.has_output.load(Ordering::Relaxed) && self.state().stall().is_some() {
+            self.step(Event::Output);
+        }
+        output
+    }
+}

@@ -1,0 +1,113 @@
+//! `VersionHealth` shares the health [`Table`] of a version between its calls, the sweep and the choice of workers.
+
+use super::state::{Event, State};
+use super::table::{HealthStates, Model, Table};
+use parking_lot::Mutex;
+use pontoon_proto::id::WorkerId;
+use std::mem::discriminant;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+#[derive(Debug, Default)]
+pub(crate) struct VersionHealth {
+    table: Mutex<Table>,
+    /// The table is not empty. Otherwise calls take no lock.
+    has_entries: AtomicBool,
+    /// Requests a sweep, so that the reports show a change immediately.
+    pub(super) sweep: Arc<Notify>,
+    /// Wakes all waiters if a worker has entered another state.
+    pub(crate) changed: Notify,
+}
+
+impl VersionHealth {
+    pub(super) fn new(sweep: Arc<Notify>) -> Self {
+        Self {
+            sweep,
+            ..Self::default()
+        }
+    }
+
+    /// The states of those of a model's `workers` that are not trusted. `workers` is only called if there may be any.
+    pub(crate) fn states(
+        &self,
+        model: &Model,
+        workers: impl FnOnce() -> Vec<WorkerId>,
+        ejects: bool,
+        now: Instant,
+    ) -> HealthStates {
+        if !self.has_entries.load(Ordering::Relaxed) {
+            return HealthStates::new();
+        }
+        let workers = workers();
+        self.table.lock().states(model, &workers, ejects, now)
+    }
+
+    /// The worker was chosen for a call or a new session. Returns whether that is its trial.
+    pub(crate) fn choose(&self, model: &Model, worker: WorkerId, now: Instant) -> bool {
+        self.has_entries.load(Ordering::Relaxed)
+            && self.update(|table| {
+                let [before, after] = table.step(model, worker, Event::Chosen, now);
+                before != after
+            })
+    }
+
+    /// Applies an event, and passes the new state to `then` under the lock.
+    pub(super) fn step(
+        &self,
+        model: &Model,
+        worker: WorkerId,
+        event: Event,
+        now: Instant,
+        then: impl FnOnce(State),
+    ) {
+        let [before, after] = self.update(|table| {
+            let states = table.step(model, worker, event, now);
+            then(states[1]);
+            states
+        });
+        if discriminant(&before) != discriminant(&after) {
+            self.sweep.notify_one();
+            self.changed.notify_waiters();
+        }
+    }
+
+    pub(super) fn update<T>(&self, change: impl FnOnce(&mut Table) -> T) -> T {
+        let table = &mut *self.table.lock();
+        let result = change(table);
+        self.has_entries.store(!table.is_empty(), Ordering::Relaxed);
+        result
+    }
+}
+
+#[cfg(test)]
+impl VersionHealth {
+    /// Makes a worker fail for calls without a model.
+    pub(crate) fn fail(&self, worker: WorkerId, now: Instant) {
+        let verdict = super::state::Verdict::Failure(super::CallFailure::Lost);
+        for _ in 0..super::state::FAILURES {
+            self.step(
+                &None,
+                worker,
+                Event::Ended {
+                    began: now,
+                    verdict,
+                },
+                now,
+                drop,
+            );
+        }
+    }
+
+    /// Makes it a suspect.
+    pub(crate) fn stall(&self, worker: WorkerId, now: Instant) {
+        self.step(
+            &None,
+            worker,
+            Event::Stalled { silent_since: now },
+            now,
+            drop,
+        );
+    }
+}
