@@ -246,6 +246,30 @@ tests:
               summary: More than 90 % of the calls to function resets of tenant acme fail.
               runbook: docs/alerts.md#pontoonfunctionfails
 
+  - name: a model that keeps failing is named within a minute, with the cause, although its function mostly works
+    interval: 15s
+    input_series:
+      - series: pontoon_function_calls_total{job="pontoon", tenant="acme", function="llm", function_id="1", status="ok"}
+        values: 0+100x40
+      - series: pontoon_function_calls_total{job="pontoon", tenant="acme", function="llm", function_id="1", status="unavailable"}
+        values: 0x20 10+10x19
+      - series: pontoon_model_calls_total{job="pontoon", tenant="acme", function="llm", function_id="1", model="qwen", status="ok"}
+        values: 0+10x20 200x19
+      - series: pontoon_model_calls_total{job="pontoon", tenant="acme", function="llm", function_id="1", model="qwen", status="unavailable"}
+        values: 0x20 10+10x19
+      - series: pontoon_function_failed_calls{job="pontoon", tenant="acme", function="llm", function_id="1", model="qwen", cause="no worker"}
+        values: _x20 10+10x19
+    alert_rule_test:
+      - alertname: PontoonCallsKeepFailing
+        eval_time: 5m
+      - alertname: PontoonCallsKeepFailing
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: page, job: pontoon, tenant: acme, function: llm, function_id: "1", model: qwen}
+            exp_annotations:
+              summary: "Calls to model qwen of function llm of tenant acme keep failing: no worker."
+              runbook: docs/alerts.md#pontooncallskeepfailing
+
   - name: a stall needs 15 minutes and three calls, and an ejection 15 minutes
     interval: 1m
     input_series:

@@ -62,6 +62,30 @@ groups:
           summary: More than 90 % of the calls to function {{ $labels.function }} of tenant {{ $labels.tenant }} fail.
           runbook: docs/alerts.md#pontoonfunctionfails
 
+      # The first half is the fast one, and the second is for rare calls.
+      - alert: PontoonCallsKeepFailing
+        expr: |
+          sum by (job, tenant, function, function_id, model) (
+            increase({__name__=~"pontoon_function_calls_total|pontoon_model_calls_total", status=~"worker_error|unavailable|abandoned", function_id!=""}[45s])
+          ) >= 5 > sum by (job, tenant, function, function_id, model) (
+            increase({__name__=~"pontoon_function_calls_total|pontoon_model_calls_total", status=~"ok", function_id!=""}[45s])
+          )
+            or
+          sum by (job, tenant, function, function_id, model) (
+            increase({__name__=~"pontoon_function_calls_total|pontoon_model_calls_total", status=~"worker_error|unavailable|abandoned", function_id!=""}[5m])
+          ) >= 3 unless sum by (job, tenant, function, function_id, model) (
+            increase({__name__=~"pontoon_function_calls_total|pontoon_model_calls_total", status=~"ok", function_id!=""}[5m])
+          ) > 0
+        labels:
+          severity: page
+        annotations:
+          summary: >-
+            Calls to {{ with $labels.model }}model {{ . }} of {{ end }}function {{ $labels.function }}
+            of tenant {{ $labels.tenant }} keep failing
+            {{- with printf "pontoon_function_failed_calls{function_id=%q, model=%q}" $labels.function_id $labels.model | query -}}
+            : {{ . | first | label "cause" }}{{ end }}.
+          runbook: docs/alerts.md#pontooncallskeepfailing
+
       - alert: PontoonWorkerStalled
         expr: |
           max by (job, worker, worker_id) (pontoon_worker_stalled_seconds) >= 900

@@ -165,6 +165,8 @@ fn no_panel_is_empty_and_each_alert_can_be_evaluated_and_has_a_runbook() {
         let words = expression.split(|letter: char| !letter.is_alphanumeric() && letter != '_');
         metrics.extend(words.filter(|word| word.starts_with("pontoon_") || *word == "up"));
     }
+    // This cluster has no models. The simulation tests of C-SCH-5 read that metric.
+    metrics.remove("pontoon_model_calls_total");
     // An alert on a missing metric would never fire.
     for metric in metrics {
         assert!(prometheus.has_data(metric), "{metric} has no data");
