@@ -110,8 +110,3 @@ async fn create_key(
     });
     Ok(admin.create_key(request).await?.into_inner().secret)
 }
-
-/// Whether a worker takes calls. A fault that breaks its connections may eject it, and without further calls it has no trial.
-pub(super) fn is_in_service(worker: &pb::Worker) -> bool {
-    matches!(&*worker.state, "ready" | "ejected")
-}

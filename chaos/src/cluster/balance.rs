@@ -1,6 +1,6 @@
 //! Counts the workers, used slots and sessions that are left after a run, and lists and ends sessions through the admin API.
 
-use super::admin::{is_in_service, timed};
+use super::admin::timed;
 use super::world::World;
 use crate::error::Error;
 use pontoon_proto::admin as pb;
@@ -27,7 +27,7 @@ impl World {
     pub async fn balance(&self, node: usize) -> Result<Balance, Error> {
         let mut balance = Balance::default();
         for worker in self.list_workers(node).await? {
-            balance.ready += usize::from(is_in_service(&worker));
+            balance.ready += usize::from(worker.state == "ready");
             balance.slots += worker.slots_used;
         }
         for session in self.list_sessions(node).await? {

@@ -564,8 +564,8 @@ impl World {
             }
             let mut ready = 0;
             for worker in self.list_workers(0).await? {
-                let well = super::admin::is_in_service(&worker)
-                    && worker.attached_at.len() >= self.nodes.len().min(2);
+                let well =
+                    worker.state == "ready" && worker.attached_at.len() >= self.nodes.len().min(2);
                 ready += usize::from(well);
             }
             if ready == workers {

@@ -37,6 +37,9 @@ pub struct Options {
     /// Inject a bug, which the checks must detect
     #[arg(long, value_enum)]
     pub bug: Option<Bug>,
+    /// Run only the pool of workers, on a cluster without other faults
+    #[arg(long, conflicts_with = "bug")]
+    pub pool: bool,
     /// Print the log of all processes to stderr, with a filter such as info,pontoon_proxy=debug
     #[arg(long, requires = "seed", conflicts_with = "seeds")]
     pub log: Option<String>,
@@ -90,7 +93,15 @@ fn run_in_process(seed: u64, options: &Options) -> Result<Verdict, Error> {
     let thread = thread::Builder::new()
         .name("chaos".into())
         .stack_size(STACK_BYTES);
-    thread.spawn(move || sender.send(super::run(seed, bug, shared)))?;
+    let is_pool = options.pool;
+    let run = move || {
+        if is_pool {
+            super::run_pool(seed, shared)
+        } else {
+            super::run(seed, bug, shared)
+        }
+    };
+    thread.spawn(move || sender.send(run()))?;
     let result = receiver.recv_timeout(STUCK_AFTER);
     let mut verdict = verdict.lock().clone();
     let failure = match result {
@@ -125,7 +136,7 @@ fn report_first_panic(verdict: Arc<Mutex<Verdict>>, prints_log: bool) {
 
 fn run_child(seed: u64, options: &Options) -> Result<Verdict, Error> {
     let mut child = Command::new(std::env::current_exe()?);
-    child.args(arguments(seed, options.bug)).arg("--in-process");
+    child.args(arguments(seed, options)).arg("--in-process");
     if let Some(filter) = &options.log {
         child.args(["--log", filter]).env(LOG_VARIABLE, filter);
     }
@@ -140,16 +151,17 @@ fn run_child(seed: u64, options: &Options) -> Result<Verdict, Error> {
 }
 
 /// The arguments that run one seed.
-fn arguments(seed: u64, bug: Option<Bug>) -> Vec<String> {
+fn arguments(seed: u64, options: &Options) -> Vec<String> {
     let mut arguments = vec!["sim".to_owned(), "--seed".to_owned(), seed.to_string()];
-    if let Some(bug) = bug.and_then(|bug| bug.to_possible_value()) {
+    if let Some(bug) = options.bug.and_then(|bug| bug.to_possible_value()) {
         arguments.extend(["--bug".to_owned(), bug.get_name().to_owned()]);
     }
+    arguments.extend(options.pool.then(|| "--pool".to_owned()));
     arguments
 }
 
-fn describe_failure(seed: u64, bug: Option<Bug>, failure: &str) -> String {
-    let arguments = arguments(seed, bug).join(" ");
+fn describe_failure(seed: u64, options: &Options, failure: &str) -> String {
+    let arguments = arguments(seed, options).join(" ");
     format!("seed {seed}: {failure}\n  repeat with: cargo run -p pontoon-chaos -- {arguments}")
 }
 
@@ -166,7 +178,7 @@ fn run_many(seeds: Range<u64>, options: &Options) -> Result<Summary, Error> {
             summary.durations.push(start.elapsed());
             summary.coverage.add(seed, verdict.counters);
             if let Some(failure) = verdict.failure {
-                let failure = describe_failure(seed, options.bug, &failure);
+                let failure = describe_failure(seed, options, &failure);
                 eprintln!("{failure}");
                 summary.failures.insert(seed, failure);
             }
@@ -212,7 +224,7 @@ fn describe_summary(mut summary: Summary, options: &Options) -> (String, Vec<Str
         "{runs} seeds, {failed} failed; a seed takes {median:.2?} (median), {p95:.2?} (p95)\n{coverage}"
     );
     let mut errors: Vec<String> = summary.failures.into_values().take(1).collect();
-    if options.bug.is_none() {
+    if options.bug.is_none() && !options.pool {
         errors.extend(coverage.violations());
     }
     (output, errors)

@@ -2,7 +2,7 @@
 //!
 //! A seed chooses the `deployment`, the load of the `clients`, the `faults`, the `cuts` of links and the actions of the
 //! `operator`. `consensus` and `replicas` check the nodes from inside during the run, `liveness` checks the recovery, and
-//! `history` checks what clients and workers have seen. Some runs end with an overloaded or faulty worker `pool`.
+//! `history` checks what clients and workers have seen. Some runs end with a `pool` of workers under random load.
 //! `command` runs many seeds, and `coverage` checks that they did enough.
 //! `docs/internals/simulation.md` lists the checks.
 
@@ -143,6 +143,21 @@ fn run(seed: u64, bug: Option<Bug>, verdict: Arc<Mutex<Verdict>>) -> String {
             "the digest of all packets is {:016x}",
             world.sim.network().digest()
         ));
+        world.sim.log()
+    })
+}
+
+/// As [`run`], with only the pool.
+fn run_pool(seed: u64, verdict: Arc<Mutex<Verdict>>) -> String {
+    pontoon_sim::simulate(seed, async |sim| {
+        let world = World {
+            sim,
+            random: Random::new(seed),
+            bug: None,
+            verdict,
+        };
+        let cluster = pool::start_cluster(&world).await;
+        Box::pin(pool::check(&world, &cluster)).await;
         world.sim.log()
     })
 }
