@@ -61,6 +61,8 @@ pub(super) struct Choice<'a> {
     /// `None` if all are trusted.
     health: Option<Rc<HealthStates>>,
     rivals: Rivals,
+    /// No worker has a free slot. Only computed if some are not trusted.
+    is_full: bool,
     /// The distance of the best usable worker.
     nearest: Duration,
 }
@@ -87,6 +89,7 @@ impl<'a> Choice<'a> {
             skips_http1: need.kind == CallKind::Grpc && has_http2(),
             health: None,
             rivals: Rivals::default(),
+            is_full: false,
             nearest: Duration::ZERO,
         };
         let states = health(&|| choice.permitted().map(|(id, _)| id).collect());
@@ -100,6 +103,10 @@ impl<'a> Choice<'a> {
                 );
             }
             choice.rivals = rivals;
+            let is_full = choice
+                .permitted()
+                .all(|(_, worker)| !worker.has_free_slot(now));
+            choice.is_full = is_full;
         }
         // The worker at which a call has failed still counts as a rival: its result is better than that of an ejected one.
         choice.except = need.except;
@@ -167,6 +174,7 @@ impl<'a> Choice<'a> {
                     || other.known.region == worker.known.region)
         };
         rank.tier == Tier::LastChoice
+            && !self.is_full
             && self.usable().any(|(_, other, of_other)| {
                 is_better(other, of_other) && other.has_free_slot(self.now)
             })

@@ -336,13 +336,21 @@ impl<T> Pool<T> {
 
     /// The next report to a sidecar, and a node that should return idle credits for it.
     pub(super) fn demand(&mut self, id: WorkerId, now: Instant) -> (Demand, Option<NodeId>) {
-        let waiting = self
-            .has_waiting()
-            .then(|| self.waiting_for(&self.choices(now), id, now));
-        let (waiting, waited) = waiting.unwrap_or_default();
+        // Each worker gets a report every second, and a choice takes a pass over all of them.
+        let revision = self.queue.revision();
+        let known = self
+            .workers
+            .get(&id)
+            .and_then(|worker| worker.stream.demand);
+        let (waiting, since) = match known {
+            _ if !self.has_waiting() => (0, now),
+            Some((at, waiting, since)) if at == revision && waiting > 0 => (waiting, since),
+            _ => self.waiting_for(&self.choices(now), id, now),
+        };
         let Some(worker) = self.worker(id) else {
             return Default::default();
         };
+        worker.stream.demand = Some((revision, waiting, since));
         worker.return_idle(worker.stream.wanted);
         let lacks_credits = waiting > worker.stream.reported_waiting && worker.has_free_slot(now);
         worker.stream.reported_waiting = waiting;
@@ -350,7 +358,7 @@ impl<T> Pool<T> {
             returned: std::mem::take(&mut worker.stream.returned),
             active: worker.stream.active,
             waiting,
-            waited_ms: waited.as_millis() as u64,
+            waited_ms: (now - since).as_millis() as u64,
             carried: worker.carried,
             slots: worker.known.slots,
             ..Demand::default()
@@ -358,22 +366,22 @@ impl<T> Pool<T> {
         (demand, worker.stream.idle_at.take_if(|_| lacks_credits))
     }
 
-    /// The number of waiting calls that may use a worker, at most its slots; and how long the first one's tenant has waited for
+    /// The number of waiting calls that may use a worker, at most its slots; and since when the first one's tenant has waited for
     /// its turn.
     fn waiting_for<'a>(
         &'a self,
         choices: &Choices<'a>,
         id: WorkerId,
         now: Instant,
-    ) -> (u32, Duration) {
+    ) -> (u32, Instant) {
         let Some(worker) = self.workers.get(&id) else {
-            return Default::default();
+            return (0, now);
         };
         let delays = choices.usual.each_ref();
         let delays = delays.map(|choice| choice.delay(id, worker));
         let least = delays.into_iter().flatten().min();
         let Some(earliest) = self.is_selective.then_some(Duration::ZERO).or(least) else {
-            return Default::default();
+            return (0, now);
         };
         let calls = self.queue.in_turn().flat_map(|(user, line, turn)| {
             let calls = line.values();
@@ -392,17 +400,17 @@ impl<T> Pool<T> {
                 .map(move |call| turn.max(call.since))
         });
         let mut turns = calls.take(worker.known.slots as usize);
-        turns.next().map_or_else(Default::default, |first| {
+        turns.next().map_or((0, now), |first| {
             (
                 1 + turns.count() as u32,
-                (now - first).saturating_sub(least.unwrap_or_default() * IDLE_TRIPS),
+                first + least.unwrap_or_default() * IDLE_TRIPS,
             )
         })
     }
 
     /// The workers whose sidecars have an outdated number of waiting calls. Unless `is_exact`, it skips those that are
     /// probably current.
-    pub(super) fn outdated(&self, is_exact: bool, now: Instant) -> Vec<WorkerId> {
+    pub(super) fn outdated(&mut self, is_exact: bool, now: Instant) -> Vec<WorkerId> {
         let choices = self.choices(now);
         let is_outdated = |id: WorkerId, worker: &Worker| {
             let reported = worker.stream.reported_waiting;
@@ -414,7 +422,12 @@ impl<T> Pool<T> {
             .workers
             .iter()
             .filter(|(id, worker)| is_outdated(**id, worker));
-        outdated.map(|(id, _)| *id).collect()
+        let outdated = Vec::from_iter(outdated.map(|(id, _)| *id));
+        drop(choices);
+        for id in &outdated {
+            self.worker(*id).map(|worker| worker.stream.demand.take());
+        }
+        outdated
     }
 
     /// Whether a report to a sidecar must not be delayed, because calls wait here or elsewhere.

@@ -83,6 +83,8 @@ pub(super) struct Stream {
     pub(super) returned: u32,
     /// The number of waiting calls that the sidecar assumes.
     pub(super) reported_waiting: u32,
+    /// The revision of the queue at the last report, with that number and the start of their wait.
+    pub(super) demand: Option<((u64, usize), u32, Instant)>,
     /// Another node that has idle credits.
     pub(super) idle_at: Option<NodeId>,
     /// The worker gets no calls until this time.
