@@ -9,6 +9,7 @@ use super::Counters;
 use super::control::contact::Contact;
 use super::stateless::callers::Callers;
 use super::tunnel::attempts::{Attempt, Attempts};
+use std::sync::OnceLock;
 
 use super::control::quorum::Quorums;
 use super::control::stalls::Stalls;
@@ -34,7 +35,6 @@ use pontoon_proto::worker::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::OnceLock;
 use std::time::Duration;
 use tokio::sync::{OnceCell, mpsc, watch};
 use tokio::time::Instant;
@@ -71,6 +71,8 @@ pub(super) struct WorkerIncarnation {
     pub(super) drains: watch::Sender<Drains>,
     /// The worker's protocol and processes, as detected by the health check.
     pub(super) worker: Found,
+    /// Its listeners on the port of `--grpc-worker`, as of the first session there.
+    pub(super) grpc_sockets: OnceLock<BTreeSet<u64>>,
     /// Cancelled when the worker is dead; ends idle links, which belong to no session.
     pub(super) over: CancellationToken,
     /// Cancelled when its only session has ended, with `--recycle`.
@@ -187,6 +189,7 @@ impl WorkerIncarnation {
             status: watch::Sender::new(status),
             drains: watch::Sender::default(),
             worker,
+            grpc_sockets: OnceLock::new(),
             over: CancellationToken::new(),
             spent: CancellationToken::new(),
             callers: Callers::default(),

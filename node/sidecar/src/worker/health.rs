@@ -439,7 +439,7 @@ impl Probe {
                 }
             }
             self.alone = Some(owners.len() == 1);
-        } else if self.alone == Some(true) {
+        } else if self.alone == Some(true) && owners.iter().any(|pid| self.owners.contains(pid)) {
             // Ignores later children, which have merely inherited the socket.
             owners.retain(|pid| self.owners.contains(pid));
         }

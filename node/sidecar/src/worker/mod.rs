@@ -17,5 +17,6 @@ pub(crate) mod models;
 pub(crate) mod processes;
 pub(crate) mod protocol;
 pub(crate) mod remote;
+pub(crate) mod rivals;
 pub(crate) mod supervisor;
 pub mod target;

@@ -66,15 +66,18 @@ pub(crate) fn identity(sockets: &BTreeSet<u64>, owners: &[u32]) -> Option<[u8; 3
 }
 
 /// Whether a process has one of these sockets open.
-fn has_socket(pid: u32, sockets: &BTreeSet<u64>) -> bool {
+pub(super) fn has_socket(pid: u32, sockets: &BTreeSet<u64>) -> bool {
     platform::sockets_of(pid).any(|inode| sockets.contains(&inode))
+}
+
+/// The socket at the other end of a connection of ours; `None` while no process has accepted it.
+pub(super) fn accepted_socket(stream: &TcpStream) -> Option<u64> {
+    platform::accepted_socket(stream.local_addr().ok()?, stream.peer_addr().ok()?)
 }
 
 /// Which of these processes has accepted a connection of ours; `None` while none has.
 pub(crate) fn accepted_by(stream: &TcpStream, among: &[u32]) -> Option<u32> {
-    let ours = stream.local_addr().ok()?;
-    let theirs = stream.peer_addr().ok()?;
-    let sockets = BTreeSet::from([platform::accepted_socket(ours, theirs)?]);
+    let sockets = BTreeSet::from([accepted_socket(stream)?]);
     among.iter().copied().find(|pid| has_socket(*pid, &sockets))
 }
 

@@ -12,8 +12,8 @@ use pontoon_net::on_wake::OnWake;
 use super::routes::Route;
 use crate::timeouts;
 use crate::transport::ConnectOptions;
-use crate::worker::processes;
 use crate::worker::target::{self, Connection};
+use crate::worker::{processes, rivals};
 use bytes::BytesMut;
 use futures::StreamExt as _;
 use futures::future::OptionFuture;
@@ -262,29 +262,37 @@ pub(crate) async fn dial_worker(
     incarnation: &WorkerIncarnation,
     order: &TunnelRequest,
 ) -> Result<Connection, String> {
-    if let Some(port) = incarnation
-        .settings
-        .grpc_worker
-        .as_ref()
-        .filter(|_| order.is_grpc)
-    {
-        return port
-            .dial_in_turn(timeouts::DIAL, Speaks::Http2)
-            .await
-            .map_err(of_worker);
-    }
-    clock::within(timeouts::DIAL, dial_process(incarnation, order.session()))
+    let session = order.session();
+    // Any process may serve a stateless call.
+    let (processes, wanted) = session
+        .map(|id| incarnation.processes(id))
+        .unwrap_or_default();
+    let dial = async {
+        match &incarnation.settings.grpc_worker {
+            Some(port) if order.is_grpc => {
+                let find = || rivals::own_sockets(port, &processes);
+                let sockets = session.map(|_| incarnation.grpc_sockets.get_or_init(find));
+                rivals::dial(port, Speaks::Http2, &processes, sockets)
+                    .await
+                    .map_err(of_worker)
+            }
+            _ => dial_process(incarnation, session, &processes, wanted).await,
+        }
+    };
+    clock::within(timeouts::DIAL, dial)
         .await
         .ok_or_else(|| "connection to the worker timed out".to_owned())?
 }
 
+/// `wanted` is the one of `processes` that owns the session, if that is known.
 async fn dial_process(
     incarnation: &WorkerIncarnation,
     session: Option<RequestId>,
+    processes: &[u32],
+    mut wanted: Option<u32>,
 ) -> Result<Connection, String> {
-    let mut stream = dial_any(incarnation).await?;
+    let mut stream = dial_any(incarnation, processes).await?;
     let Some(id) = session else { return Ok(stream) };
-    let (processes, mut wanted) = incarnation.processes(id);
     if processes.len() < 2 {
         return Ok(stream);
     }
@@ -294,7 +302,7 @@ async fn dial_process(
         let Some(socket) = target::tcp(&stream) else {
             return Ok(stream);
         };
-        let Some(process) = accepted_by(socket, &processes, wanted.is_none()).await else {
+        let Some(process) = accepted_by(socket, processes, wanted.is_none()).await else {
             return Ok(stream);
         };
         let has_it = incarnation.settle(id, process);
@@ -304,7 +312,7 @@ async fn dial_process(
         wanted = Some(has_it);
         others.push(stream);
         sleep(timeouts::PROCESS_DELAY_STEP * attempt).await;
-        stream = dial_any(incarnation).await?;
+        stream = dial_any(incarnation, processes).await?;
     }
     Err(format!(
         "{} processes share the worker's port, and the one that owns the session does not accept connections",
@@ -329,13 +337,16 @@ async fn accepted_by(stream: &TcpStream, among: &[u32], may_wait: bool) -> Optio
     }
 }
 
-async fn dial_any(incarnation: &WorkerIncarnation) -> Result<Connection, String> {
+async fn dial_any(
+    incarnation: &WorkerIncarnation,
+    processes: &[u32],
+) -> Result<Connection, String> {
     let worker = &incarnation.worker;
     let speaks = match incarnation.settings.grpc_worker {
         Some(_) => Speaks::Http1,
         None => worker.speaks,
     };
-    let dial = worker.target.dial_in_turn(timeouts::DIAL, speaks);
+    let dial = rivals::dial(&worker.target, speaks, processes, worker.sockets.as_ref());
     let stream = dial.await.map_err(of_worker)?;
     // If the worker's processes are visible, their exit is detected directly.
     if worker.processes.is_empty()
