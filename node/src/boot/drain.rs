@@ -12,7 +12,8 @@
 //! Otherwise they would route new and reconnecting clients to a closed port. At the deadline the remaining calls are
 //! aborted, and the node reports that it is drained, with `cut` set.
 //!
-//! The only ready node has nowhere to send its clients, so after SIGTERM it serves until no call is in flight.
+//! While no other node is both ready and not stopping, clients have nowhere to go. So after SIGTERM the node then serves until no call
+//! is in flight, even if its drain has begun.
 
 use pontoon_net::clock;
 use pontoon_net::drain::{Drain, DrainControl, Stage};
@@ -30,7 +31,7 @@ use tokio::time::{Instant, timeout};
 /// How often a drain checks the remaining work.
 const CHECK_EVERY: Duration = Duration::from_millis(100);
 
-/// The same for the only ready node, which waits for a gap between calls.
+/// The same for a stopping node that still serves, which waits for a gap between calls.
 const IDLE_CHECK_EVERY: Duration = Duration::from_millis(10);
 
 /// How long that node waits for its clients to close their connections. It rejects new ones meanwhile.
@@ -146,6 +147,8 @@ struct Inner {
     progress: watch::Sender<Progress>,
     /// The process is shutting down.
     ending: AtomicBool,
+    /// An operator or a disk failure has requested the drain, so it continues without other nodes.
+    is_required: AtomicBool,
     cluster: Cluster,
     port: Arc<WorkerPort>,
     count: Count,
@@ -164,6 +167,7 @@ impl DrainHandle {
             drain: Drain::default(),
             progress: watch::Sender::new(Progress::Serving),
             ending: AtomicBool::new(false),
+            is_required: AtomicBool::new(false),
             cluster,
             port,
             count,
@@ -189,6 +193,7 @@ impl DrainHandle {
     /// Starts a drain, or changes its deadline. The notice period takes at most half of `within`; the rest is for
     /// calls.
     pub(super) fn begin(&self, within: Duration) {
+        self.0.is_required.store(true, Ordering::Release);
         self.begin_after(self.0.notice.min(within / 2), within);
     }
 
@@ -235,7 +240,8 @@ impl DrainHandle {
     /// away; they have `grace` from then on. A drain in progress keeps its deadline, unless `may_shorten` and the new
     /// one is earlier.
     pub(super) async fn begin_final(&self, grace: Duration, may_shorten: bool) -> Instant {
-        self.0.ending.store(true, Ordering::Release);
+        self.mark_stopping();
+        self.0.is_required.store(true, Ordering::Release);
         let now = clock::now();
         let usual = self.0.notice + grace;
         let within = match *self.0.progress.borrow() {
@@ -245,38 +251,53 @@ impl DrainHandle {
             Progress::Draining { by, .. } => by.saturating_duration_since(now),
             Progress::Serving | Progress::Drained { .. } => usual,
         };
-        self.begin_after(self.0.notice.min(within), within);
-        self.0.drain.listener().reached(Stage::Draining).await;
+        self.begin_until(now + within).await;
         now + within
     }
 
-    /// The drain before the process ends, if no other node could take its clients: it stays ready until no call is in flight.
-    /// Returns false if that has not happened within `grace`.
-    pub(super) async fn serve_until_idle(&self, grace: Duration) -> bool {
+    /// Notifies the other nodes that this one won't take their clients.
+    pub(super) fn mark_stopping(&self) {
         self.0.ending.store(true, Ordering::Release);
+    }
+
+    /// Starts a drain with this deadline, and returns once clients are being sent away.
+    pub(super) async fn begin_until(&self, deadline: Instant) {
+        let within = deadline.saturating_duration_since(clock::now());
+        self.begin_after(self.0.notice.min(within), within);
+        self.0.drain.listener().reached(Stage::Draining).await;
+    }
+
+    /// Cancels the drain of [`Self::begin_until`]. Returns false if it must continue, or has nothing left to wait for.
+    pub(super) fn serve_again(&self) -> bool {
+        let may_serve = !self.0.is_required.load(Ordering::Acquire) && !self.work().is_idle();
+        if may_serve {
+            self.resume();
+        }
+        may_serve
+    }
+
+    /// The drain before the process ends, if no other node could take its clients: it stays ready until no call is in flight.
+    pub(super) async fn serve_until_idle(&self) {
         tracing::info!(
-            "stopping: no other node is ready, so this one serves until no call is in flight, at most {grace:?}"
+            "stopping: no other node can take its clients, so this one serves until no call is in flight"
         );
         let until = async |is_done: fn(Work) -> bool| {
             while !is_done(self.work()) {
                 tokio::time::sleep(IDLE_CHECK_EVERY).await;
             }
         };
-        let idle = async {
-            loop {
-                until(Work::has_no_calls).await;
-                self.0.drain.enter(Stage::Draining);
-                let _or_dead = timeout(CLOSE_TIMEOUT, until(Work::is_idle)).await;
-                if self.work().has_no_calls() {
-                    return;
-                }
-                // A long call raced with the GOAWAY. An operator's drain stays in force.
-                if self.is_serving() {
-                    self.0.drain.resume();
-                }
+        loop {
+            until(Work::has_no_calls).await;
+            self.0.drain.enter(Stage::Draining);
+            let _or_dead = timeout(CLOSE_TIMEOUT, until(Work::is_idle)).await;
+            if self.work().has_no_calls() {
+                return;
             }
-        };
-        timeout(grace, idle).await.is_ok()
+            // A long call raced with the GOAWAY. An operator's drain stays in force.
+            if self.is_serving() {
+                self.0.drain.resume();
+            }
+        }
     }
 
     /// Whether no drain has begun.
@@ -295,13 +316,18 @@ impl DrainHandle {
                     .to_owned(),
             );
         }
+        self.resume();
+        Ok(())
+    }
+
+    fn resume(&self) {
+        self.0.is_required.store(false, Ordering::Release);
         if self.0.progress.send_replace(Progress::Serving) != Progress::Serving {
             self.0.cluster.set_leaving(false);
             self.0.port.set_draining(false);
             self.0.drain.resume();
             tracing::info!("serving again: the drain was cancelled");
         }
-        Ok(())
     }
 
     fn tell(&self) {
@@ -364,6 +390,7 @@ impl DrainHandle {
         };
         NodeState {
             ready: false,
+            stopping: self.0.ending.load(Ordering::Acquire),
             stage: stage.into(),
             drain_left_ms: left.as_millis() as u64,
             cut,

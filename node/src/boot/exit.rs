@@ -19,6 +19,9 @@ const TURN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The longest drain of a node that can't write to its disk: its groups miss its votes until the restart.
 const LOST_DISK_DEADLINE: Duration = Duration::from_secs(30);
 
+/// How often a stopping node checks whether another one can take its clients.
+const SUCCESSOR_CHECK_EVERY: Duration = Duration::from_millis(100);
+
 /// How often a node whose disk was full checks for free space.
 const SPACE_CHECK_EVERY: Duration = Duration::from_secs(1);
 
@@ -74,15 +77,48 @@ pub(super) async fn drain_on_signal(parts: &Parts) {
     parts.drain.stages().enter(Stage::Stopped);
 }
 
-/// Sends clients elsewhere only if another node is ready for them.
+/// Sends clients elsewhere only while another node is ready for them, and not stopping too. The deadline never moves.
 async fn drain_for_restart(parts: &Parts) {
     let drain = &parts.drain;
     let peers = &parts.peers;
+    if !drain.is_serving() || parts.cluster.storage_failure().is_some() {
+        return drain_before_exit(parts).await;
+    }
+    drain.mark_stopping();
     // 0.1.0 reports no state.
-    let is_ready = |node| peers.answers(node) && peers.state(node).is_none_or(|state| state.ready);
-    if !drain.is_serving() || peers.known().into_iter().any(is_ready) {
-        drain_before_exit(parts).await;
-    } else if !drain.serve_until_idle(parts.config.drain_deadline()).await {
+    let stays = |node| {
+        peers.answers(node)
+            && peers
+                .state(node)
+                .is_none_or(|state| state.ready && !state.stopping)
+    };
+    let has_successor = || peers.known().into_iter().any(stays);
+    let notice = has_successor().then(|| parts.config.drain_notice());
+    let deadline = clock::now() + notice.unwrap_or_default() + parts.config.drain_deadline();
+    let stop = async {
+        loop {
+            let drains = has_successor();
+            let finish = async {
+                if drains {
+                    drain.begin_until(deadline).await;
+                    parts.idle().await;
+                } else {
+                    drain.serve_until_idle().await;
+                }
+            };
+            let change = async {
+                while has_successor() == drains || (drains && !drain.serve_again()) {
+                    tokio::time::sleep(SUCCESSOR_CHECK_EVERY).await;
+                }
+            };
+            tokio::select! {
+                biased;
+                () = finish => return,
+                () = change => {}
+            }
+        }
+    };
+    if tokio::time::timeout_at(deadline, stop).await.is_err() {
         tracing::warn!(work = %drain.work(), "drain timed out: aborting calls in flight");
     }
 }

@@ -669,6 +669,9 @@ pub struct NodeState {
         ::prost::alloc::string::String,
         ::prost::alloc::string::String,
     >,
+    /// It has received SIGTERM, although it may be ready.
+    #[prost(bool, tag = "17")]
+    pub stopping: bool,
 }
 /// Nested message and enum types in `NodeState`.
 pub mod node_state {

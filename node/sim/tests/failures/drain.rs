@@ -432,6 +432,52 @@ fn o_drn_1_c_hlt_only_node_serves_after_sigterm_until_no_call_is_in_flight() {
 }
 
 #[test]
+fn o_drn_1_nodes_that_all_get_sigterm_serve_until_their_deadline() {
+    run(async |sim| {
+        let cluster = Cluster::new(&sim, &Cluster::ONE_REGION);
+        cluster
+            .set("limits.drain_deadline_ms", 30_000)
+            .start_all()
+            .await;
+        let setup = Setup::attach(&cluster, "eu", &["--slots", "32"]).await;
+        let nodes = cluster.nodes();
+        let mut streams = Vec::new();
+        for node in &nodes {
+            await_all_ready(&sim, node).await;
+            streams.push(setup.stream(&setup.client.connect(node).await).await.0);
+        }
+        nodes.iter().for_each(|node| node.process().terminate());
+        let began = sim.elapsed();
+        sim.advance(secs(3)).await;
+        for (node, stream) in nodes.iter().zip(&mut streams) {
+            assert!(node.is_ready().await);
+            assert!(
+                setup
+                    .client
+                    .connect(node)
+                    .await
+                    .sum(&setup.headers(), 1)
+                    .await
+                    .is_ok()
+            );
+            assert_echoes(stream, "still open").await;
+        }
+
+        // Once one has restarted, the others drain.
+        drop(streams.remove(0));
+        nodes[0].process().exited().await;
+        nodes[0].start();
+        sim.advance(secs(10)).await;
+        assert_eq!(
+            [nodes[0].is_ready().await, nodes[1].is_ready().await],
+            [true, false]
+        );
+        assert_eq!(nodes[1].process().exited().await, Exit::default());
+        assert_between(sim.elapsed() - began, secs(30), secs(33));
+    });
+}
+
+#[test]
 fn o_drn_1_sigterm_does_not_shorten_a_drain() {
     run(async |sim| {
         let setup = Setup::one_region(&sim, "8").await;
