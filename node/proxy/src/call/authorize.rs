@@ -20,7 +20,7 @@ use http::Response;
 use pontoon_net::clock;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::head::Head;
-use pontoon_proto::id::FunctionId;
+use pontoon_proto::id::{FunctionId, VersionId};
 use pontoon_proto::key;
 use pontoon_raft::catalog::Catalog;
 
@@ -161,7 +161,9 @@ impl<J: SessionService> Call<'_, J> {
             Route::Mint => return local(LocalStep::Mint(caller)),
         };
         self.log.function = Some(function);
-        let terms = self.admit(&caller, function, head).await?;
+        let terms = self
+            .admit_to_sessions(&caller, function, head.version?, head)
+            .await?;
         Ok(Authorized::Call(caller, terms))
     }
 
@@ -250,6 +252,21 @@ impl<J: SessionService> Call<'_, J> {
         let by_model = self.is_by_content;
         self.in_catalog(|catalog| admit::admit(catalog, caller, function, version, by_model, head))
             .await
+    }
+
+    /// The same for a call that may belong to a session on an inactive version.
+    pub(super) async fn admit_to_sessions(
+        &self,
+        caller: &Caller,
+        function: FunctionId,
+        version: Option<VersionId>,
+        head: &Head<'_>,
+    ) -> Result<Terms, Fault> {
+        let by_model = self.is_by_content;
+        self.in_catalog(|catalog| {
+            admit::admit_to_sessions(catalog, caller, function, version, by_model, head)
+        })
+        .await
     }
 
     /// Runs a lookup in this node's replica. `FunctionNotFound` is confirmed by a linearizable read (H-7).

@@ -1,6 +1,6 @@
 //! A connection's cached authorization. A call with the same key and target is not validated again while the catalog is unchanged.
 
-use super::route::admit::{self, Terms};
+use super::route::admit::Terms;
 use super::route::function::Route;
 use crate::auth::identity::{self, Caller, KeyValidation};
 use pontoon_proto::head::Head;
@@ -98,21 +98,14 @@ impl CachedAuth {
     /// The terms of that caller, if this call has the same target.
     pub(super) fn terms(&self, head: &Head<'_>, target: Target<&str>) -> Option<Terms> {
         let is_same = self.target.map(|name| &**name) == target && head.version == Ok(self.version);
-        is_same.then(|| Terms {
-            interfaces: self.terms.interfaces.clone(),
-            queue: self.terms.queue,
-            ..admit::terms(
-                self.terms.function.clone(),
-                self.terms.versions.clone(),
-                head,
-            )
-        })
+        is_same.then(|| self.terms.for_call(head))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::call::route::admit;
     use http::{HeaderMap, HeaderValue};
     use pontoon_proto::id::{KeyId, TenantId};
     use pontoon_proto::key::{self, KeyClass};

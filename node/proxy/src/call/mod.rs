@@ -80,6 +80,8 @@ struct Call<'a, J: SessionService> {
     is_by_content: bool,
     /// The worker's response contains its version's session header.
     is_session_issued: bool,
+    /// Its versions had become inactive when it needed a new session, so it is prepared again.
+    has_outdated_terms: bool,
     /// The log's `reason` is also sent to the client.
     has_public_reason: bool,
 }
@@ -141,6 +143,7 @@ pub(crate) fn serve<J: SessionService>(
                 content: None,
                 is_by_content: false,
                 is_session_issued: false,
+                has_outdated_terms: false,
                 has_public_reason: false,
             };
             let ending = {
@@ -195,6 +198,7 @@ impl<J: SessionService> Call<'_, J> {
                 };
                 match next {
                     Ok(Next::Forward(prepared)) => break prepared,
+                    Ok(Next::Again) => {}
                     Ok(Next::Absorbed(session)) => return self.respond_absorbed(exchange, session),
                     Ok(Next::Local(step)) => {
                         if let Some(ending) = Box::pin(self.run_local(exchange, *step)).await {

@@ -37,6 +37,8 @@ pub(super) enum Next<M: SessionHandle> {
     /// An absorbed call needs no worker. Its response names the session that it opened or found.
     Absorbed(Option<RequestId>),
     Local(Box<LocalStep>),
+    /// The call must be prepared again.
+    Again,
 }
 
 /// A call that is ready to be forwarded.
@@ -52,7 +54,7 @@ pub(super) struct Prepared<M: SessionHandle> {
 /// The properties of an authorized call from which its request for a worker is built.
 struct Intent<'h, 'a> {
     head: &'h Head<'h>,
-    caller: &'a Caller,
+    caller: &'h Caller,
     terms: &'a Terms,
     is_upgrade: bool,
     has_body: bool,
@@ -66,12 +68,17 @@ impl<'a, J: SessionService> Call<'a, J> {
         can_upgrade: bool,
         has_body: bool,
     ) -> Result<Next<J::Handle>, CallError> {
-        let parts = self.parts;
-        let upgrade = Upgrade::wanted(parts, can_upgrade, random::bytes)?;
+        let upgrade = Upgrade::wanted(self.parts, can_upgrade, random::bytes)?;
         let (caller, mut terms) = match self.authorize(head).await? {
             Authorized::Call(caller, terms) => (caller, terms),
             Authorized::Local(step) => return Ok(Next::Local(step)),
         };
+        if let Some(of_session) = self.inactive_terms(head, &caller, &terms, upgrade.is_some()) {
+            terms = of_session;
+        } else if !terms.is_active() && !matches!(head.session, Wanted::Named(_)) {
+            // This replica may not know an active version yet (H-7).
+            terms = Box::pin(self.admit(&caller, terms.function.id, head)).await?;
+        }
         self.use_json_errors_if(terms.interfaces.all(interface::is_openai));
         self.registration
             .set_caller(&caller, Some(terms.function.id));
@@ -97,19 +104,22 @@ impl<'a, J: SessionService> Call<'a, J> {
             let request = self.request(&intent, name, eligible, &catalog)?;
             self.lookup(&intent, request)?
         };
-        let absorbs = head.absorb && matches!(parts.method, Method::POST | Method::DELETE);
+        let absorbs = head.absorb && matches!(self.parts.method, Method::POST | Method::DELETE);
         let located = match (lookup.choose_stateless(), absorbs) {
             (true, true) => return Err(Fault::NoSessions.into()),
             (true, false) => self.assign(&lookup.request).await.map_err(CallError::from),
             (false, true) => {
-                let absorbed = Box::pin(lookup.absorb(&parts.method)).await;
+                let absorbed = Box::pin(lookup.absorb(&self.parts.method)).await;
                 return absorbed
                     .map(Next::Absorbed)
-                    .inspect_err(|error| self.explain_timeout(error, &lookup));
+                    .or_else(|error| self.after_lookup_error(error, &lookup));
             }
             (false, false) => lookup.locate().await,
         };
-        let located = located.inspect_err(|error| self.explain_timeout(error, &lookup))?;
+        let located = match located.map_err(|error| self.after_lookup_error(error, &lookup)) {
+            Ok(located) => located,
+            Err(next) => return next,
+        };
         self.log.session = Some(located.id);
         self.log.version = Some(located.version);
         if !terms
@@ -117,9 +127,11 @@ impl<'a, J: SessionService> Call<'a, J> {
             .iter()
             .any(|known| known.id == located.version)
         {
-            // The session's version was newer than this replica of the catalog, which knows it by now (H-7).
+            // A replica has lagged. The catalog knows the session's version by now (H-7).
             let admit_again = async {
-                let terms = self.admit(&caller, terms.function.id, head).await?;
+                let terms = self
+                    .admit_to_sessions(&caller, terms.function.id, Some(located.version), head)
+                    .await?;
                 self.check_target(head, &caller, &terms).await?;
                 Ok::<_, CallError>(terms)
             };
@@ -129,7 +141,7 @@ impl<'a, J: SessionService> Call<'a, J> {
         self.use_json_errors_if(interface.is_some_and(interface::is_openai));
         let request = lookup.request;
         let ends = match terms.interfaces.session_header(located.version) {
-            Some(_) => wanted::ends(head, parts, &terms, request.name.is_some()),
+            Some(_) => wanted::ends(head, self.parts, &terms, request.name.is_some()),
             None => Ends::Never,
         };
         Ok(Next::Forward(Box::new(Prepared {
@@ -140,6 +152,56 @@ impl<'a, J: SessionService> Call<'a, J> {
             upgrade,
             ends,
         })))
+    }
+
+    /// The terms of the inactive version on which the call's session runs, if any.
+    fn inactive_terms(
+        &mut self,
+        head: &Head<'_>,
+        caller: &Caller,
+        terms: &Terms,
+        is_upgrade: bool,
+    ) -> Option<Terms> {
+        let all = terms
+            .inactive
+            .as_ref()
+            .filter(|_| !self.has_outdated_terms)?;
+        let catalog = self.cx.catalog.state();
+        let found = all.iter().find(|terms| {
+            let mut head = Head {
+                cookies: head.cookies.clone(),
+                ..*head
+            };
+            let name = wanted::choose(&mut head, self.parts, caller, terms, &catalog);
+            let intent = Intent {
+                head: &head,
+                caller,
+                terms,
+                is_upgrade,
+                has_body: false,
+            };
+            let request =
+                name.and_then(|name| self.request(&intent, name, Eligible::All, &catalog));
+            let lookup = request.and_then(|request| self.lookup(&intent, request));
+            lookup.is_ok_and(|lookup| lookup.has_session())
+        });
+        self.log.admitted_at = None;
+        found.map(|terms| terms.for_call(head))
+    }
+
+    /// Gives a call one more try if its versions are inactive by now, because the function may have another.
+    fn after_lookup_error(
+        &mut self,
+        error: CallError,
+        lookup: &Lookup<'_, J>,
+    ) -> Result<Next<J::Handle>, CallError> {
+        if error.fault == Fault::FunctionNotFound
+            && !std::mem::replace(&mut self.has_outdated_terms, true)
+        {
+            return Ok(Next::Again);
+        }
+        self.explain_timeout(&error, lookup);
+        Err(error)
     }
 
     /// Records why a call without a session has timed out in its queue.
@@ -321,6 +383,7 @@ impl<'a, J: SessionService> Call<'a, J> {
         Ok(Lookup {
             cx: self.cx,
             connection: self.connection,
+            caller: intent.caller,
             head,
             key: Key {
                 function: request.function,

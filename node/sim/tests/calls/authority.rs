@@ -2,7 +2,8 @@
 //! restrictions, outages of the service, and expiry of the nodes' own token.
 
 use crate::calls::support::{
-    Authority, Fixture, INVALID_CREDENTIAL, NOT_AUTHORIZED, ONE_NODE, assert_took, with_credential,
+    ABSORB, Authority, Fixture, INVALID_CREDENTIAL, NO_SESSION, NOT_AUTHORIZED, ONE_NODE,
+    any_version, assert_took, with_credential,
 };
 use pontoon_net::clock;
 use pontoon_sim::{Cluster, Function, Sim, millis, run, secs};
@@ -193,5 +194,27 @@ fn c_key_6_account_trust_is_restricted_by_subject_and_function() {
         ] {
             assert_eq!(fixture.post_as(function, key).await.status, status);
         }
+    });
+}
+
+#[test]
+fn c_err_6_session_on_a_version_that_is_not_approved_is_not_found() {
+    run(async |sim| {
+        let (fixture, authority, function) = start(&sim, &ONE_NODE, 0).await;
+        fixture.admin(&TRUST).await;
+        let id = fixture.post(0, &function.headers(&[])).await.id();
+        let approved = function.add_version(&fixture.cluster, &[]).await;
+        authority.set_default_version(&approved.version);
+        let ada = with_credential(&function, ADA);
+        let more = [("nvcf-reqid", &*id), ABSORB];
+        for (method, more) in [("POST", &more[..1]), ("DELETE", &more[..])] {
+            let reply = fixture
+                .http(0)
+                .await
+                .send(method, "/", &any_version(&ada, more))
+                .await;
+            reply.assert_error(404, NO_SESSION);
+        }
+        assert_eq!(fixture.post(0, &ada.headers(&more[..1])).await.id(), id);
     });
 }

@@ -21,6 +21,7 @@ mod placement;
 mod private;
 mod queue;
 mod regions;
+mod rollouts;
 mod scaling;
 mod session_headers;
 mod session_names;

@@ -17,7 +17,8 @@ use std::time::Duration;
 pub(crate) struct Terms {
     /// The function called.
     pub function: Arc<Function>,
-    /// The versions that the call may run on: the requested one, or else all active ones. Never empty.
+    /// The versions that the call may run on: the requested one, or else all active ones. Never empty. They are
+    /// inactive if the call belongs to a session there, or if there are no others.
     pub versions: Arc<[Arc<Version>]>,
     /// The reconnect window that the client asked for, capped.
     pub window: Option<Duration>,
@@ -31,9 +32,28 @@ pub(crate) struct Terms {
     pub pins: bool,
     /// The interfaces of `versions`.
     pub interfaces: Interfaces,
+    /// The terms for the sessions of the function's inactive versions, one for each of their interfaces.
+    pub inactive: Option<Arc<Vec<Terms>>>,
 }
 
 impl Terms {
+    /// The same terms for another call.
+    pub(crate) fn for_call(&self, head: &Head<'_>) -> Self {
+        Self {
+            interfaces: self.interfaces.clone(),
+            queue: self.queue,
+            inactive: self.inactive.clone(),
+            ..terms(self.function.clone(), self.versions.clone(), head)
+        }
+    }
+
+    /// Whether new sessions and stateless calls may run on these terms.
+    pub(crate) fn is_active(&self) -> bool {
+        self.versions
+            .iter()
+            .all(|one| one.state == VersionState::Active)
+    }
+
     /// Whether a version receives its callers' credentials. A guest's key is never forwarded to another tenant's worker.
     pub(crate) fn forwards_credentials(&self, caller: TenantId, version: VersionId) -> bool {
         let policy = self.versions.iter().find(|known| known.id == version);
@@ -57,6 +77,21 @@ pub(crate) fn admit(
     by_model: bool,
     head: &Head<'_>,
 ) -> Result<Terms, Fault> {
+    let terms = admit_to_sessions(catalog, caller, function, version, by_model, head)?;
+    Some(terms)
+        .filter(Terms::is_active)
+        .ok_or(Fault::FunctionNotFound)
+}
+
+/// As [`admit`], for a call that may belong to an existing session. Without an active version, the terms are those of inactive ones.
+pub(crate) fn admit_to_sessions(
+    catalog: &Catalog,
+    caller: &Caller,
+    function: FunctionId,
+    version: Option<VersionId>,
+    by_model: bool,
+    head: &Head<'_>,
+) -> Result<Terms, Fault> {
     if !caller.may_invoke(function) {
         return Err(Fault::NotAuthorized);
     }
@@ -64,27 +99,45 @@ pub(crate) fn admit(
         .function(function)
         .filter(|_| catalog.may_call(caller.tenant, function))
         .ok_or(Fault::FunctionNotFound)?;
-    let mut versions = active(catalog, function);
-    let serves = |one: &Arc<Version>| {
+    let serves = |one: &&Arc<Version>| {
         version.is_none_or(|id| one.id == id)
             && caller.may_run(one.id)
             && (!by_model || is_openai(catalog, one))
     };
-    if !versions.iter().all(serves) {
-        versions = versions.iter().filter(|one| serves(one)).cloned().collect();
+    let mut active = Vec::new();
+    let mut inactive: Vec<Vec<Arc<Version>>> = Vec::new();
+    for one in catalog.versions_of(function).filter(serves).cloned() {
+        let is_alike = |others: &&mut Vec<Arc<Version>>| {
+            catalog.interface(others[0].id) == catalog.interface(one.id)
+        };
+        if one.state == VersionState::Active {
+            active.push(one);
+        } else if !catalog.stateless(one.id) {
+            match inactive.iter_mut().find(is_alike) {
+                Some(others) => others.push(one),
+                None => inactive.push(vec![one]),
+            }
+        }
     }
-    if versions.is_empty() {
-        return Err(Fault::FunctionNotFound);
-    }
-    let interfaces = Interfaces::of(catalog, &versions);
-    let queue_ms = versions
-        .iter()
-        .map(|one| catalog.queue_ms(one.id).unwrap_or(one.policy.wait_ms));
-    let queue = Duration::from_millis(queue_ms.max().unwrap_or(0));
+    let of_versions = |versions: Vec<Arc<Version>>| {
+        let queue_ms = versions
+            .iter()
+            .map(|one| catalog.queue_ms(one.id).unwrap_or(one.policy.wait_ms));
+        Terms {
+            interfaces: Interfaces::of(catalog, &versions),
+            queue: Duration::from_millis(queue_ms.max().unwrap_or(0)),
+            ..terms(known.clone(), versions.into(), head)
+        }
+    };
+    let inactive = Vec::from_iter(inactive.into_iter().map(of_versions));
+    let terms = if active.is_empty() {
+        inactive.first().ok_or(Fault::FunctionNotFound)?.clone()
+    } else {
+        of_versions(active)
+    };
     Ok(Terms {
-        interfaces,
-        queue,
-        ..terms(known.clone(), versions, head)
+        inactive: (!inactive.is_empty()).then(|| Arc::new(inactive)),
+        ..terms
     })
 }
 
@@ -121,13 +174,6 @@ pub(crate) fn any_private(catalog: &Catalog, versions: &[Arc<Version>]) -> bool 
     versions.iter().any(|version| catalog.private(version.id))
 }
 
-/// The active versions of a function.
-pub(crate) fn active(catalog: &Catalog, function: FunctionId) -> Arc<[Arc<Version>]> {
-    let versions = catalog.versions_of(function);
-    let active = versions.filter(|version| version.state == VersionState::Active);
-    active.cloned().collect()
-}
-
 /// Computes the terms from the largest limits of these versions. The version is not chosen yet, and the directory enforces
 /// each version's own limits.
 pub(crate) fn terms(
@@ -152,6 +198,7 @@ pub(crate) fn terms(
             .any(|version| version.policy.pin == Pin::Connection),
         versions,
         interfaces: Interfaces::default(),
+        inactive: None,
     }
 }
 

@@ -14,6 +14,7 @@
 
 use super::admit;
 use crate::admission::CallRequest;
+use crate::auth::identity::Caller;
 use crate::balance::Assignment;
 use crate::call::connection::{Connection, Failed, Joining, Pinned, SessionHold};
 use crate::call::context::Context;
@@ -35,12 +36,13 @@ use tokio::time::timeout_at;
 
 /// The maximum number of attempts if a pinned session has ended, or a shared open or resume had an earlier deadline. Each
 /// attempt costs a whole open, so this only guards against an endless loop.
-pub(crate) const ATTEMPTS: usize = 16;
+pub(crate) const ATTEMPTS: u8 = 16;
 
 /// The search for a call's session.
 pub(crate) struct Lookup<'a, J: SessionService> {
     pub(crate) cx: &'a Arc<Context<J>>,
     pub(crate) connection: &'a Arc<Connection<J::Handle>>,
+    pub(crate) caller: &'a Caller,
     pub(crate) head: &'a Head<'a>,
     pub(crate) request: CallRequest,
     /// Calls of a connection with the same key may share a session.
@@ -199,19 +201,22 @@ impl<J: SessionService> Lookup<'_, J> {
 
     /// The session that the call names.
     async fn find_named(&self) -> Search<J::Handle> {
-        let cookies = &self.head.cookies;
-        match self.head.session {
-            Wanted::Any => Ok(None),
-            Wanted::Cookie => Box::pin(self.find_by_cookie()).await,
-            Wanted::Named(id) => match self.join(id).await {
-                // The cookie is also cleared if none was sent: a jar may keep it for another path.
-                Ok(None) => {
-                    let clear_cookie = cookies.is_empty() || cookies.contains(&id);
-                    Err(self.not_found(&[id], clear_cookie).await)
-                }
-                found => found.map_err(|fault| CallError::of(id, fault)),
-            },
+        let id = match &self.head.session {
+            Wanted::Any => return Ok(None),
+            Wanted::Cookie => return Box::pin(self.find_by_cookie()).await,
+            Wanted::Named(id) => id,
+        };
+        if let Some(located) = self
+            .join(*id)
+            .await
+            .map_err(|fault| CallError::of(*id, fault))?
+        {
+            return Ok(Some(located));
         }
+        // The cookie is also cleared if none was sent: a jar may keep it for another path.
+        let cookies = &self.head.cookies;
+        let clear_cookie = cookies.is_empty() || cookies.contains(id);
+        Err(self.not_found(std::slice::from_ref(id), clear_cookie).await)
     }
 
     /// The first cookie that names a live session of this tenant, function and version.
@@ -246,7 +251,7 @@ impl<J: SessionService> Lookup<'_, J> {
     }
 
     /// Whether a session is live and usable, by local state.
-    fn is_usable(&self, id: RequestId) -> bool {
+    pub(super) fn is_usable(&self, id: RequestId) -> bool {
         self.connection.is_in(id, &self.request) || self.relation(id) == Relation::Usable
     }
 
@@ -266,7 +271,7 @@ impl<J: SessionService> Lookup<'_, J> {
         self.cx.sessions.relation(id, &self.request)
     }
 
-    fn pinned(&self) -> Pinned<J::Handle> {
+    pub(super) fn pinned(&self) -> Pinned<J::Handle> {
         if self.pins {
             self.connection.pinned(&self.key)
         } else {
@@ -276,11 +281,13 @@ impl<J: SessionService> Lookup<'_, J> {
 
     /// The pinned session or a new one. `None` if the pinned one has ended, or its open had an earlier deadline.
     pub(crate) async fn find_pinned_or_open(&self) -> Search<J::Handle> {
-        match self.pinned() {
-            Pinned::Session(id) => self.unpin_if_ended(id, self.join(id).await),
+        let id = match self.pinned() {
+            Pinned::Session(id) => id,
             // Boxed, because most calls don't need its memory.
-            pinned => Box::pin(self.await_open(pinned)).await,
-        }
+            pinned => return Box::pin(self.await_open(pinned)).await,
+        };
+        let found = self.join(id).await;
+        self.unpin_if_ended(id, found)
     }
 
     async fn await_open(&self, pinned: Pinned<J::Handle>) -> Search<J::Handle> {
@@ -422,9 +429,9 @@ impl<J: SessionService> Lookup<'_, J> {
         }
         match self.cx.catalog.read().await {
             Some(catalog) => {
-                let mut request = self
-                    .request
-                    .with_versions(admit::active(&catalog, self.request.function));
+                let versions = catalog.versions_of(self.request.function);
+                let versions = versions.filter(|one| self.caller.may_run(one.id));
+                let mut request = self.request.with_versions(versions.cloned().collect());
                 request.private = admit::any_private(&catalog, &request.versions);
                 Ok(Some(request))
             }

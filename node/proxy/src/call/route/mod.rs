@@ -14,6 +14,7 @@ pub(super) mod function;
 pub(super) mod function_name;
 pub(super) mod holder;
 pub(super) mod host;
+mod inactive;
 pub(super) mod interface;
 pub(super) mod listed;
 pub(super) mod locate;

@@ -24,6 +24,8 @@ pub struct Authority {
 struct State {
     /// The token that nodes must send.
     token: String,
+    /// The version that it approves for a call that names none.
+    version: String,
     /// The account and the subject of each credential, or the code that rejects it.
     credentials: BTreeMap<String, Result<(String, String), Code>>,
     is_unavailable: bool,
@@ -86,6 +88,10 @@ impl Authority {
     }
 
     /// Sets whether it responds with `UNAVAILABLE`.
+    pub fn set_default_version(&self, version: &str) {
+        version.clone_into(&mut self.state.lock().version);
+    }
+
     pub fn set_unavailable(&self, unavailable: bool) {
         self.state.lock().is_unavailable = unavailable;
     }
@@ -116,7 +122,7 @@ impl Proxy for Authority {
         let version = FunctionVersion {
             function_version_id: request
                 .function_version_id
-                .expect("the call names a version"),
+                .unwrap_or_else(|| state.version.clone()),
             ..FunctionVersion::default()
         };
         Ok(Response::new(ProxyAuthResponse {

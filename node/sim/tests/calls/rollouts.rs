@@ -1,0 +1,97 @@
+//! Tests that the commands of a rollout affect only new sessions, however a client finds its session.
+
+use crate::calls::support::{App, Fixture, NAME, any_version, cookie, text};
+use pontoon_sim::{run, secs};
+use serde_json::json;
+
+/// `OLD` and `NEW` are the versions, and `KEY` is the old one's worker key.
+const COMMANDS: [&[&str]; 7] = [
+    &["version set-state OLD inactive"],
+    &[
+        "version set-state NEW inactive",
+        "version set OLD --state inactive",
+    ],
+    &["function weigh app NEW=100"],
+    &[
+        "function weigh app NEW=100",
+        "version set-state OLD inactive",
+    ],
+    &["version regions OLD us"],
+    &["worker drain old"],
+    &["key revoke KEY"],
+];
+
+#[test]
+fn c_err_5_sessions_continue_after_every_command_of_a_rollout() {
+    for commands in COMMANDS {
+        run(async |sim| {
+            let fixture = Fixture::start(&sim, &[("n1", "eu"), ("n2", "eu"), ("n3", "us")]).await;
+            let old = fixture
+                .create("app", &["--slots", "8", "--session-key", "header:x-room"])
+                .await;
+            App::attach_in(&fixture, &old, "old", "eu").await;
+            let minter = fixture.with_key(&old, &["--may-mint"]).await;
+            let request = json!({"function": "app", "subject": "ada", "name": "own"}).to_string();
+            let bearer = [("authorization", &*minter.bearer)];
+            let token = fixture
+                .http(0)
+                .await
+                .post("/.pontoon/tokens", &bearer, request)
+                .await
+                .json();
+            let token = format!("Bearer {}", text(&token["token"]));
+            let by_id = fixture.get(0, "/", &old.headers(&[])).await.id();
+            let by_cookie = cookie(&fixture.get(0, "/", &old.headers(&[])).await.id());
+            let more = [
+                [("nvcf-reqid", &*by_id)],
+                [("cookie", &*by_cookie)],
+                [(NAME, "room")],
+                [("x-room", "hall")],
+            ];
+            let mut clients = Vec::new();
+            let ways = more.iter().map(|more| any_version(&old, more));
+            let ways = ways.chain([
+                old.headers(&more[0]),
+                vec![("authorization", &*token)],
+                any_version(&old, &[]),
+            ]);
+            for headers in ways {
+                let connection = fixture.http(0).await;
+                let id = connection.send("GET", "/", &headers).await.id();
+                clients.push((connection, headers, id));
+            }
+
+            // The new version has another interface.
+            let new = old.add_version(&fixture.cluster, &["--slots", "8"]).await;
+            App::attach_in(&fixture, &new, "new", "eu").await;
+            for command in commands {
+                let command = command
+                    .replace("OLD", &old.version)
+                    .replace("NEW", &new.version)
+                    .replace("KEY", &old.worker_key_id);
+                fixture.admin(&Vec::from_iter(command.split(' '))).await;
+            }
+            sim.advance(secs(12)).await;
+            for (number, (connection, headers, id)) in clients.iter().enumerate() {
+                let mut replies = vec![connection.send("GET", "/", headers).await];
+                let is_pinned = number + 1 == clients.len();
+                if !is_pinned {
+                    replies.push(fixture.get(2, "/", headers).await);
+                }
+                for reply in replies {
+                    assert_eq!(
+                        (reply.status, &reply.id()),
+                        (200, id),
+                        "{commands:?} {headers:?}"
+                    );
+                }
+            }
+            if commands.len() == 1 {
+                let reply = fixture
+                    .get(0, "/", &any_version(&old, &[(NAME, "late")]))
+                    .await;
+                assert_eq!(reply.json()["worker"], "new", "{commands:?}");
+            }
+        });
+    }
+}
