@@ -30,7 +30,7 @@ use std::time::Duration;
 ///   epochs, users take turns in a directory's queues, versions have a per-user limit, retries and a switch for ejection,
 ///   and workers have a host;
 /// * 9 opens and queues rank workers by their health, a user's session without a client yields at the per-user limit, versions
-///   have a queue timeout, and the models of departed workers are remembered.
+///   have a queue timeout, the models of departed workers are remembered, and named sessions open in any region.
 pub const FORMAT: u16 = 9;
 
 /// The first entry format with the rules that are listed for 9 above.

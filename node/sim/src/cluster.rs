@@ -5,7 +5,7 @@ use crate::secs;
 use crate::sim::Sim;
 use parking_lot::Mutex;
 use pontoon_raft::group::Group;
-use pontoon_raft::machine::{FORMAT, Machine};
+use pontoon_raft::machine::Machine;
 use serde_json::Value;
 use std::sync::Arc;
 use std::time::Duration;
@@ -151,7 +151,7 @@ impl Cluster {
     }
 
     /// Waits until each running node is registered, is a member of every group, has a quorum in it, and is ready, and until the
-    /// cluster writes the newest format.
+    /// cluster writes the newest format that they allow.
     pub async fn settle(&self) {
         let check = async || {
             let running = self.running();
@@ -182,7 +182,7 @@ fn check_groups(node: &Node, running: &[Node]) -> Result<(), String> {
     {
         return Err(format!("its catalog lacks {}", missing.name));
     }
-    if catalog.format() != FORMAT {
+    if Some(catalog.format()) < running.iter().map(Node::max_format).min() {
         return Err(format!("it writes format {}", catalog.format()));
     }
     check_group(groups.catalog(), &groups)?;

@@ -1,5 +1,5 @@
 //! Admin API helpers for named sessions: resolves a session's name to its id, and releases the lock that ties a function's
-//! session names to one region.
+//! named sessions to one region before format 9.
 
 use super::{Context, GROUP_WAIT};
 use pontoon_proto::admin as pb;
@@ -7,6 +7,7 @@ use pontoon_proto::id::{FunctionId, RequestId};
 use pontoon_proto::peer::ClosesRequest;
 use pontoon_raft::catalog::command::Command;
 use pontoon_raft::directory::command::{self as directory, Reply};
+use pontoon_raft::machine::SCHEDULER_FORMAT;
 use tonic::Status;
 
 /// The maximum number of ids in the error for an ambiguous name.
@@ -59,7 +60,11 @@ impl Context {
         function: FunctionId,
         dry_run: bool,
     ) -> Result<Option<Command>, Status> {
-        let Some(lock) = self.catalog().name_region(function) else {
+        let catalog = self.catalog();
+        let Some(lock) = catalog
+            .name_region(function)
+            .filter(|_| catalog.format() < SCHEDULER_FORMAT)
+        else {
             return Ok(None);
         };
         let unavailable = || {

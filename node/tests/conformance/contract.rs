@@ -45,7 +45,7 @@ const ELSEWHERE: &[(&str, &str)] = &[
     ("C-RID-6", "needs several versions: session_names.rs"),
     ("C-NAM-1", "needs several versions: session_names.rs"),
     ("C-NAM-2", "needs several versions: session_names.rs"),
-    ("C-NAM-3", "needs several versions: session_names.rs"),
+    ("C-NAM-3", "needs partitions: session_names.rs"),
     ("C-NAM-4", "needs several versions: session_names.rs"),
     ("C-KEY-7", "needs several functions: function_names.rs"),
     ("C-FUN-1", "needs several functions: function_names.rs"),

@@ -1,12 +1,15 @@
-//! Locks a function's named sessions to one region, and moves or releases that lock.
+//! Locks a function's session names to one region, and moves or releases that lock.
 //!
 //! One directory can keep names unique; several could not without a round trip to all of them. So the first named call locks its
-//! function to a region. The lock is released only after that region's directory has confirmed that it has no names of the
-//! function, and that it rejects those of this lock from then on (H-43).
+//! function to a region, whose directory has the claims of all its names (H-43).
+//!
+//! Before format 9, the sessions live in that region too. The lock is then released after its directory has confirmed that it has no
+//! names of the function, and that it rejects those of this lock from then on.
 
 use super::command::{RegionPolicy, Reply, VersionState};
+use super::recovery::FOUNDED;
 use super::{Catalog, Outcome};
-use crate::machine::{ACCESS_FORMAT, ISOLATION_FORMAT};
+use crate::machine::{ACCESS_FORMAT, ISOLATION_FORMAT, SCHEDULER_FORMAT};
 use pontoon_proto::id::{FunctionId, RegionId, VersionId};
 use serde::{Deserialize, Serialize};
 
@@ -88,7 +91,7 @@ impl Catalog {
     ) -> Outcome {
         let function = self
             .version(version)
-            .filter(|_| !self.stateless(version))
+            .filter(|_| !self.stateless(version) && self.format() < SCHEDULER_FORMAT)
             .map(|version| version.function);
         let Some(lock) = function.and_then(|function| self.name_region(function)) else {
             return Ok(());
@@ -101,6 +104,25 @@ impl Catalog {
                 self.region(lock.region).map_or("", |region| &region.name)
             ))),
         }
+    }
+
+    /// Starts a new epoch for the names of a recovered region, whose directory may have lost claims.
+    pub(super) fn renew_names(&mut self, region: RegionId) {
+        let locks = self.records.routing.name_regions.clone();
+        for (function, lock) in locks {
+            if self.format() >= SCHEDULER_FORMAT && lock.region == region && !lock.released {
+                self.lock(function, region, 0);
+            }
+        }
+    }
+
+    /// Whether named sessions may exist without a claim, because a region was removed, or a group was recovered.
+    pub fn may_have_lost_claims(&self) -> bool {
+        let is_changed = self
+            .all_regions()
+            .any(|region| region.gone || region.generation > FOUNDED);
+        self.regions().nth(1).is_some()
+            && (is_changed || self.generations().last() > Some(&FOUNDED))
     }
 
     /// The region to which a function's named sessions are locked.
@@ -117,8 +139,11 @@ impl Catalog {
             .map(|one| one.id)
     }
 
-    /// The regions that can hold a function's names: those in which all its active versions with sessions may run.
+    /// The regions that can hold a function's names. Before format 9, all its active versions with sessions must allow them.
     pub fn name_regions(&self, function: FunctionId) -> Vec<RegionId> {
+        if self.format() >= SCHEDULER_FORMAT {
+            return self.regions().map(|region| region.number).collect();
+        }
         if let Some(only) = self.only_region(function) {
             return vec![only];
         }

@@ -202,6 +202,7 @@ impl Catalog {
             },
             effects,
         );
+        self.renew_names(number);
         Ok(())
     }
 

@@ -3,6 +3,7 @@
 //!
 //! These are kept beside the records of sessions and workers, whose stored form is fixed.
 
+use super::claims::Claims;
 use super::command::{
     AttachRefusal, Command, Credential, DrainReason, Effect, EnvelopeKey, Owner, Reply,
     SidecarHost, SidecarInfo,
@@ -49,9 +50,17 @@ pub(super) struct Access {
     /// From format 9 on, in a section of the image.
     #[serde(skip)]
     pub(super) rankings: Rankings,
+    /// Also from format 9 on, in a section.
+    #[serde(skip)]
+    pub(super) claims: Claims,
 }
 
 impl Directory {
+    /// Whether a session has an owner.
+    pub fn is_private(&self, id: RequestId) -> bool {
+        self.access.owners.contains_key(&id)
+    }
+
     /// Whether a session is not private, or belongs to this caller.
     pub fn is_open_to(&self, id: RequestId, caller: Owner) -> bool {
         self.access

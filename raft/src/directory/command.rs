@@ -216,8 +216,8 @@ pub enum Command {
         /// Reject a new worker that has a [twin](super::Directory::twin).
         exclusive: bool,
     },
-    /// An open that considers the health of workers; from [`SCHEDULER_FORMAT`](crate::machine::SCHEDULER_FORMAT) on, like the next
-    /// command.
+    /// An open that considers the health of workers; from [`SCHEDULER_FORMAT`](crate::machine::SCHEDULER_FORMAT) on, like all
+    /// later commands.
     OpenRanked(Box<RankedOpen>),
     /// Replaces the ranking that applies to a node's waiting opens.
     Rank {
@@ -228,6 +228,35 @@ pub enum Command {
         /// Its new ranking.
         ranking: Ranking,
     },
+    /// Claims a name for a session in another region.
+    ClaimName {
+        /// The name.
+        claim: NameClaim,
+        /// The only session that may open with it.
+        id: RequestId,
+    },
+    /// Removes claims whose sessions can neither open nor serve a call.
+    ReleaseClaims(Vec<Claim>),
+    /// As `RetireNames`, even if the function has named sessions.
+    FenceNames {
+        /// The function.
+        function: FunctionId,
+        /// Opens and claims up to this epoch are rejected.
+        epoch: u64,
+    },
+}
+
+/// A name that is reserved for one session.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Claim {
+    /// The name.
+    pub name: Arc<Name>,
+    /// The owner of a private session.
+    pub owner: Option<Owner>,
+    /// The session.
+    pub id: RequestId,
+    /// Its binding and the reason, if it has left this claim at its end.
+    pub end: Option<(Binding, EndReason)>,
 }
 
 /// An open with its entry node's view of the workers.
@@ -463,7 +492,8 @@ pub enum Reply {
     NotFound,
     /// An open that shares or has a name: this session exists already.
     Shared(RequestId),
-    /// `RetireNames`: the function has named sessions. `Open`: the user is at its limit.
+    /// `RetireNames`: the function has named sessions. `Open`: the user is at its limit. `Open` and `ClaimName`: another
+    /// session has claimed the name.
     InUse,
 }
 

@@ -158,6 +158,7 @@ impl Step<'_> {
 
     /// Ends a session, frees its slot and leaves a tombstone. The caller must serve the queue.
     pub(super) fn finish(&mut self, id: RequestId, reason: EndReason) {
+        self.keep_name(id, reason);
         let name = self.state.name_of(id).cloned();
         let credential = self.state.access.credentials.get(&id).cloned();
         if let Some(session) = self.state.drop_session(id) {

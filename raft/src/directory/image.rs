@@ -61,17 +61,23 @@ const HAS_SECTIONS: u16 = 1 << 13;
 /// The tag of [`super::ranking::Rankings`].
 const RANKINGS: u16 = 1;
 
+/// The tag of [`super::claims::Claims`].
+const CLAIMS: u16 = 2;
+
 #[derive(Serialize, Deserialize)]
 struct Section(u16, #[serde(with = "serde_bytes")] Vec<u8>);
 
 fn write_sections(access: &Access) -> io::Result<Vec<Section>> {
-    let mut sections = Vec::new();
-    if !access.rankings.is_empty() {
+    fn section(tag: u16, part: &impl Serialize) -> io::Result<Section> {
         let mut bytes = Vec::new();
-        codec::write_state(&access.rankings, &mut bytes)?;
-        sections.push(Section(RANKINGS, bytes));
+        codec::write_state(part, &mut bytes)?;
+        Ok(Section(tag, bytes))
     }
-    Ok(sections)
+    let sections = [
+        (!access.rankings.is_empty()).then(|| section(RANKINGS, &access.rankings)),
+        (!access.claims.is_empty()).then(|| section(CLAIMS, &access.claims)),
+    ];
+    sections.into_iter().flatten().collect()
 }
 
 fn read_sections(sections: Vec<Section>, access: &mut Access) -> io::Result<()> {
@@ -83,6 +89,7 @@ fn read_sections(sections: Vec<Section>, access: &mut Access) -> io::Result<()> 
     for Section(tag, bytes) in sections {
         match tag {
             RANKINGS => access.rankings = codec::read_state(&bytes[..])?,
+            CLAIMS => access.claims = codec::read_state(&bytes[..])?,
             _ => {
                 return Err(io::Error::other(format!(
                     "the directory has the unknown section {tag}"

@@ -10,6 +10,7 @@
 
 mod access;
 mod check;
+mod claims;
 pub mod command;
 pub mod contact;
 mod due;
@@ -216,6 +217,9 @@ impl Step<'_> {
                 }
                 reply
             }
+            Command::ClaimName { claim, id } => self.claim_for(id, claim),
+            Command::ReleaseClaims(claims) => self.release_claims(claims),
+            Command::FenceNames { function, epoch } => self.fence_names(function, epoch),
             Command::OpenRanked(open) => self.open_with(*open),
             Command::Rank {
                 version,

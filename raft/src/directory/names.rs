@@ -2,7 +2,7 @@
 //! names when they leave this region.
 //!
 //! A name is unique within its function and tenant. That of a private session is unique within its owner too, and is found before
-//! one that is not private. The catalog says which region has a function's names ([`crate::catalog::NameRegion`]).
+//! one that is not private. Across regions, [`super::claims`] keep it unique.
 
 use super::command::{Name, NameClaim, Owner, Reply};
 use super::{Directory, Session, Step};
@@ -58,6 +58,10 @@ impl Names {
         self.records.by_session.insert(id, name);
     }
 
+    pub(super) fn of(&self, id: RequestId) -> Option<&Scoped> {
+        self.records.by_session.get(&id)
+    }
+
     pub(super) fn remove(&mut self, id: RequestId) {
         if let Some(name) = self.records.by_session.remove(&id) {
             self.by_name.remove(&name);
@@ -75,12 +79,7 @@ impl Names {
 impl Directory {
     /// The name of a session.
     pub fn name_of(&self, id: RequestId) -> Option<&Arc<Name>> {
-        self.access
-            .names
-            .records
-            .by_session
-            .get(&id)
-            .map(|(name, _)| name)
+        self.access.names.of(id).map(|(name, _)| name)
     }
 
     /// The live session that this caller means by a name.
@@ -96,16 +95,19 @@ impl Directory {
         retired.is_some_and(|retired| epoch <= *retired)
     }
 
-    /// Whether a function has live named sessions.
+    /// Whether a function has live named sessions, or claims.
     pub fn has_names(&self, function: FunctionId) -> bool {
         let first = Name {
             function,
             tenant: TenantId(Uuid::nil()),
             text: String::new(),
         };
-        let names = self.access.names.by_name.range((Arc::new(first), None)..);
+        let from = (Arc::new(first), None)..;
+        let names = self.access.names.by_name.range(from.clone());
         let mut names = names.take_while(|((name, _), _)| name.function == function);
+        let claim = self.access.claims.range(from).next();
         names.any(|(_, id)| self.session(*id).is_some())
+            || claim.is_some_and(|((name, _), _)| name.function == function)
     }
 }
 
@@ -131,6 +133,13 @@ impl Step<'_> {
         if self.state.has_retired(name.function, epoch) {
             return Err(Reply::Stale);
         }
+        if self
+            .state
+            .claim(&name, caller)
+            .is_some_and(|other| other.id != id)
+        {
+            return Err(Reply::InUse);
+        }
         Ok(Some((name, private.then_some(caller))))
     }
 
@@ -139,6 +148,10 @@ impl Step<'_> {
         if self.state.has_names(function) {
             return Reply::InUse;
         }
+        self.fence_names(function, epoch)
+    }
+
+    pub(super) fn fence_names(&mut self, function: FunctionId, epoch: u64) -> Reply {
         let retired = self
             .state
             .access

@@ -236,6 +236,11 @@ pub(crate) async fn run(core: Weak<Core>) {
                 state
                     .lag
                     .observe(answer.applied, applied, elapsed.unwrap_or_default());
+                if elapsed.is_none() {
+                    let unfinished = state.outage.filter(|(_, index)| applied < *index);
+                    let since = unfinished.map(|(since, _)| since).or(state.confirmed_at);
+                    state.outage = since.map(|since| (since, answer.applied));
+                }
                 state.reached |= to == Some(core.me);
                 state.confirmed_at = Some(sent);
                 state.no_vote = answer.no_vote;

@@ -248,6 +248,13 @@ impl<M: Machine> Group<M> {
         age.unwrap_or_else(|| self.core().began.elapsed())
     }
 
+    /// As [`Self::silence`], but an outage lasts until the replica has applied the entries that it has missed.
+    pub fn outdated_for(&self) -> Duration {
+        let outage = self.0.beats.lock().outage;
+        let outage = outage.filter(|(_, index)| *self.0.published.applied.borrow() < *index);
+        outage.map_or_else(|| self.silence(), |(since, _)| since.elapsed())
+    }
+
     /// Whether this node is connected to a quorum: its last confirmed heartbeat is younger than 3 s.
     pub fn connected(&self) -> bool {
         self.0.beats.is_connected()

@@ -51,6 +51,8 @@ pub(super) struct State {
     /// Another node reports this node's number as the leader.
     pub(super) claimed: bool,
     pub(super) lag: Lag,
+    /// The last confirmed heartbeat before the last outage, and the leader's applied index after it.
+    pub(super) outage: Option<(Instant, u64)>,
     /// A leader has opened a replication stream to this process, or this process has led.
     pub(super) reached: bool,
 }

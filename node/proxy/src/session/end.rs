@@ -93,7 +93,7 @@ impl Sessions {
     }
 
     /// Has a sidecar end a session. Returns true once it has confirmed that or its worker is lost, and false at `until`.
-    async fn end_at_sidecar(
+    pub(super) async fn end_at_sidecar(
         &self,
         group: &Group<Directory>,
         id: RequestId,

@@ -15,6 +15,7 @@ use pontoon_proto::fault::Fault;
 use pontoon_proto::id::{RequestId, VersionId};
 use pontoon_raft::directory::Directory;
 use pontoon_raft::directory::command::EnvelopeKey;
+use pontoon_raft::group::Group;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -31,6 +32,8 @@ pub struct JoinedSession {
     sessions: Sessions,
     pub(super) local: Arc<LocalSession>,
     envelope_key: Option<EnvelopeKey>,
+    /// The directory of a named session.
+    named_in: Option<Group<Directory>>,
     visitor: Visitor,
     tunnels: TunnelSet,
     had_tunnel: AtomicBool,
@@ -53,7 +56,11 @@ impl JoinedSession {
             joined_at: clock::now(),
         };
         let (local, first) = sessions.0.locals.join(target, version, visitor);
+        let group = sessions.0.cluster.region(target.region);
+        let named_in = group
+            .filter(|group| request.name.is_some() || group.state().name_of(target.id).is_some());
         let joined = Self {
+            named_in,
             sessions: sessions.clone(),
             local,
             envelope_key,
@@ -75,6 +82,22 @@ impl JoinedSession {
     /// Whether the directory has this node in the session.
     pub(super) fn is_entered(&self) -> bool {
         self.local.is_entered(self.sessions.0.cluster.at())
+    }
+
+    /// Rejects a new call if the other side of a partition may have given the session's name to a new one (C-NAM-3).
+    fn check_name(&self) -> Result<(), Fault> {
+        let grace = || {
+            self.sessions
+                .0
+                .cluster
+                .catalog()
+                .state()
+                .grace(self.local.version)
+        };
+        match &self.named_in {
+            Some(group) if group.outdated_for() >= grace() => Err(Fault::DirectoryUnavailable),
+            _ => Ok(()),
+        }
     }
 
     /// A request for a tunnel that may take until `deadline`, if the round trip to the worker justifies that.
@@ -221,6 +244,7 @@ impl SessionHandle for JoinedSession {
         if self.ended() {
             return Err(Fault::SessionNotFound);
         }
+        self.check_name()?;
         // The slow paths are boxed, because most calls don't need their memory.
         let dial = || self.new_tunnel(kind, purpose, deadline);
         if let Purpose::Retry {
@@ -234,10 +258,12 @@ impl SessionHandle for JoinedSession {
                 .map_err(|_| Fault::WorkerLost);
         }
         let error = match self.tunnels.stream(kind, dial).await {
-            Ok((_, stream)) => return Ok(stream),
+            // A dial may have taken long.
+            Ok((_, stream)) => return self.check_name().map(|()| stream),
             Err(error) => error,
         };
-        Box::pin(self.redial(error, kind, purpose, deadline)).await
+        let stream = Box::pin(self.redial(error, kind, purpose, deadline)).await?;
+        self.check_name().map(|()| stream)
     }
 
     fn request_window(&self, window: Duration) {

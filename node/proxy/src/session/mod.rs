@@ -28,8 +28,8 @@ use crate::upstream::Upstream;
 use leave::Leaves;
 use local::LocalSessions;
 use outage::Visits;
-use pontoon_net::clock;
 use pontoon_net::log::RepeatFilter;
+use pontoon_net::{clock, tasks};
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::{RegionId, RequestId, VersionId};
 use pontoon_raft::cluster::Cluster;
@@ -102,6 +102,11 @@ impl Sessions {
             started: clock::now(),
         }));
         sessions.watch_directories();
+        tasks::spawn(
+            tasks::Kind::Critical,
+            "name claims",
+            sessions.clone().sweep_claims(),
+        );
         sessions
     }
 
@@ -183,13 +188,16 @@ impl SessionService for Sessions {
         let catalog = self
             .read_latest(self.0.cluster.catalog(), request.deadline)
             .await?;
+        let local = || self.find_shared(request).map(|(id, _)| id);
         let (Some(name), Some(lock)) = (&request.name, catalog.name_region(request.function))
         else {
-            return Ok(None);
+            return Ok(local());
         };
         let group = self.wait_for_group(lock.region, request.deadline).await?;
         let state = self.read_latest(&group, request.deadline).await?;
-        Ok(state.named(name, request.owner).map(|session| session.id))
+        let own = state.named(name, request.owner).map(|session| session.id);
+        let claimed = || state.claim(name, request.owner).map(|claim| claim.id);
+        Ok(own.or_else(claimed).or_else(local))
     }
 
     fn relation(&self, id: RequestId, request: &CallRequest) -> Relation {

@@ -7,6 +7,7 @@
 //! It tries a second region only after the first has rejected it or confirmed its cancel (H-13), or one call could get two workers.
 //! It is complete once its first tunnel is up; until then a client learns its id only from the response to a speculative call.
 
+mod claims;
 mod http1;
 mod lines;
 mod names;
@@ -29,6 +30,7 @@ use crate::relay::DeliveryState;
 use crate::timeouts;
 use crate::tunnel::{Target, Tunnel, TunnelError};
 use crate::upstream::{Return, SpeculativeTunnel, TunnelRequest};
+use claims::NameGrant;
 use lines::{Claim, Turn};
 use placement::Placement;
 use pontoon_net::clock;
@@ -42,6 +44,7 @@ use pontoon_raft::directory::command::{
 use pontoon_raft::directory::session::Leaving;
 use pontoon_raft::group::{Group, ProposeError};
 use pontoon_raft::machine::{Machine as _, SCHEDULER_FORMAT};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -69,6 +72,8 @@ struct Open<'a> {
     absorbed: bool,
     /// Receives a stream for the call before the session is open. Only the first attempt that won't queue may use it.
     speculative: Option<oneshot::Sender<SpeculativeStream>>,
+    /// For the next attempt of a named open.
+    name: Option<NameGrant>,
 }
 
 /// The result of an open.
@@ -150,7 +155,12 @@ impl Sessions {
         absorbed: bool,
         speculative: Option<oneshot::Sender<SpeculativeStream>>,
     ) -> Result<Found, Fault> {
+        // Weights don't apply to an existing session.
+        if let Some((id, true)) = self.find_shared(request) {
+            return Ok(Found::Shared(id));
+        }
         let mut why = RetryReason::NoSlot;
+        let mut awaited_claims = BTreeMap::new();
         let admission = self.0.limiter.admission(request.tenant);
         let versions = Arc::clone(&request.versions);
         if let Some(drawn) = admission.draw_version(request)? {
@@ -161,6 +171,7 @@ impl Sessions {
             admission,
             absorbed,
             speculative,
+            name: None,
         };
         while !open.request.left().is_zero() {
             let request = &*open.request;
@@ -182,8 +193,17 @@ impl Sessions {
                     continue;
                 }
             }
-            if request.name.is_some() && !Box::pin(self.place_names(request)).await? {
-                continue;
+            if let Some(name) = &request.name {
+                let may_open = if self.has_claims() {
+                    open.name =
+                        Box::pin(self.grant_name(request, name, &mut awaited_claims)).await?;
+                    open.name.is_some()
+                } else {
+                    Box::pin(self.place_names(request)).await?
+                };
+                if !may_open {
+                    continue;
+                }
             }
             let allowed = open.admission.allowed(request)?;
             let mut deadline = request.deadline;
@@ -241,35 +261,42 @@ impl Sessions {
 
     /// The live session that this request shares, as far as the local replica knows, and whether it has its worker.
     pub(super) fn find_shared(&self, request: &CallRequest) -> Option<(RequestId, bool)> {
-        if let Some(name) = &request.name {
-            let lock = self
-                .0
-                .cluster
-                .catalog()
-                .state()
-                .name_region(request.function)?;
-            let state = self.0.cluster.region(lock.region)?.state();
-            let session = state.named(name, request.owner)?;
-            return Some((session.id, session.binding().is_some()));
+        if !request.is_shared() {
+            return None;
         }
-        let begins = request.shared?;
         let versions: Vec<VersionId> = request.versions.iter().map(|one| one.id).collect();
-        self.candidates(request)
-            .iter()
-            .find_map(|(candidate, group)| {
-                // An unused id with the shared prefix.
-                let id = RequestId::mint_alike(candidate.region, begins, [0; 16]);
+        let found = self
+            .0
+            .cluster
+            .regions()
+            .into_iter()
+            .filter_map(|(region, group)| {
                 let state = group.state();
-                let session = state.alike(id, request.tenant, request.function, &versions)?;
-                Some((session.id, session.binding().is_some()))
-            })
+                let session = match &request.name {
+                    Some(name) => state.named(name, request.owner)?,
+                    None => {
+                        // An unused id with the shared prefix.
+                        let id = RequestId::mint_alike(region, request.shared?, [0; 16]);
+                        state.alike(id, request.tenant, request.function, &versions)?
+                    }
+                };
+                // A replica without a quorum may show a session that has ended.
+                let order = (!state.is_private(session.id), !group.connected());
+                Some((order, (session.id, session.binding().is_some())))
+            });
+        found.min().map(|(_, session)| session)
+    }
+
+    /// Whether named sessions open in any region.
+    fn has_claims(&self) -> bool {
+        self.0.cluster.catalog().state().format() >= SCHEDULER_FORMAT
     }
 
     /// The regions and versions in which this open may be tried, best first.
     fn candidates(&self, request: &CallRequest) -> Vec<(Candidate, Group<Directory>)> {
         let mut candidates =
             admission::candidates(&self.0.cluster, &self.0.region, &request.versions);
-        if request.name.is_some() {
+        if request.name.is_some() && !self.has_claims() {
             let lock = self
                 .0
                 .cluster
@@ -309,7 +336,13 @@ impl Sessions {
             ref mut admission,
             absorbed,
             ref mut speculative,
+            ref mut name,
         } = *open;
+        let grant = name.take();
+        if request.name.is_some() && grant.is_none() && self.has_claims() {
+            // The format has risen during the wait.
+            return Ok(Attempt::Elsewhere(RetryReason::NoSlot));
+        }
         let GroupId::Region(region) = group.id() else {
             return Err(Fault::Internal);
         };
@@ -322,7 +355,7 @@ impl Sessions {
             Some(begins) => RequestId::mint_alike(region, begins, random),
         };
         let catalog = self.0.cluster.catalog().state();
-        let options = options::of(request, region, version.id, &catalog);
+        let mut options = options::of(request, region, version.id, &catalog);
         let format = catalog.format();
         drop(catalog);
         let envelope_key = options.envelope_key;
@@ -335,7 +368,20 @@ impl Sessions {
             waiter: Some(self.0.waiters.expect(id)),
             speculative: None,
             delivery: None,
+            has_claim: false,
         };
+        // A tombstone that revokes the claim is written later than this, so it outlasts every copy of the open (H-12).
+        let asked = group.state().clock();
+        if let Some((grant, claim)) = grant.as_ref().zip(options.name.as_mut()) {
+            claim.epoch = grant.epoch;
+            if grant.home.id() != group.id() {
+                guard.has_claim =
+                    Box::pin(self.claim_name(request, grant, claim.clone(), id)).await?;
+                if !guard.has_claim {
+                    return Ok(guard.abandon(RetryReason::NoSlot));
+                }
+            }
+        }
         if let Some(call) = speculative
             .take_if(|_| !wait)
             .filter(|call| !call.is_closed())
@@ -366,7 +412,7 @@ impl Sessions {
             version: version.id,
             at,
             seq: self.0.locals.next_sequence(),
-            asked: group.state().clock(),
+            asked,
             wait_ms: if wait {
                 (request.latest_deadline() - clock::now())
                     .as_millis()
@@ -396,6 +442,10 @@ impl Sessions {
             }))
         } else {
             Command::open(open, options, format)
+        };
+        let open = match &grant {
+            Some(grant) => grant.releasing(open),
+            None => open,
         };
         // A speculative call reaches its worker once the open is committed, so the deadline must not cancel it in flight.
         let within = match guard.speculative {
@@ -511,6 +561,8 @@ struct OpenGuard<'a> {
     shared: bool,
     /// The session has a name. The directory cancels such an open only until it is bound.
     named: bool,
+    /// Another directory has a claim for that name, which only a tombstone revokes.
+    has_claim: bool,
     /// `None` once nothing is left to cancel.
     waiter: Option<Waiter>,
     /// The tunnel on which the call was already sent.
@@ -536,7 +588,12 @@ impl OpenGuard<'_> {
             tunnel.reject();
         }
         self.waiter = None;
-        self.sessions.0.waiters.forget(self.id);
+        let id = self.id;
+        if std::mem::take(&mut self.has_claim) {
+            self.sessions
+                .cancel_in_background(self.group.clone(), id, Command::CancelOpen { id });
+        }
+        self.sessions.0.waiters.forget(id);
         Attempt::Elsewhere(why)
     }
 
@@ -586,6 +643,7 @@ impl OpenGuard<'_> {
         self.sessions
             .retry(group, request.deadline, propose)
             .await?;
+        self.has_claim = false;
         Ok(self.abandon(why))
     }
 

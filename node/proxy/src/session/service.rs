@@ -113,7 +113,7 @@ pub trait SessionService: Send + Sync + 'static {
     /// The live session that this request shares by its key or its name, by the local replica.
     fn shared(&self, request: &CallRequest) -> Option<RequestId>;
 
-    /// The live session that has this request's name, by a linearizable read.
+    /// The session that has this request's name, by a linearizable read. It may have ended.
     fn named(
         &self,
         request: &CallRequest,

@@ -193,9 +193,12 @@ fn c_nam_2_name_is_per_tenant_and_on_private_versions_per_owner() {
 }
 
 #[test]
-fn c_nam_3_c_err_24_h_43_region_is_required_and_fixed_while_names_exist() {
+fn c_err_24_h_43_format_8_fixes_the_region_of_names_and_they_survive_its_rise() {
     run(async |sim| {
-        let fixture = Fixture::start(&sim, &Cluster::THREE_REGIONS).await;
+        let cluster = Cluster::new(&sim, &Cluster::THREE_REGIONS);
+        let held = cluster.nodes()[2].clone();
+        held.set("cluster.max_format", 8);
+        let fixture = Fixture::start_configured(cluster).await;
         let function = fixture.create("rooms", &ROOMS).await;
         for region in ["us-east", "us-west"] {
             App::attach_in(&fixture, &function, region, region).await;
@@ -230,11 +233,24 @@ fn c_nam_3_c_err_24_h_43_region_is_required_and_fixed_while_names_exist() {
             }
             fixture.end_session(&reply.id()).await;
         }
+        let before = enter(&fixture, 0, &function, "room").await.id();
+        held.stop().await;
+        held.set("cluster.max_format", 9);
+        fixture.cluster.start_all().await;
+        fixture.admin(&regions("--home")).await;
+        sim.advance(secs(1)).await;
+        for (node, region) in ["us-east", "us-west"].into_iter().enumerate() {
+            assert_eq!(enter(&fixture, node, &function, "room").await.id(), before);
+            assert_eq!(
+                enter(&fixture, node, &function, region).await.json()["worker"],
+                region
+            );
+        }
     });
 }
 
 #[test]
-fn c_nam_3_names_move_once_their_region_has_neither_workers_nor_names() {
+fn c_nam_3_names_open_elsewhere_after_the_loss_of_their_region() {
     run(async |sim| {
         let fixture = Fixture::start(&sim, &Cluster::THREE_REGIONS).await;
         let function = fixture.create("rooms", &ROOMS).await;
@@ -248,12 +264,15 @@ fn c_nam_3_names_move_once_their_region_has_neither_workers_nor_names() {
         };
         let region = async |id: &str| text(&fixture.session(id).await["region"]);
         let lobby = open(0, "lobby").await;
-        assert_eq!(region(&open(1, "hall").await).await, home.region);
+        assert_eq!(
+            region(&open(1, "hall").await).await,
+            fixture.nodes[1].region
+        );
 
         home.power_off();
         sim.network()
             .set_isolated(first.worker.machine().ip(), true);
-        // New names keep arriving while the old ones wait for their worker, and must not hold the region.
+        // New names keep arriving while the old one waits for its worker.
         let arrive = async |number: usize| {
             sim.advance(secs(5 + number as u64)).await;
             open(1 + number % 2, &format!("room {}", number / 2)).await
@@ -278,6 +297,102 @@ fn c_nam_3_first_name_waits_for_a_worker_in_any_region() {
         };
         let (reply, _) = futures::join!(enter(&fixture, 0, &function, "room"), attach);
         assert_eq!(reply.json()["worker"], "far");
+    });
+}
+
+#[test]
+fn c_nam_3_names_use_the_slots_of_all_regions_and_their_claims_are_released() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &Cluster::THREE_REGIONS).await;
+        let function = fixture
+            .create("rooms", &["--slots", "3", "--protect", "60s"])
+            .await;
+        for node in &fixture.nodes {
+            App::attach_in(&fixture, &function, &node.region, &node.region).await;
+        }
+        let mut ids = BTreeSet::new();
+        for room in (0..9).map(|number| format!("room {number}")) {
+            let replies =
+                join_all((0..3).map(|node| enter(&fixture, node, &function, &room))).await;
+            assert!(
+                replies.iter().all(|reply| reply.elapsed < secs(2)),
+                "{replies:?}"
+            );
+            ids.extend(replies.iter().map(Reply::id));
+        }
+        assert_eq!(ids.len(), 9);
+        let claims = || -> usize {
+            let regions = fixture.nodes[0].groups().expect("running").regions();
+            regions
+                .iter()
+                .map(|(_, group)| group.state().claims().count())
+                .sum()
+        };
+        assert_eq!(claims(), 6);
+        join_all(ids.iter().map(|id| fixture.end_session(id))).await;
+        sim.advance(secs(12)).await;
+        assert_eq!(claims(), 0);
+    });
+}
+
+#[test]
+fn c_nam_3_h_43_names_stay_unique_after_the_removal_of_their_region() {
+    run(async |sim| {
+        let members = [("a", "eu"), ("b", "us"), ("c", "ap"), ("d", "af")];
+        let fixture = Fixture::start(&sim, &members).await;
+        let function = fixture.create("rooms", &ROOMS).await;
+        for region in ["af", "eu", "us"] {
+            App::attach_in(&fixture, &function, region, region).await;
+        }
+        enter(&fixture, 3, &function, "first").await.id();
+        let room = enter(&fixture, 0, &function, "room").await.id();
+        fixture.nodes[3].stop().await;
+        fixture.admin(&["node", "remove", "d", "--force"]).await;
+        let remove = async || {
+            fixture.nodes[0]
+                .try_admin(&["region", "remove", "af"])
+                .await
+                .ok()
+        };
+        sim.until("the region is removed", remove).await;
+        sim.advance(secs(1)).await;
+        let replies = join_all((0..3).map(|node| enter(&fixture, node, &function, "first"))).await;
+        assert_eq!(
+            replies.iter().map(Reply::id).collect::<BTreeSet<_>>().len(),
+            1
+        );
+        assert_eq!(enter(&fixture, 1, &function, "room").await.id(), room);
+    });
+}
+
+#[test]
+fn c_nam_3_c_rsm_8_partitioned_node_serves_a_named_session_only_for_the_grace_period() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &Cluster::THREE_REGIONS).await;
+        let function = fixture
+            .create("rooms", &["--slots", "2", "--grace", "8s"])
+            .await;
+        let [cut, one, other] = &fixture.nodes[..] else {
+            unreachable!()
+        };
+        let sidecar = fixture.attach_in(&function, "near", &cut.region).await;
+        let connection = fixture.http(0).await;
+        let status = async |more| {
+            connection
+                .send("POST", pontoon_sim::SUM, &function.headers(more))
+                .await
+                .status
+        };
+        let statuses = async || [status(&[(NAME, "room")]).await, status(&[]).await];
+        assert_eq!(statuses().await, [200, 200]);
+        sim.network().partition(
+            &[cut.ip(), sidecar.worker.machine().ip()],
+            &[one.ip(), other.ip()],
+        );
+        sim.advance(secs(5)).await;
+        assert_eq!(statuses().await, [200, 200]);
+        sim.advance(secs(3)).await;
+        assert_eq!(statuses().await, [503, 200]);
     });
 }
 

@@ -8,7 +8,7 @@ use crate::failures::setup::{
 use futures::future::join_all;
 
 use pontoon_proto::id::RequestId;
-use pontoon_sim::{Cluster, Firewall, Node, Sidecar, Sim, millis, run};
+use pontoon_sim::{Cluster, Firewall, Node, Sidecar, Sim, millis, run, secs};
 use tonic::Code;
 
 const HOME: &str = "us-west";
@@ -216,5 +216,41 @@ fn h_23_c_rsm_4_previous_generation_does_not_deny_a_session_of_the_new_one() {
 
         let response = setup.call(stale, &id).await;
         response.assert_error(Code::Unavailable, UNAVAILABLE);
+    });
+}
+
+#[test]
+fn h_43_name_keeps_its_session_after_a_recovery_has_lost_its_claim() {
+    run(async |sim| {
+        let zone = Zone::start(&sim).await;
+        let setup = &zone.setup;
+        let [seed, other] = &zone.outside[..] else {
+            unreachable!()
+        };
+        let call = async |node, name| {
+            setup
+                .client
+                .sum(node, &setup.function, &[("x-pontoon-session", name)])
+                .await
+        };
+        call(&zone.inside[0], "first").await.session();
+        Sidecar::attach(&setup.cluster, &setup.function, "far", &other.region, &[]).await;
+        sim.advance(secs(1)).await;
+
+        // The seed misses the claim.
+        let inside = Vec::from_iter(zone.inside.iter().map(Node::ip));
+        sim.network().partition(&inside, &[seed.ip()]);
+        sim.advance(secs(5)).await;
+        let id = call(other, "room").await.session();
+        zone.inside.iter().for_each(|node| node.process().pause());
+        sim.advance(secs(5)).await;
+        seed.admin(&recover_command(seed)).await;
+        for node in [seed, other] {
+            zone.await_group(node, "the group is recovered", is_recovered)
+                .await;
+            assert_eq!(call(node, "room").await.session(), id);
+        }
+        let new = call(other, "hall").await.session();
+        assert_eq!(call(seed, "hall").await.session(), new);
     });
 }

@@ -2,6 +2,7 @@
 
 mod access;
 mod avoid;
+mod claims;
 mod contact;
 mod cost;
 mod hash;

@@ -1,6 +1,7 @@
 //! Golden-file tests of the directory's commands, replies and snapshots. Append variants, never insert, and add each one here.
 
 use super::access::{ALICE, OLD, admit, open_as, set_key};
+use super::claims::{claim_for, claimed, release};
 use super::ranking::{blocked, open_ranked, ranking};
 use super::script::{Ask, World, at, session, version, worker};
 use crate::codec::{self, Role};
@@ -186,6 +187,12 @@ fn commands() -> Vec<Command> {
             node: at.node,
             ranking: ranking(&[1], &[2]),
         },
+        claim_for(5),
+        release(5),
+        Command::FenceNames {
+            function: super::names::FUNCTION,
+            epoch: 7,
+        },
     ]
 }
 
@@ -323,6 +330,7 @@ fn directory_records_match_golden_files() {
         ("state-access", state_with_access()),
         ("state-envelope-key", state_with_options(ISOLATION_FORMAT)),
         ("state-rankings", blocked().state),
+        ("state-claims", claimed().state),
     ] {
         let mut bytes = Vec::new();
         codec::write_state(&state, &mut bytes).unwrap();

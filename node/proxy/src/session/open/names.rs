@@ -1,4 +1,5 @@
-//! Chooses the region of a function's named sessions, and moves them when that region has lost its workers (C-NAM-3).
+//! Chooses the region that holds a function's names. Before format 9, its named sessions live there too, and move when that region
+//! has lost its workers. From then on, [`super::claims`] apply instead.
 //!
 //! A move takes two commits. The old directory retires the lock, which it does only if it has no named session of the function. Then
 //! the catalog locks the new region (H-43). Any open finishes a move that was interrupted between the two.
@@ -53,7 +54,7 @@ impl Sessions {
             return false;
         };
         request.name.is_some()
-            && catalog.format() >= ISOLATION_FORMAT
+            && catalog.format() == ISOLATION_FORMAT
             && group.connected()
             && !has_worker(&catalog, &group, function)
             && self
@@ -94,7 +95,11 @@ impl Sessions {
     }
 
     /// Locks the function's names to the best region, unless another open has replaced the lock `retired` meanwhile.
-    async fn lock_names(&self, request: &CallRequest, retired: Option<u64>) -> Result<(), Fault> {
+    pub(super) async fn lock_names(
+        &self,
+        request: &CallRequest,
+        retired: Option<u64>,
+    ) -> Result<(), Fault> {
         let group = self.0.cluster.catalog();
         let function = request.function;
         let catalog = self.read_latest(group, request.deadline).await?;
@@ -123,7 +128,7 @@ impl Sessions {
     }
 
     /// Proposes an idempotent command until this node's replica has applied it.
-    async fn commit<M: Machine>(
+    pub(super) async fn commit<M: Machine>(
         &self,
         group: &Group<M>,
         command: M::Command,

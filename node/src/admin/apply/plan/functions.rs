@@ -9,6 +9,7 @@ use crate::admin::read::names;
 use pontoon_proto::id::{FunctionId, TenantId, VersionId};
 use pontoon_raft::catalog::command::{Command, Entity, Function};
 use pontoon_raft::catalog::{SpecError, VersionSpec};
+use pontoon_raft::machine::SCHEDULER_FORMAT;
 use serde_json::Value;
 use std::collections::BTreeSet;
 
@@ -291,6 +292,7 @@ let known = names(self.catalog.regions());
     fn unlock_unused_names(&mut self, place: &Place, function: FunctionId) -> Outcome {
         let mut directories = self.options.directories.iter();
         if let Some(lock) = self.catalog.name_region(function)
+            && self.catalog.format() < SCHEDULER_FORMAT
             && !directories.any(|directory| directory.has_names(function))
         {
             let epoch = lock.epoch;
