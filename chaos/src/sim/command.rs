@@ -40,6 +40,9 @@ pub struct Options {
     /// Run only the pool of workers, on a cluster without other faults
     #[arg(long, conflicts_with = "bug")]
     pub pool: bool,
+    /// Run only named sessions, with partitions and a rollout
+    #[arg(long, conflicts_with_all = ["bug", "pool"])]
+    pub names: bool,
     /// Print the log of all processes to stderr, with a filter such as info,pontoon_proxy=debug
     #[arg(long, requires = "seed", conflicts_with = "seeds")]
     pub log: Option<String>,
@@ -93,10 +96,12 @@ fn run_in_process(seed: u64, options: &Options) -> Result<Verdict, Error> {
     let thread = thread::Builder::new()
         .name("chaos".into())
         .stack_size(STACK_BYTES);
-    let is_pool = options.pool;
+    let Options { pool, names, .. } = *options;
     let run = move || {
-        if is_pool {
-            super::run_pool(seed, shared)
+        if pool {
+            super::run_scenario(seed, shared, super::pool::check_alone)
+        } else if names {
+            super::run_scenario(seed, shared, super::names::check)
         } else {
             super::run(seed, bug, shared)
         }
@@ -157,6 +162,7 @@ fn arguments(seed: u64, options: &Options) -> Vec<String> {
         arguments.extend(["--bug".to_owned(), bug.get_name().to_owned()]);
     }
     arguments.extend(options.pool.then(|| "--pool".to_owned()));
+    arguments.extend(options.names.then(|| "--names".to_owned()));
     arguments
 }
 
@@ -224,7 +230,7 @@ fn describe_summary(mut summary: Summary, options: &Options) -> (String, Vec<Str
         "{runs} seeds, {failed} failed; a seed takes {median:.2?} (median), {p95:.2?} (p95)\n{coverage}"
     );
     let mut errors: Vec<String> = summary.failures.into_values().take(1).collect();
-    if options.bug.is_none() && !options.pool {
+    if options.bug.is_none() && !options.pool && !options.names {
         errors.extend(coverage.violations());
     }
     (output, errors)

@@ -2,7 +2,8 @@
 //!
 //! A seed chooses the `deployment`, the load of the `clients`, the `faults`, the `cuts` of links and the actions of the
 //! `operator`. `consensus` and `replicas` check the nodes from inside during the run, `liveness` checks the recovery, and
-//! `history` checks what clients and workers have seen. Some runs end with a `pool` of workers under random load.
+//! `history` checks what clients and workers have seen. Some runs end with a `pool` of workers under random load. Runs for
+//! session `names` have a cluster of their own.
 //! `command` runs many seeds, and `coverage` checks that they did enough.
 //! `docs/internals/simulation.md` lists the checks.
 
@@ -16,6 +17,7 @@ mod faults;
 mod hazards;
 mod history;
 mod liveness;
+mod names;
 mod operator;
 mod pool;
 mod random;
@@ -147,8 +149,12 @@ fn run(seed: u64, bug: Option<Bug>, verdict: Arc<Mutex<Verdict>>) -> String {
     })
 }
 
-/// As [`run`], with only the pool.
-fn run_pool(seed: u64, verdict: Arc<Mutex<Verdict>>) -> String {
+/// As [`run`], with another scenario.
+fn run_scenario(
+    seed: u64,
+    verdict: Arc<Mutex<Verdict>>,
+    scenario: impl AsyncFnOnce(&World) + 'static,
+) -> String {
     pontoon_sim::simulate(seed, async |sim| {
         let world = World {
             sim,
@@ -156,8 +162,7 @@ fn run_pool(seed: u64, verdict: Arc<Mutex<Verdict>>) -> String {
             bug: None,
             verdict,
         };
-        let cluster = pool::start_cluster(&world).await;
-        Box::pin(pool::check(&world, &cluster)).await;
+        Box::pin(scenario(&world)).await;
         world.sim.log()
     })
 }

@@ -26,15 +26,15 @@ const HEALTH_INTERVAL: Duration = secs(5);
 /// The time in which all nodes learn the workers' models.
 const SETTLE: Duration = secs(7);
 
-/// Starts a cluster without faults for a run with `--pool`.
-pub(super) async fn start_cluster(world: &World) -> Cluster {
+/// As [`check`], on a new cluster without other faults.
+pub(super) async fn check_alone(world: &World) {
     let layouts: [&[_]; 3] = [
         &[("n1", "eu")],
         &Cluster::ONE_REGION,
         &Cluster::THREE_REGIONS,
     ];
     let layout = world.random.weighted(&[(3, 0), (2, 1), (1, 2)]);
-    Cluster::start(&world.sim, layouts[layout]).await
+    check(world, &Cluster::start(&world.sim, layouts[layout]).await).await;
 }
 
 pub(super) async fn check(world: &World, cluster: &Cluster) {
