@@ -15,7 +15,7 @@ use pontoon_proto::fault::Fault;
 use pontoon_proto::id::{NodeId, WorkerId};
 use pontoon_proto::worker::{Demand, Grant};
 use pontoon_raft::catalog::Models;
-use std::cell::RefCell;
+use std::cell::{LazyCell, RefCell};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -135,7 +135,7 @@ impl<T> Pool<T> {
     }
 
     fn next(&self, random: u64, now: Instant) -> Option<(Place, WorkerId)> {
-        if !self.has_waiting() {
+        if !self.has_waiting() || !self.workers.values().any(|worker| worker.has_credit(now)) {
             return None;
         }
         let choices = self.choices(now);
@@ -145,10 +145,7 @@ impl<T> Pool<T> {
             .map(|choice| choice.with_credit().map(|(.., (_, delay))| delay).min());
         // A call that is limited to some workers may immediately use one that other calls may not use at all.
         let least = if self.is_selective {
-            let mut workers = self.workers.values();
-            workers
-                .any(|worker| worker.has_credit(now))
-                .then_some(Duration::ZERO)?
+            Duration::ZERO
         } else {
             delays.into_iter().flatten().min()?
         };
@@ -411,7 +408,7 @@ impl<T> Pool<T> {
     /// The workers whose sidecars have an outdated number of waiting calls. Unless `is_exact`, it skips those that are
     /// probably current.
     pub(super) fn outdated(&mut self, is_exact: bool, now: Instant) -> Vec<WorkerId> {
-        let choices = self.choices(now);
+        let choices = LazyCell::new(|| self.choices(now));
         let is_outdated = |id: WorkerId, worker: &Worker| {
             let reported = worker.stream.reported_waiting;
             let slots = worker.known.slots;
