@@ -321,7 +321,15 @@ impl Analysis<'_> {
         let is_lost = |(index, call): &(usize, &Call)| {
             call.outcome == Outcome::Lost && self.first_run(*index).is_none()
         };
-        if let Some((index, call)) = self.calls().find(is_lost) {
+        // One request may be in the worker's socket, unread, when it is killed.
+        let killed_at = self.records.outage.as_ref().map(|(_, time)| time.start);
+        let lost = self.calls().filter(is_lost);
+        let in_transit = lost
+            .clone()
+            .find(|(_, call)| killed_at.is_some_and(|at| call.time.contains(&at)));
+        let mut needless =
+            lost.filter(|(index, _)| in_transit.is_none_or(|(other, _)| other != *index));
+        if let Some((index, call)) = needless.next() {
             return Some(format!(
                 "call {index} has failed without reaching a worker: {call:?}"
             ));
