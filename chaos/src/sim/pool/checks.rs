@@ -349,7 +349,16 @@ impl Analysis<'_> {
                         })
                 };
                 let [before, run] = *firsts.array_windows().find(|[before, run]| {
-                    let is_early = run.time.start + LAG < before.time.end + TRIAL_AFTER;
+                    let has_failed = before.end == End::Failed
+                        && self.records.calls[before.call].outcome != Outcome::Cancelled
+                        || before.last_silence() >= STALLS_AFTER + secs(2);
+                    let pause_began = if has_failed {
+                        before.time.end
+                    } else {
+                        before.time.start
+                    };
+                    let is_early =
+                        run.time.start + LAG < before.time.end.max(pause_began + TRIAL_AFTER);
                     is_early
                         && [before, run].iter().all(|run| {
                             self.is_up(worker, run.time.start)

@@ -119,7 +119,7 @@ impl Trial {
         matches!(self.phase, Phase::Due(at) if at <= now)
     }
 
-    fn step(self, event: Event, now: Instant) -> Self {
+    fn step(self, event: Event, has_stall: bool, now: Instant) -> Self {
         let phase = match (self.phase, event) {
             (Phase::Due(at), Event::Chosen) if at <= now => Phase::Chosen(now),
             (Phase::Chosen(_), Event::Begun) => Phase::Begun(now),
@@ -129,7 +129,10 @@ impl Trial {
             (Phase::Begun(at), Event::Ended { began, verdict }) if at <= began => match verdict {
                 Verdict::Failure(_) => return Self::after(self.failed.saturating_add(1), now),
                 // Without a pause, a hung worker would get every call of a client with a short timeout.
-                Verdict::Success | Verdict::None => Phase::Due(now + TRIAL_AFTER.delay(0)),
+                Verdict::Success | Verdict::None if has_stall => {
+                    Phase::Due(now + TRIAL_AFTER.delay(0))
+                }
+                Verdict::Success | Verdict::None => Phase::Due(at + TRIAL_AFTER.delay(0)),
             },
             (phase, _) => phase,
         };
@@ -167,9 +170,9 @@ impl State {
         };
         let failures = next_failures(self.failures(), event, now);
         let stall = next_stall(self.stall(), event, now);
-        let trial = self
-            .trial()
-            .map_or(Trial::after(0, now), |trial| trial.step(event, now));
+        let trial = self.trial().map_or(Trial::after(0, now), |trial| {
+            trial.step(event, stall.is_some(), now)
+        });
         match (self, failures.filter(|run| run.count >= FAILURES), stall) {
             (Self::Failed { since, .. }, Some(failures), _) => Self::Failed {
                 failures,

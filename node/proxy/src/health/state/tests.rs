@@ -79,6 +79,29 @@ fn c_eje_1_only_a_failed_trial_doubles_the_pause() {
 }
 
 #[test]
+fn c_eje_1_cancelled_trial_counts_from_its_start_unless_the_worker_has_stalled() {
+    for (has_stall, pause) in [(false, 3), (true, 10)] {
+        let mut worker = Worker::new();
+        (0..FAILURES).for_each(|_| worker.call(FAILURE));
+        if has_stall {
+            worker.step(Event::Stalled {
+                silent_since: worker.now,
+            });
+        }
+        worker.await_trial();
+        let began = worker.now;
+        worker.step(Event::Chosen);
+        worker.step(Event::Begun);
+        worker.now += 7 * SECOND;
+        worker.step(Event::Ended {
+            began,
+            verdict: Verdict::None,
+        });
+        assert_eq!(worker.await_trial(), pause);
+    }
+}
+
+#[test]
 fn c_eje_3_suspect_gets_no_trial_while_it_has_calls() {
     let mut worker = Worker::new();
     worker.step(Event::Stalled {
@@ -124,7 +147,7 @@ proptest! {
         let mut is_stalled = false;
         // The start of the trial call that is in flight.
         let mut trial = None;
-        let mut last_trial_end = None;
+        let mut pause_began = None;
         for (kind, seconds) in steps {
             worker.now += SECOND * seconds;
             let now = worker.now;
@@ -145,14 +168,15 @@ proptest! {
                 3 => worker.step(Event::Tick { has_waiting_calls: true }),
                 4 | 5 if worker.is_due() => {
                     prop_assert!(trial.is_none(), "two trials at a time");
-                    prop_assert!(last_trial_end.is_none_or(|end| now >= end + 10 * SECOND));
+                    prop_assert!(pause_began.is_none_or(|end| now >= end + 10 * SECOND));
                     worker.step(Event::Chosen);
                     worker.step(Event::Begun);
                     trial = Some(now);
                 }
                 _ => {
                     let verdict = [FAILURE, FAILURE, STALL, Verdict::None, FAILURE, Verdict::Success][usize::from(kind % 6)];
-                    last_trial_end = trial.map(|_| now).or(last_trial_end);
+                    let pauses = is_stalled || matches!(verdict, Verdict::Failure(_));
+                    pause_began = trial.map(|began| if pauses { now } else { began }).or(pause_began);
                     worker.step(Event::Ended { began: trial.take().unwrap_or(now), verdict });
                     match verdict {
                         Verdict::Failure(failure) => failures.push(failure),
@@ -166,7 +190,7 @@ proptest! {
             prop_assert_eq!(matches!(worker.state, State::Suspect { .. }), is_stalled && !has_failed);
             if worker.state.trial().is_none() {
                 trial = None;
-                last_trial_end = None;
+                pause_began = None;
             }
         }
     }
