@@ -1,7 +1,9 @@
-//! Predicts how removing a node changes the fault tolerance of each group.
+//! Predicts the fault tolerance of groups: after a node's removal, and if a region is lost.
 
 use crate::autopilot::target;
 use crate::catalog::Catalog;
+use crate::catalog::command::Region;
+use crate::member::Survive;
 use crate::placement::{self, NodeLocation};
 use pontoon_proto::id::{GroupId, NodeId};
 use std::collections::BTreeSet;
@@ -52,6 +54,16 @@ pub fn without(node: NodeId, catalog: &Catalog) -> Vec<Outlook> {
         }
     }
     outlooks
+}
+
+/// Whether a region's group should tolerate the loss of a region, but can't, because fewer than three have nodes. False in a
+/// cluster with one region.
+pub fn lacks_regions(region: &Region, catalog: &Catalog) -> bool {
+    let with_nodes: BTreeSet<_> = catalog.members().map(|node| node.region).collect();
+    region.survive == Survive::Region
+        && !region.gone
+        && catalog.regions().count() > 1
+        && with_nodes.len() < 3
 }
 
 /// Number of failures that this voter set tolerates.

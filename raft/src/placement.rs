@@ -23,8 +23,17 @@ pub struct NodeLocation {
     pub region: RegionId,
 }
 
-/// Returns the measured round-trip time to a node; `None` while it is unresponsive.
-pub type Distance = Arc<dyn Fn(NodeId) -> Option<Duration> + Send + Sync>;
+/// Returns the measured round trip to a node; `None` while it is unresponsive.
+pub type Distance = Arc<dyn Fn(NodeId) -> Option<RoundTrip> + Send + Sync>;
+
+/// The round trip to a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RoundTrip {
+    /// Its duration.
+    pub time: Duration,
+    /// It passes through a third node. That determines election timing, but is temporary and must not move voters.
+    pub is_detour: bool,
+}
 
 /// The voters and learners of a group, in id order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

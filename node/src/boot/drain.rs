@@ -17,11 +17,10 @@
 
 use pontoon_net::clock;
 use pontoon_net::drain::{Drain, DrainControl, Stage};
+use pontoon_proto::peer::NodeState;
 use pontoon_proto::peer::node_state;
-use pontoon_proto::peer::{NodeState, Warning};
 use pontoon_proxy::port::WorkerPort;
 use pontoon_raft::cluster::Cluster;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -407,25 +406,16 @@ impl DrainHandle {
         }
     }
 
-    /// Returns the handle through which other components drain the node and read its state. `ready` reports whether the
-    /// node accepts traffic, `trouble` what keeps it from working, and `warnings` what else needs attention.
+    /// Returns the handle through which other components drain the node and read its state. `complete` adds to that state
+    /// what the drain doesn't know.
     pub(super) fn switch(
         &self,
-        ready: impl Fn() -> bool + Send + Sync + 'static,
-        trouble: impl Fn() -> Option<String> + Send + Sync + 'static,
-        warnings: impl Fn() -> Vec<Warning> + Send + Sync + 'static,
-        settings: BTreeMap<String, String>,
+        complete: impl Fn(NodeState) -> NodeState + Send + Sync + 'static,
     ) -> DrainControl {
         let asked = self.clone();
         let told = self.clone();
         DrainControl {
-            state: Arc::new(move || NodeState {
-                ready: ready(),
-                trouble: trouble().unwrap_or_default(),
-                warnings: warnings(),
-                settings: settings.clone(),
-                ..asked.state()
-            }),
+            state: Arc::new(move || complete(asked.state())),
             drain: Arc::new(move |within| match within {
                 Some(within) => {
                     told.begin(within);

@@ -17,6 +17,7 @@ use pontoon_net::metrics::Histogram;
 use pontoon_net::tls::Certificate;
 use pontoon_net::tls::explain;
 use pontoon_proto::id::{NodeId, VersionId};
+use pontoon_proto::peer::NodeState;
 use pontoon_proxy::auth::nvcf::Expiry;
 use pontoon_proxy::peer::{Counted, Peers};
 use pontoon_proxy::telemetry::traffic::function_labels;
@@ -32,6 +33,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+
+/// How long a group must have been without a quorum before other nodes are told. A start or an election takes less.
+const DISCONNECTED_AFTER: Duration = Duration::from_secs(7);
 
 /// The data sources of the ops port.
 pub(super) fn sources(
@@ -86,12 +90,41 @@ pub(super) fn sources(
 /// Returns the handle that drains this node and reports its state.
 pub(super) fn switch(parts: &Parts, draining: Draining) -> DrainControl {
     let settings = parts.config.agreed.clone();
-    parts.drain.switch(
-        ready(parts, draining),
-        trouble(parts),
-        warnings::of_node(parts),
-        settings,
-    )
+    let ready = ready(parts, draining);
+    let trouble = trouble(parts);
+    let warnings = warnings::of_node(parts);
+    let cluster = parts.cluster.clone();
+    let peers = parts.peers.clone();
+    parts.drain.switch(move |drain| {
+        let mut state = NodeState {
+            ready: ready(),
+            trouble: trouble().unwrap_or_default(),
+            warnings: warnings(),
+            settings: settings.clone(),
+            unreachable: peers
+                .unreachable()
+                .iter()
+                .map(|node| u64::from(node.0))
+                .collect(),
+            ..drain
+        };
+        add_group(&mut state, cluster.catalog());
+        for (_, group) in cluster.regions() {
+            add_group(&mut state, &group);
+        }
+        state
+    })
+}
+
+fn add_group<M: Machine>(state: &mut NodeState, group: &Group<M>) {
+    let number = u32::from(group.id().number());
+    if group.connected() {
+        state.connected_groups.push(number);
+    } else if let Some(error) = group.status().failed {
+        state.disconnected_groups.insert(number, error);
+    } else if group.silence() >= DISCONNECTED_AFTER {
+        state.disconnected_groups.insert(number, String::new());
+    }
 }
 
 /// The problem that keeps this node from working, if any, for `pontoon cluster health`.
@@ -235,6 +268,9 @@ fn overview(parts: &Parts) -> Arc<dyn Fn() -> Overview + Send + Sync> {
                 .region(node.region)
                 .map_or_else(|| node.region.to_string(), |region| region.name.clone()),
             reachable: peers.answers(node.at.node),
+            detour: peers
+                .detour(node.at.node)
+                .and_then(|detour| Some((catalog.node(detour.via)?.name.clone(), detour.cause))),
         });
         Overview {
             nodes: nodes.collect(),

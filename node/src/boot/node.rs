@@ -18,6 +18,7 @@ use pontoon_proxy::peer::{LocalNode, Peers};
 use pontoon_raft::cluster::{self, Cluster, StartError};
 use pontoon_raft::group::Timing;
 use pontoon_raft::identity::Identity;
+use pontoon_raft::placement::RoundTrip;
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
@@ -161,7 +162,12 @@ fn cluster_options(config: &Config, peers: &Peers) -> cluster::Options {
         transport: Arc::new(peers.clone()),
         distance: {
             let peers = peers.clone();
-            Arc::new(move |node| peers.rtt(node))
+            Arc::new(move |node| {
+                Some(RoundTrip {
+                    time: peers.rtt(node)?,
+                    is_detour: peers.detour(node).is_some(),
+                })
+            })
         },
     }
 }

@@ -166,6 +166,14 @@ impl Directories for Replicas {
             .map_err(|_| Unanswered)
     }
 
+    fn is_removed(&self, region: RegionId) -> bool {
+        self.cluster
+            .catalog()
+            .state()
+            .region(region)
+            .is_some_and(|region| region.gone)
+    }
+
     fn regions(&self) -> Vec<RegionId> {
         let regions = self.cluster.regions();
         regions.into_iter().map(|(region, _)| region).collect()

@@ -10,7 +10,9 @@ use pontoon_net::tls::frontend::FrontendTls;
 use pontoon_net::tls::renewal::Renews;
 use pontoon_proto::peer::Warning;
 use pontoon_proxy::auth::nvcf::{Authority, Expiry};
+use pontoon_proxy::peer::{Detour, Peers};
 use pontoon_raft::catalog::Catalog;
+use pontoon_raft::catalog::command::Node;
 use pontoon_raft::machine::FORMAT;
 use std::path::Path;
 
@@ -28,6 +30,7 @@ pub(super) fn of_node(parts: &Parts) -> impl Fn() -> Vec<Warning> + Send + Sync 
     let authority = parts.authority.clone();
     let tls = parts.peers.tls().cloned();
     let front = parts.clients.front.clone();
+    let peers = parts.peers.clone();
     move || {
         let catalog = cluster.catalog().state();
         let warnings = [
@@ -43,7 +46,15 @@ pub(super) fn of_node(parts: &Parts) -> impl Fn() -> Vec<Warning> + Send + Sync 
                 .and_then(|authority| authority_token(&config, authority)),
         ];
         let of_acme = config.acme.iter().flat_map(|acme| acme.warnings(&catalog));
-        warnings.into_iter().flatten().chain(of_acme).collect()
+        let detours = catalog
+            .members()
+            .filter_map(|node| detour(&config, &catalog, &peers, node));
+        warnings
+            .into_iter()
+            .flatten()
+            .chain(of_acme)
+            .chain(detours)
+            .collect()
     }
 }
 
@@ -52,6 +63,19 @@ fn warning(what: String, cure: impl Into<String>) -> Warning {
         what,
         cure: cure.into(),
     }
+}
+
+fn detour(config: &Config, catalog: &Catalog, peers: &Peers, to: &Node) -> Option<Warning> {
+    let Detour { via, cause } = peers.detour(to.at.node)?;
+    Some(warning(
+        format!(
+            "node {} reaches {} only through {}: {cause}",
+            config.name,
+            to.name,
+            catalog.node(via)?.name
+        ),
+        "repair the network or firewall between them; direct connections return within a minute",
+    ))
 }
 
 fn second_cluster(config: &Config, catalog: &Catalog) -> Option<Warning> {

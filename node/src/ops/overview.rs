@@ -41,6 +41,8 @@ pub struct NodeFacts {
     pub region: String,
     /// Whether it responded to the last ping.
     pub reachable: bool,
+    /// If this node reaches it only through another: that one's name, and the error of the direct connection.
+    pub detour: Option<(String, Arc<str>)>,
 }
 
 /// One function in all regions.
@@ -243,6 +245,26 @@ impl Overview {
             ];
             sample(out, name, &labels, f64::from(u8::from(node.reachable)));
         }
+        let name = "pontoon_node_detour";
+        header(
+            out,
+            name,
+            "Whether this node reaches a peer only through a third node.",
+            "gauge",
+        );
+        for node in &self.nodes {
+            let (via, error) = node
+                .detour
+                .as_ref()
+                .map_or(("", ""), |(via, error)| (via, error));
+            let labels = [("node", node.name.as_str()), ("via", via), ("error", error)];
+            sample(
+                out,
+                name,
+                &labels,
+                f64::from(u8::from(node.detour.is_some())),
+            );
+        }
         type Count = fn(&VersionFacts) -> f64;
         let counts: [(&str, &str, Count); 3] = [
             (
@@ -312,6 +334,7 @@ mod tests {
                 name: "us-east-1".to_owned(),
                 region: "us-east".to_owned(),
                 reachable: false,
+                detour: None,
             }],
             versions: vec![VersionFacts {
                 function,

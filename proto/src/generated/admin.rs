@@ -114,6 +114,12 @@ pub struct Region {
     /// Whether the region was removed.
     #[prost(bool, tag = "7")]
     pub gone: bool,
+    /// The reason why `survive` can't be met; empty if it can.
+    #[prost(string, tag = "8")]
+    pub problem: ::prost::alloc::string::String,
+    /// Only in the responses to RemoveRegion and RecoverRegion: what the change affects, and what to do afterwards.
+    #[prost(string, repeated, tag = "9")]
+    pub notes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Selects a region, and the failure that its group must tolerate.
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -153,6 +159,9 @@ pub struct RemoveRegionRequest {
     /// Validate the request, but change nothing.
     #[prost(bool, tag = "2")]
     pub dry_run: bool,
+    /// Reject the request if workers of the region are serving. CLIs up to 0.4.0 don't set this.
+    #[prost(bool, tag = "3")]
+    pub careful: bool,
 }
 /// Pauses or resumes the autopilot.
 #[derive(serde::Serialize, Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -318,6 +327,9 @@ pub struct Node {
     /// cause.
     #[prost(string, tag = "27")]
     pub trouble: ::prost::alloc::string::String,
+    /// The members that it has not reached for several seconds, on any path.
+    #[prost(string, repeated, tag = "28")]
+    pub cannot_reach: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Selects the node to remove.
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -384,7 +396,7 @@ pub struct ListGroupsReply {
     pub groups: ::prost::alloc::vec::Vec<Group>,
 }
 /// A Raft group, as seen by the responding node's replica.
-#[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(serde::Serialize, Clone, PartialEq, ::prost::Message)]
 pub struct Group {
     /// `catalog` or the region's name.
     #[prost(string, tag = "1")]
@@ -435,6 +447,15 @@ pub struct Group {
     /// The error that stopped this node's replica; empty while it is running.
     #[prost(string, tag = "16")]
     pub failed: ::prost::alloc::string::String,
+    /// The other nodes that respond, and report a quorum in this group.
+    #[prost(string, repeated, tag = "17")]
+    pub connected_at: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The other nodes that respond, and report none. Each has the error that stopped its replica, or an empty text.
+    #[prost(btree_map = "string, string", tag = "18")]
+    pub disconnected_at: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
 }
 /// Selects a group and its next leader.
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]

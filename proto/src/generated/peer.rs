@@ -363,6 +363,9 @@ pub struct PingRequest {
     /// The callee's record in the sender's catalog.
     #[prost(message, optional, tag = "4")]
     pub callee: ::core::option::Option<NodeRecord>,
+    /// The nodes that the sender can't reach directly, and for which it may need a detour.
+    #[prost(uint64, repeated, tag = "5")]
+    pub unreached: ::prost::alloc::vec::Vec<u64>,
 }
 /// Identifies a node's data directory, and the cluster that knows it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -451,6 +454,10 @@ pub struct PingReply {
     /// The workers that fail or stall there, or elsewhere; at most 1,000.
     #[prost(message, repeated, tag = "15")]
     pub workers: ::prost::alloc::vec::Vec<WorkerReport>,
+    /// The round trips in microseconds to those of the request's `unreached` nodes to which the callee can carry a detour. Empty
+    /// from releases up to 0.4.0.
+    #[prost(btree_map = "uint64, uint64", tag = "16")]
+    pub round_trips_us: ::prost::alloc::collections::BTreeMap<u64, u64>,
 }
 /// One node's observations of a worker. Times are ages in milliseconds.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -672,6 +679,16 @@ pub struct NodeState {
     /// It has received SIGTERM, although it may be ready.
     #[prost(bool, tag = "17")]
     pub stopping: bool,
+    /// The nodes that it has not reached for several seconds, on any path. Releases up to 0.4.0 send none of the last three fields.
+    #[prost(uint64, repeated, tag = "18")]
+    pub unreachable: ::prost::alloc::vec::Vec<u64>,
+    /// The groups in which it has a quorum: 0 is the catalog, and others are region numbers.
+    #[prost(uint32, repeated, tag = "19")]
+    pub connected_groups: ::prost::alloc::vec::Vec<u32>,
+    /// Its other groups, each with the error that has stopped its replica, or an empty text.
+    #[prost(btree_map = "uint32, string", tag = "20")]
+    pub disconnected_groups:
+        ::prost::alloc::collections::BTreeMap<u32, ::prost::alloc::string::String>,
 }
 /// Nested message and enum types in `NodeState`.
 pub mod node_state {
@@ -1207,7 +1224,7 @@ pub mod relay_frame {
         Reach(super::RelayReach),
     }
 }
-/// A sidecar's CONNECT, forwarded to the node that issued its ticket.
+/// A sidecar's CONNECT, forwarded to the node that issued its ticket, or a request for a detour.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RelayOpen {
     /// Identifies the sender, its cluster and the group.
@@ -1234,6 +1251,9 @@ pub struct RelayOpen {
     /// The CONNECT begins a link.
     #[prost(bool, tag = "8")]
     pub is_link: bool,
+    /// If not 0, the callee connects the stream to the peer port of this node. Only `envelope` and `window` apply then.
+    #[prost(uint64, tag = "9")]
+    pub detour_to: u64,
 }
 /// The callee asks the sidecar, which is attached there, for a tunnel to itself, and joins the two. Data may follow at
 /// once: it waits until the tunnel is up, and after a refusal nobody has seen it.

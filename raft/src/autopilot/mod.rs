@@ -199,7 +199,7 @@ fn see<M: Machine>(
             near: if context.fixed {
                 Some(true)
             } else {
-                (context.distance)(place.node).map(|distance| distance <= LAN_LIMIT)
+                (context.distance)(place.node).map(|trip| trip.time <= LAN_LIMIT)
             },
         };
         seats.insert(place.node, seat);
@@ -281,7 +281,7 @@ fn fitting(
         return None;
     }
     let others = voters.iter().filter(|node| **node != me);
-    let distances = others.map(|node| (context.distance)(*node));
+    let distances = others.map(|node| Some((context.distance)(*node)?.time));
     fits(&distances.collect::<Vec<_>>(), now)
 }
 

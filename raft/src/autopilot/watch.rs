@@ -9,7 +9,7 @@ use crate::group::Group;
 use crate::group::liveness::CONNECTED;
 use crate::machine::FORMAT;
 use crate::maps::SortedMap;
-use crate::placement::{self, Distance};
+use crate::placement::{self, Distance, RoundTrip};
 use pontoon_proto::id::{NodeId, RegionId};
 use std::sync::Arc;
 use std::time::Duration;
@@ -131,11 +131,15 @@ impl Order {
     }
 }
 
-/// The round-trip time to the nearest responsive node of each other region.
+/// The direct round-trip time to the nearest responsive node of each other region.
 fn measure(state: &Catalog, home: RegionId, distance: &Distance) -> SortedMap<RegionId, Duration> {
     let mut measured = SortedMap::default();
     for node in state.members().filter(|node| node.region != home) {
-        if let Some(far) = distance(node.at.node) {
+        if let Some(RoundTrip {
+            time: far,
+            is_detour: false,
+        }) = distance(node.at.node)
+        {
             let nearest = measured.get_or_insert_with(node.region, || far);
             *nearest = far.min(*nearest);
         }

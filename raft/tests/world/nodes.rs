@@ -263,7 +263,10 @@ impl Nodes {
             distance: Arc::new(move |to| {
                 let same = regions.get(&node.0) == regions.get(&to.0);
                 let far = *apart.lock().unwrap();
-                Some(if same { Duration::from_millis(1) } else { far })
+                Some(pontoon_raft::placement::RoundTrip {
+                    time: if same { Duration::from_millis(1) } else { far },
+                    is_detour: false,
+                })
             }),
         }
     }

@@ -46,6 +46,7 @@ use rustls::ServerConfig;
 use rustls::pki_types::{CertificateDer, ServerName};
 use std::sync::Arc;
 use tokio::io::AsyncBufReadExt as _;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 
 /// The last label of every node's name. It is not a public top-level domain, so only a private CA can issue such a
@@ -193,6 +194,19 @@ impl Tls {
     ///
     /// A text for operators, see [`explain`].
     pub async fn connect(&self, stream: TcpStream, node: Option<&str>) -> Result<Stream, String> {
+        Ok(Stream::tls(self.connect_over(stream, node).await?.into()))
+    }
+
+    /// As [`Tls::connect`], over any byte stream.
+    ///
+    /// # Errors
+    ///
+    /// A text for operators, see [`explain`].
+    pub async fn connect_over<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        stream: S,
+        node: Option<&str>,
+    ) -> Result<tokio_rustls::client::TlsStream<S>, String> {
         let now = self.0.now.load_full();
         let (config, name) = match node {
             Some(node) => (&now.to_node, node_name(node, &self.0.cluster)),
@@ -208,7 +222,7 @@ impl Tls {
         // sends first, so the first byte, which stays in the buffer, shows that it has accepted us.
         match stream.fill_buf().await {
             Ok([]) => Err("the peer closed the connection after the TLS handshake".into()),
-            Ok(_) => Ok(Stream::tls(stream.into())),
+            Ok(_) => Ok(stream),
             Err(error) => Err(explain::io(&error)),
         }
     }

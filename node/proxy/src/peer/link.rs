@@ -14,30 +14,41 @@
 //! a dead connection is replaced before it is needed. In `Dialing`, callers wait. In `Down`, they fail immediately and know
 //! that nothing was sent. Each channel serves one connection: if that breaks, the channel's queued requests fail as unsent.
 //!
+//! The peer's [`super::route`] decides whether the link dials directly or through another node. If that changes, the link
+//! replaces its connection, and requests in flight finish on the old one.
+//!
 //! With TLS, the state is `Up` only after the peer has accepted our certificate. A certificate error, or TLS on only one side,
 //! is logged once when it begins and once when it ends.
 
 use super::questions::Questions;
-use super::{CONNECTION_WINDOW, FRAME_MAX, HEADERS_MAX, KEEPALIVE_INTERVAL, STREAM_WINDOW};
+use super::route::Path;
+use super::{
+    CONNECTION_WINDOW, Class, FRAME_MAX, HEADERS_MAX, Inner, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT,
+    Peers, RELAY_TIMEOUT, STREAM_WINDOW,
+};
+use crate::io::prefixed::ByteStream;
 use pontoon_net::discovery::{self, address::Address};
 use pontoon_net::grpc;
 use pontoon_net::log::RepeatFilter;
-use pontoon_net::tls::{self, Tls};
+use pontoon_net::tls::Tls;
 use pontoon_net::{clock, random, socket, tasks};
 use pontoon_proto::backoff::Backoff;
+use pontoon_proto::id::NodeId;
+use std::convert::Infallible;
 use std::io;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{oneshot, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout_at};
+use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
 /// The dial timeout: three round trips of 150 ms, plus an allowance for one lost SYN.
-const DIAL_MAX: Duration = Duration::from_secs(1);
+pub(super) const DIAL_MAX: Duration = Duration::from_secs(1);
 
 /// The additional timeout for the TLS handshake: two round trips, and four signatures on a busy machine.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(2);
@@ -57,6 +68,8 @@ const IMMEDIATE_DIALS: u32 = 2;
 pub(super) struct Connection {
     pub(super) channel: Channel,
     pub(super) questions: Arc<Questions>,
+    /// Cancelled when the link no longer uses this connection.
+    pub(super) replaced: CancellationToken,
 }
 
 #[derive(Clone)]
@@ -68,9 +81,9 @@ enum State {
 
 /// The reason why there is no connection.
 #[derive(Clone)]
-struct DialError {
-    cause: Arc<str>,
-    /// The connection was refused: no process listens at the address.
+pub(super) struct DialError {
+    pub(super) cause: Arc<str>,
+    /// A direct connection was refused, which usually means that no process listens at the address.
     refused: bool,
 }
 
@@ -92,13 +105,16 @@ pub struct PeerAddress {
     pub address: String,
 }
 
-/// The settings for dialing peers.
+/// Dials one peer.
 #[derive(Clone)]
 pub(super) struct Dialer {
+    pub(super) node: NodeId,
+    pub(super) peer: Arc<PeerAddress>,
+    pub(super) class: Class,
     pub(super) tls: Option<Tls>,
     pub(super) said: Arc<RepeatFilter>,
-    /// The keepalive timeout.
-    pub(super) silence: Duration,
+    /// Has the links over which detours run.
+    pub(super) peers: Weak<Inner>,
 }
 
 /// A persistent connection. It closes once the link is dropped and its in-flight requests have finished.
@@ -110,12 +126,13 @@ pub(super) struct Link {
 
 impl Link {
     /// Starts dialing.
-    pub(super) fn open(peer: Arc<PeerAddress>, dialer: Dialer) -> Arc<Self> {
+    pub(super) fn open(dialer: Dialer, path: watch::Receiver<Path>) -> Arc<Self> {
         let (publish, state) = watch::channel(State::Dialing);
+        let peer = dialer.peer.clone();
         let task = tasks::spawn(
             tasks::Kind::Worker,
             "peer link",
-            keep(peer.clone(), dialer, publish),
+            keep(dialer, path, publish),
         );
         Arc::new(Self {
             peer,
@@ -124,9 +141,9 @@ impl Link {
         })
     }
 
-    /// The peer that this link dials.
-    pub(super) fn peer(&self) -> &Arc<PeerAddress> {
-        &self.peer
+    /// Whether the last dial has failed.
+    pub(super) fn is_down(&self) -> bool {
+        matches!(*self.state.borrow(), State::Down(_))
     }
 
     /// Returns the live connection. Fails immediately if the last dial failed, and at the deadline if the first dial is still
@@ -150,7 +167,7 @@ impl Link {
             .unwrap_or_else(|_| Err(format!("connection to {} timed out", self.peer.address)))
     }
 
-    /// Returns when a dial to the peer is refused.
+    /// Returns when a direct dial to the peer is refused.
     pub(super) async fn refused(&self) {
         let is_refused = |state: &State| matches!(state, State::Down(failure) if failure.refused);
         if self.state.clone().wait_for(is_refused).await.is_err() {
@@ -166,38 +183,71 @@ impl Drop for Link {
     }
 }
 
-async fn keep(peer: Arc<PeerAddress>, dialer: Dialer, publish: watch::Sender<State>) {
+async fn keep(dialer: Dialer, mut paths: watch::Receiver<Path>, publish: watch::Sender<State>) {
+    loop {
+        let path = *paths.borrow_and_update();
+        let keeping = keep_on(path, &dialer, paths.clone(), &publish);
+        tokio::select! {
+            biased;
+            changed = paths.wait_for(|new| *new != path) => if changed.is_err() { return },
+            never = keeping => match never {},
+        }
+    }
+}
+
+/// Maintains a connection on one path.
+async fn keep_on(
+    path: Path,
+    dialer: &Dialer,
+    mut paths: watch::Receiver<Path>,
+    publish: &watch::Sender<State>,
+) -> Infallible {
+    let set = |state| {
+        if let State::Up(old) = publish.send_replace(state) {
+            old.replaced.cancel();
+        }
+    };
     let mut backoff = REDIAL;
     let mut immediate = 0;
     loop {
-        match dialer.connect(&peer).await {
+        paths.mark_unchanged();
+        match dialer.connect(path).await {
             Ok((channel, broken)) => {
                 let since = clock::now();
-                publish.send_replace(State::Up(Connection {
+                set(State::Up(Connection {
                     channel,
                     questions: Arc::default(),
+                    replaced: CancellationToken::new(),
                 }));
                 // `Err` means that the sender was dropped with the socket, without a specific cause.
-                publish.send_replace(match broken.await {
-                    Ok(cause) => State::Down(dialer.report_failure(&peer, cause.to_owned()).into()),
-                    Err(_) => State::Dialing,
+                set(match broken.await {
+                    Ok(cause) => State::Down(dialer.report_failure(cause.to_owned()).into()),
+                    Err(_) if path == Path::Direct => State::Dialing,
+                    Err(_) => State::Down(
+                        "the connection through a detour has closed"
+                            .to_owned()
+                            .into(),
+                    ),
                 });
-                if since.elapsed() >= SETTLED {
+                if since.elapsed() >= SETTLED && path == Path::Direct {
                     backoff.reset();
-                    dialer.report_recovery(&peer);
+                    dialer.report_recovery();
                     immediate = IMMEDIATE_DIALS;
                 }
             }
-            Err(cause) => {
-                publish.send_replace(State::Down(cause));
+            Err(cause) => set(State::Down(cause)),
+        }
+        if path != Path::Direct {
+            // The route sends its path again once it has found that the detour works.
+            if paths.changed().await.is_err() {
+                return std::future::pending().await;
             }
-        }
-        if immediate > 0 {
+        } else if immediate > 0 {
             immediate -= 1;
-            continue;
+        } else {
+            let jitter = 0.75 + random::fraction() / 2.0;
+            sleep(backoff.next_delay().mul_f64(jitter)).await;
         }
-        let jitter = 0.75 + random::fraction() / 2.0;
-        sleep(backoff.next_delay().mul_f64(jitter)).await;
     }
 }
 
@@ -205,28 +255,15 @@ type Broken = oneshot::Receiver<&'static str>;
 
 impl Dialer {
     /// Dials. Returns a channel over that one connection, and a receiver that completes when it closes.
-    async fn connect(&self, peer: &PeerAddress) -> Result<(Channel, Broken), DialError> {
-        let address = &peer.address;
-        let socket = socket::dial(address, DIAL_MAX)
-            .await
-            .map_err(|error| DialError {
-                cause: format!("cannot connect to {address}: {error}").into(),
-                refused: error.kind() == io::ErrorKind::ConnectionRefused,
-            })?;
-        let stream = match &self.tls {
-            None => tls::Stream::clear(socket),
-            Some(tls) => {
-                let handshake = tls.connect(socket, Some(&peer.name));
-                let stream = tokio::time::timeout(HANDSHAKE_MAX, handshake)
-                    .await
-                    .unwrap_or_else(|_| Err("TLS handshake timed out".into()))
-                    .map_err(|cause| {
-                        // Another server may have taken over the node's old IP address.
-                        discovery::report_failure(address);
-                        self.report_failure(peer, cause)
-                    })?;
-                self.report_recovery(peer);
-                stream
+    pub(super) async fn connect(&self, path: Path) -> Result<(Channel, Broken), DialError> {
+        let address = &self.peer.address;
+        let stream = match path {
+            Path::Direct => self.dial_directly().await?,
+            Path::Via(via) => {
+                let peers = self.peers.upgrade().map(Peers);
+                let peers = peers.ok_or_else(|| "this node is stopping".to_owned())?;
+                self.secure(peers.open_detour(via, self.node, self.class).await?)
+                    .await?
             }
         };
         let (held, broken) = oneshot::channel();
@@ -236,13 +273,17 @@ impl Dialer {
             unread: true,
             held: Some(held),
         };
+        let silence = match self.class {
+            Class::Relay => RELAY_TIMEOUT,
+            Class::Raft | Class::Rest => KEEPALIVE_TIMEOUT,
+        };
         let channel = grpc::channel(socket, &authority, |endpoint| {
             endpoint
                 .initial_stream_window_size(STREAM_WINDOW)
                 .initial_connection_window_size(CONNECTION_WINDOW)
                 .max_frame_size(FRAME_MAX)
                 .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
-                .keep_alive_timeout(self.silence)
+                .keep_alive_timeout(silence)
                 .keep_alive_while_idle(true)
                 .http2_max_header_list_size(HEADERS_MAX)
                 // Requests that time out reset their streams, which must never add up to a GOAWAY.
@@ -254,17 +295,46 @@ impl Dialer {
         Ok((channel, broken))
     }
 
+    async fn dial_directly(&self) -> Result<Box<dyn ByteStream>, DialError> {
+        let address = &self.peer.address;
+        let socket = socket::dial(address, DIAL_MAX)
+            .await
+            .map_err(|error| DialError {
+                cause: format!("cannot connect to {address}: {error}").into(),
+                refused: error.kind() == io::ErrorKind::ConnectionRefused,
+            })?;
+        let stream = self.secure(socket).await.map_err(|cause| {
+            // Another server may have taken over the node's old IP address.
+            discovery::report_failure(address);
+            self.report_failure(cause)
+        })?;
+        if self.tls.is_some() {
+            self.report_recovery();
+        }
+        Ok(stream)
+    }
+
+    /// Adds TLS, if it is configured.
+    async fn secure(&self, stream: impl ByteStream) -> Result<Box<dyn ByteStream>, String> {
+        let Some(tls) = &self.tls else {
+            return Ok(Box::new(stream));
+        };
+        let handshake = tls.connect_over(stream, Some(&self.peer.name));
+        let stream = clock::within(HANDSHAKE_MAX, handshake).await;
+        Ok(Box::new(stream.ok_or("TLS handshake timed out")??))
+    }
+
     /// Logs a TLS error unless it is a repeat, and returns the message for callers.
-    fn report_failure(&self, peer: &PeerAddress, cause: String) -> String {
-        let PeerAddress { name, address } = peer;
+    fn report_failure(&self, cause: String) -> String {
+        let PeerAddress { name, address } = &*self.peer;
         if self.said.is_new(address, &cause) {
             tracing::warn!(node = %name, address, "cannot connect to a peer: {cause}");
         }
         format!("{name} at {address}: {cause}")
     }
 
-    fn report_recovery(&self, peer: &PeerAddress) {
-        let PeerAddress { name, address } = peer;
+    fn report_recovery(&self) {
+        let PeerAddress { name, address } = &*self.peer;
         if self.said.clear(address) {
             tracing::info!(node = %name, address, "peer connection restored");
         }
@@ -281,7 +351,7 @@ const ALERT: u8 = 21;
 
 /// A stream that signals its end by dropping `held`, and checks whether its first byte is a TLS alert.
 struct Socket {
-    stream: tls::Stream,
+    stream: Box<dyn ByteStream>,
     unread: bool,
     held: Option<oneshot::Sender<&'static str>>,
 }

@@ -2,7 +2,8 @@
 //!
 //! [`Peers`] is the client side, cheap to clone and shared by the whole node. It looks up names and addresses in a table that
 //! the boot code keeps current. It keeps up to three persistent connections ([`link`]) to each peer: one for Raft and other
-//! urgent messages, one for relayed tunnels, and one for the rest.
+//! urgent messages, one for relayed tunnels, and one for the rest. If a peer can't be reached directly, its [`route`] makes all
+//! three take a [`detour`] through a third node.
 //!
 //! [`mod@serve`] is the server side, and [`transport`] is the interface for the raft crate. [`pings`] measures round trips,
 //! [`questions`] multiplexes small requests on one stream, [`copies`] detects data directories restored from backups, and
@@ -13,10 +14,12 @@
 
 mod catalogs;
 mod copies;
+mod detour;
 mod link;
 mod pings;
 mod questions;
 mod raft;
+mod route;
 mod second_cluster;
 mod serve;
 #[cfg(test)]
@@ -28,6 +31,7 @@ mod usage;
 
 pub use link::PeerAddress;
 pub use questions::Questions;
+pub use route::Detour;
 pub use serve::regions_applied;
 pub use serve::{
     AdmitHandler, ClosesHandler, DiagnoseHandler, DiagnosisFile, EndCallsHandler, GreetHandler,
@@ -47,6 +51,7 @@ use link::{Connection, Dialer, Link};
 use parking_lot::Mutex;
 use pings::Pings;
 use pontoon_net::clock;
+use pontoon_net::log::RepeatFilter;
 use pontoon_net::tls::Tls;
 use pontoon_proto::cluster::JoinTokens;
 use pontoon_proto::grpc::code_name;
@@ -59,6 +64,7 @@ use pontoon_raft::identity::Verdict;
 use pontoon_raft::machine::Machine;
 use pontoon_raft::member::FolderId;
 use pontoon_raft::placement::failure_tolerance;
+use route::Route;
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::sync::Arc;
@@ -138,8 +144,10 @@ struct Inner {
     me: LocalNode,
     boot: AtomicU64,
     addresses: ArcSwap<BTreeMap<NodeId, Arc<PeerAddress>>>,
-    dialer: Dialer,
-    links: Mutex<BTreeMap<(NodeId, Class), Arc<Link>>>,
+    tls: Option<Tls>,
+    /// The connection errors that were logged.
+    said: Arc<RepeatFilter>,
+    routes: Mutex<BTreeMap<NodeId, Route>>,
     pings: Pings,
     copies: Copies,
     usage: Usage,
@@ -157,12 +165,9 @@ impl Peers {
             boot: AtomicU64::new(me.at.boot),
             me,
             addresses: ArcSwap::default(),
-            dialer: Dialer {
-                tls,
-                said: Arc::default(),
-                silence: KEEPALIVE_TIMEOUT,
-            },
-            links: Mutex::default(),
+            tls,
+            said: Arc::default(),
+            routes: Mutex::default(),
             pings: Pings::default(),
             copies: Copies::new(),
             usage: Usage::default(),
@@ -185,8 +190,8 @@ impl Peers {
                 _ => (node, Arc::new(peer)),
             })
             .collect();
-        self.links()
-            .retain(|(node, _), link| addresses.get(node) == Some(link.peer()));
+        self.routes()
+            .retain(|node, route| addresses.get(node) == Some(route.peer()));
         self.0.addresses.store(Arc::new(addresses));
     }
 
@@ -209,7 +214,7 @@ impl Peers {
 
     /// This node's certificates and trusted CAs; `None` without TLS.
     pub fn tls(&self) -> Option<&Tls> {
-        self.0.dialer.tls.as_ref()
+        self.0.tls.as_ref()
     }
 
     /// This node's identity, with its boot epoch at startup.
@@ -436,6 +441,17 @@ impl Peers {
     pub fn relay(
         &self,
         to: NodeId,
+        open: pb::RelayOpen,
+        frames: mpsc::Receiver<pb::RelayFrame>,
+        within: Duration,
+    ) -> BoxFuture<'static, Result<relay::Frames, Unreachable>> {
+        self.relay_on(Class::Relay, to, open, frames, within)
+    }
+
+    fn relay_on(
+        &self,
+        class: Class,
+        to: NodeId,
         mut open: pb::RelayOpen,
         frames: mpsc::Receiver<pb::RelayFrame>,
         within: Duration,
@@ -445,7 +461,7 @@ impl Peers {
             frame: Some(pb::relay_frame::Frame::Open(open)),
         };
         let frames = stream::iter([first]).chain(ReceiverStream::new(frames));
-        let opened = self.call(to, Class::Relay, within, |channel| async move {
+        let opened = self.call(to, class, within, |channel| async move {
             peer_client(channel).relay(frames).await
         });
         async move { Ok(opened.await?.boxed()) }.boxed()
@@ -556,6 +572,11 @@ impl Peers {
         let mut request = pb::PingRequest {
             envelope: Some(self.envelope()),
             age,
+            unreached: self
+                .unreached()
+                .iter()
+                .map(|node| u64::from(node.0))
+                .collect(),
             ..pb::PingRequest::default()
         };
         self.0.records.describe(&mut request, self.at().node, to);
@@ -651,24 +672,26 @@ impl Peers {
             cause: "its address is unknown".into(),
             unsent: true,
         })?;
-        let dialer = || Dialer {
-            silence: match class {
-                Class::Relay => RELAY_TIMEOUT,
-                Class::Raft | Class::Rest => KEEPALIVE_TIMEOUT,
-            },
-            ..self.0.dialer.clone()
+        let new = || {
+            Route::new(Dialer {
+                node: to,
+                peer: peer.clone(),
+                class: Class::Raft,
+                tls: self.0.tls.clone(),
+                said: self.0.said.clone(),
+                peers: Arc::downgrade(&self.0),
+            })
         };
-        let open = || Link::open(peer.clone(), dialer());
-        let mut links = self.links();
-        let link = links.entry((to, class)).or_insert_with(open);
-        if link.peer() != peer {
-            *link = open();
+        let mut routes = self.routes();
+        let route = routes.entry(to).or_insert_with(new);
+        if route.peer() != peer {
+            *route = new();
         }
-        Ok(link.clone())
+        Ok(route.link(class))
     }
 
-    fn links(&self) -> parking_lot::MutexGuard<'_, BTreeMap<(NodeId, Class), Arc<Link>>> {
-        self.0.links.lock()
+    fn routes(&self) -> parking_lot::MutexGuard<'_, BTreeMap<NodeId, Route>> {
+        self.0.routes.lock()
     }
 }
 

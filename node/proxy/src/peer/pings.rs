@@ -48,6 +48,8 @@ struct LastPing {
     /// When `state` was requested.
     asked: Instant,
     state: Option<NodeState>,
+    /// Its round trips in microseconds to the nodes for which it offers a detour.
+    offers: BTreeMap<u64, u64>,
 }
 
 impl Pings {
@@ -63,6 +65,25 @@ impl Pings {
     pub(super) fn distance(&self, node: NodeId) -> Option<Duration> {
         let sure = self.table().get(&node)?.alike >= DISTANCE_SAMPLES;
         sure.then(|| self.least(node)).flatten()
+    }
+
+    /// The round trip between two other nodes, if the first offers a detour to the second.
+    pub(super) fn offer(&self, node: NodeId, to: NodeId) -> Option<Duration> {
+        let micros = *self.table().get(&node)?.offers.get(&u64::from(to.0))?;
+        Some(Duration::from_micros(micros))
+    }
+
+    /// Replaces the measurements of a node whose path has changed.
+    pub(super) fn reset_rtt(&self, node: NodeId, rtt: Duration) {
+        if let Some(last) = self.table().get_mut(&node) {
+            last.rtt = rtt;
+            last.least = Some(rtt);
+        }
+    }
+
+    /// Whether the last ping to a node has failed.
+    pub(super) fn has_missed(&self, node: NodeId) -> bool {
+        self.missed.lock().contains_key(&node)
     }
 
     /// The state that the node last reported.
@@ -141,7 +162,7 @@ impl Peers {
     /// is waiting for.
     fn report_refusal(&self, node: NodeId, error: Option<&Unreachable>) {
         let addresses = self.0.addresses.load();
-        let (Some(peer), said) = (addresses.get(&node), &self.0.dialer.said) else {
+        let (Some(peer), said) = (addresses.get(&node), &self.0.said) else {
             return;
         };
         let Some(error) = error else {
@@ -169,6 +190,14 @@ impl Peers {
         let missed = missed.lock().get(&node).map_or(0, |(count, _)| *count);
         let received = received.lock().get(&node).copied();
         (EVERY * missed).min(received.map_or(Duration::MAX, |at| at.elapsed()))
+    }
+
+    /// The nodes that have missed several pings in a row.
+    pub fn unreachable(&self) -> Vec<NodeId> {
+        let mut nodes = self.known();
+        let missed = self.0.pings.missed.lock();
+        nodes.retain(|node| missed.get(node).is_some_and(|(count, _)| *count >= SILENT));
+        nodes
     }
 
     /// Records a ping from another node.
@@ -221,6 +250,7 @@ pub(super) fn start(peers: &Peers) {
                             alike: 1,
                             asked,
                             state: reply.state,
+                            offers: reply.round_trips_us,
                         };
                         (beat, (reply.calls, reply.failures, reply.workers))
                     });
@@ -233,6 +263,7 @@ pub(super) fn start(peers: &Peers) {
                 }
             }))
             .await;
+            peers.check_routes();
             peers
                 .0
                 .traffic
@@ -257,6 +288,7 @@ mod tests {
                 alike: 1,
                 asked,
                 state: None,
+                offers: BTreeMap::new(),
             })
         };
         // The first sample includes a dial.

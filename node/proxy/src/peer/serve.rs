@@ -166,6 +166,7 @@ async fn run(
         peers,
         cluster,
         handlers,
+        stop: stop.clone(),
     });
     let mut routes = Routes::new(
         peer.max_decoding_message_size(MESSAGE_MAX)
@@ -273,9 +274,22 @@ struct PeerService {
     peers: Peers,
     cluster: Option<Cluster>,
     handlers: Handlers,
+    stop: CancellationToken,
 }
 
 impl PeerService {
+    /// The round trips to those of these nodes to which this node can carry a detour.
+    fn offer_detours(&self, nodes: &[u64]) -> BTreeMap<u64, u64> {
+        let offer = |number: &u64| {
+            self.cluster.as_ref()?;
+            let rtt = self
+                .peers
+                .direct_rtt(NodeId(u32::try_from(*number).ok()?))?;
+            Some((*number, rtt.as_micros() as u64))
+        };
+        nodes.iter().filter_map(offer).collect()
+    }
+
     fn catalog_leader(&self) -> Option<pb::NodePlace> {
         let leader = self.cluster.as_ref()?.catalog().leader()?;
         let addresses = self.peers.0.addresses.load();
@@ -336,6 +350,7 @@ impl Peer for PeerService {
                 .map(regions_applied)
                 .unwrap_or_default(),
             catalog_leader: self.catalog_leader(),
+            round_trips_us: self.offer_detours(&request.unreached),
             catalog_generations: self
                 .cluster
                 .as_ref()
@@ -378,6 +393,16 @@ impl Peer for PeerService {
             self.peers.admit(caller.as_ref(), envelope)
         };
         let answers = match first.and_then(|first| first.frame) {
+            Some(pb::relay_frame::Frame::Open(open)) if open.detour_to != 0 => {
+                admit(&open.envelope)?;
+                let Some(cluster) = &self.cluster else {
+                    return Err(Status::unavailable("the node is still starting"));
+                };
+                let catalog = cluster.catalog().state();
+                self.peers
+                    .carry_detour(&catalog, open, frames.boxed(), self.stop.clone())
+                    .await
+            }
             Some(pb::relay_frame::Frame::Open(open)) => {
                 admit(&open.envelope)?;
                 (self.handlers.relay)(open, frames.boxed())

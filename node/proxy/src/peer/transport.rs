@@ -6,12 +6,13 @@ use super::link::Connection;
 use super::questions::raft_client;
 use super::{Class, Peers, unreachable};
 use futures::future::BoxFuture;
-use futures::stream::BoxStream;
+use futures::stream::{self, BoxStream};
 use futures::{FutureExt as _, Stream, StreamExt as _};
 use pb::question::Question;
 use pontoon_proto::id::NodeId;
 use pontoon_proto::peer as pb;
 use pontoon_raft::group::network::{Transport, Unreachable};
+use std::future::ready;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -49,7 +50,9 @@ impl Peers {
             within,
             total,
             move |connection| async move {
-                let Connection { channel, questions } = connection;
+                let Connection {
+                    channel, questions, ..
+                } = connection;
                 let answer = questions.ask(channel, question).await?;
                 let answer = read(answer).map(Response::new);
                 answer.ok_or_else(|| Status::internal("the response does not match the request"))
@@ -94,16 +97,28 @@ impl Transport for Peers {
         within: Duration,
     ) -> Answer<BoxStream<'static, Result<pb::AppendReply, Unreachable>>> {
         let requests = Outgoing(requests);
-        let opened = self.call(to, Class::Raft, within, |channel| async move {
-            raft_client(channel).append(requests).await
-        });
-        async move {
-            let replies = opened.await?;
-            Ok(replies
-                .map(move |reply| reply.map_err(|status| unreachable(to, &status)))
-                .boxed())
-        }
-        .boxed()
+        self.exchange(
+            to,
+            Class::Raft,
+            within,
+            within,
+            move |connection| async move {
+                let replies = raft_client(connection.channel).append(requests).await?;
+                // The stream lasts as long as a leadership, so it would never leave a replaced connection.
+                let replaced = connection.replaced;
+                let moved = stream::iter([Err(Status::unavailable("the connection was replaced"))]);
+                let moved = moved.filter({
+                    let replaced = replaced.clone();
+                    move |_| ready(replaced.is_cancelled())
+                });
+                Ok(replies.map(|replies| {
+                    let replies = replies.take_until(replaced.cancelled_owned()).chain(moved);
+                    replies
+                        .map(move |reply| reply.map_err(|status| unreachable(to, &status)))
+                        .boxed()
+                }))
+            },
+        )
     }
 
     fn install_snapshot(

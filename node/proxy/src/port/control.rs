@@ -328,6 +328,9 @@ impl<'a> Control<'a> {
                                 if self.key.check(&port.directories, port.at().node, &self.hello) {
                                     return Ok(StreamEnd::KeyInvalid);
                                 }
+                                if port.directories.is_removed(self.hello.region) {
+                                    return Err(super::hello::region_removed());
+                                }
                                 self.sync_status();
                                 self.sync_slots();
                                 self.sync_models();

@@ -81,6 +81,9 @@ pub trait Directories: Send + Sync + 'static {
     /// The number of a region; `None` only when a linearizable read does not know it either.
     async fn region(&self, name: &str) -> Result<Option<RegionId>, Unanswered>;
 
+    /// Whether a region was removed, by the local replica.
+    fn is_removed(&self, region: RegionId) -> bool;
+
     /// The regions whose groups this node has a replica of.
     fn regions(&self) -> Vec<RegionId>;
 

@@ -114,6 +114,11 @@ pub(super) fn lost(version: VersionId) -> Rejection {
     (Reason::WorkerId, text)
 }
 
+pub(super) fn region_removed() -> Rejection {
+    let text = "this worker's region was removed from the cluster, and its sessions have ended: restart the sidecar with another --region";
+    (Reason::WorkerId, text.to_owned())
+}
+
 pub(super) fn replaced() -> Rejection {
     let text = "another sidecar has taken over this worker: run only one for each worker";
     (Reason::Replaced, text.to_owned())
@@ -167,7 +172,9 @@ pub(super) async fn accept_hello(
         Ok(Some(region)) => region,
         Ok(None) => {
             let name = printable(&hello.region);
-            return Err(malformed(&format!("there is no region {name:?}")));
+            return Err(malformed(&format!(
+                "there is no region {name:?}: set --region to one that `pontoon region list` shows"
+            )));
         }
         Err(Unanswered) => return Err(unavailable("the catalog did not respond")),
     };

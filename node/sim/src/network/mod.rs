@@ -7,7 +7,7 @@ mod tcp;
 #[cfg(test)]
 mod tests;
 
-pub use routes::Firewall;
+pub use routes::{Firewall, Traffic};
 pub use tcp::{Cut, TcpConnection};
 
 use parking_lot::Mutex;
@@ -44,6 +44,11 @@ impl Network {
         for (a, b) in one.iter().flat_map(|a| other.iter().map(move |b| (*a, *b))) {
             partitions.extend([(a, b), (b, a)]);
         }
+    }
+
+    /// Drops all packets from one machine to another.
+    pub fn cut_one_way(&self, from: IpAddr, to: IpAddr) {
+        self.routes.lock().partitions.insert((from, to));
     }
 
     /// Drops all packets between a machine and others, or stops doing so.
@@ -83,6 +88,11 @@ impl Network {
     /// A hash of the time, the sender and the length of every segment so far. Two runs with the same seed have the same.
     pub fn digest(&self) -> u64 {
         self.routes.lock().digest
+    }
+
+    /// The segments that have been delivered between regions, without acknowledgements.
+    pub fn crossing(&self) -> Traffic {
+        self.routes.lock().crossing
     }
 
     pub(crate) fn add_machine(&self, region: &str) -> IpAddr {

@@ -21,8 +21,18 @@ pub enum Firewall {
     Reject,
 }
 
+/// An amount of TCP traffic.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Traffic {
+    /// The number of segments.
+    pub segments: u64,
+    /// Their payload.
+    pub bytes: u64,
+}
+
 #[derive(Default)]
 pub(super) struct Routes {
+    pub(super) crossing: Traffic,
     machines: BTreeMap<IpAddr, Interface>,
     /// By regions.
     pub(super) latencies: BTreeMap<(String, String), Duration>,
@@ -92,6 +102,14 @@ impl Routes {
         for machine in self.machines.values_mut() {
             machine.isolated = false;
             machine.delay = Duration::ZERO;
+        }
+    }
+
+    pub(super) fn count(&mut self, machines: [IpAddr; 2], bytes: usize) {
+        let [one, other] = machines.map(|ip| self.machines.get(&ip).map(|machine| &machine.region));
+        if one != other {
+            self.crossing.segments += 1;
+            self.crossing.bytes += bytes as u64;
         }
     }
 

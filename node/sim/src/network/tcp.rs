@@ -332,6 +332,8 @@ impl Shared {
         self.routes
             .lock()
             .record([since, self.peers[side].1.port().into(), length as u64]);
+        let machines = [0, 1].map(|side| self.peers[side].1.ip());
+        self.routes.lock().count(machines, length);
         if rejected && state.ends[side].phase != Phase::Gone {
             self.reset(state, 1 - side);
         }

@@ -350,7 +350,7 @@ fn c_nam_3_h_43_names_stay_unique_after_the_removal_of_their_region() {
         fixture.admin(&["node", "remove", "d", "--force"]).await;
         let remove = async || {
             fixture.nodes[0]
-                .try_admin(&["region", "remove", "af"])
+                .try_admin(&["region", "remove", "af", "--force"])
                 .await
                 .ok()
         };

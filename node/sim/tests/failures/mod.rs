@@ -7,6 +7,7 @@ mod groups;
 mod load;
 mod setup;
 
+mod detours;
 mod drain;
 mod membership;
 mod new_address;

@@ -231,6 +231,10 @@ impl Directories for Seen {
         Ok((name == REGION).then_some(HOME))
     }
 
+    fn is_removed(&self, _region: RegionId) -> bool {
+        false
+    }
+
     fn regions(&self) -> Vec<RegionId> {
         vec![HOME]
     }
