@@ -9,6 +9,8 @@ const ATTACHED: usize = 2;
 /// The smallest number of voters that can tolerate a failure.
 const TOLERANT_VOTERS_MIN: usize = 3;
 
+const CHECK_NETWORK: &str = "check the network and the firewalls between the nodes";
+
 /// One problem of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Problem {
@@ -71,6 +73,22 @@ impl Seen {
         let mut problems: Vec<Problem> = others().filter_map(of_node).collect();
         let groups = self.groups.iter();
         problems.extend(groups.filter_map(|group| of_group(group, is_broken)));
+        problems.extend(
+            self.groups
+                .iter()
+                .flat_map(|group| of_replicas(group, without)),
+        );
+        for node in others().filter(|node| !broken(node)) {
+            // A node that the queried one can't reach either has a problem of its own.
+            let responding = others().filter(|other| !broken(other));
+            let unreachable = responding.filter(|other| node.cannot_reach.contains(&other.name));
+            problems.extend(unreachable.map(|other| {
+                Problem::new(
+                    format!("node {} can't reach {}", node.name, other.name),
+                    CHECK_NETWORK,
+                )
+            }));
+        }
         // A cluster's only node is exempt, or it could never be stopped.
         let is_member = |node: &pb::Node| node.standing == "member" && node.reachable;
         if let Some(leaving) = leaving
@@ -138,6 +156,9 @@ fn of_group(group: &pb::Group, is_broken: bool) -> Option<Problem> {
             "restart the queried node, with an empty data directory if its disk has failed",
         ));
     }
+    if !group.connected && !group.connected_at.is_empty() {
+        return Some(cut_off("the queried node", group));
+    }
     if !group.connected {
         let recover = match name.as_str() {
             "catalog" => "pontoon node recover-catalog".to_owned(),
@@ -168,6 +189,36 @@ fn of_group(group: &pb::Group, is_broken: bool) -> Option<Problem> {
             "start the missing nodes, or add one; a new node needs a few seconds to become a voter",
         )
     })
+}
+
+/// The problems of a group at the other nodes, except for one that is about to stop.
+fn of_replicas<'a>(
+    group: &'a pb::Group,
+    without: Option<&'a str>,
+) -> impl Iterator<Item = Problem> + 'a {
+    let has_quorum = group.connected || !group.connected_at.is_empty();
+    let replicas = group
+        .disconnected_at
+        .iter()
+        .filter(move |(node, _)| Some(node.as_str()) != without);
+    replicas.filter_map(move |(node, error)| {
+        if error.is_empty() {
+            return has_quorum.then(|| cut_off(&format!("node {node}"), group));
+        }
+        Some(Problem::new(
+            format!("group {} has failed on node {node}: {error}", group.name),
+            "restart that node, with an empty data directory if its disk has failed",
+        ))
+    })
+}
+
+/// Reports a node that has no quorum in a group, although others have one.
+fn cut_off(node: &str, group: &pb::Group) -> Problem {
+    let what = format!(
+        "{node} can't reach the leader of group {}, which has a quorum",
+        group.name
+    );
+    Problem::new(what, CHECK_NETWORK).affecting_calls(true)
 }
 
 /// Reports a group that is too small to keep its quorum once this node stops.
@@ -275,6 +326,38 @@ mod tests {
         );
         seen.groups = vec![group(3, -1)];
         assert_eq!(whats(&seen, None), ["group us-east has no quorum"]);
+    }
+
+    #[test]
+    fn o_wrn_2_a_node_without_contact_is_not_a_group_without_quorum() {
+        let mut seen = Seen {
+            nodes: vec![
+                node("a", true, "member"),
+                node("b", true, "member"),
+                node("c", true, "member"),
+            ],
+            groups: vec![group(3, -1)],
+            ..Seen::default()
+        };
+        seen.groups[0]
+            .disconnected_at
+            .insert("b".to_owned(), String::new());
+        assert_eq!(whats(&seen, None), ["group us-east has no quorum"]);
+
+        seen.groups[0].connected_at.push("c".to_owned());
+        seen.nodes[1].cannot_reach.push("c".to_owned());
+        let expected = [
+            "the queried node can't reach the leader of group us-east, which has a quorum",
+            "node b can't reach the leader of group us-east, which has a quorum",
+            "node b can't reach c",
+        ];
+        assert_eq!(whats(&seen, None), expected);
+        assert!(
+            seen.problems(None)
+                .iter()
+                .all(|problem| !problem.cure.contains("recover"))
+        );
+        assert_eq!(whats(&seen, Some("b"))[..1], expected[..1]);
     }
 
     #[test]

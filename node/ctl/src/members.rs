@@ -5,7 +5,7 @@ use super::client;
 use super::exit::{Code, CommandError};
 use super::nouns::{AuditVerb, AutopilotState, ListArgs, NodeVerb, Output, RegionVerb, Survive};
 use super::reply::{CommandResult, into_reply, not_found, note, note_dry_run};
-use super::table::{json, list, show};
+use super::table::{json, list, printable, show};
 use super::{export, health, import, watch};
 use crate::nouns::{ApiArgs, ClusterVerb};
 use pontoon_net::clock;
@@ -76,7 +76,15 @@ const AUDIT: &[&str] = &[
     "target",
     "what",
 ];
-const REGION: &[&str] = &["name", "number", "survive", "generation", "pace", "nearest"];
+const REGION: &[&str] = &[
+    "name",
+    "number",
+    "survive",
+    "generation",
+    "pace",
+    "nearest",
+    "problem",
+];
 
 pub(super) async fn cluster(verb: ClusterVerb) -> CommandResult {
     let (api, cluster) = match verb {
@@ -326,10 +334,16 @@ pub(super) async fn region(verb: RegionVerb) -> CommandResult {
             let what = format!("discard all replicas of {name} except {seed}'s");
             (client.recover_region(request).await, dry_run, what)
         }
-        RegionVerb::Remove { name, dry_run, .. } => {
+        RegionVerb::Remove {
+            name,
+            force,
+            dry_run,
+            ..
+        } => {
             let request = pb::RemoveRegionRequest {
                 region: name.clone(),
                 dry_run: *dry_run,
+                careful: !force,
             };
             let what = format!("remove {name} permanently");
             (client.remove_region(request).await, dry_run, what)
@@ -337,6 +351,7 @@ pub(super) async fn region(verb: RegionVerb) -> CommandResult {
     };
     let region = into_reply(api, changed)?;
     note_dry_run(*dry_run, &what);
+    region.notes.iter().for_each(|text| note(&printable(text)));
     Ok(show(api.output, &region, REGION))
 }
 

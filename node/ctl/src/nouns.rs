@@ -243,10 +243,13 @@ pub enum RegionVerb {
         #[command(flatten)]
         api: ApiArgs,
     },
-    /// Permanently removes a region that has no nodes, including its sessions.
+    /// Permanently removes a region that has no nodes, including its workers and sessions.
     Remove {
         /// Name of the region.
         name: String,
+        /// Remove it even if its workers are serving through other regions.
+        #[arg(long)]
+        force: bool,
         /// Show what would be removed, but change nothing.
         #[arg(long)]
         dry_run: bool,

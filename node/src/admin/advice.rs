@@ -1,6 +1,8 @@
 //! Chooses the advice in the admin API's error messages while the catalog has no leader: retry, or recover the catalog.
 
 use super::{Context, view};
+use pontoon_raft::catalog::command::Node;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// After this long without a quorum, the catalog's voters may be lost rather than restarting.
@@ -11,6 +13,21 @@ impl Context {
     pub(super) fn advice(&self) -> String {
         let group = self.cluster.catalog();
         let catalog = self.catalog();
+        let has_quorum = |node: &&Arc<Node>| {
+            self.peers
+                .state(node.at.node)
+                .is_some_and(|state| state.connected_groups.contains(&0))
+        };
+        if let Some(node) = catalog
+            .members()
+            .find(has_quorum)
+            .filter(|_| group.silence() >= LOST_AFTER)
+        {
+            return format!(
+                "this node can't reach its leader, but {} can: use that node, and see `pontoon cluster health`",
+                node.name
+            );
+        }
         let own = self.peers.at().node;
         let voters = group.status().voters;
         let silent = voters.iter().copied();

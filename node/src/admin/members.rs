@@ -1,4 +1,4 @@
-//! Admin requests that configure, recover or remove regions, and that pause or resume the autopilot.
+//! Admin requests that configure or recover regions, and that pause or resume the autopilot.
 
 use super::access::Caller;
 use super::write::Written;
@@ -15,6 +15,13 @@ use tonic::{Response, Status};
 
 /// The timeout for a node to report the applied indexes of its replicas.
 const SEED_WAIT: Duration = Duration::from_secs(2);
+
+/// One node's replica of a region's directory.
+struct Replica {
+    /// `None` from older builds.
+    applied: Option<u64>,
+    has_quorum: bool,
+}
 
 impl Context {
     pub(super) async fn set_survive(
@@ -64,63 +71,72 @@ impl Context {
                 region.name
             )));
         }
-        self.check_seed(&region, &seed).await?;
+        let notes = self.check_replicas(&region, &seed).await?;
         let command = Command::RecoverRegion {
             region: region.number,
             generation: self.catalog().next_generation(&region),
             seed: seed.at.node,
             actor: caller.actor.clone(),
         };
-        self.change_region(&caller, command, &region, request.dry_run)
-            .await
+        let changed = self.change_region(&caller, command, &region, request.dry_run);
+        Ok(changed.await?.map(|region| pb::Region { notes, ..region }))
     }
 
-    /// Checks the seed, whose replica replaces all others: it must respond, and must not be empty while another has data.
-    async fn check_seed(&self, region: &Region, seed: &Node) -> Result<(), Status> {
+    /// Checks that no other node has a quorum. The seed, whose replica replaces all others, must respond, and must not be empty
+    /// while another has data. Returns a warning for each replica that is ahead of it.
+    async fn check_replicas(&self, region: &Region, seed: &Node) -> Result<Vec<String>, Status> {
         let catalog = self.catalog();
-        let of = |applied: &BTreeMap<u32, u64>| {
-            let number = u32::from(region.number.0);
-            applied.get(&number).copied().unwrap_or(0)
+        let number = u32::from(region.number.0);
+        let of = |applied: &BTreeMap<u32, u64>| applied.get(&number).copied().unwrap_or(0);
+        let replica_at = |node| async move {
+            let (reply, _) = self.peers.hello(node, SEED_WAIT).await.ok()?;
+            Some(Replica {
+                applied: reply.says_regions.then(|| of(&reply.regions_applied)),
+                has_quorum: reply
+                    .state
+                    .is_some_and(|state| state.connected_groups.contains(&number)),
+            })
         };
-        let applied_at = |node| async move {
-            let (said, _) = self.peers.hello(node, SEED_WAIT).await.ok()?;
-            // Older builds don't report their indexes.
-            Some(said.says_regions.then(|| of(&said.regions_applied)))
+        let own = Replica {
+            applied: Some(of(&peer::regions_applied(&self.cluster))),
+            has_quorum: false,
         };
-        let own = Some(of(&peer::regions_applied(&self.cluster)));
-        let answers = self.with_other_nodes(own, applied_at).await.into_iter();
-        let answers: Vec<(Option<u64>, String)> = answers
-            .filter_map(|(node, applied)| Some((applied?, catalog.node(node)?.name.clone())))
+        let replicas = self.with_other_nodes(own, replica_at).await.into_iter();
+        let replicas: Vec<(Replica, &str)> = replicas
+            .filter_map(|(node, replica)| Some((replica?, &*catalog.node(node)?.name)))
             .collect();
-        let Some((has, _)) = answers.iter().find(|(_, name)| *name == seed.name) else {
+        if let Some((_, name)) = replicas.iter().find(|(replica, _)| replica.has_quorum) {
+            return Err(Status::failed_precondition(format!(
+                "node {name} has a quorum in the group of region {}, so a recovery would end live sessions: see `pontoon cluster health`",
+                region.name
+            )));
+        }
+        let Some((at_seed, _)) = replicas.iter().find(|(_, name)| *name == seed.name) else {
             return Err(Status::failed_precondition(format!(
                 "node {} is not responding, and its replica would replace all others: start it, or name another seed",
                 seed.name
             )));
         };
-        match answers.iter().max() {
-            Some((Some(most), name)) if *has == Some(0) && *most > 0 => {
-                Err(Status::failed_precondition(format!(
-                    "node {} has no data of region {}, and {name} has it up to entry {most}: name a seed that has data",
-                    seed.name, region.name
-                )))
-            }
-            _ => Ok(()),
-        }
-    }
-
-    pub(super) async fn remove_region(
-        &self,
-        caller: Caller,
-        request: pb::RemoveRegionRequest,
-    ) -> Result<Response<pb::Region>, Status> {
-        let region = self.region_named(&request.region)?;
-        let command = Command::RemoveRegion {
-            region: region.number,
-            actor: caller.actor.clone(),
+        let Some(has) = at_seed.applied else {
+            return Ok(Vec::new());
         };
-        self.change_region(&caller, command, &region, request.dry_run)
-            .await
+        let ahead = replicas.iter().filter_map(|(replica, name)| {
+            Some((replica.applied.filter(|applied| *applied > has)?, name))
+        });
+        if let Some((most, name)) = ahead.clone().max().filter(|_| has == 0) {
+            return Err(Status::failed_precondition(format!(
+                "node {} has no data of region {}, and {name} has it up to entry {most}: name a seed that has data",
+                seed.name, region.name
+            )));
+        }
+        let warning = |(applied, name)| {
+            format!(
+                "node {name} has {} more entries than the seed {}, which a recovery from that seed discards",
+                applied - has,
+                seed.name
+            )
+        };
+        Ok(ahead.map(warning).collect())
     }
 
     pub(super) async fn set_autopilot(
@@ -152,7 +168,7 @@ impl Context {
         self.write(caller, command, target).await
     }
 
-    async fn change_region(
+    pub(super) async fn change_region(
         &self,
         caller: &Caller,
         command: Command,

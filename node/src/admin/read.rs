@@ -5,6 +5,7 @@ use super::{Context, GROUP_WAIT, drain, view};
 use pontoon_proto::admin as pb;
 use pontoon_proto::cluster::shown;
 use pontoon_proto::id::{GroupId, RegionId};
+use std::sync::Arc;
 
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::command::{Node, Region};
@@ -12,7 +13,6 @@ use pontoon_raft::directory::{Directory, Session};
 use pontoon_raft::group::Group;
 use pontoon_raft::machine::Machine;
 use std::str::FromStr;
-use std::sync::Arc;
 use tonic::Status;
 
 impl Context {
@@ -79,6 +79,13 @@ impl Context {
         };
         let state = self.state_of(node.at.node).unwrap_or_default();
         drain::fill_state(&mut view, &state);
+        let is_unreachable =
+            |other: &&Arc<Node>| state.unreachable.contains(&u64::from(other.at.node.0));
+        view.cannot_reach = catalog
+            .members()
+            .filter(is_unreachable)
+            .map(|other| other.name.clone())
+            .collect();
         if let Some(why) = self.peers.last_ping_error(node.at.node) {
             view.trouble = why;
         }
@@ -124,7 +131,18 @@ impl Context {
             state_hash: String::new(),
             pace: view::timing_profile(group.profile()).into(),
             failed: status.failed.unwrap_or_default(),
+            ..pb::Group::default()
         };
+        for node in catalog.members() {
+            let Some(mut state) = self.peers.state(node.at.node) else {
+                continue;
+            };
+            if state.connected_groups.contains(&view.number) {
+                view.connected_at.push(node.name.clone());
+            } else if let Some(error) = state.disconnected_groups.remove(&view.number) {
+                view.disconnected_at.insert(node.name.clone(), error);
+            }
+        }
         if with_hash {
             let group = group.clone();
             // Hashing a full directory takes seconds, and must not delay calls.

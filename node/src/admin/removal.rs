@@ -1,4 +1,4 @@
-//! The admin request that removes a node permanently, and reports how that changes each group's fault tolerance.
+//! The admin requests that remove a node or a region permanently, and report what depends on it.
 
 use super::Context;
 use super::access::Caller;
@@ -6,9 +6,13 @@ use super::read::region_name;
 use pontoon_proto::admin as pb;
 use pontoon_proto::id::GroupId;
 use pontoon_proto::peer::node_state::Stage;
-use pontoon_raft::catalog::command::{Command, Node};
+use pontoon_raft::catalog::Regions;
+use pontoon_raft::catalog::command::{Command, Node, Region};
 use pontoon_raft::outlook;
 use tonic::{Response, Status};
+
+/// The maximum number of workers or sessions that a note names.
+const NAMED_MAX: usize = 10;
 
 impl Context {
     pub(super) async fn remove_node(
@@ -70,5 +74,90 @@ impl Context {
             "without {name}, one more node failure would stop {}: start another node first, or force the removal",
             last.join(", ")
         )))
+    }
+
+    pub(super) async fn remove_region(
+        &self,
+        caller: Caller,
+        request: pb::RemoveRegionRequest,
+    ) -> Result<Response<pb::Region>, Status> {
+        let region = self.region_named(&request.region)?;
+        let command = Command::RemoveRegion {
+            region: region.number,
+            actor: caller.actor.clone(),
+        };
+        let (mut notes, is_serving) = self.directory_notes(&region);
+        notes.extend(self.version_notes(&region));
+        if request.careful && is_serving {
+            self.check_command(command)?;
+            return Err(Status::failed_precondition(format!(
+                "region {} has workers that are serving: restart their sidecars with another --region, or force the removal; {}",
+                region.name,
+                notes.join("; ")
+            )));
+        }
+        let changed = self.change_region(&caller, command, &region, request.dry_run);
+        Ok(changed.await?.map(|region| pb::Region { notes, ..region }))
+    }
+
+    /// Names the workers and sessions that end with a region, and returns whether one of the workers is serving.
+    fn directory_notes(&self, region: &Region) -> (Vec<String>, bool) {
+        let Some(directory) = self
+            .cluster
+            .region(region.number)
+            .map(|group| group.state())
+        else {
+            return (Vec::new(), false);
+        };
+        let workers = directory.workers().map(|worker| match &*worker.name {
+            "" => worker.id.to_string(),
+            name => name.to_owned(),
+        });
+        let sessions = directory.sessions().map(|session| session.id);
+        let notes = [
+            listed(workers).map(|list| format!("these workers stop serving: {list}")),
+            listed(sessions).map(|list| format!("these sessions end: {list}")),
+        ];
+        // A directory without a quorum still lists attachments at lost nodes.
+        let mut attachments = directory
+            .workers()
+            .flat_map(|worker| directory.attached(worker));
+        let is_serving = attachments.any(|at| self.peers.answers(at.node));
+        (notes.into_iter().flatten().collect(), is_serving)
+    }
+
+    /// Names the versions that are restricted to a region. They refer to its number, which a rebuilt region doesn't get.
+    fn version_notes(&self, region: &Region) -> Vec<String> {
+        let catalog = self.catalog();
+        let notes = catalog.versions().filter_map(|version| {
+            let Regions::Only(mut names) = catalog.version_spec(version).regions else {
+                return None;
+            };
+            names.retain(|name| catalog.region_by_name(name).is_some());
+            let function = &catalog.function(version.function)?.name;
+            names.contains(&region.name).then(|| {
+                format!(
+                    "a version of function {function} loses region {}: if you rebuild it, run `pontoon version regions {} {}`",
+                    region.name,
+                    version.id,
+                    names.join(" ")
+                )
+            })
+        });
+        notes.collect()
+    }
+}
+
+/// The first items, and the number of the others. `None` if there are no items.
+fn listed(mut items: impl Iterator<Item = impl ToString>) -> Option<String> {
+    let named: Vec<String> = items
+        .by_ref()
+        .take(NAMED_MAX)
+        .map(|item| item.to_string())
+        .collect();
+    match (named.len(), items.count()) {
+        (0, _) => None,
+        (_, 0) => Some(named.join(", ")),
+        (_, more) => Some(format!("{} and {more} more", named.join(", "))),
     }
 }

@@ -9,6 +9,7 @@ use pontoon_proxy::health::Problem;
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::directory::command::DrainReason;
 use pontoon_raft::directory::worker::Worker;
+use pontoon_raft::outlook;
 use std::collections::BTreeMap;
 
 impl Context {
@@ -35,6 +36,7 @@ impl Context {
             .filter_map(|(party, tenant)| trust::warning(catalog, party, tenant));
         let mut warnings: Vec<pb::Warning> = self.function_warnings(catalog);
         warnings.extend(of_nodes.chain(disagreements).chain(of_trusts));
+        warnings.extend(too_few_regions(catalog));
         for (_, group) in self.cluster.regions() {
             let directory = group.state();
             warnings.extend(directory.workers().filter_map(|worker| {
@@ -76,6 +78,36 @@ impl Context {
             .flatten()
             .collect()
     }
+}
+
+fn too_few_regions(catalog: &Catalog) -> Option<pb::Warning> {
+    let regions = Vec::from_iter(
+        catalog
+            .regions()
+            .filter(|region| outlook::lacks_regions(region, catalog)),
+    );
+    let names = Vec::from_iter(regions.iter().map(|region| &*region.name));
+    let empty = regions
+        .iter()
+        .find(|region| catalog.members().all(|node| node.region != region.number));
+    let cure = match empty {
+        Some(empty) => format!(
+            "add a node in {0}, or retire it with `pontoon region remove {0}`",
+            empty.name
+        ),
+        None => format!(
+            "add a node in a third region, or accept that with `pontoon region survive {} zone`",
+            names.first()?
+        ),
+    };
+    Some(pb::Warning {
+        what: format!(
+            "`survive region` can't be met for {}: the loss of one region can stop the others",
+            names.join(", ")
+        ),
+        cure,
+        affects_calls: false,
+    })
 }
 
 /// One warning for each setting in which nodes differ. It names no values, because URLs may hold secrets.

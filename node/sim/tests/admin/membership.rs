@@ -6,7 +6,7 @@ use crate::admin::support::{
     start_rejected,
 };
 use pontoon_ctl::exit::Code;
-use pontoon_sim::{Cluster, Node, run, secs};
+use pontoon_sim::{Client, Cluster, Function, Node, Sidecar, run, secs};
 use serde_json::Value;
 
 /// The flags for a real run and for a dry run.
@@ -197,6 +197,84 @@ fn h_24_number_of_a_removed_region_is_not_reused() {
             &["eu-central-2", "was removed"],
         );
         node.admin(&["region", "remove", "eu-central"]).await;
+    });
+}
+
+#[test]
+fn o_reg_1_removal_of_a_region_names_what_depends_on_it() {
+    run(async |sim| {
+        let cluster = Cluster::start(&sim, &Cluster::THREE_REGIONS).await;
+        let node = cluster.node("us-east-1");
+        let function = Function::create(&cluster, "sums", &["--window", "10m"]).await;
+        node.admin(&[
+            "version",
+            "regions",
+            &function.version,
+            "eu-central",
+            "us-west",
+        ])
+        .await;
+        let sidecar = Sidecar::attach(&cluster, &function, "gpu", "eu-central", &[]).await;
+        let session = Client::new(&sim).sum(&node, &function, &[]).await.session();
+        assert_eq!(node.admin(&["region", "list"]).await[0]["problem"], "");
+        cluster.node("eu-central-1").stop().await;
+        node.admin(&["node", "remove", "eu-central-1", "--force"])
+            .await;
+        await_groups(&sim, &node, "it is in no group", |group| {
+            group["connected"] == true && !has_member(group, "eu-central-1")
+        })
+        .await;
+
+        let repair = format!(
+            "`pontoon version regions {} eu-central us-west`",
+            function.version
+        );
+        let dependents = ["workers stop serving: gpu", &session, &repair];
+        for mode in MODES {
+            let error = fails(
+                &node,
+                Code::Other,
+                &[&["region", "remove", "eu-central"], mode].concat(),
+            )
+            .await;
+            assert_contains(&error, &dependents);
+        }
+        let removed = node
+            .admin(&["region", "remove", "eu-central", "--force"])
+            .await;
+        assert_contains(&removed["notes"].to_string(), &dependents);
+        await_log(&sim, &sidecar.process, &["region was removed"]).await;
+
+        assert_eq!(
+            node.admin(&["region", "list"]).await[0]["problem"],
+            "needs nodes in three regions"
+        );
+        let health = async || node.admin(&["cluster", "show"]).await["warnings"].to_string();
+        assert_contains(
+            &health().await,
+            &["`survive region` can't be met for us-east, us-west"],
+        );
+
+        cluster.add("eu-central-2", "eu-central").start();
+        cluster.settle().await;
+        assert!(!health().await.contains("survive region"));
+        node.admin(&[
+            "version",
+            "regions",
+            &function.version,
+            "eu-central",
+            "us-west",
+        ])
+        .await;
+        let client = Client::new(&sim);
+        sim.until("the worker serves again", async || {
+            client
+                .sum(&node, &function, &[])
+                .await
+                .is_ok()
+                .then_some(())
+        })
+        .await;
     });
 }
 

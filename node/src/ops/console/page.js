@@ -162,8 +162,8 @@ function findings(list, rows) {
 }
 
 /** A group of fewer than three voters tolerates no failure by design. */
-function lossesLeft({ failure_tolerance: left, voters }) {
-  if (left < 0) return ["no quorum", , "bad"];
+function lossesLeft({ failure_tolerance: left, voters, connected_at }) {
+  if (left < 0) return [connected_at.length ? "out of reach" : "no quorum", , "bad"];
   return [left, , left || voters.length < 3 ? "" : "warn"];
 }
 

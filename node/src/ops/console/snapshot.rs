@@ -354,14 +354,19 @@ fn verdict(seen: &Seen, functions: &[FunctionRow], problems: usize) -> Verdict {
             .map(|row| row.name.as_str())
             .collect()
     };
+    let disconnected = |has_quorum_elsewhere: bool| {
+        let groups = regions.iter().filter(|group| {
+            !group.connected && group.connected_at.is_empty() != has_quorum_elsewhere
+        });
+        groups.map(|group| group.name.as_str()).collect()
+    };
     let facts = Facts {
         regions: regions.len(),
-        regions_without_quorum: regions
+        regions_without_quorum: disconnected(false),
+        regions_out_of_reach: disconnected(true),
+        catalog_lacks_quorum: catalog
             .iter()
-            .filter(|group| !group.connected)
-            .map(|group| group.name.as_str())
-            .collect(),
-        catalog_lacks_quorum: catalog.iter().any(|group| !group.connected),
+            .any(|group| !group.connected && group.connected_at.is_empty()),
         functions_down: named("down"),
         functions_failing: named("failing"),
         workers_ready: functions.iter().map(|row| row.status.workers_ready).sum(),

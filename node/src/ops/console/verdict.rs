@@ -6,8 +6,10 @@ use serde::Serialize;
 #[derive(Debug, Default)]
 pub(super) struct Facts<'a> {
     pub(super) regions: usize,
-    /// The regions in whose groups this node has no quorum.
+    /// The regions in whose groups no responding node has a quorum.
     pub(super) regions_without_quorum: Vec<&'a str>,
+    /// The regions in whose groups only other nodes have one.
+    pub(super) regions_out_of_reach: Vec<&'a str>,
     pub(super) catalog_lacks_quorum: bool,
     /// The functions that have callers and no ready worker.
     pub(super) functions_down: Vec<&'a str>,
@@ -47,6 +49,14 @@ impl Facts<'_> {
                 "bad",
                 format!("No quorum in {}: new sessions fail there", listed(regions)),
             )
+        } else if !self.regions_out_of_reach.is_empty() {
+            (
+                "bad",
+                format!(
+                    "This node can't reach the leader of {}: new sessions fail here",
+                    listed(&self.regions_out_of_reach)
+                ),
+            )
         } else if !self.functions_down.is_empty() {
             (
                 "bad",
@@ -75,6 +85,7 @@ impl Facts<'_> {
         } else {
             ("good", "Calls are being served".to_owned())
         };
+        let regions = &[&regions[..], &self.regions_out_of_reach].concat();
         let stale = if regions.is_empty() {
             String::new()
         } else {
@@ -94,7 +105,12 @@ mod tests {
     #[test]
     fn o_con_1_a_lost_quorum_does_not_look_like_one_node_down() {
         type Change = fn(&mut Facts<'static>);
-        let cases: [(Change, &str, &str); 7] = [
+        let cases: [(Change, &str, &str); 8] = [
+            (
+                |facts| facts.regions_out_of_reach = vec!["us"],
+                "bad",
+                "This node can't reach the leader of us",
+            ),
             (|_| {}, "good", "Calls are being served"),
             (
                 |facts| facts.problems = 1,
@@ -141,7 +157,7 @@ mod tests {
             );
             assert_eq!(
                 verdict.stale.is_empty(),
-                facts.regions_without_quorum.is_empty()
+                facts.regions_without_quorum.is_empty() && facts.regions_out_of_reach.is_empty()
             );
         }
     }
