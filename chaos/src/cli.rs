@@ -3,7 +3,9 @@
 //! Results go to stdout, everything else to stderr. Every process that a command starts ends with it, even after Ctrl-C
 //! and errors.
 
-use crate::bench::{balance, calls, cost, distance, failover, floods, idle, llm, opens, sessions};
+use crate::bench::{
+    balance, calls, cost, distance, failover, floods, idle, llm, opens, scale, sessions,
+};
 use crate::error::Error;
 use crate::part::Part;
 use crate::{run, sim, suite};
@@ -64,6 +66,8 @@ enum Bench {
     Failover(failover::Options),
     /// Idle CPU usage, and the time for many sidecars to reattach after all nodes restart
     Idle(idle::Options),
+    /// Idle traffic between regions, and connections per stateless worker, in simulated clusters of up to 15 nodes
+    Scale,
     /// Run the HTTP/1.1 worker of `bench cost`
     #[command(hide = true)]
     EventWorker {
@@ -180,6 +184,7 @@ async fn perform(command: Command) -> Result<Option<String>, Error> {
             Command::Bench(Bench::Floods(options)) => floods::run(&options).await,
             Command::Bench(Bench::Failover(options)) => failover::run(&options).await,
             Command::Bench(Bench::Idle(options)) => idle::run(&options).await,
+            Command::Bench(Bench::Scale) => scale::run(),
         }
     };
     tokio::select! {

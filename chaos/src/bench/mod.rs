@@ -27,6 +27,7 @@ pub mod load;
 mod numbers;
 pub mod opens;
 pub mod report;
+pub mod scale;
 pub mod sessions;
 mod steady;
 

@@ -43,6 +43,9 @@ pub struct Options {
     /// Run only named sessions, with partitions and a rollout
     #[arg(long, conflicts_with_all = ["bug", "pool"])]
     pub names: bool,
+    /// Run only lasting cuts between pairs of nodes
+    #[arg(long, conflicts_with_all = ["bug", "pool", "names"])]
+    pub detours: bool,
     /// Print the log of all processes to stderr, with a filter such as info,pontoon_proxy=debug
     #[arg(long, requires = "seed", conflicts_with = "seeds")]
     pub log: Option<String>,
@@ -96,12 +99,19 @@ fn run_in_process(seed: u64, options: &Options) -> Result<Verdict, Error> {
     let thread = thread::Builder::new()
         .name("chaos".into())
         .stack_size(STACK_BYTES);
-    let Options { pool, names, .. } = *options;
+    let Options {
+        pool,
+        names,
+        detours,
+        ..
+    } = *options;
     let run = move || {
         if pool {
             super::run_scenario(seed, shared, super::pool::check_alone)
         } else if names {
             super::run_scenario(seed, shared, super::names::check)
+        } else if detours {
+            super::run_scenario(seed, shared, super::detours::check_alone)
         } else {
             super::run(seed, bug, shared)
         }
@@ -163,6 +173,7 @@ fn arguments(seed: u64, options: &Options) -> Vec<String> {
     }
     arguments.extend(options.pool.then(|| "--pool".to_owned()));
     arguments.extend(options.names.then(|| "--names".to_owned()));
+    arguments.extend(options.detours.then(|| "--detours".to_owned()));
     arguments
 }
 
@@ -230,7 +241,7 @@ fn describe_summary(mut summary: Summary, options: &Options) -> (String, Vec<Str
         "{runs} seeds, {failed} failed; a seed takes {median:.2?} (median), {p95:.2?} (p95)\n{coverage}"
     );
     let mut errors: Vec<String> = summary.failures.into_values().take(1).collect();
-    if options.bug.is_none() && !options.pool && !options.names {
+    if options.bug.is_none() && !options.pool && !options.names && !options.detours {
         errors.extend(coverage.violations());
     }
     (output, errors)

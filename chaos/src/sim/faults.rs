@@ -97,13 +97,14 @@ struct Crash {
 /// A kind of fault: its weight, and the function that injects it. The argument is a random node.
 type Kind = (usize, fn(&mut Nemesis, usize));
 
-const KINDS: [Kind; 14] = [
+const KINDS: [Kind; 15] = [
     (2, Nemesis::kill_node),
     (4, Nemesis::power_off_node),
     (3, Nemesis::pause_node),
     (3, Nemesis::isolate_node),
     (3, Nemesis::block_one_way),
     (2, Nemesis::partition),
+    (1, Nemesis::cut_pair),
     (2, Nemesis::lose_messages),
     (2, Nemesis::delay_node),
     (2, Nemesis::degrade_disk),
@@ -487,6 +488,20 @@ impl Nemesis {
             &format!("{one:?} from {other:?}"),
             Fault::Partition(one, other),
         );
+    }
+
+    /// Cuts two nodes from each other until all faults heal, so that other faults meet a detour.
+    fn cut_pair(&mut self, index: usize) {
+        let count = self.nodes.len();
+        let [one, other] = [index, (index + 1 + self.random.below(count - 1)) % count]
+            .map(|index| &self.nodes[index]);
+        self.report("pairs cut", &format!("{} from {}", one.name, other.name));
+        let fault = if self.random.percent(70) {
+            Fault::Partition(vec![one.ip()], vec![other.ip()])
+        } else {
+            Fault::Firewall(one.ip(), other.address("peer"), Firewall::Reject)
+        };
+        self.add(fault, Duration::MAX);
     }
 
     fn lose_messages(&mut self, _: usize) {

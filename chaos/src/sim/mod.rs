@@ -2,7 +2,7 @@
 //!
 //! A seed chooses the `deployment`, the load of the `clients`, the `faults`, the `cuts` of links and the actions of the
 //! `operator`. `consensus` and `replicas` check the nodes from inside during the run, `liveness` checks the recovery, and
-//! `history` checks what clients and workers have seen. Some runs end with a `pool` of workers under random load. Runs for
+//! `history` checks what clients and workers have seen. Some runs end with a `pool` of workers under random load, or with `detours`. Runs for
 //! session `names` have a cluster of their own.
 //! `command` runs many seeds, and `coverage` checks that they did enough.
 //! `docs/internals/simulation.md` lists the checks.
@@ -13,6 +13,7 @@ mod consensus;
 mod coverage;
 mod cuts;
 mod deployment;
+mod detours;
 mod faults;
 mod hazards;
 mod history;
@@ -60,6 +61,9 @@ const FAULTS: [(usize, Faults); 3] = [(1, Faults::None), (2, Faults::Links), (7,
 
 /// The share of runs that end with [`pool::check`], which doubles their duration.
 const POOL_PERCENT: usize = 12;
+
+/// The share of the other runs that end with [`detours::check`].
+const DETOURS_PERCENT: usize = 8;
 
 /// The time that a client waits for a call, in addition to the call's own duration.
 const CALL_TIMEOUT: Duration = secs(5);
@@ -245,6 +249,8 @@ impl Run {
         liveness::check_idle(world, &self.nodes, excused_until).await;
         if world.random.percent(POOL_PERCENT) {
             Box::pin(pool::check(world, &self.cluster)).await;
+        } else if world.random.percent(DETOURS_PERCENT) {
+            Box::pin(detours::check(world, &self.cluster)).await;
         }
     }
 
