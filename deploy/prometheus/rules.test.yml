@@ -83,6 +83,22 @@ tests:
               summary: Group us-east of pontoon has no quorum.
               runbook: docs/alerts.md#pontoongroupwithoutquorum
 
+  - name: two nodes need a detour
+    interval: 1m
+    input_series:
+      - series: pontoon_node_detour{job="pontoon", instance="a", node="b", via="c", error="timed out"}
+        values: 1x10
+      - series: pontoon_node_detour{job="pontoon", instance="a", node="c"}
+        values: 0x10
+    alert_rule_test:
+      - alertname: PontoonDetour
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: { severity: ticket, job: pontoon, instance: a, node: b, via: c, error: timed out }
+            exp_annotations:
+              summary: "Node a of pontoon reaches b only through c: timed out"
+              runbook: docs/alerts.md#pontoondetour
+
   - name: calls fail because of the cluster
     interval: 1m
     input_series:

@@ -127,6 +127,15 @@ groups:
           summary: Node {{ $labels.node }} of {{ $labels.job }} does not respond to the others.
           runbook: docs/alerts.md#pontoonnodesilent
 
+      - alert: PontoonDetour
+        expr: pontoon_node_detour == 1
+        for: 5m
+        labels:
+          severity: ticket
+        annotations:
+          summary: "Node {{ $labels.instance }} of {{ $labels.job }} reaches {{ $labels.node }} only through {{ $labels.via }}: {{ $labels.error }}"
+          runbook: docs/alerts.md#pontoondetour
+
       - alert: PontoonCallersWait
         expr: |
           max by (job, function_id, function_version_id) (pontoon_version_waiting) > 0
