@@ -21,6 +21,9 @@ use tokio::time::{Instant, sleep};
 /// The maximum number of idle links of a node; further ones are closed. Each costs a socket at both ends.
 const TOTAL_MAX: u64 = 4096;
 
+/// The same for one worker. A page may load a few hundred assets concurrently, and each needs a link to an HTTP/1.1 worker.
+const PER_WORKER_MAX: usize = 256;
+
 /// How long a link beyond the sidecar's minimum stays idle.
 const SURPLUS_FOR: Duration = Duration::from_secs(10);
 
@@ -122,7 +125,13 @@ impl WorkerPort {
     pub(crate) fn release_link(&self, worker: WorkerId, link: WorkerLink, retention: Retention) {
         let mut pools = self.links.0.lock();
         let idle = &mut pools.entry(worker).or_default().idle;
-        if idle.len() < SPARES_MAX as usize && self.metrics.spares_idle.get() < TOTAL_MAX {
+        // The pages of a few workers must leave room for the links of all others.
+        let total_max = if idle.len() < SPARES_MAX as usize {
+            TOTAL_MAX
+        } else {
+            TOTAL_MAX / 2
+        };
+        if idle.len() < PER_WORKER_MAX && self.metrics.spares_idle.get() < total_max {
             idle.push(Idle {
                 link,
                 since: clock::now(),
