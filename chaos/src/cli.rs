@@ -4,7 +4,7 @@
 //! and errors.
 
 use crate::bench::{
-    balance, calls, cost, distance, failover, floods, idle, llm, opens, scale, sessions,
+    balance, calls, cost, distance, failover, floods, idle, llm, opens, router, scale, sessions,
 };
 use crate::error::Error;
 use crate::part::Part;
@@ -52,6 +52,8 @@ enum Bench {
     Calls(calls::Options),
     /// Load balancing across workers of different speeds, compared with Envoy
     Balance(balance::Options),
+    /// Time of LLM calls to simulated GPUs with prompt caches, compared with HAProxy and the routers of SGLang and vLLM
+    Router(router::Options),
     /// Latency of opening a session, and of resuming it
     Sessions(sessions::Options),
     /// Call latency and stream throughput between distant regions
@@ -184,6 +186,7 @@ async fn perform(command: Command) -> Result<Option<String>, Error> {
             Command::Bench(Bench::Floods(options)) => floods::run(&options).await,
             Command::Bench(Bench::Failover(options)) => failover::run(&options).await,
             Command::Bench(Bench::Idle(options)) => idle::run(&options).await,
+            Command::Bench(Bench::Router(options)) => router::run(&options).await,
             Command::Bench(Bench::Scale) => scale::run(),
         }
     };

@@ -4,12 +4,14 @@
 //! * [`cost`]: CPU and memory goals, compared with nginx, rathole and HAProxy.
 //! * [`calls`]: the cost of a proxied call.
 //! * [`balance`]: load balancing across workers.
+//! * [`router`]: the choice among GPUs with prompt caches, compared with other routers.
 //! * [`sessions`]: the latency of opening and resuming sessions.
 //! * [`distance`]: latency and throughput between distant regions.
 //! * [`floods`]: the latency of calls during a flood.
 //! * [`opens`]: durable writes per second.
 //! * [`failover`]: the time without a leader.
 //! * [`idle`]: an idle cluster.
+//! * [`scale`]: idle traffic and connections in large clusters.
 //!
 //! Benchmarks run in rounds in which all systems take turns, so that noise on the machine affects them equally. Results are
 //! medians over the rounds. [`load`] has the clients for durable writes, and [`report`] formats results.
@@ -27,6 +29,7 @@ pub mod load;
 mod numbers;
 pub mod opens;
 pub mod report;
+pub mod router;
 pub mod scale;
 pub mod sessions;
 mod steady;
@@ -50,6 +53,10 @@ pub enum Other {
     Rathole,
     /// Envoy.
     Envoy,
+    /// SGLang's router.
+    Sglang,
+    /// vLLM's router.
+    Vllm,
 }
 
 /// Options of all benchmarks.

@@ -111,6 +111,17 @@ impl Pontoon {
         self.world.create_function(policy).await
     }
 
+    /// As [`Self::function`], with `--api openai`.
+    pub async fn openai_function(&self, slots: u32) -> Result<Function, Error> {
+        let policy = pb::VersionPolicy {
+            slots,
+            stateless: true,
+            api: "openai".to_owned(),
+            ..Default::default()
+        };
+        self.world.create_function(policy).await
+    }
+
     /// Starts a sidecar for a worker of the function.
     pub fn attach(&self, worker: u16, slots: u32) -> Result<Process, Error> {
         self.attach_as(&worker.to_string(), worker, slots)

@@ -35,7 +35,7 @@ impl Proxy {
             Proxy::Haproxy => (
                 "haproxy",
                 debian::binary(home, debian::HAPROXY).await?,
-                haproxy(listen, to),
+                haproxy(listen, to, ["proto h2"; 2]),
             ),
             Proxy::Nginx => {
                 let config = nginx(listen, to, &inside.to_string(), None);
@@ -84,10 +84,33 @@ pub async fn start_public_nginx(
     Process::start("nginx", folder.path(), &program, arguments)
 }
 
-fn haproxy(listen: u16, to: &[u16]) -> String {
+/// Starts HAProxy for HTTP/1.1 servers that take `slots` calls each.
+pub async fn start_http1_haproxy(
+    home: &Path,
+    folder: &Folder,
+    listen: u16,
+    to: &[u16],
+    slots: u32,
+) -> Result<Process, Error> {
+    let program = debian::binary(home, debian::HAPROXY).await?;
+    let file = folder.path().join("haproxy.cfg");
+    write(
+        &file,
+        &haproxy(listen, to, ["", &format!("maxconn {slots}")]),
+    )?;
+    Process::start(
+        "haproxy",
+        folder.path(),
+        &program,
+        ["-db", "-f", &file.display().to_string()],
+    )
+}
+
+/// `options` are those of the listener and of each server.
+fn haproxy(listen: u16, to: &[u16], [front, back]: [&str; 2]) -> String {
     let servers = to
         .iter()
-        .map(|port| format!("  server worker{port} {} proto h2\n", local(*port)));
+        .map(|port| format!("  server worker{port} {} {back}\n", local(*port)));
     format!(
         "global
   nbthread 1
@@ -96,10 +119,11 @@ fn haproxy(listen: u16, to: &[u16]) -> String {
 defaults
   mode http
   timeout connect 5s
+  timeout queue 1h
   timeout client 1h
   timeout server 1h
 frontend clients
-  bind {} proto h2
+  bind {} {front}
   default_backend workers
 backend workers
   balance leastconn

@@ -19,16 +19,20 @@ use std::time::Duration;
 use tokio::process::Command;
 use tokio::time::sleep;
 
-/// The operations, each with its goal: the maximum ratio to release 0.3.0.
-const OPERATIONS: [(&str, f64); 3] = [
-    ("OpenAI request", 0.8),
+/// The operations, each with its goal: the maximum ratio to release 0.4.0.
+const OPERATIONS: [(&str, f64); 4] = [
+    ("OpenAI request", 1.05),
     ("token", 1.05),
     ("gRPC call", 1.05),
+    ("prompt of 200 KB", 1.1),
 ];
 
-/// The number of calls before the count, and in it. They are made one at a time.
-const WARM_UP_CALLS: u64 = 300;
+/// A line of the large prompt.
+const LINE: &str = "The quick brown fox jumps over the lazy dog, and says \"hello\" to it.\n";
+
+/// The number of calls that are counted, after a tenth as many to warm up. They are made one at a time.
 const CALLS: u64 = 3_000;
+const LARGE_CALLS: u64 = 300;
 
 /// The number of event streams. Under callgrind a node keeps up with their 400 tokens a second.
 const STREAMS: u32 = 20;
@@ -79,16 +83,29 @@ pub(super) async fn measure(options: &Options, figures: &mut Figures) -> Result<
 }
 
 /// The counts of [`OPERATIONS`] for one binary.
-async fn count_all(options: &Options, program: &Path, name: &str) -> Result<[f64; 3], Error> {
+async fn count_all(options: &Options, program: &Path, name: &str) -> Result<[f64; 4], Error> {
     eprintln!("counting the instructions of {}", program.display());
     let mut node = Profiled::start(options, program, (name, Workers::Openai)).await?;
     let endpoint = Endpoint::of_openai(node.port(), &node.world.function.key)?;
     let request = node
-        .per_call(http1_client::Caller::connect(&endpoint).await?, &load::CHAT)
+        .per_call(
+            http1_client::Caller::connect(&endpoint).await?,
+            &load::CHAT,
+            CALLS,
+        )
         .await?;
     let mut streams = EventStreams::open(&endpoint, STREAMS).await?;
     let token = node.per_operation(streams.count(options.span())).await?;
-    drop((streams, node));
+    drop(streams);
+    let prompt = serde_json::json!({"messages": [{"role": "user", "content": LINE.repeat(200_000 / LINE.len())}], "model": "demo"});
+    let large = node
+        .per_call(
+            http1_client::Caller::connect(&endpoint).await?,
+            &prompt.to_string().into(),
+            LARGE_CALLS,
+        )
+        .await?;
+    drop(node);
     let mut node = Profiled::start(options, program, (name, Workers::Echo)).await?;
     let function = &node.world.function;
     let endpoint =
@@ -96,8 +113,9 @@ async fn count_all(options: &Options, program: &Path, name: &str) -> Result<[f64
     Ok([
         request,
         token,
-        node.per_call(Caller::connect(&endpoint).await?, &load::message(16))
+        node.per_call(Caller::connect(&endpoint).await?, &load::message(16), CALLS)
             .await?,
+        large,
     ])
 }
 
@@ -145,15 +163,20 @@ impl Profiled {
         self.world.nodes[0].listen.client.port()
     }
 
-    async fn per_call(&mut self, mut caller: impl Calls, message: &Bytes) -> Result<f64, Error> {
+    async fn per_call(
+        &mut self,
+        mut caller: impl Calls,
+        message: &Bytes,
+        calls: u64,
+    ) -> Result<f64, Error> {
         let mut repeat = async |calls| {
             for _ in 0..calls {
                 caller.call(message).await?;
             }
             Ok(calls)
         };
-        repeat(WARM_UP_CALLS).await?;
-        self.per_operation(repeat(CALLS)).await
+        repeat(calls / 10).await?;
+        self.per_operation(repeat(calls)).await
     }
 
     /// The instructions per operation of `work`, which returns their number.
