@@ -103,7 +103,7 @@ impl Seen {
         let wanted = reachable.min(ATTACHED);
         problems.extend(self.workers.iter().filter_map(|worker| {
             let attached = worker.attached_at.len();
-            let short = worker.state == "ready" && attached < wanted;
+            let short = is_ready(worker) && attached < wanted;
             short.then(|| {
                 Problem::new(
                     format!(
@@ -251,6 +251,11 @@ fn of_last_server<'a>(
             ),
         )
     })
+}
+
+/// Whether a worker takes new calls.
+pub fn is_ready(worker: &pb::Worker) -> bool {
+    matches!(&*worker.state, "ready" | "spare")
 }
 
 /// Whether a node is draining or drained.

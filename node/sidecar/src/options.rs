@@ -58,6 +58,10 @@ pub struct Options {
     /// Maximum number of concurrent sessions, 1 to 16384; the version's own limit applies too
     #[arg(long, value_name = "N")]
     pub slots: Option<u32>,
+    /// Mark a slow or rented worker as a spare: it gets a stateless call only once that has waited this long for the others,
+    /// and a session only if they have no unused slot
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
+    pub spare_after: Option<Duration>,
     /// Minimum number of idle connections to each attached node, 0 to 64. They save a call the round trips of a dial
     /// [default: one for each slot, at most 8]
     #[arg(long, value_name = "N")]
@@ -180,6 +184,8 @@ pub struct Settings {
     pub version: Option<VersionId>,
     /// Maximum number of concurrent sessions; 0 for the version's own limit.
     pub slots: u32,
+    /// Set for a spare worker: how long a stateless call waits for the others.
+    pub spare_after: Option<Duration>,
     /// The minimum number of idle links per attached node; `None` derives it from the number of slots.
     pub spares: Option<u32>,
     /// The worker's name in lists.
@@ -331,6 +337,7 @@ impl Options {
             },
             command: self.command,
             recycle: self.recycle,
+            spare_after: self.spare_after,
             spares: self.spare_tunnels,
             check,
             health_port,
@@ -525,6 +532,7 @@ mod tests {
             worker_token_file: None,
             version_id: None,
             slots: None,
+            spare_after: None,
             spare_tunnels: None,
             name: None,
             health: "auto".to_owned(),

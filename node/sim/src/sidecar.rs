@@ -152,7 +152,8 @@ impl Sidecar {
                 .iter()
                 .filter_map(Value::as_str);
             let names: Vec<String> = names.map(str::to_owned).collect();
-            (row["state"] == "ready" && names.len() >= count).then_some(names)
+            (matches!(row["state"].as_str(), Some("ready" | "spare")) && names.len() >= count)
+                .then_some(names)
         };
         self.cluster
             .sim()

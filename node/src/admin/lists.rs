@@ -197,7 +197,7 @@ impl Context {
         shown.slots_used += self.peers.usage().total(Counted::Worker(worker.id)) as u32;
         if let Some(problem) = self.peers.workers().problem(worker.id) {
             shown.problem = problem.to_string();
-            if problem.is_ejected && shown.state == "ready" {
+            if problem.is_ejected && pontoon_ctl::findings::is_ready(&shown) {
                 shown.state = "ejected".to_owned();
             }
         }

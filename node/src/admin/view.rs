@@ -233,6 +233,8 @@ pub(super) fn worker(
         slots_used: directory.slots_used(worker.id),
         state: if attached.is_empty() {
             "unreachable".into()
+        } else if reasons.is_empty() && directory.spare_after(worker.id).is_some() {
+            "spare".into()
         } else if reasons.is_empty() {
             "ready".into()
         } else {

@@ -89,6 +89,8 @@ const ELSEWHERE: &[(&str, &str)] = &[
     ("C-ANY-6", "needs a version without sessions: src/balance"),
     ("C-ANY-7", "needs workers of two protocols: protocols.rs"),
     ("C-ANY-8", "needs a worker that fails: ejection.rs"),
+    ("C-ANY-9", "needs --api openai: conversations.rs"),
+    ("C-ANY-10", "needs a spare worker: conversations.rs"),
     ("C-QUE-1", "needs a flood: turns.rs"),
     ("C-QUE-2", "needs --per-user: turns.rs"),
     ("C-QUE-3", "needs versions without a free slot: turns.rs"),

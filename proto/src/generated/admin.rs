@@ -536,7 +536,7 @@ pub struct Worker {
     /// The slots that are taken by sessions or by stateless calls in flight.
     #[prost(uint32, tag = "7")]
     pub slots_used: u32,
-    /// ready, ejected, draining (with reasons), unreachable (up to 0.2.0: detached), lost
+    /// ready, spare (a ready worker with `--spare-after`), ejected, draining (with reasons), unreachable (up to 0.2.0: detached), lost
     #[prost(string, tag = "8")]
     pub state: ::prost::alloc::string::String,
     /// The names of the nodes at which its sidecar has a control stream.

@@ -129,6 +129,9 @@ pub struct Hello {
     /// The host name of the sidecar's machine, for display.
     #[prost(string, tag = "22")]
     pub host: ::prost::alloc::string::String,
+    /// Set for a spare worker: how long a stateless call waits for other workers first, in milliseconds.
+    #[prost(uint64, optional, tag = "23")]
+    pub spare_after_ms: ::core::option::Option<u64>,
 }
 /// A session that occupies one of the sidecar's slots.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

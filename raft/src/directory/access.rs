@@ -18,6 +18,7 @@ use crate::machine::SLOTS_MAX;
 use imbl::OrdMap;
 use pontoon_proto::id::{KeyId, RequestId, WorkerId};
 use serde::{Deserialize, Serialize};
+use std::time::Duration;
 
 /// The part of a directory that was added in [`ACCESS_FORMAT`](crate::machine::ACCESS_FORMAT).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,6 +54,9 @@ pub(super) struct Access {
     /// Also from format 9 on, in a section.
     #[serde(skip)]
     pub(super) claims: Claims,
+    /// The delay of each spare worker in milliseconds, in a third section.
+    #[serde(skip)]
+    pub(super) spares: OrdMap<WorkerId, u64>,
 }
 
 impl Directory {
@@ -92,6 +96,15 @@ impl Directory {
     /// The machine of a worker's sidecar; `None` if it attached before format 8, and no node has recorded it yet.
     pub fn sidecar_host(&self, id: WorkerId) -> Option<&SidecarHost> {
         self.access.hosts.get(&id)
+    }
+
+    /// For a spare worker, how long a stateless call waits for others first.
+    pub fn spare_after(&self, id: WorkerId) -> Option<Duration> {
+        self.access
+            .spares
+            .get(&id)
+            .copied()
+            .map(Duration::from_millis)
     }
 
     /// Whether a sidecar may attach this worker with a key that is no longer valid.
@@ -151,6 +164,7 @@ impl Step<'_> {
         admit: Command,
         host: SidecarHost,
         exclusive: bool,
+        spare_after_ms: Option<u64>,
     ) -> Reply {
         let Command::Admit {
             attach, sidecar, ..
@@ -176,6 +190,10 @@ impl Step<'_> {
         let reply = self.run(admit);
         if reply == Reply::Attached {
             self.state.access.hosts.insert(worker, host);
+            match spare_after_ms {
+                Some(after_ms) => self.state.access.spares.insert(worker, after_ms),
+                None => self.state.access.spares.remove(&worker),
+            };
         }
         reply
     }

@@ -33,7 +33,12 @@ pub(super) fn check(state: &Directory) -> Result<(), String> {
         .chain(state.access.subjects.keys())
         .chain(state.access.credentials.keys())
         .chain(state.access.envelope_keys.keys());
-    let mut keyed = state.access.keys.keys().chain(state.access.hosts.keys());
+    let mut keyed = state
+        .access
+        .keys
+        .keys()
+        .chain(state.access.hosts.keys())
+        .chain(state.access.spares.keys());
     ensure(
         owned.all(|id| state.sessions.contains_key(id))
             && keyed.all(|id| state.workers.contains_key(id))

@@ -244,6 +244,13 @@ pub enum Command {
         /// Opens and claims up to this epoch are rejected.
         epoch: u64,
     },
+    /// An `AdmitFrom` of a spare worker. Any other `AdmitFrom` makes it a regular one.
+    AdmitSpare {
+        /// The `AdmitFrom`.
+        admit: Box<Command>,
+        /// How long a stateless call waits for other workers first, in milliseconds.
+        after_ms: u64,
+    },
 }
 
 /// A name that is reserved for one session.

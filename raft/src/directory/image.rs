@@ -64,6 +64,9 @@ const RANKINGS: u16 = 1;
 /// The tag of [`super::claims::Claims`].
 const CLAIMS: u16 = 2;
 
+/// The tag of the spare workers.
+const SPARES: u16 = 3;
+
 #[derive(Serialize, Deserialize)]
 struct Section(u16, #[serde(with = "serde_bytes")] Vec<u8>);
 
@@ -76,6 +79,7 @@ fn write_sections(access: &Access) -> io::Result<Vec<Section>> {
     let sections = [
         (!access.rankings.is_empty()).then(|| section(RANKINGS, &access.rankings)),
         (!access.claims.is_empty()).then(|| section(CLAIMS, &access.claims)),
+        (!access.spares.is_empty()).then(|| section(SPARES, &access.spares)),
     ];
     sections.into_iter().flatten().collect()
 }
@@ -89,6 +93,7 @@ fn read_sections(sections: Vec<Section>, access: &mut Access) -> io::Result<()> 
     for Section(tag, bytes) in sections {
         match tag {
             RANKINGS => access.rankings = codec::read_state(&bytes[..])?,
+            SPARES => access.spares = codec::read_state(&bytes[..])?,
             CLAIMS => access.claims = codec::read_state(&bytes[..])?,
             _ => {
                 return Err(io::Error::other(format!(

@@ -159,7 +159,15 @@ impl Step<'_> {
                 admit,
                 host,
                 exclusive,
-            } => self.admit_from(*admit, host, exclusive),
+            } => self.admit_from(*admit, host, exclusive, None),
+            Command::AdmitSpare { admit, after_ms } => match *admit {
+                Command::AdmitFrom {
+                    admit,
+                    host,
+                    exclusive,
+                } => self.admit_from(*admit, host, exclusive, Some(after_ms)),
+                _ => Reply::Stale,
+            },
             Command::SetWorkerKey { worker, key, valid } => self.set_worker_key(worker, key, valid),
             Command::EvictWorker { worker } => self.evict(worker),
             Command::ResizeWorker { worker, slots } => self.resize(worker, slots),
@@ -345,6 +353,7 @@ impl Directory {
         self.access.keys.remove(&id);
         self.access.contacts.remove(&id);
         self.access.hosts.remove(&id);
+        self.access.spares.remove(&id);
         self.indexes.worker_changed(before.as_deref(), None);
     }
 

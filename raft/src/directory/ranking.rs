@@ -1,6 +1,6 @@
 //! Binds opens by their entry node's [`Ranking`] of the workers, also while they wait in the queue (C-SCH-2, C-SCH-3).
 //!
-//! An open takes a trusted worker's unused slot, a suspect's unused slot, a trusted worker's preemptible slot, or a suspect's, in
+//! An open takes a trusted worker's unused slot, a spare's, a suspect's, a trusted worker's preemptible slot, or a suspect's, in
 //! that order. A queue uses the ranking of its first open. Rankings are stored only while their version's queue is not empty.
 
 use super::command::{EndReason, Ranking};
@@ -80,7 +80,7 @@ impl Step<'_> {
         avoided: &BTreeSet<WorkerId>,
         ranking: &Ranking,
     ) -> Option<WorkerId> {
-        if *ranking == Ranking::default() {
+        if *ranking == Ranking::default() && self.state.access.spares.is_empty() {
             return self.make_room(version, tenant, avoided);
         }
         let mut absent = avoided | &ranking.failed;
@@ -88,6 +88,17 @@ impl Step<'_> {
             absent.clone_from(avoided);
         }
         let untrusted = &absent | &ranking.suspects;
+        if !self.state.access.spares.is_empty() {
+            let mut irregular = untrusted.clone();
+            irregular.extend(self.state.access.spares.keys());
+            let regular = self.pick(version, &irregular);
+            if regular.is_some_and(|worker| !self.fails(worker)) {
+                return self.make_room(version, tenant, &irregular);
+            }
+            if let Some(spare) = self.pick(version, &untrusted) {
+                return Some(spare);
+            }
+        }
         if self.pick(version, &untrusted).is_none()
             && let Some(suspect) = self.pick(version, &absent)
         {

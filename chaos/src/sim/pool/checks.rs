@@ -3,7 +3,7 @@
 //! Workers don't know exactly what a node has counted, so each check uses the bound that favors the product: a worker
 //! [may have failed](Analysis::may_have_failed), or [has failed](Analysis::has_failed) for certain.
 
-use super::plan::{Kind, MODELS, Plan};
+use super::plan::{Kind, MODELS, Plan, Shape};
 use super::records::{Call, End, Outcome, Records, Run, worker_name};
 use pontoon_sim::{millis, secs};
 use std::collections::BTreeMap;
@@ -34,6 +34,7 @@ pub(super) fn findings(plan: &Plan, records: &Records) -> Vec<(&'static str, Str
     let analysis = Analysis::new(plan, records);
     let results = [
         ("no waste", analysis.waste()),
+        ("spare", analysis.early_spare()),
         ("no harm", analysis.harm()),
         ("few failures", analysis.needless_failure()),
         ("turns", analysis.starvation()),
@@ -269,6 +270,24 @@ impl Analysis<'_> {
             let wait = self.wait(index);
             let worker = self.unused_worker(call, wait.clone(), WASTE_MAX)?;
             Some(format!("call {index} waited during {wait:?} while worker {worker} had a free slot: {call:?}"))
+        })
+    }
+
+    /// In a pool without faults, failures or stalls, a spare gets no stateless call before its delay.
+    fn early_spare(&self) -> Option<String> {
+        let mut shapes = self.plan.users.iter().flat_map(|user| &user.shapes);
+        if self.plan.kind == Kind::Sessions
+            || self.plan.fault.is_some()
+            || shapes.any(|shape| matches!(shape, Shape::Bad | Shape::Silent))
+        {
+            return None;
+        }
+        self.calls().find_map(|(index, call)| {
+            let run = self.first_run(index)?;
+            let is_early =
+                run.time.start < call.time.start + self.plan.workers[run.worker].spare_after?;
+            (is_early && self.workers(call.client.model).count() > 1)
+                .then(|| format!("{call:?} has reached a spare at {:?}", run.time.start))
         })
     }
 

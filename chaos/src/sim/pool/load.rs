@@ -122,7 +122,14 @@ impl Load<'_> {
     }
 
     async fn http(&self, work: &Work<'_>, model: usize) -> Outcome {
-        let body = format!(r#"{{"model":"{}"}}"#, MODELS[model]);
+        // A later turn of one of the user's few conversations, which prefers a worker.
+        let messages =
+            r#"[{"role":"user","content":"Hello"},{"role":"assistant","content":"Yes?"}]"#;
+        let key = self.recorder.now().as_millis() % 4;
+        let body = format!(
+            r#"{{"model":"{}","messages":{messages},"prompt_cache_key":"{key}"}}"#,
+            MODELS[model]
+        );
         let client = Client::new(&self.world.sim);
         let response = client.http1(
             work.node.address("client"),

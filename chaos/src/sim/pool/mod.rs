@@ -66,7 +66,10 @@ pub(super) async fn check(world: &World, cluster: &Cluster) {
     for (number, planned) in plan.workers.iter().enumerate() {
         let worker = Worker::new(&world.sim, &records::worker_name(number), &planned.region);
         let server = Server::start(worker.machine(), number, planned, &recorder);
-        let sidecar = Sidecar::start(cluster, &function, &worker, &[]);
+        let spare = planned
+            .spare_after
+            .map(|after| format!("--spare-after={}s", after.as_secs()));
+        let sidecar = Sidecar::start(cluster, &function, &worker, spare.as_deref().as_slice());
         sidecar.attached(nodes.len().min(2)).await;
         servers.push(server);
     }

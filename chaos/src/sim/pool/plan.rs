@@ -53,6 +53,8 @@ pub(super) struct PlannedWorker {
     /// Indexes of [`MODELS`]. A version without models counts as having the first.
     pub(super) models: Vec<usize>,
     pub(super) is_http1: bool,
+    /// Its `--spare-after`, which is shorter than the limit of C-SCH-1.
+    pub(super) spare_after: Option<Duration>,
 }
 
 #[derive(Clone, Debug)]
@@ -105,6 +107,7 @@ impl Plan {
                 .filter(|model| *model == number % models || random.percent(40))
                 .collect(),
             is_http1: kind == Kind::Models && random.percent(70),
+            spare_after: (number == 1 && random.percent(30)).then(|| secs(random.below(2) as u64)),
         };
         let workers: Vec<_> = (0..2 + random.below(2)).map(worker).collect();
         let users = (0..2 + random.below(2)).map(|number| User::draw(random, kind, number > 0));

@@ -1,7 +1,7 @@
 //! Assigns a worker to one stateless call: admits the call against its limits, waits for a slot, and opens a stream.
 
 use super::Balancer;
-use super::choice::Need;
+use super::choice::{Need, Preference};
 use super::pool::Counts;
 use super::unslotted::Unslotted;
 use super::version::{Slot, Version};
@@ -35,12 +35,16 @@ pub trait Balance: Send + Sync + 'static {
 
     /// The workers of a version that take calls, the nearest first.
     fn workers(&self, version: VersionId) -> Vec<WorkerId>;
+
+    /// False if a version has at most one worker. Cheaper than [`Balance::workers`].
+    fn has_several_workers(&self, version: VersionId) -> bool;
 }
 
 /// An admitted stateless call. Until it is dropped, it counts once against its limits, however many workers it tries.
 pub struct Assignment {
     balancer: Balancer,
     version: Arc<Version>,
+    pub(crate) preference: Preference,
     /// The worker at which the call has failed.
     failed_at: Option<WorkerId>,
     slot: Option<Slot>,
@@ -71,6 +75,7 @@ impl Balance for Balancer {
                 return Ok(Assignment {
                     balancer: self.clone(),
                     version: self.use_version(version),
+                    preference: Preference::default(),
                     failed_at: None,
                     slot: None,
                     unslotted: None,
@@ -96,6 +101,10 @@ impl Balance for Balancer {
     fn workers(&self, version: VersionId) -> Vec<WorkerId> {
         self.use_version(version).lock().open_workers()
     }
+
+    fn has_several_workers(&self, version: VersionId) -> bool {
+        self.use_version(version).lock().has_several_workers()
+    }
 }
 
 impl Balancer {
@@ -103,7 +112,7 @@ impl Balancer {
         if let [only] = &request.versions[..] {
             return Some(only.id);
         }
-        let need = need(request, None, None);
+        let need = need(request);
         let busy = |id: &VersionId| {
             let version = self.use_version(*id);
             let pool = version.lock();
@@ -120,8 +129,13 @@ impl Balancer {
             .min_by_key(busy)
     }
 
-    /// Waits until one of these versions has a free slot for a call, and no queue for it.
-    async fn await_free(&self, versions: &[VersionId], need: &Need) -> Arc<Version> {
+    /// Waits until one of these versions has a free slot for a call that has waited `since` then, and no queue for it.
+    async fn await_free(
+        &self,
+        versions: &[VersionId],
+        need: &Need,
+        since: Instant,
+    ) -> Arc<Version> {
         if versions.is_empty() {
             return std::future::pending().await;
         }
@@ -129,7 +143,9 @@ impl Balancer {
             sleep(OTHER_VERSIONS_INTERVAL).await;
             let is_free = |version: &Arc<Version>| {
                 let pool = version.lock();
-                !pool.has_waiting() && pool.choice(need, clock::now()).has_free_slot()
+                let choice = pool.choice(need, clock::now());
+                !pool.has_waiting()
+                    && (choice.has_free_slot() || choice.has_free_spare(need, since.elapsed()))
             };
             let allowed = versions
                 .iter()
@@ -141,17 +157,29 @@ impl Balancer {
     }
 }
 
-pub(super) fn need(request: &CallRequest, affinity: Option<u64>, except: Option<WorkerId>) -> Need {
+/// The need of a first attempt without a preference.
+pub(super) fn need(request: &CallRequest) -> Need {
     Need {
-        kind: request.kind,
-        affinity,
-        except,
         eligible: request.eligible.clone(),
         model: request.model.clone(),
+        ..Need::any(request.kind)
     }
 }
 
 impl Assignment {
+    fn need(&self, request: &CallRequest) -> Need {
+        Need {
+            preference: self.preference,
+            except: self.failed_at,
+            ..need(request)
+        }
+    }
+
+    /// For a turn of a conversation, whether its worker is the one that was remembered for it.
+    pub(crate) fn has_remembered_worker(&self) -> Option<bool> {
+        self.slot.as_ref()?.is_remembered()
+    }
+
     pub(crate) fn version(&self) -> VersionId {
         self.version.id
     }
@@ -177,25 +205,17 @@ impl Assignment {
         self.patience.queue_deadline = self.deadline;
     }
 
-    /// Frees the call's previous slot, and returns a stream to a worker with a free one. Calls with the same `affinity` are routed
-    /// to the same worker while it has a free slot.
+    /// Frees the call's previous slot, and returns a stream to a worker with a free one.
     ///
     /// # Errors
     ///
     /// `NoWorkerInTime` at the deadline, and `RateExceeded` if a queue is full.
-    pub(crate) async fn stream(
-        &mut self,
-        request: &CallRequest,
-        affinity: Option<u64>,
-    ) -> Result<WorkerStream, Fault> {
+    pub(crate) async fn stream(&mut self, request: &CallRequest) -> Result<WorkerStream, Fault> {
         if request.unslotted {
             self.unslotted = None;
             let found = timeout_at(
                 self.deadline,
-                Box::pin(
-                    self.version
-                        .unslotted(need(request, affinity, self.failed_at)),
-                ),
+                Box::pin(self.version.unslotted(self.need(request))),
             )
             .await;
             let (tunnel, stream) = found.unwrap_or(Err(Fault::NoWorkerInTime))?;
@@ -210,13 +230,12 @@ impl Assignment {
                 .map_or(Reuse::Pipelined, |_| Reuse::Confirmed);
             // The scope keeps the slot out of the future's state.
             let stream = {
-                let free = self.version.take(
-                    (request.tenant, request.owner),
-                    &need(request, affinity, self.failed_at),
-                );
+                let free = self
+                    .version
+                    .take((request.tenant, request.owner), &self.need(request));
                 let slot = match free {
                     Some(slot) => slot,
-                    None => Box::pin(self.wait(request, affinity)).await?,
+                    None => Box::pin(self.wait(request)).await?,
                 };
                 self.count(request, slot.worker());
                 self.slot.insert(slot).stream(request.kind, reuse)
@@ -241,8 +260,16 @@ impl Assignment {
     }
 
     /// Waits for a slot. Before its first attempt, the call moves to another version that has a free one.
-    async fn wait(&mut self, request: &CallRequest, affinity: Option<u64>) -> Result<Slot, Fault> {
-        let need = need(request, affinity, self.failed_at);
+    async fn wait(&mut self, request: &CallRequest) -> Result<Slot, Fault> {
+        let since = clock::now();
+        let mut need = Need {
+            spare_delay_max: self
+                .patience
+                .queue_deadline
+                .saturating_duration_since(since)
+                / 2,
+            ..self.need(request)
+        };
         let patience = self.patience;
         if self.counted.is_some() {
             self.others.clear();
@@ -254,7 +281,7 @@ impl Assignment {
             let moved = tokio::select! {
                 biased;
                 slot = self.version.wait(user, need.clone(), next_check, || self.count_wait(request)) => ControlFlow::Break(slot),
-                other = self.balancer.await_free(&self.others, &need) => ControlFlow::Continue(other),
+                other = self.balancer.await_free(&self.others, &need, since) => ControlFlow::Continue(other),
             };
             self.deadline = deadline;
             let other = match moved {
@@ -264,6 +291,13 @@ impl Assignment {
             // It moves to each version once, so a limit that binds there doesn't make it alternate.
             self.others.retain(|id| *id != other.id);
             if self.admission.charge(other.id) {
+                if other
+                    .lock()
+                    .choice(&need, clock::now())
+                    .has_free_spare(&need, since.elapsed())
+                {
+                    need.spare_delay_max = Duration::ZERO;
+                }
                 self.version = other;
             }
         }

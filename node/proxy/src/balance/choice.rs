@@ -2,10 +2,11 @@
 //! clock.
 //!
 //! A call may use a more distant worker once it has waited for as long as the additional round trip takes. It waits for the credit of a
-//! free slot rather than use a last choice. While there are other workers, gRPC calls avoid those that only support HTTP/1.1. All
+//! free slot rather than use a last choice or a spare, and a spare also has a delay of its own. While there are other workers, gRPC calls avoid those that only support HTTP/1.1. All
 //! this applies among the workers that are [`Eligible`] for the call.
 
-use super::rank::{Offer, Order, Rank, Rivals, Tier, rank, score};
+use super::conversations::Conversation;
+use super::rank::{Load, Offer, Order, Rank, Rivals, Tier, rank, score};
 use super::worker::Worker;
 use crate::admission::Eligible;
 use crate::health::{HealthState, HealthStates, Model};
@@ -24,12 +25,45 @@ const PATIENCE_TRIPS: u32 = 8;
 
 pub(super) type Workers = BTreeMap<WorkerId, Worker>;
 
+/// The properties of a call by which it prefers one of the workers of the same rank.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Preference {
+    /// Calls with the same value prefer the same worker.
+    pub(crate) affinity: Option<u64>,
+    pub(crate) conversation: Option<Conversation>,
+    /// The hash of its model's name.
+    pub(crate) model: Option<u32>,
+}
+
+/// How long a call must have waited to use a worker.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Delay {
+    pub(super) distance: Duration,
+    spare: Duration,
+}
+
+impl Delay {
+    /// `spare_max` is [`Need::spare_delay_max`].
+    pub(super) fn limited(self, spare_max: Duration) -> Duration {
+        self.distance.max(self.spare.min(spare_max))
+    }
+}
+
+/// The worker for a call.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Pick {
+    pub(super) id: WorkerId,
+    /// The call's conversation prefers another worker, whose credit is at another node.
+    pub(super) is_forced: bool,
+}
+
 /// The properties of a call on which its worker depends.
 #[derive(Clone, Debug)]
 pub(super) struct Need {
     pub(super) kind: CallKind,
-    /// Calls with the same value prefer the same worker.
-    pub(super) affinity: Option<u64>,
+    pub(super) preference: Preference,
+    /// Half of the time that the call may wait.
+    pub(super) spare_delay_max: Duration,
     /// For a retry, the worker at which the call has failed.
     pub(super) except: Option<WorkerId>,
     pub(super) eligible: Eligible,
@@ -41,7 +75,8 @@ impl Need {
     pub(super) fn any(kind: CallKind) -> Self {
         Self {
             kind,
-            affinity: None,
+            preference: Preference::default(),
+            spare_delay_max: Duration::MAX,
             except: None,
             eligible: Eligible::All,
             model: None,
@@ -63,6 +98,8 @@ pub(super) struct Choice<'a> {
     rivals: Rivals,
     /// No worker has a free slot. Only computed if some are not trusted.
     is_full: bool,
+    /// There are spares, and a trusted worker that is none may serve the call.
+    delays_spares: bool,
     /// The distance of the best usable worker.
     nearest: Duration,
 }
@@ -90,6 +127,7 @@ impl<'a> Choice<'a> {
             health: None,
             rivals: Rivals::default(),
             is_full: false,
+            delays_spares: false,
             nearest: Duration::ZERO,
         };
         let states = health(&|| choice.permitted().map(|(id, _)| id).collect());
@@ -99,7 +137,9 @@ impl<'a> Choice<'a> {
             for (id, worker) in choice.permitted() {
                 rivals.add(
                     choice.health(id),
-                    worker.calls() == 0 && worker.has_free_slot(now),
+                    worker.calls() == 0
+                        && worker.has_free_slot(now)
+                        && worker.known.spare_after.is_none(),
                 );
             }
             choice.rivals = rivals;
@@ -110,6 +150,17 @@ impl<'a> Choice<'a> {
         }
         // The worker at which a call has failed still counts as a rival: its result is better than that of an ejected one.
         choice.except = need.except;
+        let is_regular = |(id, worker): (WorkerId, &Worker)| {
+            let is_there = worker.is_connected(now) || worker.awaits_first_grant(now);
+            worker.known.spare_after.is_none()
+                && choice.health(id) == HealthState::Trusted
+                && is_there
+        };
+        let has_spares = workers
+            .values()
+            .any(|worker| worker.known.spare_after.is_some());
+        let delays_spares = has_spares && choice.permitted().any(is_regular);
+        choice.delays_spares = delays_spares;
         let best = choice.usable().map(|(.., rank)| rank).min();
         choice.nearest = best.map_or(Duration::ZERO, |rank| rank.distance);
         choice
@@ -137,10 +188,22 @@ impl<'a> Choice<'a> {
         state.copied().unwrap_or_default()
     }
 
-    /// Whether a usable worker has a free slot, regardless of which node has its credit.
+    /// Whether a usable worker other than a spare has a free slot, regardless of which node has its credit.
     pub(super) fn has_free_slot(&self) -> bool {
-        self.usable()
-            .any(|(_, worker, rank)| !rank.is_last_resort && worker.has_free_slot(self.now))
+        self.usable().any(|(_, worker, rank)| {
+            !rank.is_last_resort && !rank.is_spare && worker.has_free_slot(self.now)
+        })
+    }
+
+    /// Whether a call that has waited this long may use the free slot of a spare.
+    pub(super) fn has_free_spare(&self, need: &Need, waited: Duration) -> bool {
+        self.usable().any(|(_, worker, rank)| {
+            let delay = self.delay_of(worker, rank).limited(need.spare_delay_max);
+            rank.is_spare
+                && !rank.is_last_resort
+                && worker.has_free_slot(self.now)
+                && delay <= waited
+        })
     }
 
     /// Whether the call's workers are there, and busy rather than failed.
@@ -162,40 +225,58 @@ impl<'a> Choice<'a> {
             distance: worker.known.away,
             preempts: false,
             is_idle: worker.calls() == 0,
+            is_spare: self.delays_spares && worker.known.spare_after.is_some(),
         });
         rank(offer?, self.rivals)
     }
 
-    /// Whether a last choice must wait, because a better worker has a free slot. A suspect yields only to its own region.
+    /// Whether a last choice or a spare must wait, because a better worker has a free slot. A suspect yields only to its own
+    /// region, and to spares without a delay.
     fn is_passed_over(&self, worker: &Worker, rank: Rank) -> bool {
+        let is_last_choice = rank.tier == Tier::LastChoice;
         let is_better = |other: &Worker, of_other: Rank| {
-            of_other < rank
-                && (of_other.is_last_resort != rank.is_last_resort
-                    || other.known.region == worker.known.region)
+            if of_other.is_last_resort != rank.is_last_resort {
+                rank.is_last_resort
+            } else if of_other.is_spare != rank.is_spare {
+                of_other.tier != Tier::LastChoice && self.delay_of(other, of_other).spare.is_zero()
+            } else {
+                is_last_choice && of_other < rank && other.known.region == worker.known.region
+            }
         };
-        rank.tier == Tier::LastChoice
+        (is_last_choice || rank.is_spare)
             && !self.is_full
             && self.usable().any(|(_, other, of_other)| {
                 is_better(other, of_other) && other.has_free_slot(self.now)
             })
     }
 
+    fn delay_of(&self, worker: &Worker, rank: Rank) -> Delay {
+        Delay {
+            distance: rank.distance.saturating_sub(self.nearest),
+            spare: worker
+                .known
+                .spare_after
+                .filter(|_| rank.is_spare)
+                .unwrap_or_default(),
+        }
+    }
+
     /// The rank of a worker whose credit a call may take, and how long it must have waited for that.
-    fn admit(&self, id: WorkerId, worker: &Worker) -> Option<(Rank, Duration)> {
+    fn admit(&self, id: WorkerId, worker: &Worker) -> Option<(Rank, Delay)> {
         let rank = self.rank(id, worker)?;
         let is_allowed = !worker.is_shunned(self.now) && !self.is_passed_over(worker, rank);
-        is_allowed.then(|| (rank, rank.distance.saturating_sub(self.nearest)))
+        is_allowed.then(|| (rank, self.delay_of(worker, rank)))
     }
 
     /// How long a call must have waited to take a credit of this worker; `None` if it may not.
-    pub(super) fn delay(&self, id: WorkerId, worker: &Worker) -> Option<Duration> {
+    pub(super) fn delay(&self, id: WorkerId, worker: &Worker) -> Option<Delay> {
         self.admit(id, worker).map(|(_, delay)| delay)
     }
 
     /// The usable workers for which this node has a credit, with their ranks and delays.
     pub(super) fn with_credit(
         &self,
-    ) -> impl Iterator<Item = (WorkerId, &'a Worker, (Rank, Duration))> {
+    ) -> impl Iterator<Item = (WorkerId, &'a Worker, (Rank, Delay))> + Clone {
         let workers = self
             .workers
             .iter()
@@ -204,33 +285,65 @@ impl<'a> Choice<'a> {
     }
 
     /// The worker for a call that has waited this long.
-    pub(super) fn pick(&self, order: Order, waited: Duration) -> Option<WorkerId> {
-        let key =
-            |id, worker: &Worker, rank| (rank, order.key(id, worker.calls(), worker.known.slots));
+    pub(super) fn pick(&self, need: &Need, order: Order, waited: Duration) -> Option<Pick> {
+        let load = |id, worker: &Worker| Load {
+            id,
+            calls: worker.calls(),
+            slots: worker.known.slots,
+            swaps: worker
+                .last_model
+                .zip(need.preference.model)
+                .is_some_and(|(last, next)| last != next),
+        };
         let allowed = self
             .with_credit()
-            .filter(|(.., (_, delay))| *delay <= waited);
-        let (best, id) = allowed
-            .map(|(id, worker, (rank, _))| (key(id, worker, rank), id))
-            .min()?;
-        let is_awaited = |(id, worker, rank): (WorkerId, &Worker, Rank)| {
-            rank == best.0
-                && key(id, worker, rank) < best
-                && worker.has_free_slot(self.now)
-                && waited < patience(worker)
+            .filter(|(.., (_, delay))| delay.limited(need.spare_delay_max) <= waited);
+        let best = allowed.clone().map(|(.., (rank, _))| rank).min()?;
+        let held = allowed.filter(|(.., (rank, _))| *rank == best);
+        let id = order.best(held.map(|(id, worker, _)| load(id, worker)))?;
+        // The choice if the credits of these workers were here too.
+        let preferred = |counts: &dyn Fn(&Worker) -> bool| {
+            let free = self.usable().filter(|(other, worker, rank)| {
+                let delay = self.delay_of(worker, *rank).limited(need.spare_delay_max);
+                *other == id
+                    || *rank == best
+                        && delay <= waited
+                        && worker.has_free_slot(self.now)
+                        && counts(worker)
+            });
+            order.best(free.map(|(id, worker, _)| load(id, worker)))
         };
-        let waits = matches!(order, Order::Affinity(_)) && self.usable().any(is_awaited);
-        (!waits).then_some(id)
+        match order {
+            Order::LeastBusy(_) | Order::Busiest => Some(Pick {
+                id,
+                is_forced: false,
+            }),
+            Order::Affinity(_) => (preferred(&|worker| waited < patience(worker))? == id)
+                .then_some(Pick {
+                    id,
+                    is_forced: false,
+                }),
+            Order::Conversation { .. } => {
+                let preferred = preferred(&|_| true)?;
+                let worker = self.workers.get(&preferred)?;
+                let waits = worker.awaits_first_grant(self.now) && waited < patience(worker);
+                (!waits).then_some(Pick {
+                    id,
+                    is_forced: preferred != id,
+                })
+            }
+        }
     }
 
     /// The next time at which a waiting call may use another worker, if nothing else changes.
     pub(super) fn next_change(&self, need: &Need, since: Instant) -> Option<Instant> {
+        let is_patient =
+            need.preference.affinity.is_some() || need.preference.conversation.is_some();
         let times = self.usable().flat_map(|(_, worker, rank)| {
-            let farther = since + rank.distance.saturating_sub(self.nearest);
             [
-                Some(farther),
+                Some(since + self.delay_of(worker, rank).limited(need.spare_delay_max)),
                 worker.stream.shunned,
-                need.affinity.map(|_| since + patience(worker)),
+                is_patient.then(|| since + patience(worker)),
             ]
         });
         times.flatten().filter(|time| *time > self.now).min()

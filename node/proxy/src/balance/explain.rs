@@ -54,7 +54,7 @@ impl Balancer {
         let is_limited;
         if let Some(version) = self.find(id) {
             let pool = version.lock();
-            let choice = pool.choice(&need(request, None, None), now);
+            let choice = pool.choice(&need(request), now);
             let connected = choice
                 .permitted()
                 .filter(|(_, worker)| worker.is_connected(now));

@@ -3,10 +3,11 @@
 //! A worker's sidecar counts the calls of all nodes, and grants each node credits, each of which permits one call
 //! ([`credit_stream`]). A [`version`] has a [`pool`] of the [`workers`] that the directories list. Its [`choice`] picks the best
 //! by [`rank`] for which this node has a credit, and its [`queue`] holds the waiting calls. A call's [`Assignment`] takes it through
-//! these steps. No state of a call is replicated or outlives it.
+//! these steps. No state of a call is replicated, and only the worker of its [`conversations`] outlives it.
 
 mod assignment;
 mod choice;
+mod conversations;
 mod credit_stream;
 mod explain;
 mod pool;
@@ -19,6 +20,8 @@ mod worker;
 mod workers;
 
 pub use assignment::{Assignment, Balance};
+pub(crate) use choice::Preference;
+pub(crate) use conversations::{Conversation, LaterTurn};
 
 use crate::admission::Limiter;
 use crate::peer::{Counted, CountedCall, Peers};

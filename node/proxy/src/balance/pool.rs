@@ -3,7 +3,8 @@
 //! Each worker's sidecar grants credits, each of which permits one call; see `credits.rs` of the sidecar. The pool gives them
 //! to calls in the order of the [`Queue`], by the rules of [`Choice`] and [`Shares`], and reports its demand to the sidecars.
 
-use super::choice::{Choice, Need, Workers};
+use super::choice::{Choice, Need, Pick, Preference, Workers};
+use super::conversations::Conversations;
 use super::queue::{Place, Queue, User};
 use super::rank::{Order, Rank, score};
 use super::shares::{Elsewhere, Shares};
@@ -40,6 +41,9 @@ pub(super) struct Pool<T> {
     pub(super) models: Option<Arc<Models>>,
     /// A call for which not all workers are eligible has been queued since the queue was last empty.
     is_selective: bool,
+    /// The least [`Need::spare_delay_max`] of those calls.
+    spare_delay_max: Duration,
+    conversations: Conversations,
 }
 
 /// The calls of a version, as far as one node knows.
@@ -72,6 +76,8 @@ impl<T> Pool<T> {
             packs: false,
             models: None,
             is_selective: false,
+            spare_delay_max: Duration::MAX,
+            conversations: Conversations::default(),
         }
     }
 
@@ -86,10 +92,10 @@ impl<T> Pool<T> {
         if self.has_waiting() || self.shares.room(user) == 0 {
             return None;
         }
-        let id = self
+        let pick = self
             .choice(need, now)
-            .pick(self.order(need, random), Duration::ZERO)?;
-        self.acquire(id, user, need, now)
+            .pick(need, self.order(need, random), Duration::ZERO)?;
+        self.acquire(pick, user, need, now)
     }
 
     /// Queues a call. If that evicts another call, its `T` is dropped.
@@ -117,8 +123,12 @@ impl<T> Pool<T> {
         if !self.queue.make_room(user, free) {
             return Err(Fault::RateExceeded);
         }
-        self.is_selective =
-            need.eligible != Eligible::All || (self.is_selective && self.has_waiting());
+        self.is_selective = need.eligible != Eligible::All
+            || need.except.is_some()
+            || (self.is_selective && self.has_waiting());
+        if !self.has_waiting() || need.spare_delay_max < self.spare_delay_max {
+            self.spare_delay_max = need.spare_delay_max;
+        }
         Ok(self.queue.push(set, user, now, (need, waiter)))
     }
 
@@ -129,20 +139,22 @@ impl<T> Pool<T> {
 
     /// The next waiting call for which there is a credit.
     pub(super) fn serve(&mut self, random: u64, now: Instant) -> Option<(T, Credit)> {
-        let (place, id) = self.next(random, now)?;
+        let (place, pick) = self.next(random, now)?;
         let (need, waiter) = self.queue.serve(place, now)?;
-        Some((waiter, self.acquire(id, place.user, &need, now)?))
+        Some((waiter, self.acquire(pick, place.user, &need, now)?))
     }
 
-    fn next(&self, random: u64, now: Instant) -> Option<(Place, WorkerId)> {
+    fn next(&self, random: u64, now: Instant) -> Option<(Place, Pick)> {
         if !self.has_waiting() || !self.workers.values().any(|worker| worker.has_credit(now)) {
             return None;
         }
         let choices = self.choices(now);
-        let delays = choices
-            .usual
-            .each_ref()
-            .map(|choice| choice.with_credit().map(|(.., (_, delay))| delay).min());
+        let delays = choices.usual.each_ref().map(|choice| {
+            choice
+                .with_credit()
+                .map(|(.., (_, delay))| delay.limited(self.spare_delay_max))
+                .min()
+        });
         // A call that is limited to some workers may immediately use one that other calls may not use at all.
         let least = if self.is_selective {
             Duration::ZERO
@@ -163,29 +175,61 @@ impl<T> Pool<T> {
             let choice = self.shared_choice(&choices, need, now);
             Some((
                 call.place,
-                choice.pick(self.order(need, random), now - call.since)?,
+                choice.pick(need, self.order(need, random), now - call.since)?,
             ))
         })
     }
 
     fn order(&self, need: &Need, random: u64) -> Order {
-        match need.affinity {
-            Some(value) => Order::Affinity(value),
-            None if self.packs => Order::Busiest,
-            None => Order::LeastBusy(random),
+        match need.preference {
+            Preference {
+                affinity: Some(value),
+                ..
+            } => Order::Affinity(value),
+            _ if self.packs => Order::Busiest,
+            Preference {
+                conversation: Some(conversation),
+                ..
+            } if self.has_several_workers() => self.conversations.order(conversation),
+            _ => Order::LeastBusy(random),
         }
     }
 
-    fn acquire(&mut self, id: WorkerId, user: User, need: &Need, now: Instant) -> Option<Credit> {
-        let mut credit = self.workers.get_mut(&id)?.take(id, now);
+    fn acquire(
+        &mut self,
+        Pick { id, is_forced }: Pick,
+        user: User,
+        need: &Need,
+        now: Instant,
+    ) -> Option<Credit> {
+        let worker = self.workers.get_mut(&id)?;
+        let mut credit = worker.take(id, now);
+        worker.last_model = need.preference.model.or(worker.last_model);
         credit.user = self.shares.take(user, now);
         self.health.choose(&need.model, id, now);
+        if let Some(conversation) = need.preference.conversation
+            && self.has_several_workers()
+        {
+            let key = conversation.key;
+            credit.conversation = Some((key, self.conversations.worker(key) == Some(id)));
+            self.conversations.begin(key);
+            if !is_forced {
+                self.conversations.remember(user, key, id);
+            }
+        }
         Some(credit)
+    }
+
+    pub(super) fn has_several_workers(&self) -> bool {
+        self.workers.len() > 1
     }
 
     /// Releases the credit of a call that has ended, or never began. Returns whether its sidecar needs a report immediately.
     pub(super) fn give_back(&mut self, credit: Credit, now: Instant) -> bool {
         credit.user.inspect(|user| self.shares.give_back(*user));
+        credit
+            .conversation
+            .inspect(|(key, _)| self.conversations.end(*key));
         let has_waiting = self.has_waiting();
         let worker = self.workers.get_mut(&credit.worker);
         worker.is_some_and(|worker| worker.give_back(credit, has_waiting, now))
@@ -376,7 +420,12 @@ impl<T> Pool<T> {
         };
         let delays = choices.usual.each_ref();
         let delays = delays.map(|choice| choice.delay(id, worker));
-        let least = delays.into_iter().flatten().min();
+        let known = delays.iter().flatten();
+        let least = known
+            .clone()
+            .map(|delay| delay.limited(self.spare_delay_max))
+            .min();
+        let distance = known.map(|delay| delay.distance).min().unwrap_or_default();
         let Some(earliest) = self.is_selective.then_some(Duration::ZERO).or(least) else {
             return (0, now);
         };
@@ -390,7 +439,7 @@ impl<T> Pool<T> {
                 } else {
                     self.shared_choice(choices, need, now).delay(id, worker)
                 };
-                delay.is_some_and(|delay| call.since + delay <= now)
+                delay.is_some_and(|delay| call.since + delay.limited(need.spare_delay_max) <= now)
             });
             calls
                 .take(self.shares.room(user))
@@ -398,10 +447,7 @@ impl<T> Pool<T> {
         });
         let mut turns = calls.take(worker.known.slots as usize);
         turns.next().map_or((0, now), |first| {
-            (
-                1 + turns.count() as u32,
-                first + least.unwrap_or_default() * IDLE_TRIPS,
-            )
+            (1 + turns.count() as u32, first + distance * IDLE_TRIPS)
         })
     }
 

@@ -17,6 +17,8 @@ pub(crate) struct Offer {
     pub(crate) preempts: bool,
     /// The worker has no calls.
     pub(crate) is_idle: bool,
+    /// It has `--spare-after`, and a trusted worker without that may serve the call. Directories order the spares of sessions.
+    pub(crate) is_spare: bool,
 }
 
 /// The facts about all workers that may serve the call.
@@ -32,6 +34,7 @@ pub(crate) struct Rivals {
 pub(crate) struct Rank {
     /// The worker has failed, and gets only the calls for which no other has a slot.
     pub(crate) is_last_resort: bool,
+    pub(crate) is_spare: bool,
     pub(crate) distance: Duration,
     pub(crate) preempts: bool,
     pub(crate) tier: Tier,
@@ -65,6 +68,7 @@ pub(crate) fn rank(offer: Offer, rivals: Rivals) -> Option<Rank> {
     };
     Some(Rank {
         is_last_resort,
+        is_spare: offer.is_spare,
         distance: offer.distance,
         preempts: offer.preempts,
         tier,
@@ -80,19 +84,60 @@ pub(super) enum Order {
     Busiest,
     /// The same worker for the same value.
     Affinity(u64),
+    /// The first worker that is not busier than the least busy one: `last`, and then by rendezvous order.
+    Conversation {
+        key: u64,
+        last: Option<WorkerId>,
+        /// The number of calls that don't count at `last`, or at any worker if there is none.
+        slack: u32,
+    },
+}
+
+/// Loading another model counts as this many calls.
+const SWAP_CALLS: u32 = 2;
+
+/// The load of a worker, for one call.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Load {
+    pub(super) id: WorkerId,
+    pub(super) calls: u32,
+    pub(super) slots: u32,
+    /// This node's last call there had another model.
+    pub(super) swaps: bool,
+}
+
+impl Load {
+    /// Its calls per slot with `more` calls, as a fixed-point number.
+    fn per_slot(self, more: i64) -> i64 {
+        let calls = i64::from(self.calls) + i64::from(SWAP_CALLS * u32::from(self.swaps)) + more;
+        (calls << 24) / i64::from(self.slots.max(1))
+    }
 }
 
 impl Order {
-    /// The lowest key is the best.
-    pub(super) fn key(self, id: WorkerId, calls: u32, slots: u32) -> (u64, u64) {
-        match self {
-            Order::LeastBusy(random) => (
-                (u64::from(calls) << 32) / u64::from(slots.max(1)),
-                score(random, id),
-            ),
-            Order::Busiest => (!u64::from(calls), 0),
-            Order::Affinity(value) => (!score(value, id), 0),
-        }
+    /// The first of these workers.
+    pub(super) fn best(self, loads: impl Iterator<Item = Load> + Clone) -> Option<WorkerId> {
+        let best = match self {
+            Order::LeastBusy(random) => {
+                loads.min_by_key(|load| (load.per_slot(0), score(random, load.id)))
+            }
+            Order::Busiest => loads.min_by_key(|load| !load.calls),
+            Order::Affinity(value) => loads.max_by_key(|load| score(value, load.id)),
+            Order::Conversation { key, last, slack } => {
+                let least = loads.clone().map(|load| load.per_slot(1)).min()?;
+                let slack = |load: &Load| {
+                    if last.is_none_or(|last| last == load.id) {
+                        slack
+                    } else {
+                        0
+                    }
+                };
+                let allowed =
+                    loads.filter(|load| load.per_slot(1 - i64::from(slack(load))) <= least);
+                allowed.max_by_key(|load| (last == Some(load.id), score(key, load.id)))
+            }
+        };
+        Some(best?.id)
     }
 }
 
@@ -125,6 +170,7 @@ mod tests {
             distance: Duration::from_millis(distance_ms),
             preempts,
             is_idle: true,
+            is_spare: false,
         }
     }
 

@@ -243,6 +243,12 @@ impl Slot {
         self.credit.worker
     }
 
+    pub(super) fn is_remembered(&self) -> Option<bool> {
+        self.credit
+            .conversation
+            .map(|(_, is_remembered)| is_remembered)
+    }
+
     /// A stream to the worker. Fails if no tunnel came up, or the credit's lease has ended meanwhile.
     pub(super) async fn stream(
         &mut self,

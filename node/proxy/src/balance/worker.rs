@@ -27,6 +27,8 @@ pub(super) struct Known {
     pub(super) away: Duration,
     /// The round-trip time from those nodes to its sidecar.
     pub(super) round_trip: Duration,
+    /// The `--spare-after` of its sidecar.
+    pub(super) spare_after: Option<Duration>,
 }
 
 /// The permission for one call at a worker.
@@ -40,6 +42,8 @@ pub(super) struct Credit {
     since: Instant,
     /// The user against whose limit it counts.
     pub(super) user: Option<User>,
+    /// The key of the call's conversation, and whether this is the worker that was remembered for it.
+    pub(super) conversation: Option<(u64, bool)>,
 }
 
 impl Credit {
@@ -54,6 +58,8 @@ pub(super) struct Worker {
     pub(super) known: Known,
     /// It only supports HTTP/1.1. Known from its first credit stream on.
     pub(super) is_http1: bool,
+    /// The hash of the model of this node's last call there.
+    pub(super) last_model: Option<u32>,
     /// When this node began to dial a credit stream for it.
     pub(super) linked: Option<Instant>,
     /// The number of the current credit stream. The credits of earlier ones are invalid.
@@ -96,6 +102,7 @@ impl Worker {
         Self {
             known,
             is_http1: false,
+            last_model: None,
             linked: None,
             number: 0,
             carried: 0,
@@ -136,8 +143,12 @@ impl Worker {
         if self.is_connected(now) {
             self.stream.idle > 0 || self.calls() < self.known.slots
         } else {
-            self.linked.is_some_and(|at| now < at + FIRST_GRANT_WITHIN)
+            self.awaits_first_grant(now)
         }
+    }
+
+    pub(super) fn awaits_first_grant(&self, now: Instant) -> bool {
+        self.linked.is_some_and(|at| now < at + FIRST_GRANT_WITHIN)
     }
 
     pub(super) fn has_local_calls(&self) -> bool {
@@ -182,6 +193,7 @@ impl Worker {
             valid_until: self.stream.valid_until,
             since: self.stream.idle_since.unwrap_or(now),
             user: None,
+            conversation: None,
         }
     }
 

@@ -68,6 +68,7 @@ pub(super) fn list(
                         .unwrap_or_default(),
                     open,
                     away,
+                    spare_after: state.spare_after(worker.id),
                 },
             );
         }

@@ -178,11 +178,7 @@ impl<J: SessionService> Call<'_, J> {
                 }
                 stream
             }
-            Backend::Stateless(assignment) => {
-                assignment
-                    .stream(request, self.affinity(call.located.version))
-                    .await
-            }
+            Backend::Stateless(assignment) => assignment.stream(request).await,
             // The first attempt ends only once the session is open.
             Backend::Opening(_) => Err(Fault::Internal),
         }

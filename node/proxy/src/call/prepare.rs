@@ -10,7 +10,7 @@ use super::rewrite::request_head::CredentialSource;
 use super::route::admit::{self, Terms};
 use super::route::content::Narrowed;
 use super::route::listed;
-use super::route::locate::{CallError, Located, Lookup};
+use super::route::locate::{Backend, CallError, Located, Lookup};
 use super::route::wanted::{self, Ends};
 use super::route::{browser, function, interface, openai_path};
 use crate::admission::Patience;
@@ -122,6 +122,9 @@ impl<'a, J: SessionService> Call<'a, J> {
         };
         self.log.session = Some(located.id);
         self.log.version = Some(located.version);
+        if let Backend::Stateless(assignment) = &located.backend {
+            self.log.remembered = assignment.has_remembered_worker();
+        }
         if !terms
             .versions
             .iter()

@@ -30,7 +30,7 @@ use pontoon_proto::worker::{
 use pontoon_raft::directory::Directory;
 use pontoon_raft::directory::command::{Command, DrainReason, EndReason, SidecarInfo};
 use pontoon_raft::directory::worker::Attachment;
-use pontoon_raft::machine::ISOLATION_FORMAT;
+use pontoon_raft::machine::{ISOLATION_FORMAT, SCHEDULER_FORMAT};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -243,6 +243,13 @@ impl<'a> Control<'a> {
         } else {
             command
         };
+        let command = match self.spare_after_ms() {
+            Some(after_ms) => Command::AdmitSpare {
+                admit: Box::new(command),
+                after_ms,
+            },
+            None => command,
+        };
         let reply = directories.propose(self.hello.region, command, timeouts::SIDECAR_GROUP);
         Box::pin(async move { attach_result(reply.await, grant.version) })
     }
@@ -430,6 +437,13 @@ impl<'a> Control<'a> {
     /// Whether the entry format has the hosts of sidecars.
     fn records_hosts(&self) -> bool {
         self.grace().is_some() && self.port.directories.format() >= ISOLATION_FORMAT
+    }
+
+    /// The delay of a spare worker, once the entry format has that.
+    fn spare_after_ms(&self) -> Option<u64> {
+        self.hello
+            .spare_after_ms
+            .filter(|_| self.records_hosts() && self.port.directories.format() >= SCHEDULER_FORMAT)
     }
 
     /// Whether an operator has drained the worker.
@@ -658,6 +672,7 @@ impl<'a> Control<'a> {
         let lacks_contact = |r: &Arc<Directory>| {
             r.contact(self.hello.worker).is_none()
                 || (self.records_hosts() && r.sidecar_host(self.hello.worker).is_none())
+                || (self.spare_after_ms().is_some() && r.spare_after(self.hello.worker).is_none())
         };
         known.is_some_and(|worker| worker.attachments.iter().any(|a| a.open && is_this(a)))
             && !(self.grace().is_some() && replica.as_ref().is_some_and(lacks_contact))

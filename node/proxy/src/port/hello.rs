@@ -39,6 +39,7 @@ pub(super) struct AcceptedHello {
     pub(super) slots: u32,
     /// The sidecar's own limit.
     slots_max: u32,
+    pub(super) spare_after_ms: Option<u64>,
     pub(super) idle_links: Minimum,
     pub(super) grant: Grant,
     /// Whether the worker passed its health check.
@@ -231,6 +232,7 @@ pub(super) async fn accept_hello(
         },
         slots: grant.slots.clamp(1, slots_max),
         slots_max,
+        spare_after_ms: hello.spare_after_ms,
         idle_links: if hello.idle_links_by_slots {
             Minimum::BySlots
         } else {

@@ -53,6 +53,8 @@ pub(crate) struct AccessLog {
     pub(crate) wanted: Option<RequestId>,
     /// The worker of the last attempt.
     pub(crate) worker: Option<Arc<WorkerHealth>>,
+    /// For a turn of a conversation, whether its first attempt went to the worker that this node remembered for it.
+    pub(crate) remembered: Option<bool>,
     /// Why the call was rejected, or got no slot.
     pub(crate) reason: Option<&'static str>,
     /// The `grpc-status` of the worker's response.
@@ -113,6 +115,7 @@ impl AccessLog {
             session: None,
             wanted: None,
             worker: None,
+            remembered: None,
             reason: None,
             grpc_status: None,
             attempts: 0,
@@ -256,6 +259,7 @@ impl AccessLog {
                 worker = self.worker.as_ref().map(|worker| display(worker.id)),
                 worker_name = failed_at.as_ref().map(|worker| &*worker.name),
                 worker_problem = problem.map(|problem| problem.to_string()),
+                remembered_worker = self.remembered,
                 "call"
             );
         });

@@ -178,6 +178,7 @@ async fn attach<'a>(
             .unwrap_or_default()
             .into(),
         slots: settings.slots,
+        spare_after_ms: settings.spare_after.map(|after| after.as_millis() as u64),
         region: settings.region.clone(),
         held: incarnation.held(),
         name: settings.name.clone(),

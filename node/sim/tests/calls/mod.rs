@@ -8,6 +8,7 @@ mod authority;
 mod browser_links;
 mod catalog_file;
 mod commands;
+mod conversations;
 mod ejection;
 mod ending;
 mod errors;

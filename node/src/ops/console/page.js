@@ -174,7 +174,7 @@ function firstSteps(missing) {
   $("step-worker").className = missing === "worker" ? "next" : "";
 }
 
-const state = (text) => [text, , ["ready", "bound", "held"].includes(text) ? "" : "warn"];
+const state = (text) => [text, , ["ready", "spare", "bound", "held"].includes(text) ? "" : "warn"];
 const id = (text) => [text, , "id soft"];
 
 /** A worker's name is usually its local address, so its host comes first. */

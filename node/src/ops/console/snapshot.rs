@@ -4,6 +4,7 @@
 use super::findings::{self, Finding};
 use super::verdict::{Facts, Verdict};
 use crate::admin::{self, FunctionStatus};
+use pontoon_ctl::findings::is_ready;
 use pontoon_ctl::findings::{Problem, Seen};
 use pontoon_net::clock;
 use pontoon_proto::admin as pb;
@@ -141,7 +142,7 @@ impl ClusterSnapshot {
         workers.sort_by_key(|worker| {
             let free = worker.slots.saturating_sub(worker.slots_used);
             (
-                worker.state == "ready" && worker.problem.is_empty(),
+                is_ready(worker) && worker.problem.is_empty(),
                 free,
                 worker.name.clone(),
             )
@@ -437,7 +438,7 @@ fn regions(
             tolerates: tolerated_loss(seen, &region.name),
             rtt_us: reachable.map(|node| node.rtt_us).min(),
             workers: workers.len(),
-            workers_ready: workers.iter().filter(|one| one.state == "ready").count(),
+            workers_ready: workers.iter().filter(|one| is_ready(one)).count(),
             slots: workers.iter().map(|one| u64::from(one.slots)).sum(),
             slots_used: workers.iter().map(|one| u64::from(one.slots_used)).sum(),
             sessions: directory.as_ref().map_or(0, |one| one.sessions_len()),

@@ -193,6 +193,14 @@ fn commands() -> Vec<Command> {
             function: super::names::FUNCTION,
             epoch: 7,
         },
+        Command::AdmitSpare {
+            admit: Box::new(Command::AdmitFrom {
+                admit: Box::new(admit(8, 2, OLD, true)),
+                host: Default::default(),
+                exclusive: false,
+            }),
+            after_ms: 2_000,
+        },
     ]
 }
 

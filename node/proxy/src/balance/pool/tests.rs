@@ -1,6 +1,9 @@
 //! Tests of the pool that balances stateless calls: worker choice, queueing, credits and their leases, and the demand that is
 //! reported to sidecars.
 
+mod conversations;
+mod spares;
+
 use super::*;
 use crate::balance::queue::tests::user;
 use pontoon_net::clock;
@@ -49,6 +52,7 @@ impl Test {
                 open: true,
                 away: MS * *away,
                 round_trip: Duration::ZERO,
+                spare_after: None,
             };
             (worker(number as u8), known)
         };
@@ -280,7 +284,10 @@ fn k_crd_1_calls_in_flight_are_carried_across_streams_until_they_end() {
 
 fn with_affinity(affinity: u64) -> Need {
     Need {
-        affinity: Some(affinity),
+        preference: Preference {
+            affinity: Some(affinity),
+            ..Preference::default()
+        },
         ..plain()
     }
 }
@@ -310,9 +317,7 @@ fn c_any_5_affinity_is_balanced_and_stable_when_a_worker_leaves() {
 #[test]
 fn c_any_5_a_call_waits_for_the_credit_of_its_worker_only_while_a_slot_is_free_there() {
     let affinity = (0..)
-        .find(|one| {
-            Order::Affinity(*one).key(worker(0), 0, 4) < Order::Affinity(*one).key(worker(1), 0, 4)
-        })
+        .find(|one| score(*one, worker(0)) > score(*one, worker(1)))
         .unwrap();
     let full = Grant {
         active_elsewhere: 4,

@@ -1,4 +1,5 @@
 //! Routes a request to OpenAI's API by its content: its `model` (C-API, C-MOD), and the stored object that it continues (C-OBJ).
+//! It also reads the body of a chat request, whose conversation prefers a worker (C-ANY-9).
 
 use super::admit::{self, Terms};
 use super::buffer::Limits;
@@ -97,9 +98,10 @@ impl<J: SessionService> Call<'_, J> {
             let mut types = parts.headers.get_all(CONTENT_TYPE).iter();
             if types.all(|one| Some(one) == content_type.as_ref()) {
                 let length = body.len();
+                let is_chat = openai_path::is_chat(parts);
                 let parse = move || {
                     let content_type = content_type.as_ref().and_then(|value| value.to_str().ok());
-                    model::in_body(content_type.unwrap_or_default(), &body)
+                    model::in_body(content_type.unwrap_or_default(), &body, is_chat)
                 };
                 fields = if length <= PARSED_INLINE_MAX {
                     parse()
@@ -177,9 +179,14 @@ impl<J: SessionService> Call<'_, J> {
 
     /// Whether [`Call::narrow`] has anything to do. False for most calls.
     pub(crate) fn may_narrow(&self, terms: &Terms) -> bool {
+        let has_choice = || match &terms.versions[..] {
+            [only] => self.cx.balancer.has_several_workers(only.id),
+            _ => true,
+        };
         terms.interfaces.has_models()
             || terms.interfaces.any_openai()
-                && (openai_path::creates_response(self.parts) || self.object().is_some())
+                && (self.object().is_some()
+                    || self.content.is_none() && openai_path::is_chat(self.parts) && has_choice())
     }
 
     /// Narrows a call to the versions and workers that have its model or its object.
@@ -230,7 +237,7 @@ impl<J: SessionService> Call<'_, J> {
                 Limits::Reject,
             )));
         }
-        let is_unread = self.content.is_none() && has_body && openai_path::creates_response(parts);
+        let is_unread = self.content.is_none() && has_body && openai_path::is_chat(parts);
         if !is_plain || !(is_unread || self.object().is_some()) {
             return Ok(Narrowed::To(eligible));
         }

@@ -206,7 +206,7 @@ impl<J: SessionService> Call<'_, J> {
             ..self.plain_request(caller, terms, CallKind::Plain, began)
         };
         let mut assignment = self.cx.balancer.admit(&request).ok()?;
-        let stream = assignment.stream(&request, None).await.ok()?;
+        let stream = assignment.stream(&request).await.ok()?;
         let mut lookup = self.lookup_request(caller, candidate, path)?;
         let host = stream.host();
         if let Some(host) = host.and_then(|host| WorkerHost::new(self.parts, self.origin.tls, host))

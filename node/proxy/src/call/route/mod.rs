@@ -2,7 +2,8 @@
 //!
 //! [`function`] selects the function by a header, the [`host`] or the [`model`] in a [`buffer`]ed body, and [`admit`] its versions.
 //! For OpenAI's API, the request's [`content`] narrows them to the workers that have [`listed`] its model, or to the [`holder`] of
-//! its stored object. [`wanted`] decides which session is meant, and [`locate`] finds or opens it, unless the call is [`stateless`].
+//! its stored object, and its [`prompt`] identifies its conversation.
+//! [`wanted`] decides which session is meant, and [`locate`] finds or opens it, unless the call is [`stateless`].
 
 pub(super) mod admit;
 pub(super) mod allow;
@@ -23,5 +24,6 @@ pub(super) mod model;
 pub(super) mod multipart;
 pub(super) mod named;
 pub(super) mod openai_path;
+mod prompt;
 pub(super) mod stateless;
 pub(super) mod wanted;

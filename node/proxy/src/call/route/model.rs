@@ -4,6 +4,7 @@
 //! the worker might read the other one.
 
 use super::multipart;
+use super::prompt::{Field, Prompt};
 use pontoon_proto::MODEL_NAME_MAX;
 use serde::de::{DeserializeSeed, Deserializer, Error as _, IgnoredAny, MapAccess, Visitor};
 use serde_json::value::RawValue;
@@ -18,6 +19,8 @@ const PREVIOUS: &str = "previous_response_id";
 pub(crate) struct Fields {
     pub(crate) model: Option<Arc<str>>,
     pub(crate) previous: Option<String>,
+    /// Only read from chat requests.
+    pub(crate) prompt: Option<Prompt>,
     /// A server might find a model in the body, although `model` is `None`.
     pub(crate) is_unreadable: bool,
     /// The body is also a form, with a model that may be another one.
@@ -25,7 +28,7 @@ pub(crate) struct Fields {
 }
 
 /// The fields of a body. Any content type but a multipart form is read as JSON, because `curl -d` sends a wrong one.
-pub(crate) fn in_body(content_type: &str, body: &[u8]) -> Fields {
+pub(crate) fn in_body(content_type: &str, body: &[u8], is_chat: bool) -> Fields {
     let essence = content_type.split(';').next().unwrap_or_default().trim();
     let fields = if essence.eq_ignore_ascii_case("multipart/form-data") {
         let model = multipart::only_field(content_type, body, FIELD);
@@ -41,7 +44,9 @@ pub(crate) fn in_body(content_type: &str, body: &[u8]) -> Fields {
             let name = pair.split(|byte| *byte == b'=').next().unwrap_or_default();
             name.len() < pair.len() && percent_encoding::percent_decode(name).eq(FIELD.bytes())
         };
-        let mut fields = in_json(body);
+        // Messages that can't be read are left for the worker to reject.
+        let with_prompt = is_chat.then(|| in_json(body, Some(Prompt::default())));
+        let mut fields = with_prompt.flatten().or_else(|| in_json(body, None));
         if let Some(fields) = &mut fields {
             fields.has_form_model = is_form && body.split(|byte| *byte == b'&').any(is_field);
         }
@@ -71,21 +76,21 @@ fn shortened(model: &str) -> Arc<str> {
     model[..model.ceil_char_boundary(MODEL_NAME_MAX + 1)].into()
 }
 
-fn in_json(body: &[u8]) -> Option<Fields> {
+fn in_json(body: &[u8], prompt: Option<Prompt>) -> Option<Fields> {
     let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
     // serde copies a string of the wrong type into its error, in up to six times its size.
     if !body.trim_ascii_start().starts_with(b"{") {
         return None;
     }
     let mut json = serde_json::Deserializer::from_slice(body);
-    let fields = json.deserialize_map(ModelField).ok()?;
+    let fields = json.deserialize_map(Request { body, prompt }).ok()?;
     json.end().ok().and(Some(fields))
 }
 
 /// Maps a string without copying it.
-struct Text<T>(fn(&str) -> T);
+pub(super) struct Text<F>(pub(super) F);
 
-impl<'de, T> DeserializeSeed<'de> for Text<T> {
+impl<'de, T, F: FnOnce(&str) -> T> DeserializeSeed<'de> for Text<F> {
     type Value = T;
 
     fn deserialize<D: Deserializer<'de>>(self, from: D) -> Result<T, D::Error> {
@@ -93,7 +98,7 @@ impl<'de, T> DeserializeSeed<'de> for Text<T> {
     }
 }
 
-impl<T> Visitor<'_> for Text<T> {
+impl<T, F: FnOnce(&str) -> T> Visitor<'_> for Text<F> {
     type Value = T;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -105,9 +110,12 @@ impl<T> Visitor<'_> for Text<T> {
     }
 }
 
-struct ModelField;
+struct Request<'de> {
+    body: &'de [u8],
+    prompt: Option<Prompt>,
+}
 
-impl<'de> Visitor<'de> for ModelField {
+impl<'de> Visitor<'de> for Request<'de> {
     type Value = Fields;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -115,19 +123,30 @@ impl<'de> Visitor<'de> for ModelField {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Self::Value, A::Error> {
+        let Request { body, mut prompt } = self;
         let mut model = None;
         let mut previous = None;
         // Go's decoder, which Ollama uses, ignores the case of field names.
         let compare = |name: &str| {
             let is_model = name.eq_ignore_ascii_case(FIELD);
-            (is_model, name == FIELD, name == PREVIOUS)
+            (
+                is_model,
+                name == FIELD,
+                name == PREVIOUS,
+                Field::of(body, name),
+            )
         };
-        while let Some((is_model, is_exact, is_previous)) = fields.next_key_seed(Text(compare))? {
+        while let Some((is_model, is_exact, is_previous, field)) =
+            fields.next_key_seed(Text(compare))?
+        {
             if is_previous {
                 // Anything but a short string is left for the worker to reject.
                 let value = fields.next_value::<&RawValue>()?.get();
                 let value = Some(value).filter(|value| value.len() <= 8 * MODEL_NAME_MAX);
                 previous = value.and_then(|value| serde_json::from_str(value).ok());
+            } else if !is_model && let Some(prompt) = &mut prompt {
+                prompt.read(body, field, &mut fields)?;
+                prompt.bytes = body.len() as u32;
             } else if !is_model {
                 fields.next_value::<IgnoredAny>()?;
             } else if !is_exact
@@ -141,6 +160,7 @@ impl<'de> Visitor<'de> for ModelField {
         Ok(Fields {
             model,
             previous,
+            prompt,
             ..Fields::default()
         })
     }
@@ -176,7 +196,7 @@ mod tests {
             ("", None),
         ] {
             assert_eq!(
-                in_body("application/json", body.as_bytes())
+                in_body("application/json", body.as_bytes(), true)
                     .model
                     .as_deref(),
                 model,
@@ -193,7 +213,7 @@ mod tests {
             ("[7]", None),
         ] {
             let body = format!(r#"{{"previous_response_id":{value},"model":"m"}}"#);
-            let fields = in_body("", body.as_bytes());
+            let fields = in_body("", body.as_bytes(), true);
             assert_eq!(fields.model.as_deref(), Some("m"));
             assert_eq!(fields.previous.as_deref(), previous);
         }

@@ -106,9 +106,13 @@ pub(crate) fn hides_models(request: &request::Parts) -> bool {
             && management::is_management(&request.method, &request.uri)
 }
 
-/// Whether a request may have `previous_response_id`.
-pub(crate) fn creates_response(request: &request::Parts) -> bool {
-    request.method == Method::POST && request.uri.path() == RESPONSES
+/// Whether a request is a turn of a conversation. It may also have `previous_response_id`.
+pub(crate) fn is_chat(request: &request::Parts) -> bool {
+    request.method == Method::POST
+        && matches!(
+            request.uri.path(),
+            RESPONSES | "/v1/chat/completions" | "/v1/messages" | "/api/chat"
+        )
 }
 
 /// Whether a request uploads a file, which names no model.

@@ -1,11 +1,12 @@
 //! Routes stateless calls. Their workers keep nothing between calls, so the balancer may pick any worker with a free slot.
-//! If the call has an affinity header, the balancer gets its hash, and prefers the same worker for it.
+//! The balancer gets hashes of the call's affinity header, conversation and model, by which it prefers a worker.
 //!
 //! Such a call has a request id like any other, in the worker's request, the response and the log. The id identifies no
 //! session.
 
 use super::locate::{Backend, Located, Lookup};
 use crate::admission::{CallRequest, route};
+use crate::balance::{Conversation, LaterTurn, Preference};
 use crate::call::Call;
 use crate::call::connection::Pinned;
 use crate::session::SessionService;
@@ -53,8 +54,8 @@ impl<J: SessionService> Call<'_, J> {
     /// Admits a stateless call, and waits for a stream to a worker.
     pub(crate) async fn assign(&self, request: &CallRequest) -> Result<Located<J::Handle>, Fault> {
         let mut assignment = Box::new(self.cx.balancer.admit(request)?);
-        let affinity = self.affinity(assignment.version());
-        let stream = Some(assignment.stream(request, affinity).await?);
+        assignment.preference = self.preference(request, assignment.version());
+        let stream = Some(assignment.stream(request).await?);
         Ok(Located {
             id: RequestId::from_random(random::bytes()),
             version: assignment.version(),
@@ -64,8 +65,37 @@ impl<J: SessionService> Call<'_, J> {
         })
     }
 
+    fn preference(&self, request: &CallRequest, version: VersionId) -> Preference {
+        let model = request
+            .model
+            .as_ref()
+            .or(self.model())
+            .map(|name| crc32c::crc32c(name.as_bytes()));
+        let prompt = self
+            .content
+            .as_ref()
+            .and_then(|content| content.fields.prompt);
+        let conversation = prompt.and_then(|prompt| {
+            let hashes = [model.unwrap_or_default(), prompt.hash()?];
+            let turn = prompt.has_output.then_some(LaterTurn {
+                bytes: prompt.bytes,
+                has_cache_key: prompt.cache_key.is_some(),
+            });
+            Some(Conversation::new(
+                (request.tenant, request.owner),
+                hashes,
+                turn,
+            ))
+        });
+        Preference {
+            affinity: self.affinity(version),
+            conversation,
+            model,
+        }
+    }
+
     /// A hash of the header by which a version groups calls. Nothing else of the header is kept.
-    pub(crate) fn affinity(&self, version: VersionId) -> Option<u64> {
+    fn affinity(&self, version: VersionId) -> Option<u64> {
         let catalog = self.cx.catalog.state();
         let name = catalog.affinity(version).filter(|name| !name.is_empty())?;
         // Clients may split a cookie into several headers.

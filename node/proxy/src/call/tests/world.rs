@@ -259,6 +259,10 @@ impl Balance for Fake {
         "no worker"
     }
 
+    fn has_several_workers(&self, _: VersionId) -> bool {
+        false
+    }
+
     fn workers(&self, _: VersionId) -> Vec<pontoon_proto::id::WorkerId> {
         Vec::new()
     }

@@ -101,7 +101,11 @@ impl Site {
         let version = self.version.id;
         let others = self.unusable(|_| true);
         if self.state.has_worker_except(version, &others) {
-            let is_idle = |id| !others.contains(&id) && self.state.slots_used(id) == 0;
+            let is_idle = |id| {
+                !others.contains(&id)
+                    && self.state.slots_used(id) == 0
+                    && self.state.spare_after(id).is_none()
+            };
             // Only the trial of a suspect depends on this.
             let has_idle =
                 !self.health.is_empty() && self.state.ready_workers_of(version).any(is_idle);
@@ -144,6 +148,7 @@ impl Site {
                 distance: Duration::from_secs(self.position),
                 preempts: unused == 0,
                 is_idle: true,
+                is_spare: false,
             };
             Some((rank(offer, rivals)?, free, worker))
         });

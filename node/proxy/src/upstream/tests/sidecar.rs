@@ -144,6 +144,7 @@ pub(super) fn settings(worker: &Worker, nodes: &[&Node]) -> Settings {
         region: REGION.to_owned(),
         version: None,
         slots: 0,
+        spare_after: None,
         spares: Some(0),
         canary: None,
         state_directory: None,

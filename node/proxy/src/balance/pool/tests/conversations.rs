@@ -1,0 +1,104 @@
+//! Tests of the worker that a turn of a conversation gets (C-ANY-9).
+
+use super::*;
+use crate::balance::{Conversation, LaterTurn};
+
+/// A call of a conversation, with the size of its history in KiB unless it is the first.
+fn turn(conversation: u32, kib: Option<u32>) -> Need {
+    let later = kib.map(|kib| LaterTurn {
+        bytes: kib << 10,
+        has_cache_key: false,
+    });
+    let preference = Preference {
+        conversation: Some(Conversation::new(user(1, 1), [0, conversation], later)),
+        ..Preference::default()
+    };
+    Need {
+        preference,
+        ..plain()
+    }
+}
+
+fn idle_pool() -> Test {
+    let mut t = Test::new(&[0, 0]);
+    (0..2).for_each(|number| t.apply(number, grant(4, 0)));
+    t
+}
+
+impl Test {
+    /// Makes a whole call, and returns the number of its worker.
+    fn call(&mut self, need: Need) -> u8 {
+        let credit = self.take(need).unwrap();
+        self.give_back(credit);
+        u8::from(credit.worker == worker(1))
+    }
+
+    fn set_calls_elsewhere(&mut self, number: u8, active_elsewhere: u32) {
+        self.apply(
+            number,
+            Grant {
+                active_elsewhere,
+                ..grant(0, 0)
+            },
+        );
+    }
+}
+
+#[test]
+fn c_any_9_later_turn_stays_within_its_slack_and_then_moves_permanently() {
+    for conversation in 0..8 {
+        let mut t = idle_pool();
+        let first = t.call(turn(conversation, None));
+        t.set_calls_elsewhere(first, 2);
+        assert_eq!(t.call(turn(conversation, Some(32))), first);
+        t.set_calls_elsewhere(first, 3);
+        assert_ne!(t.call(turn(conversation, Some(32))), first);
+        t.set_calls_elsewhere(first, 0);
+        assert_ne!(t.call(turn(conversation, Some(32))), first);
+    }
+}
+
+#[test]
+fn c_any_9_identical_concurrent_calls_are_spread() {
+    for kib in [None, Some(100)] {
+        let mut t = idle_pool();
+        let credits: Vec<_> = (0..4).map(|_| t.take(turn(1, kib)).unwrap()).collect();
+        assert_eq!(
+            credits
+                .iter()
+                .filter(|credit| credit.worker == worker(0))
+                .count(),
+            2
+        );
+    }
+}
+
+#[test]
+fn c_any_9_call_waits_only_for_a_first_grant_and_a_forced_choice_is_forgotten() {
+    let own = idle_pool().call(turn(1, None));
+    let mut t = Test::new(&[0, 0]);
+    t.apply(1 - own, grant(4, 0));
+    t.worker(own).linked = Some(t.now);
+    assert_eq!(t.take(turn(1, None)), None);
+    t.apply(own, grant(0, 0));
+    assert_ne!(t.call(turn(1, None)), own);
+    t.apply(own, grant(1, 0));
+    assert_eq!(t.call(turn(1, Some(1))), own);
+}
+
+#[test]
+fn c_any_9_worker_that_last_ran_another_model_counts_as_busier() {
+    for mut need in [plain(), turn(1, None)] {
+        let mut of_model = |model| {
+            need.preference.model = Some(model);
+            need.clone()
+        };
+        let mut t = idle_pool();
+        let red = t.call(of_model(1));
+        assert_ne!(t.call(of_model(2)), red);
+        t.set_calls_elsewhere(red, 1);
+        assert_eq!(t.call(of_model(1)), red);
+        t.set_calls_elsewhere(red, 3);
+        assert_ne!(t.call(of_model(1)), red);
+    }
+}

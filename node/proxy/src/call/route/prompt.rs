@@ -1,0 +1,328 @@
+//! Identifies the conversation of a chat request, by the texts before the model's first output (C-ANY-9). Pure.
+//!
+//! It reads the fields of OpenAI's Chat and Responses APIs, Anthropic's Messages and Ollama's chat, during [`super::model`]'s pass
+//! over the body. Texts are hashed as they are encoded, so none is copied. Other fields are left out, because clients move marks
+//! such as `cache_control` between turns.
+
+use super::model::Text;
+use crc32c::crc32c_append;
+use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
+use serde_json::value::RawValue;
+use std::fmt;
+
+/// The number of bytes at each end of a text that are hashed.
+const SAMPLE: usize = 1 << 10;
+
+/// The start of a conversation.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Prompt {
+    system: u32,
+    messages: u32,
+    /// The hash of `prompt_cache_key`.
+    pub(crate) cache_key: Option<u32>,
+    /// The request has earlier output of the model, so it is not a first turn.
+    pub(crate) has_output: bool,
+    /// The size of the request's body.
+    pub(crate) bytes: u32,
+}
+
+/// A field of a request, a message or a part of a message. Those of an unexpected type are `Other`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Field {
+    System(Shape),
+    Messages(Shape),
+    CacheKey,
+    Content(Shape),
+    Role,
+    Type,
+    Text,
+    Other,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Shape {
+    String,
+    Array,
+}
+
+impl Field {
+    /// `name` is a key that the parser has just read from `body`.
+    pub(super) fn of(body: &[u8], name: &str) -> Self {
+        let string = |field| {
+            move |shape| {
+                if shape == Shape::String {
+                    field
+                } else {
+                    Field::Other
+                }
+            }
+        };
+        let shape = || Shape::after(body, name);
+        let field = match name {
+            "system" | "instructions" => shape().map(Field::System),
+            "messages" | "input" => shape().map(Field::Messages),
+            "content" => shape().map(Field::Content),
+            "prompt_cache_key" => shape().map(string(Field::CacheKey)),
+            "role" => shape().map(string(Field::Role)),
+            "type" => shape().map(string(Field::Type)),
+            "text" => shape().map(string(Field::Text)),
+            _ => None,
+        };
+        field.unwrap_or(Field::Other)
+    }
+}
+
+impl Shape {
+    /// The shape of a key's value. serde can't look ahead, and would copy a string to find out. `None` also for a key with
+    /// escapes, which is not a slice of the body.
+    fn after(body: &[u8], key: &str) -> Option<Self> {
+        let end = key.as_ptr().addr().checked_sub(body.as_ptr().addr())? + key.len();
+        let colon = body.get(end + 1..)?.trim_ascii_start();
+        match colon.strip_prefix(b":")?.trim_ascii_start().first()? {
+            b'"' => Some(Shape::String),
+            b'[' => Some(Shape::Array),
+            _ => None,
+        }
+    }
+}
+
+impl Prompt {
+    /// The same for all turns of a conversation; `None` without any text.
+    pub(crate) fn hash(&self) -> Option<u32> {
+        let texts = (self.system | self.messages != 0)
+            .then(|| crc32c_append(self.system, &self.messages.to_le_bytes()));
+        self.cache_key.or(texts)
+    }
+
+    /// Reads the value of one of the request's fields.
+    pub(super) fn read<'de, A: MapAccess<'de>>(
+        &mut self,
+        body: &'de [u8],
+        field: Field,
+        from: &mut A,
+    ) -> Result<(), A::Error> {
+        match field {
+            Field::System(shape) => self.system = add_content(self.system, body, shape, from)?,
+            Field::Messages(Shape::String) => {
+                self.messages = add_text(self.messages, from.next_value()?)
+            }
+            Field::Messages(Shape::Array) => from.next_value_seed(Any(Messages(body, self)))?,
+            Field::CacheKey => {
+                let key: &RawValue = from.next_value()?;
+                self.cache_key = (key.get() != "\"\"").then(|| add_text(0, key));
+            }
+            _ => drop(from.next_value::<IgnoredAny>()?),
+        }
+        Ok(())
+    }
+}
+
+fn add_text(hash: u32, text: &RawValue) -> u32 {
+    let mut text = text.get();
+    // Claude Code begins its system prompt with a line that differs in each request.
+    if text.starts_with("\"x-anthropic-billing-header:") {
+        text = text.split_once("\\n").map_or("", |(_, rest)| rest);
+    }
+    let text = text.as_bytes();
+    let (start, rest) = text.split_at(text.len().min(SAMPLE));
+    let length = (text.len() as u64).to_le_bytes();
+    [&length, start, &rest[rest.len().saturating_sub(SAMPLE)..]]
+        .into_iter()
+        .fold(hash, crc32c_append)
+}
+
+/// Hashes the next value: a text, or parts that may have one.
+fn add_content<'de, A: MapAccess<'de>>(
+    hash: u32,
+    body: &'de [u8],
+    shape: Shape,
+    from: &mut A,
+) -> Result<u32, A::Error> {
+    match shape {
+        Shape::String => Ok(add_text(hash, from.next_value()?)),
+        Shape::Array => from.next_value_seed(Any(Parts(body, hash))),
+    }
+}
+
+/// Whether an item of the Responses API is output of the model, or a tool's result.
+fn is_output_type(name: &str) -> bool {
+    name.ends_with("_call")
+        || name.ends_with("_output")
+        || matches!(name, "reasoning" | "item_reference")
+}
+
+/// Reads a value with a visitor.
+struct Any<V>(V);
+
+impl<'de, V: Visitor<'de>> DeserializeSeed<'de> for Any<V> {
+    type Value = V::Value;
+
+    fn deserialize<D: Deserializer<'de>>(self, from: D) -> Result<V::Value, D::Error> {
+        from.deserialize_any(self.0)
+    }
+}
+
+/// Reads the list of messages, or one of them.
+struct Messages<'de, 'a>(&'de [u8], &'a mut Prompt);
+
+impl<'de> Visitor<'de> for Messages<'de, '_> {
+    type Value = ();
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a message")
+    }
+
+    // The default would copy the string into an error.
+    fn visit_str<E>(self, _: &str) -> Result<(), E> {
+        Ok(())
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<(), A::Error> {
+        let Messages(body, prompt) = self;
+        while !prompt.has_output {
+            if items
+                .next_element_seed(Any(Messages(body, prompt)))?
+                .is_none()
+            {
+                return Ok(());
+            }
+        }
+        IgnoredAny.visit_seq(items).map(drop)
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<(), A::Error> {
+        let Messages(body, prompt) = self;
+        let mut hash = prompt.messages;
+        while let Some(field) = fields.next_key_seed(Text(|name: &str| Field::of(body, name)))? {
+            match field {
+                Field::Role => {
+                    prompt.has_output |= fields
+                        .next_value_seed(Text(|role: &str| matches!(role, "assistant" | "tool")))?
+                }
+                Field::Type => prompt.has_output |= fields.next_value_seed(Text(is_output_type))?,
+                Field::Content(shape) if !prompt.has_output => {
+                    hash = add_content(hash, body, shape, &mut fields)?
+                }
+                _ => drop(fields.next_value::<IgnoredAny>()?),
+            }
+        }
+        if !prompt.has_output {
+            prompt.messages = hash;
+        }
+        Ok(())
+    }
+}
+
+/// Adds the texts of a list of parts, or of one part, to a hash.
+struct Parts<'de>(&'de [u8], u32);
+
+impl<'de> Visitor<'de> for Parts<'de> {
+    type Value = u32;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a part of a message")
+    }
+
+    fn visit_str<E>(self, _: &str) -> Result<u32, E> {
+        Ok(self.1)
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut parts: A) -> Result<u32, A::Error> {
+        let Parts(body, mut hash) = self;
+        while let Some(next) = parts.next_element_seed(Any(Parts(body, hash)))? {
+            hash = next;
+        }
+        Ok(hash)
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<u32, A::Error> {
+        let Parts(body, mut hash) = self;
+        while let Some(field) = fields.next_key_seed(Text(|name: &str| Field::of(body, name)))? {
+            match field {
+                Field::Text => hash = add_text(hash, fields.next_value()?),
+                _ => drop(fields.next_value::<IgnoredAny>()?),
+            }
+        }
+        Ok(hash)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::model::in_body;
+    use super::*;
+
+    fn read(body: &str) -> (Option<u32>, bool) {
+        let prompt = in_body("", body.as_bytes(), true).prompt.expect("a prompt");
+        (prompt.hash(), prompt.has_output)
+    }
+
+    #[test]
+    fn c_any_9_all_turns_of_a_conversation_have_one_hash_in_each_api() {
+        for (first, later) in [
+            (
+                r#"{"messages":[{"role":"system","content":"S"},{"role":"user","content":"Q"}]}"#,
+                r#"{"messages" : [{"role":"system","content":"S"},{"role":"user","content":"Q"},
+                    {"content":"A","role":"assistant"},{"role":"user","content":"More"}],"stream":true}"#,
+            ),
+            (
+                r#"{"messages":[{"role":"user","content":"Q"}]}"#,
+                r#"{"messages":[{"role":"user","content":"Q"},{"role":"assistant","content":null,"tool_calls":[{}]}]}"#,
+            ),
+            (
+                r#"{"system":"S","messages":[{"role":"user","content":[{"type":"text","text":"Q","cache_control":{}}]}]}"#,
+                r#"{"messages":[{"role":"user","content":"Q"},{"role":"assistant","content":[]}],"system":[{"text":"S"}]}"#,
+            ),
+            (
+                r#"{"system":[{"text":"x-anthropic-billing-header: cch=1;"},{"text":"S"}],"messages":[{"role":"user","content":"Q"}]}"#,
+                r#"{"system":[{"text":"x-anthropic-billing-header: cch=22;"},{"text":"S"}],
+                    "messages":[{"role":"user","content":"Q"},{"role":"assistant","content":"A"}]}"#,
+            ),
+            (
+                r#"{"instructions":"S","input":"Q"}"#,
+                r#"{"instructions":"S","input":[{"type":"message","role":"user","content":[{"type":"input_text","text":"Q"}]},
+                    {"type":"reasoning"},{"role":"user","content":"More"}]}"#,
+            ),
+            (
+                r#"{"input":[{"role":"user","content":"Q"}]}"#,
+                r#"{"input":[{"role":"user","content":"Q"},{"name":"ls","type":"function_call"},{"role":"user","content":"More"}]}"#,
+            ),
+        ] {
+            let (hash, has_output) = read(first);
+            assert!(hash.is_some() && !has_output, "{first}");
+            assert_eq!(read(later), (hash, true), "{later}");
+            assert_ne!(read(&first.replace('Q', "R")).0, hash, "{first}");
+        }
+    }
+
+    #[test]
+    fn c_any_9_cache_key_replaces_the_texts_and_long_texts_are_sampled() {
+        let of = |key: &str, text: &str| {
+            read(&format!(r#"{{"input":"{text}","prompt_cache_key":{key}}}"#)).0
+        };
+        assert_eq!(of("\"k\"", "one"), of("\"k\"", "other"));
+        for key in ["null", "\"\"", "7"] {
+            assert_ne!(of(key, "one"), of(key, "other"));
+        }
+        let long = |middle, end| of("null", &format!("{0}{middle}{0}{end}", "x".repeat(SAMPLE)));
+        assert_eq!(long("a", "z"), long("b", "z"));
+        assert!(long("a", "z") != long("a", "y") && long("a", "z") != long("aa", "z"));
+        assert_eq!(read(r#"{"messages":[]}"#), (None, false));
+    }
+
+    #[test]
+    fn unusual_messages_leave_the_model_readable() {
+        let deep = format!("{}{}", "[".repeat(1_000), "]".repeat(1_000));
+        for messages in [
+            &b"[1,2]"[..],
+            b"[null]",
+            b"[\"x\"]",
+            b"[{\"role\":\"\\ud83d\"}]",
+            b"[{\"content\":\"\xff\"}]",
+            deep.as_bytes(),
+        ] {
+            let body = [b"{\"messages\":", messages, b",\"model\":\"m\"}"].concat();
+            assert_eq!(in_body("", &body, true).model.as_deref(), Some("m"));
+        }
+    }
+}
