@@ -111,7 +111,7 @@ pub async fn run(options: Options) -> Result<(), Stop> {
         return service::uninstall(&options);
     }
     if options.install && service::has_systemd() {
-        return service::install(&options);
+        return service::install(options);
     }
     if options.user.is_some() {
         return Err(service::usage(

@@ -27,7 +27,13 @@ use std::time::Duration;
 #[derive(Clone, Debug, clap::Args)]
 pub struct Options {
     /// Address of the worker, which is a gRPC or HTTP server: HOST:PORT, https://HOST:PORT or unix:/PATH
-    #[arg(long, value_name = "ADDRESS")]
+    #[arg(
+        long,
+        value_name = "ADDRESS",
+        required_unless_present = "install",
+        default_value = "",
+        hide_default_value = true
+    )]
     pub worker: String,
     /// Address of the worker's gRPC port, if it has two, as Triton and MLServer do. All other calls go to --worker, over HTTP/1.1
     #[arg(long, value_name = "ADDRESS")]
@@ -125,7 +131,8 @@ pub struct Options {
     /// With --check: one node that passes is enough, as for --install
     #[arg(long, hide = true, requires = "check")]
     pub any_node: bool,
-    /// Run --check, and install or upgrade a systemd service with these options. Without systemd, run in the foreground
+    /// Run --check, and install or upgrade a systemd service with these options. Without other options, upgrade the installed
+    /// ones. Without systemd, run in the foreground
     #[arg(long, conflicts_with_all = ["check", "exit_with_stdin"])]
     pub install: bool,
     /// Drain and remove the service that was installed for this --worker and --name
@@ -134,6 +141,13 @@ pub struct Options {
     /// With --install: the service's user. If that is the worker's, sessions survive upgrades [default: pontoon-worker]
     #[arg(long, value_name = "NAME", requires = "install")]
     pub user: Option<String>,
+    /// With --install: pass this environment variable to the worker's command; repeatable [default: CUDA_*, HIP_*, ROCR_*, HF_*,
+    /// OLLAMA_* and VLLM_*, except for secrets]
+    #[arg(long, value_name = "NAME", requires = "install")]
+    pub env: Vec<String>,
+    /// With --install: read the user's environment from standard input, as `env -0` prints it
+    #[arg(long, hide = true, requires = "install")]
+    pub env_on_stdin: bool,
     /// DNS servers to use [default: those in /etc/resolv.conf]
     #[arg(
         long,
@@ -518,6 +532,8 @@ mod tests {
             install: false,
             uninstall: false,
             user: None,
+            env: Vec::new(),
+            env_on_stdin: false,
             worker: "127.0.0.1:8001".to_owned(),
             grpc_worker: None,
             worker_ca_file: None,

@@ -3,6 +3,7 @@
 //! The exit of the child is noticed immediately, and the next child counts as another worker. It runs below a [`supervisor`],
 //! which exits only after all of the worker's descendants.
 
+use super::first_start::{FirstStart, SERVICE_VARIABLE};
 use super::supervisor;
 use crate::Stop;
 use crate::credentials::{KEY_VARIABLE, TOKEN_VARIABLE};
@@ -43,6 +44,7 @@ pub(crate) struct Child {
     /// Whether the last child exited by itself.
     failed: bool,
     backoff: Backoff,
+    first_start: Option<FirstStart>,
 }
 
 impl Child {
@@ -56,6 +58,7 @@ impl Child {
             started: clock::now(),
             failed: false,
             backoff: RESTART,
+            first_start: None,
         }
     }
 
@@ -76,6 +79,15 @@ impl Child {
         let mut command = Command::from(supervisor::own_command("supervise", &self.command));
         // The worker must not have the key, with which it could attach others.
         command.env_remove(KEY_VARIABLE).env_remove(TOKEN_VARIABLE);
+        command.env_remove(SERVICE_VARIABLE);
+        self.first_start = None;
+        if !self.failed
+            && let Some((watch, output)) = FirstStart::watch()
+            && let Ok(errors) = output.try_clone()
+        {
+            command.stdout(output).stderr(errors);
+            self.first_start = Some(watch);
+        }
         let started = platform::adopt_orphans().and_then(|()| command.spawn());
         let child = started.map_err(|error| Stop {
             code: 71,
@@ -100,11 +112,16 @@ impl Child {
         self.running = None;
         self.has_orphans = was_killed(&status);
         self.failed = true;
+        if let Some((watch, status)) = self.first_start.take().zip(status.as_ref().ok()) {
+            watch.report_exit(&describe(*status));
+        }
         match status {
             Ok(status) if status.code().is_some_and(|code| NO_COMMAND.contains(&code)) => {
                 let name = self.command.first().cloned().unwrap_or_default();
+                // A service is restarted after 69, because its program may be on a disk that is mounted late.
+                let is_service = std::env::var_os(SERVICE_VARIABLE).is_some();
                 Err(Stop {
-                    code: 64,
+                    code: if is_service { 69 } else { 64 },
                     text: format!("cannot run the worker's command {name:?}; see the error above"),
                 })
             }

@@ -8,6 +8,7 @@ mod backlog;
 pub(crate) mod canary;
 pub(crate) mod child;
 pub(crate) mod drain_hook;
+pub(crate) mod first_start;
 pub mod health;
 pub(crate) mod health_poll;
 pub(crate) mod host;

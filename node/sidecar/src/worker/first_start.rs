@@ -1,0 +1,60 @@
+//! Reports the exit of a worker's first process, with its last lines, to the `pontoon sidecar --install` that waits for it (K-OPS-3).
+
+use std::fs::File;
+use std::io::{self, PipeWriter, Read as _, Write as _};
+use std::path::Path;
+use std::sync::mpsc::{self, Receiver};
+use std::time::Duration;
+
+/// Set if the sidecar runs as a service, to the directory of its files.
+pub(crate) const SERVICE_VARIABLE: &str = "PONTOON_SERVICE";
+
+/// The name of the report in that directory. It exists only during an installation.
+pub(crate) const REPORT: &str = "first-start";
+
+const TAIL_BYTES: usize = 4096;
+const TAIL_LINES: usize = 15;
+
+/// How long the output may take to end after the worker's exit.
+const OUTPUT_TIMEOUT: Duration = Duration::from_millis(500);
+
+pub(super) struct FirstStart {
+    report: File,
+    tail: Receiver<Vec<u8>>,
+}
+
+impl FirstStart {
+    /// Also returns the pipe for the worker's output, which is copied to standard error. `None` if no installation waits.
+    pub(super) fn watch() -> Option<(Self, PipeWriter)> {
+        let path = Path::new(&std::env::var_os(SERVICE_VARIABLE)?).join(REPORT);
+        let report = File::options().append(true).open(path).ok()?;
+        let (mut output, writer) = io::pipe().ok()?;
+        let (sender, tail) = mpsc::channel();
+        let copy = move || {
+            let mut tail = Vec::new();
+            let mut chunk = [0; TAIL_BYTES];
+            loop {
+                let length = match output.read(&mut chunk) {
+                    Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+                    Ok(0) | Err(_) => return sender.send(tail),
+                    Ok(length) => length,
+                };
+                let _or_closed = io::stderr().write_all(&chunk[..length]);
+                tail.extend_from_slice(&chunk[..length]);
+                tail.drain(..tail.len().saturating_sub(TAIL_BYTES));
+            }
+        };
+        std::thread::Builder::new().spawn(copy).ok()?;
+        Some((Self { report, tail }, writer))
+    }
+
+    pub(super) fn report_exit(mut self, how: &str) {
+        let tail = self.tail.recv_timeout(OUTPUT_TIMEOUT).unwrap_or_default();
+        let tail = String::from_utf8_lossy(&tail);
+        let lines = Vec::from_iter(tail.lines());
+        let last = lines[lines.len().saturating_sub(TAIL_LINES)..].join("\n  ");
+        let _or_over = self
+            .report
+            .write_all(format!("{how}. Its last lines:\n  {last}").as_bytes());
+    }
+}
