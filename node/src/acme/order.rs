@@ -1,30 +1,23 @@
 //! Orders one TLS certificate from an ACME CA (RFC 8555 7.4), and records each step in the catalog.
 
-use super::Settings;
-use bytes::Bytes;
-use futures::future::BoxFuture;
-use http::Request;
-use http_body_util::{BodyExt as _, Full};
+use super::client::{Client, Last, other};
+use super::{Settings, renewal_info};
 use instant_acme::{
-    Account, AuthorizationStatus, BodyWrapper, BytesResponse, ChallengeType, Error, HttpClient,
-    Identifier, NewAccount, NewOrder, Order, OrderStatus, RetryPolicy,
+    Account, AuthorizationStatus, ChallengeStatus, ChallengeType, Error, Identifier, NewAccount,
+    NewOrder, Order, OrderStatus, RetryPolicy,
 };
 use pontoon_net::clock;
-use pontoon_net::outside::Outside;
-use pontoon_net::tls::dial::Trust;
 use pontoon_net::tls::public::{self, Certified};
 use pontoon_raft::catalog::Catalog;
-use pontoon_raft::catalog::acme::{Issued, Private, Step};
+use pontoon_raft::catalog::acme::{Host, Issued, Private, Step};
 use pontoon_raft::catalog::command::{Command, Reply};
 use pontoon_raft::group::Group;
+use pontoon_raft::machine::SCHEDULER_FORMAT;
 use std::time::Duration;
 use tokio::time::{sleep, timeout_at};
 
 /// The timeout of a whole order. It is below the first backoff.
 const ORDER_TIMEOUT: Duration = Duration::from_secs(100);
-
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
-const RESPONSE_MAX: usize = 256 << 10;
 
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -39,18 +32,24 @@ const POLLING: RetryPolicy = RetryPolicy::new().backoff(1.3).timeout(ORDER_TIMEO
 /// The maximum length of an error in the catalog, in characters.
 const ERROR_MAX: usize = 500;
 
-/// Orders a certificate, unless the host has had another order since `after`. Returns whether it did.
+/// Orders a certificate, unless the host has had another order since it was `known`. Returns whether it did.
 pub(super) async fn run(
     catalog: &Group<Catalog>,
     settings: &Settings,
+    client: &Client,
     host: &str,
-    after: u64,
+    known: Option<&Host>,
 ) -> bool {
     let ordering = Ordering {
         catalog,
         settings,
+        client,
         host,
+        replaced: known
+            .and_then(|known| known.issued.as_ref())
+            .filter(|old| old.directory == settings.directory),
     };
+    let after = known.map_or(0, |known| known.attempted_unix);
     let unix = clock::unix_seconds();
     let deadline = clock::now() + ORDER_TIMEOUT;
     if !catalog.connected() || ordering.record(Step::Order { after, unix }).await.is_err() {
@@ -68,6 +67,13 @@ pub(super) async fn run(
             let error = error.trim_start_matches("API error: ").chars();
             let error: String = error.filter(|c| !c.is_control()).take(ERROR_MAX).collect();
             tracing::warn!(host, error, "the order of a certificate has failed");
+            if let Some(time) = client
+                .last()
+                .retry_after
+                .filter(|_| catalog.state().format() >= SCHEDULER_FORMAT)
+            {
+                let _or_backoff = ordering.record(Step::RetryAfter(time)).await;
+            }
             Step::Failed(error)
         }
     };
@@ -80,11 +86,9 @@ pub(super) async fn run(
 struct Ordering<'a> {
     catalog: &'a Group<Catalog>,
     settings: &'a Settings,
+    client: &'a Client,
     host: &'a str,
-}
-
-fn other(text: impl Into<String>) -> Error {
-    Error::Other(text.into().into())
+    replaced: Option<&'a Issued>,
 }
 
 impl Ordering<'_> {
@@ -114,6 +118,7 @@ impl Ordering<'_> {
     async fn certificate(&self) -> Result<Issued, Error> {
         let mut order = self.new_order().await?;
         let mut authorizations = order.authorizations();
+        let mut rejected = None;
         while let Some(authorization) = authorizations.next().await {
             let mut authorization = authorization?;
             if authorization.status != AuthorizationStatus::Pending {
@@ -126,7 +131,15 @@ impl Ordering<'_> {
             self.record(Step::Challenge(digest.map_err(|_| Error::Crypto)?))
                 .await?;
             sleep(REPLICATION_DELAY).await;
-            challenge.set_ready().await?;
+            // If a response was lost, the CA may reject the repeated request. The same holds for the finalization.
+            if let Err(error) = challenge.set_ready().await {
+                rejected = Some(error);
+            }
+        }
+        if let Some(error) = rejected
+            && (self.client.last().retry_after.is_some() || !is_validating(&mut order).await)
+        {
+            return Err(error);
         }
         match order.poll_ready(&POLLING).await {
             Ok(OrderStatus::Ready) => {}
@@ -136,7 +149,17 @@ impl Ordering<'_> {
             }
         }
         let (key, request) = public::signing_request(self.host).map_err(other)?;
-        order.finalize_csr(&request).await?;
+        if let Err(error) = order.finalize_csr(&request).await {
+            let is_limited = self.client.last().retry_after.is_some();
+            if is_limited
+                || !matches!(
+                    order.refresh().await?.status,
+                    OrderStatus::Processing | OrderStatus::Valid
+                )
+            {
+                return Err(error);
+            }
+        }
         let chain = order.poll_certificate(&POLLING).await?;
         let (_, validity) = Certified::parse(&chain, &key).map_err(other)?;
         Ok(Issued {
@@ -148,15 +171,45 @@ impl Ordering<'_> {
         })
     }
 
+    /// Names the certificate that it replaces, which exempts it from rate limits (RFC 9773 5), unless the CA rejects that.
+    async fn replacing_order(
+        &self,
+        account: &Account,
+        identifiers: &[Identifier],
+    ) -> Result<Order, Error> {
+        if let Some(old) = self.replaced.and_then(renewal_info::identifier) {
+            let result = account
+                .new_order(&NewOrder::new(identifiers).replaces(old))
+                .await;
+            match (result, self.client.last()) {
+                (Ok(order), _) => return Ok(order),
+                (
+                    Err(error),
+                    Last {
+                        retry_after: Some(_),
+                        ..
+                    },
+                ) => return Err(error),
+                // The CA has created the order, but ignored that field.
+                (
+                    Err(Error::Other(_)),
+                    Last {
+                        location: Some(url),
+                        ..
+                    },
+                ) => return account.order(url).await,
+                (Err(_), _) => {}
+            }
+        }
+        account.new_order(&NewOrder::new(identifiers)).await
+    }
+
     /// Uses the cluster's account, and creates one if there is none or the CA no longer accepts it.
     async fn new_order(&self) -> Result<Order, Error> {
         let Settings {
-            email,
-            directory,
-            trust,
-            ..
+            email, directory, ..
         } = self.settings;
-        let builder = || Account::builder_with_http(Box::new(Client(trust.clone())));
+        let builder = || Account::builder_with_http(Box::new(self.client.clone()));
         let identifiers = [Identifier::Dns(self.host.to_owned())];
         let known = self.catalog.state().acme().accounts.get(directory).cloned();
         if let Some(credentials) = known.and_then(|json| serde_json::from_str(&json.0).ok()) {
@@ -164,7 +217,7 @@ impl Ordering<'_> {
             let is_gone = |kind: &str| {
                 kind.ends_with(":accountDoesNotExist") || kind.ends_with(":unauthorized")
             };
-            match account.new_order(&NewOrder::new(&identifiers)).await {
+            match self.replacing_order(&account, &identifiers).await {
                 Err(Error::Api(problem)) if problem.r#type.as_deref().is_some_and(is_gone) => {}
                 result => return result,
             }
@@ -192,34 +245,17 @@ async fn validation_error(order: &mut Order) -> Option<Error> {
     challenges.find_map(|challenge| challenge.error.clone().map(Error::Api))
 }
 
-/// Sends the library's requests as all others to external servers are sent.
-struct Client(Option<Trust>);
-
-impl HttpClient for Client {
-    fn request(
-        &self,
-        request: Request<BodyWrapper<Bytes>>,
-    ) -> BoxFuture<'static, Result<BytesResponse, Error>> {
-        let trust = self.0.clone();
-        Box::pin(async move {
-            let (parts, body) = request.into_parts();
-            let url = parts.uri.to_string();
-            let server =
-                Outside::parse(&url, false).map_err(|why| other(format!("{url} {why}")))?;
-            let Ok(body) = body.collect().await;
-            let request = Request::from_parts(parts, body.to_bytes());
-            let response = server
-                .send(request, trust.as_ref(), RESPONSE_MAX, REQUEST_TIMEOUT)
-                .await;
-            let response = response.map_err(other)?;
-            // A proxy's error page would be reported as invalid JSON.
-            if response.status().is_server_error() && !response.body().starts_with(b"{") {
-                return Err(other(format!(
-                    "{url} has returned status {}",
-                    response.status()
-                )));
-            }
-            Ok(response.map(Full::new).into())
-        })
-    }
+/// Whether the CA has begun to validate the host.
+async fn is_validating(order: &mut Order) -> bool {
+    let mut authorizations = order.authorizations();
+    let Some(Ok(mut authorization)) = authorizations.next().await else {
+        return false;
+    };
+    let state = authorization.refresh().await;
+    state.is_ok_and(|state| {
+        state
+            .challenges
+            .iter()
+            .any(|one| one.status != ChallengeStatus::Pending)
+    })
 }

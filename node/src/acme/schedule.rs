@@ -3,7 +3,7 @@
 //! Its limits are 5 failed validations per host and hour, 300 orders per 3 hours, 50 new certificates per registered domain and
 //! week, and 5 for one host per week. Ours are lower, because the domain may have other users.
 
-use pontoon_raft::catalog::acme::{Acme, Host, Issued};
+use pontoon_raft::catalog::acme::{Acme, FAILURES_MAX, Host, Issued, Renewing};
 
 const MINUTE: u64 = 60;
 const HOUR: u64 = 60 * MINUTE;
@@ -32,13 +32,18 @@ pub(super) struct Facts<'a> {
 
 impl Facts<'_> {
     /// `host` is `None` before the first order for one of the node's own names.
-    pub(super) fn is_due(&self, host: Option<&Host>) -> bool {
+    pub(super) fn is_due(&self, host: Option<&Host>, renewing: &Renewing) -> bool {
         if !is_below(&self.acme.orders, ORDERS_MAX, self.now) {
             return false;
         }
         let Some(host) = host else { return true };
         let is_misdated = host.attempted_unix > self.now + CLOCK_SKEW_MAX;
-        if self.now < retry_at(host) && !is_misdated {
+        // An operator restarts a node after fixing the cause of a failure.
+        let has_ended = !is_in_flight(host, renewing, self.now);
+        let skips_backoff =
+            has_ended && (renewing.skips_backoff || self.started > host.attempted_unix);
+        let backoff = if skips_backoff { 0 } else { retry_at(host) };
+        if self.now < backoff.max(limited_until(renewing)) && !is_misdated {
             return false;
         }
         let Some(issued) = &host.issued else {
@@ -54,7 +59,7 @@ impl Facts<'_> {
         } else {
             0
         };
-        is_other_ca || self.now >= last_third(issued).max(not_before)
+        is_other_ca || renewing.is_requested || self.now >= last_third(issued).max(not_before)
     }
 }
 
@@ -67,6 +72,19 @@ pub(super) fn last_third(issued: &Issued) -> u64 {
 pub fn is_limited(acme: &Acme, host: &Host, now: u64) -> bool {
     !is_below(&acme.orders, ORDERS_MAX, now)
         || host.issued.is_none() && !may_add_host(acme, host, now)
+}
+
+/// The time before which the CA's limits allow no order for a host.
+pub(super) fn limited_until(renewing: &Renewing) -> u64 {
+    // The CA counts a failure at the end of an order.
+    let oldest = renewing.orders.iter().nth_back(FAILURES_MAX - 1);
+    oldest
+        .map_or(0, |began| began + HOUR + BACKOFF[0] * MINUTE)
+        .max(renewing.retry_after)
+}
+
+pub(super) fn is_in_flight(host: &Host, renewing: &Renewing, now: u64) -> bool {
+    host.attempts > 0 && !renewing.has_failed && now < host.attempted_unix + BACKOFF[0] * MINUTE
 }
 
 /// The end of a host's backoff.
@@ -101,7 +119,7 @@ mod tests {
             started,
             now,
         };
-        facts.is_due(Some(host))
+        facts.is_due(Some(host), &Renewing::default())
     }
 
     #[test]
@@ -109,7 +127,7 @@ mod tests {
         let mut host = Host::default();
         let mut orders = Vec::new();
         for now in (DAY..3 * DAY).step_by(5) {
-            if is_due(&Acme::default(), &host, "ca", now, now) {
+            if is_due(&Acme::default(), &host, "ca", 0, now) {
                 host.attempts += 1;
                 host.attempted_unix = now;
                 orders.push(now);
@@ -118,6 +136,53 @@ mod tests {
         assert!(orders.windows(6).all(|six| six[5] - six[0] > HOUR));
         assert_eq!(orders[1] - orders[0], 2 * MINUTE);
         assert!(orders.windows(2).all(|two| two[1] - two[0] <= 6 * HOUR));
+    }
+
+    #[test]
+    fn o_acm_3_restarts_and_requests_skip_the_backoff_within_the_cas_limits() {
+        for every in [7, 100, 1_000, 5_000] {
+            let acme = Acme::default();
+            let mut host = Host::default();
+            let mut renewing = Renewing::default();
+            let mut started = 0;
+            for now in DAY..2 * DAY {
+                let is_urged = now % every == 0;
+                if is_urged && now / every % 2 == 0 {
+                    started = now;
+                } else if is_urged {
+                    renewing.skips_backoff = true;
+                }
+                renewing.has_failed |= host.attempts > 0 && now == host.attempted_unix + 3;
+                let facts = Facts {
+                    acme: &acme,
+                    directory: "ca",
+                    started,
+                    now,
+                };
+                let is_due = facts.is_due(Some(&host), &renewing);
+                let recent = renewing
+                    .orders
+                    .iter()
+                    .filter(|time| now - **time < HOUR + 2 * MINUTE);
+                let is_allowed = recent.count() < 5 && (renewing.has_failed || host.attempts == 0);
+                assert!(
+                    if is_urged {
+                        is_due == is_allowed
+                    } else {
+                        is_allowed || !is_due
+                    },
+                    "{every} {now}"
+                );
+                if is_due {
+                    host.attempts += 1;
+                    host.attempted_unix = now;
+                    renewing.orders.push(now);
+                    (renewing.has_failed, renewing.skips_backoff) = (false, false);
+                }
+            }
+            renewing.retry_after = 3 * DAY;
+            assert_eq!(limited_until(&renewing), 3 * DAY);
+        }
     }
 
     #[test]
@@ -157,10 +222,8 @@ mod tests {
             function: Some(FunctionId::from_random([1; 16])),
             ..Host::default()
         };
-        let mut acme = Acme {
-            first_certificates: vec![DAY; 40],
-            ..Acme::default()
-        };
+        let mut acme = Acme::default();
+        acme.first_certificates = vec![DAY; 40];
         assert!(!is_due(&acme, &function, "ca", 0, 7 * DAY));
         assert!(is_due(&acme, &function, "ca", 0, 8 * DAY));
         assert!(is_due(&acme, &Host::default(), "ca", 0, 7 * DAY));

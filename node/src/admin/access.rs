@@ -1,13 +1,16 @@
-//! Authenticates and authorizes admin requests, by an admin key in the catalog or the bootstrap token in the node's
-//! configuration.
+//! Authenticates and authorizes admin requests, by an admin key in the catalog, the bootstrap token in the node's
+//! configuration, or the user of a process on the node's socket.
 
-use super::{Context, GROUP_WAIT};
+use super::{Context, GROUP_WAIT, socket};
 use pontoon_net::{clock, tls};
 use pontoon_proto::key::{self, Garbage, KeyClass};
 use pontoon_raft::catalog::command::{Key, KeyKind, Origin, Role};
 use std::any::type_name;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Status};
+
+/// The actor of the bootstrap token.
+pub(super) const BOOTSTRAP: &str = "bootstrap";
 
 /// An authenticated caller that has the role which its request needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -69,6 +72,14 @@ impl Context {
     }
 
     async fn identify<T>(&self, request: &Request<T>, least: Role) -> Result<Caller, Status> {
+        if let Some(user) = socket::local_user(request) {
+            let node = format!("node {}", self.peers.me().name);
+            return Ok(Caller::new(
+                node.clone(),
+                Role::Admin,
+                &format!("{node}, uid {}", user?),
+            ));
+        }
         self.authorize_token(bearer(request.metadata())?, least)
             .await
     }
@@ -81,7 +92,7 @@ impl Context {
     async fn authorize_token(&self, token: &str, least: Role) -> Result<Caller, Status> {
         let hash = key::hash(token);
         if self.bootstrap == Some(hash) {
-            return Ok(Caller::new("bootstrap".into(), Role::Admin, ""));
+            return Ok(Caller::new(BOOTSTRAP.into(), Role::Admin, ""));
         }
         match key::check(token) {
             Ok(KeyClass::Admin) => {}

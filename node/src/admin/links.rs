@@ -3,14 +3,14 @@
 
 use super::access::{Caller, bearer};
 use super::write::check_subject;
-use super::{Context, GROUP_WAIT};
+use super::{Context, GROUP_WAIT, socket};
 use pontoon_net::{clock, random};
 use pontoon_proto::admin as pb;
 use pontoon_proto::head;
 use pontoon_proto::id::FunctionId;
 use pontoon_proto::key::{self, KeyClass};
 use pontoon_proxy::auth::session_token::{
-    LIFETIME_DEFAULT, LIFETIME_MAX, LinkBase, SUBJECT_MAX, SessionToken,
+    LIFETIME_DEFAULT, LIFETIME_MAX, LinkBase, NODE_KEY_HASH, SUBJECT_MAX, SessionToken,
 };
 use pontoon_raft::catalog::Catalog;
 use pontoon_raft::catalog::acme::Issued;
@@ -25,8 +25,17 @@ impl Context {
         &self,
         request: Request<pb::CreateLinkRequest>,
     ) -> Result<Response<pb::Link>, Status> {
-        let secret = bearer(request.metadata())?;
-        let hash = key::hash(secret);
+        let is_local = socket::local_user(&request).is_some();
+        let secret = if is_local {
+            ""
+        } else {
+            bearer(request.metadata())?
+        };
+        let hash = if is_local {
+            NODE_KEY_HASH
+        } else {
+            key::hash(secret)
+        };
         let admin = match key::check(secret) {
             Ok(KeyClass::Client) => None,
             _ => Some(self.admit(&request, Role::Admin).await?),
@@ -38,6 +47,11 @@ impl Context {
                 self.advice()
             ))
         })?;
+        if is_local && catalog.format() < pontoon_raft::machine::SCHEDULER_FORMAT {
+            return Err(Status::failed_precondition(
+                "until all nodes are upgraded, a link needs an admin key: give --endpoint and --token-file",
+            ));
+        }
         let key = catalog.key_by_hash(&hash);
         let now = clock::unix_seconds();
         let caller = match (&admin, key) {
@@ -146,8 +160,8 @@ impl Context {
                 )))
             }
             Some(host) if !host.error.is_empty() => Err(Status::failed_precondition(format!(
-                "the order of a certificate for {name} has failed: {}; check that *.{} resolves to the nodes, and see `pontoon \
-                 cluster health` for the next order",
+                "the order of a certificate for {name} has failed: {}; check that *.{} resolves to the nodes, and run `pontoon \
+                 cert renew {name}`",
                 host.error, base.domain
             ))),
             _ => Err(Status::aborted(format!(

@@ -12,6 +12,7 @@ mod advice;
 mod apply;
 mod audit;
 mod backup;
+mod certificates;
 mod closes;
 mod debug;
 mod drain;
@@ -29,6 +30,7 @@ mod read;
 mod removal;
 mod routes;
 mod service;
+mod socket;
 mod steps;
 #[cfg(test)]
 mod tests;
@@ -45,6 +47,7 @@ pub(crate) use backup::save;
 pub use functions::FunctionStatus;
 pub(crate) use functions::function_statuses;
 pub(crate) use read::show_session;
+pub use socket::Socket;
 
 use futures::future::BoxFuture;
 use pontoon_net::drain::DrainControl;
@@ -120,18 +123,19 @@ pub struct Context {
     pub acme: Option<Arc<crate::acme::Settings>>,
 }
 
-/// Describes how clients reach a node's advertised client address; `None` stands for this node's.
+/// Describes how clients reach a node's advertised client address; `None` stands for the cluster's own name, if it has one.
 pub type ClientAccess =
-    Arc<dyn Fn(Option<&str>) -> pontoon_proto::admin::ClientAccess + Send + Sync>;
+    Arc<dyn Fn(Option<&str>) -> Option<pontoon_proto::admin::ClientAccess> + Send + Sync>;
 
 /// Serves the admin API, gRPC health and gRPC reflection until `stop` is cancelled. Uses TLS if the node is configured for it.
-/// Clients authenticate with a token, not a certificate.
+/// Clients authenticate with a token, not a certificate; those of `socket` need none.
 ///
 /// # Errors
 ///
 /// If the descriptors for reflection are invalid.
 pub async fn serve(
     listener: TcpListener,
+    socket: Option<Socket>,
     context: Context,
     stop: CancellationToken,
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
@@ -148,21 +152,28 @@ pub async fn serve(
             .add_service(health)
             .add_service(reflection().build_v1()?)
             .add_service(reflection().build_v1alpha()?);
-    let mut server = Server::new(routes);
-    server.timeout = Some(REQUEST_TIMEOUT);
-    server
-        .http2
-        .max_concurrent_streams(REQUESTS_MAX)
-        .max_header_list_size(HEADERS_MAX)
-        .keep_alive_interval(Duration::from_secs(30));
-    let serving = server.serve(accept::incoming(listener, port), stop.clone());
+    let server = || {
+        let mut server = Server::new(routes.clone());
+        server.timeout = Some(REQUEST_TIMEOUT);
+        server
+            .http2
+            .max_concurrent_streams(REQUESTS_MAX)
+            .max_header_list_size(HEADERS_MAX)
+            .keep_alive_interval(Duration::from_secs(30));
+        server
+    };
+    let local = socket.map(|socket| server().serve(Box::pin(socket.incoming()), stop.clone()));
+    let serving = futures::future::join(
+        server().serve(accept::incoming(listener, port), stop.clone()),
+        futures::future::OptionFuture::from(local),
+    );
     let grace_over = async {
         stop.cancelled().await;
         reporter.set_not_serving::<AdminServer>().await;
         tokio::time::sleep(STOP_GRACE).await;
     };
     tokio::select! {
-        () = serving => Ok(()),
+        _ = serving => Ok(()),
         () = grace_over => Ok(()),
     }
 }

@@ -20,6 +20,12 @@ impl Context {
         self.cluster.catalog().state()
     }
 
+    /// The URL of the cluster's own name, or else of this node.
+    pub(crate) fn url(&self) -> String {
+        let own = || (self.access)(Some(&self.catalog().node(self.peers.at().node)?.client));
+        (self.access)(None).or_else(own).unwrap_or_default().url
+    }
+
     pub(crate) fn show_cluster(&self) -> pb::Cluster {
         let me = self.peers.me();
         let catalog = self.catalog();
@@ -42,9 +48,10 @@ impl Context {
                 .members()
                 .map(|node| pb::ClientAccess {
                     node: node.name.clone(),
-                    ..(self.access)(Some(&node.client))
+                    ..(self.access)(Some(&node.client)).unwrap_or_default()
                 })
                 .collect(),
+            access: (self.access)(None),
             certificates: (self.acme.iter())
                 .flat_map(|acme| acme.certificates(&catalog))
                 .collect(),

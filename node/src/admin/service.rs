@@ -351,6 +351,21 @@ impl Admin for Service {
         self.0.create_link(request).await
     }
 
+    async fn renew_certificates(
+        &self,
+        request: Request<pb::RenewCertificatesRequest>,
+    ) -> RpcResult<pb::RenewCertificatesReply> {
+        let least = if request.get_ref().dry_run {
+            Role::Viewer
+        } else {
+            Role::Admin
+        };
+        let caller = self.0.admit(&request, least).await?;
+        self.0
+            .renew_certificates(caller, request.into_inner())
+            .await
+    }
+
     async fn rotate_token_secret(
         &self,
         request: Request<pb::RotateTokenSecretRequest>,
@@ -411,7 +426,7 @@ impl Admin for Service {
         request: Request<pb::ExportCatalogRequest>,
     ) -> RpcResult<Replies<pb::ExportCatalogPart>> {
         let caller = self.0.admit(&request, Role::Admin).await?;
-        self.0.export_catalog(caller, request.get_ref().stale).await
+        self.0.export_catalog(caller, request.into_inner()).await
     }
 
     async fn apply_catalog(

@@ -65,7 +65,7 @@ impl World {
             access: Arc::new(|_| Default::default()),
             acme: None,
         };
-        let serving = serve(listener, context, CancellationToken::new());
+        let serving = serve(listener, None, context, CancellationToken::new());
         tasks::spawn(tasks::Kind::Worker, "test server", serving);
         let give_up = clock::now() + WITHIN;
         let mut changed = cluster.catalog().changed();
@@ -276,6 +276,7 @@ async fn a_dry_run_changes_nothing_and_the_real_run_does() {
     let mut viewer = world.client(Some(&key.secret));
     for (dry_run, revoked) in [(true, false), (false, true)] {
         let request = pb::RevokeKeyRequest {
+            keep_last_admin: false,
             id: id.clone(),
             dry_run,
         };

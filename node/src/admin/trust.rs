@@ -183,6 +183,7 @@ pub(super) fn warning(
     let tenant = &catalog.tenant(tenant).filter(|_| is_open)?.name;
     Some(pb::Warning {
         affects_calls: false,
+        is_problem: false,
         what: format!(
             "tenant {tenant} trusts {party} without restrictions, and any customer of that issuer can get such a token"
         ),

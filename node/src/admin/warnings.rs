@@ -2,7 +2,7 @@
 //! settings on which nodes disagree.
 
 use super::{Context, FunctionStatus, function_statuses, trust};
-use pontoon_ctl::node_config::AGREED_SETTINGS;
+use pontoon_ctl::node_config::{AGREED_SETTINGS, CLUSTER_HOST};
 use pontoon_proto::admin as pb;
 use pontoon_proto::peer::NodeState;
 use pontoon_proxy::health::Problem;
@@ -29,6 +29,7 @@ impl Context {
             .map(|warning| pb::Warning {
                 what: warning.what,
                 cure: warning.cure,
+                is_problem: warning.is_problem,
                 affects_calls: false,
             });
         let of_trusts = catalog
@@ -62,6 +63,7 @@ impl Context {
                     cure: "give its sidecar a valid key, or remove it with `pontoon worker evict`"
                         .to_owned(),
                     affects_calls: false,
+                    is_problem: false,
                 }
             }));
         }
@@ -107,6 +109,7 @@ fn too_few_regions(catalog: &Catalog) -> Option<pb::Warning> {
         ),
         cure,
         affects_calls: false,
+        is_problem: false,
     })
 }
 
@@ -118,6 +121,7 @@ fn disagreements(states: &[(&str, NodeState)]) -> Vec<pb::Warning> {
         for (name, state) in states
             .iter()
             .filter(|(_, state)| !state.settings.is_empty())
+            .filter(|(_, state)| key != CLUSTER_HOST || state.settings.contains_key(key))
         {
             by_value
                 .entry(state.settings.get(key))
@@ -133,9 +137,14 @@ fn disagreements(states: &[(&str, NodeState)]) -> Vec<pb::Warning> {
             cure: "give all nodes the same value, and restart those that you have changed"
                 .to_owned(),
             affects_calls: false,
+            is_problem: false,
         })
     };
-    AGREED_SETTINGS.into_iter().filter_map(of_key).collect()
+    AGREED_SETTINGS
+        .into_iter()
+        .chain([CLUSTER_HOST])
+        .filter_map(of_key)
+        .collect()
 }
 
 fn of_worker(worker: &Worker, host: &str, function: &str, problem: &Problem) -> pb::Warning {
@@ -163,6 +172,7 @@ fn of_worker(worker: &Worker, host: &str, function: &str, problem: &Problem) -> 
         ),
         cure: cure.to_owned(),
         affects_calls: true,
+        is_problem: false,
     }
 }
 
@@ -226,6 +236,7 @@ fn of_calls(name: &str, model: Option<&str>, status: &FunctionStatus) -> Option<
         ),
         cure: cure.to_owned(),
         affects_calls: true,
+        is_problem: false,
     })
 }
 

@@ -119,6 +119,19 @@ impl Context {
         request: pb::RevokeKeyRequest,
     ) -> Result<Response<pb::Key>, Status> {
         let id: KeyId = parse("id", &request.id)?;
+        if request.keep_last_admin && caller.actor != super::access::BOOTSTRAP {
+            let now = pontoon_net::clock::unix_seconds();
+            let catalog = self.catalog();
+            let admins = catalog
+                .keys()
+                .filter(|key| key.kind == KeyKind::Admin(Role::Admin) && key.is_valid(now));
+            if admins.map(|key| key.id).eq([id]) {
+                return Err(Status::failed_precondition(
+                    "this is the last admin key, and without it only root on a node can administer the cluster: create another with \
+                     `pontoon key create --kind admin`, or add --force",
+                ));
+            }
+        }
         let mut written = Written::default();
         if !request.dry_run {
             let command = Command::RevokeKey {

@@ -110,17 +110,18 @@ pub(super) fn access(parts: &Parts) -> ClientAccess {
     let config = parts.config.clone();
     let front = parts.clients.front.clone();
     Arc::new(move |address| {
-        let address = address.unwrap_or(&config.advertise.client);
+        let of_cluster = config.cluster_address();
+        let address = address.or(of_cluster.as_deref())?;
         let url = config.client_url(address);
         let host = address.rsplit_once(':').map_or("", |(host, _)| host);
         let is_public = config.acme.is_some() && pontoon_ctl::init::is_public_name(host);
         let is_own = front.as_ref().is_some_and(FrontendTls::is_that_of_node);
-        pontoon_proto::admin::ClientAccess {
+        Some(pontoon_proto::admin::ClientAccess {
             needs_cluster_ca: url.starts_with("https://") && is_own && !is_public,
             has_installer: config.clients.installer,
             node: String::new(),
             url,
-        }
+        })
     })
 }
 

@@ -9,6 +9,7 @@ use crate::waits::Secrets;
 use pontoon_net::tls::Tls;
 use pontoon_net::tls::frontend::FrontendTls;
 use pontoon_net::{text, traces};
+use pontoon_proto::peer::Warning;
 use pontoon_raft::cluster::Cluster;
 use std::path::PathBuf;
 use tokio::signal::unix::{SignalKind, signal};
@@ -48,11 +49,17 @@ pub async fn run(options: Options) -> Result<(), Error> {
         return Ok(());
     }
     let layers = layers(&options)?;
-    let config = read_config(&layers)?;
+    let mut config = read_config(&layers)?;
+    if let Some(tls) = &mut config.tls {
+        tls.renewal.is_read_only = options.check;
+    }
     let tls = open_tls(&config).map_err(|error| layers.locate(error))?;
     let front = open_front(&config, tls.clone()).map_err(|error| layers.locate(error))?;
     for slip in config.slips() {
         eprintln!("pontoon: {}: {slip}", options.config.display());
+    }
+    for Warning { what, cure, .. } in config.missing_names(tls.as_ref(), front.as_ref()) {
+        eprintln!("pontoon: {}: {what}: {cure}", options.config.display());
     }
     pontoon_net::log::start(&config.log.filter, config.log.format)
         .map_err(|text| layers.locate(ConfigError(text)))?;

@@ -51,6 +51,8 @@ pub(super) fn sources(
     let catalog = parts.cluster.catalog().clone();
     let tls = parts.peers.tls().cloned();
     let front = parts.clients.front.clone();
+    let acme = parts.config.acme.clone();
+    let ordered = catalog.clone();
     Sources {
         alive: Arc::new(move || match storing.storage_failure() {
             None => Ok(()),
@@ -79,6 +81,10 @@ pub(super) fn sources(
             }
             if let Some(front) = &front {
                 ends.push(("client", front.expires()));
+                let first = acme
+                    .as_ref()
+                    .and_then(|acme| acme.first_expiry(&ordered.state(), front));
+                ends.extend(first.map(|first| ("public", first)));
             }
             ends
         }),
@@ -90,6 +96,7 @@ pub(super) fn sources(
 /// Returns the handle that drains this node and reports its state.
 pub(super) fn switch(parts: &Parts, draining: Draining) -> DrainControl {
     let settings = parts.config.agreed.clone();
+    let acme_hosts = Vec::from_iter(parts.config.acme.iter().flat_map(|acme| acme.patterns()));
     let ready = ready(parts, draining);
     let trouble = trouble(parts);
     let warnings = warnings::of_node(parts);
@@ -101,6 +108,7 @@ pub(super) fn switch(parts: &Parts, draining: Draining) -> DrainControl {
             trouble: trouble().unwrap_or_default(),
             warnings: warnings(),
             settings: settings.clone(),
+            acme_hosts: acme_hosts.clone(),
             unreachable: peers
                 .unreachable()
                 .iter()

@@ -45,13 +45,15 @@ pub(super) fn of_node(parts: &Parts) -> impl Fn() -> Vec<Warning> + Send + Sync 
                 .as_ref()
                 .and_then(|authority| authority_token(&config, authority)),
         ];
-        let of_acme = config.acme.iter().flat_map(|acme| acme.warnings(&catalog));
+        let acme = config.acme.iter().zip(&front);
+        let of_acme = acme.flat_map(|(acme, front)| acme.warnings(&config.name, &catalog, front));
         let detours = catalog
             .members()
             .filter_map(|node| detour(&config, &catalog, &peers, node));
         warnings
             .into_iter()
             .flatten()
+            .chain(config.missing_names(tls.as_ref(), front.as_ref()))
             .chain(of_acme)
             .chain(detours)
             .collect()
@@ -62,6 +64,7 @@ fn warning(what: String, cure: impl Into<String>) -> Warning {
     Warning {
         what,
         cure: cure.into(),
+        is_problem: false,
     }
 }
 

@@ -200,7 +200,12 @@ impl Parts {
             crate::acme::protect(&self.config.data_dir);
         }
         if let Some(front) = &self.clients.front {
-            crate::acme::start(self.cluster.catalog(), front, self.config.acme.clone());
+            crate::acme::start(
+                self.cluster.catalog(),
+                &self.peers,
+                front,
+                self.config.acme.clone(),
+            );
             if self.config.listen.client_tls_sidecars {
                 front.admit_sidecars(to_worker_port);
             }
@@ -251,7 +256,8 @@ impl Parts {
             let telling = webhook.run(self.cluster.clone(), facts::versions(self));
             tasks::spawn(Kind::Critical, "webhook", telling);
         }
-        let admin = admin::serve(listeners.admin, operators, stop.clone());
+        let socket = admin::Socket::bind(&self.config.data_dir);
+        let admin = admin::serve(listeners.admin, socket, operators, stop.clone());
         tasks::spawn(Kind::Critical, "admin port", async move {
             if let Err(error) = admin.await {
                 tracing::error!(%error, "the admin listener failed");
@@ -266,7 +272,10 @@ impl Parts {
             balancer: Arc::new(self.balancer.clone()),
             in_flight,
             installer: self.config.clients.installer.then(|| {
-                let url = self.config.client_url(&self.config.advertise.client);
+                let address = self.config.cluster_address();
+                let url = self
+                    .config
+                    .client_url(address.as_ref().unwrap_or(&self.config.advertise.client));
                 call::Installer::new(&url, self.config.clients.installer_dir.clone())
             }),
             objects: call::Objects::default(),

@@ -196,13 +196,7 @@ fn run(command: Command) -> Result<(), CommandError> {
                 };
                 CommandError::new(code, error.to_string())
             }),
-            Command::Cert(verb) => match cert::run(&verb) {
-                Ok(made) => print(&made),
-                Err(error) => Err(CommandError::new(
-                    Code::of(error.exit_code()),
-                    error.to_string(),
-                )),
-            },
+            Command::Cert(verb) => cert::run(&verb).await.and_then(|made| print(&made)),
             Command::DemoWorker(options) => demo::worker::run(options)
                 .await
                 .map_err(|error| CommandError::new(Code::Other, error.to_string())),

@@ -1,6 +1,6 @@
 //! Validates the `[acme]` table of a node's configuration, which enables automatic TLS certificates for the client port.
 
-use super::raw::Raw;
+use super::raw::{Raw, host_of};
 use super::{ConfigError, bad};
 use crate::acme::Settings;
 use pontoon_ctl::init::{is_email, is_public_name};
@@ -34,18 +34,12 @@ pub(super) fn check(raw: &Raw) -> Result<Option<Settings>, ConfigError> {
     let trust = acme.ca_file.as_deref().map(Trust::open).transpose();
     let trust =
         trust.map_err(|problem| ConfigError(problem.0.replace("--ca-file", "acme.ca_file")))?;
-    let advertised = raw
-        .advertise
-        .client
-        .as_deref()
-        .and_then(|address| address.rsplit_once(':'));
-    let advertised = advertised.map(|(host, _)| host.to_owned());
-    let hosts = acme.hosts.clone();
-    let hosts = hosts.unwrap_or_else(|| {
-        advertised
-            .filter(|host| is_public_name(host))
-            .into_iter()
-            .collect()
+    let hosts = acme.hosts.clone().unwrap_or_else(|| {
+        let own = raw.advertise.client.as_deref().and_then(host_of);
+        let mut hosts = Vec::from_iter(raw.cluster_host().into_iter().chain(own));
+        hosts.retain(|host| is_public_name(host));
+        hosts.dedup();
+        hosts
     });
     if let Some(host) = hosts.iter().find(|host| !is_public_name(host)) {
         return bad(format!(
@@ -54,6 +48,7 @@ pub(super) fn check(raw: &Raw) -> Result<Option<Settings>, ConfigError> {
     }
     Ok(Some(Settings {
         email,
+        unreachable: Default::default(),
         directory: directory.to_owned(),
         trust,
         hosts: hosts.iter().map(|host| host.to_ascii_lowercase()).collect(),

@@ -1,7 +1,7 @@
 //! Extracts the configuration values on which all nodes must agree, so that a call gets the same result at any node.
 
 use super::raw::Raw;
-use pontoon_ctl::node_config::AGREED_SETTINGS;
+use pontoon_ctl::node_config::{AGREED_SETTINGS, CLUSTER_HOST};
 use std::collections::BTreeMap;
 use toml::Value;
 
@@ -15,7 +15,14 @@ pub(super) fn settings(raw: &Raw) -> BTreeMap<String, String> {
             file.as_ref()?.get(table)?.get(name)?.to_string(),
         ))
     };
-    AGREED_SETTINGS.into_iter().filter_map(value).collect()
+    let host = raw
+        .cluster_host()
+        .map(|host| (CLUSTER_HOST.to_owned(), host));
+    AGREED_SETTINGS
+        .into_iter()
+        .filter_map(value)
+        .chain(host)
+        .collect()
 }
 
 #[cfg(test)]

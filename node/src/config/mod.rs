@@ -9,6 +9,7 @@ mod authority;
 pub mod dns_service;
 pub mod layers;
 mod listeners;
+mod names;
 #[cfg(test)]
 mod page;
 pub mod prefixes;
@@ -86,6 +87,8 @@ pub struct Config {
     pub listen: raw::Listen,
     /// How others reach this node: host:port.
     pub advertise: Advertise,
+    /// The cluster's own DNS name, if it has one.
+    pub cluster_host: Option<String>,
     /// TLS for the cluster's own ports; `None` for plaintext.
     pub tls: Option<Tls>,
     /// TLS for clients; `None` if it is off.
@@ -182,6 +185,7 @@ impl Config {
         let agreed = agreed::settings(&raw);
         let join_tokens = join_tokens(&raw, join_token, old_join_token)?;
         check_members(&raw)?;
+        let cluster_host = names::cluster_host(&raw)?;
         let tls = tls(&raw)?;
         let front = front(&raw)?;
         listeners::check(&raw, tls.is_some(), front.is_some())?;
@@ -253,6 +257,7 @@ impl Config {
             )?,
             listen: raw.listen,
             advertise,
+            cluster_host,
             tls,
             front,
             dns: raw.dns,
@@ -441,6 +446,8 @@ fn tls(raw: &Raw) -> Result<Option<Tls>, ConfigError> {
             renewal: Renewal {
                 ca_key: raw.tls.ca_key_file.clone(),
                 store: raw.data_dir.join("renewed.pem"),
+                is_read_only: false,
+                names: names::advertised(raw),
             },
             cluster: raw.cluster.name.clone(),
         }));

@@ -17,6 +17,7 @@ fn full() -> Raw {
         insecure: true,
         cluster: Cluster {
             name: "c".into(),
+            host: Some("c.example.com".into()),
             join_token_file: "/t".into(),
             old_join_token_file: Some("/o".into()),
             admin_token_sha256: Some("0".repeat(64)),

@@ -47,6 +47,9 @@ pub struct Cluster {
     /// The ACME certificates for the responding node's own names.
     #[prost(message, repeated, tag = "10")]
     pub certificates: ::prost::alloc::vec::Vec<PublicCertificate>,
+    /// How clients reach the cluster by its own name, `cluster.host`. Unset if it has none.
+    #[prost(message, optional, tag = "11")]
+    pub access: ::core::option::Option<ClientAccess>,
 }
 /// How clients reach a node.
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -76,6 +79,12 @@ pub struct PublicCertificate {
     /// The error of the last order, if that has failed.
     #[prost(string, tag = "3")]
     pub error: ::prost::alloc::string::String,
+    /// An order is in flight, or was requested and has not begun.
+    #[prost(bool, tag = "4")]
+    pub is_ordering: bool,
+    /// The earliest time of the next order, if the CA's rate limits delay it.
+    #[prost(uint64, tag = "5")]
+    pub limited_until_unix: u64,
 }
 /// A condition that needs attention, although calls succeed.
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -89,6 +98,9 @@ pub struct Warning {
     /// Calls wait or fail because of it.
     #[prost(bool, tag = "3")]
     pub affects_calls: bool,
+    /// It makes the cluster unhealthy.
+    #[prost(bool, tag = "4")]
+    pub is_problem: bool,
 }
 /// A failure domain with its own nodes and its own directory.
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1240,6 +1252,9 @@ pub struct RevokeKeyRequest {
     /// Validate the request, but change nothing.
     #[prost(bool, tag = "2")]
     pub dry_run: bool,
+    /// Reject the request if this is the last valid admin key, unless the caller uses the bootstrap token.
+    #[prost(bool, tag = "3")]
+    pub keep_last_admin: bool,
 }
 /// Describes a new browser link.
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1266,6 +1281,23 @@ pub struct Link {
     /// The expiry time, in seconds since 1970.
     #[prost(uint64, tag = "3")]
     pub expires_unix: u64,
+}
+/// Requests new public certificates.
+#[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RenewCertificatesRequest {
+    /// The host's name. If empty: the responding node's own names, and all hosts whose last order has failed.
+    #[prost(string, tag = "1")]
+    pub host: ::prost::alloc::string::String,
+    /// Only report the state.
+    #[prost(bool, tag = "2")]
+    pub dry_run: bool,
+}
+/// The certificates whose renewal was requested.
+#[derive(serde::Serialize, Clone, PartialEq, ::prost::Message)]
+pub struct RenewCertificatesReply {
+    /// Their current state.
+    #[prost(message, repeated, tag = "1")]
+    pub certificates: ::prost::alloc::vec::Vec<PublicCertificate>,
 }
 /// Requests a new secret for session tokens.
 #[derive(serde::Serialize, Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1700,6 +1732,9 @@ pub struct ExportCatalogRequest {
     /// If the catalog has no quorum, export the responding node's replica. The file is marked as stale.
     #[prost(bool, tag = "1")]
     pub stale: bool,
+    /// For a backup: also return the ACME accounts and certificates, with their private keys.
+    #[prost(bool, tag = "2")]
+    pub with_certificates: bool,
 }
 /// One part of an export.
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1710,6 +1745,9 @@ pub struct ExportCatalogPart {
     /// The file's contents in numbers. Only in the last part.
     #[prost(message, optional, tag = "2")]
     pub summary: ::core::option::Option<CatalogSummary>,
+    /// The next chunk of the ACME records, which are not part of the file.
+    #[prost(bytes = "vec", tag = "3")]
+    pub certificates: ::prost::alloc::vec::Vec<u8>,
 }
 /// The number of records of each kind.
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1748,6 +1786,9 @@ pub struct ImportCatalogPart {
     /// Remove the regions that this cluster lacks from the versions that name them. A version with none left is imported inactive.
     #[prost(bool, tag = "4")]
     pub drop_unknown_regions: bool,
+    /// In any part: the next chunk of a backup's ACME records. Needs format 9.
+    #[prost(bytes = "vec", tag = "5")]
+    pub certificates: ::prost::alloc::vec::Vec<u8>,
 }
 /// Maps a region of the export to a region of this cluster.
 #[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2161,6 +2202,15 @@ pub mod admin_client {
             self.0
                 .unary("/pontoon.admin.v1.Admin/CreateLink", request.into_request())
         }
+        pub fn renew_certificates(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RenewCertificatesRequest>,
+        ) -> Answer<super::RenewCertificatesReply> {
+            self.0.unary(
+                "/pontoon.admin.v1.Admin/RenewCertificates",
+                request.into_request(),
+            )
+        }
         pub fn rotate_token_secret(
             &mut self,
             request: impl tonic::IntoRequest<super::RotateTokenSecretRequest>,
@@ -2512,6 +2562,10 @@ pub mod admin_server {
             &self,
             request: tonic::Request<super::CreateLinkRequest>,
         ) -> Result<tonic::Response<super::Link>, tonic::Status>;
+        async fn renew_certificates(
+            &self,
+            request: tonic::Request<super::RenewCertificatesRequest>,
+        ) -> Result<tonic::Response<super::RenewCertificatesReply>, tonic::Status>;
         async fn rotate_token_secret(
             &self,
             request: tonic::Request<super::RotateTokenSecretRequest>,
@@ -2799,6 +2853,11 @@ pub mod admin_server {
                 "/pontoon.admin.v1.Admin/CreateLink" => {
                     grpc::serve_unary(self.limits, request, move |request| {
                         Box::pin(async move { inner.create_link(request).await })
+                    })
+                }
+                "/pontoon.admin.v1.Admin/RenewCertificates" => {
+                    grpc::serve_unary(self.limits, request, move |request| {
+                        Box::pin(async move { inner.renew_certificates(request).await })
                     })
                 }
                 "/pontoon.admin.v1.Admin/RotateTokenSecret" => {

@@ -679,7 +679,7 @@ pub struct NodeState {
     /// It has received SIGTERM, although it may be ready.
     #[prost(bool, tag = "17")]
     pub stopping: bool,
-    /// The nodes that it has not reached for several seconds, on any path. Releases up to 0.4.0 send none of the last three fields.
+    /// The nodes that it has not reached for several seconds, on any path. Releases up to 0.4.0 send neither this nor the following fields.
     #[prost(uint64, repeated, tag = "18")]
     pub unreachable: ::prost::alloc::vec::Vec<u64>,
     /// The groups in which it has a quorum: 0 is the catalog, and others are region numbers.
@@ -689,6 +689,9 @@ pub struct NodeState {
     #[prost(btree_map = "uint32, string", tag = "20")]
     pub disconnected_groups:
         ::prost::alloc::collections::BTreeMap<u32, ::prost::alloc::string::String>,
+    /// The hosts that it orders certificates for. `*.DOMAIN` stands for the functions' hosts.
+    #[prost(string, repeated, tag = "21")]
+    pub acme_hosts: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Nested message and enum types in `NodeState`.
 pub mod node_state {
@@ -739,6 +742,9 @@ pub struct Warning {
     /// What to do; commands are between backticks.
     #[prost(string, tag = "2")]
     pub cure: ::prost::alloc::string::String,
+    /// It makes the cluster unhealthy.
+    #[prost(bool, tag = "3")]
+    pub is_problem: bool,
 }
 /// Starts or cancels the callee's drain.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -47,7 +47,7 @@ fn has_epochs(records: &Records) -> bool {
     records.settings.format >= ISOLATION_FORMAT
 }
 
-/// Whether the remembered models of each version with models follow the ACME records.
+/// Whether the remembered models of each version with models, and the state of renewals, follow the ACME records.
 fn has_remembered(records: &Records) -> bool {
     records.settings.format >= SCHEDULER_FORMAT
 }
@@ -85,7 +85,7 @@ impl Serialize for Image {
             + 5 * usize::from(settings)
             + 4 * usize::from(access)
             + 4 * usize::from(has_epochs(records))
-            + usize::from(has_remembered(records));
+            + 2 * usize::from(has_remembered(records));
         let mut parts = to.serialize_tuple(count)?;
         parts.serialize_element(records)?;
         parts.serialize_element(&records.limits)?;
@@ -118,6 +118,7 @@ impl Serialize for Image {
         if has_remembered(records) {
             let all = records.models.values().map(|models| &models.remembered);
             parts.serialize_element(&Vec::from_iter(all))?;
+            parts.serialize_element(&records.acme.renewing)?;
         }
         parts.end()
     }
@@ -125,7 +126,7 @@ impl Serialize for Image {
 
 impl<'de> Deserialize<'de> for Image {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Image, D::Error> {
-        from.deserialize_tuple(19, Parts)
+        from.deserialize_tuple(20, Parts)
     }
 }
 
@@ -182,6 +183,8 @@ impl<'de> Visitor<'de> for Parts {
                     (id, models)
                 })
                 .collect();
+            Arc::make_mut(&mut records.acme).renewing =
+                parts.next_element()?.ok_or_else(missing)?;
         }
         Ok(Image(records))
     }

@@ -1,12 +1,13 @@
 //! The TLS server configuration and certificate of the client port.
 //!
 //! Its certificate is usually not the node's own but one from a public CA: the [`public`](super::public) one for the client's
-//! server name, or else the configured one. TLS 1.2 is allowed beside 1.3, because clients may be old. Client certificates are
+//! server name or the configured one, whichever is valid (O-ACM-5). TLS 1.2 is allowed beside 1.3, because clients may be old. Client certificates are
 //! not supported: clients authenticate with tokens.
 //!
 //! Two other kinds of peers share the port, and say so by ALPN: sidecars, and a CA that validates a host.
 
 use super::files::{ConfiguredFile, Problem};
+use super::make::{self, covers};
 use super::material::{H2, HTTP1, certified, check_validity, provider};
 use super::public::{ByHost, Certified};
 use super::{Stream, Tls};
@@ -57,10 +58,32 @@ struct Inner {
     sidecars: OnceLock<mpsc::Sender<Stream>>,
 }
 
+/// The properties of the configured certificate.
+#[derive(Debug)]
+pub struct Configured {
+    names: Vec<String>,
+    expires: u64,
+    /// The cluster's CA has issued it, so clients don't trust it by default.
+    pub is_private: bool,
+}
+
+impl Configured {
+    /// Whether it has a host's name.
+    pub fn covers(&self, host: &str) -> bool {
+        covers(&self.names, host)
+    }
+
+    /// Whether it is valid for a host now.
+    pub fn serves(&self, host: &str) -> bool {
+        self.covers(host) && clock::unix_seconds() < self.expires
+    }
+}
+
 /// Selects a certificate by the server name.
 #[derive(Debug)]
 struct Resolver {
     configured: Arc<CertifiedKey>,
+    about: Arc<Configured>,
     public: Arc<ArcSwap<ByHost>>,
 }
 
@@ -73,8 +96,11 @@ impl ResolvesServerCert for Resolver {
         if offers(&hello, CHALLENGE) {
             return public.challenges.get(name).map(key);
         }
-        let found = public.served.get(name).map(key);
-        found.or_else(|| Some(Arc::clone(&self.configured)))
+        let found = public.served.get(name).filter(|(_, expires)| {
+            let yields = public.prefers_configured || *expires <= clock::unix_seconds();
+            !(yields && self.about.serves(name))
+        });
+        Some(found.map_or_else(|| Arc::clone(&self.configured), |(found, _)| key(found)))
     }
 }
 
@@ -86,7 +112,7 @@ fn offers(hello: &ClientHello<'_>, protocol: &[u8]) -> bool {
 
 struct Loaded {
     config: Arc<ServerConfig>,
-    expires: u64,
+    about: Arc<Configured>,
     /// The certificate in the file, and the one in use.
     leaves: [CertificateDer<'static>; 2],
 }
@@ -117,6 +143,14 @@ impl FrontendTls {
     /// Reloads the files; on an error the previous certificate stays in use.
     pub fn reload(&self) -> Result<(), Problem> {
         let inner = &*self.0;
+        // The node may add names to a new certificate, and clients must not miss them for a moment. It logs its own errors.
+        if let Some(node) = inner
+            .node
+            .as_ref()
+            .filter(|node| node.files().cert == inner.files.cert)
+        {
+            let _or_previous = node.reload();
+        }
         let loaded = load(&inner.files, inner.node.as_ref(), &inner.public)?;
         inner.now.store(Arc::new(loaded));
         Ok(())
@@ -132,15 +166,21 @@ impl FrontendTls {
         self.0.sidecars.get_or_init(|| worker_port);
     }
 
+    /// Whether sidecars or a CA may connect now.
+    pub fn is_shared(&self) -> bool {
+        self.0.sidecars.get().is_some() || !self.0.public.load().challenges.is_empty()
+    }
+
     /// Performs the server's side of a handshake, of which `read` has arrived. `None` if the peer was no client, and has been served.
     ///
     /// # Errors
     ///
-    /// If the handshake fails.
+    /// If the handshake fails; `QuotaExceeded` for a client, unless `admits_clients`.
     pub async fn accept(
         &self,
         stream: TcpStream,
         mut read: &[u8],
+        admits_clients: bool,
     ) -> io::Result<Option<TlsStream<TcpStream>>> {
         let mut acceptor = Acceptor::default();
         while !read.is_empty() && acceptor.read_tls(&mut read)? > 0 {}
@@ -158,8 +198,12 @@ impl FrontendTls {
             let _or_stopping = worker_port.send(Stream::tls(stream.into())).await;
             return Ok(None);
         }
+        let is_ca = offers(&start.client_hello(), CHALLENGE);
+        if !is_ca && !admits_clients {
+            return Err(io::ErrorKind::QuotaExceeded.into());
+        }
         let mut stream = start.into_stream(self.config()).await?;
-        if stream.get_ref().1.alpn_protocol() == Some(CHALLENGE) {
+        if is_ca {
             let _or_closed = stream.shutdown().await;
             return Ok(None);
         }
@@ -191,7 +235,12 @@ impl FrontendTls {
 
     /// When the certificate expires, in seconds since 1970.
     pub fn expires(&self) -> u64 {
-        self.0.now.load().expires
+        self.0.now.load().about.expires
+    }
+
+    /// The configured certificate.
+    pub fn configured(&self) -> Arc<Configured> {
+        self.0.now.load().about.clone()
     }
 
     /// The configuration for the next handshake.
@@ -213,7 +262,17 @@ fn load(
         node.map_or_else(|| chain[0].clone(), |node| node.current(&chain[0])),
     ];
     chain[0] = leaves[1].clone();
-    let expires = check_validity(&cert, &cert.parse(&chain[0])?, clock::unix_seconds())?;
+    let leaf = cert.parse(&leaves[1])?;
+    let has_same_issuer = |node: &Tls| {
+        let material = node.0.now.load();
+        cert.parse(&material.leaves[1])
+            .is_ok_and(|own| own.issuer() == leaf.issuer())
+    };
+    let about = Arc::new(Configured {
+        names: make::names_of(&leaves[1]),
+        expires: check_validity(&cert, &leaf, clock::unix_seconds())?,
+        is_private: make::is_own(&leaf) || node.is_some_and(has_same_issuer),
+    });
     let certified = certified(&cert, chain, &key)?;
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
@@ -221,12 +280,13 @@ fn load(
         .with_no_client_auth()
         .with_cert_resolver(Arc::new(Resolver {
             configured: certified,
+            about: Arc::clone(&about),
             public: Arc::clone(public),
         }));
     config.alpn_protocols = vec![H2.to_vec(), HTTP1.to_vec(), CHALLENGE.to_vec()];
     Ok(Loaded {
         config: Arc::new(config),
-        expires,
+        about,
         leaves,
     })
 }

@@ -212,8 +212,11 @@ pub(super) fn is_own(certificate: &X509Certificate<'_>) -> bool {
 /// The DNS names and IP addresses of the first certificate in a PEM text; none if there is none.
 pub fn names_in(pem: &str) -> Vec<String> {
     let der = CertificateDer::from_pem_slice(pem.as_bytes()).ok();
-    der.and_then(|der| Some(names(&X509Certificate::from_der(&der).ok()?.1)))
-        .unwrap_or_default()
+    der.map(|der| names_of(&der)).unwrap_or_default()
+}
+
+pub(super) fn names_of(der: &CertificateDer<'_>) -> Vec<String> {
+    X509Certificate::from_der(der).map_or(Vec::new(), |(_, parsed)| names(&parsed))
 }
 
 fn params(span: Validity) -> CertificateParams {
@@ -233,4 +236,14 @@ fn check_label(flag: &str, text: &str) -> Result<(), String> {
             "{flag} {text:?} is not a DNS label: a-z, 0-9, inner hyphens, at most 63 characters"
         ))
     }
+}
+
+/// Whether a certificate with these names is valid for a host, or for all hosts of a wildcard (RFC 9525 6.3).
+pub fn covers(names: &[String], host: &str) -> bool {
+    let parent = host.split_once('.').map(|(_, parent)| parent);
+    names.iter().any(|name| {
+        let domain = name.strip_prefix("*.").zip(parent);
+        name.eq_ignore_ascii_case(host)
+            || domain.is_some_and(|(domain, parent)| domain.eq_ignore_ascii_case(parent))
+    })
 }

@@ -78,6 +78,8 @@ struct Inner {
     node: String,
     cluster: String,
     now: ArcSwap<Material>,
+    /// A reload may write a renewal.
+    reloading: parking_lot::Mutex<()>,
 }
 
 impl Tls {
@@ -119,6 +121,7 @@ impl Tls {
             node: node.to_owned(),
             cluster: cluster.to_owned(),
             now: ArcSwap::from_pointee(now),
+            reloading: Default::default(),
         })))
     }
 
@@ -130,7 +133,9 @@ impl Tls {
             node,
             cluster,
             now,
+            reloading,
         } = &*self.0;
+        let _only = reloading.lock();
         now.store(Arc::new(Material::load(
             files,
             renewal.as_ref(),
@@ -154,6 +159,11 @@ impl Tls {
     /// When the certificates in use expire.
     pub fn expiry(&self) -> Expiry {
         self.0.now.load().expiry
+    }
+
+    /// The names of the certificate in use.
+    pub fn names(&self) -> Vec<String> {
+        make::names_of(&self.0.now.load().leaves[1])
     }
 
     /// Whether this node's certificate has expired.

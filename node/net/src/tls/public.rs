@@ -17,8 +17,10 @@ pub struct Certified(pub(super) Arc<CertifiedKey>);
 /// The certificates by host name, in lower case.
 #[derive(Debug, Default)]
 pub struct ByHost {
-    /// For clients.
-    pub served: BTreeMap<String, Certified>,
+    /// For clients, each with its expiry in seconds since 1970.
+    pub served: BTreeMap<String, (Certified, u64)>,
+    /// A valid configured certificate is preferred for the names that it covers.
+    pub prefers_configured: bool,
     /// For a CA that validates the host.
     pub challenges: BTreeMap<String, Certified>,
 }
@@ -42,6 +44,11 @@ impl Certified {
         let certified = CertifiedKey::from_der(chain, key, &provider());
         let certified = certified.map_err(|error| error.to_string())?;
         Ok((Self(Arc::new(certified)), from..until))
+    }
+
+    /// The certificate without its intermediates.
+    pub fn leaf(&self) -> &CertificateDer<'static> {
+        &self.0.cert[0]
     }
 
     /// The self-signed response to a TLS-ALPN-01 challenge with this digest.

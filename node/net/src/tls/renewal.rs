@@ -1,7 +1,7 @@
 //! Renews a node's certificate with the key of the cluster's own CA (O-TLS-1).
 //!
-//! The configured files are never written. A renewed certificate has the same key, names and lifetime as the configured one, and
-//! replaces it for as long as that stays in its file. It is also stored in the data directory, for a start without the CA's key.
+//! The configured files are never written. A renewed certificate has the same key and lifetime as the configured one, and
+//! replaces it for as long as that stays in its file. It keeps all names, and gets those that the node advertises. It is also stored in the data directory, for a start without the CA's key.
 
 use super::files::{ConfiguredFile, names};
 use super::make::{self, Authority, Validity};
@@ -21,6 +21,10 @@ pub struct Renewal {
     pub ca_key: Option<PathBuf>,
     /// The file for the renewed certificate.
     pub store: PathBuf,
+    /// That file is not written, as for a check of the configuration.
+    pub is_read_only: bool,
+    /// The names that the certificate must cover.
+    pub names: Vec<String>,
 }
 
 /// Whether a node renews its certificate.
@@ -77,9 +81,19 @@ impl Renewal {
             return unchanged();
         };
         let original = Validity::of(&leaf);
-        let (current, span) = self
-            .stored(&leaf, now)
-            .unwrap_or((configured.leaf.clone(), original));
+        let stored = self.stored(&leaf);
+        let mut wanted = stored
+            .as_ref()
+            .map_or_else(|| names(&leaf), |(.., names)| names.clone());
+        let (current, span, present) = stored
+            .filter(|(_, span, _)| (span.from..span.until).contains(&now))
+            .unwrap_or_else(|| (configured.leaf.clone(), original, names(&leaf)));
+        for name in &self.names {
+            if !make::covers(&wanted, name) {
+                wanted.push(name.clone());
+            }
+        }
+        let is_complete = wanted == present;
         let authority = match self.authority(ca, configured.ca.path) {
             Ok(authority) => authority,
             Err(why) => {
@@ -92,20 +106,20 @@ impl Renewal {
                 );
             }
         };
-        if now < span.renewal() {
+        if now < span.renewal() && is_complete {
             return (current, Renews::Outside(span.from..span.renewal()));
         }
         let mut next = original.repeated(now);
-        next.until = next.until.min(authority.until);
-        if next.until <= span.until.max(now) {
+        next.until = next.until.max(original.until).min(authority.until);
+        if next.until <= now || (next.until <= span.until && is_complete) {
             return (current, Renews::Never);
         }
         let key = text::read(configured.key.path).map_err(|error| error.to_string());
-        match key
-            .and_then(|key| make::renew(&authority, configured.name, &names(&leaf), &key, next))
-        {
+        match key.and_then(|key| make::renew(&authority, configured.name, &wanted, &key, next)) {
             Ok(renewed) => {
-                self.store(&renewed.pem());
+                if !self.is_read_only {
+                    self.store(&renewed.pem());
+                }
                 (
                     renewed.der().clone(),
                     Renews::Outside(next.from..next.renewal()),
@@ -121,20 +135,20 @@ impl Renewal {
         }
     }
 
-    /// The stored renewal of this certificate, if it is valid now.
+    /// The stored renewal of this certificate, with its validity and its names.
     fn stored(
         &self,
         leaf: &X509Certificate<'_>,
-        now: u64,
-    ) -> Option<(CertificateDer<'static>, Validity)> {
+    ) -> Option<(CertificateDer<'static>, Validity, Vec<String>)> {
         let der = CertificateDer::from_pem_file(&self.store).ok()?;
         let stored = parse(&der)?;
         let span = Validity::of(&stored);
+        let all = names(&stored);
         let is_renewal = stored.public_key() == leaf.public_key()
             && stored.issuer() == leaf.issuer()
-            && names(&stored) == names(leaf)
-            && span.until > Validity::of(leaf).until;
-        (is_renewal && (span.from..span.until).contains(&now)).then(|| (der.clone(), span))
+            && all.starts_with(&names(leaf))
+            && span.until >= Validity::of(leaf).until;
+        is_renewal.then(|| (der.clone(), span, all))
     }
 
     fn store(&self, pem: &str) {
@@ -144,7 +158,10 @@ impl Renewal {
             fs::File::open(&temporary)?.sync_all()?;
             fs::rename(&temporary, &self.store)
         };
-        if let Err(error) = write() {
+        // Before the first start, there is no data directory.
+        if let Err(error) = write()
+            && error.kind() != std::io::ErrorKind::NotFound
+        {
             tracing::warn!(%error, file = %self.store.display(), "cannot store the renewed certificate; the next start renews it again");
         }
     }
@@ -209,6 +226,10 @@ mod tests {
         }
 
         fn open(&self, day: u64) -> Result<Tls, Problem> {
+            self.open_as(day, &[])
+        }
+
+        fn open_as(&self, day: u64, names: &[&str]) -> Result<Tls, Problem> {
             let files = Files {
                 ca: self.path("ca.pem"),
                 cert: self.path("node.pem"),
@@ -217,6 +238,8 @@ mod tests {
             let renewal = Renewal {
                 ca_key: None,
                 store: self.path("renewed.pem"),
+                is_read_only: false,
+                names: names.iter().map(|name| (*name).to_owned()).collect(),
             };
             Tls::load(files, Some(renewal), "one", "test", START + day * DAY)
         }
@@ -256,6 +279,21 @@ mod tests {
         directory.write("ca.key", &key);
         directory.issue(240);
         assert_eq!(directory.expiry(260), 540);
+    }
+
+    #[test]
+    fn o_tls_2_advertised_names_are_added_with_the_key_and_never_dropped() {
+        let directory = Directory::new(3_650);
+        let added = |day, names| directory.open_as(day, names).unwrap().names()[3..].join(" ");
+        assert_eq!(added(1, &["GW.example.com", "10.0.0.1"]), "");
+        assert_eq!(
+            added(1, &["*.fn.test", "a.fn.test", "::2"]),
+            "*.fn.test ::2"
+        );
+        assert_eq!(added(2, &["new.test"]), "*.fn.test ::2 new.test");
+        assert_eq!(added(900, &[]), "*.fn.test ::2 new.test");
+        fs::remove_file(directory.path("ca.key")).unwrap();
+        assert_eq!(added(901, &["other.test"]), "*.fn.test ::2 new.test");
     }
 
     #[test]

@@ -79,6 +79,9 @@ struct Encoded {
     function_epoch: u64,
 }
 
+/// Replaces the hash of a key in links that were minted through a node's admin socket.
+pub const NODE_KEY_HASH: [u8; 32] = [0; 32];
+
 impl SessionToken {
     /// Signs it with the catalog's secret and the hash of its key.
     pub fn sign(&self, (secret_number, secret): (u64, TokenSecret), key_hash: &[u8; 32]) -> String {
@@ -147,10 +150,21 @@ impl Unverified {
     }
 
     /// Its claims, if the signature is valid.
-    pub(crate) fn verify(self, secret: TokenSecret, key_hash: &[u8; 32]) -> Option<SessionToken> {
+    pub(crate) fn verify(
+        self,
+        secret: TokenSecret,
+        key_hash: Option<[u8; 32]>,
+    ) -> Option<SessionToken> {
         let (claims, tag) = self.bytes.split_last_chunk::<TAG_LENGTH>()?;
-        hmac::verify(&hmac_key(secret), &[key_hash, claims].concat(), tag).ok()?;
-        Some(self.claims)
+        let of_node = self.claims.key.is_none().then_some(NODE_KEY_HASH);
+        let is_valid = |hash: [u8; 32]| {
+            hmac::verify(&hmac_key(secret), &[&hash, claims].concat(), tag).is_ok()
+        };
+        key_hash
+            .into_iter()
+            .chain(of_node)
+            .any(is_valid)
+            .then_some(self.claims)
     }
 }
 
@@ -229,7 +243,9 @@ mod tests {
     #[test]
     fn token_needs_its_secret_its_key_and_every_character() {
         let text = longest().sign((u64::MAX, SECRET), &KEY_HASH);
-        let verify = |text: &str, secret, hash| Unverified::parse(text)?.verify(secret, hash);
+        let verify = |text: &str, secret, hash: &[u8; 32]| {
+            Unverified::parse(text)?.verify(secret, Some(*hash))
+        };
         assert_eq!(verify(&text, SECRET, &KEY_HASH), Some(longest()));
         assert_eq!(verify(&text, TokenSecret([9; 32]), &KEY_HASH), None);
         assert_eq!(verify(&text, SECRET, &[9; 32]), None);

@@ -97,8 +97,8 @@ pub(super) async fn by_session_token<J: SessionService>(
         ));
     }
     let hash = key.as_ref().map(|key| key.hash).or(cx.bootstrap);
-    let token = hash
-        .and_then(|hash| token.verify(secret, &hash))
+    let token = token
+        .verify(secret, hash)
         .ok_or(Rejected::invalid("wrong signature of a session token"))?;
     let function = token.function;
     let now = clock::unix_seconds();

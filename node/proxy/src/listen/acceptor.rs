@@ -64,14 +64,20 @@ impl Acceptor {
         }
     }
 
+    /// Whether other peers than clients may connect now.
+    pub(super) fn is_shared(&self) -> bool {
+        self.tls.as_ref().is_some_and(FrontendTls::is_shared)
+    }
+
     /// Prepares a new connection from `peer`.
     ///
     /// # Errors
-    /// [`CloseReason::Mute`], [`CloseReason::Header`] or [`CloseReason::NoClient`].
+    /// [`CloseReason::Mute`], [`CloseReason::Header`], [`CloseReason::NoClient`], or [`CloseReason::TooMany`] unless `admits_clients`.
     pub(super) async fn accept(
         &self,
         mut stream: TcpStream,
         peer: SocketAddr,
+        admits_clients: bool,
     ) -> Result<Accepted, CloseReason> {
         let mut read = BytesMut::with_capacity(FIRST_READ);
         let (client, came_by_tls) = if self.proxies.include(peer.ip()) {
@@ -92,10 +98,11 @@ impl Acceptor {
                 protocol,
             });
         };
-        let handshake = tls.accept(stream, &read);
+        let handshake = tls.accept(stream, &read, admits_clients);
         let mut stream = match tokio::time::timeout(self.within, handshake).await {
             Ok(Ok(Some(stream))) => stream,
             Ok(Ok(None)) => return Err(CloseReason::NoClient),
+            Ok(Err(_)) | Err(_) if !admits_clients => return Err(CloseReason::TooMany),
             Ok(Err(error)) => {
                 tracing::debug!(%peer, %error, "a client's TLS handshake failed");
                 return Err(CloseReason::Mute);
@@ -234,7 +241,7 @@ mod tests {
         client.shutdown().await.unwrap();
         let ranges = proxies.iter().map(|range| range.parse().unwrap()).collect();
         let acceptor = Acceptor::new(None, Proxies::new(ranges), WITHIN);
-        let mut accepted = acceptor.accept(stream, peer).await?;
+        let mut accepted = acceptor.accept(stream, peer, true).await?;
         let mut rest = Vec::new();
         accepted.stream.read_to_end(&mut rest).await.unwrap();
         Ok((accepted.origin, accepted.protocol, rest))

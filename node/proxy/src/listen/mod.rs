@@ -109,6 +109,10 @@ async fn accept<J: SessionService>(
     // The clone belongs to this core's runtime. Without it, the runtime that bound the socket would wake this one.
     let listener = listener.try_clone().unwrap_or(listener);
     let acceptor = Arc::new(Acceptor::new(tls, proxies, cx.limits.handshake));
+    // At the clients' limit, sidecars and a CA still need their handshakes, which reveal that they are no clients.
+    let handshakes = Arc::new(Semaphore::new(
+        (cx.limits.connections_max / 8).clamp(64, 1024),
+    ));
     let mut leaving = draining.clone();
     loop {
         let accepted = tokio::select! {
@@ -124,7 +128,16 @@ async fn accept<J: SessionService>(
                 continue;
             }
         };
-        let Ok(permit) = permits.clone().try_acquire_owned() else {
+        let permit = permits.clone().try_acquire_owned().ok();
+        let admits_clients = permit.is_some();
+        let for_handshake = || {
+            handshakes
+                .clone()
+                .try_acquire_owned()
+                .ok()
+                .filter(|_| acceptor.is_shared())
+        };
+        let Some(permit) = permit.or_else(for_handshake) else {
             cx.counters.closed(CloseReason::TooMany);
             continue;
         };
@@ -139,7 +152,16 @@ async fn accept<J: SessionService>(
             let _gauge = cx.counters.connections.enter();
             let began = clock::now();
             let mut span = traces::root("connection");
-            let reason = connection(&acceptor, cx.clone(), number, stream, peer, draining).await;
+            let reason = connection(
+                &acceptor,
+                cx.clone(),
+                number,
+                stream,
+                peer,
+                admits_clients,
+                draining,
+            )
+            .await;
             span.set("pontoon.connection", number as i64);
             span.set("pontoon.reason", reason.label());
             tracing::debug!(connection = number, %peer, reason = reason.label(), "a client connection ended");
@@ -160,10 +182,19 @@ async fn connection<J: SessionService>(
     number: u64,
     stream: TcpStream,
     peer: SocketAddr,
+    admits_clients: bool,
     draining: Draining,
 ) -> CloseReason {
     // Each stage is boxed separately, so that a connection holds only the memory of its current stage.
-    let accepted = match Box::pin(prepare(acceptor, stream, peer, draining.clone())).await {
+    let accepted = match Box::pin(prepare(
+        acceptor,
+        stream,
+        peer,
+        admits_clients,
+        draining.clone(),
+    ))
+    .await
+    {
         Ok(accepted) => accepted,
         Err(reason) => return reason,
     };
@@ -184,6 +215,7 @@ async fn prepare(
     acceptor: &Acceptor,
     stream: TcpStream,
     peer: SocketAddr,
+    admits_clients: bool,
     mut draining: Draining,
 ) -> Result<Accepted, CloseReason> {
     let drained = async {
@@ -191,7 +223,7 @@ async fn prepare(
         tokio::time::sleep(ACCEPT_DRAINING).await;
     };
     tokio::select! {
-        accepted = acceptor.accept(stream, peer) => accepted,
+        accepted = acceptor.accept(stream, peer, admits_clients) => accepted,
         () = drained => Err(CloseReason::Drained),
     }
 }

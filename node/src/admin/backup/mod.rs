@@ -10,6 +10,7 @@ mod tests;
 use super::access::Caller;
 use super::steps::{PART, in_background};
 use super::{Context, GROUP_WAIT};
+use crate::acme::saved;
 use file::Export;
 use futures::StreamExt as _;
 use plan::Plan;
@@ -32,7 +33,10 @@ impl Context {
     pub(super) async fn export_catalog(
         &self,
         caller: Caller,
-        stale: bool,
+        pb::ExportCatalogRequest {
+            stale,
+            with_certificates,
+        }: pb::ExportCatalogRequest,
     ) -> Result<Response<Replies<pb::ExportCatalogPart>>, Status> {
         let (catalog, stale) = match self.cluster.catalog().read(GROUP_WAIT).await {
             Ok(catalog) => (catalog, false),
@@ -44,7 +48,18 @@ impl Context {
                 ));
             }
         };
-        self.record("export the catalog".into(), "", &caller).await;
+        let certificates = if with_certificates {
+            saved::write(catalog.acme())
+        } else {
+            Vec::new()
+        };
+        let what = if certificates.is_empty() {
+            ""
+        } else {
+            " with its certificates"
+        };
+        self.record(format!("export the catalog{what}"), "", &caller)
+            .await;
         let cluster = self.peers.me().cluster;
         let export = move || {
             let export = export_of(&catalog, &cluster, stale);
@@ -54,7 +69,15 @@ impl Context {
             Ok((text, summary(&export)))
         };
         let (text, summary) = in_background(export).await?;
-        let mut parts: Vec<_> = text.as_bytes().chunks(PART).map(part).collect();
+        let certificates = certificates
+            .chunks(PART)
+            .map(|chunk| pb::ExportCatalogPart {
+                certificates: chunk.to_vec(),
+                ..Default::default()
+            });
+        let mut parts: Vec<_> = certificates
+            .chain(text.as_bytes().chunks(PART).map(part))
+            .collect();
         if let Some(last) = parts.last_mut() {
             last.summary = Some(summary);
         }
@@ -73,12 +96,14 @@ impl Context {
             return Err(Status::invalid_argument("the request contains no file"));
         };
         let mut file = first.file;
+        let mut certificates = first.certificates;
         let regions = first.regions;
         while let Some(part) = parts.message().await? {
             file.extend(part.file);
+            certificates.extend(part.certificates);
             Export::check_start(&file)
                 .map_err(|error| Status::invalid_argument(error.to_string()))?;
-            if file.len() > EXPORT_MAX {
+            if file.len() + certificates.len() > EXPORT_MAX {
                 return Err(Status::invalid_argument(format!(
                     "the file exceeds {} MiB: check that it is an export",
                     EXPORT_MAX >> 20
@@ -116,6 +141,9 @@ impl Context {
         }
         let (written, finished) = self.write_steps(&caller, plan.steps, began).await?;
         reply.unfinished = !finished;
+        if finished && !certificates.is_empty() {
+            self.restore_certificates(&certificates).await?;
+        }
         Ok(written.with(reply))
     }
 }
@@ -158,7 +186,7 @@ fn planned(
 fn part(file: &[u8]) -> pb::ExportCatalogPart {
     pb::ExportCatalogPart {
         file: file.to_vec(),
-        summary: None,
+        ..Default::default()
     }
 }
 

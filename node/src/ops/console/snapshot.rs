@@ -154,14 +154,15 @@ impl ClusterSnapshot {
         };
         let cluster = admin.show_cluster();
         let functions = functions(admin, &catalog);
-        let problems = findings::merge(seen.problems(None));
+        let [of_cluster, warnings] = Problem::of_cluster(&cluster);
+        let problems = findings::merge([seen.problems(None), of_cluster].concat());
         Ok(ClusterSnapshot {
             verdict: verdict(&seen, &functions, problems.len()),
             functions,
             regions: regions(admin, &catalog, &cluster, &seen),
             missing: missing(&catalog, &seen),
             problems,
-            warnings: findings::merge(cluster.warnings.iter().map(Problem::from).collect()),
+            warnings: findings::merge(warnings),
             unix_ms: clock::unix_ms(),
             cluster,
             seen,
@@ -332,7 +333,7 @@ fn functions(admin: &admin::Context, catalog: &Catalog) -> Vec<FunctionRow> {
                 id: function.id,
                 name: function.name.clone(),
                 tenant,
-                url: (admin.access)(None).url,
+                url: admin.url(),
                 state: STATES[rank],
                 status,
             },

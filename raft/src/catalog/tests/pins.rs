@@ -740,6 +740,13 @@ fn variant_order_is_stable() {
         use crate::catalog::acme::{Issued, Private, Step};
         let text = String::new;
         let key = || Private(String::new());
+        let issued = || Issued {
+            directory: text(),
+            chain: text(),
+            key: key(),
+            not_before: 0,
+            not_after: 1,
+        };
         assert_variant_order(&[
             Step::Want(FunctionId(id(1))),
             Step::Order { after: 0, unix: 1 },
@@ -748,14 +755,12 @@ fn variant_order_is_stable() {
                 credentials: key(),
             },
             Step::Challenge([0; 32]),
-            Step::Issued(Issued {
-                directory: text(),
-                chain: text(),
-                key: key(),
-                not_before: 0,
-                not_after: 1,
-            }),
+            Step::Issued(issued()),
             Step::Failed(text()),
+            Step::RetryAfter(1),
+            Step::Renew,
+            Step::Drop { after: 1 },
+            Step::Restore(None, issued()),
         ]);
     }
     assert_variant_order(&[
