@@ -10,7 +10,8 @@ use std::time::Duration;
 #[derive(Args, Clone, Debug)]
 pub struct ApiArgs {
     /// Admin addresses of one or more nodes; the first that responds is used. Omit the port if the host is an
-    /// SRV name [default: the current context, else http://127.0.0.1:10080].
+    /// SRV name. The path of a node's node.toml uses its Unix socket, without a token [default: the current context, else
+    /// /etc/pontoon/node.toml if there is no token, else http://127.0.0.1:10080].
     #[arg(long, env = "PONTOON_ENDPOINT", value_name = "URL,...")]
     pub endpoint: Option<String>,
     /// Context that provides the endpoint and credentials; see `pontoon context`. Takes precedence over

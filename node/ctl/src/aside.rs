@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::{self, Read, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::Path;
 
 /// Whether a path stands for standard input or output.
@@ -50,6 +50,8 @@ pub fn write(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
             .create_new(true)
             .mode(mode)
             .open(&aside)?;
+        // Others must be able to read a public file, whatever the umask.
+        file.set_permissions(fs::Permissions::from_mode(mode))?;
         file.write_all(content)?;
         file.sync_all()?;
         fs::rename(&aside, path)

@@ -225,6 +225,9 @@ pub enum KeyVerb {
     Revoke {
         /// Id of the key, not its secret.
         id: String,
+        /// Revoke it even if it is the last admin key.
+        #[arg(long)]
+        force: bool,
         /// Show the key, but don't revoke it.
         #[arg(long)]
         dry_run: bool,

@@ -5,7 +5,10 @@
 //!
 //! A node that has the CA's key renews its certificate itself. For any other, make a new one with `--force`, which it then loads.
 
-use super::aside;
+use super::args::ApiArgs;
+use super::exit::{Code, CommandError};
+use super::reply::CommandResult;
+use super::{aside, renew};
 use pontoon_net::clock;
 use pontoon_net::text;
 use pontoon_net::tls::make::{self, Authority, Pair, Validity};
@@ -21,7 +24,7 @@ const CA_KEY: &str = "ca.key";
 const NODE_CERT: &str = "node.pem";
 const NODE_KEY: &str = "node.key";
 
-/// Creates a cluster's certificates: a CA, and one for each node.
+/// Creates a cluster's certificates: a CA, and one for each node. Also renews public ones.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum Verb {
     /// Creates a cluster's CA: ca.pem and ca.key
@@ -61,6 +64,14 @@ pub enum Verb {
         #[arg(long)]
         force: bool,
     },
+    /// Orders public (ACME) certificates now, with new keys, and waits for the result
+    Renew {
+        /// Host name [default: the responding node's names, and all hosts whose last order has failed]
+        host: Option<String>,
+        /// The cluster to connect to.
+        #[command(flatten)]
+        api: ApiArgs,
+    },
 }
 
 /// Maximum: a century, because years in X.509 have four digits.
@@ -98,9 +109,12 @@ impl Error {
 ///
 /// # Errors
 ///
-/// If the arguments are invalid, or one of the two files can't be written.
-pub fn run(verb: &Verb) -> Result<String, Error> {
-    match verb {
+/// If the arguments are invalid, a file can't be written, or an order fails.
+pub async fn run(verb: &Verb) -> CommandResult {
+    let made = match verb {
+        Verb::Renew { host, api } => {
+            return renew::run(host.clone().unwrap_or_default(), api).await;
+        }
         Verb::Ca {
             out,
             cluster,
@@ -115,7 +129,8 @@ pub fn run(verb: &Verb) -> Result<String, Error> {
             days,
             force,
         } => node(ca, name, san, out, *days, *force),
-    }
+    };
+    made.map_err(|error| CommandError::new(Code::of(error.exit_code()), error.to_string()))
 }
 
 fn ca(out: &Path, cluster: &str, days: u64, force: bool) -> Result<String, Error> {

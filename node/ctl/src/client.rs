@@ -2,6 +2,7 @@
 //! gRPC errors to messages with exit codes.
 
 use super::exit::{Code, CommandError};
+use super::local;
 use super::nouns::ApiArgs;
 use super::target::Target;
 use http::Uri;
@@ -16,6 +17,7 @@ use pontoon_proto::admin::admin_client::AdminClient;
 use pontoon_proto::fault::Fault;
 use std::error::Error as _;
 use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tonic::Status;
 use tonic::metadata::{Ascii, MetadataValue};
 
@@ -29,7 +31,7 @@ pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const MESSAGE_MAX: usize = 16 << 20;
 
 /// The environment variable with the token, used if no token file is given.
-const TOKEN_VARIABLE: &str = "PONTOON_TOKEN";
+pub(super) const TOKEN_VARIABLE: &str = "PONTOON_TOKEN";
 
 /// A client of the admin API that sends the token with every request.
 pub(super) type Client = AdminClient;
@@ -41,6 +43,9 @@ pub(super) type Client = AdminClient;
 /// [`Code::Usage`] if an endpoint or the token is malformed or missing, [`Code::Unreachable`] if no node responds.
 pub(super) async fn connect(api: &ApiArgs) -> Result<Client, CommandError> {
     let target = Target::of(api)?;
+    if let Some(config) = target.local_config() {
+        return client_over(local::connect(config).await?, "localhost", &target).await;
+    }
     let token = authorization(&target)?;
     let mut failures = Vec::new();
     for one in target.nodes() {
@@ -94,7 +99,17 @@ async fn connect_to(to: &Target, token: MetadataValue<Ascii>) -> Result<Client, 
         "https" => secure(to, &address).await?,
         _ => Stream::clear(dial(to, &address).await?),
     };
-    let channel = grpc::channel(stream, authority.as_str(), |endpoint| {
+    Ok(client_over(stream, authority.as_str(), to)
+        .await?
+        .authorization(token))
+}
+
+async fn client_over(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    authority: &str,
+    to: &Target,
+) -> Result<Client, CommandError> {
+    let channel = grpc::channel(stream, authority, |endpoint| {
         endpoint
             .connect_timeout(CONNECT_TIMEOUT)
             .timeout(REQUEST_TIMEOUT)
@@ -102,9 +117,7 @@ async fn connect_to(to: &Target, token: MetadataValue<Ascii>) -> Result<Client, 
     let channel = channel
         .await
         .map_err(|cause| connect_failure(&to.endpoint, cause))?;
-    Ok(AdminClient::new(channel)
-        .authorization(token)
-        .max_decoding_message_size(MESSAGE_MAX))
+    Ok(AdminClient::new(channel).max_decoding_message_size(MESSAGE_MAX))
 }
 
 async fn dial(to: &Target, address: &str) -> Result<TcpStream, CommandError> {
@@ -158,6 +171,15 @@ pub(super) fn failure(api: &ApiArgs, status: &Status) -> CommandError {
                 Code::Usage,
                 format!(
                     "{endpoint} is a client port, not the admin address of a node: the default admin port is 10080"
+                ),
+            )
+        }
+        tonic::Code::Unauthenticated if std::path::Path::new(local::SYSTEM_CONFIG).exists() => {
+            CommandError::new(
+                Code::Permission,
+                format!(
+                    "{text}. On this machine, root needs no token with --endpoint {}",
+                    local::SYSTEM_CONFIG
                 ),
             )
         }

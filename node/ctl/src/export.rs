@@ -125,7 +125,11 @@ fn check_target(what: &Export) -> Result<(), CommandError> {
 
 /// Exports once, and deletes old exports beyond `--keep`.
 async fn save(what: &Export) -> Result<Saved, CommandError> {
-    let (content, summary) = fetch(&what.api, what.stale).await?;
+    let request = pb::ExportCatalogRequest {
+        stale: what.stale,
+        with_certificates: false,
+    };
+    let (pb::ExportCatalogPart { file: content, .. }, summary) = fetch(&what.api, request).await?;
     let folder = what.to.as_deref();
     let in_folder = || folder.unwrap_or(Path::new(".")).join(name(&summary.time));
     let file = what.file.clone().unwrap_or_else(in_folder);
@@ -145,15 +149,14 @@ async fn save(what: &Export) -> Result<Saved, CommandError> {
     Ok(Saved { file, summary })
 }
 
-/// Downloads an export. `stale` accepts one node's replica if the catalog has no quorum.
+/// Downloads an export, and joins its parts.
 pub(super) async fn fetch(
     api: &ApiArgs,
-    stale: bool,
-) -> Result<(Vec<u8>, pb::CatalogSummary), CommandError> {
+    request: pb::ExportCatalogRequest,
+) -> Result<(pb::ExportCatalogPart, pb::CatalogSummary), CommandError> {
     let mut client = client::connect(api).await?;
-    let request = pb::ExportCatalogRequest { stale };
     let mut parts = into_reply(api, client.export_catalog(request).await)?;
-    let mut content = Vec::new();
+    let mut content = pb::ExportCatalogPart::default();
     loop {
         let interrupted = || {
             CommandError::new(
@@ -165,7 +168,8 @@ pub(super) async fn fetch(
         let part = part.ok_or_else(interrupted)?;
         let part = part.map_err(|status| client::failure(api, &status))?;
         let part = part.ok_or_else(interrupted)?;
-        content.extend(part.file);
+        content.file.extend(part.file);
+        content.certificates.extend(part.certificates);
         if let Some(summary) = part.summary {
             if summary.stale {
                 note(

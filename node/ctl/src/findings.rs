@@ -36,17 +36,26 @@ impl Problem {
         }
     }
 
+    /// The problems and the warnings that the nodes report.
+    pub fn of_cluster(cluster: &pb::Cluster) -> [Vec<Self>; 2] {
+        [true, false].map(|is_problem| {
+            let warnings = cluster
+                .warnings
+                .iter()
+                .filter(|one| one.is_problem == is_problem);
+            let convert = |one: &pb::Warning| {
+                Self::new(one.what.clone(), &one.cure)
+                    .affecting_calls(one.affects_calls || is_problem)
+            };
+            warnings.map(convert).collect()
+        })
+    }
+
     fn affecting_calls(self, affects_calls: bool) -> Self {
         Self {
             affects_calls,
             ..self
         }
-    }
-}
-
-impl From<&pb::Warning> for Problem {
-    fn from(warning: &pb::Warning) -> Self {
-        Self::new(warning.what.clone(), &warning.cure).affecting_calls(warning.affects_calls)
     }
 }
 

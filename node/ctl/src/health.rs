@@ -59,8 +59,15 @@ pub(super) async fn run(without: Option<String>, strict: bool, api: &ApiArgs) ->
         groups,
         workers,
     };
-    let problems = seen.problems(without.as_deref());
-    let warnings: Vec<Problem> = cluster.warnings.iter().map(Problem::from).collect();
+    let mut problems = seen.problems(without.as_deref());
+    let [reported, mut warnings] = Problem::of_cluster(&cluster);
+    // An expired certificate is no reason to keep a node running, and a restart may renew it.
+    if without.is_some() {
+        &mut warnings
+    } else {
+        &mut problems
+    }
+    .extend(reported);
     let answer = match api.output {
         Output::Json => json(&serde_json::json!({
             "healthy": problems.is_empty(),

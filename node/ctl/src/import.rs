@@ -37,15 +37,16 @@ pub(super) async fn run(what: Import) -> CommandResult {
         regions: regions.collect(),
         ..Default::default()
     };
-    let reply = send(&what.api, &file, &options).await?;
+    let reply = send(&what.api, &file, &[], &options).await?;
     note_dry_run(what.dry_run, "import these records");
     Ok(show(what.api.output, &reply, IMPORTED))
 }
 
-/// Imports a file. `options` is the first message.
+/// Imports a file, and a backup's certificates. `options` is the first message.
 pub(super) async fn send(
     api: &ApiArgs,
     file: &[u8],
+    certificates: &[u8],
     options: &pb::ImportCatalogPart,
 ) -> Result<pb::ImportCatalogReply, CommandError> {
     let mut client = client::connect(api).await?;
@@ -55,7 +56,17 @@ pub(super) async fn send(
             file: file.to_vec(),
             ..Default::default()
         });
-        let parts: Vec<_> = [options.clone()].into_iter().chain(rest).collect();
+        let certificates = certificates
+            .chunks(PART)
+            .map(|chunk| pb::ImportCatalogPart {
+                certificates: chunk.to_vec(),
+                ..Default::default()
+            });
+        let parts: Vec<_> = [options.clone()]
+            .into_iter()
+            .chain(rest)
+            .chain(certificates)
+            .collect();
         let sent = client.import_catalog(stream::iter(parts)).await;
         let mut reply = into_reply(api, sent).map_err(|failure| {
             // It may quote the file.

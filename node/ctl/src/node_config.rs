@@ -28,6 +28,12 @@ pub const AGREED_SETTINGS: [&str; 15] = [
     "webhook.url",
 ];
 
+/// The nodes that know the cluster's name must agree on it too.
+pub const CLUSTER_HOST: &str = "cluster.host";
+
+/// The admin API's Unix socket, in the data directory.
+pub const ADMIN_SOCKET: &str = "admin.sock";
+
 /// The whole file.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
@@ -162,6 +168,8 @@ impl Raw {
 pub struct Cluster {
     /// The cluster's name, which is part of its id.
     pub name: String,
+    /// The DNS name by which clients and sidecars reach the cluster. Default: see [`Raw::cluster_host`].
+    pub host: Option<String>,
     /// A file with a secret of at least 16 characters, which makes a process a node of this cluster.
     pub join_token_file: PathBuf,
     /// A file with the previous token. Both are valid during a rotation.
@@ -212,6 +220,7 @@ impl Cluster {
     /// The table `[cluster]`, with the defaults for all that is left out.
     pub fn new(name: &str, join_token_file: PathBuf, members: Vec<Member>) -> Self {
         Self {
+            host: None,
             name: name.to_owned(),
             join_token_file,
             old_join_token_file: None,
@@ -555,5 +564,32 @@ impl Default for Log {
             format: LogFormat::Text,
             calls: 1.0,
         }
+    }
+}
+
+/// The host of `HOST:PORT` in lower case, without brackets or a final dot.
+pub fn host_of(address: &str) -> Option<String> {
+    let (host, _) = address.rsplit_once(':')?;
+    Some(host.trim_matches(['[', ']', '.']).to_ascii_lowercase())
+}
+
+impl Raw {
+    /// The cluster's own DNS name. Without `cluster.host`, a cluster that began as one server has that server's name, which other
+    /// nodes may know as the first of `acme.hosts`.
+    pub fn cluster_host(&self) -> Option<String> {
+        if let Some(host) = &self.cluster.host {
+            return Some(host.to_ascii_lowercase());
+        }
+        let [first] = &self.cluster.members[..] else {
+            return None;
+        };
+        let own = self.advertise.client.as_deref().and_then(host_of);
+        let host = if first.name == self.name {
+            own
+        } else {
+            let listed = self.acme.hosts.as_ref()?.first()?.to_ascii_lowercase();
+            Some(listed).filter(|listed| Some(listed) != own.as_ref())
+        };
+        host.filter(|host| crate::init::is_public_name(host))
     }
 }

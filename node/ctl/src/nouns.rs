@@ -445,6 +445,8 @@ pub enum WorkerVerb {
         #[command(flatten)]
         list: ListArgs,
     },
+    /// Creates a worker token for a function, and prints the line that installs a sidecar with it.
+    Token(super::worker_token::Options),
     /// Stops placing new sessions and calls on a worker. Those in use continue; sessions whose client has left end.
     ///
     /// The drain lasts as long as the worker's id. Example: pontoon worker drain gpu-7 --wait

@@ -2,32 +2,24 @@
 
 use super::client::{self, Client};
 use super::exit::{Code, CommandError};
-use super::nouns::{ApiArgs, Output, Publish};
+use super::nouns::{Output, Publish};
 use super::pages;
-use super::reply::{CommandResult, into_reply, not_found, note};
+use super::reply::{CommandResult, into_reply, note};
 use super::table::{json, printable};
-use super::target::Target;
+use super::worker_token::{self, Entrance};
 use super::{ensure, format};
 use pontoon_net::clock;
 use pontoon_net::text::shell_word;
-use pontoon_net::tls::dial;
-use pontoon_net::worker_token::WorkerToken;
 use pontoon_proto::admin as pb;
 use serde::Serialize;
 use std::path::Path;
 use std::time::Duration;
-
-/// How long `publish` waits for the responding node to appear in the list of nodes.
-const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The default grace period of `publish` and of catalog files. `version create` keeps the shorter one of earlier releases.
 pub const GRACE: Duration = Duration::from_secs(60);
 
 /// The `--queue` of a new version with `--api openai`: one response may take minutes.
 const LLM_QUEUE: Duration = Duration::from_secs(600);
-
-/// The maximum number of addresses in a token. A sidecar learns of the other nodes when it has attached.
-const TOKEN_NODES_MAX: usize = 8;
 
 /// The output of `-o json`. A secret is null unless this run has created it.
 #[derive(Serialize)]
@@ -42,14 +34,7 @@ struct Published {
 pub(super) async fn run(options: Publish) -> CommandResult {
     let api = &options.api;
     let client = &mut client::connect(api).await?;
-    let ca_file = Target::of(api)?.ca_file;
-    let authorities = ca_file.as_deref().map(dial::read_authorities).transpose();
-    let authorities = authorities.map_err(|problem| CommandError::new(Code::Usage, problem.0))?;
-    let cluster = into_reply(api, client.get_cluster(pb::GetClusterRequest {}).await)?;
-    let nodes = nodes(api, client, &cluster.answered_by, options.region.as_deref()).await?;
-    let mut access = cluster.client_access.into_iter();
-    let access = access.find(|access| access.node == nodes[0].name);
-    let access = access.unwrap_or_else(|| assumed_access(&nodes[0].client));
+    let entrance = Entrance::of(api, client, options.region.as_deref()).await?;
     options.policy.require_support(api, client).await?;
     if !options.alias.is_empty() {
         format::require_access(api, client, "--alias").await?;
@@ -70,21 +55,13 @@ pub(super) async fn run(options: Publish) -> CommandResult {
         }
     }
     let [worker_key, api_key] = keys(&options, client, &function, &version).await?;
-    let worker_token = worker_key.map(|key| WorkerToken {
-        key,
-        region: nodes[0].region.clone(),
-        nodes: nodes
-            .iter()
-            .take(TOKEN_NODES_MAX)
-            .map(|node| node.worker.clone())
-            .collect(),
-        authorities: authorities.unwrap_or_default(),
-    });
+    let worker_token = worker_key.map(|key| entrance.token(key));
+    entrance.note_warnings();
     let published = Published {
         function,
         version,
-        url: access.url.clone(),
-        worker_token: worker_token.as_ref().map(WorkerToken::expose),
+        url: entrance.access.url.clone(),
+        worker_token,
         api_key,
     };
     match (&published.worker_token, &published.api_key) {
@@ -94,49 +71,9 @@ pub(super) async fn run(options: Publish) -> CommandResult {
     Ok(match api.output {
         Output::Json => json(&published),
         Output::Table | Output::Wide => {
-            let ca_file = ca_file.as_deref().filter(|_| access.needs_cluster_ca);
-            // curl would reject the script's own URL.
-            instructions(
-                &published,
-                ca_file,
-                access.has_installer && !access.needs_cluster_ca,
-            )
+            instructions(&published, entrance.ca_of_clients(), &entrance.access)
         }
     })
-}
-
-/// The cluster's nodes, at least one. Those of the workers' region come first.
-async fn nodes(
-    api: &ApiArgs,
-    client: &mut Client,
-    responder: &str,
-    region: Option<&str>,
-) -> Result<Vec<pb::Node>, CommandError> {
-    // A node of a new cluster registers its addresses a moment after the cluster is healthy.
-    let deadline = clock::now() + REGISTRATION_TIMEOUT;
-    let mut nodes = loop {
-        let mut nodes = into_reply(api, client.list_nodes(pb::ListNodesRequest {}).await)?.nodes;
-        nodes.retain(|node| node.standing != "removed" && !node.worker.is_empty());
-        if nodes.iter().any(|node| node.name == responder) || clock::now() >= deadline {
-            break nodes;
-        }
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    };
-    let own = nodes.iter().find(|node| node.name == responder);
-    let Some(region) = region
-        .or(own.map(|node| node.region.as_str()))
-        .map(str::to_owned)
-    else {
-        let text = "the cluster is still starting: wait until `pontoon cluster health` succeeds";
-        return Err(CommandError::new(Code::NotNow, text));
-    };
-    if !nodes.iter().any(|node| node.region == region) {
-        let regions: std::collections::BTreeSet<&str> =
-            nodes.iter().map(|node| node.region.as_str()).collect();
-        return Err(not_found("region", &region, regions.into_iter()));
-    }
-    nodes.sort_by_key(|node| (node.region != region, !node.reachable));
-    Ok(nodes)
 }
 
 /// The function's only active version with the requested settings. Creates one if the function has no version.
@@ -245,18 +182,12 @@ async fn keys(
     Ok(secrets)
 }
 
-/// Nodes up to 0.3.0 don't say whether a client address has TLS, so its port decides.
-fn assumed_access(address: &str) -> pb::ClientAccess {
-    let has_tls = matches!(address.rsplit_once(':'), Some((_, "443" | "10443")));
-    pb::ClientAccess {
-        url: format!("{}://{address}", if has_tls { "https" } else { "http" }),
-        needs_cluster_ca: has_tls,
-        ..Default::default()
-    }
-}
-
 /// Shell commands for the secrets that this run has created.
-fn instructions(published: &Published, ca_file: Option<&Path>, has_installer: bool) -> String {
+fn instructions(
+    published: &Published,
+    ca_file: Option<&Path>,
+    access: &pb::ClientAccess,
+) -> String {
     let Published {
         function,
         version,
@@ -269,15 +200,8 @@ fn instructions(published: &Published, ca_file: Option<&Path>, has_installer: bo
         version.id
     );
     if let Some(token) = &published.worker_token {
-        text += "\n# On the worker's machine, with the address of your server:\n";
-        text += &if has_installer {
-            let script = shell_word(&format!("{url}/.pontoon/install"));
-            format!(
-                "curl -fsS {script} | PONTOON_WORKER_TOKEN={token} sh -s -- --worker 127.0.0.1:8000\n"
-            )
-        } else {
-            format!("PONTOON_WORKER_TOKEN={token} pontoon sidecar --worker 127.0.0.1:8000\n")
-        };
+        text += "\n";
+        text += &worker_token::instructions(access, token, None);
     }
     let Some(key) = &published.api_key else {
         return text;
@@ -342,11 +266,15 @@ mod tests {
                 }),
                 ..Default::default()
             },
-            url: assumed_access("[2001:db8::1]:10443").url,
+            url: worker_token::assumed_access("[2001:db8::1]:10443").url,
             worker_token: None,
             api_key: Some("key".to_owned()),
         };
-        let commands = instructions(&published, Some(Path::new("/my files/ca.pem")), false);
+        let commands = instructions(
+            &published,
+            Some(Path::new("/my files/ca.pem")),
+            &pb::ClientAccess::default(),
+        );
         let script = format!("curl() {{ printf '%s\\n' \"$@\"; }}\n{commands}");
         let output = Command::new("sh").args(["-ec", &script]).output().unwrap();
         assert!(output.status.success(), "{commands}");

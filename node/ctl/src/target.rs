@@ -4,8 +4,8 @@
 //! The file stores the paths of tokens, never a token, so it is safe to copy and show.
 
 use super::args::{ApiArgs, Output};
-use super::aside;
 use super::exit::{Code, CommandError, not_found};
+use super::{aside, client, local};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -44,15 +44,31 @@ pub(super) struct Contexts {
 }
 
 impl Target {
-    /// The target of a command: its `--context`, else its `--endpoint`, else the current context. Its other arguments override
-    /// the context's values.
+    /// The target of a command: its `--context`, else its `--endpoint`, else the current context, else without a token the node of
+    /// this machine. Its other arguments override the context's values.
     pub(super) fn of(api: &ApiArgs) -> Result<Target, CommandError> {
         let of_context = match (&api.context, &api.endpoint) {
+            (None, Some(config)) if local::is_config(config) => local::target(Path::new(config)),
             (None, Some(endpoint)) => Target {
                 endpoint: endpoint.clone(),
                 ..Target::default()
             },
-            (named, _) => Contexts::read(&path())?.target(named.as_deref())?,
+            (named, _) => {
+                let all = Contexts::read(&path())?;
+                let system = Path::new(local::SYSTEM_CONFIG);
+                let has_token =
+                    api.token_file.is_some() || std::env::var_os(client::TOKEN_VARIABLE).is_some();
+                // A directory that this user can't enter may have a node too.
+                if named.is_none()
+                    && all.current.is_none()
+                    && !has_token
+                    && system.try_exists().unwrap_or(true)
+                {
+                    local::target(system)
+                } else {
+                    all.target(named.as_deref())?
+                }
+            }
         };
         Ok(Target {
             endpoint: of_context.endpoint,
@@ -64,6 +80,11 @@ impl Target {
             ca_file: api.ca_file.clone().or(of_context.ca_file),
             token_file: api.token_file.clone().or(of_context.token_file),
         })
+    }
+
+    /// The configuration of a node on this machine, if commands use its socket.
+    pub(super) fn local_config(&self) -> Option<&Path> {
+        local::is_config(&self.endpoint).then(|| Path::new(&self.endpoint))
     }
 
     /// The arguments of a command that goes to this cluster.

@@ -106,6 +106,7 @@ pub(super) async fn suspend(client: &mut Client, given: &str) -> Option<String> 
 pub(super) async fn revoke(client: &mut Client, id: &str) -> Option<String> {
     // One key is cheaper to read than all of them.
     let dry_run = pb::RevokeKeyRequest {
+        keep_last_admin: false,
         id: id.to_owned(),
         dry_run: true,
     };

@@ -264,10 +264,19 @@ async fn key(verb: KeyVerb) -> CommandResult {
             };
             Ok(list(api.output, &reply, columns))
         }
-        KeyVerb::Revoke { id, dry_run, api } => {
+        KeyVerb::Revoke {
+            id,
+            force,
+            dry_run,
+            api,
+        } => {
             let mut client = client::connect(&api).await?;
             let unchanged = unchanged::revoke(&mut client, &id).await;
-            let request = pb::RevokeKeyRequest { id, dry_run };
+            let request = pb::RevokeKeyRequest {
+                id,
+                dry_run,
+                keep_last_admin: !force,
+            };
             let key = into_reply(&api, client.revoke_key(request).await)?;
             unchanged.inspect(|text| note(text));
             note_dry_run(dry_run, "revoke this key");

@@ -47,6 +47,7 @@ const CLOSE: &[&str] = &[
 ];
 pub(super) async fn run(verb: WorkerVerb) -> CommandResult {
     match verb {
+        WorkerVerb::Token(options) => super::worker_token::run(options).await,
         WorkerVerb::List { region, list: args } => {
             let api = args.api;
             let request = pb::ListWorkersRequest {

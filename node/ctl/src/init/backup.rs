@@ -1,6 +1,6 @@
 //! `pontoon backup`: saves a node's configuration and the catalog to one file. Also reads that file for a restore (O-BAK-1).
 //!
-//! The file is JSON: a warning, the format, one node's configuration and files, an export of the catalog, and a checksum. Admin keys
+//! The file is JSON: a warning, the format, one node's configuration and files, an export of the catalog, the ACME records, and a checksum. Admin keys
 //! are in the export, as hashes, so they work again after a restore.
 
 use super::named_file::NamedFile;
@@ -17,7 +17,8 @@ use pontoon_proto::{admin as pb, key};
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 
-const FORMAT: u32 = 1;
+/// Format 2 adds the ACME records. A file without them has format 1.
+const FORMAT: u32 = 2;
 
 const WARNING: &str = "This file holds secrets: whoever reads it can impersonate the cluster. Restore it with `pontoon init --restore FILE`.";
 
@@ -39,6 +40,9 @@ struct File {
 pub(super) struct Contents {
     pub(super) node: Source,
     pub(super) export: String,
+    /// The ACME accounts and certificates, as the node has encoded them.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub(super) certificates: String,
 }
 
 #[derive(Serialize)]
@@ -96,7 +100,10 @@ pub(crate) async fn run(options: Backup) -> CommandResult {
     let path = &options.file;
     let target = Target::of(&options.api)?;
     let of_context = || {
-        let parent = target.ca_file.as_deref()?.parent()?;
+        let parent = target
+            .local_config()
+            .or(target.ca_file.as_deref())?
+            .parent()?;
         Some(
             if parent.ends_with("ca") && !parent.join("node.toml").exists() {
                 parent.parent()?
@@ -110,7 +117,9 @@ pub(crate) async fn run(options: Backup) -> CommandResult {
         usage("--dir is missing: give the directory that `pontoon init` has written. Without TLS, use `pontoon cluster export`".to_owned())
     })?;
     let mut node = Source::read(&directory)?;
-    node.keep_admin_token(&client::token(&target)?);
+    if target.local_config().is_none() {
+        node.keep_admin_token(&client::token(&target)?);
+    }
     let is_this_cluster = |ca: &str| {
         ca.contains(node.file(NamedFile::Ca).trim()) || node.file(NamedFile::Ca).contains(ca.trim())
     };
@@ -134,14 +143,28 @@ pub(crate) async fn run(options: Backup) -> CommandResult {
             path.display()
         )));
     }
-    let (export, summary) = export::fetch(&options.api, options.stale).await?;
-    let export = String::from_utf8(export)
-        .map_err(|_| CommandError::new(Code::Bug, "the node's export is not UTF-8"))?;
+    let request = pb::ExportCatalogRequest {
+        stale: options.stale,
+        with_certificates: true,
+    };
+    let (fetched, summary) = export::fetch(&options.api, request).await?;
+    let text = |bytes| {
+        String::from_utf8(bytes)
+            .map_err(|_| CommandError::new(Code::Bug, "the node's export is not UTF-8"))
+    };
     let has_ca_key = node.has(NamedFile::CaKey);
-    let contents = Contents { node, export };
+    let contents = Contents {
+        node,
+        export: text(fetched.file)?,
+        certificates: text(fetched.certificates)?,
+    };
     let file = File {
         warning: WARNING.to_owned(),
-        pontoon_backup: FORMAT,
+        pontoon_backup: if contents.certificates.is_empty() {
+            1
+        } else {
+            FORMAT
+        },
         sha256: contents.checksum(),
         contents,
     };

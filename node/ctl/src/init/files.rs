@@ -122,14 +122,14 @@ impl Drop for NewFiles {
 }
 
 /// The entries of a directory, without the `lost+found` of a new file system.
-fn entries(directory: &Path) -> io::Result<Vec<PathBuf>> {
+pub(super) fn entries(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let paths = fs::read_dir(directory)?.map(|entry| Ok(entry?.path()));
     let mut paths = paths.collect::<io::Result<Vec<PathBuf>>>()?;
     paths.retain(|path| !path.ends_with("lost+found"));
     Ok(paths)
 }
 
-pub(super) fn require_absent(path: &Path) -> Result<(), CommandError> {
+fn require_absent(path: &Path) -> Result<(), CommandError> {
     if path.symlink_metadata().is_err() {
         return Ok(());
     }

@@ -9,13 +9,14 @@ use super::config::{Node, Paths, Ports, Shared};
 use super::files::{self, NewFiles};
 use super::named_file::NamedFile;
 use super::node_files::{self, REMOTE_STEPS, Secrets};
-use super::options::{Defaults, Options, SYSTEM_DATA, SYSTEM_DIRECTORY};
+use super::options::{Defaults, Options, SYSTEM_DIRECTORY, data_directory};
 use super::process::Service;
 use super::usage;
-use super::{public, unit};
+use super::{obstacles, public, unit};
 use crate::catalog::DEFAULT_TENANT;
 use crate::exit::CommandError;
 use crate::reply::{CommandResult, into_reply};
+use crate::table::printable;
 use crate::target::{self, Contexts, Target};
 use crate::{client, ensure, import};
 use pontoon_net::tls::make::{self, Authority, Validity};
@@ -34,6 +35,8 @@ struct Plan {
     secrets: Secrets,
     /// The catalog of a restored cluster.
     export: Option<String>,
+    /// Its ACME records.
+    certificates: String,
 }
 
 pub(super) async fn new(options: &Options, directory: &Path) -> CommandResult {
@@ -55,7 +58,14 @@ pub(super) async fn new(options: &Options, directory: &Path) -> CommandResult {
         issuer: Some((Authority::parse(&ca.cert, &ca.key).map_err(usage)?, ca)),
         existing: None,
         join_token: new_join_token(),
-        names: Vec::new(),
+        names: Vec::from_iter(
+            shared
+                .config
+                .clients
+                .function_domain
+                .iter()
+                .map(|domain| format!("*.{domain}")),
+        ),
         files: Vec::from_iter(acme_ca.map(|ca| (NamedFile::AcmeCa, ca))),
     };
     shared.config.cluster.name = name.clone();
@@ -67,6 +77,7 @@ pub(super) async fn new(options: &Options, directory: &Path) -> CommandResult {
             shared,
             secrets,
             export: None,
+            certificates: String::new(),
         },
     )
     .await
@@ -76,6 +87,7 @@ pub(super) async fn restored(options: &Options, directory: &Path, backup: &Path)
     let Contents {
         node: mut source,
         export,
+        certificates,
     } = Contents::read(backup)?;
     if let Ok(key) = text::read(&directory.join("ca/ca.key")) {
         source.add_ca_key(key);
@@ -86,7 +98,10 @@ pub(super) async fn restored(options: &Options, directory: &Path, backup: &Path)
     let defaults = Defaults {
         // Without the CA's key, the node keeps its certificate.
         name: given(&old.name).filter(|_| !source.has(NamedFile::CaKey)),
-        host: source.host(),
+        host: old
+            .cluster_host()
+            .filter(|_| source.has(NamedFile::CaKey))
+            .or(source.host()),
         private_ip: source.private_ip().filter(|ip| is_local(*ip)),
         region: given(&old.region),
         ports: Ports::of(&old.listen),
@@ -99,6 +114,15 @@ pub(super) async fn restored(options: &Options, directory: &Path, backup: &Path)
     let mut shared = source.settings(dns_ip.unwrap_or(nodes[0].private_ip));
     shared.config.cluster.name = source.cluster_name()?;
     shared.config.cluster.max_format = None;
+    // A single server's own name is the default.
+    shared
+        .config
+        .cluster
+        .host
+        .take_if(|host| *host == nodes[0].host);
+    if shared.config.acme.hosts.is_some() {
+        shared.config.acme.hosts = Some(source.acme_hosts(&nodes[0].host));
+    }
     // The token is part of the cluster's id. A new one keeps out any node of the old cluster that comes back.
     let secrets = Secrets {
         join_token: new_join_token(),
@@ -112,6 +136,7 @@ pub(super) async fn restored(options: &Options, directory: &Path, backup: &Path)
             shared,
             secrets,
             export: Some(export),
+            certificates,
         },
     )
     .await
@@ -129,7 +154,6 @@ fn is_local(ip: IpAddr) -> bool {
 async fn run(options: &Options, directory: &Path, mut plan: Plan) -> CommandResult {
     let name = plan.shared.config.cluster.name.clone();
     let is_single = plan.nodes.len() == 1;
-    files::require_absent(&directory.join("node.toml"))?;
     let mut contexts = Contexts::read(&target::path())?;
     // A restore replaces the context of the cluster that was lost.
     let is_lost = |old: &Target| {
@@ -137,20 +161,9 @@ async fn run(options: &Options, directory: &Path, mut plan: Plan) -> CommandResu
         plan.export.is_some()
             && ca.is_some_and(|ca| ca.ok().is_none_or(|ca| plan.secrets.ca.contains(ca.trim())))
     };
-    if contexts
-        .contexts
-        .get(&name)
-        .is_some_and(|old| !is_lost(old))
-    {
-        let rename = if plan.export.is_some() {
-            ""
-        } else {
-            "choose another name with --cluster, or "
-        };
-        return Err(usage(format!(
-            "the context {name} exists: {rename}remove it with `pontoon context delete {name}`"
-        )));
-    }
+    let context = contexts.contexts.get(&name).filter(|old| !is_lost(old));
+    let own_ca = plan.secrets.issuer.as_ref().map(|(_, ca)| ca);
+    obstacles::check(directory, &plan.nodes, own_ca, context.map(|_| &*name)).await?;
 
     let mut files = NewFiles::default();
     let first_token = key::mint(KeyClass::Admin, random::bytes());
@@ -211,7 +224,7 @@ async fn run(options: &Options, directory: &Path, mut plan: Plan) -> CommandResu
     }
     let has_acme = plan.shared.config.acme.email.is_some();
     let service = write_local(&mut files, directory, &plan, !options.offline_ca)?;
-    first_run(&service, &target, &token_hash, &plan).await?;
+    report += &first_run(&service, &target, &token_hash, &plan).await?;
     contexts.write(&target::path())?;
     files.keep();
     report += &if options.start {
@@ -243,9 +256,20 @@ async fn run(options: &Options, directory: &Path, mut plan: Plan) -> CommandResu
         )
     };
     let next = if plan.export.is_some() {
-        "point the cluster's DNS name at this machine; running sidecars then return by themselves"
+        let name = plan.shared.config.cluster.host.as_ref().unwrap_or(host);
+        let name = if super::is_public_name(name) {
+            name
+        } else {
+            "the cluster's DNS name"
+        };
+        let renew = if has_acme {
+            ". If `pontoon cluster health` reports a failed order, run `pontoon cert renew`"
+        } else {
+            ""
+        };
+        format!("point {name} at this machine; running sidecars then return by themselves{renew}")
     } else {
-        "pontoon publish llm --api openai --models auto --slots 8"
+        "pontoon publish llm --api openai --models auto --slots 8".to_owned()
     };
     Ok(format!(
         "{report}Open TCP {open} of {host} in your firewall.\n\nNext: {next}\n"
@@ -260,11 +284,7 @@ fn write_local(
     gets_ca_key: bool,
 ) -> Result<Service, CommandError> {
     let is_system = directory == Path::new(SYSTEM_DIRECTORY);
-    let data = if is_system {
-        SYSTEM_DATA.into()
-    } else {
-        directory.join("data")
-    };
+    let data = data_directory(directory);
     let service = Service::new(directory, &data, is_system, plan.nodes[0].ports.client_tls)?;
     files.claim_data_directory(&data, service.owner())?;
     let ca_key = Some("ca/ca.key").filter(|_| gets_ca_key && plan.secrets.issuer.is_some());
@@ -291,23 +311,35 @@ fn write_local(
     Ok(service)
 }
 
-/// Bootstraps a cluster of one node, fills its catalog, and replaces the temporary token with an admin key.
+/// Bootstraps a cluster of one node, fills its catalog, and replaces the temporary token with an admin key. Returns a line about a
+/// restore.
 async fn first_run(
     service: &Service,
     target: &Target,
     token_hash: &str,
     plan: &Plan,
-) -> Result<(), CommandError> {
+) -> CommandResult {
     let api = &target.api();
     let has_acme = plan.shared.config.acme.email.is_some();
     let _running = service.first_run(api, token_hash, has_acme).await?;
     let client = &mut client::connect(api).await?;
+    let mut report = String::new();
     if let Some(export) = &plan.export {
         let options = pb::ImportCatalogPart {
             drop_unknown_regions: true,
             ..Default::default()
         };
-        import::send(api, export.as_bytes(), &options).await?;
+        let imported = import::send(
+            api,
+            export.as_bytes(),
+            plan.certificates.as_bytes(),
+            &options,
+        )
+        .await?;
+        report = format!(
+            "The backup is from {}. Keys that were revoked since then are valid again: see `pontoon key list`, and revoke them.\n",
+            printable(&imported.added.unwrap_or_default().time)
+        );
     } else {
         ensure::tenant(api, client, DEFAULT_TENANT).await?;
     }
@@ -320,5 +352,6 @@ async fn first_run(
     target
         .token_file
         .iter()
-        .try_for_each(|file| files::replace(file, &(secret.clone() + "\n"), files::SECRET))
+        .try_for_each(|file| files::replace(file, &(secret.clone() + "\n"), files::SECRET))?;
+    Ok(report)
 }

@@ -18,6 +18,7 @@ impl Source {
         let mut settings = Raw {
             insecure: false,
             cluster: Cluster {
+                host: self.config().cluster_host(),
                 old_join_token_file: None,
                 admin_token_sha256: self.admin_token_sha256.clone(),
                 bootstrap: None,
@@ -42,11 +43,13 @@ impl Source {
 
     /// The `acme.hosts` of a new node: the cluster's names, which must be renewed even after this node is gone, and `own`.
     pub(super) fn acme_hosts(&self, own: &str) -> Vec<String> {
-        let Raw { cluster, acme, .. } = self.config();
-        let is_first_server = cluster.members.len() == 1 && !cluster.join;
-        let mut hosts = acme.hosts.clone().unwrap_or(Vec::from_iter(self.host()));
-        // Only the name of a first server is that of the cluster.
-        hosts.retain(|host| (is_first_server || Some(host) != self.host().as_ref()) && host != own);
+        let config = self.config();
+        let of_cluster = config.cluster_host();
+        let mut hosts = config.acme.hosts.clone().unwrap_or_default();
+        hosts
+            .retain(|host| Some(host) != self.host().as_ref() && Some(host) != of_cluster.as_ref());
+        hosts.splice(..0, of_cluster);
+        hosts.retain(|host| host != own);
         hosts.push(own.to_owned());
         hosts.retain(|host| super::is_public_name(host));
         hosts

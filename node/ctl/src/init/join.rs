@@ -9,11 +9,11 @@ use super::node_files::{REMOTE_STEPS, prepare_remote};
 use super::options::{Defaults, Options};
 use super::source::{self, Source};
 use super::usage;
-use crate::client;
 use crate::exit::CommandError;
 use crate::node_config::{Member, Seed};
 use crate::reply::{CommandResult, into_reply, note};
 use crate::target::{self, Contexts, Target};
+use crate::{client, local};
 use pontoon_net::{clock, text};
 use pontoon_proto::admin as pb;
 use std::collections::BTreeSet;
@@ -44,12 +44,15 @@ pub(super) async fn run(options: &Options, directory: &Path) -> CommandResult {
         .filter(is_this_cluster)
         .collect();
     let context = targets.first().map(|target| &**target);
-    let listed = list_nodes(context).await;
-    // The list proves that the cluster still accepts the token.
-    if !listed.is_empty()
-        && let Some(token) = context.and_then(|target| client::token(target).ok())
-    {
+    let mut listed = list_nodes(context).await;
+    if listed.is_empty() {
+        listed = list_nodes(Some(&local::target(&directory.join("node.toml")))).await;
+    } else if let Some(token) = context.and_then(|target| client::token(target).ok()) {
+        // The list proves that the cluster still accepts the token.
         source.keep_admin_token(&token);
+    }
+    if listed.is_empty() {
+        note("cannot ask the cluster for its nodes: using those that this directory knows");
     }
     let mut known = known_nodes(&source, directory, &listed);
     require_reachable(&known)?;
@@ -158,9 +161,6 @@ async fn list_nodes(target: Option<&Target>) -> Vec<pb::Node> {
         into_reply(api, client.list_nodes(pb::ListNodesRequest {}).await).ok()
     };
     let reply = clock::within(LIST_TIMEOUT, list).await.flatten();
-    if reply.is_none() {
-        note("cannot ask the cluster for its nodes: using those that this directory knows");
-    }
     reply.unwrap_or_default().nodes
 }
 

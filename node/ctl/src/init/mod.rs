@@ -1,6 +1,6 @@
 //! `pontoon init`: sets up a cluster, restores one, or prepares further nodes for one; and `pontoon backup`.
 //!
-//! `options` validates the flags. `found` bootstraps a cluster, and `join` prepares further nodes. `source` reads an existing
+//! `options` validates the flags. `found` bootstraps a cluster unless it finds `obstacles`, and `join` prepares further nodes. `source` reads an existing
 //! node's configuration directory, which `backup` saves, and `inherit` decides what a new node gets from it. `node_files` writes a new
 //! directory: `config` builds its configuration, `layout` formats that, and `files` creates files without overwriting any. `process`
 //! starts a node, `unit` installs its service, and `public` has the parts of `--acme`.
@@ -14,6 +14,7 @@ mod join;
 mod layout;
 mod named_file;
 mod node_files;
+mod obstacles;
 mod options;
 mod process;
 mod public;

@@ -14,6 +14,15 @@ use std::path::{Path, PathBuf};
 pub(super) const SYSTEM_DIRECTORY: &str = "/etc/pontoon";
 pub(super) const SYSTEM_DATA: &str = "/var/lib/pontoon";
 
+/// The data directory of a single node with this configuration directory.
+pub(super) fn data_directory(directory: &Path) -> PathBuf {
+    if directory == Path::new(SYSTEM_DIRECTORY) {
+        SYSTEM_DATA.into()
+    } else {
+        directory.join("data")
+    }
+}
+
 /// The flags of `pontoon init`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Options {

@@ -137,9 +137,8 @@ impl Service {
             .open(path)
             .map_err(files::failed(path))?;
         let own = std::env::current_exe().map_err(cannot)?;
-        // The unit's user can't enter root's home, where cargo installs.
-        let is_hidden =
-            self.owner.is_some() && (own.starts_with("/root") || own.starts_with("/home"));
+        // The unit's user can't run a private download, or enter root's home, where cargo installs.
+        let is_hidden = self.owner.is_some() && !unit::is_public(&own);
         let program = unit::binary().filter(|_| is_hidden).unwrap_or(&own);
         let mut command = Command::new(program);
         match self.owner {

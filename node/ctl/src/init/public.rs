@@ -133,7 +133,7 @@ pub(super) async fn await_certificate(api: &ApiArgs, node: &Node) -> Result<Stri
              - the DNS records of {host}, including any AAAA record, lead to this machine, and no CAA record excludes the CA\n  \
              - TCP port 443 is open to the internet{forward}, with no proxy that terminates TLS\n  \
              - this machine can connect to the CA\n\
-             Don't repeat init: the node orders again in 2 minutes, and then less often. `pontoon cluster health` shows the result."
+             Then run `pontoon cert renew`; don't repeat init. The node also retries by itself."
         ),
     ))
 }

@@ -2,6 +2,8 @@
 
 use super::files;
 use crate::exit::{Code, CommandError};
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::Command;
 
@@ -20,6 +22,10 @@ const BINARIES: [&str; 2] = ["/usr/local/bin/pontoon", "/usr/bin/pontoon"];
 pub(super) fn is_installed() -> bool {
     let has_unit = |units: &&str| Path::new(units).join("pontoon.service").exists();
     DIRECTORIES.iter().any(has_unit)
+}
+
+pub(super) fn is_active() -> bool {
+    has_systemd() && run("systemctl", &["is-active", "pontoon"]).is_ok()
 }
 
 /// The same check as in sd_booted(3).
@@ -48,17 +54,25 @@ pub(super) fn install() -> Result<(), CommandError> {
     }
     let target = Path::new(BINARIES[0]);
     let own = std::env::current_exe().map_err(files::failed(target))?;
-    if !BINARIES
-        .iter()
-        .any(|path| Path::new(path).canonicalize().is_ok_and(|path| path == own))
-    {
+    let is_in_place = |path: &&str| Path::new(path).canonicalize().is_ok_and(|path| path == own);
+    if !BINARIES.iter().any(is_in_place) || !is_public(&own) {
         let staged = target.with_extension("new");
-        let copied = std::fs::copy(own, &staged).and_then(|_| std::fs::rename(&staged, target));
-        copied.map_err(files::failed(target))?;
+        std::fs::copy(own, &staged)
+            .and_then(|_| std::fs::set_permissions(&staged, Permissions::from_mode(0o755)))
+            .and_then(|()| std::fs::rename(&staged, target))
+            .map_err(files::failed(target))?;
     }
     let path = Path::new(DIRECTORIES[0]).join("pontoon.service");
     files::replace(&path, UNIT, files::PUBLIC)?;
     run("systemctl", &["daemon-reload"])
+}
+
+/// Whether any user can run a program.
+pub(super) fn is_public(program: &Path) -> bool {
+    program.ancestors().all(|path| {
+        path.metadata()
+            .is_ok_and(|found| found.permissions().mode() & 0o001 != 0)
+    })
 }
 
 /// The binary that the unit's user can run.

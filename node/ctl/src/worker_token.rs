@@ -1,0 +1,274 @@
+//! Makes worker tokens and their install lines, for `pontoon publish` and `pontoon worker token`.
+
+use super::client::{self, Client};
+use super::exit::{Code, CommandError};
+use super::node_config::host_of;
+use super::nouns::{ApiArgs, Output};
+use super::reply::{CommandResult, into_reply, not_found, note};
+use super::table::{json, printable};
+use super::target::Target;
+use super::{names, pages, values};
+use pontoon_net::clock;
+use pontoon_net::text::shell_word;
+use pontoon_net::tls::dial;
+use pontoon_net::worker_token::WorkerToken;
+use pontoon_proto::admin as pb;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// How long a command waits for the responding node to appear in the list of nodes.
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The maximum number of addresses in a token. A sidecar learns of the other nodes when it has attached.
+const TOKEN_NODES_MAX: usize = 8;
+
+/// The arguments of `pontoon worker token`.
+#[derive(clap::Args, Clone, Debug)]
+pub struct Options {
+    /// Name or id of the function.
+    function: String,
+    /// Name of the machine, for its key and its worker.
+    #[arg(long, value_name = "MACHINE")]
+    name: Option<String>,
+    /// Lifetime of the token. Its workers drain when it expires [default: none].
+    #[arg(long, value_name = "DURATION", value_parser = values::interval)]
+    expires_in: Option<Duration>,
+    /// Name or id of the version [default: the function's only active one].
+    #[arg(long, value_name = "NAME|UUID")]
+    version: Option<String>,
+    /// Home region of the worker [default: that of the node that responds].
+    #[arg(long, value_name = "NAME")]
+    region: Option<String>,
+    #[command(flatten)]
+    api: ApiArgs,
+}
+
+pub(super) async fn run(options: Options) -> CommandResult {
+    let api = &options.api;
+    let client = &mut client::connect(api).await?;
+    let entrance = Entrance::of(api, client, options.region.as_deref()).await?;
+    let function_id = names::function(api, client, options.function.clone()).await?;
+    let functions = into_reply(
+        api,
+        pages::functions(client, pb::ListFunctionsRequest::default()).await,
+    )?;
+    let function = functions
+        .into_iter()
+        .find(|one| names::is_same_id(&one.id, &function_id));
+    let function =
+        function.ok_or_else(|| not_found("function", &options.function, std::iter::empty()))?;
+    let request = pb::ListVersionsRequest {
+        function_id,
+        ..Default::default()
+    };
+    let mut versions = into_reply(api, pages::versions(client, request).await)?;
+    versions.retain(|version| match &options.version {
+        Some(text) => version.name == *text || names::is_same_id(&version.id, text),
+        None => version.state == "active",
+    });
+    let [version] = &versions[..] else {
+        let name = shell_word(&function.name);
+        let text = format!(
+            "{} versions of {name} match: give --version with one from `pontoon version list --function {name}`",
+            versions.len()
+        );
+        return Err(CommandError::new(Code::Usage, text));
+    };
+    let request = pb::CreateKeyRequest {
+        kind: "worker".into(),
+        tenant_id: function.tenant_id,
+        subject: options
+            .name
+            .as_ref()
+            .unwrap_or(&function.name)
+            .trim()
+            .to_owned(),
+        version_id: version.id.clone(),
+        expires_unix: options.expires_in.map_or(0, |time| {
+            clock::unix_seconds().saturating_add(time.as_secs())
+        }),
+        ..Default::default()
+    };
+    let created = into_reply(api, client.create_key(request).await)?;
+    let token = entrance.token(created.secret);
+    let id = created.key.map(|key| key.id).unwrap_or_default();
+    entrance.note_warnings();
+    note(&format!(
+        "the token can't be shown again; `pontoon key revoke {id}` revokes it"
+    ));
+    Ok(match api.output {
+        Output::Json => json(
+            &serde_json::json!({ "key_id": id, "url": entrance.access.url, "worker_token": token }),
+        ),
+        Output::Table | Output::Wide => {
+            instructions(&entrance.access, &token, options.name.as_deref())
+        }
+    })
+}
+
+/// The addresses and the CA by which clients and sidecars reach a cluster.
+pub(super) struct Entrance {
+    pub(super) access: pb::ClientAccess,
+    ca_file: Option<PathBuf>,
+    /// Has no key yet.
+    token: WorkerToken,
+    /// About the host of the URL.
+    warnings: Vec<String>,
+}
+
+impl Entrance {
+    pub(super) async fn of(
+        api: &ApiArgs,
+        client: &mut Client,
+        region: Option<&str>,
+    ) -> Result<Self, CommandError> {
+        let ca_file = Target::of(api)?.ca_file;
+        let authorities = ca_file.as_deref().map(dial::read_authorities).transpose();
+        let authorities =
+            authorities.map_err(|problem| CommandError::new(Code::Usage, problem.0))?;
+        let cluster = into_reply(api, client.get_cluster(pb::GetClusterRequest {}).await)?;
+        let nodes = nodes(api, client, &cluster.answered_by, region).await?;
+        let first = &nodes[0];
+        let of_first = cluster
+            .client_access
+            .iter()
+            .find(|access| access.node == first.name);
+        let access = cluster
+            .access
+            .as_ref()
+            .or(of_first)
+            .cloned()
+            .unwrap_or_else(|| assumed_access(&first.client));
+        let host = access
+            .url
+            .parse::<http::Uri>()
+            .ok()
+            .and_then(|url| Some(url.host()?.to_owned()))
+            .unwrap_or_default();
+
+        let mut addresses = Vec::from_iter(
+            nodes
+                .iter()
+                .take(TOKEN_NODES_MAX)
+                .map(|node| node.worker.clone()),
+        );
+        // The cluster's name outlasts its nodes. It is for sidecars too, unless they have hosts of their own.
+        if let Some((_, port)) = first.worker.rsplit_once(':')
+            && cluster.access.is_some()
+            && host_of(&first.worker) == host_of(&first.client)
+            && !addresses.contains(&format!("{host}:{port}"))
+        {
+            addresses.truncate(TOKEN_NODES_MAX - 1);
+            addresses.push(format!("{host}:{port}"));
+        }
+
+        let about_host = cluster
+            .warnings
+            .iter()
+            .filter(|one| one.what.split([' ', ',']).any(|word| word == host));
+        let mut warnings =
+            Vec::from_iter(about_host.map(|one| format!("{}: {}", one.what, one.cure)));
+        if warnings.is_empty()
+            && cluster
+                .certificates
+                .iter()
+                .any(|one| one.host == host && one.expires_unix == 0)
+        {
+            warnings.push(format!(
+                "{host} has no public certificate yet: see `pontoon cluster health`"
+            ));
+        }
+        let token = WorkerToken {
+            key: String::new(),
+            region: first.region.clone(),
+            nodes: addresses,
+            authorities: authorities.unwrap_or_default(),
+        };
+        Ok(Self {
+            access,
+            ca_file,
+            token,
+            warnings,
+        })
+    }
+
+    pub(super) fn token(&self, key: String) -> String {
+        WorkerToken {
+            key,
+            ..self.token.clone()
+        }
+        .expose()
+    }
+
+    /// The CA file that clients need, if any.
+    pub(super) fn ca_of_clients(&self) -> Option<&Path> {
+        self.ca_file
+            .as_deref()
+            .filter(|_| self.access.needs_cluster_ca)
+    }
+
+    pub(super) fn note_warnings(&self) {
+        for warning in &self.warnings {
+            note(&format!("warning: {}", printable(warning)));
+        }
+    }
+}
+
+/// The shell command that attaches a worker.
+pub(super) fn instructions(access: &pb::ClientAccess, token: &str, name: Option<&str>) -> String {
+    // curl would reject the script's own URL if it had the cluster's CA.
+    let command = if access.has_installer && !access.needs_cluster_ca {
+        let script = shell_word(&format!("{}/.pontoon/install", access.url));
+        format!("curl -fsS {script} | PONTOON_WORKER_TOKEN={token} sh -s --")
+    } else {
+        format!("PONTOON_WORKER_TOKEN={token} pontoon sidecar")
+    };
+    let name = name.map_or_else(String::new, |name| format!(" --name {}", shell_word(name)));
+    format!(
+        "# On the worker's machine, with the address of your server:\n{command}{name} --worker 127.0.0.1:8000\n"
+    )
+}
+
+/// The cluster's nodes, at least one. Those of the workers' region come first.
+async fn nodes(
+    api: &ApiArgs,
+    client: &mut Client,
+    responder: &str,
+    region: Option<&str>,
+) -> Result<Vec<pb::Node>, CommandError> {
+    // A node of a new cluster registers its addresses a moment after the cluster is healthy.
+    let deadline = clock::now() + REGISTRATION_TIMEOUT;
+    let mut nodes = loop {
+        let mut nodes = into_reply(api, client.list_nodes(pb::ListNodesRequest {}).await)?.nodes;
+        nodes.retain(|node| node.standing != "removed" && !node.worker.is_empty());
+        if nodes.iter().any(|node| node.name == responder) || clock::now() >= deadline {
+            break nodes;
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    };
+    let own = nodes.iter().find(|node| node.name == responder);
+    let Some(region) = region
+        .or(own.map(|node| node.region.as_str()))
+        .map(str::to_owned)
+    else {
+        let text = "the cluster is still starting: wait until `pontoon cluster health` succeeds";
+        return Err(CommandError::new(Code::NotNow, text));
+    };
+    if !nodes.iter().any(|node| node.region == region) {
+        let regions: std::collections::BTreeSet<&str> =
+            nodes.iter().map(|node| node.region.as_str()).collect();
+        return Err(not_found("region", &region, regions.into_iter()));
+    }
+    nodes.sort_by_key(|node| (node.region != region, !node.reachable));
+    Ok(nodes)
+}
+
+/// Nodes up to 0.3.0 don't say whether a client address has TLS, so its port decides.
+pub(super) fn assumed_access(address: &str) -> pb::ClientAccess {
+    let has_tls = matches!(address.rsplit_once(':'), Some((_, "443" | "10443")));
+    pb::ClientAccess {
+        url: format!("{}://{address}", if has_tls { "https" } else { "http" }),
+        needs_cluster_ca: has_tls,
+        ..Default::default()
+    }
+}
