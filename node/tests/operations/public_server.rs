@@ -12,7 +12,7 @@ fn assert_contains_all(output: &str, expected: &[&str]) {
 }
 
 #[test]
-fn o_acm_1_o_acm_2_o_acm_4_o_ins_1_k_con_12_three_lines_serve_clients_that_trust_only_the_public_ca()
+fn o_acm_1_o_acm_2_o_acm_4_o_adm_1_o_ins_1_k_con_12_three_lines_serve_clients_that_trust_only_the_public_ca()
  {
     let Some(python) = python::interpreter() else {
         return;
@@ -50,6 +50,16 @@ fn o_acm_1_o_acm_2_o_acm_4_o_ins_1_k_con_12_three_lines_serve_clients_that_trust
             r#"link after the renewal: "id":"org/parrot""#,
             "stranger's orders: 0",
             "keys in logs and exports: 0",
+            "gw.example.com has a new certificate",
+            "audit: node node-2",
+            "another node's URL: https://gw.example.com\n",
+            "link without a key: org/parrot",
+            "this is the last admin key",
+            "as the packaged sidecar: pontoon: only root and the node's user",
+            "a node is running\n  /etc/pontoon/node.toml already exists",
+            "Keys that were revoked since then are valid again",
+            "restored: serial=",
+            "renamed: healthy: 1 nodes",
         ],
     );
     if std::env::var_os("PONTOON_CHROMIUM").is_some() {
@@ -77,6 +87,13 @@ fn k_ops_3_service_is_checked_installed_upgraded_and_removed() {
             "same user: Restarting the sidecar. Its sessions are kept",
             "with a dead node: Some nodes have failed the check",
             "--user \"nobody-such\" does not exist",
+            "without options: Restarting the sidecar. Its sessions are kept",
+            "finds no program no-such; to run it as you have tried it, add --user",
+            "The worker gets these variables: CUDA_VISIBLE_DEVICES, MINE",
+            "unless you add --env NAME: HF_TOKEN",
+            "Its last lines:\n  out of memory on GPU 1 x\n",
+            "The previous service is restored",
+            "after the failure: active, with 0 commands",
             "after uninstall: []",
         ],
     );
