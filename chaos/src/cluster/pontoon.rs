@@ -122,6 +122,21 @@ impl Pontoon {
         self.world.create_function(policy).await
     }
 
+    /// Lets these models select a function.
+    pub async fn add_aliases(&self, function: &Function, aliases: &[&str]) -> Result<(), Error> {
+        let mut admin = self.world.admin(0);
+        for alias in aliases {
+            let request = pb::SetAliasRequest {
+                function_id: function.id.clone(),
+                alias: (*alias).to_owned(),
+                present: true,
+                dry_run: false,
+            };
+            admin.set_alias(request).await?;
+        }
+        Ok(())
+    }
+
     /// Starts a sidecar for a worker of the function.
     pub fn attach(&self, worker: u16, slots: u32) -> Result<Process, Error> {
         self.attach_as(&worker.to_string(), worker, slots)

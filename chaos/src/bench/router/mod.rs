@@ -207,7 +207,9 @@ impl System {
             None => {
                 let program = pontoon::program(options.common.pontoon.clone())?;
                 let nodes = cluster.insert(Pontoon::start(&home, &program).await?);
-                let key = nodes.openai_function(workload.slots).await?.key;
+                let function = nodes.openai_function(workload.slots).await?;
+                nodes.add_aliases(&function, &MODELS).await?;
+                let key = function.key;
                 let entry = |node| Endpoint::of_openai(nodes.client(node), &key);
                 entries = (0..options.nodes.into())
                     .map(entry)

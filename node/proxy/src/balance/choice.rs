@@ -326,7 +326,11 @@ impl<'a> Choice<'a> {
             Order::Conversation { .. } => {
                 let preferred = preferred(&|_| true)?;
                 let worker = self.workers.get(&preferred)?;
-                let waits = worker.awaits_first_grant(self.now) && waited < patience(worker);
+                // Loading a model takes far longer than moving a credit.
+                let saves_a_swap =
+                    load(id, self.workers.get(&id)?).swaps && !load(preferred, worker).swaps;
+                let waits = (worker.awaits_first_grant(self.now) || saves_a_swap)
+                    && waited < patience(worker);
                 (!waits).then_some(Pick {
                     id,
                     is_forced: preferred != id,

@@ -102,3 +102,18 @@ fn c_any_9_worker_that_last_ran_another_model_counts_as_busier() {
         assert_ne!(t.call(of_model(1)), red);
     }
 }
+
+#[test]
+fn c_any_9_turn_waits_for_a_credit_rather_than_load_its_model_elsewhere() {
+    let mut t = Test::new(&[0, 0]);
+    t.apply(0, grant(4, 0));
+    t.apply(1, grant(0, 0));
+    t.worker(0).last_model = Some(1);
+    t.worker(1).last_model = Some(2);
+    let mut need = turn(1, None);
+    need.preference.model = Some(2);
+    t.wait(need, "call");
+    assert_eq!((t.serve(), t.demand(1).waiting), (None, 1));
+    t.apply(1, grant(1, 0));
+    assert_eq!(t.serve(), Some(("call", worker(1))));
+}
