@@ -237,6 +237,35 @@ fn c_tok_5_management_routes_need_a_key() {
 }
 
 #[test]
+fn c_tok_5_only_the_owners_keys_manage_the_server_and_list_its_objects() {
+    run(async |sim| {
+        let (fixture, function) = start(&sim, &["--api", "openai"]).await;
+        let visitor = with_credential(&function, &token(&fixture, &function).await);
+        fixture.admin(&["tenant", "create", "partner"]).await;
+        fixture
+            .admin(&["function", "share", "app", "--tenant", "partner"])
+            .await;
+        let guest = with_credential(
+            &function,
+            &fixture.client_key("partner", "bob").await.secret,
+        );
+        for (caller, status) in [(&function, 200), (&visitor, 403), (&guest, 403)] {
+            for (path, status) in [
+                ("/slots", status),
+                ("/v1/files", status),
+                ("/v1/files/file-1", 200),
+            ] {
+                assert_eq!(
+                    fixture.get(0, path, &caller.headers(&[])).await.status,
+                    status,
+                    "{path}"
+                );
+            }
+        }
+    });
+}
+
+#[test]
 fn c_key_6_empty_restriction_is_an_error() {
     run(async |sim| {
         let (fixture, _) = start(&sim, &[]).await;

@@ -1,8 +1,9 @@
-//! Recognizes the management routes of LLM servers, which session tokens can't use (C-TOK-5). These routes change a server
+//! Recognizes the management routes of LLM servers, which session tokens and guests can't use (C-TOK-5). These routes change a server
 //! for all its users, or disclose other users' data. Pure.
 //!
 //! The routes are those of Ollama 0.33, vLLM 0.36, SGLang 0.5 and 1.0, and llama.cpp's server at commit `f5e6915c2`.
 
+use super::openai_path::KINDS;
 use http::{Method, Uri};
 
 /// Routes for any method: SGLang accepts `GET` for many changes. A final `*` matches any text.
@@ -132,8 +133,15 @@ const GRPC_INFERENCE: &[&str] = &[
     "listmodels",
 ];
 
-/// Whether a request may reach a management route, on any of these servers or through a proxy that normalizes paths.
-pub(crate) fn is_management(method: &Method, uri: &Uri) -> bool {
+/// Whether a request is only for the tenant that owns the server: it manages that, or lists the stored objects of all users.
+pub(crate) fn is_for_owner(method: &Method, uri: &Uri) -> bool {
+    let is_list = |segments: &[&str]| matches!(segments, [.., "v1", kind] if KINDS.contains(kind));
+    is_management(method, uri)
+        || matches!(*method, Method::GET | Method::HEAD) && in_any_spelling(uri, is_list)
+}
+
+/// Whether a path's segments match, as any of these servers may read them, or a proxy that normalizes paths.
+fn in_any_spelling(uri: &Uri, matches: impl Fn(&[&str]) -> bool) -> bool {
     // A proxy in front of the server may decode once more.
     let path = decode(&decode(uri.path())).to_ascii_lowercase();
     let segments = path.split(['/', '\\']).map(|segment| {
@@ -150,6 +158,11 @@ pub(crate) fn is_management(method: &Method, uri: &Uri) -> bool {
             _ => resolved.push(segment),
         }
     }
+    matches(&literal) || matches(&resolved)
+}
+
+/// Whether a request may reach a management route.
+pub(crate) fn is_management(method: &Method, uri: &Uri) -> bool {
     let has_parameter = |wanted: &str| {
         let mut parameters = uri
             .query()
@@ -164,10 +177,7 @@ pub(crate) fn is_management(method: &Method, uri: &Uri) -> bool {
         .query()
         .is_some_and(|query| decode(query).contains("reload="));
     let is_read = matches!(*method, Method::GET | Method::HEAD) && !reloads;
-    has_parameter("autoload")
-        || [literal, resolved]
-            .iter()
-            .any(|segments| matches_route(segments, is_read))
+    has_parameter("autoload") || in_any_spelling(uri, |segments| matches_route(segments, is_read))
 }
 
 fn matches_route(segments: &[&str], is_read: bool) -> bool {
@@ -258,6 +268,24 @@ mod tests {
             "POST /sglang.runtime.v1.SglangService/FlushCache",
         ];
         check(&requests, true);
+    }
+
+    #[test]
+    fn c_tok_5_lists_of_objects_are_for_the_owner_in_every_spelling() {
+        for (method, target, expected) in [
+            (Method::GET, "/v1/files?limit=1", true),
+            (Method::HEAD, "/llm/V1/%76ideos/", true),
+            (Method::GET, "/v1/batches/b/..", true),
+            (Method::GET, "/v1/responses;a", true),
+            (Method::GET, "/v1/files/file-1", false),
+            (Method::POST, "/v1/files", false),
+        ] {
+            assert_eq!(
+                is_for_owner(&method, &target.parse().unwrap()),
+                expected,
+                "{target}"
+            );
+        }
     }
 
     #[test]
