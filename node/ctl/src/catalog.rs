@@ -172,10 +172,10 @@ pub enum KeyVerb {
     /// Example: pontoon key create --kind client --tenant acme --subject ada --expires-in 90d
     Create {
         /// Kind of key, which determines its permissions.
-        #[arg(long, value_enum)]
+        #[arg(long, value_enum, default_value_t = KeyKind::Client)]
         kind: KeyKind,
-        /// Tenant of a client or worker key.
-        #[arg(long, value_name = "NAME|UUID", required_if_eq_any([("kind", "client"), ("kind", "worker")]))]
+        /// Tenant of a client or worker key [default: the only one].
+        #[arg(long, value_name = "NAME|UUID")]
         tenant: Option<String>,
         /// Name of the key's holder; workers receive it as `nvcf-sub`.
         #[arg(long, default_value = "", hide_default_value = true)]
@@ -223,7 +223,7 @@ pub enum KeyVerb {
     /// Revokes a key: new calls with it are rejected, and its workers drain. Calls in flight and workers' sessions continue;
     /// `pontoon session end --key` ends a client key's.
     Revoke {
-        /// Id of the key, not its secret.
+        /// Id or subject of the key, not its secret.
         id: String,
         /// Revoke it even if it is the last admin key.
         #[arg(long)]

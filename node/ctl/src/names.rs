@@ -28,6 +28,64 @@ pub(super) async fn tenant(
     )
 }
 
+/// The id of a cluster's only tenant.
+pub(super) async fn only_tenant(
+    api: &ApiArgs,
+    client: &mut Client,
+) -> Result<String, CommandError> {
+    let all = into_reply(
+        api,
+        pages::tenants(client, pb::ListTenantsRequest::default()).await,
+    )?;
+    match &all[..] {
+        [only] => Ok(only.id.clone()),
+        _ => Err(CommandError::new(
+            Code::Usage,
+            format!(
+                "--tenant is missing, and the cluster has {}: see `pontoon tenant list`",
+                all.len()
+            ),
+        )),
+    }
+}
+
+/// The id of a key, from its id, or from the subject of one that is not revoked.
+pub(super) async fn key(
+    api: &ApiArgs,
+    client: &mut Client,
+    text: String,
+) -> Result<String, CommandError> {
+    // An error would repeat a secret.
+    if text.is_empty()
+        || text.contains(pontoon_proto::key::PREFIX)
+        || Uuid::try_parse(&text).is_ok()
+    {
+        return Ok(text);
+    }
+    let mut all = into_reply(
+        api,
+        pages::keys(client, pb::ListKeysRequest::default()).await,
+    )?;
+    all.retain(|key| !key.revoked && key.subject == text);
+    match &all[..] {
+        [] => Err(CommandError::new(
+            Code::Usage,
+            "no valid key has that id or subject: see `pontoon key list`",
+        )),
+        [only] => Ok(only.id.clone()),
+        _ => {
+            let shown = Vec::from_iter(all.iter().map(|key| format!("{} ({})", key.id, key.kind)));
+            Err(CommandError::new(
+                Code::Usage,
+                format!(
+                    "several keys have that subject; give the id of one: {}",
+                    shown.join(", ")
+                ),
+            ))
+        }
+    }
+}
+
 /// The id of a function, from its id or its name, which must be unambiguous. An empty text stays empty.
 pub(super) async fn function(
     api: &ApiArgs,

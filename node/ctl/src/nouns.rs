@@ -451,7 +451,7 @@ pub enum WorkerVerb {
     ///
     /// The drain lasts as long as the worker's id. Example: pontoon worker drain gpu-7 --wait
     Drain {
-        /// Id or name of the worker.
+        /// Id, name or host of the worker.
         id: String,
         /// Wait until the worker has no sessions and no calls.
         #[arg(long)]
@@ -467,7 +467,7 @@ pub enum WorkerVerb {
     },
     /// Returns a drained worker to service.
     Undrain {
-        /// Id or name of the worker.
+        /// Id, name or host of the worker.
         id: String,
         /// Show the worker, but change nothing.
         #[arg(long)]
@@ -477,7 +477,7 @@ pub enum WorkerVerb {
     },
     /// Closes a worker's tunnels and ends its sessions. Revoke its key first, or its sidecar attaches again.
     Evict {
-        /// Id or name of the worker, as `worker list` shows it.
+        /// Id, name or host of the worker, as `worker list` shows it.
         id: String,
         /// Show the worker, but don't evict it.
         #[arg(long)]

@@ -77,7 +77,7 @@ async fn end(options: EndSessions) -> CommandResult {
     let is_by_id = options.id.is_some();
     let request = pb::EndSessionRequest {
         request_id: options.id.unwrap_or_default(),
-        key_id: options.key.unwrap_or_default(),
+        key_id: super::names::key(api, &mut client, options.key.unwrap_or_default()).await?,
         tenant: options.tenant.unwrap_or_default(),
         subject: options.subject.unwrap_or_default(),
         dry_run,

@@ -208,7 +208,12 @@ async fn key(verb: KeyVerb) -> CommandResult {
                 KeyKind::Admin => "admin",
             };
             let mut client = client::connect(&api).await?;
-            let tenant = names::tenant(&api, &mut client, tenant.unwrap_or_default()).await?;
+            let tenant = match tenant {
+                None if matches!(kind, "client" | "worker") => {
+                    names::only_tenant(&api, &mut client).await?
+                }
+                tenant => names::tenant(&api, &mut client, tenant.unwrap_or_default()).await?,
+            };
             let mut function_ids = Vec::with_capacity(function.len());
             for name in function {
                 function_ids.push(names::function_of(&api, &mut client, &tenant, name).await?);
@@ -271,6 +276,7 @@ async fn key(verb: KeyVerb) -> CommandResult {
             api,
         } => {
             let mut client = client::connect(&api).await?;
+            let id = names::key(&api, &mut client, id).await?;
             let unchanged = unchanged::revoke(&mut client, &id).await;
             let request = pb::RevokeKeyRequest {
                 id,

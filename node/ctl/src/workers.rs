@@ -15,6 +15,15 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How many consecutive polls must find a worker empty: the counts of stateless calls at other nodes are up to a second old.
 const EMPTY_POLLS: u32 = 3;
 
+const WORKER_SHORT: &[&str] = &[
+    "id",
+    "name",
+    "region",
+    "state",
+    "slots_used",
+    "slots",
+    "host",
+];
 const WORKER: &[&str] = &[
     "id",
     "name",
@@ -56,7 +65,17 @@ pub(super) async fn run(verb: WorkerVerb) -> CommandResult {
             };
             let mut client = client::connect(&api).await?;
             let reply = into_reply(&api, pages::workers(&mut client, request).await)?;
-            Ok(list(api.output, &reply, WORKER))
+            let has_problem = reply.iter().any(|worker| !worker.problem.is_empty());
+            let short = [WORKER_SHORT, if has_problem { &["problem"] } else { &[] }].concat();
+            Ok(list(
+                api.output,
+                &reply,
+                if api.output == Output::Wide {
+                    WORKER
+                } else {
+                    &short
+                },
+            ))
         }
         WorkerVerb::Closes {
             worker,

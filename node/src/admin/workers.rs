@@ -15,6 +15,9 @@ use pontoon_raft::group::Group;
 use pontoon_raft::machine::ACCESS_FORMAT;
 use tonic::Status;
 
+/// The number of workers that the error for an ambiguous name lists.
+const CANDIDATES_MAX: usize = 10;
+
 impl Context {
     pub(super) async fn drain_worker(
         &self,
@@ -52,23 +55,44 @@ impl Context {
         Ok(self.show_worker(&self.catalog(), &directory, worker))
     }
 
-    /// The worker with this id, or the only one with this name, and the group of its region.
+    /// The worker with this id, or the only one with this name or else on this host, and the group of its region.
     pub(super) fn worker_named(&self, text: &str) -> Result<(Group<Directory>, WorkerId), Status> {
         let id = text.parse().ok();
-        let mut found = Vec::new();
+        let mut named = Vec::new();
+        let mut hosted = Vec::new();
         for (_, group) in self.cluster.regions() {
             let directory = group.state();
-            let named = directory
-                .workers()
-                .filter(|worker| id == Some(worker.id) || *worker.name == *text);
-            found.extend(named.map(|worker| (group.clone(), worker.id)));
+            for worker in directory.workers() {
+                let host = directory
+                    .sidecar_host(worker.id)
+                    .map_or("", |host| &host.name);
+                let found = || {
+                    (
+                        group.clone(),
+                        worker.id,
+                        format!("{} ({} on {host})", worker.id, worker.name),
+                    )
+                };
+                if id == Some(worker.id) || *worker.name == *text {
+                    named.push(found());
+                } else if !host.is_empty() && host.eq_ignore_ascii_case(text) {
+                    hosted.push(found());
+                }
+            }
         }
-        match (found.pop(), found.len()) {
-            (None, _) => Err(unknown("worker", &format!("{text:?}"))),
-            (Some(only), 0) => Ok(only),
-            (_, others) => Err(Status::invalid_argument(format!(
-                "{} workers are named {text:?}: give the id from `pontoon worker list`",
-                others + 1
+        match &(if named.is_empty() { hosted } else { named })[..] {
+            [] => Err(unknown("worker", &format!("{text:?}"))),
+            [(group, id, _)] => Ok((group.clone(), *id)),
+            several => Err(Status::invalid_argument(format!(
+                "{} workers are named {text:?}: give the id or the host of one: {}",
+                several.len(),
+                Vec::from_iter(
+                    several
+                        .iter()
+                        .take(CANDIDATES_MAX)
+                        .map(|(.., shown)| &**shown)
+                )
+                .join(", ")
             ))),
         }
     }
