@@ -6,11 +6,12 @@ use pontoon_ctl::node_config::{AGREED_SETTINGS, CLUSTER_HOST};
 use pontoon_proto::admin as pb;
 use pontoon_proto::peer::NodeState;
 use pontoon_proxy::health::Problem;
-use pontoon_raft::catalog::Catalog;
+use pontoon_raft::catalog::command::VersionState;
+use pontoon_raft::catalog::{Catalog, Claim, base_name};
 use pontoon_raft::directory::command::DrainReason;
 use pontoon_raft::directory::worker::Worker;
 use pontoon_raft::outlook;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 impl Context {
     /// The warnings of all nodes that respond, of trusts, of functions, and of workers.
@@ -21,7 +22,7 @@ impl Context {
         let states: Vec<_> = states.collect();
         let disagreements = disagreements(&states);
         // All nodes report the same failed orders.
-        let mut seen = std::collections::BTreeSet::new();
+        let mut seen = BTreeSet::new();
         let of_nodes = states
             .into_iter()
             .flat_map(|(_, state)| state.warnings)
@@ -38,6 +39,7 @@ impl Context {
         let mut warnings: Vec<pb::Warning> = self.function_warnings(catalog);
         warnings.extend(of_nodes.chain(disagreements).chain(of_trusts));
         warnings.extend(too_few_regions(catalog));
+        warnings.extend(model_conflicts(catalog));
         for (_, group) in self.cluster.regions() {
             let directory = group.state();
             warnings.extend(directory.workers().filter_map(|worker| {
@@ -80,6 +82,54 @@ impl Context {
             .flatten()
             .collect()
     }
+}
+
+/// One warning for each set of a tenant's functions whose workers list the same model (C-MOD-5).
+fn model_conflicts(catalog: &Catalog) -> Vec<pb::Warning> {
+    let mut claims: BTreeMap<_, Vec<&str>> = BTreeMap::new();
+    let mut declared = BTreeSet::new();
+    for function in catalog.functions() {
+        let active = catalog
+            .versions_of(function.id)
+            .filter(|one| one.state == VersionState::Active);
+        for models in active.filter_map(|one| catalog.models(one.id)) {
+            declared.extend(
+                models
+                    .only()
+                    .iter()
+                    .map(|name| (function.tenant, base_name(name))),
+            );
+            for model in models
+                .entries()
+                .filter(|model| models.claim(&model.id) == Some(Claim::Listed))
+            {
+                let names = claims
+                    .entry((function.tenant, base_name(&model.id)))
+                    .or_default();
+                names.extend(Some(&*function.name).filter(|name| names.last() != Some(name)));
+            }
+        }
+    }
+    claims.retain(|key @ (tenant, model), names| {
+        names.len() > 1
+            && !declared.contains(key)
+            && catalog.functions_named(*tenant, model).next().is_none()
+    });
+    let by_functions = BTreeMap::from_iter(
+        claims
+            .into_iter()
+            .map(|((tenant, model), names)| ((tenant, names), model)),
+    );
+    let warn = |((_, names), model): ((_, Vec<&str>), &str)| pb::Warning {
+        what: format!(
+            "the workers of the functions {} list the model {model}, so calls that name no function get 404",
+            names.join(", ")
+        ),
+        cure: "give it to one of them with `pontoon function alias`, or use a key for one function"
+            .to_owned(),
+        ..Default::default()
+    };
+    by_functions.into_iter().map(warn).collect()
 }
 
 fn too_few_regions(catalog: &Catalog) -> Option<pb::Warning> {

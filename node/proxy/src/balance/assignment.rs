@@ -33,6 +33,9 @@ pub trait Balance: Send + Sync + 'static {
     /// The reason why a call or a new session has timed out in its queue (C-QUE-3).
     fn explain(&self, request: &CallRequest) -> &'static str;
 
+    /// Whether a worker of the request's versions takes calls, and has not failed.
+    fn has_ready_worker(&self, request: &CallRequest) -> bool;
+
     /// The workers of a version that take calls, the nearest first.
     fn workers(&self, version: VersionId) -> Vec<WorkerId>;
 
@@ -96,6 +99,13 @@ impl Balance for Balancer {
 
     fn explain(&self, request: &CallRequest) -> &'static str {
         self.timeout_reason(request)
+    }
+
+    fn has_ready_worker(&self, request: &CallRequest) -> bool {
+        request
+            .versions
+            .iter()
+            .any(|version| self.works(request, version.id))
     }
 
     fn workers(&self, version: VersionId) -> Vec<WorkerId> {

@@ -1,4 +1,4 @@
-//! Explains why a call or a new session got no slot before its deadline (C-QUE-3).
+//! Explains why a call or a new session got no slot before its deadline (C-QUE-3), and whether a version has a worker that works.
 
 use super::Balancer;
 use super::assignment::need;
@@ -31,6 +31,23 @@ impl Balancer {
             Reason::Failed => "workers have failed",
             Reason::Busy => "all slots busy",
         }
+    }
+
+    /// Reads the directories, because this node may have no credit streams yet.
+    pub(super) fn works(&self, request: &CallRequest, id: VersionId) -> bool {
+        let cluster = &self.0.limiter.cluster;
+        let mut ready = Vec::new();
+        for (one, group) in admission::candidates(cluster, &self.0.region, &request.versions) {
+            if one.version.id == id {
+                ready.extend(group.state().ready_workers_of(id));
+            }
+        }
+        let ejects = cluster.catalog().state().ejects(id);
+        let health = self.0.upstream.port.health.version(id);
+        let states = health.states(&None, || ready.clone(), ejects, clock::now());
+        ready
+            .iter()
+            .any(|worker| states.get(worker).is_none_or(|state| state.is_working()))
     }
 
     fn reason(&self, request: &CallRequest, id: VersionId) -> Reason {

@@ -29,9 +29,10 @@ impl Version {
         loop {
             *self.used.lock() = Some(clock::now());
             match self.any_worker(&need) {
-                Some(worker) => match worker.unslotted_stream().await {
+                Some(worker) => match worker.unslotted_stream(need.kind).await {
                     Ok(found) => return Ok(found),
                     Err(TunnelError::Full) => return Err(Fault::RateExceeded),
+                    Err(TunnelError::SpeaksHttp1) => return Err(Fault::WorkerSpeaksHttp1),
                     // Another worker may be reachable.
                     Err(_) => {}
                 },

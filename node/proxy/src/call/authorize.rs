@@ -37,6 +37,8 @@ pub(super) enum LocalStep {
     /// Read the request's content, and authorize again.
     ReadContent(User, Limits),
     Mint(Caller),
+    /// Respond to a health check with whether its function is serving.
+    Health(bool),
     Respond(Response<Bytes>),
 }
 
@@ -205,11 +207,14 @@ impl<J: SessionService> Call<'_, J> {
             self.log.reason = Some("the request's host belongs to another function");
             return Err(Fault::NotAuthorized);
         }
-        if caller.session_token().is_some()
+        let is_owner = caller.session_token().is_none() && caller.tenant == terms.function.tenant;
+        if !is_owner
             && terms.interfaces.any_openai()
-            && management::is_management(&self.parts.method, &self.parts.uri)
+            && management::is_for_owner(&self.parts.method, &self.parts.uri)
         {
-            self.log.reason = Some("session tokens can't use the worker's management routes");
+            self.log.reason = Some(
+                "session tokens and guests can't use the worker's management routes, or list its objects",
+            );
             return Err(Fault::NotAuthorized);
         }
         Ok(())

@@ -36,6 +36,7 @@ pub use rewrite::headers::{CookiePolicy, SUBJECT_RULE, is_unambiguous_subject};
 pub use route::buffer_budget::BufferBudget;
 pub use route::holder::Objects;
 
+use crate::admission::Eligible;
 use crate::session::SessionHandle as _;
 use crate::session::SessionService;
 use crate::telemetry::access_log::{AccessLog, Ending};
@@ -84,6 +85,8 @@ struct Call<'a, J: SessionService> {
     has_outdated_terms: bool,
     /// The log's `reason` is also sent to the client.
     has_public_reason: bool,
+    /// It is a health check with a credential, which may select a function.
+    is_probe: bool,
 }
 
 /// Serves one call of a connection.
@@ -108,6 +111,8 @@ pub(crate) fn serve<J: SessionService>(
         let _gauge = gauge;
         let mut exchange = Exchange::new(body, responder, connection.held.clone());
         let is_unhealthy = || cx.is_unhealthy();
+        let is_serving = || draining.stage() == Stage::Serving && !is_unhealthy();
+        let is_probe = local::probe::has_credential(&parts) && is_serving();
         let ending = if local::watches_health(&parts) {
             Box::pin(local::watch_health(
                 &mut exchange,
@@ -116,12 +121,10 @@ pub(crate) fn serve<J: SessionService>(
             ))
             .await;
             Ending::Here
-        } else if let Some((response, trailers)) = local::answer(
-            &parts,
-            cx.commit,
-            || draining.stage() == Stage::Serving && !is_unhealthy(),
-            || cx.catalog.is_withdrawn(),
-        ) {
+        } else if !is_probe
+            && let Some((response, trailers)) =
+                local::answer(&parts, cx.commit, is_serving, || cx.catalog.is_withdrawn())
+        {
             exchange.answer(response, trailers);
             Ending::Here
         } else if let Some(installer) = local::install::requested(&cx, &parts) {
@@ -145,6 +148,7 @@ pub(crate) fn serve<J: SessionService>(
                 is_session_issued: false,
                 has_outdated_terms: false,
                 has_public_reason: false,
+                is_probe,
             };
             let ending = {
                 let run = pin!(call.run(&mut exchange, &mut draining));
@@ -225,6 +229,12 @@ impl<J: SessionService> Call<'_, J> {
         {
             held.joined.mark_cut();
         }
+        if let (Eligible::WithModel(model), None) =
+            (&prepared.request.eligible, &prepared.request.model)
+            && matches!(&ending, Ending::Carried(End::Whole(status)) if status.is_success())
+        {
+            self.keep_model(&prepared.caller, &prepared.terms.function, model);
+        }
         self.end_session_if_due(&prepared, &ending);
         ending
     }
@@ -248,10 +258,16 @@ impl<J: SessionService> Call<'_, J> {
     async fn run_local(&mut self, exchange: &mut Exchange, step: LocalStep) -> Option<Ending> {
         let response = match step {
             LocalStep::Respond(response) => Ok(Some(response)),
+            LocalStep::Health(is_serving) => {
+                let (response, trailers) = local::probe::response(self.parts, is_serving);
+                exchange.answer(response, trailers);
+                return Some(Ending::Here);
+            }
             LocalStep::Mint(caller) => self.mint(exchange, &caller).await,
             LocalStep::ReadContent(user, limits) => {
                 match self.read_content(exchange, user, limits).await {
                     Ok(Some(content)) => {
+                        self.log.requested_model.clone_from(&content.fields.model);
                         self.content = Some(Box::new(content));
                         return None;
                     }

@@ -5,6 +5,7 @@ use super::Call;
 use super::authorize::{Authorized, LocalStep};
 use super::exchange::upgrade::Upgrade;
 use super::fault::ErrorBody;
+use super::local::probe;
 use super::rewrite::request_head;
 use super::rewrite::request_head::CredentialSource;
 use super::route::admit::{self, Terms};
@@ -69,6 +70,11 @@ impl<'a, J: SessionService> Call<'a, J> {
         has_body: bool,
     ) -> Result<Next<J::Handle>, CallError> {
         let upgrade = Upgrade::wanted(self.parts, can_upgrade, random::bytes)?;
+        if self.is_probe
+            && let Some(is_serving) = Box::pin(self.probe(head)).await
+        {
+            return Ok(Next::Local(Box::new(LocalStep::Health(is_serving))));
+        }
         let (caller, mut terms) = match self.authorize(head).await? {
             Authorized::Call(caller, terms) => (caller, terms),
             Authorized::Local(step) => return Ok(Next::Local(step)),
@@ -85,7 +91,7 @@ impl<'a, J: SessionService> Call<'a, J> {
         self.check_target(head, &caller, &terms).await?;
         let mut lookup = {
             let mut eligible = Eligible::All;
-            if self.may_narrow(&terms) {
+            if !self.is_probe && self.may_narrow(&terms) {
                 let narrow = self.narrow(&caller, &mut terms, head, has_body, upgrade.is_some());
                 eligible = match Box::pin(narrow).await? {
                     Narrowed::To(eligible) => eligible,
@@ -107,6 +113,11 @@ impl<'a, J: SessionService> Call<'a, J> {
         let absorbs = head.absorb && matches!(self.parts.method, Method::POST | Method::DELETE);
         let located = match (lookup.choose_stateless(), absorbs) {
             (true, true) => return Err(Fault::NoSessions.into()),
+            (true, false) if lookup.request.unslotted && lookup.request.kind == CallKind::Grpc => {
+                Box::pin(self.assign_or_queue(&mut lookup.request))
+                    .await
+                    .map_err(CallError::from)
+            }
             (true, false) => self.assign(&lookup.request).await.map_err(CallError::from),
             (false, true) => {
                 let absorbed = Box::pin(lookup.absorb(&self.parts.method)).await;
@@ -217,7 +228,12 @@ impl<'a, J: SessionService> Call<'a, J> {
                 .iter()
                 .any(|one| !self.cx.catalog.state().stateless(one.id));
         if is_timeout && error.session.is_none() && !is_resume {
-            self.log.reason = Some(self.cx.balancer.explain(&lookup.request));
+            let reason = self.cx.balancer.explain(&lookup.request);
+            self.log.reason = Some(reason);
+            // SDKs show only the message.
+            if self.format.body == ErrorBody::Json && self.format.dialect == Dialect::Plain {
+                self.format.detail = Some(Box::new(reason.to_owned()));
+            }
             self.has_public_reason = true;
         }
     }
@@ -314,11 +330,17 @@ impl<'a, J: SessionService> Call<'a, J> {
         request.private = admit::any_private(catalog, &terms.versions);
         // A stored object exists on one version only, so the weights don't apply.
         request.named = version.is_some() || matches!(eligible, Eligible::Only(_));
-        request.unslotted = !is_upgrade
-            && head.dialect == Dialect::Plain
-            && terms.interfaces.all(interface::is_openai)
-            && (!has_body || self.content.is_some())
-            && openai_path::is_unslotted(self.parts, has_body);
+        request.unslotted = match kind {
+            CallKind::Upgrade => false,
+            CallKind::Grpc => probe::is_health_or_reflection(self.parts.uri.path()),
+            CallKind::Plain => {
+                self.is_probe && !has_body
+                    || head.dialect == Dialect::Plain
+                        && terms.interfaces.all(interface::is_openai)
+                        && (!has_body || self.content.is_some())
+                        && openai_path::is_unslotted(self.parts, has_body)
+            }
+        };
         if request.unslotted {
             // Such a call always dials.
             request.deadline = request.deadline.max(began + crate::timeouts::FIRST_TUNNEL);
@@ -326,9 +348,12 @@ impl<'a, J: SessionService> Call<'a, J> {
         request.shared = shared;
         request.name = name;
         if eligible != Eligible::All {
-            request.model = self
-                .model()
-                .and_then(|name| listed::known_name(catalog, &terms.versions, name));
+            let name = match &eligible {
+                Eligible::WithModel(name) => Some(name),
+                _ => self.model(),
+            };
+            request.model =
+                name.and_then(|name| listed::known_name(catalog, &terms.versions, name));
             self.log.model.clone_from(&request.model);
         }
         request.eligible = eligible;

@@ -41,6 +41,8 @@ pub(crate) struct AccessLog {
     pub(crate) function: Option<FunctionId>,
     /// Its model, if its version knows it.
     pub(crate) model: Model,
+    /// The `model` of its body, if that was read.
+    pub(crate) requested_model: Model,
     /// It has stalled, and has ended without output.
     pub(crate) has_stalled: bool,
     /// When the wait for a worker began; set once the caller is authorized for the function.
@@ -110,6 +112,7 @@ impl AccessLog {
             queued: None,
             function: None,
             model: None,
+            requested_model: None,
             has_stalled: false,
             version: None,
             session: None,
@@ -187,7 +190,7 @@ impl AccessLog {
         let counted = self.status(ending, queued);
         counters.traffic.record(&Finished {
             function: self.admitted_at.and(self.function),
-            model: self.model.take(),
+            model: self.model.clone(),
             cause: counted.is_failure().then(|| self.cause(ending)),
             status: counted,
             duration: total,
@@ -260,6 +263,7 @@ impl AccessLog {
                 worker_name = failed_at.as_ref().map(|worker| &*worker.name),
                 worker_problem = problem.map(|problem| problem.to_string()),
                 remembered_worker = self.remembered,
+                model = self.model.as_deref().or(self.requested_model.as_deref()),
                 "call"
             );
         });

@@ -119,12 +119,14 @@ impl StatelessWorker {
     /// A stream on a new tunnel, for a call without a credit. The caller keeps the tunnel and the permit until the call ends.
     pub(crate) async fn unslotted_stream(
         &self,
+        kind: CallKind,
     ) -> Result<((Tunnel, OwnedSemaphorePermit), WorkerStream), TunnelError> {
         let permit = Arc::clone(&self.unslotted)
             .acquire_owned()
             .await
             .map_err(|_| TunnelError::Closed)?;
-        let tunnel = self.dial(CallKind::Plain, Reuse::Confirmed, true).await?;
+        let tunnel = self.dial(kind, Reuse::Confirmed, true).await?;
+        // As a plain call's, the tunnel is not shared, so the sidecar's permit returns with the call.
         let (tunnel, stream) = self.tunnels.add(CallKind::Plain, tunnel).await?;
         Ok(((tunnel, permit), stream))
     }

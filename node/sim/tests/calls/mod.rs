@@ -20,6 +20,7 @@ mod objects;
 mod openai;
 mod placement;
 mod private;
+mod probes;
 mod queue;
 mod regions;
 mod rollouts;

@@ -54,7 +54,7 @@ fn c_mod_1_c_mod_2_k_mod_1_calls_reach_a_worker_with_their_model_from_any_node()
                 let reply = post(&fixture, node, key, path, json!({"model": "large"})).await;
                 assert_eq!(reply.json()["worker"], "a");
             }
-            let (status, message) = error(&chat(&fixture, key, "llm").await);
+            let (status, message) = error(&chat(&fixture, key, "medium").await);
             assert_eq!(status, 404);
             assert!(message.ends_with("are large:latest, small"), "{message}");
         }
@@ -288,5 +288,121 @@ fn k_mod_2_localhost_is_applied_with_models_and_advised_without() {
         let b = Llm::start(&fixture, &plain, "b", &[], true).await;
         assert_eq!(chat(&fixture, &plain, "plain").await.status, 403);
         assert!(b.sidecar.process.log().contains("add `--host localhost`"));
+    });
+}
+
+#[test]
+fn c_mod_5_function_with_an_unknown_list_keeps_the_models_that_it_has_served() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let private = fixture.create("private", &AUTO).await;
+        let rented = fixture.create_sibling(&private, "rented", &AUTO).await;
+        Llm::attach(&fixture, &private, "own", &[]).await;
+        let other = Llm::attach(&fixture, &rented, "other", &["small"]).await;
+        await_list(&fixture, &private, &["private", "small"]).await;
+        assert_eq!(
+            chat(&fixture, &private, "kept").await.json()["worker"],
+            "own"
+        );
+        other.set_models(&["kept", "new"]);
+        await_list(&fixture, &private, &["kept", "new", "private"]).await;
+        for (model, worker) in [("kept", "own"), ("kept:latest", "own"), ("new", "other")] {
+            assert_eq!(
+                chat(&fixture, &private, model).await.json()["worker"],
+                worker,
+                "{model}"
+            );
+        }
+
+        let third = fixture.create_sibling(&private, "third", &AUTO).await;
+        Llm::attach(&fixture, &third, "third", &["new"]).await;
+        sim.advance(secs(15)).await;
+        let warnings = fixture.health(&[]).await.1["warnings"].to_string();
+        assert!(warnings.contains("list the model new"), "{warnings}");
+    });
+}
+
+#[test]
+fn c_mod_6_other_names_and_new_models_reach_their_worker_from_any_node() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &TWO_REGIONS).await;
+        let llm = fixture.create("llm", &AUTO).await;
+        let a = Llm::attach(&fixture, &llm, "a", &["small"]).await;
+        Llm::attach(&fixture, &llm, "b", &["large"]).await;
+        await_list(&fixture, &llm, &["large", "small"]).await;
+        let limited = fixture.with_key(&llm, &["--function", "llm"]).await;
+        for (node, key) in [(0, &llm), (2, &llm), (2, &limited)] {
+            let worker = async |path, body| {
+                text(&post(&fixture, node, key, path, body).await.json()["worker"])
+            };
+            assert_eq!(worker(CHAT, json!({"model": "LARGE"})).await, "b");
+            assert_eq!(worker(CHAT, json!({"model": "small-alias"})).await, "a");
+            assert_eq!(worker(CHAT, json!({"model": "llm"})).await.len(), 1);
+            let pulled = format!("pulled-{}", sim.elapsed().as_micros());
+            a.set_models(&["small", &pulled]);
+            assert_eq!(worker(CHAT, json!({"model": pulled})).await, "a");
+        }
+    });
+}
+
+#[test]
+fn c_mod_7_c_obj_1_ollamas_lists_cover_the_pool_and_requests_follow_their_model_or_file() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let llm = fixture.create("llm", &AUTO).await;
+        let key = fixture.with_key(&llm, &["--function", "llm"]).await;
+        let tags = async || fixture.get(0, "/api/tags", &bearer_only(&key)).await.json();
+        Llm::attach(&fixture, &llm, "a", &["both", "small"]).await;
+        assert_eq!(tags().await["worker"], "a");
+        Llm::attach(&fixture, &llm, "b", &["both", "large"]).await;
+        await_list(&fixture, &llm, &["both", "large", "small"]).await;
+        let mut names = Vec::from_iter(
+            tags().await["models"]
+                .as_array()
+                .expect("a list")
+                .iter()
+                .map(|one| text(&one["name"])),
+        );
+        names.sort();
+        assert_eq!(names, ["both", "large", "small"]);
+        let send = async |path, body| post(&fixture, 0, &key, path, body).await.json();
+        for (path, field) in [
+            ("/api/show", "name"),
+            ("/api/delete", "model"),
+            ("/api/copy", "source"),
+        ]
+        .repeat(4)
+        {
+            assert_eq!(
+                send(path, json!({field: "large"})).await["worker"],
+                "b",
+                "{path}"
+            );
+            let file = send("/v1/files", json!({})).await;
+            assert_eq!(
+                send("/v1/batches", json!({"input_file_id": file["id"]})).await["worker"],
+                file["worker"]
+            );
+        }
+    });
+}
+
+#[test]
+fn c_que_3_o_log_2_error_and_log_name_the_reason_and_the_model() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let llm = fixture.create("llm", &AUTO).await;
+        Llm::attach(&fixture, &llm, "a", &["small"]).await;
+        await_list(&fixture, &llm, &["small"]).await;
+        let connection = fixture.http(0).await;
+        let _held = connection.post(CHAT, &[bearer_only(&llm)[0], HOLD], r#"{"model":"small"}"#);
+        sim.advance(secs(1)).await;
+        let (status, message) = error(&chat(&fixture, &llm, "small").await);
+        assert!(
+            status == 504 && message.ends_with(": all slots busy"),
+            "{message}"
+        );
+        sim.advance(secs(1)).await;
+        assert!(fixture.nodes[0].log().contains(r#"model="small""#));
     });
 }

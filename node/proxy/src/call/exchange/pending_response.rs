@@ -118,8 +118,12 @@ impl PendingResponse {
     }
 }
 
-/// Sends a request of the node's own, without a body, and returns the status of its response.
-pub(crate) async fn status(mut request: Request<()>, stream: WorkerStream) -> Option<StatusCode> {
+/// Sends a request of the node's own, without a body. Returns the status of its response, and the body if `body_max` is not 0.
+pub(crate) async fn fetch(
+    mut request: Request<()>,
+    stream: WorkerStream,
+    body_max: usize,
+) -> Option<(StatusCode, Vec<u8>)> {
     let (mut pending, _permit) = match stream {
         WorkerStream::H2(worker, permit) => {
             let mut worker = worker.ready().await.ok()?;
@@ -137,5 +141,16 @@ pub(crate) async fn status(mut request: Request<()>, stream: WorkerStream) -> Op
         }
     };
     let response = std::future::poll_fn(|cx| pending.poll(cx, drop)).await;
-    Some(response.ok()?.status())
+    let (parts, mut source) = response.ok()?.into_parts();
+    let mut body = Vec::new();
+    while body_max > 0
+        && let Some(data) = std::future::poll_fn(|cx| source.poll_data(cx)).await
+    {
+        let data = data
+            .ok()
+            .filter(|data| body.len() + data.len() <= body_max)?;
+        source.release(data.len());
+        body.extend_from_slice(&data);
+    }
+    Some((parts.status, body))
 }

@@ -8,6 +8,7 @@ pub(super) mod install;
 pub(super) mod link;
 pub(super) mod mint;
 pub(super) mod openai;
+pub(super) mod probe;
 
 use bytes::Bytes;
 use http::header::{ALLOW, CACHE_CONTROL, CONTENT_TYPE, HOST, HeaderValue, ORIGIN};
@@ -68,7 +69,7 @@ pub(super) fn answer(
     if !is_own || names_a_function(request) {
         return None;
     }
-    let mut answer = match method {
+    let answer = match method {
         Some("Check") => check(is_serving()),
         Some(_) => unknown_method(),
         None if request.method != Method::GET && request.method != Method::HEAD => {
@@ -85,10 +86,15 @@ pub(super) fn answer(
         }
         None => (health(is_serving()), None),
     };
+    Some(finish(request, answer))
+}
+
+/// Adds the headers of the node's own responses.
+fn finish(request: &request::Parts, mut answer: LocalResponse) -> LocalResponse {
     if request.method == Method::HEAD {
         *answer.0.body_mut() = Bytes::new();
     }
-    if method.is_none() {
+    if !request.uri.path().starts_with(HEALTH_SERVICE) {
         headers::date(answer.0.headers_mut());
     }
     answer
@@ -96,7 +102,7 @@ pub(super) fn answer(
         .headers_mut()
         .insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     cors::allow(answer.0.headers_mut(), request.headers.get(ORIGIN));
-    Some(answer)
+    answer
 }
 
 /// Whether a request of HTTP/1.1 has no `host`, or several (RFC 9112 3.2).
@@ -218,7 +224,11 @@ pub(super) fn json(status: StatusCode, body: &serde_json::Value) -> Response<Byt
     with_body(status, "application/json", body.to_string().into())
 }
 
-fn with_body(status: StatusCode, content_type: &'static str, body: Bytes) -> Response<Bytes> {
+pub(super) fn with_body(
+    status: StatusCode,
+    content_type: &'static str,
+    body: Bytes,
+) -> Response<Bytes> {
     let mut response = Response::new(body);
     *response.status_mut() = status;
     response

@@ -7,9 +7,10 @@ use super::buffer_budget::User;
 use super::holder::Holder;
 use super::model::{self, Fields};
 use super::openai_path::{self, Object};
-use super::{function, listed, management};
+use super::{function, function_name, listed, management};
 use crate::admission::Eligible;
 use crate::auth::identity::Caller;
+use crate::auth::recent::Hash;
 use crate::call::Call;
 use crate::call::authorize::LocalStep;
 use crate::call::exchange::Exchange;
@@ -21,8 +22,9 @@ use pontoon_net::tasks;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::head::{Dialect, Head};
 use pontoon_proto::id::FunctionId;
-use pontoon_raft::catalog::command::Version;
-use pontoon_raft::catalog::{Catalog, Models};
+use pontoon_raft::catalog::command::{Function, Version};
+use pontoon_raft::catalog::{Catalog, Models, base_name};
+use ring::digest::{SHA256, digest};
 use std::slice;
 use std::sync::Arc;
 
@@ -62,6 +64,14 @@ enum Uses<'a> {
     Unknown,
 }
 
+/// The meaning of a name that no version of the function claims.
+enum Unclaimed {
+    /// Another name of this listed model.
+    Model(Arc<str>),
+    /// The function's own name or alias.
+    Function,
+}
+
 impl Uses<'_> {
     fn fits(self, models: &Models) -> bool {
         match self {
@@ -70,6 +80,21 @@ impl Uses<'_> {
             Uses::Unknown => models.only().is_empty(),
         }
     }
+}
+
+fn model_key(caller: &Caller, model: &str) -> Hash {
+    let text = [caller.tenant.0.as_bytes(), base_name(model).as_bytes()].concat();
+    digest(&SHA256, &text)
+        .as_ref()
+        .try_into()
+        .unwrap_or_default()
+}
+
+/// Narrows the terms to the version of some workers, and the call to those.
+fn held_by(holder: Holder, terms: &mut Terms) -> Option<Eligible> {
+    let version = terms.versions.iter().find(|one| one.id == holder.version)?;
+    terms.versions = Arc::new([version.clone()]);
+    Some(Eligible::Only(holder.workers))
 }
 
 fn is_compressed(request: &request::Parts) -> bool {
@@ -124,7 +149,7 @@ impl<J: SessionService> Call<'_, J> {
     /// The stored object that the request continues.
     fn object(&self) -> Option<Object<'_>> {
         let in_path = Object::in_path(self.parts.uri.path()).map(|(object, _)| object);
-        in_path.or_else(|| Object::response(self.content.as_ref()?.fields.previous.as_deref()?))
+        in_path.or_else(|| Object::in_body(self.parts, &self.content.as_ref()?.fields))
     }
 
     fn explain(&mut self, fault: Fault, detail: Option<String>) -> Fault {
@@ -138,8 +163,25 @@ impl<J: SessionService> Call<'_, J> {
         caller: &Caller,
         head: &Head<'_>,
     ) -> Result<FunctionId, Fault> {
-        if let Some(model) = self.model().cloned() {
-            let found = self.in_catalog(|catalog| listed::function_of(catalog, caller, &model));
+        // Only the tenant's own workers may learn its object ids, and only they are asked for new models.
+        let own_terms = |call: &Self| {
+            let catalog = call.cx.catalog.state();
+            let version = head.version?;
+            let admit = |id| admit::admit(&catalog, caller, id, version, true, head).ok();
+            let own = catalog.functions_of(caller.tenant);
+            Ok::<Vec<Terms>, Fault>(own.filter_map(|function| admit(function.id)).collect())
+        };
+        if let Some(model) = self.named_model() {
+            let answered = || {
+                self.cx
+                    .objects
+                    .answered
+                    .lock()
+                    .get(&model_key(caller, &model))
+                    .copied()
+            };
+            let found =
+                self.in_catalog(|catalog| listed::function_of(catalog, caller, &model, answered));
             return match found.await {
                 Err(fault @ Fault::FunctionNotFound) => {
                     let catalog = self.cx.catalog.state();
@@ -149,6 +191,12 @@ impl<J: SessionService> Call<'_, J> {
                     {
                         return Ok(function);
                     }
+                    if !listed::is_claimed(&catalog, caller, &model)
+                        && let Some(holder) =
+                            self.find_listing(caller, &own_terms(self)?, &model).await?
+                    {
+                        return Ok(holder.function);
+                    }
                     let detail = listed::explain(&catalog, caller, None, &model);
                     Err(self.explain(fault, detail))
                 }
@@ -156,12 +204,7 @@ impl<J: SessionService> Call<'_, J> {
             };
         }
         if let Some(object) = self.object() {
-            // Only the tenant's own workers may learn its object ids.
-            let catalog = self.cx.catalog.state();
-            let version = head.version?;
-            let admit = |id| admit::admit(&catalog, caller, id, version, true, head).ok();
-            let own = catalog.functions_of(caller.tenant);
-            let all: Vec<Terms> = own.filter_map(|function| admit(function.id)).collect();
+            let all = own_terms(self)?;
             let candidates = self.candidates(&all);
             let holder = self.find_holder(caller, object, &candidates).await?;
             if let Some((holder, content)) = holder.zip(self.content.as_mut()) {
@@ -177,6 +220,36 @@ impl<J: SessionService> Call<'_, J> {
         })
     }
 
+    /// Records that a function has served a model that it doesn't list (C-MOD-5). A caller that names the function can't take a
+    /// name from another one that way, and a session token can't record any.
+    pub(crate) fn keep_model(&self, caller: &Caller, function: &Function, model: &str) {
+        let is_free = || {
+            caller.session_token().is_none()
+                && !listed::is_known(&self.cx.catalog.state(), caller.tenant, model)
+        };
+        if function.tenant == caller.tenant
+            && self.parts.method == Method::POST
+            && (self.is_by_content || is_free())
+        {
+            self.cx
+                .objects
+                .answered
+                .lock()
+                .put(model_key(caller, model), function.id);
+        }
+    }
+
+    /// The model that the request names, in any field of its API.
+    fn named_model(&self) -> Option<Arc<str>> {
+        let fields = &self.content.as_ref()?.fields;
+        let other = fields.name.as_deref().or(fields.source.as_deref());
+        fields.model.clone().or_else(|| {
+            other
+                .filter(|_| openai_path::is_about_model(self.parts))
+                .map(Arc::from)
+        })
+    }
+
     /// Whether [`Call::narrow`] has anything to do. False for most calls.
     pub(crate) fn may_narrow(&self, terms: &Terms) -> bool {
         let has_choice = || match &terms.versions[..] {
@@ -186,7 +259,9 @@ impl<J: SessionService> Call<'_, J> {
         terms.interfaces.has_models()
             || terms.interfaces.any_openai()
                 && (self.object().is_some()
-                    || self.content.is_none() && openai_path::is_chat(self.parts) && has_choice())
+                    || (openai_path::is_ollama_list(self.parts)
+                        || self.content.is_none() && openai_path::prefers_a_worker(self.parts))
+                        && has_choice())
     }
 
     /// Narrows a call to the versions and workers that have its model or its object.
@@ -202,6 +277,14 @@ impl<J: SessionService> Call<'_, J> {
         let user = (caller.tenant, caller.owner);
         let is_plain = head.dialect == Dialect::Plain;
         let mut eligible = Eligible::All;
+        if is_plain
+            && !has_body
+            && !is_upgrade
+            && openai_path::is_ollama_list(parts)
+            && let Some(merged) = self.merge_lists(caller, terms).await?
+        {
+            return Ok(Narrowed::After(LocalStep::Respond(merged)));
+        }
         if terms.interfaces.has_models() {
             let catalog = self.cx.catalog.state();
             let models = |one: &Arc<Version>| catalog.models(one.id);
@@ -217,13 +300,23 @@ impl<J: SessionService> Call<'_, J> {
             let is_limited = all.any(|models| !models.only().is_empty());
             let is_exempt = openai_path::is_upload(parts)
                 || !is_limited && management::is_management(&parts.method, &parts.uri);
-            if is_plain && !is_exempt && self.content.is_none() {
+            let is_about_model = is_plain && !is_limited && openai_path::is_about_model(parts);
+            if is_plain && (!is_exempt || is_about_model) && self.content.is_none() {
                 return Ok(Narrowed::After(LocalStep::ReadContent(
                     user,
                     Limits::Reject,
                 )));
             }
-            if !(is_plain && is_exempt) {
+            let installed = self.named_model().filter(|_| is_about_model);
+            if let Some(installed) = installed.filter(|_| is_exempt || self.model().is_none()) {
+                // The catalog may not have the latest pull or deletion yet.
+                let holder = self
+                    .find_listing(caller, slice::from_ref(terms), &installed)
+                    .await?;
+                eligible = holder
+                    .and_then(|holder| held_by(holder, terms))
+                    .unwrap_or_default();
+            } else if !(is_plain && is_exempt) {
                 eligible = self
                     .narrow_by_model(caller, terms, is_plain, has_body, is_upgrade)
                     .await?;
@@ -237,7 +330,7 @@ impl<J: SessionService> Call<'_, J> {
                 Limits::Reject,
             )));
         }
-        let is_unread = self.content.is_none() && has_body && openai_path::is_chat(parts);
+        let is_unread = self.content.is_none() && has_body && openai_path::prefers_a_worker(parts);
         if !is_plain || !(is_unread || self.object().is_some()) {
             return Ok(Narrowed::To(eligible));
         }
@@ -259,13 +352,35 @@ impl<J: SessionService> Call<'_, J> {
                 holder = self.find_holder(caller, object, &candidates).await?;
             }
         }
-        if let Some(holder) = holder
-            && let Some(version) = terms.versions.iter().find(|one| one.id == holder.version)
-        {
-            terms.versions = Arc::new([version.clone()]);
-            eligible = Eligible::Only(holder.workers);
+        Ok(Narrowed::To(
+            holder
+                .and_then(|holder| held_by(holder, terms))
+                .unwrap_or(eligible),
+        ))
+    }
+
+    /// Resolves a name that is not in the lists of a function with `--models auto` (C-MOD-6).
+    fn unclaimed(&self, caller: &Caller, terms: &Terms, name: &str) -> Option<Unclaimed> {
+        let catalog = self.cx.catalog.state();
+        let all = || {
+            terms
+                .versions
+                .iter()
+                .map(|one| catalog.models(one.id).map(AsRef::as_ref))
+        };
+        let is_started = |models: &&Models| !listed::is_unstarted(models, all().flatten());
+        if all().any(|models| {
+            models.is_none_or(|models| models.claim(name).is_some() && is_started(&models))
+        }) {
+            return None;
         }
-        Ok(Narrowed::To(eligible))
+        let is_own = || {
+            all().flatten().any(|models| models.only().is_empty())
+                && function_name::by_model(&catalog, caller, name) == Some(Ok(terms.function.id))
+        };
+        let listed =
+            listed::other_name(all().flatten(), name).map(|id| Unclaimed::Model(id.into()));
+        listed.or_else(|| is_own().then_some(Unclaimed::Function))
     }
 
     async fn narrow_by_model(
@@ -278,6 +393,9 @@ impl<J: SessionService> Call<'_, J> {
     ) -> Result<Eligible, Fault> {
         let parts = self.parts;
         let model = self.model().cloned();
+        let unclaimed = model
+            .as_deref()
+            .and_then(|name| self.unclaimed(caller, terms, name));
         let query = parts.uri.query().unwrap_or_default();
         let is_read = matches!(parts.method, Method::GET | Method::HEAD)
             || parts.method == Method::DELETE && Object::in_path(parts.uri.path()).is_some();
@@ -289,7 +407,11 @@ impl<J: SessionService> Call<'_, J> {
             }
             _ if model::other_in_query(query, model.as_deref()) => Uses::Unknown,
             _ if !is_read && openai_path::hides_models(parts) => Uses::Unknown,
-            Some(model) => Uses::Model(model),
+            Some(model) => match &unclaimed {
+                None => Uses::Model(model),
+                Some(Unclaimed::Model(listed)) => Uses::Model(listed),
+                Some(Unclaimed::Function) => Uses::Unknown,
+            },
             None if is_read && !has_body && !is_upgrade => Uses::Nothing,
             None if openai_path::is_about_object(parts) && !self.is_unreadable() => Uses::Nothing,
             None => Uses::Unknown,
@@ -301,7 +423,11 @@ impl<J: SessionService> Call<'_, J> {
                     .iter()
                     .filter_map(|one| catalog.models(one.id));
                 catalog.models(one.id).is_none_or(|models| {
-                    uses.fits(models) && !listed::is_unstarted(models, all.map(AsRef::as_ref))
+                    // The worker gets the name that the client has sent.
+                    let is_allowed = unclaimed.is_none() || models.only().is_empty();
+                    is_allowed
+                        && uses.fits(models)
+                        && !listed::is_unstarted(models, all.map(AsRef::as_ref))
                 })
             };
             // Weights must not draw a version whose workers lack the model, while those of another have it.
@@ -325,6 +451,12 @@ impl<J: SessionService> Call<'_, J> {
         match (self.in_catalog(serving).await, uses) {
             (Ok(versions), _) => terms.versions = versions,
             (Err(fault @ Fault::FunctionNotFound), Uses::Model(model)) => {
+                let holder = self
+                    .find_listing(caller, slice::from_ref(terms), model)
+                    .await?;
+                if let Some(eligible) = holder.and_then(|holder| held_by(holder, terms)) {
+                    return Ok(eligible);
+                }
                 let catalog = self.cx.catalog.state();
                 let of = Some(terms.function.id);
                 return Err(self.explain(fault, listed::explain(&catalog, caller, of, model)));
@@ -339,8 +471,12 @@ impl<J: SessionService> Call<'_, J> {
             }
             (Err(fault), _) => return Err(fault),
         }
-        let model = model.clone().filter(|_| matches!(uses, Uses::Model(_)));
-        Ok(model.map_or(Eligible::All, Eligible::WithModel))
+        Ok(match (uses, &unclaimed, &model) {
+            (Uses::Model(_), Some(Unclaimed::Model(name)), _) | (Uses::Model(_), _, Some(name)) => {
+                Eligible::WithModel(name.clone())
+            }
+            _ => Eligible::All,
+        })
     }
 
     /// Whether the body may have a model that could not be read.

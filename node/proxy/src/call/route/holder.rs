@@ -19,7 +19,7 @@ use crate::tunnel::CallKind;
 use futures::FutureExt as _;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use http::header::{ACCEPT, HeaderName, HeaderValue};
-use http::{Method, Request, Uri};
+use http::{Method, Request, StatusCode, Uri};
 use parking_lot::Mutex;
 use pontoon_net::{clock, random};
 use pontoon_proto::fault::Fault;
@@ -29,14 +29,14 @@ use ring::digest::{Context, SHA256};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{timeout, timeout_at};
 
 /// The maximum number of workers that are queried for one object. They are the nearest of each version.
-const ASKED_MAX: usize = 64;
+pub(super) const ASKED_MAX: usize = 64;
 
 /// The number of workers that are queried concurrently.
-const FAN_OUT: usize = 8;
+pub(super) const FAN_OUT: usize = 8;
 
 /// The maximum number of concurrent lookups of one user at a node, so that invented ids don't delay other users.
 const PER_USER: usize = 4;
@@ -52,6 +52,8 @@ const CACHED_MAX: usize = 20_000;
 /// The lookups of a node, and their results.
 pub struct Objects {
     found: Mutex<Recent<Holder>>,
+    /// The function that has served a tenant's model, although its list is unknown (C-MOD-5).
+    pub(super) answered: Mutex<Recent<FunctionId>>,
     /// The users with a lookup in flight, and possibly earlier ones.
     users: Mutex<BTreeMap<User, Weak<Semaphore>>>,
 }
@@ -60,12 +62,31 @@ impl Default for Objects {
     fn default() -> Self {
         Self {
             found: Mutex::new(Recent::new(CACHED_MAX)),
+            answered: Mutex::new(Recent::new(CACHED_MAX)),
             users: Mutex::default(),
         }
     }
 }
 
 impl Objects {
+    /// Waits until the caller may begin another lookup.
+    pub(super) async fn permit(
+        &self,
+        caller: &Caller,
+        candidates: &[Candidate<'_>],
+    ) -> Result<OwnedSemaphorePermit, Fault> {
+        let wait = candidates
+            .iter()
+            .map(|one| one.terms.wait)
+            .fold(TIMEOUT, Duration::max);
+        let permit = timeout(
+            wait,
+            self.limit_of((caller.tenant, caller.owner)).acquire_owned(),
+        )
+        .await;
+        permit.ok().and_then(Result::ok).ok_or(Fault::RateExceeded)
+    }
+
     fn limit_of(&self, user: User) -> Arc<Semaphore> {
         let mut users = self.users.lock();
         users.get(&user).and_then(Weak::upgrade).unwrap_or_else(|| {
@@ -90,13 +111,13 @@ pub(crate) struct Holder {
 #[derive(Clone, Copy)]
 pub(crate) struct Candidate<'a> {
     terms: &'a Terms,
-    version: &'a Arc<Version>,
-    worker: WorkerId,
+    pub(super) version: &'a Arc<Version>,
+    pub(super) worker: WorkerId,
 }
 
 impl Holder {
     /// The first of these workers, and the others of its version.
-    fn of(candidates: &[Candidate<'_>]) -> Option<Self> {
+    pub(super) fn of(candidates: &[Candidate<'_>]) -> Option<Self> {
         let first = candidates.first()?;
         let same = candidates
             .iter()
@@ -148,15 +169,10 @@ impl<J: SessionService> Call<'_, J> {
             let is_open = |one: &Candidate<'_>| holder.workers.contains(&one.worker);
             candidates.iter().any(is_open).then_some(holder)
         };
-        let Some(wait) = candidates.iter().map(|one| one.terms.wait).max() else {
-            return Ok(None);
-        };
         if let Some(holder) = cached() {
             return Ok(Some(holder));
         }
-        let limit = objects.limit_of((caller.tenant, caller.owner));
-        let permit = timeout(wait.max(TIMEOUT), limit.acquire()).await;
-        let _permit = permit.map_err(|_| Fault::RateExceeded)?;
+        let _permit = objects.permit(caller, candidates).await?;
         let mut waiting = candidates.iter().take(ASKED_MAX);
         let mut asked = FuturesUnordered::new();
         let began = clock::now();
@@ -165,10 +181,9 @@ impl<J: SessionService> Call<'_, J> {
         let mut silent = Vec::new();
         loop {
             for &candidate in waiting.by_ref().take(FAN_OUT - asked.len()) {
-                asked.push(
-                    self.ask(caller, candidate, &path)
-                        .map(move |claims| (candidate, claims)),
-                );
+                asked.push(self.ask(caller, candidate, &path, 0).map(move |response| {
+                    (candidate, response.map(|(status, _)| status.is_success()))
+                }));
             }
             let next = match until {
                 Some(until) => timeout_at(until, asked.next()).await.ok().flatten(),
@@ -193,8 +208,14 @@ impl<J: SessionService> Call<'_, J> {
         Ok(Some(holder))
     }
 
-    /// Whether a worker claims an object, which any successful status does; `None` without a response.
-    async fn ask(&self, caller: &Caller, candidate: Candidate<'_>, path: &str) -> Option<bool> {
+    /// A worker's response to a `GET`, with its body if `body_max` is not 0. Any successful status claims an object.
+    pub(super) async fn ask(
+        &self,
+        caller: &Caller,
+        candidate: Candidate<'_>,
+        path: &str,
+        body_max: usize,
+    ) -> Option<(StatusCode, Vec<u8>)> {
         let Candidate { terms, version, .. } = candidate;
         let began = clock::now();
         let request = CallRequest {
@@ -213,9 +234,12 @@ impl<J: SessionService> Call<'_, J> {
         {
             host.rewrite_request(&mut lookup);
         }
-        let status = timeout_at(request.deadline, pending_response::status(lookup, stream));
-        let status = status.await.ok()??;
-        Some(status.is_success())
+        timeout_at(
+            request.deadline,
+            pending_response::fetch(lookup, stream, body_max),
+        )
+        .await
+        .ok()?
     }
 
     /// Builds the lookup's request. It has the call's headers, because a worker may show an object only to its creator.
@@ -249,7 +273,7 @@ impl<J: SessionService> Call<'_, J> {
                 .any(|prefix| name.as_str().starts_with(prefix))
                 || matches!(
                     name.as_str(),
-                    "expect" | "range" | "trailer" | "idempotency-key"
+                    "accept-encoding" | "expect" | "range" | "trailer" | "idempotency-key"
                 )
         };
         let removed: Vec<HeaderName> = parts.headers.keys().filter(is_of_call).cloned().collect();

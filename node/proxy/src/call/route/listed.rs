@@ -4,7 +4,7 @@
 use super::function_name;
 use crate::auth::identity::Caller;
 use pontoon_proto::fault::Fault;
-use pontoon_proto::id::FunctionId;
+use pontoon_proto::id::{FunctionId, TenantId};
 use pontoon_raft::catalog::command::{Api, Function, Version, VersionState};
 use pontoon_raft::catalog::{Catalog, Claim, Models, base_name};
 use std::collections::BTreeMap;
@@ -106,18 +106,89 @@ fn claimants<'a>(catalog: &'a Catalog, caller: &'a Caller, model: &str) -> Vec<&
     best.map(|(_, function)| function).collect()
 }
 
-/// The function of a model. Names and aliases win over the lists of workers.
+/// Whether any function of a tenant declares, lists or remembers a model.
+pub(crate) fn is_known(catalog: &Catalog, tenant: TenantId, model: &str) -> bool {
+    let mut all = catalog
+        .functions_of(tenant)
+        .flat_map(|one| versions(catalog, one.id).flatten());
+    all.any(|models| {
+        models
+            .claim(model)
+            .is_some_and(|claim| claim != Claim::Possible)
+    })
+}
+
+/// Whether any function of the caller has a claim to a model, even an ambiguous one.
+pub(crate) fn is_claimed(catalog: &Catalog, caller: &Caller, model: &str) -> bool {
+    function_name::by_model(catalog, caller, model).is_some()
+        || !claimants(catalog, caller, model).is_empty()
+}
+
+/// The function of a model. Names and aliases win over the lists of workers. `answered` returns the function that has served it
+/// before with an unknown list, which a worker of another one can't take it from.
 pub(crate) fn function_of(
     catalog: &Catalog,
     caller: &Caller,
     model: &str,
+    answered: impl FnOnce() -> Option<FunctionId>,
 ) -> Result<FunctionId, Fault> {
-    function_name::by_model(catalog, caller, model).unwrap_or_else(|| {
-        match claimants(catalog, caller, model)[..] {
-            [only] => Ok(only.id),
-            _ => Err(Fault::FunctionNotFound),
+    if let Some(named) = function_name::by_model(catalog, caller, model) {
+        return named;
+    }
+    let claims = |function, claim| {
+        versions(catalog, function)
+            .flatten()
+            .any(|models| models.claim(model) == Some(claim))
+    };
+    let mut best = claimants(catalog, caller, model);
+    let is_declared = best
+        .first()
+        .is_some_and(|one| one.tenant == caller.tenant && claims(one.id, Claim::Declared));
+    if !is_declared
+        && let Some(kept) =
+            answered().filter(|id| caller.may_invoke(*id) && claims(*id, Claim::Possible))
+    {
+        return Ok(kept);
+    }
+    if best.is_empty() {
+        let accepts =
+            |one: &&Function| other_name(versions(catalog, one.id).flatten(), model).is_some();
+        best.extend(callable(catalog, caller).map(AsRef::as_ref).filter(accepts));
+        if best.iter().any(|one| one.tenant == caller.tenant) {
+            best.retain(|one| one.tenant == caller.tenant);
         }
-    })
+    }
+    match best[..] {
+        [only] => Ok(only.id),
+        _ => Err(Fault::FunctionNotFound),
+    }
+}
+
+/// The listed model that has this name among its `aliases`, or else in another letter case. Only for `--models auto`.
+pub(crate) fn other_name<'a>(all: impl Iterator<Item = &'a Models>, name: &str) -> Option<&'a str> {
+    #[derive(serde::Deserialize)]
+    struct Aliases {
+        aliases: Vec<String>,
+    }
+    let quoted = serde_json::to_string(name).ok()?;
+    let mut other_case = None;
+    for model in all
+        .filter(|models| models.only().is_empty())
+        .flat_map(Models::entries)
+    {
+        let aliases = || {
+            serde_json::from_str::<Aliases>(&model.entry)
+                .into_iter()
+                .flat_map(|entry| entry.aliases)
+        };
+        if model.entry.contains(&quoted) && aliases().any(|alias| alias == name) {
+            return Some(&model.id);
+        }
+        if base_name(&model.id).eq_ignore_ascii_case(base_name(name)) {
+            other_case.get_or_insert(&*model.id);
+        }
+    }
+    other_case
 }
 
 /// The models that a caller can call, by name: those of one function, or of all.

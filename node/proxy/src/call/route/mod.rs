@@ -2,7 +2,7 @@
 //!
 //! [`function`] selects the function by a header, the [`host`] or the [`model`] in a [`buffer`]ed body, and [`admit`] its versions.
 //! For OpenAI's API, the request's [`content`] narrows them to the workers that have [`listed`] its model, or to the [`holder`] of
-//! its stored object, and its [`prompt`] identifies its conversation.
+//! its stored object, and its [`prompt`] identifies its conversation. A [`survey`] asks the workers for their current lists.
 //! [`wanted`] decides which session is meant, and [`locate`] finds or opens it, unless the call is [`stateless`].
 
 pub(super) mod admit;
@@ -26,4 +26,5 @@ pub(super) mod named;
 pub(super) mod openai_path;
 mod prompt;
 pub(super) mod stateless;
+mod survey;
 pub(super) mod wanted;

@@ -1,4 +1,4 @@
-//! Finds the `model` and `previous_response_id` of a request to OpenAI's API, in JSON or in a multipart form (C-API-2).
+//! Finds the `model` and the other routing fields of a request to OpenAI's API, in JSON or in a multipart form (C-API-2).
 //!
 //! Pure. Only strings with escapes are copied, one at a time. A body with two `model` fields counts as having none, because
 //! the worker might read the other one.
@@ -12,19 +12,35 @@ use std::fmt;
 use std::sync::Arc;
 
 const FIELD: &str = "model";
-const PREVIOUS: &str = "previous_response_id";
 
 /// The fields by which a request is routed.
 #[derive(Debug, Default)]
 pub(crate) struct Fields {
     pub(crate) model: Option<Arc<str>>,
     pub(crate) previous: Option<String>,
+    pub(crate) input_file: Option<String>,
+    /// Ollama's older field for a model, and that of the original in a copy.
+    pub(crate) name: Option<String>,
+    pub(crate) source: Option<String>,
     /// Only read from chat requests.
     pub(crate) prompt: Option<Prompt>,
     /// A server might find a model in the body, although `model` is `None`.
     pub(crate) is_unreadable: bool,
     /// The body is also a form, with a model that may be another one.
     pub(crate) has_form_model: bool,
+}
+
+impl Fields {
+    /// The place of a field that is a short string if it is valid.
+    fn optional(name: &str) -> Option<fn(&mut Self) -> &mut Option<String>> {
+        Some(match name {
+            "previous_response_id" => |fields| &mut fields.previous,
+            "input_file_id" => |fields| &mut fields.input_file,
+            "name" => |fields| &mut fields.name,
+            "source" => |fields| &mut fields.source,
+            _ => return None,
+        })
+    }
 }
 
 /// The fields of a body. Any content type but a multipart form is read as JSON, because `curl -d` sends a wrong one.
@@ -124,45 +140,40 @@ impl<'de> Visitor<'de> for Request<'de> {
 
     fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Self::Value, A::Error> {
         let Request { body, mut prompt } = self;
-        let mut model = None;
-        let mut previous = None;
+        let mut found = Fields::default();
         // Go's decoder, which Ollama uses, ignores the case of field names.
         let compare = |name: &str| {
             let is_model = name.eq_ignore_ascii_case(FIELD);
             (
                 is_model,
                 name == FIELD,
-                name == PREVIOUS,
+                Fields::optional(name),
                 Field::of(body, name),
             )
         };
-        while let Some((is_model, is_exact, is_previous, field)) =
+        while let Some((is_model, is_exact, optional, field)) =
             fields.next_key_seed(Text(compare))?
         {
-            if is_previous {
+            if let Some(optional) = optional {
                 // Anything but a short string is left for the worker to reject.
                 let value = fields.next_value::<&RawValue>()?.get();
                 let value = Some(value).filter(|value| value.len() <= 8 * MODEL_NAME_MAX);
-                previous = value.and_then(|value| serde_json::from_str(value).ok());
+                *optional(&mut found) = value.and_then(|value| serde_json::from_str(value).ok());
             } else if !is_model && let Some(prompt) = &mut prompt {
                 prompt.read(body, field, &mut fields)?;
                 prompt.bytes = body.len() as u32;
             } else if !is_model {
                 fields.next_value::<IgnoredAny>()?;
             } else if !is_exact
-                || model
+                || found
+                    .model
                     .replace(fields.next_value_seed(Text(shortened))?)
                     .is_some()
             {
                 return Err(A::Error::duplicate_field(FIELD));
             }
         }
-        Ok(Fields {
-            model,
-            previous,
-            prompt,
-            ..Fields::default()
-        })
+        Ok(Fields { prompt, ..found })
     }
 }
 

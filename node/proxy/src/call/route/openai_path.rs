@@ -3,6 +3,7 @@
 
 use super::function::MODELS;
 use super::management;
+use super::model::Fields;
 use http::header::CONTENT_LENGTH;
 use http::{Method, request};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
@@ -11,7 +12,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_perc
 const RESPONSES: &str = "/v1/responses";
 
 /// The collections below `/v1/` whose objects a worker stores.
-const KINDS: [&str; 4] = ["responses", "videos", "files", "batches"];
+pub(super) const KINDS: [&str; 4] = ["responses", "videos", "files", "batches"];
 
 /// Segments below those collections that are operations, not ids.
 const OPERATIONS: [&str; 7] = [
@@ -58,10 +59,18 @@ impl<'a> Object<'a> {
         })
     }
 
-    /// The response with this id.
-    pub(crate) fn response(id: &'a str) -> Option<Self> {
+    /// The object that a request names in its body: the file of a new batch, or else a response.
+    pub(crate) fn in_body(request: &request::Parts, fields: &'a Fields) -> Option<Self> {
+        if is_new_batch(request) {
+            Self::with_id("files", fields.input_file.as_deref()?)
+        } else {
+            Self::with_id("responses", fields.previous.as_deref()?)
+        }
+    }
+
+    fn with_id(kind: &'a str, id: &'a str) -> Option<Self> {
         (is_id(id) && id.len() <= ID_MAX && !id.contains('%')).then_some(Self {
-            kind: "responses",
+            kind,
             id,
             is_encoded: false,
         })
@@ -113,6 +122,28 @@ pub(crate) fn is_chat(request: &request::Parts) -> bool {
             request.uri.path(),
             RESPONSES | "/v1/chat/completions" | "/v1/messages" | "/api/chat"
         )
+}
+
+fn is_new_batch(request: &request::Parts) -> bool {
+    request.method == Method::POST && request.uri.path() == "/v1/batches"
+}
+
+/// Whether a request's body is read if there are several workers, because it has a conversation or names a stored object.
+pub(crate) fn prefers_a_worker(request: &request::Parts) -> bool {
+    is_chat(request) || is_new_batch(request)
+}
+
+/// Whether a request gets Ollama's list of installed or of loaded models.
+pub(crate) fn is_ollama_list(request: &request::Parts) -> bool {
+    request.method == Method::GET && matches!(request.uri.path(), "/api/tags" | "/api/ps")
+}
+
+/// Whether a request of Ollama's API concerns an installed model, which it may name in other fields than `model`.
+pub(crate) fn is_about_model(request: &request::Parts) -> bool {
+    matches!(
+        request.uri.path(),
+        "/api/show" | "/api/delete" | "/api/copy"
+    )
 }
 
 /// Whether a request uploads a file, which names no model.
@@ -202,7 +233,7 @@ mod tests {
 
     #[test]
     fn c_obj_2_an_id_cannot_change_the_path_of_its_lookup() {
-        let path = |id| Object::response(id).map(Object::path);
+        let path = |id| Object::with_id("responses", id).map(Object::path);
         assert_eq!(path("resp_1").as_deref(), Some("/v1/responses/resp_1"));
         let long = "a".repeat(ID_MAX + 1);
         assert_eq!(

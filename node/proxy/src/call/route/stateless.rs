@@ -65,6 +65,22 @@ impl<J: SessionService> Call<'_, J> {
         })
     }
 
+    /// As [`Call::assign`] for a call without a slot. Streams may hold all tunnels for those indefinitely, so it then takes a slot.
+    pub(crate) async fn assign_or_queue(
+        &self,
+        request: &mut CallRequest,
+    ) -> Result<Located<J::Handle>, Fault> {
+        let brief = CallRequest {
+            deadline: request.began + crate::timeouts::FIRST_TUNNEL,
+            ..request.clone()
+        };
+        match self.assign(&brief).await {
+            Err(Fault::NoWorkerInTime | Fault::RateExceeded) => request.unslotted = false,
+            result => return result,
+        }
+        self.assign(request).await
+    }
+
     fn preference(&self, request: &CallRequest, version: VersionId) -> Preference {
         let model = request
             .model

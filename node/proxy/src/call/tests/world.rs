@@ -259,6 +259,10 @@ impl Balance for Fake {
         "no worker"
     }
 
+    fn has_ready_worker(&self, _: &CallRequest) -> bool {
+        true
+    }
+
     fn has_several_workers(&self, _: VersionId) -> bool {
         false
     }

@@ -120,7 +120,7 @@ impl Server {
         }
         if path == "/v1/models" {
             state.polls += 1;
-            let entry = |id| json!({"id": id, "created": state.polls, "max_model_len": 8192});
+            let entry = |id| json!({"id": id, "created": state.polls, "max_model_len": 8192, "aliases": [format!("{id}-alias")]});
             return state.models.as_ref().map_or((404, json!({})), |models| {
                 (
                     200,
@@ -128,13 +128,23 @@ impl Server {
                 )
             });
         }
+        if let ("/api/tags", Some(models)) = (path, &state.models) {
+            return (
+                200,
+                json!({"models": Vec::from_iter(models.iter().map(|name| json!({"name": name})))}),
+            );
+        }
         let request: Value = serde_json::from_slice(body).unwrap_or_default();
-        let in_path = path.strip_prefix("/v1/responses/");
+        let in_path = path
+            .strip_prefix("/v1/responses/")
+            .or(path.strip_prefix("/v1/files/"));
         if in_path.is_some() && parts.method == Method::GET {
             state.lookups.push(path.to_owned());
         }
         let in_path = in_path.and_then(|rest| rest.split('/').next());
-        let object = in_path.or(request["previous_response_id"].as_str());
+        let object = in_path
+            .or(request["previous_response_id"].as_str())
+            .or(request["input_file_id"].as_str());
         let lacks = |model: &str| {
             let has = |name: &String| name == model || *name == format!("{model}:latest");
             state
@@ -148,7 +158,7 @@ impl Server {
             return (404, json!({}));
         }
         let id = format!("resp_{}_{}", self.name, state.stored.len());
-        if path == "/v1/responses" {
+        if matches!(path, "/v1/responses" | "/v1/files") {
             state.stored.push(id.clone());
         }
         (200, json!({"id": id, "body": App::hash(body)}))
