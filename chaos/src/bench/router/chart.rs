@@ -30,7 +30,8 @@ pub(super) fn svg(rows: &[Row]) -> String {
             } else {
                 "#afb8c1"
             };
-            let (text, end) = (y + 12, LEFT + width + 6.0);
+            let text = y + 12;
+            let end = LEFT + width + 6.0;
             writeln!(
                 bars,
                 r#"<text x="{}" y="{text}" text-anchor="end">{}</text><rect x="{LEFT}" y="{y}" width="{width:.0}" height="14" fill="{color}"/><text x="{end:.0}" y="{text}">{:.2}</text>"#,

@@ -162,7 +162,8 @@ impl System {
         let folder = Folder::inside(&home)?;
         let mut ports = Ports::default();
         let mut servers = JoinSet::new();
-        let (mut gpus, mut to) = (Vec::new(), Vec::new());
+        let mut gpus = Vec::new();
+        let mut to = Vec::new();
         for slowdown in workload.gpus {
             let port = ports.take()?;
             gpus.push(Gpu::start(port, workload.slots, *slowdown, &mut servers).await?);
@@ -311,7 +312,7 @@ async fn python_router(
          --worker-startup-check-interval 1 --worker-urls{urls}",
         router.name
     );
-    let offline = [("HF_HUB_OFFLINE".into(), "1".into())];
+    let offline = [("HF_HUB_OFFLINE", "1".into())];
     Process::start_with(
         router.name,
         folder.path(),
