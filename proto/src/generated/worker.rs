@@ -549,6 +549,9 @@ pub struct Demand {
     /// The worker's current number of slots; 0 up to 0.2.0.
     #[prost(uint32, tag = "9")]
     pub slots: u32,
+    /// A hash of the model of the last call that has begun since the previous report, if that call has one.
+    #[prost(uint32, optional, tag = "10")]
+    pub model: ::core::option::Option<u32>,
 }
 /// On a credit stream, from the sidecar, in the same form.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -577,6 +580,9 @@ pub struct Grant {
     /// While the sidecar has no credit left: another node that has some without a call. 0: none.
     #[prost(uint64, tag = "8")]
     pub idle_at: u64,
+    /// Set if another node has reported a `model` that differs from the previous one.
+    #[prost(uint32, optional, tag = "9")]
+    pub model: ::core::option::Option<u32>,
 }
 /// The end of a tunnel for calls without sessions. A call whose first byte comes behind those that the worker was sent was
 /// never begun.

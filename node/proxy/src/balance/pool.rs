@@ -204,7 +204,10 @@ impl<T> Pool<T> {
     ) -> Option<Credit> {
         let worker = self.workers.get_mut(&id)?;
         let mut credit = worker.take(id, now);
-        worker.last_model = need.preference.model.or(worker.last_model);
+        if need.preference.model.is_some() {
+            worker.last_model = need.preference.model;
+            worker.unreported_model = need.preference.model;
+        }
         credit.user = self.shares.take(user, now);
         self.health.choose(&need.model, id, now);
         if let Some(conversation) = need.preference.conversation
@@ -402,6 +405,7 @@ impl<T> Pool<T> {
             waited_ms: (now - since).as_millis() as u64,
             carried: worker.carried,
             slots: worker.known.slots,
+            model: worker.unreported_model.take(),
             ..Demand::default()
         };
         (demand, worker.stream.idle_at.take_if(|_| lacks_credits))

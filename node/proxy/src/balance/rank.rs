@@ -102,7 +102,7 @@ pub(super) struct Load {
     pub(super) id: WorkerId,
     pub(super) calls: u32,
     pub(super) slots: u32,
-    /// This node's last call there had another model.
+    /// Its last call had another model.
     pub(super) swaps: bool,
 }
 

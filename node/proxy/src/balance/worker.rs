@@ -58,8 +58,10 @@ pub(super) struct Worker {
     pub(super) known: Known,
     /// It only supports HTTP/1.1. Known from its first credit stream on.
     pub(super) is_http1: bool,
-    /// The hash of the model of this node's last call there.
+    /// The hash of the model of its last call from any node.
     pub(super) last_model: Option<u32>,
+    /// That of this node, until the sidecar has been told.
+    pub(super) unreported_model: Option<u32>,
     /// When this node began to dial a credit stream for it.
     pub(super) linked: Option<Instant>,
     /// The number of the current credit stream. The credits of earlier ones are invalid.
@@ -103,6 +105,7 @@ impl Worker {
             known,
             is_http1: false,
             last_model: None,
+            unreported_model: None,
             linked: None,
             number: 0,
             carried: 0,
@@ -177,6 +180,7 @@ impl Worker {
         self.linked = None;
         stream.wanted = grant.wanted;
         stream.elsewhere = grant.active_elsewhere;
+        self.last_model = self.unreported_model.or(grant.model).or(self.last_model);
         stream.idle_at = u32::try_from(grant.idle_at)
             .ok()
             .filter(|id| *id != 0)

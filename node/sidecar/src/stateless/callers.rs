@@ -93,6 +93,7 @@ impl State {
                 told.credits += grant.credits;
                 told.wanted = grant.wanted;
                 told.active_elsewhere = grant.active_elsewhere;
+                told.model = grant.model.or(told.model);
                 told.idle_at = grant.idle_at;
             });
         }

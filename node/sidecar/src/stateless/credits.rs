@@ -21,6 +21,8 @@ pub(crate) struct Credits {
     /// No credits are granted, and all are recalled.
     closed: bool,
     nodes: BTreeMap<u64, Node>,
+    /// The hash of the last model that a node has reported. Nodes prefer a worker that has their call's model loaded.
+    model: Option<u32>,
 }
 
 #[derive(Debug, Default)]
@@ -37,6 +39,8 @@ struct Node {
     since: Duration,
     /// The last `wanted`, `active_elsewhere` and `idle_at` that were sent to it.
     told: (u32, u32, u64),
+    /// The last model that it has reported or was told.
+    model: Option<u32>,
     /// Its credit stream has ended, but its calls may still be in flight.
     gone: bool,
 }
@@ -107,6 +111,8 @@ impl Credits {
             self.slots = demand.slots;
         }
         if let Some(node) = self.nodes.get_mut(&node) {
+            self.model = demand.model.or(self.model);
+            node.model = demand.model.or(node.model);
             node.granted = node.granted.saturating_sub(demand.returned);
             node.active = demand.active.min(node.granted);
             node.carried = node.carried.min(demand.carried);
@@ -192,13 +198,17 @@ impl Credits {
             };
             let idle_at = if idle_at == node.id { 0 } else { idle_at };
             let told = (wanted, active - node.active - node.carried, idle_at);
-            if credits > 0 || told != node.told {
+            let model = self
+                .model
+                .filter(|model| node.model.replace(*model) != Some(*model));
+            if credits > 0 || told != node.told || model.is_some() {
                 node.told = told;
                 let grant = Grant {
                     credits,
                     wanted,
                     active_elsewhere: told.1,
                     idle_at,
+                    model,
                     ..Grant::default()
                 };
                 tell.push((*number, grant));
@@ -254,6 +264,31 @@ mod tests {
         all.hear(1, &says(16, 32, 0), MS);
         assert_eq!(credits(&all.settle(MS), 1), 16);
         assert_eq!(all.granted(), 32);
+    }
+
+    #[test]
+    fn c_any_9_other_nodes_learn_each_change_of_the_model_once() {
+        let mut all = Credits::default();
+        all.join(1, 8);
+        all.join(2, 8);
+        let mut report = |node, model| {
+            all.hear(
+                node,
+                &Demand {
+                    model,
+                    ..says(0, 0, 0)
+                },
+                MS,
+            );
+            Vec::from_iter(
+                all.settle(MS)
+                    .into_iter()
+                    .filter_map(|(to, grant)| Some((to, grant.model?))),
+            )
+        };
+        assert_eq!(report(1, Some(7)), [(2, 7)]);
+        assert_eq!([report(2, Some(7)), report(1, None)], [[], []]);
+        assert_eq!(report(2, Some(8)), [(1, 8)]);
     }
 
     #[test]
