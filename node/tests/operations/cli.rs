@@ -32,7 +32,7 @@ fn usage_errors_exit_with_64() {
         &[],
         &["node", "frobnicate"],
         &["session", "list", "--limit", "0"],
-        &["key", "create", "--kind", "client"],
+        &["key", "create", "--kind", "worker"],
         &["key", "create", "--kind", "worker", "--tenant", "x"],
         &["version", "create", "--function", "x", "--slots", "20000"],
         &["key", "create", "--kind", "admin", "--expires-in", "soon"],

@@ -149,10 +149,7 @@ fn c_fun_1_function_comes_from_header_then_host_then_credential() {
                 .get(0, "http://first.fn.test/", &bearer_only(&limited))
                 .await
                 .assert_error(403, NOT_AUTHORIZED);
-            assert_eq!(
-                fixture.get(0, "/health", &bearer_only(&limited)).await.body,
-                "serving"
-            );
+            assert_eq!(worker("/health", &bearer_only(&limited)).await, "second");
         }
         for unlimited in [
             first.clone(),

@@ -332,8 +332,10 @@ fn c_mod_6_other_names_and_new_models_reach_their_worker_from_any_node() {
         await_list(&fixture, &llm, &["large", "small"]).await;
         let limited = fixture.with_key(&llm, &["--function", "llm"]).await;
         for (node, key) in [(0, &llm), (2, &llm), (2, &limited)] {
+            // The mock accepts only its exact names, so its status doesn't count.
             let worker = async |path, body| {
-                text(&post(&fixture, node, key, path, body).await.json()["worker"])
+                let reply = post(&fixture, node, key, path, body).await;
+                text(&serde_json::from_str::<Value>(&reply.body).expect("JSON")["worker"])
             };
             assert_eq!(worker(CHAT, json!({"model": "LARGE"})).await, "b");
             assert_eq!(worker(CHAT, json!({"model": "small-alias"})).await, "a");

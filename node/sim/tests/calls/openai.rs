@@ -303,14 +303,14 @@ fn c_api_4_model_list_and_health_take_no_slot_and_four_run_per_worker() {
                 .send("GET", "/v1/other", &function.headers(&[]))
                 .await,
             504,
-            NO_WORKER,
+            &format!("{NO_WORKER}: all slots busy"),
         );
         assert_json_error(
             &connections[0]
                 .post("/health", &function.headers(&[]), "{}")
                 .await,
             504,
-            NO_WORKER,
+            &format!("{NO_WORKER}: all slots busy"),
         );
 
         held.extend(
@@ -338,7 +338,7 @@ fn c_api_5_other_errors_stay_text() {
         assert_json_error(
             &fixture.get(0, "/any", &function.headers(&[])).await,
             504,
-            NO_WORKER,
+            &format!("{NO_WORKER}: no worker"),
         );
         assert_json_error(
             &fixture.get(0, CHAT, &[]).await,

@@ -148,7 +148,7 @@ fn k_att_4_revoked_key_drains_its_worker() {
         service.revoke_key().await;
         service.await_listed("state", DRAINING).await;
         let table = service.fixture.nodes[0]
-            .command(&["worker", "list"])
+            .command(&["worker", "list", "-o", "wide"])
             .await
             .expect("a table");
         let row = table.lines().find(|row| row.contains(&service.worker_id));

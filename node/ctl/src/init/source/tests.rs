@@ -95,7 +95,7 @@ fn mistakes_in_a_configuration_do_not_hide_its_other_values() {
 
 #[test]
 fn o_acm_1_new_node_renews_the_name_of_the_cluster_and_its_own() {
-    let first = "cluster.members = [{ name = 'a', region = 'b', peer = 'c' }]\nadvertise.client = 'gw.test:443'";
+    let first = "name = 'a'\ncluster.members = [{ name = 'a', region = 'b', peer = 'c' }]\nadvertise.client = 'gw.test:443'";
     let joined = "cluster = { members = [{ name = 'a', region = 'b', peer = 'c' }], join = true }\nadvertise.client = 'two.test:443'\n\
                   acme.hosts = ['gw.test', 'two.test']";
     let one_of_two = "cluster.members = [{ name = 'a', region = 'b', peer = 'c' }, { name = 'a', region = 'b', peer = 'c' }]\nadvertise.client = 'one.test:443'";
