@@ -202,7 +202,8 @@ impl Scenario<'_> {
         let network = self.world.sim.network();
         for cut in cuts {
             self.world.trace(format_args!("{cut:?}"));
-            let (from, to) = (&self.nodes[cut.from], &self.nodes[cut.to]);
+            let from = &self.nodes[cut.from];
+            let to = &self.nodes[cut.to];
             network.partition(&[from.ip()], &cut.workers);
             match cut.kind {
                 Kind::Drop => network.partition(&[from.ip()], &[to.ip()]),

@@ -4,7 +4,7 @@
 use super::exit::{Code, CommandError};
 use super::local;
 use super::nouns::ApiArgs;
-use super::target::Target;
+use super::target::{TOKEN_VARIABLE, Target};
 use http::Uri;
 use http::uri::{Authority, Scheme};
 use pontoon_net::discovery;
@@ -29,9 +29,6 @@ pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The largest response: 10,000 sessions of about 600 bytes each.
 const MESSAGE_MAX: usize = 16 << 20;
-
-/// The environment variable with the token, used if no token file is given.
-pub(super) const TOKEN_VARIABLE: &str = "PONTOON_TOKEN";
 
 /// A client of the admin API that sends the token with every request.
 pub(super) type Client = AdminClient;

@@ -2,10 +2,9 @@
 
 use super::exit::{Code, CommandError};
 use super::node_config::ADMIN_SOCKET;
-use super::target::Target;
+use pontoon_net::socket::UnixStream;
 use std::io;
 use std::path::{Path, PathBuf};
-use tokio::net::UnixStream;
 
 /// The configuration of the packaged service.
 pub(crate) const SYSTEM_CONFIG: &str = "/etc/pontoon/node.toml";
@@ -18,16 +17,8 @@ pub(crate) fn is_config(endpoint: &str) -> bool {
             .is_some_and(|end| end == "toml")
 }
 
-/// The target for the node with this configuration.
-pub(crate) fn target(config: &Path) -> Target {
-    Target {
-        endpoint: config.display().to_string(),
-        ca_file: path_in(config, &["tls", "ca_file"]).ok(),
-        ..Target::default()
-    }
-}
-
-fn path_in(config: &Path, keys: &[&str]) -> io::Result<PathBuf> {
+/// The path that a key of the configuration names.
+pub(crate) fn path_in(config: &Path, keys: &[&str]) -> io::Result<PathBuf> {
     // The parser's error may quote the file.
     let file: toml::Table = pontoon_net::text::read(config)?
         .parse()

@@ -567,6 +567,16 @@ impl Default for Log {
     }
 }
 
+/// Whether a public CA might issue a certificate for a host.
+pub fn is_public_name(host: &str) -> bool {
+    let host = host.to_ascii_lowercase();
+    host.contains('.')
+        && host.len() <= 253
+        && host.parse::<std::net::IpAddr>().is_err()
+        && !host.ends_with(".localhost")
+        && host.split('.').all(pontoon_net::discovery::is_label)
+}
+
 /// The host of `HOST:PORT` in lower case, without brackets or a final dot.
 pub fn host_of(address: &str) -> Option<String> {
     let (host, _) = address.rsplit_once(':')?;
@@ -590,6 +600,6 @@ impl Raw {
             let listed = self.acme.hosts.as_ref()?.first()?.to_ascii_lowercase();
             Some(listed).filter(|listed| Some(listed) != own.as_ref())
         };
-        host.filter(|host| crate::init::is_public_name(host))
+        host.filter(|host| is_public_name(host))
     }
 }

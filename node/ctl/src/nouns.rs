@@ -446,7 +446,7 @@ pub enum WorkerVerb {
         list: ListArgs,
     },
     /// Creates a worker token for a function, and prints the line that installs a sidecar with it.
-    Token(super::worker_token::Options),
+    Token(TokenArgs),
     /// Stops placing new sessions and calls on a worker. Those in use continue; sessions whose client has left end.
     ///
     /// The drain lasts as long as the worker's id. Example: pontoon worker drain gpu-7 --wait
@@ -580,4 +580,25 @@ impl Noun {
             _ => None,
         }
     }
+}
+
+/// The arguments of `pontoon worker token`.
+#[derive(Args, Clone, Debug)]
+pub struct TokenArgs {
+    /// Name or id of the function.
+    pub function: String,
+    /// Name of the machine, for its key and its worker.
+    #[arg(long, value_name = "MACHINE")]
+    pub name: Option<String>,
+    /// Lifetime of the token. Its workers drain when it expires [default: none].
+    #[arg(long, value_name = "DURATION", value_parser = interval)]
+    pub expires_in: Option<Duration>,
+    /// Name or id of the version [default: the function's only active one].
+    #[arg(long, value_name = "NAME|UUID")]
+    pub version: Option<String>,
+    /// Home region of the worker [default: that of the node that responds].
+    #[arg(long, value_name = "NAME")]
+    pub region: Option<String>,
+    #[command(flatten)]
+    pub api: ApiArgs,
 }

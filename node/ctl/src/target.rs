@@ -5,7 +5,7 @@
 
 use super::args::{ApiArgs, Output};
 use super::exit::{Code, CommandError, not_found};
-use super::{aside, client, local};
+use super::{aside, local};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -14,6 +14,9 @@ use std::{fs, io};
 
 /// The environment variable with the file's path.
 const FILE_VARIABLE: &str = "PONTOON_CONTEXTS";
+
+/// The environment variable with the token, used if no token file is given.
+pub(super) const TOKEN_VARIABLE: &str = "PONTOON_TOKEN";
 
 /// The default endpoint: a node on this machine.
 pub(super) const ENDPOINT: &str = "http://127.0.0.1:10080";
@@ -48,7 +51,7 @@ impl Target {
     /// this machine. Its other arguments override the context's values.
     pub(super) fn of(api: &ApiArgs) -> Result<Target, CommandError> {
         let of_context = match (&api.context, &api.endpoint) {
-            (None, Some(config)) if local::is_config(config) => local::target(Path::new(config)),
+            (None, Some(config)) if local::is_config(config) => Target::local(Path::new(config)),
             (None, Some(endpoint)) => Target {
                 endpoint: endpoint.clone(),
                 ..Target::default()
@@ -57,14 +60,14 @@ impl Target {
                 let all = Contexts::read(&path())?;
                 let system = Path::new(local::SYSTEM_CONFIG);
                 let has_token =
-                    api.token_file.is_some() || std::env::var_os(client::TOKEN_VARIABLE).is_some();
+                    api.token_file.is_some() || std::env::var_os(TOKEN_VARIABLE).is_some();
                 // A directory that this user can't enter may have a node too.
                 if named.is_none()
                     && all.current.is_none()
                     && !has_token
                     && system.try_exists().unwrap_or(true)
                 {
-                    local::target(system)
+                    Target::local(system)
                 } else {
                     all.target(named.as_deref())?
                 }
@@ -80,6 +83,15 @@ impl Target {
             ca_file: api.ca_file.clone().or(of_context.ca_file),
             token_file: api.token_file.clone().or(of_context.token_file),
         })
+    }
+
+    /// The node of this machine that has this configuration.
+    pub(super) fn local(config: &Path) -> Target {
+        Target {
+            endpoint: config.display().to_string(),
+            ca_file: local::path_in(config, &["tls", "ca_file"]).ok(),
+            ..Target::default()
+        }
     }
 
     /// The configuration of a node on this machine, if commands use its socket.

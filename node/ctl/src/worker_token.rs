@@ -3,11 +3,11 @@
 use super::client::{self, Client};
 use super::exit::{Code, CommandError};
 use super::node_config::host_of;
-use super::nouns::{ApiArgs, Output};
+use super::nouns::{ApiArgs, Output, TokenArgs};
 use super::reply::{CommandResult, into_reply, not_found, note};
 use super::table::{json, printable};
 use super::target::Target;
-use super::{names, pages, values};
+use super::{names, pages};
 use pontoon_net::clock;
 use pontoon_net::text::shell_word;
 use pontoon_net::tls::dial;
@@ -22,28 +22,7 @@ const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(3);
 /// The maximum number of addresses in a token. A sidecar learns of the other nodes when it has attached.
 const TOKEN_NODES_MAX: usize = 8;
 
-/// The arguments of `pontoon worker token`.
-#[derive(clap::Args, Clone, Debug)]
-pub struct Options {
-    /// Name or id of the function.
-    function: String,
-    /// Name of the machine, for its key and its worker.
-    #[arg(long, value_name = "MACHINE")]
-    name: Option<String>,
-    /// Lifetime of the token. Its workers drain when it expires [default: none].
-    #[arg(long, value_name = "DURATION", value_parser = values::interval)]
-    expires_in: Option<Duration>,
-    /// Name or id of the version [default: the function's only active one].
-    #[arg(long, value_name = "NAME|UUID")]
-    version: Option<String>,
-    /// Home region of the worker [default: that of the node that responds].
-    #[arg(long, value_name = "NAME")]
-    region: Option<String>,
-    #[command(flatten)]
-    api: ApiArgs,
-}
-
-pub(super) async fn run(options: Options) -> CommandResult {
+pub(super) async fn run(options: TokenArgs) -> CommandResult {
     let api = &options.api;
     let client = &mut client::connect(api).await?;
     let entrance = Entrance::of(api, client, options.region.as_deref()).await?;

@@ -178,11 +178,13 @@ mod tests {
 
     #[tokio::test]
     async fn o_acm_3_busy_ca_is_asked_again_unless_it_names_a_late_time() {
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let listener = pontoon_net::socket::listen("test", "127.0.0.1:0")
+            .await
+            .unwrap();
         let url = format!("http://{}/", listener.local_addr().unwrap());
         let requests = Arc::new(AtomicUsize::new(0));
         let count = requests.clone();
-        tokio::spawn(async move {
+        pontoon_net::tasks::spawn(pontoon_net::tasks::Kind::Worker, "CA", async move {
             for head in [
                 "503 X\r\nretry-after: 1",
                 "200 X",

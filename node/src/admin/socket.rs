@@ -2,13 +2,13 @@
 
 use futures::Stream;
 use pontoon_ctl::node_config::ADMIN_SOCKET;
+use pontoon_net::socket::{UnixListener, UnixStream};
 use rustix::process::{getegid, geteuid};
 use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use tokio::net::{UnixListener, UnixStream};
 use tonic::transport::server::UdsConnectInfo;
 use tonic::{Request, Status};
 

@@ -9,11 +9,11 @@ use super::node_files::{REMOTE_STEPS, prepare_remote};
 use super::options::{Defaults, Options};
 use super::source::{self, Source};
 use super::usage;
+use crate::client;
 use crate::exit::CommandError;
 use crate::node_config::{Member, Seed};
 use crate::reply::{CommandResult, into_reply, note};
 use crate::target::{self, Contexts, Target};
-use crate::{client, local};
 use pontoon_net::{clock, text};
 use pontoon_proto::admin as pb;
 use std::collections::BTreeSet;
@@ -46,7 +46,7 @@ pub(super) async fn run(options: &Options, directory: &Path) -> CommandResult {
     let context = targets.first().map(|target| &**target);
     let mut listed = list_nodes(context).await;
     if listed.is_empty() {
-        listed = list_nodes(Some(&local::target(&directory.join("node.toml")))).await;
+        listed = list_nodes(Some(&Target::local(&directory.join("node.toml")))).await;
     } else if let Some(token) = context.and_then(|target| client::token(target).ok()) {
         // The list proves that the cluster still accepts the token.
         source.keep_admin_token(&token);

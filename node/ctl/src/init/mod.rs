@@ -21,9 +21,10 @@ mod public;
 mod source;
 mod unit;
 
+pub use super::node_config::is_public_name;
 pub(crate) use backup::run as backup;
 pub use options::Options;
-pub use public::{is_email, is_public_name};
+pub use public::is_email;
 
 use super::exit::{Code, CommandError};
 use super::reply::CommandResult;

@@ -7,14 +7,13 @@ use crate::args::ApiArgs;
 use crate::client;
 use crate::exit::{Code, CommandError};
 use crate::links::ORDER_WAIT;
-use crate::node_config::Raw;
+use crate::node_config::{Raw, is_public_name};
 use crate::reply::into_reply;
 use crate::table::printable;
 use pontoon_net::discovery::is_label;
 use pontoon_net::outside::Outside;
 use pontoon_net::{clock, text};
 use pontoon_proto::admin as pb;
-use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -43,16 +42,6 @@ pub fn is_email(text: &str) -> bool {
     text.split_once('@').is_some_and(|(user, domain)| {
         !user.is_empty() && user.chars().all(is_plain) && is_public_name(domain)
     })
-}
-
-/// Whether a public CA might issue a certificate for a host.
-pub fn is_public_name(host: &str) -> bool {
-    let host = host.to_ascii_lowercase();
-    host.contains('.')
-        && host.len() <= 253
-        && host.parse::<IpAddr>().is_err()
-        && !host.ends_with(".localhost")
-        && host.split('.').all(is_label)
 }
 
 impl Flags {

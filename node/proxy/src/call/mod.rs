@@ -111,8 +111,10 @@ pub(crate) fn serve<J: SessionService>(
         let _gauge = gauge;
         let mut exchange = Exchange::new(body, responder, connection.held.clone());
         let is_unhealthy = || cx.is_unhealthy();
-        let is_serving = || draining.stage() == Stage::Serving && !is_unhealthy();
-        let is_probe = local::probe::has_credential(&parts) && is_serving();
+        let is_serving = |draining: &Draining, cx: &Context<J>| {
+            draining.stage() == Stage::Serving && !cx.is_unhealthy()
+        };
+        let is_probe = local::probe::has_credential(&parts) && is_serving(&draining, &cx);
         let ending = if local::watches_health(&parts) {
             Box::pin(local::watch_health(
                 &mut exchange,
@@ -122,8 +124,12 @@ pub(crate) fn serve<J: SessionService>(
             .await;
             Ending::Here
         } else if !is_probe
-            && let Some((response, trailers)) =
-                local::answer(&parts, cx.commit, is_serving, || cx.catalog.is_withdrawn())
+            && let Some((response, trailers)) = local::answer(
+                &parts,
+                cx.commit,
+                || is_serving(&draining, &cx),
+                || cx.catalog.is_withdrawn(),
+            )
         {
             exchange.answer(response, trailers);
             Ending::Here
@@ -267,7 +273,7 @@ impl<J: SessionService> Call<'_, J> {
             LocalStep::ReadContent(user, limits) => {
                 match self.read_content(exchange, user, limits).await {
                     Ok(Some(content)) => {
-                        self.log.requested_model.clone_from(&content.fields.model);
+                        self.log.model.clone_from(&content.fields.model);
                         self.content = Some(Box::new(content));
                         return None;
                     }

@@ -354,7 +354,10 @@ impl<'a, J: SessionService> Call<'a, J> {
             };
             request.model =
                 name.and_then(|name| listed::known_name(catalog, &terms.versions, name));
-            self.log.model.clone_from(&request.model);
+            if request.model.is_some() {
+                self.log.model.clone_from(&request.model);
+                self.log.is_model_known = true;
+            }
         }
         request.eligible = eligible;
         Ok(request)

@@ -21,7 +21,6 @@
 //! is logged once when it begins and once when it ends.
 
 use super::questions::Questions;
-use super::route::Path;
 use super::{
     CONNECTION_WINDOW, Class, FRAME_MAX, HEADERS_MAX, Inner, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT,
     Peers, RELAY_TIMEOUT, STREAM_WINDOW,
@@ -46,6 +45,14 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
+
+/// The path of the connections to a peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Path {
+    Direct,
+    /// Through this intermediate.
+    Via(NodeId),
+}
 
 /// The dial timeout: three round trips of 150 ms, plus an allowance for one lost SYN.
 pub(super) const DIAL_MAX: Duration = Duration::from_secs(1);

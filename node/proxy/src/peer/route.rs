@@ -10,7 +10,7 @@
 //! A probe is a ping on a new connection, so it changes the state of no link. A node names the peers that it can't reach in its
 //! pings, and the responses say who can. A healthy cluster sends nothing for this.
 
-use super::link::{Dialer, Link, PeerAddress};
+use super::link::{Dialer, Link, Path, PeerAddress};
 use super::{Class, Peers, peer_client};
 use futures::FutureExt as _;
 use parking_lot::Mutex;
@@ -33,14 +33,6 @@ const PING_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long the direct path must work before it replaces a working detour. A link that flaps faster is not used.
 const STABLE_AFTER: Duration = Duration::from_secs(45);
-
-/// The path of the connections to a peer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Path {
-    Direct,
-    /// Through this intermediate.
-    Via(NodeId),
-}
 
 /// A detour that is in use.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -39,10 +39,10 @@ pub(crate) struct AccessLog {
     pub(crate) trace: Option<Trace>,
     pub(crate) caller: Option<Caller>,
     pub(crate) function: Option<FunctionId>,
-    /// Its model, if its version knows it.
+    /// Its model, if its body was read.
     pub(crate) model: Model,
-    /// The `model` of its body, if that was read.
-    pub(crate) requested_model: Model,
+    /// Its version knows that model, so it may be a label.
+    pub(crate) is_model_known: bool,
     /// It has stalled, and has ended without output.
     pub(crate) has_stalled: bool,
     /// When the wait for a worker began; set once the caller is authorized for the function.
@@ -112,7 +112,7 @@ impl AccessLog {
             queued: None,
             function: None,
             model: None,
-            requested_model: None,
+            is_model_known: false,
             has_stalled: false,
             version: None,
             session: None,
@@ -190,7 +190,7 @@ impl AccessLog {
         let counted = self.status(ending, queued);
         counters.traffic.record(&Finished {
             function: self.admitted_at.and(self.function),
-            model: self.model.clone(),
+            model: self.model.as_ref().filter(|_| self.is_model_known).cloned(),
             cause: counted.is_failure().then(|| self.cause(ending)),
             status: counted,
             duration: total,
@@ -263,7 +263,7 @@ impl AccessLog {
                 worker_name = failed_at.as_ref().map(|worker| &*worker.name),
                 worker_problem = problem.map(|problem| problem.to_string()),
                 remembered_worker = self.remembered,
-                model = self.model.as_deref().or(self.requested_model.as_deref()),
+                model = self.model.as_deref(),
                 "call"
             );
         });

@@ -13,6 +13,9 @@ use pontoon_proto::key;
 
 const CHECK: &str = "/grpc.health.v1.Health/Check";
 
+/// The beginning of a JSON object in base64.
+const JWT_PREFIX: &str = "ey";
+
 /// Whether a path is a method of gRPC's health or reflection service. Tools call those beside the call that they need a slot for.
 pub(in crate::call) fn is_health_or_reflection(path: &str) -> bool {
     matches!(
@@ -25,7 +28,7 @@ pub(in crate::call) fn is_health_or_reflection(path: &str) -> bool {
     )
 }
 
-/// Whether a request is a health check that names no function, and has one of Pontoon's own credentials.
+/// Whether a request is a health check that names no function, and has a key, a session token or a JWT.
 pub(in crate::call) fn has_credential(request: &request::Parts) -> bool {
     let is_check = match request.uri.path() {
         "/health" => matches!(request.method, Method::GET | Method::HEAD),
@@ -36,7 +39,7 @@ pub(in crate::call) fn has_credential(request: &request::Parts) -> bool {
         head.credential
             .into_iter()
             .chain(head.api_key)
-            .any(|one| one.starts_with(key::PREFIX))
+            .any(|one| one.starts_with(key::PREFIX) || one.starts_with(JWT_PREFIX))
     }
 }
 

@@ -16,6 +16,9 @@ pub(crate) const API: &str = "/v1/";
 /// The path of its list of models.
 pub(crate) const MODELS: &str = "/v1/models";
 
+/// The collections below `/v1/` whose objects a worker stores.
+pub(super) const KINDS: [&str; 4] = ["responses", "videos", "files", "batches"];
+
 /// The path at which session tokens are minted.
 const TOKENS: &str = "/.pontoon/tokens";
 

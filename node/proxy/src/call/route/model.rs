@@ -4,9 +4,9 @@
 //! the worker might read the other one.
 
 use super::multipart;
-use super::prompt::{Field, Prompt};
+use super::prompt::{Field, Prompt, Text};
 use pontoon_proto::MODEL_NAME_MAX;
-use serde::de::{DeserializeSeed, Deserializer, Error as _, IgnoredAny, MapAccess, Visitor};
+use serde::de::{Deserializer, Error as _, IgnoredAny, MapAccess, Visitor};
 use serde_json::value::RawValue;
 use std::fmt;
 use std::sync::Arc;
@@ -101,29 +101,6 @@ fn in_json(body: &[u8], prompt: Option<Prompt>) -> Option<Fields> {
     let mut json = serde_json::Deserializer::from_slice(body);
     let fields = json.deserialize_map(Request { body, prompt }).ok()?;
     json.end().ok().and(Some(fields))
-}
-
-/// Maps a string without copying it.
-pub(super) struct Text<F>(pub(super) F);
-
-impl<'de, T, F: FnOnce(&str) -> T> DeserializeSeed<'de> for Text<F> {
-    type Value = T;
-
-    fn deserialize<D: Deserializer<'de>>(self, from: D) -> Result<T, D::Error> {
-        from.deserialize_str(self)
-    }
-}
-
-impl<T, F: FnOnce(&str) -> T> Visitor<'_> for Text<F> {
-    type Value = T;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a string")
-    }
-
-    fn visit_str<E>(self, text: &str) -> Result<T, E> {
-        Ok(self.0(text))
-    }
 }
 
 struct Request<'de> {

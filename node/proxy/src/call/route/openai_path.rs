@@ -1,7 +1,7 @@
 //! Classifies requests to LLM servers by their method and path: which stored object of OpenAI's API (such as a response or a
 //! file) they name, whether they need a model, and whether they may bypass the slots. Pure.
 
-use super::function::MODELS;
+use super::function::{KINDS, MODELS};
 use super::management;
 use super::model::Fields;
 use http::header::CONTENT_LENGTH;
@@ -10,9 +10,6 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_perc
 
 /// The path at which responses are created.
 const RESPONSES: &str = "/v1/responses";
-
-/// The collections below `/v1/` whose objects a worker stores.
-pub(super) const KINDS: [&str; 4] = ["responses", "videos", "files", "batches"];
 
 /// Segments below those collections that are operations, not ids.
 const OPERATIONS: [&str; 7] = [

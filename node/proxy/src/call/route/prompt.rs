@@ -4,7 +4,6 @@
 //! over the body. Texts are hashed as they are encoded, so none is copied. Other fields are left out, because clients move marks
 //! such as `cache_control` between turns.
 
-use super::model::Text;
 use crc32c::crc32c_append;
 use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::value::RawValue;
@@ -114,6 +113,29 @@ impl Prompt {
             _ => drop(from.next_value::<IgnoredAny>()?),
         }
         Ok(())
+    }
+}
+
+/// Maps a string without copying it.
+pub(super) struct Text<F>(pub(super) F);
+
+impl<'de, T, F: FnOnce(&str) -> T> DeserializeSeed<'de> for Text<F> {
+    type Value = T;
+
+    fn deserialize<D: Deserializer<'de>>(self, from: D) -> Result<T, D::Error> {
+        from.deserialize_str(self)
+    }
+}
+
+impl<T, F: FnOnce(&str) -> T> Visitor<'_> for Text<F> {
+    type Value = T;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a string")
+    }
+
+    fn visit_str<E>(self, text: &str) -> Result<T, E> {
+        Ok(self.0(text))
     }
 }
 
