@@ -242,7 +242,7 @@ async fn nodes(
     Ok(nodes)
 }
 
-/// Nodes up to 0.3.0 don't say whether a client address has TLS, so its port decides.
+/// Nodes up to 0.3.0 don't report whether a client address has TLS, so its port decides.
 pub(super) fn assumed_access(address: &str) -> pb::ClientAccess {
     let has_tls = matches!(address.rsplit_once(':'), Some((_, "443" | "10443")));
     pb::ClientAccess {

@@ -135,7 +135,7 @@ async fn keep_current(catalog: Group<Catalog>, settings: Arc<Settings>) {
             }
             continue;
         };
-        // Without a way to the CA, this node leaves the order to the others. The CA has seen nothing, so no backoff is due.
+        // If this node can't reach the CA, it leaves the order to the others. The CA has received no order, so no backoff is due.
         let client = Client::new(&settings);
         let error = client.get(&settings.directory).await.err();
         let is_unreachable = error.is_some();

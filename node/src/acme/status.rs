@@ -100,7 +100,7 @@ impl Settings {
         warnings
     }
 
-    /// A host's trouble, and its remedy.
+    /// A host's problem, and its remedy.
     fn trouble(
         &self,
         node: &str,

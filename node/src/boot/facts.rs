@@ -34,7 +34,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// How long a group must have been without a quorum before other nodes are told. A start or an election takes less.
+/// How long a group must have been without a quorum before that is reported to other nodes. A start or an election takes less.
 const DISCONNECTED_AFTER: Duration = Duration::from_secs(7);
 
 /// The data sources of the ops port.

@@ -127,7 +127,7 @@ impl Config {
         })
     }
 
-    /// Says how to get a node's certificate with these names.
+    /// Describes how to get a node's certificate with these names.
     fn reissue<'a>(&self, tls: &Tls, names: impl Iterator<Item = &'a String>) -> String {
         if tls.renews() == Renews::Never {
             return "have its CA issue one that also has those names; no restart is needed"

@@ -1,4 +1,4 @@
-//! Finds everything that is in the way of a new cluster, such as the remains of an earlier `pontoon init`, and says how to remove it.
+//! Finds everything that blocks a new cluster, such as the files of an earlier `pontoon init`, and reports how to remove it.
 
 use super::config::Node;
 use super::named_file::NamedFile;

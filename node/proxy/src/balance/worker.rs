@@ -60,7 +60,7 @@ pub(super) struct Worker {
     pub(super) is_http1: bool,
     /// The hash of the model of its last call from any node.
     pub(super) last_model: Option<u32>,
-    /// That of this node, until the sidecar has been told.
+    /// The hash of this node's last model, until it has been reported to the sidecar.
     pub(super) unreported_model: Option<u32>,
     /// When this node began to dial a credit stream for it.
     pub(super) linked: Option<Instant>,

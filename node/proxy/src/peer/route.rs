@@ -8,7 +8,7 @@
 //! ```
 //!
 //! A probe is a ping on a new connection, so it changes the state of no link. A node names the peers that it can't reach in its
-//! pings, and the responses say who can. A healthy cluster sends nothing for this.
+//! pings, and the responses report which nodes can. A healthy cluster sends nothing for this.
 
 use super::link::{Dialer, Link, Path, PeerAddress};
 use super::{Class, Peers, peer_client};

@@ -39,7 +39,7 @@ struct Node {
     since: Duration,
     /// The last `wanted`, `active_elsewhere` and `idle_at` that were sent to it.
     told: (u32, u32, u64),
-    /// The last model that it has reported or was told.
+    /// The last model that it has reported or received.
     model: Option<u32>,
     /// Its credit stream has ended, but its calls may still be in flight.
     gone: bool,
