@@ -34,6 +34,8 @@ pub struct Head<'a> {
     pub session: Wanted,
     /// The ids in our cookies, in order; also set when a header decides, for C-RSP-3.
     pub cookies: Vec<RequestId>,
+    /// The request has the header [`WORKER`].
+    pub chooses_worker: bool,
     /// The client requests only a session, without a call (C-ABS).
     pub absorb: bool,
     /// The requested reconnect window, not yet capped.
@@ -160,6 +162,7 @@ impl<'a> Head<'a> {
             },
             session,
             cookies: cookies.ids,
+            chooses_worker: lines.worker.is_some(),
             absorb,
             window,
             timeout,
@@ -234,6 +237,7 @@ struct Lines<'a> {
     window: Option<&'a [u8]>,
     timeout: Option<&'a [u8]>,
     session_name: Option<&'a [u8]>,
+    worker: Option<&'a [u8]>,
     api_keys: [Option<&'a [u8]>; 2],
 }
 
@@ -252,6 +256,7 @@ impl<'a> Lines<'a> {
                 WINDOW => &mut lines.window,
                 TIMEOUT => &mut lines.timeout,
                 SESSION_NAME => &mut lines.session_name,
+                WORKER => &mut lines.worker,
                 X_API_KEY => &mut lines.api_keys[0],
                 API_KEY => &mut lines.api_keys[1],
                 _ => continue,

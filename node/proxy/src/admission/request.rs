@@ -67,7 +67,7 @@ pub enum Eligible {
     WithModel(Arc<str>),
     /// Those that have its stored object, sorted; all once none of them takes calls (C-OBJ-1).
     Only(Arc<[WorkerId]>),
-    /// The one that is asked for an object.
+    /// The one that is asked for an object, or that the call has chosen (C-ANY-12).
     Exactly(WorkerId),
 }
 

@@ -39,6 +39,9 @@ pub trait Balance: Send + Sync + 'static {
     /// The workers of a version that take calls, the nearest first.
     fn workers(&self, version: VersionId) -> Vec<WorkerId>;
 
+    /// The workers of a version with this id, name or host, including those that take no calls.
+    fn workers_named(&self, version: VersionId, name: &str) -> Vec<WorkerId>;
+
     /// False if a version has at most one worker. Cheaper than [`Balance::workers`].
     fn has_several_workers(&self, version: VersionId) -> bool;
 }
@@ -110,6 +113,10 @@ impl Balance for Balancer {
 
     fn workers(&self, version: VersionId) -> Vec<WorkerId> {
         self.use_version(version).lock().open_workers()
+    }
+
+    fn workers_named(&self, version: VersionId, name: &str) -> Vec<WorkerId> {
+        super::workers::named(&self.0.limiter.cluster, version, name)
     }
 
     fn has_several_workers(&self, version: VersionId) -> bool {

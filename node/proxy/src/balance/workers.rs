@@ -75,3 +75,28 @@ pub(super) fn list(
     }
     known
 }
+
+/// The workers of a version with this id, name or host. One that is unreachable counts only if no other matches, because a
+/// machine that has restarted has its old worker too for a while.
+pub(super) fn named(cluster: &Cluster, version: VersionId, name: &str) -> Vec<WorkerId> {
+    let id = name.parse().ok();
+    let mut found = Vec::new();
+    for (_, group) in cluster.regions() {
+        let state = group.state();
+        let workers = state.workers().filter(|worker| {
+            let has_host = || {
+                state
+                    .sidecar_host(worker.id)
+                    .is_some_and(|host| host.name == name)
+            };
+            worker.version == version
+                && !worker.lost
+                && !name.is_empty()
+                && (id == Some(worker.id) || *worker.name == *name || has_host())
+        });
+        found.extend(workers.map(|worker| (worker.id, state.attached(worker).next().is_some())));
+    }
+    let any_attached = found.iter().any(|(_, is_attached)| *is_attached);
+    found.retain(|(_, is_attached)| *is_attached == any_attached);
+    found.into_iter().map(|(id, _)| id).collect()
+}

@@ -1,6 +1,8 @@
 //! Tests of routing by LLM model for versions with `--models`: calls go to the workers that list the requested model (C-MOD).
 
-use crate::calls::support::{Fixture, HOLD, Llm, ONE_NODE, Reply, bearer_only, text};
+use crate::calls::support::{
+    Fixture, HOLD, Llm, ONE_NODE, Reply, bearer_only, text, with_credential,
+};
 use pontoon_sim::{Function, millis, run, secs};
 use serde_json::{Value, json};
 
@@ -406,5 +408,97 @@ fn c_que_3_o_log_2_error_and_log_name_the_reason_and_the_model() {
         );
         sim.advance(secs(1)).await;
         assert!(fixture.nodes[0].log().contains(r#"model="small""#));
+    });
+}
+
+#[test]
+fn c_any_12_chosen_worker_gets_the_call_or_none_does() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &TWO_REGIONS).await;
+        let llm = fixture.create("llm", &AUTO).await;
+        let a = Llm::attach(&fixture, &llm, "a", &["small", "large"]).await;
+        let b = Llm::attach(&fixture, &llm, "b", &["small"]).await;
+        await_list(&fixture, &llm, &["large", "small"]).await;
+        let send =
+            async |key: &Function, worker: &str, path: &str, model: &str, more: &[(&str, &str)]| {
+                let headers =
+                    [&bearer_only(key)[..], &[("x-pontoon-worker", worker)], more].concat();
+                fixture
+                    .http(2)
+                    .await
+                    .post(path, &headers, json!({"model": model}).to_string())
+            };
+        let id = text(&b.sidecar.listed().await.expect("a worker")["id"]);
+        for (worker, path, model, expected) in [
+            ("a", CHAT, "small", "a"),
+            (&id, CHAT, "small", "b"),
+            ("b", "/api/pull", "large", "b"),
+            ("b", CHAT, "llm", "b"),
+        ] {
+            let reply = send(&llm, worker, path, model, &[]).await.await;
+            assert!(
+                reply.body.contains(&format!(r#""worker":"{expected}""#)),
+                "{reply:?}"
+            );
+        }
+        assert_eq!(
+            error(&send(&llm, "b", CHAT, "large", &[]).await.await).0,
+            404
+        );
+        assert_eq!(
+            error(&send(&llm, "c", CHAT, "small", &[]).await.await).0,
+            404
+        );
+        b.set_models(&["small", "large"]);
+        assert_eq!(
+            send(&llm, "b", CHAT, "large", &[]).await.await.json()["worker"],
+            "b"
+        );
+
+        let limited = fixture.with_key(&llm, &["--allow", "* /v1/*"]).await;
+        fixture.admin(&["tenant", "create", "guest"]).await;
+        fixture
+            .admin(&["function", "share", "llm", "--tenant", "guest"])
+            .await;
+        let guest = with_credential(&llm, &fixture.client_key("guest", "eve").await.secret);
+        for key in [&limited, &guest] {
+            assert_eq!(send(key, "a", CHAT, "small", &[]).await.await.status, 403);
+        }
+
+        // Neither a full worker nor a drained one is replaced by the other.
+        let held = send(&llm, "a", CHAT, "small", &[HOLD]).await;
+        sim.advance(secs(1)).await;
+        assert_eq!(send(&llm, "a", CHAT, "small", &[]).await.await.status, 504);
+        a.release();
+        assert_eq!(held.await.status, 200);
+        fixture.admin(&["worker", "drain", "a"]).await;
+        sim.advance(secs(1)).await;
+        assert_eq!(send(&llm, "a", CHAT, "small", &[]).await.await.status, 504);
+    });
+}
+
+#[test]
+fn o_sta_1_status_has_each_model_with_its_machines_and_waiting_calls() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &TWO_REGIONS).await;
+        let llm = fixture.create("llm", &AUTO).await;
+        let _a = Llm::attach(&fixture, &llm, "a", &["small", "large:latest"]).await;
+        let _b = Llm::attach(&fixture, &llm, "b", &["small"]).await;
+        fixture.create("speech", &[]).await;
+        await_list(&fixture, &llm, &["large:latest", "small"]).await;
+        let connection = fixture.http(2).await;
+        let _held = [(); 3]
+            .map(|()| connection.post(CHAT, &[bearer_only(&llm)[0], HOLD], r#"{"model":"large"}"#));
+        sim.advance(secs(5)).await;
+        let status = fixture.nodes[0]
+            .command(&["status"])
+            .await
+            .expect("a status");
+        let status = status.split_whitespace().collect::<Vec<_>>().join(" ");
+        let rows = "large llm/llm busy 1 of 1 2 a small llm/llm serving 1 of 2 0 a, b - speech/speech no worker 0 of 0 0 -";
+        assert!(
+            status.contains(rows) && status.contains("Fix: start more workers"),
+            "{status}"
+        );
     });
 }

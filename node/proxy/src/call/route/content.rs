@@ -152,7 +152,7 @@ impl<J: SessionService> Call<'_, J> {
         in_path.or_else(|| Object::in_body(self.parts, &self.content.as_ref()?.fields))
     }
 
-    fn explain(&mut self, fault: Fault, detail: Option<String>) -> Fault {
+    pub(super) fn explain(&mut self, fault: Fault, detail: Option<String>) -> Fault {
         self.format.detail = detail.map(Box::new);
         fault
     }

@@ -133,13 +133,15 @@ impl Holder {
 }
 
 impl<J: SessionService> Call<'_, J> {
-    /// The workers of the versions with `--api openai` in these terms.
+    /// The workers of the versions with `--api openai` in these terms; only the chosen one, if the call has one.
     pub(crate) fn candidates<'t>(&self, all: &'t [Terms]) -> Vec<Candidate<'t>> {
         let mut candidates = Vec::new();
         for terms in all {
             let versions = terms.versions.iter();
             for version in versions.filter(|one| terms.interfaces.is_openai(one.id)) {
                 let workers = self.cx.balancer.workers(version.id).into_iter();
+                let workers =
+                    workers.filter(|id| self.chosen.as_deref().is_none_or(|chosen| chosen == id));
                 candidates.extend(workers.map(|worker| Candidate {
                     terms,
                     version,
@@ -229,7 +231,8 @@ impl<J: SessionService> Call<'_, J> {
         let mut assignment = self.cx.balancer.admit(&request).ok()?;
         let stream = assignment.stream(&request).await.ok()?;
         let mut lookup = self.lookup_request(caller, candidate, path)?;
-        let host = stream.host();
+        request_head::add_server_key(&mut lookup, stream.overrides());
+        let host = stream.overrides().host.as_ref();
         if let Some(host) = host.and_then(|host| WorkerHost::new(self.parts, self.origin.tls, host))
         {
             host.rewrite_request(&mut lookup);

@@ -10,6 +10,7 @@ pub(super) mod allow;
 pub(super) mod browser;
 pub(super) mod buffer;
 pub(super) mod buffer_budget;
+mod chosen;
 pub(super) mod content;
 pub(super) mod function;
 pub(super) mod function_name;
