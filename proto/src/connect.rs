@@ -106,6 +106,8 @@ pub enum Request {
         speaks: Option<String>,
         /// The `Host` for requests to the worker, if the sidecar sends `X-Worker-Host`.
         host: Option<String>,
+        /// The key of the worker's server, if the sidecar sends `X-Server-Key`.
+        server_key: Option<String>,
         /// Frames follow the response instead of raw bytes (`X-Link`).
         is_link: bool,
     },
@@ -281,6 +283,7 @@ fn connect(headers: &[httparse::Header<'_>]) -> Result<Request, Refusal> {
         worker: value(headers, "x-worker-id").and_then(|worker| worker.parse().ok()),
         speaks: value(headers, "x-worker-protocol").map(str::to_owned),
         host: value(headers, "x-worker-host").map(str::to_owned),
+        server_key: value(headers, "x-server-key").map(str::to_owned),
         is_link: value(headers, "x-link").is_some(),
     })
 }

@@ -15,6 +15,8 @@ pub const ABSORB: &str = "x-nvcf-absorb";
 pub const WINDOW: &str = "x-nvcf-reconnect-window-secs";
 /// The header that routes stateless calls with the same value to the same worker.
 pub const AFFINITY: &str = "x-pontoon-affinity";
+/// The header that chooses the worker of a stateless call.
+pub const WORKER: &str = "x-pontoon-worker";
 /// gRPC's deadline.
 pub const TIMEOUT: &str = "grpc-timeout";
 

@@ -5,7 +5,7 @@
 use super::Stop;
 use super::options::Settings;
 use super::transport::{ConnectError, ConnectOptions, Framing, Probed, Step, TIMED_OUT};
-use super::worker::health::{LastHeard, Verdict};
+use super::worker::health::{Found, LastHeard, Verdict};
 use super::worker::{host, http};
 use futures::stream::{self, StreamExt as _};
 use pontoon_net::discovery::address::Address;
@@ -29,6 +29,9 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The TCP_MAXSEG with which a stalled transfer is repeated: IPv4's default, which passes every path.
 const SMALL_SEGMENT: u32 = 536;
+
+/// A path for which LLM servers want their key. llama-server's model list needs none.
+const PROTECTED_PATH: &str = "/v1/chat/completions";
 
 /// Exit codes, as in sysexits.h.
 const USAGE: u8 = 64;
@@ -400,6 +403,48 @@ impl Check<'_> {
         }
     }
 
+    /// Checks whether the worker's server wants a key, and accepts the given one.
+    async fn server_key(&self, worker: &Found, key: Option<&str>) -> Result<(), FailedStep> {
+        let Found { target, speaks, .. } = worker;
+        let response = http::fetch(
+            target,
+            *speaks,
+            (target.host(), key),
+            PROTECTED_PATH,
+            http::Read::Headers,
+            STEP_TIMEOUT,
+        );
+        match (
+            response
+                .await
+                .map(|response| response.status() == ::http::StatusCode::UNAUTHORIZED),
+            key,
+        ) {
+            (Ok(true), Some(_)) => {
+                let step = FailedStep::new(
+                    "API key",
+                    "the worker responds with 401",
+                    "write the server's current key into --server-key-file",
+                );
+                return Err(FailedStep {
+                    code: NO_PERMISSION,
+                    ..step
+                });
+            }
+            (Ok(true), None) => {
+                self.report("warning", "API key", "the worker responds with 401");
+                self.report(
+                    "",
+                    "",
+                    "give the server's key with --server-key-file, unless clients send their own",
+                );
+            }
+            (Ok(false), Some(_)) => self.report("ok", "API key", "the worker doesn't reject it"),
+            _ => {}
+        }
+        Ok(())
+    }
+
     async fn worker(&self) -> Result<(), FailedStep> {
         if !self.settings.command.is_empty() {
             self.report(
@@ -418,8 +463,14 @@ impl Check<'_> {
                     (None, Speaks::Http1) => "HTTP/1.1",
                 };
                 self.report("ok", "health", format!("healthy, and supports {protocol}"));
+                let key = self
+                    .settings
+                    .server_key
+                    .as_ref()
+                    .map(|(_, key)| key.0.as_str());
                 if self.settings.host.is_none()
-                    && let Ok(true) = host::needs_localhost(probe.found(), http::HEALTH_PATH).await
+                    && let Ok(true) =
+                        host::needs_localhost(probe.found(), key, http::HEALTH_PATH).await
                 {
                     self.report("warning", "host", host::PROBLEM);
                     self.report("", "", host::ADVICE);
@@ -430,7 +481,7 @@ impl Check<'_> {
                     self.report("warning", "process", "cannot identify the worker's process, so sessions end with the sidecar, and a second one does not stand by");
                     self.report("", "", "that needs one worker process on this machine, and a sidecar that runs as its user or as root");
                 }
-                Ok(())
+                self.server_key(probe.found(), key).await
             }
             Verdict::Alive { serving: false } => Err(FailedStep::new(
                 "health",

@@ -1,4 +1,4 @@
-//! Reads the worker token and the worker key, from a file or the environment.
+//! Reads the worker token and the worker key, from a file or the environment, and the key of the worker's server.
 
 use super::Stop;
 use pontoon_net::text;
@@ -48,6 +48,27 @@ pub(super) fn read_key(file: Option<&Path>) -> Result<String, Stop> {
         ));
     }
     Ok(key.to_owned())
+}
+
+/// The maximum length of a server's key, in bytes.
+const SERVER_KEY_MAX: usize = 4 << 10;
+
+/// Reads the first key of a file. llama-server's `--api-key-file` has one on each line, and comments.
+pub(super) fn read_server_key(file: &Path) -> Result<String, Stop> {
+    let fail = |cause: &dyn std::fmt::Display| {
+        usage(format!("--server-key-file {}: {cause}", file.display()))
+    };
+    let text = text::read(file).map_err(|error| fail(&error))?;
+    let mut keys = text
+        .lines()
+        .map(text::secret)
+        .filter(|line| !line.is_empty() && !line.starts_with('#'));
+    let key = keys.next().filter(|key| {
+        key.len() <= SERVER_KEY_MAX && key.bytes().all(|byte| byte.is_ascii_graphic())
+    });
+    key.map(str::to_owned).ok_or_else(|| {
+        fail(&"the file must have only the key, without `Bearer`, in at most 4 KiB of ASCII")
+    })
 }
 
 fn usage(text: String) -> Stop {

@@ -9,6 +9,7 @@ use super::Counters;
 use super::control::contact::Contact;
 use super::stateless::callers::Callers;
 use super::tunnel::attempts::{Attempt, Attempts};
+use crate::options::Secret;
 use std::sync::OnceLock;
 
 use super::control::quorum::Quorums;
@@ -84,6 +85,8 @@ pub(super) struct WorkerIncarnation {
     pub(super) lists_models: OnceLock<bool>,
     /// Whether the worker accepts only [`LOCALHOST`], once that has been tested.
     pub(super) needs_localhost: OnceCell<bool>,
+    /// The key of the worker's server, as of this incarnation's start.
+    server_key: Option<Secret>,
     started: Instant,
     /// The catalog incarnation that its fences belong to.
     catalog_incarnation: OnceLock<Bytes>,
@@ -155,6 +158,10 @@ impl WorkerIncarnation {
         self.settings.host.as_deref().or(detected)
     }
 
+    pub(super) fn server_key(&self) -> Option<&str> {
+        Some(&self.server_key.as_ref()?.0)
+    }
+
     /// A worker incarnation without sessions.
     pub(super) fn new(
         settings: Arc<Settings>,
@@ -184,6 +191,7 @@ impl WorkerIncarnation {
             needs_localhost: OnceCell::new(),
             contact: Mutex::default(),
             stalls: Mutex::default(),
+            server_key: settings.current_server_key(),
             settings,
             counters,
             status: watch::Sender::new(status),

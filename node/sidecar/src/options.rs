@@ -1,7 +1,7 @@
 //! The sidecar's command line options, and their validation.
 
 use super::Stop;
-use super::credentials::{read_key, read_token};
+use super::credentials::{read_key, read_server_key, read_token};
 use super::transport::Transport;
 use super::worker::health::{Check, LastHeard, Probe};
 use super::worker::target::Target;
@@ -45,6 +45,10 @@ pub struct Options {
     /// rewritten to match [default: the host that the client called]
     #[arg(long, value_name = "HOST")]
     pub host: Option<String>,
+    /// File with the server's own API key, as given to `llama-server --api-key` or vLLM. Calls without an authorization
+    /// header of their own get it as a bearer token. It is read again when the worker restarts
+    #[arg(long, value_name = "PATH")]
+    pub server_key_file: Option<PathBuf>,
     /// Worker ports of nodes, or of load balancers in front of them: HOST:PORT, an SRV name such as
     /// _pontoon-worker._tcp.eu.example.com, or https://HOST[/PATH] for an ingress or CDN. The sidecar attaches to two nodes or
     /// more, first in its own region [default: the token's]
@@ -167,7 +171,7 @@ pub struct Options {
     pub command: Vec<OsString>,
 }
 
-/// A worker key; its `Debug` form hides it (O-LOG-1).
+/// A key; its `Debug` form hides it (O-LOG-1).
 #[derive(Clone)]
 pub struct Secret(pub String);
 
@@ -226,6 +230,8 @@ pub struct Settings {
     pub key: Secret,
     /// The key's file, which is read again for each connection to a node.
     pub key_file: Option<PathBuf>,
+    /// The file with the key of the worker's server, and that key at startup.
+    pub server_key: Option<(PathBuf, Secret)>,
     /// The command that starts the worker; empty if the sidecar does not run it.
     pub command: Vec<OsString>,
     /// Whether each session gets a worker process of its own.
@@ -329,6 +335,10 @@ impl Options {
         if let Some(ops) = &self.ops {
             address("--ops", ops)?;
         }
+        let server_key = self
+            .server_key_file
+            .map(|file| read_server_key(&file).map(|key| (file, Secret(key))))
+            .transpose()?;
         let key_file = self.worker_key_file;
         let key = match (&key_file, token) {
             (None, Some(token)) => Secret(token.key),
@@ -364,6 +374,7 @@ impl Options {
             worker_wait: self.worker_wait,
             key,
             key_file,
+            server_key,
         })
     }
 }
@@ -462,6 +473,15 @@ impl Settings {
         Probe::new(&self.worker, own, self.silence, heard.clone()).with_other_ports(others)
     }
 
+    /// Reloads the key of the worker's server, as [`Self::current_key`] does.
+    pub(super) fn current_server_key(&self) -> Option<Secret> {
+        let (file, first) = self.server_key.as_ref()?;
+        Some(read_server_key(file).map(Secret).unwrap_or_else(|stop| {
+            tracing::warn!(cause = stop.text, "cannot reload the server's key");
+            first.clone()
+        }))
+    }
+
     /// Reloads the worker key from its file. Falls back to the key from startup if the file can't be read.
     pub(super) fn current_key(&self) -> Secret {
         let Some(file) = &self.key_file else {
@@ -538,6 +558,7 @@ mod tests {
             grpc_worker: None,
             worker_ca_file: None,
             host: None,
+            server_key_file: None,
             proxy: None,
             no_bbr: false,
             window_bytes: 0,
@@ -571,7 +592,10 @@ mod tests {
     #[test]
     fn each_malformed_option_is_one_clear_line() {
         type Spoil = fn(&mut Options);
-        let cases: [(&str, Spoil); 22] = [
+        let cases: [(&str, Spoil); 23] = [
+            ("--server-key-file", |o| {
+                o.server_key_file = Some("/dev/null".into())
+            }),
             ("--grpc-worker", |o| o.grpc_worker = Some("8002".to_owned())),
             ("--grpc-worker", |o| o.grpc_worker = Some(o.worker.clone())),
             ("--host", |o| o.host = Some("a b".to_owned())),

@@ -56,6 +56,7 @@ fn complete(bytes: &[u8], request: &Request, length: usize) {
         worker,
         speaks,
         host,
+        server_key,
         is_link,
     } = request
     {
@@ -66,7 +67,10 @@ fn complete(bytes: &[u8], request: &Request, length: usize) {
         let host = host
             .as_ref()
             .map(|text| format!("X-Worker-Host: {text}\r\n"));
-        let link = if *is_link { "X-Link: 1\r\n" } else { "" };
+        let key = server_key
+            .as_ref()
+            .map(|text| format!("X-Server-Key: {text}\r\n"));
+        let link = key.unwrap_or_default() + if *is_link { "X-Link: 1\r\n" } else { "" };
         let text = render(ticket, &id.to_string(), worker.as_ref());
         let end = text.len() - 2;
         printed(

@@ -25,7 +25,7 @@ const REPORTED_MAX: usize = 1_000;
 const MODELS_MAX: usize = 3;
 
 /// How long failures are shown after the last one. A worker without calls can't show that it has recovered.
-const FAILURES_SHOWN_FOR: Duration = Duration::from_secs(600);
+pub(super) const FAILURES_SHOWN_FOR: Duration = Duration::from_secs(600);
 
 /// The observations of one worker, by one node or merged.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -33,6 +33,8 @@ pub struct Problem {
     /// A node has ejected it.
     pub is_ejected: bool,
     pub(super) is_unhealthy: bool,
+    /// Its server wants a key that the calls lack.
+    pub is_unauthorized: bool,
     /// The number of consecutive failures and the last one, if they are enough for an ejection.
     pub(super) failures: Option<(u32, String)>,
     /// Some of the models that are affected.
@@ -71,7 +73,11 @@ impl Problem {
 
     /// Whether there is anything to show to an operator.
     pub fn is_shown(&self) -> bool {
-        self.is_ejected || self.is_unhealthy || self.failures.is_some() || self.stall.is_some()
+        self.is_ejected
+            || self.is_unhealthy
+            || self.is_unauthorized
+            || self.failures.is_some()
+            || self.stall.is_some()
     }
 
     pub(super) fn merge(mut self, other: &Self) -> Self {
@@ -79,6 +85,7 @@ impl Problem {
         self.models.extend(other.models.iter().take(room).cloned());
         self.is_ejected |= other.is_ejected;
         self.is_unhealthy |= other.is_unhealthy;
+        self.is_unauthorized |= other.is_unauthorized;
         self.failures = self.failures.max(other.failures.clone());
         self.stalled_calls = self.stalled_calls.saturating_add(other.stalled_calls);
         self.stall = match (self.stall, other.stall) {
@@ -96,6 +103,7 @@ impl Problem {
             worker: worker.to_bytes().to_vec().into(),
             ejected: self.is_ejected,
             unhealthy: self.is_unhealthy,
+            unauthorized: self.is_unauthorized,
             failures,
             last_failure,
             models: self.models.iter().cloned().collect(),
@@ -112,6 +120,7 @@ impl Problem {
         Self {
             is_ejected: report.ejected,
             is_unhealthy: report.unhealthy,
+            is_unauthorized: report.unauthorized,
             failures: (report.failures > 0)
                 .then(|| (report.failures, printable(&report.last_failure))),
             models: report
@@ -140,6 +149,8 @@ impl fmt::Display for Problem {
         let reasons = [
             self.is_unhealthy
                 .then(|| "GET /health returns 503".to_owned()),
+            self.is_unauthorized
+                .then(|| "it responds with 401".to_owned()),
             self.silence()
                 .map(|time| format!("no output for {} s", time.as_secs())),
             failures

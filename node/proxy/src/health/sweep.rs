@@ -113,7 +113,13 @@ impl Health {
             version.changed.notify_waiters();
         }
         let has_state = models.iter().any(|model| model.has_state());
-        if !has_state && !is_unhealthy && elsewhere.is_none() && seen.canary_passed.is_none() {
+        let is_unauthorized = worker.is_unauthorized();
+        if !has_state
+            && !is_unauthorized
+            && !is_unhealthy
+            && elsewhere.is_none()
+            && seen.canary_passed.is_none()
+        {
             return None;
         }
         let Some(facts) = self.fleet.worker(id) else {
@@ -127,6 +133,7 @@ impl Health {
             is_ejected: is_unhealthy && facts.ejects,
             // Nodes must not repeat each other's reports, or none would ever end.
             is_unhealthy: seen.is_unhealthy,
+            is_unauthorized,
             canary_passed: seen.canary_passed,
             output: seen.output,
             ..Problem::default()

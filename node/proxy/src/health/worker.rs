@@ -1,7 +1,7 @@
 //! `WorkerHealth` has the health of one worker for each of its models, and the reports of its sidecar.
 
 use super::model::ModelHealth;
-use super::reports::Problem;
+use super::reports::{FAILURES_SHOWN_FOR, Problem};
 use super::table::Model;
 use super::version::VersionHealth;
 use parking_lot::Mutex;
@@ -9,11 +9,15 @@ use pontoon_net::clock;
 use pontoon_proto::id::WorkerId;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// How long a lost connection may be the first sign of a crash.
 const IN_DOUBT_FOR: Duration = Duration::from_secs(3);
+
+/// The number of consecutive 401 responses that are reported for an application, which may have a login of its own.
+const UNAUTHORIZED_FROM: u32 = 5;
 
 pub(crate) struct WorkerHealth {
     pub(crate) id: WorkerId,
@@ -23,6 +27,8 @@ pub(crate) struct WorkerHealth {
     plain: Arc<ModelHealth>,
     models: Mutex<BTreeMap<Arc<str>, Arc<ModelHealth>>>,
     pub(super) seen: Mutex<Seen>,
+    /// The number of consecutive 401 responses. It is outside `seen`, because each call resets it.
+    unauthorized: AtomicU32,
 }
 
 /// The reports of a sidecar that is attached to this node, and the last events for any model.
@@ -33,6 +39,8 @@ pub(super) struct Seen {
     pub(super) output: Option<Instant>,
     /// When a call last lost its connection.
     pub(super) lost: Option<Instant>,
+    /// When a call last got 401, if enough calls in a row have.
+    unauthorized: Option<Instant>,
 }
 
 impl WorkerHealth {
@@ -44,6 +52,7 @@ impl WorkerHealth {
             version,
             models: Mutex::default(),
             seen: Mutex::default(),
+            unauthorized: AtomicU32::new(0),
         }
     }
 
@@ -79,6 +88,31 @@ impl WorkerHealth {
             .values()
             .chain([&self.plain])
             .any(|model| model.needs_sweep())
+            || self.is_unauthorized()
+    }
+
+    pub(crate) fn note_authorized(&self) {
+        self.unauthorized.store(0, Ordering::Relaxed);
+    }
+
+    /// Counts a 401 response. From an LLM server, one is enough.
+    pub(crate) fn note_unauthorized(&self, is_llm: bool) {
+        let count = self
+            .unauthorized
+            .fetch_add(1, Ordering::Relaxed)
+            .saturating_add(1);
+        self.seen.lock().unauthorized = (is_llm || count >= UNAUTHORIZED_FROM).then(clock::now);
+        self.version.sweep.notify_one();
+    }
+
+    /// Whether its server has recently rejected all calls for lack of its key.
+    pub(super) fn is_unauthorized(&self) -> bool {
+        self.unauthorized.load(Ordering::Relaxed) > 0
+            && self
+                .seen
+                .lock()
+                .unauthorized
+                .is_some_and(|at| at.elapsed() < FAILURES_SHOWN_FOR)
     }
 
     /// Applies its sidecar's report that `/health` fails, or passes again.
@@ -102,7 +136,9 @@ impl WorkerHealth {
 
     /// Its failures and stalls at this node, for the log.
     pub(crate) fn problem(&self) -> Option<Problem> {
+        let is_unauthorized = self.is_unauthorized();
         let own = Problem {
+            is_unauthorized,
             is_unhealthy: self.seen.lock().is_unhealthy,
             ..Problem::default()
         };

@@ -9,6 +9,7 @@ use super::confirm::confirm;
 use super::unauthenticated::Unauthenticated;
 use super::{WorkerPort, relaying};
 use crate::io::prefixed::Prefixed;
+use crate::tunnel::Overrides;
 use crate::tunnel::Transport;
 use bytes::BytesMut;
 use futures::FutureExt as _;
@@ -186,10 +187,13 @@ async fn serve_connection(
                 worker,
                 speaks,
                 host,
+                server_key,
                 is_link,
             },
             length,
         )) => {
+            let host = host.unwrap_or_default();
+            let server_key = server_key.unwrap_or_default();
             let surplus = read.split_off(length).freeze();
             let protocol = speaks.as_deref().and_then(Speaks::parse);
             // A busy worker may ignore HTTP/2 probes, but its kernel acknowledges them. An HTTP/1.1 worker may read nothing for
@@ -205,7 +209,8 @@ async fn serve_connection(
                     request_id: id.to_bytes().to_vec().into(),
                     worker: worker.unwrap_or_default().into(),
                     speaks: speaks.unwrap_or_default(),
-                    host: host.unwrap_or_default(),
+                    host,
+                    server_key,
                     is_link,
                     ..RelayOpen::default()
                 };
@@ -224,11 +229,10 @@ async fn serve_connection(
                 responded?;
             }
             let stream = Box::new(Prefixed::new(surplus, stream));
-            let host = host.and_then(|host| host.parse().ok());
             // If the waiter was just cancelled, the sidecar sees its tunnel close.
             let _or_cancelled = waiter.send(Transport {
                 is_link,
-                ..Transport::new(stream, protocol, host)
+                ..Transport::new(stream, protocol, Overrides::parse(&host, &server_key))
             });
             Ok(())
         }

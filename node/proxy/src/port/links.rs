@@ -3,8 +3,8 @@
 
 use super::WorkerPort;
 use super::nodes::Nodes;
+use crate::tunnel::Overrides;
 use crate::tunnel::{CallKind, Transport};
-use http::uri::Authority;
 use parking_lot::Mutex;
 use pontoon_net::link::Link;
 use pontoon_net::metrics::GaugeGuard;
@@ -56,7 +56,7 @@ pub(crate) enum Retention {
 pub(crate) struct WorkerLink {
     pub(crate) link: Link,
     pub(crate) speaks: Option<Speaks>,
-    pub(crate) host: Option<Authority>,
+    pub(crate) overrides: Overrides,
     pub(crate) relay: Option<NodeId>,
 }
 
@@ -66,7 +66,7 @@ impl WorkerLink {
         Self {
             link: Link::accepted(transport.stream, round_trip),
             speaks: transport.speaks,
-            host: transport.host,
+            overrides: transport.overrides,
             relay: transport.relay,
         }
     }

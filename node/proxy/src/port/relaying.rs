@@ -9,6 +9,7 @@ use super::request::session_order;
 use crate::io::prefixed::{ByteStream, Prefixed};
 use crate::relay::{self, CARRIED_MAX, Frames, NotRelayed, RelayWindow, Relayed, Sources};
 use crate::timeouts;
+use crate::tunnel::Overrides;
 use crate::tunnel::{Target, Transport, TunnelError};
 use http::uri::Authority;
 use parking_lot::Mutex;
@@ -231,8 +232,8 @@ impl WorkerPort {
         let window = RelayWindow::over(relay.and_then(|node| self.nodes.distance(node)));
         relay::answer(frames, waiter, (open.window, window), |waiter, relayed| {
             let speaks = Speaks::parse(&open.speaks);
-            let host = open.host.parse().ok();
-            let transport = Transport::new(Box::new(relayed), speaks, host);
+            let overrides = Overrides::parse(&open.host, &open.server_key);
+            let transport = Transport::new(Box::new(relayed), speaks, overrides);
             // If the waiter was just cancelled, the sidecar sees its tunnel close.
             let _or_cancelled = waiter.send(Transport {
                 relay,
@@ -319,7 +320,14 @@ impl WorkerPort {
         if transport.is_link != wants_link {
             return Err(other("the sidecar does not support links"));
         }
-        let host = transport.host.as_ref().map_or("", Authority::as_str);
+        if transport.overrides.authorization.is_some() {
+            return Err(other("the worker needs its server's key"));
+        }
+        let host = transport
+            .overrides
+            .host
+            .as_ref()
+            .map_or("", Authority::as_str);
         let speaks = transport.speaks.map_or("", Speaks::label);
         if (speaks, host) != (&request.speaks, &request.host) {
             let cause = format!("the worker uses {speaks:?}, for the host {host:?}");

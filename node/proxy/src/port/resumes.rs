@@ -5,8 +5,8 @@
 //! ends with its tunnel. A resume needs no control stream and no quorum.
 
 use super::nodes::Nodes;
+use crate::tunnel::Overrides;
 use crate::tunnel::Transport;
-use http::uri::Authority;
 use parking_lot::Mutex;
 use pontoon_net::link::{self, Handle, Link};
 use pontoon_net::{random, tasks};
@@ -39,7 +39,7 @@ struct Entry {
 /// The properties that a CONNECT reports.
 pub(crate) struct ConnectInfo {
     pub(crate) speaks: Option<Speaks>,
-    pub(crate) host: Option<Authority>,
+    pub(crate) overrides: Overrides,
     pub(crate) relay: Option<NodeId>,
 }
 
@@ -118,7 +118,7 @@ impl Resumes {
             let Ok(Transport {
                 stream,
                 speaks,
-                host,
+                overrides,
                 relay,
                 ..
             }) = transport.await
@@ -130,7 +130,7 @@ impl Resumes {
                     if let Some(first) = resumes.set_relay(&secret, relay) {
                         let _or_cancelled = first.send(ConnectInfo {
                             speaks,
-                            host,
+                            overrides,
                             relay,
                         });
                     }

@@ -2,10 +2,10 @@
 //! many at a time over HTTP/2, one over HTTP/1.1.
 
 use super::state::TunnelState;
+use super::transport::Overrides;
 use crate::io::pipe::Reader;
 use crate::io::window::Held;
 use bytes::Bytes;
-use http::uri::Authority;
 use http::{HeaderMap, Request, Response};
 use hyper::body::Incoming;
 use hyper::client::conn::TrySendError;
@@ -165,9 +165,8 @@ impl WorkerStream {
         }
     }
 
-    /// The host that the request must name, if the sidecar overrides the client's.
-    pub(crate) fn host(&self) -> Option<&Authority> {
-        self.state().host.as_ref()
+    pub(crate) fn overrides(&self) -> &Overrides {
+        &self.state().overrides
     }
 
     /// Whether the worker serves gRPC on a port of its own.
@@ -338,7 +337,8 @@ mod tests {
     impl StreamPermit {
         /// A permit for a stream whose HTTP/2 connection a test runs itself.
         pub(crate) fn detached() -> Self {
-            let transport = Transport::new(Box::new(tokio::io::duplex(1).0), None, None);
+            let transport =
+                Transport::new(Box::new(tokio::io::duplex(1).0), None, Overrides::default());
             let destination = Destination::Opening(RequestId::from_random([0; 16]));
             let state = TunnelState::new(0, destination, &transport);
             state.active.store(1, Ordering::Relaxed);

@@ -18,7 +18,7 @@ pub(crate) use destination::{Destination, Target, WorkerRef};
 pub(crate) use handle::Tunnel;
 pub use handle::{CallKind, Lease, StreamPermit, WorkerStream};
 pub(crate) use state::TunnelState;
-pub(crate) use transport::Transport;
+pub(crate) use transport::{Overrides, Transport};
 
 /// The reason why no tunnel came up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

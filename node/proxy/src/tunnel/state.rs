@@ -3,11 +3,11 @@
 use super::close::{CloseReason, Closing};
 use super::destination::{Destination, Target};
 use super::metered::Meter;
+use super::transport::Overrides;
 use super::transport::Transport;
 use crate::health::HealthCell;
 use crate::io::window::Held;
 use crate::relay::DeliveryState;
-use http::uri::Authority;
 use parking_lot::Mutex;
 use pontoon_net::link::Handle;
 use pontoon_proto::connect::Speaks;
@@ -26,7 +26,7 @@ pub(crate) struct TunnelState {
     pub(super) number: u64,
     destination: Mutex<Destination>,
     pub(crate) speaks: Option<Speaks>,
-    pub(crate) host: Option<Authority>,
+    pub(crate) overrides: Overrides,
     /// The node that relays a tunnel which is not resumable, and so can't leave it.
     pub(crate) relay: Option<NodeId>,
     pub(crate) resumable: Option<Handle>,
@@ -60,7 +60,7 @@ impl TunnelState {
             number,
             destination: Mutex::new(destination),
             speaks: transport.speaks,
-            host: transport.host.clone(),
+            overrides: transport.overrides.clone(),
             relay: transport.relay.filter(|_| transport.resumable.is_none()),
             resumable: transport.resumable.clone(),
             delivery: Arc::clone(&transport.delivery),

@@ -1,8 +1,9 @@
 //! `Transport`, the authenticated byte stream to a sidecar on which a tunnel runs, with what is known about it: the worker's
-//! protocol and host, the relay, and whether it is resumable.
+//! protocol and [`Overrides`], the relay, and whether it is resumable.
 
 use crate::io::prefixed::Prefixed;
 use crate::relay::{DeliveryState, Relayed};
+use http::HeaderValue;
 use http::uri::Authority;
 use pontoon_net::link::{Handle, Io};
 use pontoon_proto::connect::Speaks;
@@ -17,13 +18,36 @@ impl<T: Io> Io for Prefixed<T> {
 
 impl Io for Relayed {}
 
+/// The headers that a sidecar wants in the requests to its worker.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Overrides {
+    /// Replaces the client's host (C-FWD-12).
+    pub(crate) host: Option<Authority>,
+    /// Has the server's own key (C-FWD-14). It is marked as sensitive, so `Debug` hides it.
+    pub(crate) authorization: Option<HeaderValue>,
+}
+
+impl Overrides {
+    /// Parses the values of a CONNECT, which are empty if they are absent.
+    pub(crate) fn parse(host: &str, server_key: &str) -> Self {
+        let bearer = (!server_key.is_empty()).then(|| format!("Bearer {server_key}"));
+        let mut authorization = bearer.and_then(|text| HeaderValue::try_from(text).ok());
+        if let Some(value) = &mut authorization {
+            value.set_sensitive(true);
+        }
+        Self {
+            host: host.parse().ok(),
+            authorization,
+        }
+    }
+}
+
 /// An authenticated byte stream to a sidecar.
 pub(crate) struct Transport {
     pub(crate) stream: Box<dyn Io>,
     /// The worker's protocol, if the sidecar reported it.
     pub(crate) speaks: Option<Speaks>,
-    /// The host that requests must name, if the sidecar overrides the client's.
-    pub(crate) host: Option<Authority>,
+    pub(crate) overrides: Overrides,
     /// The node that relays the stream.
     pub(crate) relay: Option<NodeId>,
     pub(crate) delivery: Arc<DeliveryState>,
@@ -35,15 +59,11 @@ pub(crate) struct Transport {
 
 impl Transport {
     /// A direct stream of raw bytes that is known to reach its worker.
-    pub(crate) fn new(
-        stream: Box<dyn Io>,
-        speaks: Option<Speaks>,
-        host: Option<Authority>,
-    ) -> Self {
+    pub(crate) fn new(stream: Box<dyn Io>, speaks: Option<Speaks>, overrides: Overrides) -> Self {
         Self {
             stream,
             speaks,
-            host,
+            overrides,
             relay: None,
             delivery: Arc::default(),
             is_link: false,

@@ -8,10 +8,10 @@
 use crate::port::{ConnectInfo, Resumable, Retention, Secret, WorkerLink, WorkerPort};
 use crate::relay::Rejection;
 use crate::timeouts;
+use crate::tunnel::Overrides;
 use crate::tunnel::{Destination, Transport, TunnelError, TunnelState};
 use futures::FutureExt;
 use futures::future::OptionFuture;
-use http::uri::Authority;
 use pontoon_net::link::{Driver, Event, Handle, Link};
 use pontoon_proto::connect::{Speaks, printable};
 use pontoon_proto::worker::{OpenTunnel, PipelinedOpen};
@@ -28,7 +28,7 @@ pub(super) struct Keeper {
     driver: Driver,
     secret: Secret,
     speaks: Option<Speaks>,
-    host: Option<Authority>,
+    overrides: Overrides,
     pipelined: Option<PipelinedOpen>,
 }
 
@@ -64,7 +64,7 @@ impl Keeper {
         let WorkerLink {
             link,
             speaks,
-            host,
+            overrides,
             relay,
         } = link;
         attach(&tunnel.driver, link);
@@ -73,7 +73,7 @@ impl Keeper {
             tunnel,
             ConnectInfo {
                 speaks,
-                host,
+                overrides,
                 relay,
             },
         )
@@ -88,13 +88,13 @@ impl Keeper {
         } = tunnel;
         let ConnectInfo {
             speaks,
-            host,
+            overrides,
             relay,
         } = info;
         let transport = Transport {
             relay,
             resumable: Some(driver.handle().clone()),
-            ..Transport::new(Box::new(stream), speaks, host.clone())
+            ..Transport::new(Box::new(stream), speaks, overrides.clone())
         };
         (
             transport,
@@ -102,7 +102,7 @@ impl Keeper {
                 driver,
                 secret,
                 speaks,
-                host,
+                overrides,
                 pipelined: None,
             }),
         )
@@ -166,7 +166,7 @@ impl Keeper {
             let link = WorkerLink {
                 link: *link,
                 speaks: self.speaks,
-                host: self.host,
+                overrides: self.overrides,
                 relay: self.secret.relay(),
             };
             let is_direct_call =

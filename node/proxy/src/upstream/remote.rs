@@ -13,6 +13,7 @@ use super::keeper::Keeper;
 use super::route::TunnelRequest;
 use crate::port::{WorkerLink, WorkerPort, session_order};
 use crate::relay::{self, AttemptId, DeliveryState, Rejection, RelayWindow, Relayed};
+use crate::tunnel::Overrides;
 use crate::tunnel::close::CloseReason;
 use crate::tunnel::{CallKind, Destination, Target, Transport, Tunnel, TunnelState, WorkerStream};
 use http::uri::Authority;
@@ -47,8 +48,8 @@ pub(super) struct ProtocolCache(Mutex<BTreeMap<VersionId, Protocol>>);
 struct Protocol {
     speaks: Speaks,
     host: Option<Authority>,
-    /// Sidecars of 0.2.0 have no links, which speculative tunnels need.
-    has_links: bool,
+    /// Speculative tunnels need links, which sidecars of 0.2.0 lack. A server's key belongs to one worker, so it can't be assumed.
+    can_speculate: bool,
 }
 
 impl ProtocolCache {
@@ -58,14 +59,14 @@ impl ProtocolCache {
         if versions.len() >= VERSIONS_MAX {
             versions.clear();
         }
-        let host = tunnel.host.clone();
-        let has_links = tunnel.resumable.is_some();
+        let host = tunnel.overrides.host.clone();
+        let can_speculate = tunnel.resumable.is_some() && tunnel.overrides.authorization.is_none();
         versions.insert(
             version,
             Protocol {
                 speaks,
                 host,
-                has_links,
+                can_speculate,
             },
         );
     }
@@ -76,7 +77,7 @@ impl ProtocolCache {
         let grpc = Protocol {
             speaks: Speaks::Http2,
             host: None,
-            has_links: true,
+            can_speculate: true,
         };
         let assumed = match kind {
             CallKind::Grpc => {
@@ -86,7 +87,7 @@ impl ProtocolCache {
             CallKind::Plain => known.filter(|known| known.speaks != Speaks::Http1AndGrpc),
             CallKind::Upgrade => None,
         };
-        assumed.filter(|assumed| assumed.has_links)
+        assumed.filter(|assumed| assumed.can_speculate)
     }
 }
 
@@ -265,7 +266,10 @@ impl Upstream {
         let link = WorkerLink {
             link: Link::accepted(Box::new(stream), distance.unwrap_or_default()),
             speaks: Some(speaks),
-            host,
+            overrides: Overrides {
+                host,
+                authorization: None,
+            },
             relay: Some(node),
         };
         let (transport, keeper) = Keeper::start(resumable, link);

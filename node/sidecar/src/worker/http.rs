@@ -65,26 +65,37 @@ pub(crate) async fn get_any(
     path: &str,
     within: Duration,
 ) -> io::Result<StatusCode> {
-    let response = fetch(worker, speaks, worker.host(), path, Read::Headers, within);
+    let response = fetch(
+        worker,
+        speaks,
+        (worker.host(), None),
+        path,
+        Read::Headers,
+        within,
+    );
     Ok(response.await?.status())
 }
 
-/// Sends a GET request for `host` on a new connection in the worker's protocol.
+/// Sends a GET request for `host`, with the server's `key`, on a new connection in the worker's protocol.
 pub(crate) async fn fetch(
     worker: &Target,
     speaks: Speaks,
-    host: &str,
+    (host, key): (&str, Option<&str>),
     path: &str,
     read: Read,
     within: Duration,
 ) -> io::Result<Response<Bytes>> {
+    let mut request = Request::builder();
+    if let Some(key) = key {
+        request = request.header(header::AUTHORIZATION, format!("Bearer {key}"));
+    }
     let run = async {
         if speaks == Speaks::Http2 {
-            let request = Request::get(format!("http://{host}{path}")).body(());
+            let request = request.uri(format!("http://{host}{path}")).body(());
             let request = request.map_err(io::Error::other)?;
             return fetch_over_http2(worker.dial(within, speaks).await?, request, read).await;
         }
-        let request = Request::get(path).header(header::HOST, host);
+        let request = request.uri(path).header(header::HOST, host);
         let request = request.body(Bytes::new()).map_err(io::Error::other)?;
         http1::send(worker.dial(within, Speaks::Http1).await?, request, read).await
     };

@@ -4,14 +4,15 @@ use super::forwarded;
 use super::headers::{hop_by_hop, items, name_session, put, value, with_hyphens};
 use super::introduction::{self, IdentityHeaders};
 use crate::call::Origin;
+use crate::tunnel::Overrides;
 use http::header::{
     AUTHORIZATION, CONNECTION, COOKIE, HOST, HeaderName, HeaderValue, SEC_WEBSOCKET_PROTOCOL, TE,
 };
 use http::uri::{Authority, Scheme};
-use http::{HeaderMap, Request, Uri, Version, request};
+use http::{HeaderMap, Method, Request, Uri, Version, request};
 use pontoon_proto::cookies;
 use pontoon_proto::head::{
-    API_KEY, CREDENTIAL, Head, REQUEST_ID, SESSION_NAME, TIMEOUT, X_API_KEY, grpc_timeout,
+    API_KEY, CREDENTIAL, Head, REQUEST_ID, SESSION_NAME, TIMEOUT, WORKER, X_API_KEY, grpc_timeout,
 };
 use pontoon_proto::id::RequestId;
 use pontoon_proto::protocols::Protocols;
@@ -122,6 +123,19 @@ pub(crate) fn for_worker(
     Ok(out)
 }
 
+/// Adds the key of the worker's server, unless the client's own `authorization` is forwarded (C-FWD-14).
+pub(crate) fn add_server_key(request: &mut Request<()>, overrides: &Overrides) {
+    // A server may echo the headers of a `TRACE`.
+    if let Some(value) = &overrides.authorization
+        && request.method() != Method::TRACE
+    {
+        request
+            .headers_mut()
+            .entry(AUTHORIZATION)
+            .or_insert_with(|| value.clone());
+    }
+}
+
 /// A copy of the headers that are not excluded, with room for `added` more.
 fn without(
     all: &HeaderMap,
@@ -222,7 +236,7 @@ pub(crate) fn is_ours(name: &str) -> bool {
     let canonical = with_hyphens(name);
     matches!(
         &*canonical,
-        REQUEST_ID | SESSION_NAME | CREDENTIAL | "forwarded"
+        REQUEST_ID | SESSION_NAME | CREDENTIAL | WORKER | "forwarded"
     ) || canonical.starts_with("x-forwarded-")
         || canonical.starts_with("nvcf-")
             && (canonical != name || introduction::NAMES.contains(&name))

@@ -535,10 +535,13 @@ async fn exchange(
     let authority = incarnation.settings.transport.authority(url);
     let host = incarnation.host();
     let host = host.map_or(String::new(), |host| format!("X-Worker-Host: {host}\r\n"));
+    let key = incarnation
+        .server_key()
+        .map_or(String::new(), |key| format!("X-Server-Key: {key}\r\n"));
     let link = if order.is_link { "X-Link: 1\r\n" } else { "" };
     let head = format!(
         "CONNECT /v1/proxy HTTP/1.1\r\nHost: {authority}\r\nAuthorization: Bearer {}\r\n\
-         X-Request-ID: {}\r\nX-Worker-ID: {}\r\nX-Worker-Protocol: {}\r\n{host}{link}\r\n",
+         X-Request-ID: {}\r\nX-Worker-ID: {}\r\nX-Worker-Protocol: {}\r\n{host}{key}{link}\r\n",
         order.ticket,
         order.id,
         order.worker,
