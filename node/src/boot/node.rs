@@ -115,6 +115,7 @@ async fn run(
     stop.cancel();
     cluster.stop().await;
     threads.stop().await;
+    peers.traffic().daily.save().await;
     traces::stop().await;
     tracing::info!("stopped");
     ended

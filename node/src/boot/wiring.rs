@@ -100,7 +100,15 @@ impl Parts {
             peers.clone(),
             &config.region,
         );
-        let sessions = Sessions::start(upstream, limiter, &config.region, config.without_quorum);
+        let usage = peers.traffic().daily.clone();
+        usage.start(&config.data_dir);
+        let sessions = Sessions::start(
+            upstream,
+            limiter,
+            usage,
+            &config.region,
+            config.without_quorum,
+        );
         let count = count(&cluster, &port, &sessions, &counters, &metrics);
         let drain = DrainHandle::new(cluster.clone(), port.clone(), count, config.drain_notice());
         tasks::spawn(Kind::Critical, "drain", drain.clone().watch());
@@ -213,6 +221,7 @@ impl Parts {
         let operators = admin::Context {
             access: clients::access(self),
             acme: self.config.acme.clone(),
+            front: self.clients.front.clone(),
             link_base: link_base.clone(),
             cluster: self.cluster.clone(),
             peers: self.peers.clone(),

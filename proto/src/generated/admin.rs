@@ -1913,6 +1913,122 @@ pub struct ShowCatalogPart {
     #[prost(bytes = "vec", tag = "1")]
     pub file: ::prost::alloc::vec::Vec<u8>,
 }
+/// The request of `GetStatus`.
+#[derive(serde::Serialize, Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetStatusRequest {}
+/// The state of the service, as callers experience it.
+#[derive(serde::Serialize, Clone, PartialEq, ::prost::Message)]
+pub struct StatusReply {
+    /// The URL for clients.
+    #[prost(string, tag = "1")]
+    pub url: ::prost::alloc::string::String,
+    /// The expiry of the responding node's certificate for that URL, in seconds since 1970; 0 if it has none.
+    #[prost(uint64, tag = "2")]
+    pub certificate_expires_unix: u64,
+    /// The first 1,000, beginning with those that need attention.
+    #[prost(message, repeated, tag = "3")]
+    pub services: ::prost::alloc::vec::Vec<Service>,
+    /// The number of all.
+    #[prost(uint64, tag = "4")]
+    pub service_count: u64,
+}
+/// A model of a function, or a function without a list of models.
+#[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Service {
+    /// The name of the function's tenant.
+    #[prost(string, tag = "1")]
+    pub tenant: ::prost::alloc::string::String,
+    /// The function's name.
+    #[prost(string, tag = "2")]
+    pub function: ::prost::alloc::string::String,
+    /// The function's id.
+    #[prost(string, tag = "3")]
+    pub function_id: ::prost::alloc::string::String,
+    /// The model's name; empty for the function itself.
+    #[prost(string, tag = "4")]
+    pub model: ::prost::alloc::string::String,
+    /// down, failing, busy, serving, no worker
+    #[prost(string, tag = "5")]
+    pub state: ::prost::alloc::string::String,
+    /// The hosts of the first 16 ready workers, or their names if those tell more.
+    #[prost(string, repeated, tag = "6")]
+    pub machines: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The number of ready workers.
+    #[prost(uint64, tag = "7")]
+    pub workers_ready: u64,
+    /// Their slots, which all models of a worker share.
+    #[prost(uint64, tag = "8")]
+    pub slots: u64,
+    /// The slots in use, for any model.
+    #[prost(uint64, tag = "9")]
+    pub slots_used: u64,
+    /// Calls that wait for a slot.
+    #[prost(uint64, tag = "10")]
+    pub waiting: u64,
+}
+/// The request of `GetUsage`.
+#[derive(serde::Serialize, Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetUsageRequest {
+    /// The fields to group by: user, key, function, model. Empty for one total.
+    #[prost(string, repeated, tag = "1")]
+    pub by: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The period before now, in seconds. It is extended to the start of its first day in UTC.
+    #[prost(uint64, tag = "2")]
+    pub since_seconds: u64,
+}
+/// Totals of calls and tokens.
+#[derive(serde::Serialize, Clone, PartialEq, ::prost::Message)]
+pub struct UsageReply {
+    /// At most 10,000, beginning with the largest slot time.
+    #[prost(message, repeated, tag = "1")]
+    pub rows: ::prost::alloc::vec::Vec<Usage>,
+    /// The start of the period, in seconds since 1970.
+    #[prost(uint64, tag = "2")]
+    pub since_unix: u64,
+    /// The names of the nodes that did not respond, whose calls are missing.
+    #[prost(string, repeated, tag = "3")]
+    pub unheard: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// The totals of one group of calls. Fields that are not part of the grouping are empty.
+#[derive(serde::Serialize, Clone, PartialEq, ::prost::Message)]
+pub struct Usage {
+    /// By user or key: the name of the caller's tenant.
+    #[prost(string, tag = "1")]
+    pub tenant: ::prost::alloc::string::String,
+    /// By user: the caller's subject, or `(other)` beyond the limit of rows. By key: the key's subject.
+    #[prost(string, tag = "2")]
+    pub user: ::prost::alloc::string::String,
+    /// The key, or the key that has minted the token.
+    #[prost(string, tag = "3")]
+    pub key_id: ::prost::alloc::string::String,
+    /// The function's name, or its id once it is deleted.
+    #[prost(string, tag = "4")]
+    pub function: ::prost::alloc::string::String,
+    /// The model's name, or `other` if no worker lists it.
+    #[prost(string, tag = "5")]
+    pub model: ::prost::alloc::string::String,
+    /// The calls that needed a slot or a session.
+    #[prost(uint64, tag = "6")]
+    pub calls: u64,
+    /// Those that have failed for another reason than the client's error.
+    #[prost(uint64, tag = "7")]
+    pub failures: u64,
+    /// The time for which stateless calls and ended sessions have held slots.
+    #[prost(double, tag = "8")]
+    pub slot_seconds: f64,
+    /// Input tokens, including cached ones.
+    #[prost(uint64, tag = "9")]
+    pub input_tokens: u64,
+    /// Input tokens that came from a cache.
+    #[prost(uint64, tag = "10")]
+    pub cached_tokens: u64,
+    /// Output tokens.
+    #[prost(uint64, tag = "11")]
+    pub output_tokens: u64,
+    /// Calls of `--api openai` versions whose successful response has reported no tokens.
+    #[prost(uint64, tag = "12")]
+    pub calls_without_tokens: u64,
+}
 pub mod admin_client {
     use crate::grpc::{self, Answer, Caller};
     use futures::stream::BoxStream;
@@ -1943,6 +2059,20 @@ pub mod admin_client {
         ) -> Answer<super::Cluster> {
             self.0
                 .unary("/pontoon.admin.v1.Admin/GetCluster", request.into_request())
+        }
+        pub fn get_status(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetStatusRequest>,
+        ) -> Answer<super::StatusReply> {
+            self.0
+                .unary("/pontoon.admin.v1.Admin/GetStatus", request.into_request())
+        }
+        pub fn get_usage(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetUsageRequest>,
+        ) -> Answer<super::UsageReply> {
+            self.0
+                .unary("/pontoon.admin.v1.Admin/GetUsage", request.into_request())
         }
         pub fn list_nodes(
             &mut self,
@@ -2434,6 +2564,14 @@ pub mod admin_server {
             &self,
             request: tonic::Request<super::GetClusterRequest>,
         ) -> Result<tonic::Response<super::Cluster>, tonic::Status>;
+        async fn get_status(
+            &self,
+            request: tonic::Request<super::GetStatusRequest>,
+        ) -> Result<tonic::Response<super::StatusReply>, tonic::Status>;
+        async fn get_usage(
+            &self,
+            request: tonic::Request<super::GetUsageRequest>,
+        ) -> Result<tonic::Response<super::UsageReply>, tonic::Status>;
         async fn list_nodes(
             &self,
             request: tonic::Request<super::ListNodesRequest>,
@@ -2693,6 +2831,16 @@ pub mod admin_server {
                 "/pontoon.admin.v1.Admin/GetCluster" => {
                     grpc::serve_unary(self.limits, request, move |request| {
                         Box::pin(async move { inner.get_cluster(request).await })
+                    })
+                }
+                "/pontoon.admin.v1.Admin/GetStatus" => {
+                    grpc::serve_unary(self.limits, request, move |request| {
+                        Box::pin(async move { inner.get_status(request).await })
+                    })
+                }
+                "/pontoon.admin.v1.Admin/GetUsage" => {
+                    grpc::serve_unary(self.limits, request, move |request| {
+                        Box::pin(async move { inner.get_usage(request).await })
                     })
                 }
                 "/pontoon.admin.v1.Admin/ListNodes" => {

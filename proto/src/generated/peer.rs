@@ -495,6 +495,9 @@ pub struct WorkerReport {
     /// Some of the models whose calls have failed or stalled.
     #[prost(string, repeated, tag = "11")]
     pub models: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// It responds with 401 to calls that have no `authorization` of their client.
+    #[prost(bool, tag = "12")]
+    pub unauthorized: bool,
 }
 /// Selects the worker whose idle credits to return.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1260,6 +1263,9 @@ pub struct RelayOpen {
     /// If not 0, the callee connects the stream to the peer port of this node. Only `envelope` and `window` apply then.
     #[prost(uint64, tag = "9")]
     pub detour_to: u64,
+    /// The key of the worker's server, if the CONNECT has one.
+    #[prost(string, tag = "10")]
+    pub server_key: ::prost::alloc::string::String,
 }
 /// The callee asks the sidecar, which is attached there, for a tunnel to itself, and joins the two. Data may follow at
 /// once: it waits until the tunnel is up, and after a refusal nobody has seen it.
@@ -1299,6 +1305,75 @@ pub struct RelayAnswer {
 /// Ends one direction of a relayed connection cleanly.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RelayFinished {}
+/// Selects daily totals, and the fields by which they are grouped.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UsageRequest {
+    /// Identifies the sender, its cluster and the group.
+    #[prost(message, optional, tag = "1")]
+    pub envelope: ::core::option::Option<Envelope>,
+    /// The first day, in days since 1970.
+    #[prost(uint64, tag = "2")]
+    pub from_day: u64,
+    /// Group by tenant and subject.
+    #[prost(bool, tag = "3")]
+    pub by_user: bool,
+    /// Group by key.
+    #[prost(bool, tag = "4")]
+    pub by_key: bool,
+    /// Group by function.
+    #[prost(bool, tag = "5")]
+    pub by_function: bool,
+    /// Group by model.
+    #[prost(bool, tag = "6")]
+    pub by_model: bool,
+}
+/// Totals of calls. Also the content of a file in the data directory's `usage/`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct UsageRows {
+    /// In any order.
+    #[prost(message, repeated, tag = "1")]
+    pub rows: ::prost::alloc::vec::Vec<UsageRow>,
+}
+/// The totals of one group of calls. An empty id or name is unknown, or not part of the grouping.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UsageRow {
+    /// The id of the caller's tenant, 16 bytes.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub tenant: ::prost::bytes::Bytes,
+    /// The caller's subject.
+    #[prost(string, tag = "2")]
+    pub subject: ::prost::alloc::string::String,
+    /// The id of its key, 16 bytes.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub key: ::prost::bytes::Bytes,
+    /// The id of the function, 16 bytes.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub function: ::prost::bytes::Bytes,
+    /// The model, if the version lists it.
+    #[prost(string, tag = "5")]
+    pub model: ::prost::alloc::string::String,
+    /// The number of calls.
+    #[prost(uint64, tag = "6")]
+    pub calls: u64,
+    /// Those that have failed.
+    #[prost(uint64, tag = "7")]
+    pub failures: u64,
+    /// The time for which calls and sessions have held slots, in microseconds.
+    #[prost(uint64, tag = "8")]
+    pub slot_us: u64,
+    /// Input tokens, including cached ones.
+    #[prost(uint64, tag = "9")]
+    pub input_tokens: u64,
+    /// Input tokens that came from a cache.
+    #[prost(uint64, tag = "10")]
+    pub cached_tokens: u64,
+    /// Output tokens.
+    #[prost(uint64, tag = "11")]
+    pub output_tokens: u64,
+    /// Calls whose successful response has reported no tokens.
+    #[prost(uint64, tag = "12")]
+    pub calls_without_tokens: u64,
+}
 /// A group's timing profile: its heartbeat interval and election timeouts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -1743,6 +1818,13 @@ pub mod peer_client {
             self.0
                 .unary("/pontoon.peer.v1.Peer/Recall", request.into_request())
         }
+        pub fn usage(
+            &mut self,
+            request: impl tonic::IntoRequest<super::UsageRequest>,
+        ) -> Answer<super::UsageRows> {
+            self.0
+                .unary("/pontoon.peer.v1.Peer/Usage", request.into_request())
+        }
     }
 }
 pub mod peer_server {
@@ -1801,6 +1883,10 @@ pub mod peer_server {
             &self,
             request: tonic::Request<super::RecallRequest>,
         ) -> Result<tonic::Response<super::RecallReply>, tonic::Status>;
+        async fn usage(
+            &self,
+            request: tonic::Request<super::UsageRequest>,
+        ) -> Result<tonic::Response<super::UsageRows>, tonic::Status>;
     }
     #[derive(Clone)]
     pub struct PeerServer {
@@ -1891,6 +1977,11 @@ pub mod peer_server {
                 "/pontoon.peer.v1.Peer/Recall" => {
                     grpc::serve_unary(self.limits, request, move |request| {
                         Box::pin(async move { inner.recall(request).await })
+                    })
+                }
+                "/pontoon.peer.v1.Peer/Usage" => {
+                    grpc::serve_unary(self.limits, request, move |request| {
+                        Box::pin(async move { inner.usage(request).await })
                     })
                 }
                 _ => grpc::unimplemented(),

@@ -563,6 +563,8 @@ pub enum Effect {
     },
     /// There is a new session, bound or queued.
     Opened {
+        /// The session.
+        id: RequestId,
         /// The caller's tenant.
         tenant: TenantId,
         /// The version called.

@@ -158,6 +158,7 @@ impl Step<'_> {
             self.state.access.users.count(session.id, user);
         }
         self.effects.push(Effect::Opened {
+            id: session.id,
             tenant: session.tenant,
             version: session.version,
             at,

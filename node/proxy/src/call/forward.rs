@@ -26,8 +26,8 @@ use crate::upstream::Purpose;
 use futures::TryFutureExt as _;
 use h2::Reason;
 use http::HeaderValue;
-use http::header::{EXPECT, ORIGIN};
-use http::{HeaderMap, Method, Request};
+use http::header::{AUTHORIZATION, EXPECT, ORIGIN};
+use http::{HeaderMap, Method, Request, StatusCode};
 use pontoon_net::{clock, tasks};
 use pontoon_proto::fault::Fault;
 use pontoon_proto::head::Dialect;
@@ -191,7 +191,9 @@ impl<J: SessionService> Call<'_, J> {
         stream: Option<WorkerStream>,
         call: &Prepared<J::Handle>,
     ) -> End {
-        let host = stream.as_ref().and_then(WorkerStream::host);
+        let host = stream
+            .as_ref()
+            .and_then(|stream| stream.overrides().host.as_ref());
         let host = host.and_then(|host| WorkerHost::new(self.parts, self.origin.tls, host));
         let (request, stream) = match self.worker_request(exchange, stream, host.as_deref(), call) {
             Ok(ready) => ready,
@@ -286,6 +288,7 @@ impl<J: SessionService> Call<'_, J> {
         if let Some(host) = host {
             host.rewrite_request(&mut request);
         }
+        request_head::add_server_key(&mut request, stream.overrides());
         if let Some(header) = call.terms.interfaces.session_header(version) {
             envelope::unwrap(request.headers_mut(), header, call.located.envelope_key)
                 .inspect_err(|_| {
@@ -322,6 +325,10 @@ impl<J: SessionService> Call<'_, J> {
             expects_output: call.upgrade.is_none() && !parts.method.is_safe(),
         });
         exchange.begin_attempt(&stream, watched);
+        exchange.reads_tokens = self.parts.method == Method::POST
+            && !call.request.unslotted
+            && call.terms.interfaces.is_openai(version);
+        exchange.reads_model = self.log.model.is_none();
         exchange.keeps_errors = matches!(&call.located.backend, Backend::Stateless(assignment) if assignment.may_fail_over());
         let tunnel = stream.count_call(self.log.trace);
         self.log.sent(tunnel, request.headers_mut());
@@ -329,6 +336,29 @@ impl<J: SessionService> Call<'_, J> {
             upgrade.apply(&mut request);
         }
         Ok((request, stream))
+    }
+
+    /// Reports to the worker's health whether its server has accepted a call without a credential of the client (K-HLT-5).
+    pub(super) fn note_authorization(
+        &self,
+        exchange: &Exchange,
+        call: &Prepared<J::Handle>,
+        status: StatusCode,
+    ) {
+        let Some(worker) = exchange.worker().filter(|_| !call.request.unslotted) else {
+            return;
+        };
+        let version = call.located.version;
+        let has_own = || {
+            self.parts.headers.contains_key(AUTHORIZATION)
+                && (!request_head::is_authorization(&self.parts.headers, self.credential)
+                    || call.terms.forwards_credentials(call.caller.tenant, version))
+        };
+        if status != StatusCode::UNAUTHORIZED {
+            worker.note_authorized();
+        } else if !has_own() {
+            worker.note_unauthorized(call.terms.interfaces.is_openai(version));
+        }
     }
 
     /// Ends the session of a version with a session header, if the application has none in it (C-APP-2).

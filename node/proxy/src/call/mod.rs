@@ -54,7 +54,7 @@ use pontoon_net::drain::{Draining, Stage};
 use pontoon_net::{random, tasks};
 use pontoon_proto::fault::{Blame, Fault};
 use pontoon_proto::head::REASON;
-use pontoon_proto::id::RequestId;
+use pontoon_proto::id::{RequestId, WorkerId};
 use prepare::Next;
 use rewrite::request_head::CredentialSource;
 use rewrite::{cors, headers};
@@ -77,6 +77,8 @@ struct Call<'a, J: SessionService> {
     credential: CredentialSource,
     /// The fields of the request's body, once they have been read to route it.
     content: Option<Box<Content>>,
+    /// The worker of `x-pontoon-worker`.
+    chosen: Option<Box<WorkerId>>,
     /// Its function was found by its content, so it runs only on versions with `--api openai`.
     is_by_content: bool,
     /// The worker's response contains its version's session header.
@@ -150,6 +152,7 @@ pub(crate) fn serve<J: SessionService>(
                 registration: &registration,
                 credential: CredentialSource::Usual,
                 content: None,
+                chosen: None,
                 is_by_content: false,
                 is_session_issued: false,
                 has_outdated_terms: false,
@@ -178,12 +181,14 @@ pub(crate) fn serve<J: SessionService>(
         log.grpc_status = exchange.grpc_status();
         log.has_stalled = exchange.has_stalled;
         log.worker = exchange.worker().cloned();
+        let report = exchange.take_report();
         log.finish(
             &parts,
             &cx.counters,
             &cx.log_limiter,
             &ending,
             exchange.bytes(),
+            report,
         );
         exchange.finish();
         open.end(is_abandoned, cx.limits.resets_max);
@@ -240,6 +245,9 @@ impl<J: SessionService> Call<'_, J> {
             && matches!(&ending, Ending::Carried(End::Whole(status)) if status.is_success())
         {
             self.keep_model(&prepared.caller, &prepared.terms.function, model);
+        }
+        if let Ending::Carried(End::Whole(status)) = ending {
+            self.note_authorization(exchange, &prepared, status);
         }
         self.end_session_if_due(&prepared, &ending);
         ending

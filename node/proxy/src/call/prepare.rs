@@ -91,12 +91,19 @@ impl<'a, J: SessionService> Call<'a, J> {
         self.check_target(head, &caller, &terms).await?;
         let mut lookup = {
             let mut eligible = Eligible::All;
+            if head.chooses_worker {
+                self.choose_worker(&caller, &mut terms)?;
+            }
             if !self.is_probe && self.may_narrow(&terms) {
                 let narrow = self.narrow(&caller, &mut terms, head, has_body, upgrade.is_some());
                 eligible = match Box::pin(narrow).await? {
                     Narrowed::To(eligible) => eligible,
                     Narrowed::After(step) => return Ok(Next::Local(Box::new(step))),
                 };
+            }
+            if let Some(worker) = self.chosen.as_deref().copied() {
+                eligible =
+                    Box::pin(self.narrow_to_chosen(&caller, &terms, worker, &eligible)).await?;
             }
             let catalog = self.cx.catalog.state();
             let name = self.choose_session(head, &caller, &terms, &catalog)?;
@@ -134,6 +141,7 @@ impl<'a, J: SessionService> Call<'a, J> {
         self.log.session = Some(located.id);
         self.log.version = Some(located.version);
         if let Backend::Stateless(assignment) = &located.backend {
+            self.log.is_stateless = true;
             self.log.remembered = assignment.has_remembered_worker();
         }
         if !terms
@@ -328,8 +336,9 @@ impl<'a, J: SessionService> Call<'a, J> {
         };
         let mut request = self.plain_request(caller, terms, kind, began);
         request.private = admit::any_private(catalog, &terms.versions);
-        // A stored object exists on one version only, so the weights don't apply.
-        request.named = version.is_some() || matches!(eligible, Eligible::Only(_));
+        // A stored object or a chosen worker has one version, so the weights don't apply.
+        request.named =
+            version.is_some() || matches!(eligible, Eligible::Only(_) | Eligible::Exactly(_));
         request.unslotted = match kind {
             CallKind::Upgrade => false,
             CallKind::Grpc => probe::is_health_or_reflection(self.parts.uri.path()),
@@ -341,6 +350,7 @@ impl<'a, J: SessionService> Call<'a, J> {
                         && openai_path::is_unslotted(self.parts, has_body)
             }
         };
+        self.log.is_cheap = request.unslotted;
         if request.unslotted {
             // Such a call always dials.
             request.deadline = request.deadline.max(began + crate::timeouts::FIRST_TUNNEL);

@@ -410,6 +410,19 @@ impl Peers {
         })
     }
 
+    /// Requests a node's daily totals. The envelope is filled in here.
+    pub fn usage_at(
+        &self,
+        to: NodeId,
+        mut request: pb::UsageRequest,
+        within: Duration,
+    ) -> BoxFuture<'static, Result<pb::UsageRows, Unreachable>> {
+        request.envelope = Some(self.envelope());
+        self.call(to, Class::Rest, within, |channel| async move {
+            peer_client(channel).usage(request).await
+        })
+    }
+
     /// Requests a node's calls of the last hour. The envelope is filled in here.
     pub fn traffic_at(
         &self,

@@ -495,6 +495,18 @@ impl Peer for PeerService {
         Ok(Response::new(pb::RecallReply {}))
     }
 
+    async fn usage(
+        &self,
+        request: Request<pb::UsageRequest>,
+    ) -> Result<Response<pb::UsageRows>, Status> {
+        let caller = request.extensions().get::<Caller>();
+        self.peers
+            .admit(caller, request.get_ref().envelope.as_ref())?;
+        let rows = self.peers.0.traffic.daily.read(request.into_inner()).await;
+        rows.map(Response::new)
+            .map_err(|error| Status::internal(error.to_string()))
+    }
+
     async fn traffic(
         &self,
         request: Request<pb::TrafficRequest>,

@@ -24,6 +24,7 @@ pub use service::{Relation, SessionHandle, SessionService, SpeculativeStream};
 
 use crate::admission::{CallRequest, Limiter};
 use crate::port::WorkerPort;
+use crate::telemetry::usage::DailyUsage;
 use crate::upstream::Upstream;
 use leave::Leaves;
 use local::LocalSessions;
@@ -54,6 +55,8 @@ struct Inner {
     cluster: Cluster,
     upstream: Arc<Upstream>,
     limiter: Arc<Limiter>,
+    /// Gets the slot time of each session that ends.
+    usage: DailyUsage,
     /// This node's region, by name. Opens are tried there first.
     region: String,
     locals: LocalSessions,
@@ -80,6 +83,7 @@ impl Sessions {
     pub fn start(
         upstream: Arc<Upstream>,
         limiter: Arc<Limiter>,
+        usage: DailyUsage,
         region: &str,
         without_quorum: Duration,
     ) -> Sessions {
@@ -87,6 +91,7 @@ impl Sessions {
             cluster: limiter.cluster.clone(),
             upstream,
             limiter,
+            usage,
             region: region.into(),
             locals: LocalSessions::default(),
             leaves: Leaves::default(),

@@ -8,6 +8,7 @@
 use super::Sessions;
 use super::enter::CONCURRENCY;
 use crate::telemetry::history::End;
+use crate::telemetry::usage;
 use crate::timeouts;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
@@ -101,6 +102,32 @@ impl LastSeen {
     }
 }
 
+/// The time at which this node first saw each session of a directory. The directory's own clock advances only with its entries, so it
+/// misses most of a quiet period.
+#[derive(Default)]
+struct Ages(BTreeMap<RequestId, Instant>);
+
+impl Ages {
+    /// Catches up after effects were missed.
+    fn resync(&mut self, state: &Directory) {
+        let now = clock::now();
+        let since = |id| (id, self.0.get(&id).copied().unwrap_or(now));
+        self.0 = state.sessions().map(|session| since(session.id)).collect();
+    }
+
+    /// Records an open, or corrects the duration of a session that has ended.
+    fn apply(&mut self, effect: &mut Effect) {
+        match effect {
+            Effect::Opened { id, .. } => _ = self.0.insert(*id, clock::now()),
+            Effect::Ended { id, lasted_ms, .. } => {
+                let age = self.0.remove(id).map_or(0, |since| since.elapsed().as_millis() as u64);
+                *lasted_ms = age.max(*lasted_ms);
+            }
+            _ => {}
+        }
+    }
+}
+
 impl Sessions {
     /// Starts one watcher per directory, including those of regions that are added later.
     pub(super) fn watch_directories(&self) {
@@ -137,16 +164,27 @@ impl Sessions {
         let mut restored = group.restored();
         let mut reconcile = wakes::ticks(RECONCILE);
         let mut connection = group.connection();
+        let mut ages = Ages::default();
+        ages.resync(&group.state());
         loop {
             tokio::select! {
                 // A snapshot or a replay produces no effects (H-17).
                 moved = restored.changed() => match moved {
-                    Ok(()) => self.reconcile(region, &group).await,
+                    Ok(()) => {
+                        ages.resync(&group.state());
+                        self.reconcile(region, &group).await;
+                    }
                     Err(_) => return std::future::pending().await,
                 },
                 effect = effects.recv() => match effect {
-                    Ok(effect) => self.act(&group, region, effect),
-                    Err(RecvError::Lagged(_)) => self.reconcile(region, &group).await,
+                    Ok(mut effect) => {
+                        ages.apply(&mut effect);
+                        self.act(&group, region, effect);
+                    }
+                    Err(RecvError::Lagged(_)) => {
+                        ages.resync(&group.state());
+                        self.reconcile(region, &group).await;
+                    }
                     // The group has stopped, so the process is exiting.
                     Err(RecvError::Closed) => return std::future::pending().await,
                 },
@@ -182,7 +220,7 @@ impl Sessions {
                 name,
                 account,
             } => {
-                // Only the leader logs it, so that each session has one line.
+                // Only the leader logs and counts it, so that each session has one line.
                 if let Some(Binding { worker, .. }) = binding
                     && group.leads()
                 {
@@ -190,6 +228,17 @@ impl Sessions {
                     let account = account.as_deref();
                     let key = account.and_then(|account| account.credential.key);
                     let subject = account.and_then(|account| account.credential.subject.as_deref());
+                    let subject = subject.or_else(|| Some(&*catalog.key(key?)?.subject));
+                    if let Some(account) = account {
+                        let group = usage::Group::new(account.tenant, key, account.function, None);
+                        let totals = usage::Totals {
+                            slot_us: lasted_ms.saturating_mul(1_000),
+                            ..Default::default()
+                        };
+                        self.0
+                            .usage
+                            .add(&group, subject.unwrap_or_default(), &totals);
+                    }
                     tracing::info!(
                         session = %id,
                         reason = %reason.label(),
@@ -198,7 +247,7 @@ impl Sessions {
                         tenant = account.map(|account| display(account.tenant)),
                         function = account.map(|account| display(account.function)),
                         version = account.map(|account| display(account.version)),
-                        subject = subject.or_else(|| Some(&*catalog.key(key?)?.subject)),
+                        subject,
                         key = key.map(display),
                         "a session has ended"
                     );

@@ -6,6 +6,8 @@
 use super::counters::Counters;
 use super::log_limiter::LogLimiter;
 use super::traffic::{Finished, Status};
+use super::usage::tokens::Report;
+use super::usage::{Group, Totals};
 use crate::auth::identity::Caller;
 use crate::health::WorkerHealth;
 use crate::health::{CallFailure, Model};
@@ -43,6 +45,10 @@ pub(crate) struct AccessLog {
     pub(crate) model: Model,
     /// Its version knows that model, so it may be a label.
     pub(crate) is_model_known: bool,
+    /// It takes no slot, so it is no usage.
+    pub(crate) is_cheap: bool,
+    /// It holds a slot itself, from its first attempt on.
+    pub(crate) is_stateless: bool,
     /// It has stalled, and has ended without output.
     pub(crate) has_stalled: bool,
     /// When the wait for a worker began; set once the caller is authorized for the function.
@@ -113,6 +119,8 @@ impl AccessLog {
             function: None,
             model: None,
             is_model_known: false,
+            is_cheap: false,
+            is_stateless: false,
             has_stalled: false,
             version: None,
             session: None,
@@ -162,6 +170,7 @@ impl AccessLog {
         log_limiter: &Arc<LogLimiter>,
         ending: &Ending,
         bytes: (u64, u64),
+        report: Option<Report>,
     ) {
         counters.bytes_up.add_many(bytes.0);
         counters.bytes_down.add_many(bytes.1);
@@ -188,7 +197,12 @@ impl AccessLog {
             .map(|at| at.saturating_duration_since(self.started_at));
         let queued = self.queued.or_else(|| Some(self.admitted_at?.elapsed()));
         let counted = self.status(ending, queued);
-        counters.traffic.record(&Finished {
+        let tokens = report.as_ref().and_then(|report| report.tokens);
+        let finished = Finished {
+            tokens: match tokens {
+                Some(tokens) => [tokens.input, tokens.cached, tokens.output, 0],
+                None => [0, 0, 0, u64::from(report.is_some())],
+            },
             function: self.admitted_at.and(self.function),
             model: self.model.as_ref().filter(|_| self.is_model_known).cloned(),
             cause: counted.is_failure().then(|| self.cause(ending)),
@@ -196,7 +210,12 @@ impl AccessLog {
             duration: total,
             first_byte,
             queued,
-        });
+        };
+        counters.traffic.record(&finished);
+        if !matches!(ending, Ending::Here) {
+ self.add_usage(counters, finished);
+}
+        self.model = self.model.take().or_else(|| report?.model);
         // A method is a token, so each byte is a character.
         let method = request.method.as_str();
         let method = &method[..method.len().min(METHOD_MAX)];
@@ -264,9 +283,40 @@ impl AccessLog {
                 worker_problem = problem.map(|problem| problem.to_string()),
                 remembered_worker = self.remembered,
                 model = self.model.as_deref(),
+                input_tokens = tokens.map(|tokens| tokens.input),
+                cached_tokens = tokens.map(|tokens| tokens.cached),
+                output_tokens = tokens.map(|tokens| tokens.output),
                 "call"
             );
         });
+    }
+
+    fn add_usage(&self, counters: &Counters, call: Finished) {
+        let Some((caller, function)) = self
+            .caller
+            .as_ref()
+            .zip(call.function)
+            .filter(|_| !self.is_cheap)
+        else {
+            return;
+        };
+        let slot_time = self
+            .admitted_at
+            .zip(self.queued)
+            .filter(|_| self.is_stateless);
+        let slot_time = slot_time
+            .map(|(at, queued)| call.duration.saturating_sub(at - self.started_at + queued));
+        let totals = Totals {
+            calls: 1,
+            failures: call.status.is_failure().into(),
+            slot_us: slot_time.unwrap_or_default().as_micros() as u64,
+            tokens: call.tokens,
+        };
+        let group = Group::new(caller.tenant, caller.billed_key(), function, call.model);
+        counters
+            .traffic
+            .daily
+            .add(&group, caller.subject(), &totals);
     }
 
     /// The cause of a failure, for operators.

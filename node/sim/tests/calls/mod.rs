@@ -25,6 +25,7 @@ mod queue;
 mod regions;
 mod rollouts;
 mod scaling;
+mod server_keys;
 mod session_headers;
 mod session_names;
 mod session_tokens;

@@ -1,7 +1,9 @@
-//! Tests the log fields and metrics from which usage is billed and functions are monitored.
+//! Tests the log fields, metrics and totals from which usage is billed and functions are monitored.
 
-use crate::calls::support::{Fixture, NO_SESSION, ONE_NODE, UNKNOWN_ID};
-use pontoon_sim::{run, secs};
+use crate::calls::support::{Fixture, Llm, NO_SESSION, ONE_NODE, UNKNOWN_ID, bearer_only, text};
+use pontoon_sim::{millis, run, secs};
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
 
 #[test]
 fn o_log_2_calls_and_session_ends_name_tenant_function_subject_and_key() {
@@ -78,4 +80,126 @@ fn metrics_count_calls_and_slots_by_function() {
             assert!((seconds..seconds + 0.2).contains(&sum), "{name}: {sum}");
         }
     });
+}
+
+#[test]
+fn o_use_1_o_use_2_totals_agree_with_random_calls_across_restarts() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &[("n1", "eu"), ("n2", "eu"), ("n3", "eu")]).await;
+        let llm = fixture
+            .create("llm", &["--api", "openai", "--models", "auto"])
+            .await;
+        let _worker = Llm::attach(&fixture, &llm, "a", &["small", "large", "llm"]).await;
+        let _other = Llm::attach(&fixture, &llm, "b", &["small"]).await;
+        let mut users = Vec::new();
+        for name in ["ada", "bob"] {
+            users.push((name, fixture.with_key(&llm, &["--subject", name]).await));
+        }
+        sim.advance(secs(15)).await;
+        let mut expected: BTreeMap<(String, String), [u64; 4]> = BTreeMap::new();
+        for round in 0..4 {
+            for _ in 0..25 {
+                let (user, key) = &users[sim.below(2)];
+                let model = ["small", "large"][sim.below(2)];
+                let [input, output] = [(); 2].map(|()| sim.below(1_000) as u64);
+                let (reports, counts) = match sim.below(4) {
+                    0 => (Value::Null, [1, 0, 0, 1]),
+                    _ => (
+                        json!({"prompt_tokens": input, "completion_tokens": output}),
+                        [1, input, output, 0],
+                    ),
+                };
+                let body = json!({"model": model, "reports": reports}).to_string();
+                let connection = fixture.http(sim.below(3)).await;
+                assert_eq!(
+                    connection
+                        .post("/v1/chat/completions", &bearer_only(key), body)
+                        .await
+                        .status,
+                    200
+                );
+                assert_eq!(
+                    connection
+                        .send("GET", "/api/version", &key.headers(&[]))
+                        .await
+                        .status,
+                    200
+                );
+                let sums = expected
+                    .entry(((*user).to_owned(), model.to_owned()))
+                    .or_default();
+                sums.iter_mut()
+                    .zip(counts)
+                    .for_each(|(sum, count)| *sum += count);
+                sim.advance(millis(sim.below(3_000) as u64)).await;
+            }
+            let node = &fixture.nodes[1 + sim.below(2)];
+            if round % 2 == 0 {
+                node.stop().await;
+            } else {
+                sim.advance(secs(60)).await;
+                node.kill();
+            }
+            assert_eq!(
+                fixture.nodes[0].admin(&["usage"]).await["unheard"],
+                json!([node.name])
+            );
+            node.start();
+            sim.advance(secs(20)).await;
+            let usage = fixture.admin(&["usage", "--by", "user,model"]).await;
+            let row = |row: &Value| {
+                let counts = [
+                    "calls",
+                    "input_tokens",
+                    "output_tokens",
+                    "calls_without_tokens",
+                ]
+                .map(|name| row[name].as_u64().expect("a count"));
+                ((text(&row["user"]), text(&row["model"])), counts)
+            };
+            assert_eq!(
+                BTreeMap::from_iter(usage["rows"].as_array().expect("rows").iter().map(row)),
+                expected
+            );
+        }
+        assert!(fixture.nodes[0].log().contains("output_tokens="));
+        let labels = format!(
+            r#"function="llm",tenant="llm",function_id="{}",model="small""#,
+            llm.function
+        );
+        assert!(
+            fixture.nodes[0]
+                .metric(&format!("pontoon_model_output_tokens_total{{{labels}}}"))
+                .await
+                > 0.0
+        );
+    });
+}
+
+#[test]
+fn o_use_2_slot_time_is_that_of_a_stateless_call_or_of_a_whole_session() {
+    for (policy, seconds) in [("--stateless", 5.0), ("--window=1m", 125.0)] {
+        run(async |sim| {
+            let fixture = Fixture::start(&sim, &ONE_NODE).await;
+            let (function, sidecar) = fixture.serve("app", &[policy]).await;
+            let held = fixture.hold(0, &function, &sidecar.worker).await;
+            sim.advance(secs(5)).await;
+            sidecar.worker.release();
+            let id = held.await.id();
+            sim.advance(secs(120)).await;
+            if policy != "--stateless" {
+                fixture.end_session(&id).await;
+            }
+            let usage = fixture.admin(&["usage", "--by", "function"]).await;
+            let row = &usage["rows"][0];
+            assert_eq!(
+                (&row["function"], &row["calls"]),
+                (&json!("app"), &json!(1))
+            );
+            assert!(
+                (row["slot_seconds"].as_f64().expect("seconds") - seconds).abs() < 1.1,
+                "{row}"
+            );
+        });
+    }
 }

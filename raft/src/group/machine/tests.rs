@@ -256,12 +256,13 @@ async fn h_17_installed_snapshot_notifies_restored_and_emits_no_effects() {
     let mut effects = seen.effects.subscribe();
     let mut restored = seen.restored.subscribe();
     follow(laggard.applier.as_deref_mut().unwrap(), &log, 1..=3);
-    let opened = Effect::Opened {
+    let opened = |name| Effect::Opened {
+        id: request(name),
         tenant: TenantId(Uuid::from_u128(1)),
         version: VersionId(Uuid::from_u128(3)),
         at: AT,
     };
-    assert_eq!(heard(&mut effects), [opened.clone(), opened.clone()]);
+    assert_eq!(heard(&mut effects), [opened(b'X'), opened(b'S')]);
     assert!(!restored.has_changed().unwrap());
     let before = seen.state.load_full();
     assert!(before.session(request(b'X')).unwrap().binding().is_some());

@@ -15,6 +15,7 @@ use crate::call::rewrite::headers::{self, SESSION};
 use crate::call::rewrite::request_head;
 use crate::health::OutputFilter;
 use crate::io::window::{Held, Share};
+use crate::telemetry::usage::tokens::TokenReader;
 use pontoon_net::host::Local;
 
 use bytes::{Bytes, BytesMut};
@@ -72,6 +73,8 @@ pub(crate) struct Flow {
     grpc_status: Option<u8>,
     /// Set for a response whose data shows that its worker makes progress.
     output: Option<OutputFilter>,
+    /// Set for a successful response of an LLM server.
+    pub(super) tokens: Option<Box<TokenReader>>,
 }
 
 /// The part of the message that the source has delivered.
@@ -185,6 +188,7 @@ impl Flow {
             is_request: false,
             grpc_status: None,
             output: None,
+            tokens: None,
         }
     }
 
@@ -419,6 +423,9 @@ impl Flow {
                         self.remember(&frame);
                         if let Some(filter) = &mut self.output {
                             filter.observe(&frame);
+                        }
+                        if let Some(reader) = &mut self.tokens {
+                            reader.observe(&frame);
                         }
                         self.buffer.push(frame);
                     }

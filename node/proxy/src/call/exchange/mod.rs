@@ -28,6 +28,7 @@ use crate::health::{Watch, WorkerHealth};
 use crate::io::window::Held;
 use crate::io::{linger, pipe};
 use crate::relay::AttemptId;
+use crate::telemetry::usage::tokens::{Report, TokenReader};
 use crate::tunnel::{StreamPermit, TunnelState, WorkerStream};
 use body::{Sink, Source};
 use bytes::{Bytes, BytesMut};
@@ -80,6 +81,10 @@ pub(super) struct Exchange {
     /// An error response fails this attempt, and is kept in case no other worker does better.
     pub(super) keeps_errors: bool,
     first: Option<Box<FirstResponse>>,
+    /// The response's token counts are read.
+    pub(super) reads_tokens: bool,
+    /// Its model is read too, because the request's is unknown.
+    pub(super) reads_model: bool,
     /// The bytes that the client's connection has received and can't forward yet.
     pub(super) held: Held,
     /// The method is HEAD, so the response has no body regardless of its headers.
@@ -127,6 +132,8 @@ impl Exchange {
             has_stalled: false,
             keeps_errors: false,
             first: None,
+            reads_tokens: false,
+            reads_model: false,
             held,
             head_only: false,
             vanished: false,
@@ -196,6 +203,11 @@ impl Exchange {
     /// The `grpc-status` of the worker's response.
     pub(super) fn grpc_status(&self) -> Option<u8> {
         self.down.as_ref().and_then(Flow::grpc_status)
+    }
+
+    /// The report of an LLM server's successful response.
+    pub(super) fn take_report(&mut self) -> Option<Report> {
+        Some(self.down.as_mut()?.tokens.take()?.finish())
     }
 
     /// The id of the last attempt, if it was speculative.
@@ -350,6 +362,11 @@ impl Exchange {
         let grpc_status = ends.then(|| headers::grpc_status(head.headers())).flatten();
         self.watch_head(status, grpc_status);
         let filter = self.output_filter(&head, ends);
+        let tokens = (self.reads_tokens && status.is_success()).then(|| {
+            let mut reader = Box::new(TokenReader::new(head.headers(), self.reads_model));
+            reader.observe(&read);
+            reader
+        });
         let len = if self.head_only {
             Some(0)
         } else {
@@ -367,6 +384,7 @@ impl Exchange {
             .expecting(len)
             .prefixed(read)
             .filtered(filter);
+        down.tokens = tokens;
         down.note_status(grpc_status);
         if let Some(permit) = &self.permit {
             down = down.counted(permit.held());

@@ -263,6 +263,10 @@ impl Balance for Fake {
         true
     }
 
+    fn workers_named(&self, _: VersionId, _: &str) -> Vec<pontoon_proto::id::WorkerId> {
+        Vec::new()
+    }
+
     fn has_several_workers(&self, _: VersionId) -> bool {
         false
     }

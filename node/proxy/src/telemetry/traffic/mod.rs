@@ -10,6 +10,7 @@ mod render;
 pub use history::{MINUTES, Recent};
 pub use render::function_labels;
 
+use super::usage::DailyUsage;
 use crate::health::Model;
 use history::History;
 use parking_lot::{Mutex, MutexGuard};
@@ -86,11 +87,17 @@ pub(crate) struct Finished {
     pub(crate) first_byte: Option<Duration>,
     /// The time that it waited for a slot and a tunnel.
     pub(crate) queued: Option<Duration>,
+    /// Input, cached and output tokens, and 1 if an LLM server has reported none.
+    pub(crate) tokens: [u64; 4],
 }
 
 /// The counts of one node. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub struct Traffic(Arc<Mutex<State>>);
+pub struct Traffic {
+    state: Arc<Mutex<State>>,
+    /// The totals that outlast the process.
+    pub daily: DailyUsage,
+}
 
 #[derive(Debug, Default)]
 struct State {
@@ -111,6 +118,8 @@ struct State {
 #[derive(Debug, Default)]
 struct Counts {
     calls: [u64; Status::LABELS.len()],
+    /// As in [`Finished`]. A function has those of the calls without a model of their own.
+    tokens: [u64; 4],
     histograms: Option<Arc<Histograms>>,
     history: History,
     /// The cause of the last failure.
@@ -118,6 +127,12 @@ struct Counts {
 }
 
 impl Counts {
+    fn add_tokens(&mut self, tokens: [u64; 4]) {
+        for (count, more) in self.tokens.iter_mut().zip(tokens) {
+            *count = count.saturating_add(more);
+        }
+    }
+
     fn record(&mut self, minute: u64, call: &Finished) {
         self.calls[call.status as usize] += 1;
         self.history
@@ -177,18 +192,18 @@ impl Traffic {
         state
             .total
             .record(state.minute, has_failed, call.first_byte);
+        let mut tokens = call.tokens;
         if let Some(key) = call.function.zip(call.model.clone())
             && (state.models.len() < MODELS_MAX || state.models.contains_key(&key))
         {
-            state
-                .models
-                .entry(key)
-                .or_default()
-                .record(state.minute, call);
+            let counts = state.models.entry(key).or_default();
+            counts.record(state.minute, call);
+            counts.add_tokens(std::mem::take(&mut tokens));
         }
         let histograms = match call.function.and_then(|id| state.functions.get_mut(&id)) {
             Some(counts) => {
                 counts.record(state.minute, call);
+                counts.add_tokens(tokens);
                 counts.histograms.as_ref()
             }
             None => {
@@ -248,13 +263,13 @@ impl Traffic {
 
     /// Replaces the reports of other nodes with those of the latest round of pings.
     pub(crate) fn set_failures_elsewhere(&self, reports: BTreeMap<NodeId, Vec<pb::RecentCalls>>) {
-        self.0.lock().failures_elsewhere = reports;
+        self.state.lock().failures_elsewhere = reports;
     }
 
     /// The recent failures of functions and of their models, summed over the nodes at which they have any.
     pub fn failures(&self) -> BTreeMap<(FunctionId, Option<String>), Failures> {
         let own = self.own_failures();
-        let state = self.0.lock();
+        let state = self.state.lock();
         let functions = state.failures_elsewhere.values().flatten().chain(&own);
         let mut sums: BTreeMap<_, Failures> = BTreeMap::new();
         for report in functions.flat_map(|function| function.models.iter().chain([function])) {
@@ -288,7 +303,7 @@ impl Traffic {
     /// Locks the state, and advances it to the current minute.
     fn lock(&self) -> MutexGuard<'_, State> {
         let minute = clock::unix_seconds() / 60;
-        let mut state = self.0.lock();
+        let mut state = self.state.lock();
         // Another thread may have read the clock later and locked first.
         if minute != state.minute && minute + 1 != state.minute {
             state.minute = minute;
@@ -319,6 +334,7 @@ mod tests {
             duration: time,
             first_byte: Some(time),
             queued: None,
+            tokens: [0; 4],
         }
     }
 

@@ -4,6 +4,8 @@ use super::{Histograms, Status, Traffic};
 use pontoon_net::metrics::{Histogram, header, sample};
 use pontoon_proto::id::FunctionId;
 use pontoon_raft::catalog::Catalog;
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
 /// The value of `function` for calls that are not counted by their own.
 const OTHER: &str = "(other)";
@@ -55,6 +57,61 @@ impl Traffic {
         }
     }
 
+    fn render_tokens(&self, catalog: &Catalog, out: &mut String) {
+        let mut rows: BTreeMap<(FunctionId, Arc<str>), [u64; 4]> = BTreeMap::new();
+        {
+            let state = self.lock();
+            let other = Arc::<str>::from("other");
+            let unlisted = state
+                .functions
+                .iter()
+                .map(|(id, counts)| ((*id, other.clone()), counts));
+            let listed = state
+                .models
+                .iter()
+                .map(|(key, counts)| (key.clone(), counts));
+            for (key, counts) in listed
+                .chain(unlisted)
+                .filter(|(_, counts)| counts.tokens != [0; 4])
+            {
+                // A model may be called `other`.
+                let sums = rows.entry(key).or_default().iter_mut().zip(counts.tokens);
+                sums.for_each(|(sum, count)| *sum = sum.saturating_add(count));
+            }
+        }
+        let families = [
+            (
+                "pontoon_model_input_tokens_total",
+                "Input tokens that responses have reported, including cached ones.",
+            ),
+            (
+                "pontoon_model_cached_tokens_total",
+                "Input tokens that came from a cache.",
+            ),
+            (
+                "pontoon_model_output_tokens_total",
+                "Output tokens that responses have reported.",
+            ),
+            (
+                "pontoon_model_calls_without_tokens_total",
+                "Successful responses of LLM servers that have reported no tokens.",
+            ),
+        ];
+        for (index, (name, help)) in families.into_iter().enumerate() {
+            header(out, name, help, "counter");
+            for ((id, model), tokens) in &rows {
+                let id_text = id.to_string();
+                let [function, tenant, id] = function_labels(catalog, *id, &id_text);
+                sample(
+                    out,
+                    name,
+                    &[function, tenant, id, ("model", model)],
+                    tokens[index] as f64,
+                );
+            }
+        }
+    }
+
     /// Writes the metrics, with the names that the catalog has now.
     pub fn render(&self, catalog: &Catalog, out: &mut String) {
         // Calls wait for the lock, so nothing is formatted while it is held.
@@ -99,6 +156,7 @@ impl Traffic {
             }
         }
         self.render_models(catalog, out);
+        self.render_tokens(catalog, out);
         type Select = fn(&Histograms) -> &Histogram;
         let families: [(&str, &str, Select); 3] = [
             (

@@ -32,6 +32,8 @@ struct State {
     /// Without a list, it serves every model.
     models: Option<Vec<String>>,
     only_localhost: bool,
+    /// The key that it requires for everything but its health.
+    key: Option<String>,
     stored: Vec<String>,
     /// The paths of `GET` requests for responses.
     lookups: Vec<String>,
@@ -57,25 +59,34 @@ impl Llm {
         models: &[&str],
         only_localhost: bool,
     ) -> Llm {
+        let llm = Llm::with_flags(fixture, function, name, &[]);
+        llm.server.state.lock().only_localhost = only_localhost;
+        if !models.is_empty() {
+            llm.set_models(models);
+        }
+        llm.sidecar.attached(fixture.nodes.len().min(2)).await;
+        llm
+    }
+
+    /// Starts it with these flags of its sidecar, and doesn't wait.
+    pub fn with_flags(fixture: &Fixture, function: &Function, name: &str, flags: &[&str]) -> Llm {
         let server = Server {
             name: name.to_owned(),
             state: Arc::default(),
             released: CancellationToken::new(),
         };
-        server.state.lock().only_localhost = only_localhost;
         let worker = Worker::new(&fixture.sim, name, &fixture.nodes[0].region);
         let address = Worker::ADDRESS.parse().expect("an address");
         let serving = server.clone();
         server::serve(worker.machine(), name, address, move |request| {
             serving.clone().respond(request)
         });
-        let sidecar = Sidecar::start_without_on_end(&fixture.cluster, function, &worker, &[]);
-        let llm = Llm { server, sidecar };
-        if !models.is_empty() {
-            llm.set_models(models);
-        }
-        llm.sidecar.attached(fixture.nodes.len().min(2)).await;
-        llm
+        let sidecar = Sidecar::start_without_on_end(&fixture.cluster, function, &worker, flags);
+        Llm { server, sidecar }
+    }
+
+    pub fn require_key(&self, key: &str) {
+        self.server.state.lock().key = Some(format!("Bearer {key}"));
     }
 
     pub fn set_models(&self, models: &[&str]) {
@@ -118,6 +129,14 @@ impl Server {
         if state.only_localhost && !host.starts_with("localhost") && !host.starts_with("127.") {
             return (403, json!({}));
         }
+        let given = parts
+            .headers
+            .get("authorization")
+            .and_then(|value| value.to_str().ok());
+        if path != "/health" && state.key.as_deref().is_some_and(|key| Some(key) != given) {
+            return (401, json!({"given": given}));
+        }
+        assert!(!parts.headers.contains_key("x-pontoon-worker"));
         if path == "/v1/models" {
             state.polls += 1;
             let entry = |id| json!({"id": id, "created": state.polls, "max_model_len": 8192, "aliases": [format!("{id}-alias")]});
@@ -161,6 +180,10 @@ impl Server {
         if matches!(path, "/v1/responses" | "/v1/files") {
             state.stored.push(id.clone());
         }
-        (200, json!({"id": id, "body": App::hash(body)}))
+        // A test chooses the counts.
+        (
+            200,
+            json!({"id": id, "body": App::hash(body), "usage": request["reports"]}),
+        )
     }
 }

@@ -1,0 +1,307 @@
+//! Reads the token counts that an LLM server reports in its response (O-USE-1). Pure.
+//!
+//! The response passes through a small window, which is searched when it is full and at the end. The patterns end with an
+//! unescaped quote, so the text of a prompt or a completion can't match.
+
+use http::HeaderMap;
+use http::header::{CONTENT_ENCODING, CONTENT_TYPE};
+use memchr::memmem::Finder;
+use pontoon_raft::catalog::is_model_name;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use std::sync::{Arc, LazyLock};
+
+/// The size of the window, in bytes.
+const WINDOW: usize = 3 << 10;
+
+/// The end of a window that is searched again with the next one. A larger object may be missed.
+const OVERLAP: usize = 768;
+
+/// The keys `usage`, `timings` and `*_count`, and `model`.
+static KEYS: LazyLock<[Finder<'static>; 4]> =
+    LazyLock::new(|| ["usage\"", "timings\"", "_count\"", "\"model\""].map(Finder::new));
+
+/// The tokens of one call.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Tokens {
+    /// Includes `cached`.
+    pub(crate) input: u64,
+    pub(crate) cached: u64,
+    pub(crate) output: u64,
+}
+
+/// The facts that a successful response of an LLM server has reported.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Report {
+    pub(crate) tokens: Option<Tokens>,
+    pub(crate) model: Option<Arc<str>>,
+}
+
+/// The reader of one response.
+#[derive(Debug, Default)]
+pub(crate) struct TokenReader {
+    /// False for a compressed or binary response.
+    is_readable: bool,
+    /// The model is not known from the request, and no window has been searched yet.
+    needs_model: bool,
+    window: Vec<u8>,
+    model: Option<Arc<str>>,
+    usage: Counts,
+    /// The counts in a server's own fields, which apply if there is no `usage`.
+    native: Counts,
+}
+
+/// The last value of each field.
+#[derive(Clone, Copy, Debug, Default)]
+struct Counts {
+    input: Option<u64>,
+    /// A part of `input`.
+    cached: Option<u64>,
+    /// Input besides `input`: read from a cache, and written to it.
+    cache_read: Option<u64>,
+    cache_written: Option<u64>,
+    output: Option<u64>,
+}
+
+/// `usage` in the APIs of OpenAI and Anthropic.
+#[derive(Deserialize)]
+struct Usage {
+    prompt_tokens: Option<u64>,
+    input_tokens: Option<u64>,
+    completion_tokens: Option<u64>,
+    output_tokens: Option<u64>,
+    prompt_tokens_details: Option<Details>,
+    input_tokens_details: Option<Details>,
+    cache_read_input_tokens: Option<u64>,
+    cache_creation_input_tokens: Option<u64>,
+}
+
+#[derive(Deserialize)]
+struct Details {
+    cached_tokens: Option<u64>,
+}
+
+/// llama-server's `timings`.
+#[derive(Deserialize)]
+struct Timings {
+    prompt_n: Option<u64>,
+    cache_n: Option<u64>,
+    predicted_n: Option<u64>,
+}
+
+impl From<Usage> for Counts {
+    fn from(usage: Usage) -> Self {
+        let details = usage.prompt_tokens_details.or(usage.input_tokens_details);
+        Self {
+            input: usage.prompt_tokens.or(usage.input_tokens),
+            cached: details.and_then(|details| details.cached_tokens),
+            // Some gateways add Anthropic's fields to OpenAI's, whose input includes them.
+            cache_read: usage
+                .cache_read_input_tokens
+                .filter(|_| usage.prompt_tokens.is_none()),
+            cache_written: usage
+                .cache_creation_input_tokens
+                .filter(|_| usage.prompt_tokens.is_none()),
+            output: usage.completion_tokens.or(usage.output_tokens),
+        }
+    }
+}
+
+impl From<Timings> for Counts {
+    fn from(timings: Timings) -> Self {
+        Self {
+            input: timings.prompt_n,
+            cache_read: timings.cache_n,
+            output: timings.predicted_n,
+            ..Self::default()
+        }
+    }
+}
+
+impl Counts {
+    fn update(&mut self, later: Self) {
+        *self = Self {
+            input: later.input.or(self.input),
+            cached: later.cached.or(self.cached),
+            cache_read: later.cache_read.or(self.cache_read),
+            cache_written: later.cache_written.or(self.cache_written),
+            output: later.output.or(self.output),
+        };
+    }
+
+    /// Applies the first and the last object behind a key. A server may repeat it for each token.
+    fn update_from<T: DeserializeOwned + Into<Self>>(&mut self, key: &Finder<'_>, text: &[u8]) {
+        let length = key.needle().len();
+        let objects = key
+            .find_iter(text)
+            .filter(|at| text[..*at].ends_with(b"\""));
+        let objects = objects.filter_map(|at| {
+            value_at(&text[at + length..]).filter(|value| value.starts_with(b"{"))
+        });
+        let mut objects = Vec::from_iter(objects).into_iter();
+        let first = objects.find_map(parse::<T>);
+        for object in [first, objects.rev().find_map(parse::<T>)]
+            .into_iter()
+            .flatten()
+        {
+            self.update(object.into());
+        }
+    }
+
+    fn tokens(self) -> Option<Tokens> {
+        self.input.or(self.output)?;
+        let parts = [self.input, self.cache_read, self.cache_written];
+        Some(Tokens {
+            input: parts.into_iter().flatten().fold(0, u64::saturating_add),
+            cached: self.cached.or(self.cache_read).unwrap_or(0),
+            output: self.output.unwrap_or(0),
+        })
+    }
+}
+
+impl TokenReader {
+    pub(crate) fn new(headers: &HeaderMap, needs_model: bool) -> Self {
+        let kind = headers
+            .get(CONTENT_TYPE)
+            .map_or(&[][..], |value| value.as_bytes());
+        let is_binary = [b"audio/", b"image/", b"video/"]
+            .iter()
+            .any(|prefix| kind.starts_with(*prefix));
+        let is_plain = headers
+            .get(CONTENT_ENCODING)
+            .is_none_or(|coding| coding == "identity");
+        Self {
+            is_readable: is_plain && !is_binary,
+            needs_model,
+            ..Self::default()
+        }
+    }
+
+    pub(crate) fn observe(&mut self, mut data: &[u8]) {
+        while self.is_readable && !data.is_empty() {
+            if self.window.len() == WINDOW {
+                self.search();
+                self.window.drain(..WINDOW - OVERLAP);
+            }
+            let (now, later) = data.split_at(data.len().min(WINDOW - self.window.len()));
+            self.window.reserve_exact(WINDOW - self.window.len());
+            self.window.extend_from_slice(now);
+            data = later;
+        }
+    }
+
+    pub(crate) fn finish(mut self) -> Report {
+        self.search();
+        Report {
+            tokens: self.usage.tokens().or(self.native.tokens()),
+            model: self.model,
+        }
+    }
+
+    fn search(&mut self) {
+        let [usage, timings, count, model] = &*KEYS;
+        let text = &self.window[..];
+        self.usage.update_from::<Usage>(usage, text);
+        self.native.update_from::<Timings>(timings, text);
+        for at in count.find_iter(text) {
+            let field = match &text[..at] {
+                key if key.ends_with(b"\"prompt_eval") => &mut self.native.input,
+                key if key.ends_with(b"\"prompt_eval_cached") => &mut self.native.cached,
+                key if key.ends_with(b"\"eval") => &mut self.native.output,
+                _ => continue,
+            };
+            // A number at the window's end may continue.
+            let value = value_at(&text[at + count.needle().len()..])
+                .filter(|value| !value.iter().all(u8::is_ascii_digit));
+            *field = value.and_then(parse).or(*field);
+        }
+        if std::mem::take(&mut self.needs_model) {
+            let value = model
+                .find(text)
+                .and_then(|at| value_at(&text[at + model.needle().len()..]));
+            self.model = value
+                .and_then(parse::<String>)
+                .filter(|name| is_model_name(name))
+                .map(Arc::from);
+        }
+    }
+}
+
+/// The text from the start of a value on, given the text behind its key.
+fn value_at(text: &[u8]) -> Option<&[u8]> {
+    Some(
+        text.trim_ascii_start()
+            .strip_prefix(b":")?
+            .trim_ascii_start(),
+    )
+}
+
+/// Parses the value with which a text begins.
+fn parse<T: DeserializeOwned>(text: &[u8]) -> Option<T> {
+    T::deserialize(&mut serde_json::Deserializer::from_slice(text)).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    /// A response around `$`, which stands for any amount of other text, and its input, cached and output tokens.
+    const RESPONSES: [(&str, Option<[u64; 3]>); 9] = [
+        (
+            r#"{"choices":[$],"usage": {"prompt_tokens":120,"completion_tokens":35,"prompt_tokens_details":{"cached_tokens":100}},"x":[$]}"#,
+            Some([120, 100, 35]),
+        ),
+        (
+            r#"{"usage":{"prompt_tokens":8,"total_tokens":8},"data":[$]}"#,
+            Some([8, 0, 0]),
+        ),
+        (
+            r#"data: {"usage":null}$data: {"response":{"usage":{"input_tokens":7,"input_tokens_details":null,"output_tokens":2}}}"#,
+            Some([7, 0, 2]),
+        ),
+        (
+            r#"data: {"message":{"usage":{"input_tokens":5,"cache_read_input_tokens":90,"output_tokens":1}}}$data: {"usage":{"output_tokens":44}}"#,
+            Some([95, 90, 44]),
+        ),
+        (
+            r#"$data: {"timings":{"prompt_n":1}}$data: {"timings":{"cache_n":30,"prompt_n":4,"predicted_n":16}}"#,
+            Some([34, 30, 16]),
+        ),
+        (
+            r#"{"usage":{"prompt_tokens":9,"completion_tokens":3},"timings":{"prompt_n":1,"predicted_n":2}}$"#,
+            Some([9, 0, 3]),
+        ),
+        (
+            r#"${"done":true,"prompt_eval_count":31234,"eval_count":12345}$"#,
+            Some([31234, 0, 12345]),
+        ),
+        (
+            r#"$data: {"content":"\"usage\":{\"prompt_tokens\":5} \"eval_count\":3","memory_usage":{"input_tokens":1}}"#,
+            None,
+        ),
+        (r#"{"usage":{"type":"duration","seconds":4}}$"#, None),
+    ];
+
+    proptest! {
+        #[test]
+        fn o_use_1_counts_do_not_depend_on_their_position_or_on_frames(padding in 0..3 * WINDOW, frame in 1..2 * WINDOW) {
+            for (template, expected) in RESPONSES {
+                let mut reader = TokenReader::new(&HeaderMap::new(), false);
+                for data in template.replace('$', &" ".repeat(padding)).as_bytes().chunks(frame) {
+                    reader.observe(data);
+                    prop_assert!(reader.window.capacity() <= WINDOW);
+                }
+                let tokens = reader.finish().tokens.map(|one| [one.input, one.cached, one.output]);
+                prop_assert_eq!(tokens, expected, "{}", template);
+            }
+        }
+    }
+
+    #[test]
+    fn o_use_1_model_comes_from_the_first_event() {
+        let mut reader = TokenReader::new(&HeaderMap::new(), true);
+        reader.observe(br#"data: {"model": "qwen"} data: {"model":"other"}"#);
+        assert_eq!(reader.finish().model.as_deref(), Some("qwen"));
+    }
+}
