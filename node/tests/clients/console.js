@@ -27,6 +27,11 @@ const { CASE_CONSOLE, CASE_SESSION, CASE_MARKUP, CASE_NODE, CASE_NODE_PID } = pr
       assert.strictEqual(await page.locator("#nodes tbody tr").count(), 3);
       assert.ok(await page.locator("#start").isHidden());
     },
+    async models_and_users_lead_and_healthy_nodes_are_folded() {
+      await page.locator("#services tbody tr", { hasText: CASE_MARKUP }).waitFor();
+      await page.locator("#users tbody tr:not(.none)").first().waitFor();
+      assert.ok(await page.locator("#nodes table").isHidden());
+    },
     async functions_workers_and_sessions_link_to_each_other() {
       await page.locator("#graphs .rate .line[d^=M]").waitFor({ state: "attached" });
       const session = page.locator("#sessions tbody tr", { hasText: CASE_SESSION });
@@ -42,7 +47,7 @@ const { CASE_CONSOLE, CASE_SESSION, CASE_MARKUP, CASE_NODE, CASE_NODE_PID } = pr
       await page.locator("#find-workers").fill(CASE_MARKUP);
       await page.locator("#workers tbody tr", { hasText: CASE_MARKUP }).waitFor();
       await page.locator("#workers-title", { hasText: "1 of" }).waitFor();
-      assert.strictEqual(await page.locator("#workers img").count(), 0);
+      assert.strictEqual(await page.locator("main img").count(), 0);
     },
     async a_session_is_explained_by_keyboard_alone() {
       await page.locator("#find-sessions").focus();
@@ -67,6 +72,7 @@ const { CASE_CONSOLE, CASE_SESSION, CASE_MARKUP, CASE_NODE, CASE_NODE_PID } = pr
       process.kill(Number(CASE_NODE_PID), "SIGKILL");
       await page.getByText(`node ${CASE_NODE} is not reachable`).waitFor();
       await page.locator("#verdict.warn").waitFor();
+      await page.locator("#nodes table").waitFor();
     },
     async data_is_marked_as_stale_without_a_response() {
       await page.context().setOffline(true);

@@ -134,7 +134,7 @@ fn o_con_1_chromium_shows_a_cluster_and_explains_a_session() {
     );
     assert_eq!(
         said.lines().filter(|line| line.starts_with("ok ")).count(),
-        8,
+        9,
         "{said}"
     );
 }

@@ -7,6 +7,8 @@ const EVERY = 2000;
 const LATELY_EVERY = 10000;
 const GRAPHS_EVERY = 5000;
 const ANSWER_WITHIN = 10000;
+const FAILED_CLOSE_FOR = 300000;
+const FAILED_CLOSES = ["broken", "silent", "protocol", "refused", "worker_dead", "key_invalid"];
 const LISTS = ["functions", "workers", "sessions"];
 
 const $ = (id) => document.getElementById(id);
@@ -197,7 +199,6 @@ function showFunctions() {
     slotsLink(row),
     [count(row.waiting), , row.waiting ? "warn" : "soft"],
     ...["rate", "errors", "latency"].map((kind) => [graphs?.functions[row.id] ?? [], (points) => sparkline(kind, points)]),
-    row.url,
   ]), functions.total ? "No function matches this search." : "No functions yet.");
   if (!graphs) return;
   const only = functions.total > 1 && functions.found === 1 ? functions.rows[0] : null;
@@ -207,8 +208,65 @@ function showFunctions() {
   $("graphs-scope").replaceChildren(`Last hour, ${only ? only.name : "all functions"}, all nodes.`, make("span", "warn", missing));
 }
 
+/** Opens a section when it begins to need attention, and closes it afterwards. In between, the viewer decides. */
+function fold(section, isWell) {
+  const details = $(section);
+  if ((details.isWell ?? true) !== isWell) details.open = !isWell;
+  details.isWell = isWell;
+}
+
+/** A name, followed by what it belongs to. */
+const qualified = (name, owner) => [[name, owner], () => make("span", "", name, " ", make("span", "soft", owner))];
+
+const severalTenants = (rows) => rows.some((row) => row.tenant !== rows[0].tenant);
+
+function showServices({ services, url, certificate_expires_unix: expiry, unix_ms }) {
+  const date = new Date(expiry * 1000).toISOString().slice(0, 10);
+  const certificate = expiry ? `Certificate ${expiry * 1000 < unix_ms ? "expired" : "expires"} on ${date}` : "";
+  const address = $("address");
+  if (address.textContent !== `${url} ${certificate}`) address.replaceChildren(make("code", "", url), " ", make("span", "soft", certificate));
+  title("services", "Models and functions", amount(services));
+  const hasTenants = severalTenants(services.rows);
+  fill("services", services.rows.map((row) => [
+    qualified(row.model || row.function, [hasTenants && row.tenant, row.model && row.function].filter(Boolean).join("/")),
+    [row.state, , FUNCTION_STATES[row.state]],
+    slots(row),
+    [count(row.waiting), , row.waiting ? "warn" : "soft"],
+    link(machines(row), "workers", row.function_id),
+  ]), "No functions yet.");
+}
+
+function machines({ machines: names, workers_ready }) {
+  const first = names.slice(0, 4).join(", ");
+  return names.length > 4 ? `${first} (${count(workers_ready)} in all)` : first || several(workers_ready, "worker");
+}
+
+function span(seconds) {
+  if (seconds < 60) return `${Math.round(seconds)} s`;
+  return seconds < 3600 ? `${Math.round(seconds / 60)} min` : `${(seconds / 3600).toFixed(1)} h`;
+}
+
+function showUsers({ users: { rows, unheard }, user_count }) {
+  const missing = unheard.length ? `, without ${unheard.join(", ")}` : "";
+  title("users", "Users today", `${amount({ total: user_count, found: null, rows })}, since 00:00 UTC${missing}`);
+  const hasTenants = severalTenants(rows);
+  const tokens = (number) => (number ? count(number) : ["–", , "soft"]);
+  fill("users", rows.map((row) => [
+    qualified(row.user, hasTenants ? row.tenant : ""),
+    count(row.calls),
+    [count(row.failures), , row.failures ? "warn" : "soft"],
+    span(row.slot_seconds),
+    tokens(row.input_tokens),
+    tokens(row.output_tokens),
+  ]), "No calls yet today.");
+}
+
 function show(look) {
   health(look);
+  showServices(look);
+  fold("regions", look.regions.every((region) => region.rtt_us !== null));
+  fold("groups", look.groups.rows.every((group) => group.leader && !lossesLeft(group)[2]));
+  fold("nodes", look.nodes.rows.every((node) => standing(node)[2] === "good"));
   firstSteps(look.missing);
   latest.look = look;
   showFunctions();
@@ -293,6 +351,7 @@ function showLately({ audit, closes, departed, unheard }, now) {
     entry.subject || entry.actor,
     entry.what,
   ]), "No changes yet.");
+  fold("closes", !closes.some((close) => close.ago_ms < FAILED_CLOSE_FOR && FAILED_CLOSES.includes(close.reason)));
   title("closes", "Closed connections", unheard.length ? `without ${unheard.join(", ")}` : "of workers and sidecars");
   fill("closes", closes.map((close) => [
     time(close.ago_ms),
@@ -371,7 +430,10 @@ async function turn() {
     refreshGraphs(searches.functions).catch(() => (graphsAt = 0));
     if (Date.now() - latelyAt > LATELY_EVERY) {
       latelyAt = Date.now();
-      ask("lately").then((lately) => showLately(lately, look.unix_ms), () => (latelyAt = 0));
+      ask("lately").then((lately) => {
+        showUsers(lately);
+        showLately(lately, look.unix_ms);
+      }, () => (latelyAt = 0));
     }
   } catch (error) {
     const time = new Date(heard).toLocaleTimeString("en-GB");

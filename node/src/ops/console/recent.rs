@@ -1,4 +1,4 @@
-//! Gathers the web console's recent events: the audit log, closed connections, and workers that have left.
+//! Gathers the web console's recent events: today's users, the audit log, closed connections, and workers that have left.
 
 use crate::admin;
 use pontoon_proto::admin as pb;
@@ -21,6 +21,9 @@ const STREAMS_MAX: u32 = 1_000;
 
 #[derive(Serialize)]
 pub(super) struct RecentEvents {
+    /// The first rows of today's usage, and the number of all.
+    users: pb::UsageReply,
+    user_count: usize,
     audit: Vec<pb::Audit>,
     closes: Vec<pb::Close>,
     departed: Vec<Departed>,
@@ -44,7 +47,18 @@ impl RecentEvents {
             limit: ROWS,
             ..Default::default()
         };
-        let (closes, departed) = tokio::join!(admin.list_closes(&request), departed(admin));
+        let today = pb::GetUsageRequest {
+            by: vec!["user".to_owned()],
+            since_seconds: 0,
+        };
+        let (closes, departed, users) = tokio::join!(
+            admin.list_closes(&request),
+            departed(admin),
+            admin.usage(&today)
+        );
+        let mut users = users?;
+        let user_count = users.rows.len();
+        users.rows.truncate(ROWS as usize);
         let closes = closes?;
         let catalog = admin.catalog();
         let mut audit = admin
@@ -57,6 +71,8 @@ impl RecentEvents {
             entry.what = with_names(&entry.what, |id| name(&catalog, id));
         }
         Ok(Self {
+            users,
+            user_count,
             audit,
             closes: closes.closes,
             departed,

@@ -3,7 +3,7 @@
 
 use super::findings::{self, Finding};
 use super::verdict::{Facts, Verdict};
-use crate::admin::{self, FunctionStatus};
+use crate::admin::{self, FunctionStatus, STATES};
 use pontoon_ctl::findings::is_ready;
 use pontoon_ctl::findings::{Problem, Seen};
 use pontoon_net::clock;
@@ -30,6 +30,7 @@ pub(super) struct ClusterSnapshot {
     regions: Vec<Region>,
     missing: Option<&'static str>,
     verdict: Verdict,
+    status: pb::StatusReply,
     /// Those that need attention come first, then those with workers.
     functions: Vec<FunctionRow>,
 }
@@ -39,8 +40,6 @@ struct FunctionRow {
     id: FunctionId,
     name: String,
     tenant: String,
-    /// The URL that `pontoon publish` prints.
-    url: String,
     /// `down`, `failing`, `busy`, `serving` or `no worker`.
     state: &'static str,
     #[serde(flatten)]
@@ -83,6 +82,9 @@ pub(super) struct Page<'a> {
     /// The first thing that a cluster without workers still needs: tenant, function, version, worker.
     missing: Option<&'a str>,
     verdict: &'a Verdict,
+    url: &'a str,
+    certificate_expires_unix: u64,
+    services: Rows<&'a pb::Service>,
     functions: Rows<&'a FunctionRow>,
     problems: Rows<&'a Finding>,
     warnings: Rows<&'a Finding>,
@@ -159,6 +161,7 @@ impl ClusterSnapshot {
         Ok(ClusterSnapshot {
             verdict: verdict(&seen, &functions, problems.len()),
             functions,
+            status: admin.status(),
             regions: regions(admin, &catalog, &cluster, &seen),
             missing: missing(&catalog, &seen),
             problems,
@@ -187,6 +190,12 @@ impl ClusterSnapshot {
             groups: Rows::first(self.seen.groups.iter(), ROWS),
             workers: self.workers(&catalog, searches.workers),
             verdict: &self.verdict,
+            url: &self.status.url,
+            certificate_expires_unix: self.status.certificate_expires_unix,
+            services: Rows {
+                total: self.status.service_count as usize,
+                ..Rows::first(self.status.services.iter(), ROWS)
+            },
             functions: self.functions(searches.functions),
             sessions: self.sessions(&catalog, &directories, searches.sessions),
         }
@@ -309,20 +318,10 @@ impl ClusterSnapshot {
 }
 
 fn functions(admin: &admin::Context, catalog: &Catalog) -> Vec<FunctionRow> {
-    const STATES: [&str; 5] = ["down", "failing", "busy", "serving", "no worker"];
     let statuses = admin::function_statuses(&admin.cluster, &admin.peers);
     let rows = catalog.functions().map(|function| {
         let status = statuses.get(&function.id).cloned().unwrap_or_default();
-        let applies = [
-            status.is_down(),
-            status.is_failing() || status.has_failing_model(),
-            status.waiting > 0,
-            status.workers_ready > 0,
-        ];
-        let rank = applies
-            .iter()
-            .position(|applies| *applies)
-            .unwrap_or(applies.len());
+        let rank = status.rank();
         let tenant = catalog
             .tenant(function.tenant)
             .map(|tenant| tenant.name.clone())
@@ -333,7 +332,6 @@ fn functions(admin: &admin::Context, catalog: &Catalog) -> Vec<FunctionRow> {
                 id: function.id,
                 name: function.name.clone(),
                 tenant,
-                url: admin.url(),
                 state: STATES[rank],
                 status,
             },
