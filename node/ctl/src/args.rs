@@ -12,28 +12,44 @@ pub struct ApiArgs {
     /// Admin addresses of one or more nodes; the first that responds is used. Omit the port if the host is an
     /// SRV name. The path of a node's node.toml uses its Unix socket, without a token [default: the current context, else
     /// /etc/pontoon/node.toml if there is no token, else http://127.0.0.1:10080].
-    #[arg(long, env = "PONTOON_ENDPOINT", value_name = "URL,...")]
+    #[arg(
+        long,
+        env = "PONTOON_ENDPOINT",
+        value_name = "URL,...",
+        help_heading = "Connection and output"
+    )]
     pub endpoint: Option<String>,
     /// Context that provides the endpoint and credentials; see `pontoon context`. Takes precedence over
     /// --endpoint.
-    #[arg(long, env = "PONTOON_CONTEXT", value_name = "NAME")]
+    #[arg(
+        long,
+        env = "PONTOON_CONTEXT",
+        value_name = "NAME",
+        help_heading = "Connection and output"
+    )]
     pub context: Option<String>,
     /// DNS servers to use [default: those in /etc/resolv.conf].
     #[arg(
         long,
         env = "PONTOON_DNS",
         value_name = "IP:PORT,...",
-        value_delimiter = ','
+        value_delimiter = ',',
+        help_heading = "Connection and output"
     )]
     pub dns: Vec<SocketAddr>,
     /// File with the CA of the nodes' certificates, for clusters with TLS.
-    #[arg(long, env = "PONTOON_CA_FILE", value_name = "PATH")]
+    #[arg(
+        long,
+        env = "PONTOON_CA_FILE",
+        value_name = "PATH",
+        help_heading = "Connection and output"
+    )]
     pub ca_file: Option<PathBuf>,
     /// File with the admin token [default: the variable PONTOON_TOKEN].
-    #[arg(long, value_name = "PATH")]
+    #[arg(long, value_name = "PATH", help_heading = "Connection and output")]
     pub token_file: Option<PathBuf>,
     /// Output format.
-    #[arg(short, long, value_enum, default_value_t = Output::Table)]
+    #[arg(short, long, value_enum, default_value_t = Output::Table, help_heading = "Connection and output")]
     pub output: Output,
 }
 

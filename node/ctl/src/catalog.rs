@@ -396,6 +396,8 @@ pub(super) const DEFAULT_TENANT: &str = "default";
 pub struct Publish {
     /// Name of the function.
     pub name: String,
+    #[command(flatten)]
+    pub policy: Policy,
     /// Name of the tenant that owns it; created if missing.
     #[arg(long, value_name = "NAME", default_value = DEFAULT_TENANT)]
     pub tenant: String,
@@ -409,8 +411,6 @@ pub struct Publish {
     /// Home region of the workers [default: that of the node that responds].
     #[arg(long, value_name = "NAME")]
     pub region: Option<String>,
-    #[command(flatten)]
-    pub policy: Policy,
     #[command(flatten)]
     pub api: ApiArgs,
 }

@@ -19,22 +19,8 @@ const ELECTION_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// `strict`, warnings fail too.
 pub(super) async fn run(without: Option<String>, strict: bool, api: &ApiArgs) -> CommandResult {
     let mut client = client::connect(api).await?;
-    let mut checks = 0;
-    let groups = loop {
-        let request = pb::ListGroupsRequest::default();
-        let groups = into_reply(api, client.list_groups(request).await)?.groups;
-        let is_electing = |group: &pb::Group| group.connected && group.leader.is_empty();
-        if checks == ELECTION_CHECKS || !groups.iter().any(is_electing) {
-            break groups;
-        }
-        checks += 1;
-        tokio::time::sleep(ELECTION_CHECK_INTERVAL).await;
-    };
-    let request = pb::ListNodesRequest {};
-    let nodes = into_reply(api, client.list_nodes(request).await)?.nodes;
-    let request = pb::ListWorkersRequest::default();
-    let workers = into_reply(api, pages::workers(&mut client, request).await)?;
-    let cluster = into_reply(api, client.get_cluster(pb::GetClusterRequest {}).await)?;
+    let (seen, cluster) = read(api, &mut client).await?;
+    let nodes = &seen.nodes;
     if let Some(name) = &without
         && !nodes.iter().any(|node| node.name == *name)
     {
@@ -54,11 +40,6 @@ pub(super) async fn run(without: Option<String>, strict: bool, api: &ApiArgs) ->
             "the autopilot is paused: `pontoon cluster autopilot resume` lets it replace lost voters",
         );
     }
-    let seen = Seen {
-        nodes,
-        groups,
-        workers,
-    };
     let mut problems = seen.problems(without.as_deref());
     let [reported, mut warnings] = Problem::of_cluster(&cluster);
     // An expired certificate is no reason to keep a node running, and a restart may renew it.
@@ -95,6 +76,37 @@ pub(super) async fn run(without: Option<String>, strict: bool, api: &ApiArgs) ->
         answer,
         ..CommandError::new(Code::NotNow, text)
     })
+}
+
+/// Reads the records in which problems show.
+pub(super) async fn read(
+    api: &ApiArgs,
+    client: &mut client::Client,
+) -> Result<(Seen, pb::Cluster), CommandError> {
+    let mut checks = 0;
+    let groups = loop {
+        let request = pb::ListGroupsRequest::default();
+        let groups = into_reply(api, client.list_groups(request).await)?.groups;
+        let is_electing = |group: &pb::Group| group.connected && group.leader.is_empty();
+        if checks == ELECTION_CHECKS || !groups.iter().any(is_electing) {
+            break groups;
+        }
+        checks += 1;
+        tokio::time::sleep(ELECTION_CHECK_INTERVAL).await;
+    };
+    let request = pb::ListNodesRequest {};
+    let nodes = into_reply(api, client.list_nodes(request).await)?.nodes;
+    let request = pb::ListWorkersRequest::default();
+    let workers = into_reply(api, pages::workers(client, request).await)?;
+    let cluster = into_reply(api, client.get_cluster(pb::GetClusterRequest {}).await)?;
+    Ok((
+        Seen {
+            nodes,
+            groups,
+            workers,
+        },
+        cluster,
+    ))
 }
 
 /// One line for each finding.

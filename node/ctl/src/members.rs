@@ -5,7 +5,7 @@ use super::client;
 use super::exit::{Code, CommandError};
 use super::nouns::{AuditVerb, AutopilotState, ListArgs, NodeVerb, Output, RegionVerb, Survive};
 use super::reply::{CommandResult, into_reply, not_found, note, note_dry_run};
-use super::table::{json, list, printable, show};
+use super::table::{json, list, list_short, printable, show};
 use super::{export, health, import, watch};
 use crate::nouns::{ApiArgs, ClusterVerb};
 use pontoon_net::clock;
@@ -63,7 +63,7 @@ const NODE: &[&str] = &[
     "ops",
     "trouble",
 ];
-const AUDIT_SHORT: &[&str] = &["time_unix_ms", "actor", "subject", "address", "what"];
+const AUDIT_SHORT: &[&str] = &["time_unix_ms", "actor", "subject", "what"];
 const AUDIT: &[&str] = &[
     "index",
     "clock_ms",
@@ -138,12 +138,9 @@ pub async fn node(verb: NodeVerb) -> CommandResult {
     match verb {
         NodeVerb::List(args) => {
             let api = &args.api;
-            let columns = match api.output {
-                Output::Wide => NODE,
-                _ => NODE_SHORT,
+            let ask = async || -> CommandResult {
+                Ok(list_short(api.output, &nodes(api).await?, NODE_SHORT, NODE))
             };
-            let ask =
-                async || -> CommandResult { Ok(list(api.output, &nodes(api).await?, columns)) };
             match args.watch {
                 Some(every) => watch::repeat(every, api.output, ask).await,
                 None => ask().await,
@@ -377,9 +374,5 @@ pub(super) async fn audit(verb: AuditVerb) -> CommandResult {
         about: about.unwrap_or_default(),
     };
     let reply = into_reply(&api, client.list_audit(request).await)?;
-    let columns = match api.output {
-        Output::Wide => AUDIT,
-        _ => AUDIT_SHORT,
-    };
-    Ok(list(api.output, &reply.entries, columns))
+    Ok(list_short(api.output, &reply.entries, AUDIT_SHORT, AUDIT))
 }

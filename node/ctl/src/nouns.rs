@@ -19,6 +19,14 @@ use std::time::Duration;
 )]
 #[derive(Subcommand, Clone, Debug)]
 pub enum Noun {
+    /// Shows the URL, each model or function with its machines and load, and any problems.
+    ///
+    /// The exit code is 0 whenever a node responds; `pontoon cluster health` is for monitors.
+    Status(ListArgs),
+    /// Shows calls, failures, slot time and tokens by user, key, model or function.
+    ///
+    /// Each node keeps daily totals for 90 days. Example: pontoon usage --by user,model --since 30d
+    Usage(UsageArgs),
     /// Shows the cluster, exports and imports its catalog, and pauses the autopilot.
     #[command(subcommand)]
     Cluster(ClusterVerb),
@@ -43,37 +51,42 @@ pub enum Noun {
     /// Lists, shows and ends sessions between clients and workers.
     #[command(subcommand)]
     Session(SessionVerb),
-    /// Creates, lists, limits, suspends and deletes tenants (client accounts), and manages their trusted
-    /// identity providers.
+    /// Manages tenants (client accounts), their limits and their identity providers.
     #[command(subcommand)]
     Tenant(TenantVerb),
     /// Creates, lists and revokes the keys of clients, workers and operators.
     #[command(subcommand)]
     Key(KeyVerb),
-    /// Creates, lists, shares and deletes functions, and splits their traffic between versions.
+    /// Manages and shares functions, and splits their traffic between versions.
     #[command(subcommand)]
     Function(FunctionVerb),
-    /// Creates, lists and deletes versions of functions, and changes their limits, protection, grace period, regions and state.
+    /// Manages the versions of functions: slots, limits, regions and other settings.
     #[command(subcommand)]
     Version(VersionVerb),
-    /// Creates a function with a version and keys, and prints the commands that start a worker and call it.
+    /// Creates a function with keys, and prints the commands that serve and call it.
     ///
-    /// A second run creates only what is missing. Example: pontoon publish llm --api openai --models auto --slots 8
+    /// For LLM servers:         pontoon publish llm --api openai --models auto --slots 8
+    ///
+    /// For other web services:  pontoon publish app --stateless --slots 64
+    ///
+    /// For stateful servers:    pontoon publish speech --slots 4
+    ///
+    /// A second run creates only what is missing.
     Publish(Publish),
-    /// Saves the catalog and the cluster's identity to one file, from which `pontoon init --restore` brings the service back.
+    /// Saves the catalog and the cluster's identity, for `pontoon init --restore`.
     ///
     /// The file holds secrets, and only its owner can read it. Example: pontoon backup pontoon.backup
     Backup(Backup),
-    /// Makes tenants, functions, versions, keys and trusts match a catalog file, and prints the diff.
+    /// Makes tenants, functions, versions, keys and trusts match a file.
     ///
     /// A file with errors changes nothing. Example: pontoon apply -f catalog.toml --dry-run
     Apply(Apply),
     /// Prints the catalog as a file for `apply`.
     #[command(subcommand)]
     Catalog(CatalogVerb),
-    /// Prints a URL with which a browser can open a function. Needs an admin key, or a client key with --may-mint.
+    /// Prints a URL with which a browser can open a function.
     ///
-    /// Example: pontoon link notebook --expires-in 8h --subject ada
+    /// It needs an admin key, or a client key with --may-mint. Example: pontoon link notebook --expires-in 8h --subject ada
     Link(Link),
 }
 
@@ -568,7 +581,9 @@ impl Noun {
     /// The arguments of a list; none for other commands.
     pub(super) fn list(&self) -> Option<&ListArgs> {
         match self {
-            Noun::Group(GroupVerb::List(list) | GroupVerb::Hash(list))
+            Noun::Status(list)
+            | Noun::Usage(UsageArgs { list, .. })
+            | Noun::Group(GroupVerb::List(list) | GroupVerb::Hash(list))
             | Noun::Region(RegionVerb::List(list))
             | Noun::Audit(AuditVerb::List { list, .. })
             | Noun::Worker(WorkerVerb::List { list, .. } | WorkerVerb::Closes { list, .. })
@@ -601,4 +616,17 @@ pub struct TokenArgs {
     pub region: Option<String>,
     #[command(flatten)]
     pub api: ApiArgs,
+}
+
+/// The arguments of `pontoon usage`.
+#[derive(Args, Clone, Debug)]
+pub struct UsageArgs {
+    /// Group by these fields.
+    #[arg(long, value_name = "FIELD,...", value_delimiter = ',', default_value = "user", value_parser = ["user", "key", "model", "function"])]
+    pub by: Vec<String>,
+    /// Period to sum, at most 90d. It is extended to the start of its first day in UTC, so 0 is today.
+    #[arg(long, value_name = "DURATION", default_value = "7d", value_parser = pontoon_net::duration::or_seconds)]
+    pub since: Duration,
+    #[command(flatten)]
+    pub list: ListArgs,
 }

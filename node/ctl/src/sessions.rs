@@ -2,9 +2,21 @@
 
 use super::nouns::{EndSessions, Output, SessionVerb};
 use super::reply::{CommandResult, into_reply, note, note_dry_run};
-use super::table::{json, list, show};
+use super::table::{json, list_short, show};
 use super::{client, explain, pages};
 use pontoon_proto::admin as pb;
+
+const CALL_SHORT: &[&str] = &["request_id", "node", "function_id", "subject"];
+
+const SESSION_SHORT: &[&str] = &[
+    "request_id",
+    "region",
+    "state",
+    "worker_id",
+    "slot",
+    "name",
+    "subject",
+];
 
 const SESSION: &[&str] = &[
     "request_id",
@@ -57,7 +69,12 @@ pub(super) async fn run(verb: SessionVerb) -> CommandResult {
                     "there are more sessions than --limit {limit}: the list is incomplete"
                 ));
             }
-            Ok(list(api.output, &reply.sessions, SESSION))
+            Ok(list_short(
+                api.output,
+                &reply.sessions,
+                SESSION_SHORT,
+                SESSION,
+            ))
         }
         SessionVerb::Show { id, api } => {
             let request = pb::GetSessionRequest { request_id: id };
@@ -114,9 +131,10 @@ async fn end(options: EndSessions) -> CommandResult {
         (Output::Json, _) => json(&reply),
         (output, Some(session)) => show(output, session, SESSION),
         (output, None) => {
-            let sessions =
-                (!reply.sessions.is_empty()).then(|| list(output, &reply.sessions, SESSION));
-            let calls = (!reply.calls.is_empty()).then(|| list(output, &reply.calls, CALL));
+            let sessions = (!reply.sessions.is_empty())
+                .then(|| list_short(output, &reply.sessions, SESSION_SHORT, SESSION));
+            let calls = (!reply.calls.is_empty())
+                .then(|| list_short(output, &reply.calls, CALL_SHORT, CALL));
             sessions
                 .into_iter()
                 .chain(calls)

@@ -9,6 +9,29 @@ use serde::Serialize;
 use serde_json::Value;
 use std::fmt::Write as _;
 
+/// The width of a default table, unless its names are long.
+const WIDTH: usize = 130;
+
+/// The columns with free text. If one ends a default table, it continues on further lines.
+const FREE_TEXT: [&str; 3] = ["what", "text", "problem"];
+
+/// The minimum width of such a column, which keeps an id whole.
+const FREE_TEXT_MIN: usize = 36;
+
+/// As [`list`], with the `short` columns unless the output is wide.
+pub(super) fn list_short<T: Serialize>(
+    output: Output,
+    records: &[T],
+    short: &[&str],
+    all: &[&str],
+) -> String {
+    list(
+        output,
+        records,
+        if output == Output::Wide { all } else { short },
+    )
+}
+
 /// Formats many records: a line each, or a JSON array.
 pub(super) fn list<T: Serialize>(output: Output, records: &[T], columns: &[&str]) -> String {
     match output {
@@ -19,7 +42,11 @@ pub(super) fn list<T: Serialize>(output: Output, records: &[T], columns: &[&str]
                 let record = value(record);
                 lines.push(columns.iter().map(|column| cell(&record, column)).collect());
             }
-            align(&lines)
+            align(
+                &lines,
+                output == Output::Table
+                    && columns.last().is_some_and(|last| FREE_TEXT.contains(last)),
+            )
         }
     }
 }
@@ -37,7 +64,7 @@ pub(super) fn show<T: Serialize>(output: Output, record: &T, fields: &[&str]) ->
                     vec![name.replace(['.', '_'], " "), cell(&record, field)]
                 })
                 .collect();
-            align(&lines)
+            align(&lines, false)
         }
     }
 }
@@ -103,7 +130,24 @@ pub(super) fn printable(text: &str) -> String {
     text.replace(is_hidden, "\u{fffd}")
 }
 
-fn align(lines: &[Vec<String>]) -> String {
+/// Breaks a text that begins at column `indent` into lines that end at `width`, and indents the later ones.
+pub(super) fn wrap(text: &str, indent: usize, width: usize) -> String {
+    let room = width.saturating_sub(indent).max(FREE_TEXT_MIN);
+    let mut lines = Vec::new();
+    let mut rest = text;
+    while let Some((end, next)) = rest.char_indices().nth(room) {
+        let space = rest[..end + next.len_utf8()]
+            .rfind(' ')
+            .filter(|at| *at > 0);
+        let (line, later) = rest.split_at(space.unwrap_or(end));
+        lines.push(line);
+        rest = later.trim_start();
+    }
+    lines.push(rest);
+    lines.join(&format!("\n{:indent$}", ""))
+}
+
+fn align(lines: &[Vec<String>], wraps: bool) -> String {
     let columns = lines.first().map_or(0, Vec::len);
     let width = |column: usize| {
         lines
@@ -116,7 +160,11 @@ fn align(lines: &[Vec<String>]) -> String {
     let mut text = String::new();
     for line in lines {
         let mut row = String::new();
-        for (cell, width) in line.iter().zip(&widths) {
+        for (index, (cell, width)) in line.iter().zip(&widths).enumerate() {
+            if wraps && index + 1 == columns {
+                row += &wrap(cell, row.chars().count(), WIDTH);
+                break;
+            }
             // Writing to a string can't fail.
             let _ = write!(row, "{cell:width$}  ");
         }

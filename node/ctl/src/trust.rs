@@ -5,11 +5,20 @@ use super::exit::{Code, CommandError};
 use super::nouns::{ApiArgs, NewTrust, Trust};
 use super::pages;
 use super::reply::{CommandResult, into_reply, note, note_dry_run};
-use super::table::{list, printable, show};
+use super::table::{list_short, printable, show};
 use super::{client, format, names, unchanged};
 use pontoon_net::text;
 use pontoon_proto::admin as pb;
 use std::path::Path;
+
+const TRUST_SHORT: &[&str] = &[
+    "tenant_name",
+    "issuer",
+    "audience",
+    "account",
+    "subjects",
+    "claims",
+];
 
 const TRUST: &[&str] = &[
     "tenant_name",
@@ -121,5 +130,5 @@ pub(super) async fn all(api: ApiArgs) -> CommandResult {
         &api,
         pages::trusts(&mut client, pb::ListTrustsRequest::default()).await,
     )?;
-    Ok(list(api.output, &reply, TRUST))
+    Ok(list_short(api.output, &reply, TRUST_SHORT, TRUST))
 }

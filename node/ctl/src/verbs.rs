@@ -9,7 +9,7 @@ use super::nouns::{
 };
 use super::pages;
 use super::reply::{CommandResult, FUNCTION, TENANT, into_reply, not_found, note, note_dry_run};
-use super::table::{json, list, show};
+use super::table::{json, list, list_short, show};
 use super::version_flags::VERSION;
 use super::{
     context, debug, ensure, entities, format, limits, members, names, routes, sessions, trust,
@@ -19,6 +19,28 @@ use pontoon_net::{clock, random};
 use pontoon_proto::admin as pb;
 use pontoon_proto::key::{self, KeyClass};
 use std::time::Duration;
+
+const VERSION_SHORT: &[&str] = &[
+    "id",
+    "function_id",
+    "state",
+    "policy.slots",
+    "weight",
+    "function",
+    "name",
+];
+
+const FUNCTION_SHORT: &[&str] = &["id", "tenant_id", "name", "aliases"];
+
+const GROUP_SHORT: &[&str] = &[
+    "name",
+    "number",
+    "generation",
+    "leader",
+    "connected",
+    "voters",
+    "failure_tolerance",
+];
 
 const GROUP: &[&str] = &[
     "name",
@@ -40,9 +62,7 @@ const KEY_SHORT: &[&str] = &[
     "kind",
     "tenant",
     "subject",
-    "created_unix",
     "used_unix",
-    "created_by",
     "revoked",
     "expires_unix",
 ];
@@ -76,6 +96,8 @@ pub async fn run(noun: Noun) -> CommandResult {
 
 async fn once(noun: Noun) -> CommandResult {
     match noun {
+        Noun::Status(args) => super::status::run(&args.api).await,
+        Noun::Usage(args) => super::usage::run(args).await,
         Noun::Context(verb) => context::run(verb),
         Noun::Debug(verb) => debug::run(verb).await,
         Noun::Cluster(verb) => members::cluster(verb).await,
@@ -98,9 +120,12 @@ async fn once(noun: Noun) -> CommandResult {
 
 async fn group(verb: GroupVerb) -> CommandResult {
     match verb {
-        GroupVerb::List(ListArgs { api, .. }) => {
-            Ok(list(api.output, &groups(&api, false).await?, GROUP))
-        }
+        GroupVerb::List(ListArgs { api, .. }) => Ok(list_short(
+            api.output,
+            &groups(&api, false).await?,
+            GROUP_SHORT,
+            GROUP,
+        )),
         GroupVerb::Hash(ListArgs { api, .. }) => Ok(list(
             api.output,
             &groups(&api, true).await?,
@@ -263,11 +288,7 @@ async fn key(verb: KeyVerb) -> CommandResult {
                 &api,
                 pages::keys(&mut client, pb::ListKeysRequest::default()).await,
             )?;
-            let columns = match api.output {
-                Output::Wide => KEY,
-                _ => KEY_SHORT,
-            };
-            Ok(list(api.output, &reply, columns))
+            Ok(list_short(api.output, &reply, KEY_SHORT, KEY))
         }
         KeyVerb::Revoke {
             id,
@@ -366,7 +387,7 @@ async fn function(verb: FunctionVerb) -> CommandResult {
                 ..Default::default()
             };
             let reply = into_reply(&api, pages::functions(&mut client, request).await)?;
-            Ok(list(api.output, &reply, FUNCTION))
+            Ok(list_short(api.output, &reply, FUNCTION_SHORT, FUNCTION))
         }
     }
 }
@@ -409,7 +430,7 @@ async fn version(verb: VersionVerb) -> CommandResult {
                 ..Default::default()
             };
             let reply = into_reply(&api, pages::versions(&mut client, request).await)?;
-            Ok(list(api.output, &reply, VERSION))
+            Ok(list_short(api.output, &reply, VERSION_SHORT, VERSION))
         }
         VersionVerb::Limit {
             id,

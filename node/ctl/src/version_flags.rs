@@ -12,43 +12,43 @@ use std::time::Duration;
 #[derive(Args, Clone, Debug)]
 pub struct Mutable {
     /// Number of concurrent sessions or stateless calls per worker.
-    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=16384))]
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=16384), display_order = 0)]
     pub slots: Option<u32>,
     /// Reconnect window: how long a session keeps its slot after its client's connection breaks [default: 30s].
-    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", value_parser = duration, help_heading = "Sessions")]
     pub window: Option<Duration>,
     /// Longest reconnect window that a client may request [default: 300s].
-    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", value_parser = duration, help_heading = "Sessions")]
     pub window_max: Option<Duration>,
     /// Idle timeout: how long a connection without calls keeps its session in use [default: 30s].
-    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", value_parser = duration, help_heading = "Sessions")]
     pub idle: Option<Duration>,
     /// How long a call or a new session may wait for a worker, if there is none or all have failed [default: 30s].
-    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", value_parser = duration, help_heading = "Queues and routing")]
     pub wait: Option<Duration>,
     /// How long it may wait while its workers are busy [default: --wait; 10m with `publish --api openai`].
-    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", value_parser = duration, help_heading = "Queues and routing")]
     pub queue: Option<Duration>,
     /// How long a session keeps its slot after its client disconnects; after that, a waiting call can preempt
     /// it [default: 0s].
-    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", value_parser = duration, help_heading = "Sessions")]
     pub protect: Option<Duration>,
     /// How long an unreachable worker keeps its sessions and streams, 5s to 1h. A longer period also delays
     /// "not found" for a machine that has died [default: 9s; 60s with `publish` or `apply`].
-    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", value_parser = duration, help_heading = "Sessions")]
     pub grace: Option<Duration>,
     /// How a worker is selected for a new session or call [default: spread].
-    #[arg(long, value_enum)]
+    #[arg(long, value_enum, help_heading = "Queues and routing")]
     pub placement: Option<Placement>,
     /// Maximum number of slots that one key, JWT subject or token subject holds; further calls wait. `version set` takes 0 to
     /// remove the limit. Sessions that were opened without one don't count [default: no limit].
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(0..=16384))]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(0..=16384), help_heading = "Queues and routing")]
     pub per_user: Option<u32>,
     /// Retry a call once on another worker after a lost connection or a 429, 500, 502 or 503. The call may then run twice.
-    #[arg(long, value_enum, num_args = 0..=1, default_missing_value = "on")]
+    #[arg(long, value_enum, num_args = 0..=1, default_missing_value = "on", help_heading = "Queues and routing")]
     pub retry: Option<Switch>,
     /// Whether a worker gets only trial calls for a model after five consecutive failures [default: on].
-    #[arg(long, value_enum)]
+    #[arg(long, value_enum, help_heading = "Queues and routing")]
     pub eject: Option<Switch>,
 }
 
@@ -60,37 +60,42 @@ pub struct Mutable {
 // With an optional value, `publish --retry NAME` would take the name for it.
 #[command(mut_arg("retry", |retry| retry.num_args(0).requires("no_sessions")))]
 pub struct Policy {
+    /// The workers' API. Requests under /v1/ are then routed by their `model`. Implies --stateless.
+    #[arg(id = "worker_api", long = "api", value_name = "API", value_enum, conflicts_with_all = ["pin", "window", "window_max", "idle", "protect", "private"], display_order = 0)]
+    pub api: Option<Api>,
+    /// Route each call to a worker that lists its model in GET /v1/models. `auto` allows all their models, and a list only those.
+    #[arg(long, value_name = "auto|NAME,...", value_delimiter = ',', requires = "worker_api", value_parser = NonEmptyStringValueParser::new(), display_order = 0)]
+    pub models: Vec<String>,
     #[command(flatten)]
     pub mutable: Mutable,
     /// Forward the clients' credentials to the worker.
-    #[arg(long)]
+    #[arg(long, help_heading = "Queues and routing")]
     pub forward_credentials: bool,
     /// Only the caller that opened a session may resume or end it; other callers of the tenant get "not found".
-    #[arg(long, conflicts_with = "stateless")]
+    #[arg(long, conflicts_with = "stateless", help_heading = "Sessions")]
     pub private: bool,
     /// How calls without a request id are assigned to sessions.
-    #[arg(long, value_enum, default_value_t = Pin::Connection)]
+    #[arg(long, value_enum, default_value_t = Pin::Connection, help_heading = "Sessions")]
     pub pin: Pin,
     /// The workers keep no state between calls: each call goes to any free worker, and a slot is one call.
-    #[arg(long, conflicts_with_all = ["pin", "window", "window_max", "idle", "protect"])]
+    #[arg(long, conflicts_with_all = ["pin", "window", "window_max", "idle", "protect"], display_order = 0)]
     pub stateless: bool,
     /// Calls with the same value of this request header are routed to the same worker while it has a free
     /// slot, so that prompt caches work [default: header:x-pontoon-affinity].
-    #[arg(long, value_name = "header:NAME", requires = "no_sessions")]
+    #[arg(
+        long,
+        value_name = "header:NAME",
+        requires = "no_sessions",
+        help_heading = "Queues and routing"
+    )]
     pub affinity: Option<String>,
-    /// The workers' API. Requests under /v1/ are then routed by their `model`. Implies --stateless.
-    #[arg(id = "worker_api", long = "api", value_name = "API", value_enum, conflicts_with_all = ["pin", "window", "window_max", "idle", "protect", "private"])]
-    pub api: Option<Api>,
-    /// Route each call to a worker that lists its model in GET /v1/models. `auto` allows all their models, and a list only those.
-    #[arg(long, value_name = "auto|NAME,...", value_delimiter = ',', requires = "worker_api", value_parser = NonEmptyStringValueParser::new())]
-    pub models: Vec<String>,
     /// Header in which the workers issue their own session ids, such as mcp-session-id. Requests with such an id reach the same
     /// worker. Sets the defaults of --protect and --window to 30m.
-    #[arg(long, value_name = "NAME", conflicts_with_all = ["no_sessions", "pin"], value_parser = NonEmptyStringValueParser::new())]
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["no_sessions", "pin"], value_parser = NonEmptyStringValueParser::new(), help_heading = "Sessions")]
     pub session_header: Option<String>,
     /// The part of a request that names the session to get or create: query:NAME, header:NAME, or path:N for the Nth segment.
     /// With `subject`, each user has one session; that implies --private.
-    #[arg(long, value_name = "KEY", conflicts_with = "no_sessions", value_parser = NonEmptyStringValueParser::new())]
+    #[arg(long, value_name = "KEY", conflicts_with = "no_sessions", value_parser = NonEmptyStringValueParser::new(), help_heading = "Sessions")]
     pub session_key: Option<String>,
 }
 

@@ -5,10 +5,12 @@ use super::exit::{Code, CommandError};
 use super::nouns::{ApiArgs, Output, WorkerVerb};
 use super::pages;
 use super::reply::{CommandResult, into_reply, note, note_dry_run};
-use super::table::{json, list, show};
+use super::table::{json, list_short, show};
 use pontoon_net::clock;
 use pontoon_proto::admin as pb;
 use std::time::Duration;
+
+const CLOSE_SHORT: &[&str] = &["ago_ms", "what", "node", "reason", "worker_id", "text"];
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -67,15 +69,7 @@ pub(super) async fn run(verb: WorkerVerb) -> CommandResult {
             let reply = into_reply(&api, pages::workers(&mut client, request).await)?;
             let has_problem = reply.iter().any(|worker| !worker.problem.is_empty());
             let short = [WORKER_SHORT, if has_problem { &["problem"] } else { &[] }].concat();
-            Ok(list(
-                api.output,
-                &reply,
-                if api.output == Output::Wide {
-                    WORKER
-                } else {
-                    &short
-                },
-            ))
+            Ok(list_short(api.output, &reply, &short, WORKER))
         }
         WorkerVerb::Closes {
             worker,
@@ -97,7 +91,7 @@ pub(super) async fn run(verb: WorkerVerb) -> CommandResult {
                     "these nodes did not respond, so their entries are missing: {unheard}"
                 ));
             }
-            Ok(list(api.output, &reply.closes, CLOSE))
+            Ok(list_short(api.output, &reply.closes, CLOSE_SHORT, CLOSE))
         }
         WorkerVerb::Drain {
             id,

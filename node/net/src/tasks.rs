@@ -1,7 +1,7 @@
 //! Spawns tasks through [`pontoon_host::tasks`], each with a policy for panics: log it, or end the process. Also has the
 //! executor for hyper and tonic.
 
-pub use pontoon_host::tasks::blocking;
+pub use pontoon_host::tasks::{blocking, blocking_io};
 
 use futures::FutureExt;
 use futures::future::BoxFuture;

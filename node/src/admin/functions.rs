@@ -5,7 +5,7 @@
 
 use pontoon_proto::id::{FunctionId, VersionId};
 use pontoon_proxy::peer::{Counted, Peers};
-use pontoon_raft::catalog::base_name;
+use pontoon_raft::catalog::{Models, base_name};
 use pontoon_raft::cluster::Cluster;
 use pontoon_raft::directory::Directory;
 use pontoon_raft::directory::worker::Worker;
@@ -14,6 +14,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// A function with ready workers is reported as failing if at least one of this many recent calls has failed.
 const FAILING_FROM: u64 = 100;
+
+/// The states of a function or a model, beginning with the one that most needs attention.
+pub(crate) const STATES: [&str; 5] = ["down", "failing", "busy", "serving", "no worker"];
 
 /// The workers and calls of a function, or of one of its models, in all regions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
@@ -60,7 +63,32 @@ impl FunctionStatus {
             .any(|model| model.is_down() || model.is_failing())
     }
 
-    fn add_worker(&mut self, directory: &Directory, worker: &Worker, stateless_calls: u64) {
+    /// The index of its state in [`STATES`].
+    pub(crate) fn rank(&self) -> usize {
+        let applies = [
+            self.is_down(),
+            self.is_failing() || self.has_failing_model(),
+            self.waiting > 0,
+            self.workers_ready > 0,
+        ];
+        applies
+            .iter()
+            .position(|applies| *applies)
+            .unwrap_or(applies.len())
+    }
+
+    pub(super) fn add_calls(&mut self, waiting: u64, failed: u64, calls: u64) {
+        self.waiting += waiting;
+        self.failed += failed;
+        self.calls += calls;
+    }
+
+    pub(super) fn add_worker(
+        &mut self,
+        directory: &Directory,
+        worker: &Worker,
+        stateless_calls: u64,
+    ) {
         self.workers += 1;
         self.slots_used += u64::from(directory.slots_used(worker.id)) + stateless_calls;
         if worker.draining.is_empty() && directory.attached(worker).next().is_some() {
@@ -68,6 +96,15 @@ impl FunctionStatus {
             self.slots += u64::from(worker.slots);
         }
     }
+}
+
+/// The listed, remembered and declared models of a version.
+pub(super) fn model_names(models: &Models) -> BTreeSet<&str> {
+    let listed = models.entries().map(|model| &model.id);
+    listed
+        .chain(models.only())
+        .map(|name| base_name(name))
+        .collect()
 }
 
 /// The functions that have workers, waiting calls or recent failures.
@@ -109,12 +146,7 @@ pub(crate) fn function_statuses(
         .any(|counted| matches!(counted, Counted::WaitingForModel(_)))
     {
         for (version, models) in catalog.versions_with_models() {
-            let listed = models.entries().map(|model| &model.id);
-            let names: BTreeSet<&str> = listed
-                .chain(models.only())
-                .map(|name| base_name(name))
-                .collect();
-            for name in names {
+            for name in model_names(models) {
                 let calls = count(Counted::waiting_for(version, name));
                 if let Some(version) = catalog.version(version).filter(|_| calls > 0) {
                     let models = &mut statuses.entry(version.function).or_default().models;

@@ -2,8 +2,8 @@
 //!
 //! Any node responds: [`lists`] and [`read`] use its own replicas, and [`mod@write`] forwards to the catalog's leader. [`service`] has
 //! the methods with their roles, [`access`] authorizes them, and [`view`] converts records to messages. [`apply`] handles catalog
-//! files, and [`backup`] exports and imports. [`functions`] and [`warnings`] report what callers experience, [`explain`] the
-//! history of a session, and [`advice`] what to do without a leader.
+//! files, and [`backup`] exports and imports. [`functions`], [`status`] and [`warnings`] report what callers experience,
+//! [`usage`] their totals, [`explain`] the history of a session, and [`advice`] what to do without a leader.
 //!
 //! Every error says what to do, and none repeats a secret.
 
@@ -31,10 +31,12 @@ mod removal;
 mod routes;
 mod service;
 mod socket;
+mod status;
 mod steps;
 #[cfg(test)]
 mod tests;
 mod trust;
+mod usage;
 mod version_settings;
 mod versions;
 mod view;
@@ -45,7 +47,7 @@ mod write;
 
 pub(crate) use backup::save;
 pub use functions::FunctionStatus;
-pub(crate) use functions::function_statuses;
+pub(crate) use functions::{STATES, function_statuses};
 pub(crate) use read::show_session;
 pub use socket::Socket;
 
@@ -119,6 +121,8 @@ pub struct Context {
     pub link_base: Option<pontoon_proxy::auth::session_token::LinkBase>,
     /// How clients reach the nodes.
     pub access: ClientAccess,
+    /// This node's TLS towards clients.
+    pub front: Option<pontoon_net::tls::frontend::FrontendTls>,
     /// Set if this node orders public certificates.
     pub acme: Option<Arc<crate::acme::Settings>>,
 }

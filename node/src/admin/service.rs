@@ -19,6 +19,19 @@ impl Admin for Service {
         Ok(Response::new(self.0.show_cluster()))
     }
 
+    async fn get_status(
+        &self,
+        request: Request<pb::GetStatusRequest>,
+    ) -> RpcResult<pb::StatusReply> {
+        self.0.admit(&request, Role::Viewer).await?;
+        Ok(Response::new(self.0.status()))
+    }
+
+    async fn get_usage(&self, request: Request<pb::GetUsageRequest>) -> RpcResult<pb::UsageReply> {
+        self.0.admit(&request, Role::Viewer).await?;
+        Ok(Response::new(self.0.usage(request.get_ref()).await?))
+    }
+
     async fn list_nodes(
         &self,
         request: Request<pb::ListNodesRequest>,

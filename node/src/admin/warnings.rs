@@ -207,6 +207,10 @@ fn of_worker(worker: &Worker, host: &str, function: &str, problem: &Problem) -> 
             "has stalled",
             "if it hangs, restart it; `pontoon sidecar --canary` does that by itself",
         ),
+        (false, None) if problem.is_unauthorized => (
+            "rejects calls",
+            "give the server's key to its sidecar with `--server-key-file`",
+        ),
         (false, None) => ("fails", "see the worker's log and its GPU"),
     };
     let place = if host.is_empty() {
@@ -254,7 +258,7 @@ fn of_calls(name: &str, model: Option<&str>, status: &FunctionStatus) -> Option<
     } else if status.waiting > 0 && status.slots_used < status.slots {
         (
             "has free slots that its waiting calls may not use",
-            "see `pontoon worker list` for ejected workers, and `pontoon version list` for limits",
+            "see `pontoon worker list` for ejected workers, and `pontoon version list -o wide` for limits",
         )
     } else if status.waiting > 0 {
         (

@@ -3,12 +3,13 @@
 //!
 //! Only results go to stdout; everything else goes to stderr.
 
+mod groups;
 mod manual;
 #[cfg(test)]
 mod reference;
 
 use crate::{boot, demo, dev};
-use clap::{CommandFactory as _, Parser};
+use clap::{CommandFactory as _, FromArgMatches as _, Parser};
 use clap_complete::Shell;
 use pontoon_ctl::exit::{Code, CommandError};
 use pontoon_ctl::{NodeVerb, Noun, cert, init, members, verbs};
@@ -21,7 +22,9 @@ use tokio::runtime::{Builder, Runtime};
 /// A multi-region session proxy for gRPC and HTTP workers that accept no inbound connections
 #[derive(Parser, Debug)]
 #[command(name = "pontoon", version = crate::version::text(), arg_required_else_help = true)]
-#[command(after_help = "To try Pontoon on this machine, run `pontoon dev`.")]
+#[command(
+    after_help = "`pontoon help COMMAND` describes a command. To try Pontoon on this machine, run `pontoon dev`."
+)]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -29,26 +32,28 @@ struct Cli {
 
 #[derive(clap::Subcommand, Debug)]
 enum Command {
-    /// Set up a cluster: configuration, certificates, an admin key and a context. Overwrites nothing
+    /// Sets up a server or a cluster: configuration, certificates and an admin key
+    ///
+    /// It also saves a context, and overwrites nothing.
     #[command(
         after_help = "Example:\n  pontoon init --host gw.example.com --acme you@example.com --start"
     )]
     Init(init::Options),
-    /// Run a whole cluster on this machine: three regions, a demo function and its API key
+    /// Runs a cluster of three regions, with a demo function and its API key
     #[command(after_help = "Examples:\n  \
         pontoon dev\n  \
         pontoon dev --nodes-per-region 3 --data-dir ./cluster\n  \
         pontoon dev kill us-east-1")]
     Dev(dev::Options),
-    /// Call the demo function, in a new session or an existing one
+    /// Calls the demo function, in a new session or an existing one
     #[command(after_help = "Examples:\n  \
         pontoon call --x 40\n  \
         pontoon call --request-id $ID --x 2")]
     Call(demo::call::Options),
-    /// Run a worker of the demo function, an ordinary gRPC server
+    /// Runs a worker of the demo function, an ordinary gRPC server
     #[command(after_help = "Example:\n  pontoon demo-worker --listen 127.0.0.1:8001")]
     DemoWorker(demo::worker::Options),
-    /// Run the sidecar of a worker, which attaches the worker to nodes and forwards calls to it
+    /// Runs beside a worker, attaches it to the nodes, and forwards calls to it
     #[command(after_help = "Examples:\n  \
         pontoon sidecar --worker 127.0.0.1:8000 --worker-token-file worker.token\n  \
         pontoon sidecar --worker 127.0.0.1:8000 --worker-token-file worker.token --check")]
@@ -59,10 +64,10 @@ enum Command {
     /// Execute a command that is killed when its parent exits
     #[command(hide = true)]
     Leashed(Child),
-    /// Create a CA for a cluster, and issue or renew its nodes' certificates
+    /// Creates a CA, and issues or renews certificates
     #[command(subcommand)]
     Cert(cert::Verb),
-    /// Run one node of a cluster, or list and manage its nodes
+    /// Runs a node, or lists, drains and removes nodes
     #[command(after_help = "Examples:\n  \
         pontoon node --config node.toml\n  \
         pontoon node --config node.toml --check\n  \
@@ -70,7 +75,7 @@ enum Command {
     Node(Node),
     #[command(flatten)]
     Noun(Noun),
-    /// Print a shell completion script: source <(pontoon completion bash)
+    /// Prints a shell completion script: source <(pontoon completion bash)
     Completion {
         /// Shell to generate the script for
         shell: Shell,
@@ -102,7 +107,7 @@ struct Node {
 enum NodeCommand {
     #[command(flatten)]
     Verb(NodeVerb),
-    /// Recover the catalog from this stopped node, after a majority of its voters is permanently lost.
+    /// Recovers the catalog from this stopped node, after a majority of its voters is permanently lost.
     ///
     /// The catalog continues from this node's replica, and the surviving nodes follow once this node is started. The command
     /// fails if the catalog can still reach a quorum.
@@ -114,7 +119,8 @@ enum NodeCommand {
 
 /// Runs the command in this process's arguments, and returns its exit code.
 pub fn main() -> ExitCode {
-    let cli = match Cli::try_parse() {
+    let matches = groups::apply(Cli::command()).try_get_matches();
+    let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
         Err(error) => return usage(&error),
     };
@@ -252,5 +258,20 @@ fn usage(error: &clap::Error) -> ExitCode {
         Code::Usage.into()
     } else {
         ExitCode::SUCCESS
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::BTreeSet;
+
+    #[test]
+    fn help_has_each_command_in_a_group_and_fits_100_columns() {
+        let command = Cli::command();
+        let visible = BTreeSet::from_iter(manual::visible(&command).map(clap::Command::get_name));
+        assert_eq!(visible, groups::names().collect());
+        let help = groups::apply(Cli::command()).render_help().to_string();
+        assert!(help.lines().all(|line| line.len() <= 100), "{help}");
     }
 }

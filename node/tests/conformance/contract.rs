@@ -35,6 +35,11 @@ const ELSEWHERE: &[(&str, &str)] = &[
     ("C-MOD-6", "needs --models: models.rs"),
     ("C-MOD-7", "needs --models: models.rs"),
     ("C-ANY-11", "needs a version without sessions: probes.rs"),
+    ("C-ANY-12", "needs a version without sessions: models.rs"),
+    (
+        "C-FWD-14",
+        "needs a sidecar with a server key: server_keys.rs",
+    ),
     ("C-HLT-2", "needs a key for one function: probes.rs"),
     ("C-OBJ-1", "needs --api openai: objects.rs"),
     ("C-OBJ-2", "needs --api openai: objects.rs"),
