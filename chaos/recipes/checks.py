@@ -128,10 +128,12 @@ CHECKS = {
         ["ollama", "model"],
         {
             "openai_client.py": r"(?s)(?=.*^smollm2:135m [^\n]*Paris)(?=.*^tiny:latest [^\n]*Paris)",
-            "Client": r'(?s)"done":true.*"name":"tiny:latest".*403\Z',
+            "Client": r"(?s)^tiny:latest .*Paris.*403\Z",
         },
         served="/v1/chat/completions",
+        users=1,
     ),
+    "Ray": Check(["ray"], {"Client": r"^\[40, 42\]$"}, users=1),
     # The four users fill all slots, so the TypeScript clients continue only if their closed sessions are preempted.
     "MCP": Check(
         ["npm"],

@@ -47,8 +47,8 @@ class Programs:
         return os.pathsep.join([*(str(self.root / name / "bin") for name in names), os.environ["PATH"]])
 
     def install(self, name: str) -> None:
-        if name in ("python", "mlserver"):
-            requirements = HERE / ("requirements.txt" if name == "python" else "requirements-mlserver.txt")
+        if name in ("python", "mlserver", "ray"):
+            requirements = HERE / ("requirements.txt" if name == "python" else f"requirements-{name}.txt")
             self._once(name, requirements.read_text(), lambda to: self._pip(to, requirements))
         elif name == "npm":
             flags = ["--silent", "--ignore-scripts", "--no-audit", "--no-fund"]
