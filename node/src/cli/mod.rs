@@ -58,6 +58,12 @@ enum Command {
         pontoon sidecar --worker 127.0.0.1:8000 --worker-token-file worker.token\n  \
         pontoon sidecar --worker 127.0.0.1:8000 --worker-token-file worker.token --check")]
     Sidecar(sidecar::Options),
+    /// Makes a function available on a local port, in one session, for unmodified clients
+    ///
+    /// It adds TLS, the credential and the function to HTTP, gRPC and WebSocket calls, and resumes the session at another node after a
+    /// failure. Exit codes: 64 wrong options or function, 69 no node is reachable, 77 the credential was rejected.
+    #[command(after_help = "Example:\n  PONTOON_API_KEY=... pontoon connect https://gw.example.com --function spark --listen 15002")]
+    Connect(pontoon_connect::Options),
     /// Run a command, and kill all its descendants when it or the parent exits; a sidecar runs its worker this way
     #[command(hide = true)]
     Supervise(Child),
@@ -175,7 +181,7 @@ fn runtime(command: &Command) -> std::io::Result<Runtime> {
         Command::Node(_) => Some(cores.div_ceil(2)),
         // One thread copies a gigabyte per second, and the worker needs the cores.
         Command::Sidecar(_) => Some(cores.div_ceil(2).min(SIDECAR_THREADS_MAX)),
-        Command::Supervise(_) => Some(1),
+        Command::Supervise(_) | Command::Connect(_) => Some(1),
         _ => None,
     };
     let mut builder = Builder::new_multi_thread();
@@ -202,6 +208,11 @@ fn run(command: Command) -> Result<(), CommandError> {
                 };
                 CommandError::new(code, error.to_string())
             }),
+            Command::Connect(options) => {
+                pontoon_net::log::start(pontoon_net::log::FILTER, pontoon_net::log::LogFormat::Text).map_err(|text| CommandError::new(Code::Usage, text))?;
+                pontoon_net::descriptors::raise();
+                pontoon_connect::run(options, |line| drop(print(line))).await
+            }
             Command::Cert(verb) => cert::run(&verb).await.and_then(|made| print(&made)),
             Command::DemoWorker(options) => demo::worker::run(options)
                 .await

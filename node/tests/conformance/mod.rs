@@ -7,6 +7,7 @@
 mod caller;
 mod clients;
 mod clients_h1;
+mod connect;
 mod contract;
 mod memory;
 mod mutant;

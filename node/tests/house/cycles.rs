@@ -14,6 +14,7 @@ const PACKAGES: &[&str] = &[
     "node/proxy/src",
     "node/sidecar/src",
     "node/ctl/src",
+    "node/connect/src",
     "node/src",
     "chaos/src",
 ];

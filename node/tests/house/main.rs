@@ -606,6 +606,7 @@ fn licences_are_accepted_and_packages_depend_one_way() {
         "pontoon-netem",
         "pontoon-sidecar",
         "pontoon-ctl",
+        "pontoon-connect",
         "pontoon-proxy",
         "pontoon",
         "pontoon-sim",

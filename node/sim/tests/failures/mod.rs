@@ -7,6 +7,7 @@ mod groups;
 mod load;
 mod setup;
 
+mod connect;
 mod detours;
 mod drain;
 mod membership;

@@ -1,0 +1,149 @@
+//! Bodies that end with an error unless they are complete, and a request body that can be sent again.
+
+use bytes::Bytes;
+use http::Version;
+use http_body_util::combinators::UnsyncBoxBody;
+use http_body_util::{BodyExt as _, Full};
+use hyper::body::{Body, Frame, Incoming, SizeHint};
+use parking_lot::Mutex;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+/// The maximum size of a request that is kept for a retry, in bytes.
+const REPLAY_MAX: usize = 1 << 20;
+
+/// The minimum charge for a frame, which may keep a larger buffer alive.
+const FRAME_COST: usize = 1 << 10;
+
+/// A body in either direction. hyper resets the stream with the reason of its error.
+pub(crate) type AnyBody = UnsyncBoxBody<Bytes, h2::Error>;
+
+type Polled = Poll<Option<Result<Frame<Bytes>, h2::Error>>>;
+
+pub(crate) fn whole(bytes: impl Into<Bytes>) -> AnyBody {
+    Full::new(bytes.into()).map_err(|never| match never {}).boxed_unsync()
+}
+
+/// The HTTP/2 error that has caused an error of hyper.
+pub(crate) fn h2_cause(error: &hyper::Error) -> Option<&h2::Error> {
+    std::iter::successors(std::error::Error::source(error), |error| error.source()).find_map(|error| error.downcast_ref())
+}
+
+/// A received body. hyper itself takes a reset with `NO_ERROR` for its end.
+pub(crate) struct Strict {
+    inner: Incoming,
+    is_http2: bool,
+}
+
+impl Strict {
+    pub(crate) fn new(inner: Incoming, version: Version) -> Self {
+        Self { inner, is_http2: version == Version::HTTP_2 }
+    }
+}
+
+impl Body for Strict {
+    type Data = Bytes;
+    type Error = h2::Error;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled {
+        // Other reasons could make a peer treat the stream as complete, or as not run.
+        let reason = match ready!(Pin::new(&mut self.inner).poll_frame(cx)) {
+            Some(Ok(frame)) => return Poll::Ready(Some(Ok(frame))),
+            None if !self.is_http2 || self.inner.is_end_stream() => return Poll::Ready(None),
+            Some(Err(error)) if h2_cause(&error).and_then(h2::Error::reason) == Some(h2::Reason::CANCEL) => h2::Reason::CANCEL,
+            _ => h2::Reason::INTERNAL_ERROR,
+        };
+        Poll::Ready(Some(Err(reason.into())))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.inner.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.inner.size_hint()
+    }
+}
+
+/// A request body, and the frames that have been read of it.
+pub(crate) struct Replay(Arc<Mutex<State>>);
+
+struct State {
+    source: Strict,
+    kept: Vec<Frame<Bytes>>,
+    /// The charge for all frames so far, until the limit is exceeded or there will be no retry.
+    cost: Option<usize>,
+    /// The number of the latest attempt. Earlier ones fail.
+    attempt: u32,
+    has_failed: bool,
+}
+
+/// The body of one attempt.
+struct Attempt {
+    state: Arc<Mutex<State>>,
+    number: u32,
+    /// The frames of earlier attempts that it has yet to send.
+    earlier: std::vec::IntoIter<Frame<Bytes>>,
+}
+
+fn copy(frame: &Frame<Bytes>) -> Frame<Bytes> {
+    match frame.data_ref() {
+        Some(data) => Frame::data(data.clone()),
+        None => Frame::trailers(frame.trailers_ref().cloned().unwrap_or_default()),
+    }
+}
+
+impl Replay {
+    pub(crate) fn new(source: Strict) -> Self {
+        Self(Arc::new(Mutex::new(State { source, kept: Vec::new(), cost: Some(0), attempt: 0, has_failed: false })))
+    }
+
+    /// The whole body for another attempt; `None` if too much of it has been read.
+    pub(crate) fn attempt(&self) -> Option<AnyBody> {
+        let mut state = self.0.lock();
+        state.cost.filter(|_| !state.has_failed)?;
+        state.attempt += 1;
+        let earlier = Vec::from_iter(state.kept.iter().map(copy)).into_iter();
+        Some(Attempt { state: self.0.clone(), number: state.attempt, earlier }.boxed_unsync())
+    }
+}
+
+impl Drop for Replay {
+    fn drop(&mut self) {
+        let mut state = self.0.lock();
+        state.cost = None;
+        state.kept = Vec::new();
+    }
+}
+
+impl Body for Attempt {
+    type Data = Bytes;
+    type Error = h2::Error;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled {
+        if let Some(frame) = self.earlier.next() {
+            return Poll::Ready(Some(Ok(frame)));
+        }
+        let state = &mut *self.state.lock();
+        if state.attempt != self.number {
+            return Poll::Ready(Some(Err(h2::Reason::CANCEL.into())));
+        }
+        let next = ready!(Pin::new(&mut state.source).poll_frame(cx));
+        if let Some(Ok(frame)) = &next {
+            let charge = frame.data_ref().map_or(0, Bytes::len).max(FRAME_COST);
+            state.cost = state.cost.map(|cost| cost + charge).filter(|cost| *cost <= REPLAY_MAX);
+            match state.cost {
+                Some(_) => state.kept.push(copy(frame)),
+                None => state.kept = Vec::new(),
+            }
+        }
+        state.has_failed |= matches!(next, Some(Err(_)));
+        Poll::Ready(next)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        let state = self.state.lock();
+        self.earlier.len() == 0 && state.attempt == self.number && state.source.is_end_stream()
+    }
+}

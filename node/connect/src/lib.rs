@@ -1,0 +1,107 @@
+//! `pontoon connect`: a local proxy that gives an unmodified client TLS, a credential, a function and one session.
+//!
+//! A request passes the [`guard`] against web pages. [`forward`] then [`rewrite`]s it, adds the [`session`], and sends it over the
+//! connection to one of the [`nodes`]. Its [`body`] is kept for a retry. [`options`] has the command line.
+
+mod body;
+mod forward;
+mod guard;
+mod nodes;
+mod options;
+mod rewrite;
+mod session;
+
+pub use options::Options;
+
+use forward::Proxy;
+use futures::future::select_all;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::server::conn::auto;
+use nodes::Nodes;
+use pontoon_ctl::exit::{Code, CommandError};
+use pontoon_net::http2::{HEADER_LIST_MAX, STREAM_WINDOW};
+use pontoon_net::shutdown::Signals;
+use pontoon_net::socket::{self, TcpListener};
+use pontoon_net::tasks::{self, Executor, Kind};
+use session::Session;
+use std::convert::Infallible;
+use std::net::{Ipv6Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The maximum number of concurrent streams of a client's connection, as at a node.
+const STREAMS_MAX: u32 = 1_024;
+
+/// The pause after a failed accept, such as at the limit of open files.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+/// Serves until a signal arrives, and then ends the session. `print` gets one line once clients may connect.
+///
+/// # Errors
+///
+/// If an option is invalid, or the first check of the URL, credential or function fails.
+pub async fn run(options: Options, print: impl FnOnce(&str)) -> Result<(), CommandError> {
+    let other = |error: std::io::Error| CommandError::new(Code::Other, error.to_string());
+    let settings = options.settings().map_err(|text| CommandError::new(Code::Usage, text))?;
+    let mut signals = Signals::new().map_err(other)?;
+    let listener = socket::listen("--listen", &settings.listen.to_string()).await.map_err(other)?;
+    let address = listener.local_addr().map_err(other)?;
+    // Some clients try only the first address of `localhost`.
+    let second = settings.is_localhost.then(|| TcpListener::bind(SocketAddr::from((Ipv6Addr::LOCALHOST, address.port()))));
+    let listeners = Vec::from_iter([listener].into_iter().chain(second.and_then(Result::ok)));
+    let session = Arc::new(Session::new(Nodes::new(settings.urls, settings.trust), settings.identity));
+    let proxy = Arc::new(Proxy { session: session.clone(), guard: settings.guard });
+    let serve = async {
+        let state = session.start().await?;
+        print(&format!("Listening on {address}, {state}\n"));
+        tokio::select! {
+            never = session.keep() => match never {},
+            never = accept(&listeners, &proxy) => match never {},
+        }
+    };
+    tokio::select! {
+        biased;
+        () = signals.recv() => {}
+        error = serve => return error,
+    }
+    drop(listeners);
+    tokio::select! {
+        biased;
+        () = signals.recv() => {}
+        () = session.end() => {}
+    }
+    Ok(())
+}
+
+async fn accept(listeners: &[TcpListener], proxy: &Arc<Proxy>) -> Infallible {
+    let mut server = auto::Builder::new(Executor);
+    server.http1().timer(TokioTimer::new()).header_read_timeout(None).auto_date_header(false);
+    server
+        .http2()
+        .auto_date_header(false)
+        .enable_connect_protocol()
+        .max_concurrent_streams(STREAMS_MAX)
+        .max_header_list_size(HEADER_LIST_MAX)
+        .initial_stream_window_size(STREAM_WINDOW)
+        .initial_connection_window_size(STREAMS_MAX * STREAM_WINDOW);
+    loop {
+        let (accepted, ..) = select_all(listeners.iter().map(|listener| Box::pin(listener.accept()))).await;
+        let stream = match accepted {
+            Ok((stream, _)) => stream,
+            Err(error) => {
+                tracing::warn!(%error, "cannot accept a connection");
+                tokio::time::sleep(ACCEPT_PAUSE).await;
+                continue;
+            }
+        };
+        let _or_closed = stream.set_nodelay(true).and_then(|()| socket::keep_alive(&stream));
+        let proxy = proxy.clone();
+        let service = service_fn(move |request| {
+            let proxy = proxy.clone();
+            async move { Ok::<_, Infallible>(proxy.forward(request).await) }
+        });
+        let connection = server.serve_connection_with_upgrades(TokioIo::new(stream), service).into_owned();
+        tasks::spawn(Kind::Worker, "client", async { drop(connection.await) });
+    }
+}

@@ -1,0 +1,134 @@
+//! Tests that a client without metadata keeps its session through `pontoon connect`, while nodes fail (C-LOC).
+
+use crate::calls::support::{Fixture, NO_SESSION, ONE_NODE};
+use clap::Parser;
+use pontoon_sim::{Client, Connection, ECHO, Exit, Function, Process, millis, run, secs};
+use tonic::Code;
+
+#[derive(Parser)]
+struct Command {
+    #[command(flatten)]
+    options: pontoon_connect::Options,
+}
+
+/// `pontoon connect` for a name with all nodes' addresses, and a client on its machine.
+struct Local {
+    process: Process,
+    client: Client,
+}
+
+impl Local {
+    async fn start(fixture: &Fixture, function: &Function, name: &str, flags: &[&str]) -> Local {
+        let sim = &fixture.sim;
+        sim.network().set_name("gw.test", &Vec::from_iter(fixture.nodes.iter().map(|node| node.ip())));
+        let file = fixture.file(name, function.bearer.trim_start_matches("Bearer "));
+        let words = ["connect", "http://gw.test:10081", "--insecure", "--listen", "15002", "--function", &function.function, "--api-key-file", &file];
+        let Command { options } = Command::parse_from(words.iter().chain(flags));
+        let client = Client::on_machine(sim, name, &fixture.nodes[0].region);
+        let process = client.process.machine().process(&format!("{name}-connect"));
+        process.main(async {
+            let result = pontoon_connect::run(options, |line| tracing::info!("{line}")).await;
+            result.map_or_else(|error| Exit { code: error.code as u8, text: error.text }, |()| Exit::default())
+        });
+        sim.until("connect listens", async || process.log().contains("Listening").then_some(())).await;
+        Local { process, client }
+    }
+
+    async fn connect(&self) -> Connection {
+        self.client.try_connect(([127, 0, 0, 1], 15002).into()).await.expect("a connection")
+    }
+
+    async fn add(&self, number: i64) -> pontoon_sim::Response {
+        self.connect().await.sum(&[], number).await
+    }
+}
+
+#[test]
+fn c_loc_2_state_survives_random_failures_and_no_call_runs_twice() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &[("n1", "eu"), ("n2", "us"), ("n3", "asia")]).await;
+        let (function, _sidecar) = fixture.serve("sums", &["--slots", "1", "--grace", "60s"]).await;
+        let local = Local::start(&fixture, &function, "ada", &[]).await;
+        let mut sum = 0;
+        for round in 0..12 {
+            let entered = &fixture.sessions().await[0]["entered_at"][0];
+            let node = fixture.nodes.iter().find(|node| *entered == node.name).expect("an entry node");
+            let fault = (round + sim.below(2)) % 4;
+            let mut stream = local.connect().await.start(ECHO, &[]);
+            assert!(stream.exchange("hello").await.is_some());
+            // The call in flight may or may not run, and has its own digit.
+            let in_flight = local.connect().await.sum(&[], 1_000_000);
+            sim.advance(millis(sim.below(3) as u64)).await;
+            match fault {
+                0 => node.kill(),
+                1 => node.process().power_off(),
+                2 => node.process().pause(),
+                _ => drop(node.admin(&["node", "drain", &node.name, "--deadline", "20s"]).await),
+            }
+            sim.advance(if matches!(fault, 1 | 2) { secs(2) } else { millis(10) }).await;
+            let next = local.add(1).await;
+            assert!(next.is_ok() && (fault != 0 || next.elapsed < secs(1)), "fault {fault}: {next:?}");
+            let in_flight = in_flight.await;
+            assert_eq!(stream.finish().await.is_ok(), fault == 3, "fault {fault}");
+            match fault {
+                0 | 1 => drop(node.start()),
+                2 => node.process().resume(),
+                _ => drop(node.admin(&["node", "undrain", &node.name]).await),
+            }
+            sim.advance(secs(30)).await;
+            let now = local.add(0).await.sum();
+            assert!(now == sum + 1_000_001 || now == sum + 1 && !in_flight.is_ok(), "fault {fault}: {sum}, then {now}");
+            sum = now;
+        }
+    });
+}
+
+#[test]
+fn c_loc_1_idle_session_keeps_its_slot_until_the_exit_unless_it_has_a_name() {
+    for flags in [&[][..], &["--session", "room"]] {
+        run(async |sim| {
+            let fixture = Fixture::start(&sim, &ONE_NODE).await;
+            let (function, _sidecar) = fixture.serve("sums", &["--slots", "1", "--idle", "1s", "--window", "0s", "--wait", "15m"]).await;
+            let local = Local::start(&fixture, &function, "ada", flags).await;
+            assert_eq!(local.add(40).await.sum(), 40);
+            assert_eq!(fixture.post(0, &function.headers(&[("grpc-timeout", "11M")])).await.status, 504);
+            assert_eq!(local.add(2).await.sum(), 42);
+            local.process.terminate();
+            assert_eq!(local.process.exited().await.code, 0);
+            assert_eq!(fixture.sessions().await.len(), flags.len() / 2);
+        });
+    }
+}
+
+#[test]
+fn c_loc_2_one_call_gets_the_loss_of_the_session_and_the_next_a_new_one() {
+    for (flags, pause) in [(&[][..], millis(10)), (&["--session", "room"], secs(60))] {
+        run(async |sim| {
+            let fixture = Fixture::start(&sim, &ONE_NODE).await;
+            let (function, _sidecar) = fixture.serve("sums", &[]).await;
+            let local = Local::start(&fixture, &function, "ada", flags).await;
+            fixture.end_session(&local.add(40).await.session()).await;
+            sim.advance(pause).await;
+            local.add(1).await.assert_error(Code::NotFound, NO_SESSION);
+            let (one, other) = tokio::join!(local.add(1), local.add(1));
+            assert_eq!((one.session(), one.sum().max(other.sum())), (other.session(), 2));
+            assert_eq!(local.process.log().matches("the session is lost").count(), 1);
+        });
+    }
+}
+
+#[test]
+fn c_loc_1_works_with_a_stateless_function_a_limited_key_and_a_late_worker() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        for (name, policy, rules, sessions) in [("a", &["--stateless"][..], &[][..], 0), ("b", &[], &[], 1), ("c", &[], &["--allow", "POST /sim.Worker/*"], 2)] {
+            let function = fixture.create(name, policy).await;
+            let local = Local::start(&fixture, &fixture.with_key(&function, rules).await, &format!("user-{name}"), &[]).await;
+            let _sidecar = fixture.attach(&function, name).await;
+            assert!(local.add(1).await.is_ok());
+            sim.advance(secs(90)).await;
+            assert_eq!(local.add(1).await.sum(), if sessions == 0 { 1 } else { 2 }, "{name}");
+            assert_eq!(fixture.sessions().await.len(), sessions);
+        }
+    });
+}
