@@ -22,12 +22,23 @@ pub(crate) type AnyBody = UnsyncBoxBody<Bytes, h2::Error>;
 type Polled = Poll<Option<Result<Frame<Bytes>, h2::Error>>>;
 
 pub(crate) fn whole(bytes: impl Into<Bytes>) -> AnyBody {
-    Full::new(bytes.into()).map_err(|never| match never {}).boxed_unsync()
+    Full::new(bytes.into())
+        .map_err(|never| match never {})
+        .boxed_unsync()
 }
 
 /// The HTTP/2 error that has caused an error of hyper.
 pub(crate) fn h2_cause(error: &hyper::Error) -> Option<&h2::Error> {
-    std::iter::successors(std::error::Error::source(error), |error| error.source()).find_map(|error| error.downcast_ref())
+    std::iter::successors(std::error::Error::source(error), |error| error.source())
+        .find_map(|error| error.downcast_ref())
+}
+
+/// The reason of the peer's reset, unless forwarding it would mean that the stream is complete, or has not run.
+pub(crate) fn reset_of(error: &hyper::Error) -> Option<h2::Reason> {
+    let reset = h2_cause(error).filter(|cause| cause.is_reset() && cause.is_remote())?;
+    reset
+        .reason()
+        .filter(|reason| !matches!(*reason, h2::Reason::NO_ERROR | h2::Reason::REFUSED_STREAM))
 }
 
 /// A received body. hyper itself takes a reset with `NO_ERROR` for its end.
@@ -38,7 +49,10 @@ pub(crate) struct Strict {
 
 impl Strict {
     pub(crate) fn new(inner: Incoming, version: Version) -> Self {
-        Self { inner, is_http2: version == Version::HTTP_2 }
+        Self {
+            inner,
+            is_http2: version == Version::HTTP_2,
+        }
     }
 }
 
@@ -47,12 +61,11 @@ impl Body for Strict {
     type Error = h2::Error;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled {
-        // Other reasons could make a peer treat the stream as complete, or as not run.
         let reason = match ready!(Pin::new(&mut self.inner).poll_frame(cx)) {
             Some(Ok(frame)) => return Poll::Ready(Some(Ok(frame))),
             None if !self.is_http2 || self.inner.is_end_stream() => return Poll::Ready(None),
-            Some(Err(error)) if h2_cause(&error).and_then(h2::Error::reason) == Some(h2::Reason::CANCEL) => h2::Reason::CANCEL,
-            _ => h2::Reason::INTERNAL_ERROR,
+            Some(Err(error)) => reset_of(&error).unwrap_or(h2::Reason::INTERNAL_ERROR),
+            None => h2::Reason::INTERNAL_ERROR,
         };
         Poll::Ready(Some(Err(reason.into())))
     }
@@ -96,7 +109,13 @@ fn copy(frame: &Frame<Bytes>) -> Frame<Bytes> {
 
 impl Replay {
     pub(crate) fn new(source: Strict) -> Self {
-        Self(Arc::new(Mutex::new(State { source, kept: Vec::new(), cost: Some(0), attempt: 0, has_failed: false })))
+        Self(Arc::new(Mutex::new(State {
+            source,
+            kept: Vec::new(),
+            cost: Some(0),
+            attempt: 0,
+            has_failed: false,
+        })))
     }
 
     /// The whole body for another attempt; `None` if too much of it has been read.
@@ -105,7 +124,14 @@ impl Replay {
         state.cost.filter(|_| !state.has_failed)?;
         state.attempt += 1;
         let earlier = Vec::from_iter(state.kept.iter().map(copy)).into_iter();
-        Some(Attempt { state: self.0.clone(), number: state.attempt, earlier }.boxed_unsync())
+        Some(
+            Attempt {
+                state: self.0.clone(),
+                number: state.attempt,
+                earlier,
+            }
+            .boxed_unsync(),
+        )
     }
 }
 
@@ -132,7 +158,10 @@ impl Body for Attempt {
         let next = ready!(Pin::new(&mut state.source).poll_frame(cx));
         if let Some(Ok(frame)) = &next {
             let charge = frame.data_ref().map_or(0, Bytes::len).max(FRAME_COST);
-            state.cost = state.cost.map(|cost| cost + charge).filter(|cost| *cost <= REPLAY_MAX);
+            state.cost = state
+                .cost
+                .map(|cost| cost + charge)
+                .filter(|cost| *cost <= REPLAY_MAX);
             match state.cost {
                 Some(_) => state.kept.push(copy(frame)),
                 None => state.kept = Vec::new(),

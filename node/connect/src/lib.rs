@@ -43,15 +43,27 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// If an option is invalid, or the first check of the URL, credential or function fails.
 pub async fn run(options: Options, print: impl FnOnce(&str)) -> Result<(), CommandError> {
     let other = |error: std::io::Error| CommandError::new(Code::Other, error.to_string());
-    let settings = options.settings().map_err(|text| CommandError::new(Code::Usage, text))?;
+    let settings = options
+        .settings()
+        .map_err(|text| CommandError::new(Code::Usage, text))?;
     let mut signals = Signals::new().map_err(other)?;
-    let listener = socket::listen("--listen", &settings.listen.to_string()).await.map_err(other)?;
+    let listener = socket::listen("--listen", &settings.listen.to_string())
+        .await
+        .map_err(other)?;
     let address = listener.local_addr().map_err(other)?;
     // Some clients try only the first address of `localhost`.
-    let second = settings.is_localhost.then(|| TcpListener::bind(SocketAddr::from((Ipv6Addr::LOCALHOST, address.port()))));
+    let second = settings
+        .is_localhost
+        .then(|| TcpListener::bind(SocketAddr::from((Ipv6Addr::LOCALHOST, address.port()))));
     let listeners = Vec::from_iter([listener].into_iter().chain(second.and_then(Result::ok)));
-    let session = Arc::new(Session::new(Nodes::new(settings.urls, settings.trust), settings.identity));
-    let proxy = Arc::new(Proxy { session: session.clone(), guard: settings.guard });
+    let session = Arc::new(Session::new(
+        Nodes::new(settings.urls, settings.trust),
+        settings.identity,
+    ));
+    let proxy = Arc::new(Proxy {
+        session: session.clone(),
+        guard: settings.guard,
+    });
     let serve = async {
         let state = session.start().await?;
         print(&format!("Listening on {address}, {state}\n"));
@@ -76,7 +88,11 @@ pub async fn run(options: Options, print: impl FnOnce(&str)) -> Result<(), Comma
 
 async fn accept(listeners: &[TcpListener], proxy: &Arc<Proxy>) -> Infallible {
     let mut server = auto::Builder::new(Executor);
-    server.http1().timer(TokioTimer::new()).header_read_timeout(None).auto_date_header(false);
+    server
+        .http1()
+        .timer(TokioTimer::new())
+        .header_read_timeout(None)
+        .auto_date_header(false);
     server
         .http2()
         .auto_date_header(false)
@@ -86,7 +102,8 @@ async fn accept(listeners: &[TcpListener], proxy: &Arc<Proxy>) -> Infallible {
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(STREAMS_MAX * STREAM_WINDOW);
     loop {
-        let (accepted, ..) = select_all(listeners.iter().map(|listener| Box::pin(listener.accept()))).await;
+        let (accepted, ..) =
+            select_all(listeners.iter().map(|listener| Box::pin(listener.accept()))).await;
         let stream = match accepted {
             Ok((stream, _)) => stream,
             Err(error) => {
@@ -95,13 +112,17 @@ async fn accept(listeners: &[TcpListener], proxy: &Arc<Proxy>) -> Infallible {
                 continue;
             }
         };
-        let _or_closed = stream.set_nodelay(true).and_then(|()| socket::keep_alive(&stream));
+        let _or_closed = stream
+            .set_nodelay(true)
+            .and_then(|()| socket::keep_alive(&stream));
         let proxy = proxy.clone();
         let service = service_fn(move |request| {
             let proxy = proxy.clone();
-            async move { Ok::<_, Infallible>(proxy.forward(request).await) }
+            async move { proxy.forward(request).await }
         });
-        let connection = server.serve_connection_with_upgrades(TokioIo::new(stream), service).into_owned();
+        let connection = server
+            .serve_connection_with_upgrades(TokioIo::new(stream), service)
+            .into_owned();
         tasks::spawn(Kind::Worker, "client", async { drop(connection.await) });
     }
 }

@@ -15,6 +15,7 @@ use pontoon_net::tasks::{self, Executor, Kind};
 use pontoon_net::tls::Stream;
 use pontoon_net::tls::dial::Trust;
 use pontoon_net::{clock, socket};
+use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,10 +23,10 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tokio_util::io::InspectReader;
 
-/// The silence after which the connection is pinged.
+/// The idle time after which the connection is pinged.
 const PING_AFTER: Duration = Duration::from_millis(500);
 
-/// The silence, besides three round trips, after which new calls need another connection.
+/// The time without a received byte, besides three round trips, after which new calls need another connection.
 const SUSPECT_AFTER: Duration = Duration::from_millis(1_500);
 
 /// The timeout of a ping, after which the streams of the connection are reset.
@@ -36,6 +37,9 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a lookup or a dial runs alone, before the last addresses or the next one are tried (RFC 8305 5).
 const HEAD_START: Duration = Duration::from_millis(250);
+
+/// How long an address that was left is tried after the others.
+const AVOID_FOR: Duration = Duration::from_secs(15);
 
 /// The flow-control window of a stream: 20 MB/s at a round trip of 100 ms. That of the connection is large enough for 512 stalled
 /// streams.
@@ -57,20 +61,36 @@ pub(crate) struct Url {
 impl Url {
     pub(crate) fn parse(text: &str, allows_plaintext: bool) -> Result<Self, String> {
         let malformed = || "a URL must be https://HOST[:PORT], without a path or a user".to_owned();
-        let uri = text.parse::<Uri>().ok().filter(|uri| uri.path() == "/" && uri.query().is_none() && !text.contains('@'));
+        let uri = text
+            .parse::<Uri>()
+            .ok()
+            .filter(|uri| uri.path() == "/" && uri.query().is_none() && !text.contains('@'));
         let parts = uri.ok_or_else(malformed)?.into_parts();
         let (scheme, authority) = parts.scheme.zip(parts.authority).ok_or_else(malformed)?;
         let host = authority.host();
-        let is_local = host.rsplit('.').next() == Some("localhost") || host.trim_matches(['[', ']']).parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+        let is_local = host.rsplit('.').next() == Some("localhost")
+            || host
+                .trim_matches(['[', ']'])
+                .parse()
+                .is_ok_and(|ip: IpAddr| ip.is_loopback());
         let address = match scheme.as_str() {
-            "http" if !is_local && !allows_plaintext => return Err(format!("{text} would get the credential in plaintext: use https://, or add --insecure")),
+            "http" if !is_local && !allows_plaintext => {
+                return Err(format!(
+                    "{text} would get the credential in plaintext: use https://, or add --insecure"
+                ));
+            }
             "http" | "https" if authority.as_str() != host => authority.to_string(),
             "http" => format!("{host}:80"),
             "https" => format!("{host}:443"),
             _ => return Err(malformed()),
         };
         address.parse::<Address>()?;
-        Ok(Self { scheme, authority, address, sockets: Mutex::default() })
+        Ok(Self {
+            scheme,
+            authority,
+            address,
+            sockets: Mutex::default(),
+        })
     }
 
     pub(crate) fn has_tls(&self) -> bool {
@@ -83,10 +103,16 @@ impl Url {
 
     /// Its addresses, or the last known ones if the lookup is slow or fails.
     async fn resolve(&self) -> Result<Vec<SocketAddr>, String> {
-        let timeout = if self.sockets.lock().is_empty() { DIAL_TIMEOUT } else { HEAD_START };
+        let timeout = if self.sockets.lock().is_empty() {
+            DIAL_TIMEOUT
+        } else {
+            HEAD_START
+        };
         let address = self.address.clone();
         // The lookup continues after the timeout, and fills the resolver's cache.
-        let lookup = tasks::spawn(Kind::Worker, "lookup", async move { socket::resolve(&address).await });
+        let lookup = tasks::spawn(Kind::Worker, "lookup", async move {
+            socket::resolve(&address).await
+        });
         let found = clock::within(timeout, lookup).await.and_then(Result::ok);
         let mut known = self.sockets.lock();
         match found.unwrap_or_else(|| Err(std::io::ErrorKind::TimedOut.into())) {
@@ -114,32 +140,49 @@ pub(crate) struct SendError {
     pub(crate) cause: String,
     /// The node has certainly not processed it.
     pub(crate) is_unsent: bool,
+    /// The node or the worker has reset the stream.
+    pub(crate) reset: Option<h2::Reason>,
 }
 
 impl Connection {
     /// Sends a request, whose URI needs only a path.
-    pub(crate) async fn send(&self, mut request: Request<AnyBody>) -> Result<Response<Incoming>, SendError> {
+    pub(crate) async fn send(
+        &self,
+        mut request: Request<AnyBody>,
+    ) -> Result<Response<Incoming>, SendError> {
         let mut uri = request.uri().clone().into_parts();
         uri.scheme = Some(self.url.scheme.clone());
         uri.authority = Some(self.url.authority.clone());
-        uri.path_and_query.get_or_insert(http::uri::PathAndQuery::from_static("/"));
+        uri.path_and_query
+            .get_or_insert(http::uri::PathAndQuery::from_static("/"));
         *request.uri_mut() = Uri::from_parts(uri).unwrap_or_default();
         *request.version_mut() = http::Version::HTTP_2;
-        self.sender.clone().try_send_request(request).await.map_err(|mut error| {
-            let is_returned = error.take_message().is_some();
-            let error = error.into_error();
-            let cause = body::h2_cause(&error);
-            let from_node = cause.filter(|cause| cause.is_remote());
-            // A GOAWAY fails only the streams that it excludes.
-            let is_excluded = from_node.is_some_and(|cause| cause.is_go_away() && cause.reason() == Some(h2::Reason::NO_ERROR));
-            if is_returned || is_excluded {
-                self.retire();
-            }
-            SendError {
-                is_unsent: is_returned || is_excluded || from_node.is_some_and(|cause| cause.reason() == Some(h2::Reason::REFUSED_STREAM)),
-                cause: cause.map_or_else(|| error.to_string(), ToString::to_string),
-            }
-        })
+        self.sender
+            .clone()
+            .try_send_request(request)
+            .await
+            .map_err(|mut error| {
+                let is_returned = error.take_message().is_some();
+                let error = error.into_error();
+                let cause = body::h2_cause(&error);
+                let from_node = cause.filter(|cause| cause.is_remote());
+                // A GOAWAY fails only the streams that it excludes.
+                let is_excluded = from_node.is_some_and(|cause| {
+                    cause.is_go_away() && cause.reason() == Some(h2::Reason::NO_ERROR)
+                });
+                if is_returned || is_excluded {
+                    self.retire();
+                }
+                SendError {
+                    is_unsent: is_returned
+                        || is_excluded
+                        || from_node.is_some_and(|cause| {
+                            cause.reason() == Some(h2::Reason::REFUSED_STREAM)
+                        }),
+                    reset: body::reset_of(&error),
+                    cause: cause.map_or_else(|| error.to_string(), ToString::to_string),
+                }
+            })
     }
 
     /// Makes new calls prefer another node. Those in flight continue.
@@ -148,7 +191,9 @@ impl Connection {
     }
 
     fn is_usable(&self) -> bool {
-        !self.sender.is_closed() && !self.is_retired.load(Ordering::Relaxed) && self.last_read.lock().elapsed() < SUSPECT_AFTER + 3 * self.round_trip
+        !self.sender.is_closed()
+            && !self.is_retired.load(Ordering::Relaxed)
+            && self.last_read.lock().elapsed() < SUSPECT_AFTER + 3 * self.round_trip
     }
 }
 
@@ -158,30 +203,78 @@ pub(crate) struct Nodes {
     trust: Option<Trust>,
     proxy: ForwardProxy,
     /// Locked during a dial, so that concurrent calls share it.
-    current: tokio::sync::Mutex<Option<Arc<Connection>>>,
+    state: tokio::sync::Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    current: Option<Arc<Connection>>,
+    /// When each address was last left. `None` is the forward proxy.
+    left: HashMap<Option<SocketAddr>, Instant>,
+    /// The last failure to reach any node, which the calls that waited for it share.
+    failure: Option<(Instant, String)>,
 }
 
 impl Nodes {
     pub(crate) fn new(urls: Vec<Url>, trust: Option<Trust>) -> Self {
-        Self { urls: urls.into_iter().map(Arc::new).collect(), trust, proxy: ForwardProxy::from_environment(), current: Default::default() }
+        Self {
+            urls: urls.into_iter().map(Arc::new).collect(),
+            trust,
+            proxy: ForwardProxy::from_environment(),
+            state: Default::default(),
+        }
     }
 
     /// The current connection, or a new one to the first node that is healthy. The error has the cause for each address.
     pub(crate) async fn connection(&self) -> Result<Arc<Connection>, String> {
-        let mut current = self.current.lock().await;
-        if let Some(connection) = current.as_ref().filter(|one| one.is_usable()) {
+        let arrived = clock::now();
+        let state = &mut *self.state.lock().await;
+        if let Some(connection) = state.current.as_ref().filter(|one| one.is_usable()) {
             return Ok(connection.clone());
         }
+        if let Some((_, cause)) = state.failure.as_ref().filter(|(at, _)| *at > arrived) {
+            return Err(cause.clone());
+        }
+        let last = state.current.as_ref().map(|last| last.socket);
+        state.left.retain(|_, at| at.elapsed() < AVOID_FOR);
+        state.left.extend(last.map(|socket| (socket, clock::now())));
+        let dialed = self.dial_any(&state.left).await;
+        let connection =
+            dialed.inspect_err(|cause| state.failure = Some((clock::now(), cause.clone())))?;
+        if last.is_some_and(|socket| socket != connection.socket) {
+            let address = connection.socket.map(tracing::field::display);
+            tracing::info!(
+                url = connection.url.origin(),
+                address,
+                "connected to another node"
+            );
+        }
+        Ok(state.current.insert(Arc::new(connection)).clone())
+    }
+
+    async fn dial_any(
+        &self,
+        left: &HashMap<Option<SocketAddr>, Instant>,
+    ) -> Result<Connection, String> {
         let mut errors = Vec::new();
         let mut targets = Vec::new();
-        for (url, sockets) in self.urls.iter().zip(join_all(self.urls.iter().map(|url| url.resolve())).await) {
-            let sockets = sockets.map_err(|error| errors.push(error)).unwrap_or_default();
+        for (url, sockets) in self
+            .urls
+            .iter()
+            .zip(join_all(self.urls.iter().map(|url| url.resolve())).await)
+        {
+            let sockets = sockets
+                .map_err(|error| errors.push(error))
+                .unwrap_or_default();
             targets.extend(sockets.into_iter().map(|socket| (url, Some(socket))));
             targets.extend(self.proxy.address_for(&url.address).map(|_| (url, None)));
-            errors.extend(self.proxy.unusable_for(&url.address).map(|why| format!("HTTPS_PROXY or ALL_PROXY is ignored: {why}")));
+            errors.extend(
+                self.proxy
+                    .unusable_for(&url.address)
+                    .map(|why| format!("HTTPS_PROXY or ALL_PROXY is ignored: {why}")),
+            );
         }
-        let is_last = |url: &Arc<Url>, socket| current.as_ref().is_some_and(|last| Arc::ptr_eq(&last.url, url) && last.socket == socket);
-        targets.sort_by_key(|(url, socket)| is_last(url, *socket));
+        targets.sort_by_key(|(_, socket)| left.get(socket));
         let mut targets = targets.into_iter();
         let mut dials = FuturesUnordered::new();
         loop {
@@ -189,12 +282,7 @@ impl Nodes {
             tokio::select! {
                 biased;
                 dialed = dials.next() => match dialed {
-                    Some(Ok(connection)) => {
-                        if current.is_some() && !is_last(&connection.url, connection.socket) {
-                            tracing::info!(url = connection.url.origin(), address = connection.socket.map(tracing::field::display), "connected to another node");
-                        }
-                        return Ok(current.insert(Arc::new(connection)).clone());
-                    }
+                    Some(Ok(connection)) => return Ok(connection),
                     Some(Err(error)) => errors.push(error),
                     None => return Err(errors.join("; ")),
                 },
@@ -205,13 +293,22 @@ impl Nodes {
 
     async fn dial(&self, url: &Arc<Url>, socket: Option<SocketAddr>) -> Result<Connection, String> {
         let connection = clock::within(DIAL_TIMEOUT, self.handshake(url, socket)).await;
-        connection.unwrap_or_else(|| Err("timed out".to_owned())).map_err(|cause| {
-            discovery::report_failure(&url.address);
-            format!("{}: {cause}", socket.map_or_else(|| url.address.clone(), |socket| socket.to_string()))
-        })
+        connection
+            .unwrap_or_else(|| Err("timed out".to_owned()))
+            .map_err(|cause| {
+                discovery::report_failure(&url.address);
+                format!(
+                    "{}: {cause}",
+                    socket.map_or_else(|| url.address.clone(), |socket| socket.to_string())
+                )
+            })
     }
 
-    async fn handshake(&self, url: &Arc<Url>, socket: Option<SocketAddr>) -> Result<Connection, String> {
+    async fn handshake(
+        &self,
+        url: &Arc<Url>,
+        socket: Option<SocketAddr>,
+    ) -> Result<Connection, String> {
         let stream = match socket {
             Some(socket) => socket::dial(&socket.to_string(), DIAL_TIMEOUT).await,
             None => self.proxy.dial(&url.address, DIAL_TIMEOUT).await,
@@ -237,14 +334,26 @@ impl Nodes {
             .await
             .map_err(|error| error.to_string())?;
         tasks::spawn(Kind::Worker, "node", async { drop(connection.await) });
-        let mut connection = Connection { url: url.clone(), socket, sender, last_read, round_trip: Duration::ZERO, is_retired: false.into() };
+        let mut connection = Connection {
+            url: url.clone(),
+            socket,
+            sender,
+            last_read,
+            round_trip: Duration::ZERO,
+            is_retired: false.into(),
+        };
         let mut request = Request::new(body::whole(""));
         *request.uri_mut() = Uri::from_static("/health");
         let response = connection.send(request).await;
-        let response = response.map_err(|error| format!("no HTTP/2 response ({}): check the URL's scheme and port", error.cause))?;
+        let response = response.map_err(|error| {
+            format!(
+                "no HTTP/2 response ({}): check the URL's scheme and port",
+                error.cause
+            )
+        })?;
         // On a function's own host, the request needs a credential.
         if response.status() == StatusCode::SERVICE_UNAVAILABLE {
-            return Err("the node drains or is not ready".to_owned());
+            return Err("the node is draining or not ready".to_owned());
         }
         connection.round_trip = began.elapsed();
         Ok(connection)

@@ -2,7 +2,6 @@
 
 use crate::guard::Guard;
 use crate::nodes::Url;
-use crate::session::Identity;
 use http::HeaderValue;
 use pontoon_net::text;
 use pontoon_net::tls::dial::Trust;
@@ -27,6 +26,9 @@ pub struct Options {
     /// Join or create this named session, and leave it open at the exit [default: a new session, which ends at the exit]
     #[arg(long, value_name = "NAME")]
     pub session: Option<String>,
+    /// How long the slot stays reserved while no node is reachable, up to the version's --window-max
+    #[arg(long, value_name = "SECONDS", default_value_t = 30, value_parser = clap::value_parser!(u16).range(5..))]
+    pub window: u16,
     /// File with the key, session token or JWT. It is read again every few seconds [default: the variable PONTOON_API_KEY]
     #[arg(long, value_name = "PATH")]
     pub api_key_file: Option<PathBuf>,
@@ -53,18 +55,41 @@ pub(crate) struct Settings {
     pub(crate) guard: Guard,
 }
 
+/// The caller, and what it calls.
+pub(crate) struct Identity {
+    pub(crate) credential: parking_lot::Mutex<HeaderValue>,
+    pub(crate) file: Option<PathBuf>,
+    pub(crate) window: u16,
+    pub(crate) function: Option<HeaderValue>,
+    pub(crate) session_name: Option<HeaderValue>,
+}
+
 impl Options {
     pub(crate) fn settings(self) -> Result<Settings, String> {
-        let urls = self.urls.iter().map(|url| Url::parse(url, self.insecure)).collect::<Result<Vec<_>, _>>()?;
+        let urls = self
+            .urls
+            .iter()
+            .map(|url| Url::parse(url, self.insecure))
+            .collect::<Result<Vec<_>, _>>()?;
         let trust = urls.iter().any(Url::has_tls).then(|| {
             let own = self.ca_file.as_deref().map(Trust::open).transpose()?;
             Trust::with_system(own.as_ref())
         });
-        let port = self.listen.strip_prefix("localhost:").unwrap_or(&self.listen).parse::<u16>();
-        let listen = port.clone().map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port))).or_else(|_| self.listen.parse());
-        let listen = listen.map_err(|_| format!("--listen {:?} is not PORT or IP:PORT", self.listen))?;
+        let port = self
+            .listen
+            .strip_prefix("localhost:")
+            .unwrap_or(&self.listen)
+            .parse::<u16>();
+        let listen = port
+            .clone()
+            .map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port)))
+            .or_else(|_| self.listen.parse());
+        let listen =
+            listen.map_err(|_| format!("--listen {:?} is not PORT or IP:PORT", self.listen))?;
         if !listen.ip().is_loopback() && !self.insecure {
-            return Err(format!("--listen {listen} would lend the credential to the network: give only a port, or add --insecure"));
+            return Err(format!(
+                "--listen {listen} would lend the credential to the network: give only a port, or add --insecure"
+            ));
         }
         let file = self.api_key_file;
         let credential = read_credential(file.as_ref())?;
@@ -73,12 +98,22 @@ impl Options {
             trust: trust.transpose().map_err(|problem| problem.0)?,
             listen,
             is_localhost: port.is_ok(),
-            guard: Guard { hosts: self.allow_host, allows_any_address: !listen.ip().is_loopback() },
+            guard: Guard {
+                hosts: self.allow_host,
+                allows_any_address: !listen.ip().is_loopback(),
+            },
             identity: Identity {
                 credential: credential.into(),
-                reload: Box::new(move || read_credential(file.as_ref())),
-                function: self.function.map(|name| header("--function", &name, FUNCTION_NAME_MAX)).transpose()?,
-                session_name: self.session.map(|name| header("--session", &name, SESSION_NAME_MAX)).transpose()?,
+                file,
+                window: self.window,
+                function: self
+                    .function
+                    .map(|name| header("--function", &name, FUNCTION_NAME_MAX))
+                    .transpose()?,
+                session_name: self
+                    .session
+                    .map(|name| header("--session", &name, SESSION_NAME_MAX))
+                    .transpose()?,
             },
         })
     }
@@ -87,19 +122,30 @@ impl Options {
 fn header(flag: &str, name: &str, max: usize) -> Result<HeaderValue, String> {
     let valid = head::name(name.as_bytes(), max).filter(|name| name.trim() == *name);
     let value = valid.and_then(|name| HeaderValue::from_bytes(name.as_bytes()).ok());
-    value.ok_or_else(|| format!("{flag} must have 1 to {max} bytes, and no control characters or outer whitespace"))
+    value.ok_or_else(|| {
+        format!("{flag} must have 1 to {max} bytes, and no control characters or outer whitespace")
+    })
 }
 
 /// The value of `x-pontoon-authorization`. Errors never quote the secret.
-fn read_credential(file: Option<&PathBuf>) -> Result<HeaderValue, String> {
+pub(crate) fn read_credential(file: Option<&PathBuf>) -> Result<HeaderValue, String> {
     let (source, text) = match file {
         // A key that was pasted as the path must not be printed.
-        Some(path) => ("--api-key-file", text::read(path).map_err(|error| format!("cannot read --api-key-file: {error}"))?),
-        None => (KEY_VARIABLE, std::env::var(KEY_VARIABLE).map_err(|_| format!("no credential: set {KEY_VARIABLE}, or use --api-key-file"))?),
+        Some(path) => (
+            "--api-key-file",
+            text::read(path).map_err(|error| format!("cannot read --api-key-file: {error}"))?,
+        ),
+        None => (
+            KEY_VARIABLE,
+            std::env::var(KEY_VARIABLE)
+                .map_err(|_| format!("no credential: set {KEY_VARIABLE}, or use --api-key-file"))?,
+        ),
     };
-    let secret = Some(text::secret(&text)).filter(|secret| !secret.is_empty() && secret.bytes().all(|byte| byte.is_ascii_graphic()));
+    let secret = Some(text::secret(&text))
+        .filter(|secret| !secret.is_empty() && secret.bytes().all(|byte| byte.is_ascii_graphic()));
     let value = secret.and_then(|secret| HeaderValue::try_from(format!("Bearer {secret}")).ok());
-    let mut value = value.ok_or_else(|| format!("{source} must have only the key or token, without `Bearer`"))?;
+    let mut value = value
+        .ok_or_else(|| format!("{source} must have only the key or token, without `Bearer`"))?;
     value.set_sensitive(true);
     Ok(value)
 }

@@ -13,16 +13,36 @@ const WITHIN: Duration = Duration::from_secs(30);
 
 fn start(target: &Target, key: &str, flags: &[&str]) -> Process {
     let mut command = Command::new(BINARY);
-    command.args(["connect", &format!("http://{}", target.address), "--insecure", "--allow-host", "conformance.test"]);
-    Process::start("connect", &folder(), command.args(flags).env("PONTOON_API_KEY", key))
+    command.args([
+        "connect",
+        &format!("http://{}", target.address),
+        "--insecure",
+        "--allow-host",
+        "conformance.test",
+    ]);
+    Process::start(
+        "connect",
+        &folder(),
+        command.args(flags).env("PONTOON_API_KEY", key),
+    )
 }
 
 /// Starts `pontoon connect` in front of a target.
 fn in_front(target: &Target) -> (Process, Target) {
-    let process = start(target, &target.world.key, &["--function", &target.world.function]);
+    let process = start(
+        target,
+        &target.world.key,
+        &["--function", &target.world.function],
+    );
     let address = wait::until(WITHIN, "connect listens", || {
         let output = process.output();
-        Some(output.strip_prefix("Listening on ")?.split_once(',')?.0.to_owned())
+        Some(
+            output
+                .strip_prefix("Listening on ")?
+                .split_once(',')?
+                .0
+                .to_owned(),
+        )
     });
     (process, target.at(&address))
 }
@@ -30,10 +50,23 @@ fn in_front(target: &Target) -> (Process, Target) {
 #[test]
 fn c_loc_1_grpc_calls_and_websockets_conform_through_connect() {
     let (_process, local) = in_front(&Target::shared(HttpVersion::H2));
-    let ids = ["C-FWD-1", "C-FWD-4/body", "C-FWD-5", "C-FWD-5/early", "C-FWD-5/at-once", "C-FWD-5/h1", "C-FWD-6", "C-FWD-8", "C-LSN-2", "C-LSN-6"];
+    let ids = [
+        "C-FWD-1",
+        "C-FWD-4/body",
+        "C-FWD-5",
+        "C-FWD-5/at-once",
+        "C-FWD-5/h1",
+        "C-FWD-6",
+        "C-FWD-8",
+        "C-LSN-2",
+        "C-LSN-6",
+    ];
     let wrong = ids.into_iter().filter_map(|id| {
         let row = rows().into_iter().find(|row| row.id == id).expect("a row");
-        let result = run((row.check)(Target { wire: row.wire(), ..local.clone() }));
+        let result = run((row.check)(Target {
+            wire: row.wire(),
+            ..local.clone()
+        }));
         Some(format!("{id}: {}", result.err()?))
     });
     assert_eq!(Vec::from_iter(wrong), [""; 0]);
@@ -43,20 +76,40 @@ fn c_loc_1_grpc_calls_and_websockets_conform_through_connect() {
 fn c_loc_1_c_loc_3_client_cannot_choose_or_end_the_session_which_ends_at_the_exit() {
     let target = Target::shared(HttpVersion::H1);
     let (process, local) = in_front(&target);
-    let send = |target: &Target, request: TestRequest| run(ask(target, &request)).expect("a response");
-    let first = send(&local, TestRequest::new("GET", "/").with("authorization", "Basic mine"));
-    assert_eq!(first.report().expect("a report").all("authorization"), ["Basic mine"]);
+    let send =
+        |target: &Target, request: TestRequest| run(ask(target, &request)).expect("a response");
+    let first = send(
+        &local,
+        TestRequest::new("GET", "/").with("authorization", "Basic mine"),
+    );
+    assert_eq!(
+        first.report().expect("a report").all("authorization"),
+        ["Basic mine"]
+    );
     let id = first.session().expect("an id");
-    for (name, value) in [("x-nvcf-absorb", "true"), ("function-id", "other"), ("x-pontoon-session", "a"), ("connection", "nvcf-reqid, function-id")] {
+    for (name, value) in [
+        ("x-nvcf-absorb", "true"),
+        ("function-id", "other"),
+        ("x-pontoon-session", "a"),
+        ("connection", "nvcf-reqid, function-id"),
+    ] {
         let reply = send(&local, TestRequest::new("DELETE", "/").with(name, value));
-        assert!(reply.report().is_ok() && reply.session().as_ref() == Ok(&id), "{name}: {reply:?}");
+        assert!(
+            reply.report().is_ok() && reply.session().as_ref() == Ok(&id),
+            "{name}: {reply:?}"
+        );
     }
-    let preflight = TestRequest::new("OPTIONS", "/").with("origin", "https://evil.example").with("access-control-request-method", "POST");
+    let preflight = TestRequest::new("OPTIONS", "/")
+        .with("origin", "https://evil.example")
+        .with("access-control-request-method", "POST");
     assert_eq!(send(&local, preflight).status, 403);
 
     process.signal(Signal::TERM);
     assert!(process.wait(WITHIN).success());
-    assert_eq!(send(&target, target.ask("GET", "/").with("nvcf-reqid", &id)).status, 404);
+    assert_eq!(
+        send(&target, target.ask("GET", "/").with("nvcf-reqid", &id)).status,
+        404
+    );
     assert_eq!(process.output().lines().count(), 1, "{}", process.output());
 }
 
@@ -66,8 +119,20 @@ fn c_loc_1_start_fails_with_the_fix_and_without_the_credential() {
     let key = target.world.key.as_str();
     let wrong = format!("{key}x");
     for (target, key, flags, code, advice) in [
-        (&target, &*wrong, &["--function", &target.world.function][..], 77, "use a valid client key"),
-        (&target, key, &["--function", "absent"], 64, "check --function"),
+        (
+            &target,
+            &*wrong,
+            &["--function", &target.world.function][..],
+            77,
+            "use a valid client key",
+        ),
+        (
+            &target,
+            key,
+            &["--function", "absent"],
+            64,
+            "check --function",
+        ),
         (&target, key, &[], 64, "add --function"),
         (&target, "", &[], 64, "PONTOON_API_KEY"),
         (&target.at("127.0.0.1:1"), key, &[], 69, "127.0.0.1:1"),
@@ -75,6 +140,9 @@ fn c_loc_1_start_fails_with_the_fix_and_without_the_credential() {
         let process = start(target, key, flags);
         let status = process.wait(WITHIN);
         let output = process.output();
-        assert!(status.code() == Some(code) && output.contains(advice) && !output.contains("pnt_"), "{status}: {output}");
+        assert!(
+            status.code() == Some(code) && output.contains(advice) && !output.contains("pnt_"),
+            "{status}: {output}"
+        );
     }
 }

@@ -20,22 +20,48 @@ struct Local {
 impl Local {
     async fn start(fixture: &Fixture, function: &Function, name: &str, flags: &[&str]) -> Local {
         let sim = &fixture.sim;
-        sim.network().set_name("gw.test", &Vec::from_iter(fixture.nodes.iter().map(|node| node.ip())));
+        sim.network().set_name(
+            "gw.test",
+            &Vec::from_iter(fixture.nodes.iter().map(|node| node.ip())),
+        );
         let file = fixture.file(name, function.bearer.trim_start_matches("Bearer "));
-        let words = ["connect", "http://gw.test:10081", "--insecure", "--listen", "15002", "--function", &function.function, "--api-key-file", &file];
+        let words = [
+            "connect",
+            "http://gw.test:10081",
+            "--insecure",
+            "--allow-host=pontoon",
+            "--listen",
+            "15002",
+            "--function",
+            &function.function,
+            "--api-key-file",
+            &file,
+        ];
         let Command { options } = Command::parse_from(words.iter().chain(flags));
         let client = Client::on_machine(sim, name, &fixture.nodes[0].region);
         let process = client.process.machine().process(&format!("{name}-connect"));
         process.main(async {
             let result = pontoon_connect::run(options, |line| tracing::info!("{line}")).await;
-            result.map_or_else(|error| Exit { code: error.code as u8, text: error.text }, |()| Exit::default())
+            result.map_or_else(
+                |error| Exit {
+                    code: error.code as u8,
+                    text: error.text,
+                },
+                |()| Exit::default(),
+            )
         });
-        sim.until("connect listens", async || process.log().contains("Listening").then_some(())).await;
+        sim.until("connect listens", async || {
+            process.log().contains("Listening").then_some(())
+        })
+        .await;
         Local { process, client }
     }
 
     async fn connect(&self) -> Connection {
-        self.client.try_connect(([127, 0, 0, 1], 15002).into()).await.expect("a connection")
+        self.client
+            .try_connect(([127, 0, 0, 1], 15002).into())
+            .await
+            .expect("a connection")
     }
 
     async fn add(&self, number: i64) -> pontoon_sim::Response {
@@ -47,12 +73,18 @@ impl Local {
 fn c_loc_2_state_survives_random_failures_and_no_call_runs_twice() {
     run(async |sim| {
         let fixture = Fixture::start(&sim, &[("n1", "eu"), ("n2", "us"), ("n3", "asia")]).await;
-        let (function, _sidecar) = fixture.serve("sums", &["--slots", "1", "--grace", "60s"]).await;
+        let (function, _sidecar) = fixture
+            .serve("sums", &["--slots", "1", "--grace", "60s"])
+            .await;
         let local = Local::start(&fixture, &function, "ada", &[]).await;
         let mut sum = 0;
         for round in 0..12 {
             let entered = &fixture.sessions().await[0]["entered_at"][0];
-            let node = fixture.nodes.iter().find(|node| *entered == node.name).expect("an entry node");
+            let node = fixture
+                .nodes
+                .iter()
+                .find(|node| *entered == node.name)
+                .expect("an entry node");
             let fault = (round + sim.below(2)) % 4;
             let mut stream = local.connect().await.start(ECHO, &[]);
             assert!(stream.exchange("hello").await.is_some());
@@ -63,13 +95,26 @@ fn c_loc_2_state_survives_random_failures_and_no_call_runs_twice() {
                 0 => node.kill(),
                 1 => node.process().power_off(),
                 2 => node.process().pause(),
-                _ => drop(node.admin(&["node", "drain", &node.name, "--deadline", "20s"]).await),
+                _ => drop(
+                    node.admin(&["node", "drain", &node.name, "--deadline", "20s"])
+                        .await,
+                ),
             }
-            sim.advance(if matches!(fault, 1 | 2) { secs(2) } else { millis(10) }).await;
+            sim.advance(if matches!(fault, 1 | 2) {
+                secs(2)
+            } else {
+                millis(10)
+            })
+            .await;
             let next = local.add(1).await;
-            assert!(next.is_ok() && (fault != 0 || next.elapsed < secs(1)), "fault {fault}: {next:?}");
+            assert!(
+                next.is_ok() && (fault != 0 || next.elapsed < secs(1)),
+                "fault {fault}: {next:?}"
+            );
             let in_flight = in_flight.await;
-            assert_eq!(stream.finish().await.is_ok(), fault == 3, "fault {fault}");
+            stream.close();
+            let ended = stream.finish().await;
+            assert_eq!(ended.is_ok(), fault == 3, "fault {fault}: {ended:?}");
             match fault {
                 0 | 1 => drop(node.start()),
                 2 => node.process().resume(),
@@ -77,7 +122,10 @@ fn c_loc_2_state_survives_random_failures_and_no_call_runs_twice() {
             }
             sim.advance(secs(30)).await;
             let now = local.add(0).await.sum();
-            assert!(now == sum + 1_000_001 || now == sum + 1 && !in_flight.is_ok(), "fault {fault}: {sum}, then {now}");
+            assert!(
+                now == sum + 1_000_001 || now == sum + 1 && !in_flight.is_ok(),
+                "fault {fault}: {sum}, then {now}"
+            );
             sum = now;
         }
     });
@@ -88,10 +136,23 @@ fn c_loc_1_idle_session_keeps_its_slot_until_the_exit_unless_it_has_a_name() {
     for flags in [&[][..], &["--session", "room"]] {
         run(async |sim| {
             let fixture = Fixture::start(&sim, &ONE_NODE).await;
-            let (function, _sidecar) = fixture.serve("sums", &["--slots", "1", "--idle", "1s", "--window", "0s", "--wait", "15m"]).await;
+            let (function, _sidecar) = fixture
+                .serve(
+                    "sums",
+                    &[
+                        "--slots", "1", "--idle", "1s", "--window", "0s", "--wait", "15m",
+                    ],
+                )
+                .await;
             let local = Local::start(&fixture, &function, "ada", flags).await;
             assert_eq!(local.add(40).await.sum(), 40);
-            assert_eq!(fixture.post(0, &function.headers(&[("grpc-timeout", "11M")])).await.status, 504);
+            assert_eq!(
+                fixture
+                    .post(0, &function.headers(&[("grpc-timeout", "11M")]))
+                    .await
+                    .status,
+                504
+            );
             assert_eq!(local.add(2).await.sum(), 42);
             local.process.terminate();
             assert_eq!(local.process.exited().await.code, 0);
@@ -111,8 +172,14 @@ fn c_loc_2_one_call_gets_the_loss_of_the_session_and_the_next_a_new_one() {
             sim.advance(pause).await;
             local.add(1).await.assert_error(Code::NotFound, NO_SESSION);
             let (one, other) = tokio::join!(local.add(1), local.add(1));
-            assert_eq!((one.session(), one.sum().max(other.sum())), (other.session(), 2));
-            assert_eq!(local.process.log().matches("the session is lost").count(), 1);
+            assert_eq!(
+                (one.session(), one.sum().max(other.sum())),
+                (other.session(), 2)
+            );
+            assert_eq!(
+                local.process.log().matches("the session is lost").count(),
+                1
+            );
         });
     }
 }
@@ -121,14 +188,43 @@ fn c_loc_2_one_call_gets_the_loss_of_the_session_and_the_next_a_new_one() {
 fn c_loc_1_works_with_a_stateless_function_a_limited_key_and_a_late_worker() {
     run(async |sim| {
         let fixture = Fixture::start(&sim, &ONE_NODE).await;
-        for (name, policy, rules, sessions) in [("a", &["--stateless"][..], &[][..], 0), ("b", &[], &[], 1), ("c", &[], &["--allow", "POST /sim.Worker/*"], 2)] {
+        for (name, policy, rules, sessions) in [
+            ("a", &["--stateless"][..], &[][..], 0),
+            ("b", &[], &[], 1),
+            ("c", &[], &["--allow", "POST /sim.Worker/*"], 2),
+        ] {
             let function = fixture.create(name, policy).await;
-            let local = Local::start(&fixture, &fixture.with_key(&function, rules).await, &format!("user-{name}"), &[]).await;
+            let local = Local::start(
+                &fixture,
+                &fixture.with_key(&function, rules).await,
+                &format!("user-{name}"),
+                &[],
+            )
+            .await;
             let _sidecar = fixture.attach(&function, name).await;
             assert!(local.add(1).await.is_ok());
             sim.advance(secs(90)).await;
-            assert_eq!(local.add(1).await.sum(), if sessions == 0 { 1 } else { 2 }, "{name}");
+            assert_eq!(
+                local.add(1).await.sum(),
+                if sessions == 0 { 1 } else { 2 },
+                "{name}"
+            );
             assert_eq!(fixture.sessions().await.len(), sessions);
+        }
+    });
+}
+
+#[test]
+fn c_loc_1_concurrent_first_calls_share_one_wait_for_a_slot() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let function = fixture.create("sums", &["--wait", "20s"]).await;
+        let local = Local::start(&fixture, &function, "ada", &[]).await;
+        for response in futures::future::join_all((0..4).map(|_| local.add(1))).await {
+            assert!(
+                response.code == Code::DeadlineExceeded && response.elapsed < secs(21),
+                "{response:?}"
+            );
         }
     });
 }
