@@ -15,7 +15,7 @@ const WIDTH: usize = 130;
 /// The columns with free text. If one ends a default table, it continues on further lines.
 const FREE_TEXT: [&str; 3] = ["what", "text", "problem"];
 
-/// The minimum width of such a column, which keeps an id whole.
+/// The minimum width of such a column, which keeps an id whole. With less room, a text begins on the next line.
 const FREE_TEXT_MIN: usize = 36;
 
 /// As [`list`], with the `short` columns unless the output is wide.
@@ -162,7 +162,12 @@ fn align(lines: &[Vec<String>], wraps: bool) -> String {
         let mut row = String::new();
         for (index, (cell, width)) in line.iter().zip(&widths).enumerate() {
             if wraps && index + 1 == columns {
-                row += &wrap(cell, row.chars().count(), WIDTH);
+                let mut indent = row.chars().count();
+                if indent + cell.chars().count().min(FREE_TEXT_MIN) > WIDTH.max(indent + 7) {
+                    row = format!("{}\n    ", row.trim_end());
+                    indent = 4;
+                }
+                row += &wrap(cell, indent, WIDTH);
                 break;
             }
             // Writing to a string can't fail.

@@ -404,21 +404,12 @@ impl Check<'_> {
     }
 
     /// Checks whether the worker's server wants a key, and accepts the given one.
-    async fn server_key(&self, worker: &Found, key: Option<&str>) -> Result<(), FailedStep> {
-        let Found { target, speaks, .. } = worker;
-        let response = http::fetch(
-            target,
-            *speaks,
-            (target.host(), key),
-            PROTECTED_PATH,
-            http::Read::Headers,
-            STEP_TIMEOUT,
-        );
+    async fn server_key(&self, worker: &Found) -> Result<(), FailedStep> {
+        let status =
+            http::get_any(&worker.target, worker.speaks, PROTECTED_PATH, STEP_TIMEOUT).await;
         match (
-            response
-                .await
-                .map(|response| response.status() == ::http::StatusCode::UNAUTHORIZED),
-            key,
+            status.map(|status| status == ::http::StatusCode::UNAUTHORIZED),
+            &worker.target.server_key,
         ) {
             (Ok(true), Some(_)) => {
                 let step = FailedStep::new(
@@ -463,14 +454,8 @@ impl Check<'_> {
                     (None, Speaks::Http1) => "HTTP/1.1",
                 };
                 self.report("ok", "health", format!("healthy, and supports {protocol}"));
-                let key = self
-                    .settings
-                    .server_key
-                    .as_ref()
-                    .map(|(_, key)| key.0.as_str());
                 if self.settings.host.is_none()
-                    && let Ok(true) =
-                        host::needs_localhost(probe.found(), key, http::HEALTH_PATH).await
+                    && let Ok(true) = host::needs_localhost(probe.found(), http::HEALTH_PATH).await
                 {
                     self.report("warning", "host", host::PROBLEM);
                     self.report("", "", host::ADVICE);
@@ -481,13 +466,16 @@ impl Check<'_> {
                     self.report("warning", "process", "cannot identify the worker's process, so sessions end with the sidecar, and a second one does not stand by");
                     self.report("", "", "that needs one worker process on this machine, and a sidecar that runs as its user or as root");
                 }
-                self.server_key(probe.found(), key).await
+                self.server_key(probe.found()).await
             }
-            Verdict::Alive { serving: false } => Err(FailedStep::new(
-                "health",
-                "the worker is running, but fails its health check",
-                "wait until it is ready, or correct --health",
-            )),
+            Verdict::Alive { serving: false } => {
+                self.server_key(probe.found()).await?;
+                Err(FailedStep::new(
+                    "health",
+                    "the worker is running, but fails its health check",
+                    "wait until it is ready, or correct --health",
+                ))
+            }
             Verdict::Unsure(cause) | Verdict::Unreachable(cause) | Verdict::Dead(cause) => {
                 let advice = "start the worker, or correct --worker and --health";
                 Err(FailedStep::new("health", cause, advice))

@@ -3,7 +3,7 @@
 use super::Stop;
 use pontoon_net::text;
 use pontoon_net::worker_token::WorkerToken;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// The environment variable with the worker key.
 pub(super) const KEY_VARIABLE: &str = "PONTOON_WORKER_KEY";
@@ -53,8 +53,35 @@ pub(super) fn read_key(file: Option<&Path>) -> Result<String, Stop> {
 /// The maximum length of a server's key, in bytes.
 const SERVER_KEY_MAX: usize = 4 << 10;
 
+/// The file with the key of the worker's server, and that key at startup.
+#[derive(Clone)]
+pub(crate) struct ServerKey {
+    file: PathBuf,
+    first: String,
+}
+
+impl ServerKey {
+    pub(super) fn open(file: PathBuf) -> Result<Self, Stop> {
+        Ok(Self {
+            first: read_server_key(&file)?,
+            file,
+        })
+    }
+
+    /// Reads the file again. Falls back to the first key.
+    pub(super) fn current(&self) -> String {
+        read_server_key(&self.file).unwrap_or_else(|_| self.first.clone())
+    }
+}
+
+impl std::fmt::Debug for ServerKey {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.file.fmt(f)
+    }
+}
+
 /// Reads the first key of a file. llama-server's `--api-key-file` has one on each line, and comments.
-pub(super) fn read_server_key(file: &Path) -> Result<String, Stop> {
+fn read_server_key(file: &Path) -> Result<String, Stop> {
     let fail = |cause: &dyn std::fmt::Display| {
         usage(format!("--server-key-file {}: {cause}", file.display()))
     };

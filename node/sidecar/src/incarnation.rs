@@ -9,7 +9,7 @@ use super::Counters;
 use super::control::contact::Contact;
 use super::stateless::callers::Callers;
 use super::tunnel::attempts::{Attempt, Attempts};
-use crate::options::Secret;
+use crate::credentials::ServerKey;
 use std::sync::OnceLock;
 
 use super::control::quorum::Quorums;
@@ -86,7 +86,7 @@ pub(super) struct WorkerIncarnation {
     /// Whether the worker accepts only [`LOCALHOST`], once that has been tested.
     pub(super) needs_localhost: OnceCell<bool>,
     /// The key of the worker's server, as of this incarnation's start.
-    server_key: Option<Secret>,
+    pub(super) server_key: Option<String>,
     started: Instant,
     /// The catalog incarnation that its fences belong to.
     catalog_incarnation: OnceLock<Bytes>,
@@ -158,10 +158,6 @@ impl WorkerIncarnation {
         self.settings.host.as_deref().or(detected)
     }
 
-    pub(super) fn server_key(&self) -> Option<&str> {
-        Some(&self.server_key.as_ref()?.0)
-    }
-
     /// A worker incarnation without sessions.
     pub(super) fn new(
         settings: Arc<Settings>,
@@ -191,7 +187,7 @@ impl WorkerIncarnation {
             needs_localhost: OnceCell::new(),
             contact: Mutex::default(),
             stalls: Mutex::default(),
-            server_key: settings.current_server_key(),
+            server_key: settings.worker.server_key.as_ref().map(ServerKey::current),
             settings,
             counters,
             status: watch::Sender::new(status),

@@ -1,7 +1,7 @@
 //! The sidecar's command line options, and their validation.
 
 use super::Stop;
-use super::credentials::{read_key, read_server_key, read_token};
+use super::credentials::{ServerKey, read_key, read_token};
 use super::transport::Transport;
 use super::worker::health::{Check, LastHeard, Probe};
 use super::worker::target::Target;
@@ -230,8 +230,6 @@ pub struct Settings {
     pub key: Secret,
     /// The key's file, which is read again for each connection to a node.
     pub key_file: Option<PathBuf>,
-    /// The file with the key of the worker's server, and that key at startup.
-    pub server_key: Option<(PathBuf, Secret)>,
     /// The command that starts the worker; empty if the sidecar does not run it.
     pub command: Vec<OsString>,
     /// Whether each session gets a worker process of its own.
@@ -254,7 +252,8 @@ impl Options {
         }
         let ca = self.worker_ca_file.as_deref();
         let worker = Target::parse(&self.worker, ca, self.host.as_deref());
-        let worker = worker.map_err(|why| usage(&format!("--worker: {why}")))?;
+        let mut worker = worker.map_err(|why| usage(&format!("--worker: {why}")))?;
+        worker.server_key = self.server_key_file.map(ServerKey::open).transpose()?;
         if self.grpc_worker.as_ref() == Some(&self.worker) {
             return Err(usage(
                 "--grpc-worker is the same address as --worker: omit it if one port serves everything",
@@ -335,10 +334,6 @@ impl Options {
         if let Some(ops) = &self.ops {
             address("--ops", ops)?;
         }
-        let server_key = self
-            .server_key_file
-            .map(|file| read_server_key(&file).map(|key| (file, Secret(key))))
-            .transpose()?;
         let key_file = self.worker_key_file;
         let key = match (&key_file, token) {
             (None, Some(token)) => Secret(token.key),
@@ -374,7 +369,6 @@ impl Options {
             worker_wait: self.worker_wait,
             key,
             key_file,
-            server_key,
         })
     }
 }
@@ -471,15 +465,6 @@ impl Settings {
                 .map(|target| port(target, grpc_check)),
         );
         Probe::new(&self.worker, own, self.silence, heard.clone()).with_other_ports(others)
-    }
-
-    /// Reloads the key of the worker's server, as [`Self::current_key`] does.
-    pub(super) fn current_server_key(&self) -> Option<Secret> {
-        let (file, first) = self.server_key.as_ref()?;
-        Some(read_server_key(file).map(Secret).unwrap_or_else(|stop| {
-            tracing::warn!(cause = stop.text, "cannot reload the server's key");
-            first.clone()
-        }))
     }
 
     /// Reloads the worker key from its file. Falls back to the key from startup if the file can't be read.

@@ -59,6 +59,7 @@ impl Context {
 
     fn services<'a>(&self, catalog: &'a Catalog) -> Services<'a> {
         let mut services = Services::new();
+        let mut active = BTreeMap::new();
         for version in catalog
             .versions()
             .filter(|one| one.state == VersionState::Active)
@@ -70,13 +71,16 @@ impl Context {
             for name in names.iter().copied().chain(names.is_empty().then_some("")) {
                 services.entry((version.function, name)).or_default();
             }
+            active.insert(version.id, names);
         }
         let calls = self.peers.usage().totals();
         for (_, group) in self.cluster.regions() {
             let directory = group.state();
             for worker in directory.workers() {
                 let models = catalog.models(worker.version);
-                let mut names = models.map(|models| model_names(models)).unwrap_or_default();
+                let Some(mut names) = active.get(&worker.version).cloned() else {
+                    continue;
+                };
                 // A worker without a list is shown for the function, unless its models are declared.
                 let has_list = models.is_some_and(|models| {
                     models.list(worker.id).is_some() || !models.only().is_empty()

@@ -4,7 +4,10 @@ use clap::Command;
 use std::fmt::Write as _;
 
 const GROUPS: [(&str, &[&str]); 6] = [
-    ("Get started", &["init", "publish", "status", "sidecar", "connect"]),
+    (
+        "Get started",
+        &["init", "publish", "status", "sidecar", "connect"],
+    ),
     ("Give access", &["key", "link", "tenant"]),
     (
         "Manage functions",

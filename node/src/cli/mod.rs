@@ -62,7 +62,9 @@ enum Command {
     ///
     /// It adds TLS, the credential and the function to HTTP, gRPC and WebSocket calls, and resumes the session at another node after a
     /// failure. Exit codes: 64 wrong options or function, 69 no node is reachable, 77 the credential was rejected.
-    #[command(after_help = "Example:\n  PONTOON_API_KEY=... pontoon connect https://gw.example.com --function spark --listen 15002")]
+    #[command(
+        after_help = "Example:\n  PONTOON_API_KEY=... pontoon connect https://gw.example.com --function spark --listen 15002"
+    )]
     Connect(pontoon_connect::Options),
     /// Run a command, and kill all its descendants when it or the parent exits; a sidecar runs its worker this way
     #[command(hide = true)]

@@ -102,8 +102,8 @@ impl Limiter {
                     tenant,
                     version,
                     at,
- ..
-               }) if at.node != self.cluster.at().node => self.opened_elsewhere(tenant, version),
+                    ..
+                }) if at.node != self.cluster.at().node => self.opened_elsewhere(tenant, version),
                 Ok(_) | Err(RecvError::Lagged(_)) => {}
                 // The group has stopped, so the process is exiting.
                 Err(RecvError::Closed) => return std::future::pending().await,

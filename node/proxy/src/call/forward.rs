@@ -9,6 +9,7 @@ use super::rewrite::introduction::IdentityValues;
 use super::rewrite::request_head::{self, CallInfo, CredentialSource};
 use super::rewrite::worker_host::WorkerHost;
 use super::route::locate::{Backend, CallError, Located};
+use super::route::management;
 use crate::telemetry::access_log::Ending;
 use pontoon_proto::id::RequestId;
 
@@ -356,7 +357,7 @@ impl<J: SessionService> Call<'_, J> {
         };
         if status != StatusCode::UNAUTHORIZED {
             worker.note_authorized();
-        } else if !has_own() {
+        } else if !has_own() && !management::is_management(&self.parts.method, &self.parts.uri) {
             worker.note_unauthorized(call.terms.interfaces.is_openai(version));
         }
     }

@@ -358,10 +358,8 @@ impl<'a, J: SessionService> Call<'a, J> {
         request.shared = shared;
         request.name = name;
         if eligible != Eligible::All {
-            let name = match &eligible {
-                Eligible::WithModel(name) => Some(name),
-                _ => self.model(),
-            };
+            // The log has the listed name of an alias or another letter case.
+            let name = self.log.model.as_ref();
             request.model =
                 name.and_then(|name| listed::known_name(catalog, &terms.versions, name));
             if request.model.is_some() {
@@ -369,6 +367,13 @@ impl<'a, J: SessionService> Call<'a, J> {
                 self.log.is_model_known = true;
             }
         }
+        self.log.is_model_function = self.model().is_some_and(|name| {
+            **name == *terms.function.name
+                || catalog
+                    .aliases(function)
+                    .iter()
+                    .any(|alias| **alias == **name)
+        });
         request.eligible = eligible;
         Ok(request)
     }

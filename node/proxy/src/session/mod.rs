@@ -5,6 +5,7 @@
 //! applies the directories' effects, [`end`] ends a session on request, and [`known`] reports what became of one. [`retry`]
 //! decides how long an unresponsive group is waited for, and [`outage`] continues without its quorum.
 
+mod ages;
 mod end;
 mod enter;
 mod joined;

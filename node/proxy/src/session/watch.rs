@@ -6,6 +6,7 @@
 //! reconciliation. It runs every [`RECONCILE`], and after missed effects, a snapshot, an outage, or a new boot epoch.
 
 use super::Sessions;
+use super::ages::Ages;
 use super::enter::CONCURRENCY;
 use crate::telemetry::history::End;
 use crate::telemetry::usage;
@@ -102,32 +103,6 @@ impl LastSeen {
     }
 }
 
-/// The time at which this node first saw each session of a directory. The directory's own clock advances only with its entries, so it
-/// misses most of a quiet period.
-#[derive(Default)]
-struct Ages(BTreeMap<RequestId, Instant>);
-
-impl Ages {
-    /// Catches up after effects were missed.
-    fn resync(&mut self, state: &Directory) {
-        let now = clock::now();
-        let since = |id| (id, self.0.get(&id).copied().unwrap_or(now));
-        self.0 = state.sessions().map(|session| since(session.id)).collect();
-    }
-
-    /// Records an open, or corrects the duration of a session that has ended.
-    fn apply(&mut self, effect: &mut Effect) {
-        match effect {
-            Effect::Opened { id, .. } => _ = self.0.insert(*id, clock::now()),
-            Effect::Ended { id, lasted_ms, .. } => {
-                let age = self.0.remove(id).map_or(0, |since| since.elapsed().as_millis() as u64);
-                *lasted_ms = age.max(*lasted_ms);
-            }
-            _ => {}
-        }
-    }
-}
-
 impl Sessions {
     /// Starts one watcher per directory, including those of regions that are added later.
     pub(super) fn watch_directories(&self) {
@@ -178,8 +153,8 @@ impl Sessions {
                 },
                 effect = effects.recv() => match effect {
                     Ok(mut effect) => {
-                        ages.apply(&mut effect);
-                        self.act(&group, region, effect);
+                        let slot_ms = ages.apply(&mut effect);
+                        self.act(&group, region, effect, slot_ms);
                     }
                     Err(RecvError::Lagged(_)) => {
                         ages.resync(&group.state());
@@ -197,7 +172,7 @@ impl Sessions {
         }
     }
 
-    fn act(&self, group: &Group<Directory>, region: RegionId, effect: Effect) {
+    fn act(&self, group: &Group<Directory>, region: RegionId, effect: Effect, slot_ms: u64) {
         let taken = |state: &Directory, version| {
             if state.free_slots(version) == 0 {
                 self.0.used_up.note((region, version));
@@ -232,7 +207,7 @@ impl Sessions {
                     if let Some(account) = account {
                         let group = usage::Group::new(account.tenant, key, account.function, None);
                         let totals = usage::Totals {
-                            slot_us: lasted_ms.saturating_mul(1_000),
+                            slot_us: slot_ms.saturating_mul(1_000),
                             ..Default::default()
                         };
                         self.0

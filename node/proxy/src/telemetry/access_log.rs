@@ -45,6 +45,8 @@ pub(crate) struct AccessLog {
     pub(crate) model: Model,
     /// Its version knows that model, so it may be a label.
     pub(crate) is_model_known: bool,
+    /// That model is its function's name or alias.
+    pub(crate) is_model_function: bool,
     /// It takes no slot, so it is no usage.
     pub(crate) is_cheap: bool,
     /// It holds a slot itself, from its first attempt on.
@@ -119,6 +121,7 @@ impl AccessLog {
             function: None,
             model: None,
             is_model_known: false,
+            is_model_function: false,
             is_cheap: false,
             is_stateless: false,
             has_stalled: false,
@@ -213,8 +216,8 @@ impl AccessLog {
         };
         counters.traffic.record(&finished);
         if !matches!(ending, Ending::Here) {
- self.add_usage(counters, finished);
-}
+            self.add_usage(counters, finished);
+        }
         self.model = self.model.take().or_else(|| report?.model);
         // A method is a token, so each byte is a character.
         let method = request.method.as_str();
@@ -312,7 +315,10 @@ impl AccessLog {
             slot_us: slot_time.unwrap_or_default().as_micros() as u64,
             tokens: call.tokens,
         };
-        let group = Group::new(caller.tenant, caller.billed_key(), function, call.model);
+        let model = call
+            .model
+            .or_else(|| self.model.clone().filter(|_| self.is_model_function));
+        let group = Group::new(caller.tenant, caller.billed_key(), function, model);
         counters
             .traffic
             .daily

@@ -23,21 +23,10 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) const WELCOME_DELAY_MAX: Duration = Duration::from_secs(2);
 
 /// Whether the worker rejects `path` for a public host only.
-pub(crate) async fn needs_localhost(
-    worker: &Found,
-    key: Option<&str>,
-    path: &str,
-) -> io::Result<bool> {
+pub(crate) async fn needs_localhost(worker: &Found, path: &str) -> io::Result<bool> {
     let rejects = async |host| {
         let read = http::Read::Headers;
-        let response = http::fetch(
-            &worker.target,
-            worker.speaks,
-            (host, key),
-            path,
-            read,
-            TIMEOUT,
-        );
+        let response = http::fetch(&worker.target, worker.speaks, host, path, read, TIMEOUT);
         match response.await?.status().as_u16() {
             // The worker is still loading.
             500.. => Err(io::Error::other("server error")),
@@ -53,8 +42,7 @@ pub(crate) async fn detect(incarnation: &WorkerIncarnation, path: &str) {
         return;
     }
     let detect = async || {
-        let is_needed =
-            needs_localhost(&incarnation.worker, incarnation.server_key(), path).await?;
+        let is_needed = needs_localhost(&incarnation.worker, path).await?;
         if is_needed {
             tracing::info!("{PROBLEM}: applying --host localhost");
         }
@@ -67,12 +55,7 @@ pub(crate) async fn detect(incarnation: &WorkerIncarnation, path: &str) {
 pub(crate) async fn warn(incarnation: Arc<WorkerIncarnation>) {
     if incarnation.settings.host.is_none()
         && incarnation.worker.health_path.get().is_some()
-        && let Ok(true) = needs_localhost(
-            &incarnation.worker,
-            incarnation.server_key(),
-            http::HEALTH_PATH,
-        )
-        .await
+        && let Ok(true) = needs_localhost(&incarnation.worker, http::HEALTH_PATH).await
     {
         tracing::warn!("{PROBLEM}: {ADVICE}");
     }

@@ -35,9 +35,19 @@ impl HealthPath {
     }
 }
 
+/// Begins a GET request, with the key of the worker's server.
+fn request(worker: &Target, uri: &str) -> http::request::Builder {
+    match &worker.server_key {
+        Some(key) => {
+            Request::get(uri).header(header::AUTHORIZATION, format!("Bearer {}", key.current()))
+        }
+        None => Request::get(uri),
+    }
+}
+
 /// Sends a GET request to a worker; returns the status.
 pub(crate) async fn get(worker: &Target, path: &str, within: Duration) -> io::Result<StatusCode> {
-    let request = Request::get(path)
+    let request = request(worker, path)
         .header(header::HOST, worker.host())
         .body(Bytes::new())
         .map_err(io::Error::other)?;
@@ -51,7 +61,7 @@ pub(crate) async fn get_over_http2(
     path: &str,
     within: Duration,
 ) -> io::Result<StatusCode> {
-    let request = Request::get(format!("http://{}{path}", worker.host()));
+    let request = request(worker, &format!("http://{}{path}", worker.host()));
     let request = request.body(()).map_err(io::Error::other)?;
     let response = async { sender.ready().await?.send_request(request, true)?.0.await };
     let response = tokio::time::timeout(within, response).await?;
@@ -65,37 +75,26 @@ pub(crate) async fn get_any(
     path: &str,
     within: Duration,
 ) -> io::Result<StatusCode> {
-    let response = fetch(
-        worker,
-        speaks,
-        (worker.host(), None),
-        path,
-        Read::Headers,
-        within,
-    );
+    let response = fetch(worker, speaks, worker.host(), path, Read::Headers, within);
     Ok(response.await?.status())
 }
 
-/// Sends a GET request for `host`, with the server's `key`, on a new connection in the worker's protocol.
+/// Sends a GET request for `host` on a new connection in the worker's protocol.
 pub(crate) async fn fetch(
     worker: &Target,
     speaks: Speaks,
-    (host, key): (&str, Option<&str>),
+    host: &str,
     path: &str,
     read: Read,
     within: Duration,
 ) -> io::Result<Response<Bytes>> {
-    let mut request = Request::builder();
-    if let Some(key) = key {
-        request = request.header(header::AUTHORIZATION, format!("Bearer {key}"));
-    }
     let run = async {
         if speaks == Speaks::Http2 {
-            let request = request.uri(format!("http://{host}{path}")).body(());
+            let request = request(worker, &format!("http://{host}{path}")).body(());
             let request = request.map_err(io::Error::other)?;
             return fetch_over_http2(worker.dial(within, speaks).await?, request, read).await;
         }
-        let request = request.uri(path).header(header::HOST, host);
+        let request = request(worker, path).header(header::HOST, host);
         let request = request.body(Bytes::new()).map_err(io::Error::other)?;
         http1::send(worker.dial(within, Speaks::Http1).await?, request, read).await
     };

@@ -2,6 +2,7 @@
 
 use super::backlog::Backlog;
 use super::listener;
+use crate::credentials::ServerKey;
 use pontoon_net::clock;
 use pontoon_net::discovery::{self, address::Address};
 use pontoon_net::socket::{self, TcpStream, UnixStream};
@@ -24,6 +25,7 @@ pub struct Target {
     way: Way,
     /// The `Host` of requests that the sidecar makes itself.
     host: String,
+    pub(crate) server_key: Option<ServerKey>,
     backlog: Arc<Backlog>,
 }
 
@@ -71,6 +73,7 @@ impl Target {
             said: text.to_owned(),
             host: host.unwrap_or(own).to_owned(),
             way,
+            server_key: None,
             backlog: Arc::default(),
         })
     }

@@ -1,7 +1,7 @@
 //! Simulated tests of calls as clients see them: sessions, placement, queueing, stateless functions, the OpenAI API, errors and
 //! access control. Each module is a topic, and `support` has their fixture and mocks.
 
-mod support;
+pub mod support;
 
 mod allow;
 mod authority;

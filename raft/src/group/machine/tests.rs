@@ -295,7 +295,7 @@ async fn h_17_installed_snapshot_notifies_restored_and_emits_no_effects() {
     let heard = heard(&mut effects);
     assert!(
         matches!(&heard[..], [first, Effect::Ended { .. }, Effect::Bound { id, .. }]
-            if *first == opened && *id == request(b'T')),
+            if *first == opened(b'T') && *id == request(b'T')),
         "{heard:?}"
     );
     assert!(!restored.has_changed().unwrap());

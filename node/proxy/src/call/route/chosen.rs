@@ -78,6 +78,7 @@ impl<J: SessionService> Call<'_, J> {
         // The catalog may not have the latest pull yet.
         if let Eligible::WithModel(name) = eligible
             && lacks(name)
+            && self.parts.uri.path() != "/api/pull"
             && self
                 .find_listing(caller, slice::from_ref(terms), name)
                 .await?

@@ -473,6 +473,7 @@ impl<J: SessionService> Call<'_, J> {
         }
         Ok(match (uses, &unclaimed, &model) {
             (Uses::Model(_), Some(Unclaimed::Model(name)), _) | (Uses::Model(_), _, Some(name)) => {
+                self.log.model = Some(name.clone());
                 Eligible::WithModel(name.clone())
             }
             _ => Eligible::All,

@@ -33,7 +33,8 @@ pub(crate) struct Totals {
 #[derive(Clone, Debug)]
 pub struct Table {
     groups: BTreeMap<Group, BTreeMap<String, Totals>>,
-    rows: usize,
+    /// The number of rows with a subject, and of those for further subjects.
+    rows: [usize; 2],
     limit: usize,
 }
 
@@ -73,7 +74,7 @@ impl Table {
     pub fn new(limit: usize) -> Self {
         Self {
             groups: BTreeMap::new(),
-            rows: 0,
+            rows: [0; 2],
             limit,
         }
     }
@@ -86,13 +87,15 @@ impl Table {
         {
             return row.add(totals);
         }
-        let is_full = self.rows + 1 >= self.limit;
-        if self.rows >= self.limit / 4 * 3 && subject != OTHER {
+        let is_other = subject == OTHER;
+        if !is_other && self.rows[0] >= self.limit / 4 * 3 {
             self.add(group, OTHER, totals);
-        } else if is_full && *group != Group::default() {
+        } else if is_other && self.rows[1] + 1 >= self.limit / 4 && *group != Group::default() {
             self.add(&Group::default(), OTHER, totals);
         } else {
-            self.rows += 1;
+            // One row is reserved for the rest.
+            self.rows[usize::from(is_other)] +=
+                usize::from(!is_other || *group != Group::default());
             self.groups
                 .entry(group.clone())
                 .or_default()
@@ -187,6 +190,9 @@ mod tests {
             }
             let rows = table.rows();
             prop_assert!(rows.len() <= limit);
+            let mut reloaded = Table::new(limit);
+            reloaded.extend(&rows, None);
+            prop_assert_eq!(&reloaded.rows(), &rows);
             prop_assert_eq!(rows.iter().map(|row| row.calls).sum::<u64>(), calls.len() as u64);
         }
     }

@@ -159,7 +159,6 @@ pub(super) fn settings(worker: &Worker, nodes: &[&Node]) -> Settings {
         worker_wait: None,
         key: Secret(KEY.to_owned()),
         key_file: None,
-        server_key: None,
         command: Vec::new(),
         recycle: false,
     }

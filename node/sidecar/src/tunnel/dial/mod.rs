@@ -536,7 +536,8 @@ async fn exchange(
     let host = incarnation.host();
     let host = host.map_or(String::new(), |host| format!("X-Worker-Host: {host}\r\n"));
     let key = incarnation
-        .server_key()
+        .server_key
+        .as_ref()
         .map_or(String::new(), |key| format!("X-Server-Key: {key}\r\n"));
     let link = if order.is_link { "X-Link: 1\r\n" } else { "" };
     let head = format!(
