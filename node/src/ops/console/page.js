@@ -313,7 +313,7 @@ function show(look) {
     worker.region,
     worker.source_address,
     worker.sidecar_version,
-    worker.attached_at.join(", "),
+    worker.attached_at.length > 2 ? `${worker.attached_at.length} nodes` : worker.attached_at.join(", "),
     worker.round_trip_ms === null ? "" : trip(Math.max(100, 1000 * worker.round_trip_ms)),
     count(worker.resumed_tunnels),
     id(worker.id),
