@@ -20,7 +20,7 @@ class Browser:
 
     def create_link(self, command: str) -> str:
         """The link that an operator's command prints."""
-        return shell(command, self.deployment.operator).strip()
+        return shell(command, self.deployment.base).strip()
 
     def open_link(self, profile: Any, command: str) -> Any:
         """Opens a new link, and returns the page."""

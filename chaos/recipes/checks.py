@@ -61,7 +61,7 @@ def jupyter(chromium: browser.Browser, command: str) -> None:
         link = chromium.create_link(command.replace("--subject ada", f"--subject {user}"))
         page = chromium.open(chromium.profile(), link)
         require(kernels(page) == [], f"{user} finds the kernels {kernels(page)}")
-        output = run_cell(page, "import glob, os; print(6 * 7, glob.glob('*.ipynb'), 'PONTOON_WORKER_KEY' in os.environ)")
+        output = run_cell(page, "import glob, os; print(6 * 7, glob.glob('*.ipynb'), 'PONTOON_WORKER_TOKEN' in os.environ)")
         require(output == "42 ['Untitled.ipynb'] False", f"the cell of {user} printed {output!r}")
         return link, page
 
@@ -126,10 +126,7 @@ CHECKS = {
     ),
     "Ollama": Check(
         ["ollama", "model"],
-        {
-            "openai_client.py": r"(?s)(?=.*^smollm2:135m [^\n]*Paris)(?=.*^tiny:latest [^\n]*Paris)",
-            "Client": r"(?s)^tiny:latest .*Paris.*403\Z",
-        },
+        {"Client": r"(?s)^tiny:latest .*Paris.*200 200 200 403 \Z"},
         served="/v1/chat/completions",
         users=1,
     ),
@@ -140,7 +137,7 @@ CHECKS = {
         {"client.py": MCP_OUTPUT, "client.mjs": MCP_OUTPUT},
         served='POST /mcp HTTP/1.1" 200',
         users=4,
-        operator='pontoon version set "$VERSION" --slots 2',
+        operator="pontoon version set tools/v1 --slots 2",
     ),
     "JupyterLab": Check(in_browser=jupyter, served="Kernel started"),
     "marimo": Check(in_browser=marimo),
@@ -152,8 +149,8 @@ CHECKS = {
 }
 
 
-def run(deployment: Deployment, setup: Section, section: Section, check: Check) -> None:
-    deployment.operate(setup.blocks["Operator"] + section.blocks["Operator"] + check.operator)
+def run(deployment: Deployment, section: Section, check: Check) -> None:
+    deployment.operate(section.blocks["Operator"] + check.operator)
     deployment.start_workers(section)
     clients = {label for label in section.blocks if "client" in label.lower()}
     require(clients == check.outputs.keys(), f"the page has the clients {clients}, and the check has {set(check.outputs)}")

@@ -1,9 +1,8 @@
 """The cluster that docs/guides/recipes.md assumes, and two worker machines. Runs as the first process of new namespaces."""
 
-import hashlib
 import json
 import os
-import secrets
+import re
 import subprocess
 import time
 from collections.abc import Callable
@@ -18,38 +17,26 @@ ADDRESS = "10.0.0.1"
 WORKERS = ["worker-1", "worker-2"]
 CLIENT = "client"
 
-# The operator's variables that workers get. Clients get the other keys.
-WORKER_KEYS = ("PONTOON_WORKER_KEY", "MCP_STATE_KEY")
+# The operator's variables that each side gets.
+WORKER_KEYS = ("PONTOON_WORKER_TOKEN", "MCP_STATE_KEY", "RAY_AUTH_TOKEN")
+CLIENT_KEYS = ("API_KEY", "CHAT_KEY", "BACKEND_KEY", "RAY_AUTH_TOKEN")
 
 # The timeout of a command, and of a program's start, in seconds.
 TIMEOUT = 180
 
-NODE = f"""
-name = "node-1"
-region = "eu"
-data_dir = "data"
-
-[cluster]
-name = "dev"
-join_token_file = "join-token"
-admin_token_sha256 = "ADMIN_HASH"
-members = [{{ name = "node-1", region = "eu", peer = "{ADDRESS}:10085" }}]
-
-[listen]
-client_tls = "{ADDRESS}:443"
-worker = "{ADDRESS}:10086"
-peer = "{ADDRESS}:10085"
-
-[clients]
-function_domain = "{DOMAIN}"
-
-[tls]
-ca_file = "ca/ca.pem"
-cert_file = "node.pem"
-key_file = "node.key"
-client_cert_file = "node.pem"
-client_key_file = "node.key"
+# As root, `pontoon init` writes /etc/pontoon and /var/lib/pontoon. The overlays keep those writes in the mount namespace.
+OVERLAYS = """
+mkdir overlays
+mount -t tmpfs tmpfs overlays
+for directory in /etc /var/lib; do
+    own=$PWD/overlays$directory
+    mkdir -p "$own/upper" "$own/work"
+    mount -t overlay overlay -o "lowerdir=$directory,upperdir=$own/upper,workdir=$own/work" "$directory"
+done
 """
+
+# No CA can reach these namespaces, and the node is a child of the test.
+PUBLIC_FLAGS, PRIVATE_FLAGS = "--acme you@example.com --start", "--client-port 443"
 
 # The variables in which OpenSSL, requests, curl, gRPC and Node look for CAs.
 CA_VARIABLES = ["SSL_CERT_FILE", "REQUESTS_CA_BUNDLE", "CURL_CA_BUNDLE", "GRPC_DEFAULT_SSL_ROOTS_FILE_PATH", "NODE_EXTRA_CA_CERTS"]
@@ -74,7 +61,7 @@ def wait_until(what: str, condition: Callable[[], object]) -> None:
 def shell(script: str, environment: dict[str, str], directory: Path = Path()) -> str:
     """Runs a script that must succeed, and returns its standard output."""
     command = ["bash", "-eo", "pipefail", "-c", script]
-    result = subprocess.run(command, env=environment, cwd=directory, capture_output=True, text=True, timeout=TIMEOUT, check=False)
+    result = subprocess.run(command, env=environment, cwd=directory, input="", capture_output=True, text=True, timeout=TIMEOUT, check=False)
     require(result.returncode == 0, f"exit code {result.returncode} of:\n{script}\n{result.stdout}{result.stderr[-3000:]}")
     return result.stdout
 
@@ -87,6 +74,7 @@ class Machines:
         Path("bin").mkdir()
         Path("bin/pontoon").symlink_to(binary)
         self.base = {"PATH": f"{self.root}/bin{os.pathsep}{programs.path(installations)}", "HOME": str(self.root), "PYTHONUNBUFFERED": "1"}
+        shell(OVERLAYS, self.base)
         self._create_network(host)
 
     def _create_network(self, host: str) -> None:
@@ -141,45 +129,47 @@ class Machines:
 class Deployment(Machines):
     """The machines with a running node."""
 
-    def __init__(self, binary: Path, programs: Programs, installations: list[str]) -> None:
+    def __init__(self, binary: Path, programs: Programs, installations: list[str], setup: Section, settings: str = "") -> None:
         super().__init__(binary, programs, installations, API)
-        self.base["PONTOON_CA_FILE"] = f"{self.root}/ca/ca.pem"
-        self.operator = {**self.base, "PONTOON_TOKEN": secrets.token_hex(32), "PONTOON_ENDPOINT": "https://127.0.0.1:10080"}
         # The keys that the operator's commands have created.
         self.keys: dict[str, str] = {}
-        self._start_node()
+        require(PUBLIC_FLAGS in setup.blocks["Server"], f"the server's block lacks {PUBLIC_FLAGS}")
+        shell(setup.blocks["Server"].replace(PUBLIC_FLAGS, PRIVATE_FLAGS), self.base)
+        shell('echo "whsec_$(openssl rand -base64 32)" >/etc/pontoon/webhook-secret', self.base)
+        self.ca_file = "/etc/pontoon/ca.pem"
+        self._start_node(settings)
 
-    def _start_node(self) -> None:
-        shell(f"pontoon cert ca --out ca; pontoon cert node --ca ca --name node-1 --out . --san {ADDRESS} --san {API} --san '*.{DOMAIN}'", self.base)
-        Path("join-token").write_text(secrets.token_hex(32))
-        Path("node.toml").write_text(NODE.replace("ADMIN_HASH", hashlib.sha256(self.operator["PONTOON_TOKEN"].encode()).hexdigest()))
+    def _start_node(self, settings: str) -> None:
+        with Path("/etc/pontoon/node.toml").open("a") as config:
+            config.write(f"\n{settings}")
         with Path("node.log").open("w") as log:
-            node = subprocess.Popen(["pontoon", "node", "--config", "node.toml"], env=self.base, stdout=log, stderr=log)
+            node = subprocess.Popen(["pontoon", "node", "--config", "/etc/pontoon/node.toml"], env=self.base, stdout=log, stderr=log)
 
         def is_healthy() -> bool:
             require(node.poll() is None, f"the node has exited:\n{Path('node.log').read_text()}")
-            return subprocess.run(["pontoon", "cluster", "health"], env=self.operator, capture_output=True, check=False).returncode == 0
+            return subprocess.run(["pontoon", "cluster", "health"], env=self.base, capture_output=True, check=False).returncode == 0
 
         wait_until("the node is healthy", is_healthy)
 
     def rows(self, noun: str) -> list[dict[str, object]]:
-        listed: list[dict[str, object]] = json.loads(shell(f"pontoon {noun} list -o json", self.operator))
+        listed: list[dict[str, object]] = json.loads(shell(f"pontoon {noun} list -o json", self.base))
         return listed
 
     def operate(self, script: str) -> None:
-        """Runs an operator's commands, keeps the variables that end in _KEY, and adds the hosts of new functions."""
-        shell(f"set -a\n{script}\nenv >variables", self.operator)
+        """Runs an operator's commands, keeps their keys, and adds the hosts of new functions."""
+        output = shell(f"set -a\n{script}\nenv >variables", self.base)
+        for name, prefix in [("PONTOON_WORKER_TOKEN", "pnt_j_"), ("API_KEY", "pnt_c_")]:
+            self.keys[name] = re.findall(rf"{prefix}[\w-]+", output)[0]
         variables = (line.partition("=") for line in Path("variables").read_text().splitlines())
-        self.keys |= {name: value for name, _, value in variables if name.endswith("_KEY")}
+        self.keys |= {name: value for name, _, value in variables if name in WORKER_KEYS + CLIENT_KEYS}
         with Path("hosts").open("a") as hosts:
-            hosts.writelines(f"{ADDRESS} {row['id']}.{DOMAIN} {row['name']}.{DOMAIN}\n" for row in self.rows("function"))
+            hosts.writelines(f"{ADDRESS} {row['id']}.{DOMAIN}\n" for row in self.rows("function"))
 
     def start_workers(self, section: Section) -> None:
         """Runs the workers' block on both machines, and waits until they are ready."""
         expected = len(self.rows("worker")) + len(WORKERS)
         keys = {name: value for name, value in self.keys.items() if name in WORKER_KEYS}
-        variables = {**keys, "NODES": f"{ADDRESS}:10086", "REGION": "eu"}
-        sidecars = [self.start(name, section.blocks["Each worker"], variables, section.files()) for name in WORKERS]
+        sidecars = [self.start(name, section.blocks["Each worker"], keys, section.files()) for name in WORKERS]
 
         def are_ready() -> bool:
             require(all(sidecar.poll() is None for sidecar in sidecars), f"a sidecar has exited:\n{self.worker_logs()[0][-2000:]}")
@@ -192,8 +182,8 @@ class Deployment(Machines):
 
     def run_client(self, section: Section, label: str) -> str:
         """Runs a client's block, and returns its output."""
-        keys = {name: value for name, value in self.keys.items() if name not in WORKER_KEYS}
-        environment = {**self.base, **keys, **dict.fromkeys(CA_VARIABLES, self.base["PONTOON_CA_FILE"])}
+        keys = {name: value for name, value in self.keys.items() if name in CLIENT_KEYS}
+        environment = {**self.base, **keys, **dict.fromkeys(CA_VARIABLES, self.ca_file), "PONTOON_CA_FILE": self.ca_file}
         runners = {".py": f"python {label}", ".mjs": f"node {label}"}
         script = runners.get(Path(label).suffix, section.blocks[label])
         return shell(script, environment, self.root / CLIENT)

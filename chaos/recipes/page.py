@@ -7,7 +7,7 @@ from pathlib import Path
 PAGE = Path(__file__).resolve().parents[2] / "docs/guides/recipes.md"
 
 # The first lines of shell blocks. That of any other block is a file name.
-ROLES = ("Operator", "Each worker", "Client", "Link")
+ROLES = ("Server", "Operator", "Each worker", "Client", "Link")
 
 # The beginnings of sections that no check runs.
 UNCHECKED = ("*Untested.*", "*Tested by hand")
@@ -31,7 +31,7 @@ def read() -> dict[str, Section]:
         blocks: dict[str, str] = {}
         for language, code in re.findall(r"^```(\w*)\n(.*?)^```$", text, re.DOTALL | re.MULTILINE):
             label = code.split("\n", 1)[0].lstrip("#/ ")
-            is_valid = label in ROLES if language == "sh" else re.fullmatch(r"\w+\.(py|mjs)", label)
+            is_valid = label in ROLES if language == "sh" else re.fullmatch(r"\w+\.(py|mjs|toml)", label)
             if not is_valid or label in blocks:
                 raise ValueError(f"{PAGE}, {title}: {label!r} must be unique, and a file name or one of {ROLES}")
             blocks[label] = code

@@ -1,4 +1,4 @@
-"""Runs the three commands of README.md as printed, in front of a real LLM server, and calls each model that Pontoon lists."""
+"""Runs the three commands of the first cluster as printed, without a public CA, in front of a real LLM server, and calls each model that Pontoon lists."""
 
 import json
 import re
@@ -8,20 +8,9 @@ from pathlib import Path
 from deployment import WORKERS, Failure, Machines, require, shell, wait_until
 from programs import HERE, Programs
 
-README = HERE.parents[1] / "README.md"
+PAGE = HERE.parents[1] / "docs/get-started/3-deploy.md"
 HOST = "gw.example.com"
 SIDECAR = "pontoon sidecar --worker"
-
-# As root, `pontoon init` writes /etc/pontoon and /var/lib/pontoon. The overlays keep those writes in the mount namespace.
-OVERLAYS = """
-mkdir overlays
-mount -t tmpfs tmpfs overlays
-for directory in /etc /var/lib; do
-    own=$PWD/overlays$directory
-    mkdir -p "$own/upper" "$own/work"
-    mount -t overlay overlay -o "lowerdir=$directory,upperdir=$own/upper,workdir=$own/work" "$directory"
-done
-"""
 
 CLIENT = """
 import json
@@ -38,7 +27,7 @@ print(json.dumps({model.id: ask(model.id).choices[0].message.content for model i
 class Server:
     # The names in `programs` that it needs besides Python.
     installations: list[str]
-    # Serves on the README's port.
+    # Serves on the page's port.
     command: str
     models: set[str]
 
@@ -51,9 +40,9 @@ SERVERS = {
 
 def commands() -> list[str]:
     """The lines of the first block that starts a sidecar."""
-    blocks: list[str] = re.findall(r"^```sh\n(.*?)^```$", README.read_text(), re.DOTALL | re.MULTILINE)
+    blocks: list[str] = re.findall(r"^```sh\n(.*?)^```$", PAGE.read_text(), re.DOTALL | re.MULTILINE)
     lines = next((block.splitlines() for block in blocks if SIDECAR in block), [])
-    require(len(lines) == 3, f"{README} needs a block of three commands with `{SIDECAR}`")
+    require(len(lines) == 3, f"{PAGE} needs a block of three commands with `{SIDECAR}`")
     return lines
 
 
@@ -65,7 +54,6 @@ def find(pattern: str, published: str) -> str:
 
 def run(binary: Path, programs: Programs, installations: list[str], server: Server) -> None:
     init, publish, sidecar = commands()
-    shell(OVERLAYS, {"PATH": programs.path([])})
     machines = Machines(binary, programs, installations, HOST)
     try:
         shell(init, machines.base)

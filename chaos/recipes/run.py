@@ -10,6 +10,7 @@ import time
 from pathlib import Path
 
 import checks
+import on_demand
 import page
 import readme
 import siblings
@@ -36,10 +37,14 @@ def run_inside(binary: Path, programs: Programs, name: str) -> int:
         if name in readme.SERVERS:
             readme.run(binary, programs, installations(name), readme.SERVERS[name])
         elif name == COOKIES:
-            siblings.run(Deployment(binary, programs, installations(name)), sections["Setup"])
+            siblings.run(Deployment(binary, programs, installations(name), sections["Setup"]))
         else:
-            deployment = Deployment(binary, programs, installations(name))
-            checks.run(deployment, sections["Setup"], sections[name], checks.CHECKS[name])
+            section = sections[name]
+            deployment = Deployment(binary, programs, installations(name), sections["Setup"], section.blocks.get("node.toml", ""))
+            if name == on_demand.TITLE:
+                on_demand.run(deployment, section)
+            else:
+                checks.run(deployment, section, checks.CHECKS[name])
     except Failure as failure:
         print(failure)
         return 1
@@ -69,7 +74,7 @@ def run_isolated(binary: Path, programs: Programs, name: str) -> bool:
 
 
 def main() -> int:
-    known = [*checks.CHECKS, *readme.SERVERS, COOKIES]
+    known = [*checks.CHECKS, on_demand.TITLE, *readme.SERVERS, COOKIES]
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("recipes", nargs="*", metavar="RECIPE", help=f"[all]: {', '.join(known)}")
     parser.add_argument("--pontoon", type=Path, default="target/release/pontoon", help="the binary under test [%(default)s]")
@@ -90,7 +95,7 @@ def main() -> int:
         parser.error("namespaces need root")
     sections = page.read()
     untested = [title for title, section in sections.items() if section.is_untested]
-    if mismatch := sections.keys() ^ {"Setup", *untested, *checks.CHECKS}:
+    if mismatch := sections.keys() ^ {"Setup", on_demand.TITLE, *untested, *checks.CHECKS}:
         parser.error(f"each section of {page.PAGE} needs a check, or one of {page.UNCHECKED}: {', '.join(mismatch)}")
     names = options.recipes or known
     failed = [name for name in names if not run_isolated(binary, programs, name)]

@@ -61,12 +61,10 @@ def send_all(page: Any, base: str, is_own: bool) -> None:
         require(statuses[urls[url]] == (200 if is_own else 401), f"{url} got status {statuses[urls[url]]}")
 
 
-def run(deployment: Deployment, setup: Section) -> None:
+def run(deployment: Deployment) -> None:
     for port, name in enumerate(["first", "sibling"], 8000):
-        # The tenant exists after the first round.
-        script = setup.blocks["Operator"] if name == "first" else setup.blocks["Operator"].replace("pontoon tenant create acme", "")
-        deployment.operate(f"{script}\ndeploy {name} --slots 50 --forward-credentials")
-        sidecar = f'pontoon sidecar --nodes "$NODES" --region eu --worker 127.0.0.1:{port} -- python {HERE}/recorder.py {port}'
+        deployment.operate(f"pontoon publish {name} --slots 50 --forward-credentials")
+        sidecar = f"pontoon sidecar --worker 127.0.0.1:{port} -- python {HERE}/recorder.py {port}"
         deployment.start_workers(Section(False, {"Each worker": sidecar}))
 
     with browser.start(deployment) as chromium:
