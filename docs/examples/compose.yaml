@@ -7,7 +7,7 @@
 #   PONTOON_WORKER_TOKEN=... docker compose up --detach
 #   docker compose exec ollama ollama pull smollm2:135m
 #
-# docs/get-started/install.md shows how to load Pontoon's image.
+# docs/get-started/2-install.md shows how to load Pontoon's image.
 services:
   ollama:
     image: docker.io/ollama/ollama

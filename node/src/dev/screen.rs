@@ -130,7 +130,7 @@ fn write(out: &mut String, ready: &Ready, layout: &Layout, program: &Path) -> st
     )?;
     write!(
         out,
-        "# To call it from Python, see docs/get-started/first-steps.md"
+        "# To call it from Python, see docs/get-started/1-try-locally.md"
     )
 }
 

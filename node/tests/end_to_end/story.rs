@@ -1,4 +1,4 @@
-//! Tests a new user's first steps: runs the walkthrough of `docs/get-started/first-steps.md`, client snippets and the commands
+//! Tests a new user's first steps: runs the walkthrough of `docs/get-started/1-try-locally.md`, client snippets and the commands
 //! that `pontoon dev` prints, exactly as written. Also tests the built-in client, and the link faults and delays of
 //! `pontoon dev`.
 
@@ -14,8 +14,8 @@ use std::time::Duration;
 
 /// The Python program of that page.
 fn page_program() -> String {
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/get-started/first-steps.md");
-    let page = fs::read_to_string(page).expect("docs/get-started/first-steps.md");
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/get-started/1-try-locally.md");
+    let page = fs::read_to_string(page).expect("docs/get-started/1-try-locally.md");
     let (_, rest) = page
         .split_once("```python\n")
         .expect("the page has a program");

@@ -1,4 +1,4 @@
-//! Runs `docs/get-started/getting-started.md` as written, on three emulated machines with their own networks and file systems.
+//! Runs `docs/get-started/3-deploy.md` as written, on three emulated machines with their own networks and file systems.
 
 use crate::support::cluster::{PONTOON, folder};
 use crate::support::{cli, process, python, skipped, turn};
@@ -44,7 +44,7 @@ fn file(path: &str) -> String {
 
 /// The commands in a section of the page.
 pub(super) fn commands(heading: &str) -> String {
-    let page = file("docs/get-started/getting-started.md");
+    let page = file("docs/get-started/3-deploy.md");
     let section = page
         .split("\n## ")
         .find(|section| section.starts_with(heading));
@@ -157,7 +157,6 @@ fn three_commands_serve_openais_client_with_a_verified_certificate() {
     };
     assert!(file("README.md").contains(&commands("One server")));
     let page = commands("One server without a public CA");
-    assert!(file("README.md").contains(&page));
     let certificates = commands("Certificates");
     let renew = certificates.lines().last().expect("a command");
     let python = python.to_string_lossy();

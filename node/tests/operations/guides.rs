@@ -21,14 +21,14 @@ use std::process::Command;
 /// The timeout of one page. The slowest takes a few seconds on an idle machine.
 const SECONDS_MAX: &str = "90";
 
-/// First lines of blocks that are only parsed. `chaos/recipes` runs the last two.
-const PARSED_BLOCKS: [&str; 3] = ["# Needs ", "# Each worker\n", "# Client\n"];
+/// First lines of blocks that are only parsed. `chaos/recipes` runs all but the first.
+const PARSED_BLOCKS: [&str; 4] = ["# Needs ", "# Server\n", "# Each worker\n", "# Client\n"];
 
 /// A page that is only parsed, because [`super::getting_started`] runs it on three machines.
-const PARSED_PAGE: &str = "getting-started.md";
+const PARSED_PAGE: &str = "3-deploy.md";
 
 /// This page kills a node, so it runs last.
-const LAST_PAGE: &str = "first-steps.md";
+const LAST_PAGE: &str = "1-try-locally.md";
 
 /// Stops at the first error, traces commands to stderr, and ends the script's background jobs with it.
 const PROLOGUE: &str = "set -ex\ntrap 'kill -KILL $(jobs -p) 2>/dev/null || true' EXIT\n";
@@ -82,7 +82,7 @@ fn parser(line: &str) -> Option<String> {
     let (before, arguments) = line.split_once("pontoon ")?;
     let before = before.trim_start();
     let is_command = before.is_empty() || before.starts_with("PONTOON_") || before.ends_with("; ");
-    let ends = [" #", " -- ", " |", " >", ") &"];
+    let ends = [" #", " -- ", " |", " >", ") &", " &"];
     let end = ends.iter().filter_map(|end| arguments.find(end)).min();
     let arguments = &arguments[..end.unwrap_or(arguments.len())];
     // Variables and substitutions have no values here.
