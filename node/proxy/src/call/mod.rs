@@ -110,7 +110,6 @@ pub(crate) fn serve<J: SessionService>(
     let open = connection.begin_call();
     let gauge = cx.counters.calls.enter();
     tasks::boxed(|| async move {
-        let _gauge = gauge;
         let mut exchange = Exchange::new(body, responder, connection.held.clone());
         let is_unhealthy = || cx.is_unhealthy();
         let is_serving = |draining: &Draining, cx: &Context<J>| {
@@ -192,6 +191,7 @@ pub(crate) fn serve<J: SessionService>(
         );
         exchange.finish();
         open.end(is_abandoned, cx.limits.resets_max);
+        drop(gauge);
     })
 }
 

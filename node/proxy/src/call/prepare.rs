@@ -48,7 +48,7 @@ pub(super) struct Prepared<M: SessionHandle> {
     pub(super) request: CallRequest,
     pub(super) caller: Caller,
     pub(super) terms: Terms,
-    pub(super) upgrade: Option<Upgrade>,
+    pub(super) upgrade: Option<Box<Upgrade>>,
     pub(super) ends: Ends,
 }
 
@@ -69,7 +69,7 @@ impl<'a, J: SessionService> Call<'a, J> {
         can_upgrade: bool,
         has_body: bool,
     ) -> Result<Next<J::Handle>, CallError> {
-        let upgrade = Upgrade::wanted(self.parts, can_upgrade, random::bytes)?;
+        let upgrade = Upgrade::wanted(self.parts, can_upgrade, random::bytes)?.map(Box::new);
         if self.is_probe
             && let Some(is_serving) = Box::pin(self.probe(head)).await
         {

@@ -19,6 +19,7 @@ use pontoon_net::traces::{self, Span};
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::{FunctionId, RequestId, VersionId};
 use pontoon_proto::trace::Trace;
+use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -71,7 +72,7 @@ pub(crate) struct AccessLog {
     pub(crate) grpc_status: Option<u8>,
     pub(crate) attempts: u32,
     /// The number of the last attempt's tunnel, as in that tunnel's own log line.
-    pub(crate) tunnel: Option<u64>,
+    tunnel: Option<NonZeroU64>,
     span: Span,
 }
 
@@ -146,7 +147,7 @@ impl AccessLog {
     /// Records an attempt over `tunnel`, and propagates the call's span to the worker in `headers`.
     pub(crate) fn sent(&mut self, tunnel: u64, headers: &mut HeaderMap) {
         self.attempts += 1;
-        self.tunnel = Some(tunnel);
+        self.tunnel = NonZeroU64::new(tunnel);
         if self.attempts == 1 {
             self.queued = self.admitted_at.map(|at| at.elapsed());
             let mut span = self.span.first_part("tunnel");
