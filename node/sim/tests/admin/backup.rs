@@ -1,6 +1,7 @@
 //! Tests of catalog backups: `pontoon cluster export`, periodic exports, and `pontoon cluster import` into a new cluster.
 
 use crate::admin::support::{assert_contains, create_key, error_text, fails, single_node, text};
+use crate::calls::support::{Fixture, Llm, ONE_NODE};
 use pontoon_ctl::exit::Code;
 use pontoon_sim::{Client, Cluster, Function, Node, Sidecar, Sim, millis, run, secs};
 use serde_json::{Value, json};
@@ -289,5 +290,29 @@ fn export_without_quorum_requires_stale_flag() {
             serde_json::from_slice(&fs::read(&file).expect("a file")).expect("JSON");
         assert_eq!(content["stale"], true);
         assert_eq!(content["tenants"][0]["id"], text(&tenant["id"]));
+    });
+}
+
+#[test]
+fn c_sch_5_models_are_remembered_after_an_import() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let function = fixture
+            .create("llm", &["--api", "openai", "--models", "auto"])
+            .await;
+        let _workers = (
+            Llm::attach(&fixture, &function, "w1", &["a", "b"]).await,
+            Llm::attach(&fixture, &function, "w2", &["b", "c"]).await,
+        );
+        let file = path(&sim, "catalog.json");
+        fixture.admin(&["cluster", "export", &file]).await;
+        fixture.nodes[0].kill();
+        let (_cluster, node) = new_cluster(&sim, "eu").await;
+        node.admin(&["cluster", "import", &file]).await;
+        sim.advance(secs(20)).await;
+        assert_eq!(
+            node.admin(&["version", "list"]).await[0]["remembered_models"],
+            json!(["a", "b", "c"])
+        );
     });
 }

@@ -6,11 +6,11 @@
 use pontoon_proto::id::{FunctionId, TenantId, VersionId};
 use pontoon_raft::catalog::command::VersionState;
 use pontoon_raft::catalog::command::{self, Limit, Limited, TrustRules, TrustedParty};
-use pontoon_raft::catalog::{Catalog, KeyHash, KeySpec, Regions, VersionSpec};
-use pontoon_raft::machine::{self, ACCESS_FORMAT, SETTINGS_FORMAT};
+use pontoon_raft::catalog::{Catalog, KeyHash, KeySpec, Model, Regions, VersionSpec, base_name};
+use pontoon_raft::machine::{self, ACCESS_FORMAT, SCHEDULER_FORMAT, SETTINGS_FORMAT};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The newest format that this build reads. An export is written in the oldest format that has its settings: 0.2.0 reads 1, 0.3.0
 /// reads 2, and 0.4.0 reads 3.
@@ -73,6 +73,9 @@ pub(super) struct Export {
     pub(super) functions: Vec<Function>,
     pub(super) versions: Vec<VersionSpec>,
     pub(super) keys: Vec<KeySpec>,
+    /// The models that workers have listed, so that their calls wait after an import (C-SCH-5).
+    #[serde(default)]
+    pub(super) models: Vec<(VersionId, Model)>,
 }
 
 /// An exported tenant.
@@ -141,6 +144,19 @@ impl Function {
     }
 }
 
+/// Each version's listed and remembered models, without duplicates.
+fn models(catalog: &Catalog) -> Vec<(VersionId, Model)> {
+    let versions = catalog
+        .versions_with_models()
+        .filter(|_| catalog.format() >= SCHEDULER_FORMAT);
+    let all = versions.flat_map(|(id, models)| {
+        models
+            .entries()
+            .map(move |model| ((id, base_name(&model.id)), (id, model.clone())))
+    });
+    BTreeMap::from_iter(all).into_values().collect()
+}
+
 impl Export {
     /// Exports all records of a catalog.
     pub(super) fn of(catalog: &Catalog, cluster: String, time: String, stale: bool) -> Export {
@@ -159,6 +175,7 @@ impl Export {
                 .collect(),
             versions: versions.map(|one| catalog.version_spec(one)).collect(),
             keys: catalog.keys().map(|one| catalog.key_spec(one)).collect(),
+            models: models(catalog),
         }
     }
 
@@ -168,7 +185,8 @@ impl Export {
         let has_aliases = self.functions.iter().any(|one| !one.aliases.is_empty());
         let formats = (self.versions.iter().map(VersionSpec::format))
             .chain(self.keys.iter().map(KeySpec::format))
-            .chain((has_rules || has_aliases).then_some(ACCESS_FORMAT));
+            .chain((has_rules || has_aliases).then_some(ACCESS_FORMAT))
+            .chain((!self.models.is_empty()).then_some(SCHEDULER_FORMAT));
         export_format(formats.max().unwrap_or(SETTINGS_FORMAT))
     }
 
@@ -186,6 +204,9 @@ impl Export {
         text += &list("functions", &self.functions)?;
         text += &list("versions", &self.versions)?;
         text += &list("keys", &self.keys)?;
+        if !self.models.is_empty() {
+            text += &list("models", &self.models)?;
+        }
         let end = end(&text);
         Ok(text + "  " + &end)
     }

@@ -8,11 +8,12 @@
 
 use super::file::{self, Export};
 use crate::admin::steps::Steps;
-use pontoon_proto::id::{FunctionId, TenantId, VersionId};
+use pontoon_proto::id::{FunctionId, TenantId, VersionId, WorkerId};
+use pontoon_proto::{MODEL_LIST_BYTES_MAX, MODELS_MAX};
 use pontoon_raft::catalog::command::{
     Command, Function, KeyKind, Limit, LimitChange, Limited, Reply, Setting, Tenant, VersionState,
 };
-use pontoon_raft::catalog::{Catalog, KeySpec, Regions, SpecError, VersionSpec};
+use pontoon_raft::catalog::{Catalog, KeySpec, Model, Regions, SpecError, VersionSpec};
 use pontoon_raft::machine::Machine as _;
 use serde::Serialize;
 use serde_json::Value;
@@ -106,6 +107,9 @@ impl Planner {
         }
         for key in &export.keys {
             self.key(key);
+        }
+        for models in export.models.chunk_by(|one, next| one.0 == next.0) {
+            self.models(models);
         }
         for (region, count) in std::mem::take(&mut self.regions) {
             let known: Vec<&str> = self
@@ -235,6 +239,35 @@ impl Planner {
         }
         if self.add("version", version.id.0, group) {
             self.plan.versions += 1;
+        }
+    }
+
+    /// Adds the models of a version that has none yet. They belong to workers that don't exist, so the leader remembers them as
+    /// those of departed ones.
+    fn models(&mut self, models: &[(VersionId, Model)]) {
+        let version = models[0].0;
+        if self
+            .catalog
+            .models(version)
+            .is_none_or(|known| known.is_started())
+        {
+            return;
+        }
+        let mut size = 0;
+        let lists = models.chunk_by(|one, next| {
+            size += one.1.entry.len();
+            let fits = size + next.1.entry.len() <= MODEL_LIST_BYTES_MAX;
+            size *= usize::from(fits);
+            fits
+        });
+        for (number, list) in lists.flat_map(|list| list.chunks(MODELS_MAX)).enumerate() {
+            let command = Command::ListModels {
+                version,
+                worker: WorkerId(Uuid::from_u128(number as u128)),
+                list: Some(list.iter().map(|(_, model)| model.clone()).collect()),
+                gone: Vec::new(),
+            };
+            self.add("version", version.0, vec![command]);
         }
     }
 
