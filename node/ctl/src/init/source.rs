@@ -9,6 +9,7 @@ use crate::reply::note;
 use pontoon_net::text;
 use pontoon_net::tls::make::Authority;
 use pontoon_net::tls::public::Certified;
+use pontoon_net::tls::renewal;
 use pontoon_proto::key;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -79,6 +80,7 @@ impl Source {
                 )));
             }
         }
+        source.use_renewal(&own.join(&source.config().data_dir));
         let ca_keys = [directory.join("ca/ca.key"), own.join("ca.key")]
             .into_iter()
             .chain(source.config().tls.ca_key_file.clone());
@@ -95,6 +97,15 @@ impl Source {
             ));
         }
         Ok(source)
+    }
+
+    /// Replaces the node's certificate with the one that it serves, which has the names that it has added since.
+    fn use_renewal(&mut self, data_dir: &Path) {
+        let configured = self.file(NamedFile::Cert).to_owned();
+        if let Some(renewed) = renewal::stored_pem(&data_dir.join(renewal::STORE), &configured) {
+            let copies = self.files.values_mut().filter(|pem| **pem == configured);
+            copies.for_each(|pem| pem.clone_from(&renewed));
+        }
     }
 
     /// Reads only the configuration in a directory.

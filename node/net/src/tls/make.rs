@@ -167,7 +167,11 @@ pub fn node(
 }
 
 /// Makes another certificate for a node's existing key, which is PEM. `names` are all of its names.
-pub(super) fn renew(
+///
+/// # Errors
+///
+/// If the key or a name is invalid.
+pub fn renew(
     authority: &Authority,
     subject: &str,
     names: &[String],

@@ -14,6 +14,16 @@ use std::path::{Path, PathBuf};
 use x509_parser::certificate::X509Certificate;
 use x509_parser::prelude::FromDer as _;
 
+/// The name of the renewed certificate in the data directory.
+pub const STORE: &str = "renewed.pem";
+
+/// The renewal in `store` of the configured certificate `pem`, if there is one. It has all names that the node has ever had.
+pub fn stored_pem(store: &Path, pem: &str) -> Option<String> {
+    let leaf = CertificateDer::from_pem_slice(pem.as_bytes()).ok()?;
+    stored(store, &parse(&leaf)?)?;
+    text::read(store).ok()
+}
+
 /// The files of the renewal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Renewal {
@@ -81,7 +91,7 @@ impl Renewal {
             return unchanged();
         };
         let original = Validity::of(&leaf);
-        let stored = self.stored(&leaf);
+        let stored = stored(&self.store, &leaf);
         let mut wanted = stored
             .as_ref()
             .map_or_else(|| names(&leaf), |(.., names)| names.clone());
@@ -135,22 +145,6 @@ impl Renewal {
         }
     }
 
-    /// The stored renewal of this certificate, with its validity and its names.
-    fn stored(
-        &self,
-        leaf: &X509Certificate<'_>,
-    ) -> Option<(CertificateDer<'static>, Validity, Vec<String>)> {
-        let der = CertificateDer::from_pem_file(&self.store).ok()?;
-        let stored = parse(&der)?;
-        let span = Validity::of(&stored);
-        let all = names(&stored);
-        let is_renewal = stored.public_key() == leaf.public_key()
-            && stored.issuer() == leaf.issuer()
-            && all.starts_with(&names(leaf))
-            && span.until >= Validity::of(leaf).until;
-        is_renewal.then(|| (der.clone(), span, all))
-    }
-
     fn store(&self, pem: &str) {
         let temporary = self.store.with_extension("new");
         let write = || {
@@ -174,6 +168,22 @@ impl Renewal {
         Authority::from_der(ca, &key)
             .map_err(|_| format!("{} is not the key of its CA", path.display()))
     }
+}
+
+/// The stored renewal of a certificate, with its validity and its names.
+fn stored(
+    store: &Path,
+    leaf: &X509Certificate<'_>,
+) -> Option<(CertificateDer<'static>, Validity, Vec<String>)> {
+    let der = CertificateDer::from_pem_file(store).ok()?;
+    let stored = parse(&der)?;
+    let span = Validity::of(&stored);
+    let all = names(&stored);
+    let is_renewal = stored.public_key() == leaf.public_key()
+        && stored.issuer() == leaf.issuer()
+        && all.starts_with(&names(leaf))
+        && span.until >= Validity::of(leaf).until;
+    is_renewal.then(|| (der.clone(), span, all))
 }
 
 fn parse<'a>(der: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>> {

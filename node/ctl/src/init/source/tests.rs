@@ -130,3 +130,30 @@ fn new_node_keeps_a_default_that_the_existing_one_states() {
     );
     assert!(source.private_ip().is_none() && source.known_nodes().is_empty());
 }
+
+#[test]
+fn o_bak_1_names_that_the_node_has_added_to_its_certificate_are_kept() {
+    let directory = directory();
+    let path = |name| directory.path().join(name);
+    let read = |name| fs::read_to_string(path(name)).unwrap();
+    let (authority, _) = Authority::find(&read("ca.pem"), &read("ca.key")).unwrap();
+    let validity = Validity::of_days(clock::unix_seconds(), 9);
+    let names = ["first.test", "second.test"].map(str::to_owned);
+    for (file, names) in [("node.pem", &names[..1]), (renewal::STORE, &names[..])] {
+        let certificate = make::renew(&authority, "one", names, &read("node.key"), validity);
+        fs::write(path(file), certificate.unwrap().pem()).unwrap();
+    }
+    fs::write(
+        path("node.toml"),
+        format!("data_dir = '.'\n{}", read("node.toml")),
+    )
+    .unwrap();
+    assert_eq!(
+        Source::read(directory.path())
+            .unwrap()
+            .secrets()
+            .unwrap()
+            .names,
+        names
+    );
+}
