@@ -60,11 +60,12 @@ pub(super) async fn keep(config: Arc<Config>, cluster: Cluster, peers: Peers) ->
             save(&config, peers.me().cluster, generation, state.clone()).await;
             cluster.follow_catalog(later);
         }
+        // The proposals below need the leader's address.
+        peers.set_addresses(places(&state, &config, &cluster, &peers, &mut addresses));
         if let Some(expelled) = expelled(&state, &config, &cluster) {
             if !expelled.removed || !removal.waits(&state, &cluster) {
                 return expelled;
             }
-            peers.set_addresses(places(&state, &config, &cluster, &peers, &mut addresses));
             wakes::pause(FOLLOW_EVERY).await;
             continue;
         }
@@ -90,7 +91,6 @@ pub(super) async fn keep(config: Arc<Config>, cluster: Cluster, peers: Peers) ->
                 .propose(Command::SetIncarnation(incarnation), FOLLOW_EVERY)
                 .await;
         }
-        peers.set_addresses(places(&state, &config, &cluster, &peers, &mut addresses));
         wakes::pause(FOLLOW_EVERY).await;
     }
 }

@@ -260,6 +260,10 @@ impl CatalogReplica for Replicas {
         self.freshness.stale()
     }
 
+    fn is_connected(&self) -> bool {
+        self.cluster.catalog().connected()
+    }
+
     fn is_withdrawn(&self) -> bool {
         self.isolation() == Isolation::Withdrawn
     }

@@ -445,7 +445,7 @@ fn tls(raw: &Raw) -> Result<Option<Tls>, ConfigError> {
             },
             renewal: Renewal {
                 ca_key: raw.tls.ca_key_file.clone(),
-                store: raw.data_dir.join("renewed.pem"),
+                store: raw.data_dir.join(pontoon_net::tls::renewal::STORE),
                 is_read_only: false,
                 names: names::advertised(raw),
             },

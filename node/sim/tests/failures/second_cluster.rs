@@ -263,11 +263,35 @@ fn o_wrn_1_health_names_a_held_format_and_settings_that_differ() {
             "{health}"
         );
         held.stop().await;
+        sim.advance(secs(10)).await;
+        let health = other.command(&["cluster", "health", "-o", "json"]).await;
+        let health = health.unwrap_or_else(|error| error.answer);
+        assert!(
+            health.contains("only n1 holds the stored format at 7"),
+            "{health}"
+        );
         held.set(
             "cluster.max_format",
             i64::from(pontoon_raft::machine::FORMAT),
         );
         // This waits for the newest format.
         cluster.start_all().await;
+    });
+}
+
+#[test]
+fn o_liv_2_restarted_founder_reaches_the_nodes_that_have_joined_immediately() {
+    run(async |sim| {
+        let grown = Grown::start(&sim).await;
+        grown.founder.stop().await;
+        drop(grown.founder.start());
+        sim.advance(secs(2)).await;
+        let listed = grown.founder.admin(&["node", "list"]).await;
+        let nodes = listed.as_array().expect("a list");
+        assert!(
+            nodes.iter().all(|node| node["reachable"] == true),
+            "{listed}"
+        );
+        await_readiness(&sim, &grown.founder, 200).await;
     });
 }
