@@ -39,7 +39,7 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 const HEAD_START: Duration = Duration::from_millis(250);
 
 /// How long an address that was left is tried after the others.
-const AVOID_FOR: Duration = Duration::from_secs(15);
+const AVOID_FOR: Duration = Duration::from_secs(60);
 
 /// The flow-control window of a stream: 20 MB/s at a round trip of 100 ms. That of the connection is large enough for 512 stalled
 /// streams.
@@ -215,6 +215,24 @@ struct State {
     failure: Option<(Instant, String)>,
 }
 
+impl State {
+    fn replace(&mut self, connection: Connection) -> Arc<Connection> {
+        if self
+            .current
+            .as_ref()
+            .is_some_and(|last| last.socket != connection.socket)
+        {
+            let address = connection.socket.map(tracing::field::display);
+            tracing::info!(
+                url = connection.url.origin(),
+                address,
+                "connected to another node"
+            );
+        }
+        self.current.insert(Arc::new(connection)).clone()
+    }
+}
+
 impl Nodes {
     pub(crate) fn new(urls: Vec<Url>, trust: Option<Trust>) -> Self {
         Self {
@@ -241,15 +259,32 @@ impl Nodes {
         let dialed = self.dial_any(&state.left).await;
         let connection =
             dialed.inspect_err(|cause| state.failure = Some((clock::now(), cause.clone())))?;
-        if last.is_some_and(|socket| socket != connection.socket) {
-            let address = connection.socket.map(tracing::field::display);
-            tracing::info!(
-                url = connection.url.origin(),
-                address,
-                "connected to another node"
-            );
-        }
-        Ok(state.current.insert(Arc::new(connection)).clone())
+        Ok(state.replace(connection))
+    }
+
+    /// A connection to the next node after `suspect`. Calls use it only after [`Nodes::adopt`].
+    pub(crate) async fn alternative(&self, suspect: &Connection) -> Result<Connection, String> {
+        let mut left = self.state.lock().await.left.clone();
+        left.insert(suspect.socket, clock::now());
+        let other = self.dial_any(&left).await?;
+        self.state
+            .lock()
+            .await
+            .left
+            .insert(other.socket, clock::now());
+        Ok(other)
+    }
+
+    pub(crate) async fn adopt(&self, connection: Connection) {
+        let state = &mut *self.state.lock().await;
+        state.left.remove(&connection.socket);
+        state.left.extend(
+            state
+                .current
+                .as_ref()
+                .map(|last| (last.socket, clock::now())),
+        );
+        state.replace(connection);
     }
 
     async fn dial_any(

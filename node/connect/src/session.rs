@@ -13,7 +13,7 @@ use pontoon_net::{clock, random};
 use pontoon_proto::connect::printable;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::head::{
-    ABSORB, CREDENTIAL, FUNCTION_ID, REQUEST_ID, SESSION_NAME, TIMEOUT, WINDOW,
+    ABSORB, CREDENTIAL, FUNCTION_ID, NO_QUORUM, REQUEST_ID, SESSION_NAME, TIMEOUT, WINDOW,
 };
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -25,6 +25,12 @@ const KEEP_INTERVAL: Duration = Duration::from_secs(4);
 
 /// How long the start, and each of those resumes, waits for a worker, as a `grpc-timeout`.
 const BRIEF_WAIT: HeaderValue = HeaderValue::from_static("2S");
+
+/// The timeout of a resume, whose node may have become unresponsive.
+const RESUME_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The number of nodes that the start tries while they respond with 503.
+const START_ATTEMPTS: usize = 8;
 
 /// The timeout for ending the session.
 const END_TIMEOUT: Duration = Duration::from_secs(15);
@@ -46,6 +52,14 @@ enum State {
     Named(HeaderValue),
     Stateless,
     Exiting,
+}
+
+/// How a node has responded to a resume, the worse first.
+#[derive(Clone, PartialEq, PartialOrd)]
+enum Kept {
+    /// The other nodes may reassign the slot.
+    WithoutQuorum,
+    WithQuorum,
 }
 
 /// The reason why a call was not sent.
@@ -102,7 +116,12 @@ impl Session {
     pub(crate) async fn start(&self) -> Result<String, CommandError> {
         let unreachable =
             |cause| CommandError::new(Code::Unreachable, format!("no node is reachable: {cause}"));
-        let response = self.open(Some(BRIEF_WAIT)).await.map_err(unreachable)?;
+        let mut response = self.open(Some(BRIEF_WAIT)).await.map_err(unreachable)?;
+        for _ in 1..START_ATTEMPTS {
+            if response.status() == StatusCode::SERVICE_UNAVAILABLE {
+                response = self.open(Some(BRIEF_WAIT)).await.map_err(unreachable)?;
+            }
+        }
         let is = |fault| is_message_of(response.body(), fault);
         let message = printable(&String::from_utf8_lossy(response.body()));
         if is(Fault::NoFunctionId) && !is(Fault::NoModel) {
@@ -255,10 +274,7 @@ impl Session {
             let reloaded = read_credential(self.identity.file.as_ref())
                 .map(|value| *self.identity.credential.lock() = value);
             let next = sleep(KEEP_INTERVAL);
-            let resumed = clock::within(KEEP_INTERVAL, self.resume())
-                .await
-                .unwrap_or_else(|| Err("timed out".to_owned()));
-            let error = resumed.and(reloaded).err();
+            let error = self.resume().await.and(reloaded).err();
             if let Some(cause) = error.as_ref().filter(|_| error != last_error) {
                 tracing::warn!(cause, "cannot keep the session or the credential; retrying");
             }
@@ -278,13 +294,30 @@ impl Session {
         }
     }
 
+    /// Resumes the session. If the current node fails to, or has no quorum, calls move to one that does better.
     async fn resume(&self) -> Result<(), String> {
         let Some(id) = self.open_id() else {
             return Ok(());
         };
-        let response = self
-            .request(Method::POST, "/", Some(&id), Some(BRIEF_WAIT))
-            .await?;
+        let current = self.nodes.connection().await?;
+        let here = self.resume_at(&current, id.clone()).await;
+        if here != Ok(Kept::WithQuorum)
+            && let Ok(other) = self.nodes.alternative(&current).await
+        {
+            let there = self.resume_at(&other, id).await;
+            if there.ok() > here.clone().ok() {
+                self.nodes.adopt(other).await;
+                return Ok(());
+            }
+        }
+        here.map(drop)
+    }
+
+    async fn resume_at(&self, connection: &Connection, id: HeaderValue) -> Result<Kept, String> {
+        let request = self.request_at(connection, Method::POST, "/", Some(&id), Some(BRIEF_WAIT));
+        let response = clock::within(RESUME_TIMEOUT, request)
+            .await
+            .ok_or("timed out")??;
         // A token for a name overrides the id, and gets a new session.
         let exists = expect_found(&response)? && response.headers().get(REQUEST_ID) == Some(&id);
         let state = &mut *self.state.lock();
@@ -306,7 +339,11 @@ impl Session {
             }
             _ => {}
         }
-        Ok(())
+        Ok(if response.headers().contains_key(NO_QUORUM) {
+            Kept::WithoutQuorum
+        } else {
+            Kept::WithQuorum
+        })
     }
 
     /// Ends the session, unless it has a name.
@@ -340,6 +377,22 @@ impl Session {
         id: Option<&HeaderValue>,
         wait: Option<HeaderValue>,
     ) -> Result<Response<Bytes>, String> {
+        let connection = self.nodes.connection().await?;
+        let response = self.request_at(&connection, method, path, id, wait).await?;
+        if response.status() == StatusCode::SERVICE_UNAVAILABLE {
+            connection.retire();
+        }
+        Ok(response)
+    }
+
+    async fn request_at(
+        &self,
+        connection: &Connection,
+        method: Method,
+        path: &'static str,
+        id: Option<&HeaderValue>,
+        wait: Option<HeaderValue>,
+    ) -> Result<Response<Bytes>, String> {
         let mut request = Request::new(body::whole(""));
         let headers = request.headers_mut();
         self.identify(headers, id);
@@ -354,15 +407,11 @@ impl Session {
         }
         *request.method_mut() = method;
         *request.uri_mut() = Uri::from_static(path);
-        let connection = self.nodes.connection().await?;
         let (head, body) = connection
             .send(request)
             .await
             .map_err(|error| error.cause)?
             .into_parts();
-        if head.status == StatusCode::SERVICE_UNAVAILABLE {
-            connection.retire();
-        }
         let body = Limited::new(body, RESPONSE_MAX)
             .collect()
             .await

@@ -5,12 +5,13 @@
 
 use super::claims::Claims;
 use super::command::{
-    AttachRefusal, Command, Credential, DrainReason, Effect, EnvelopeKey, Owner, Reply,
+    Account, AttachRefusal, Command, Credential, DrainReason, Effect, EnvelopeKey, Owner, Reply,
     SidecarHost, SidecarInfo,
 };
 use super::contact::Contact;
 use super::names::Names;
 use super::ranking::Rankings;
+use super::session::Session;
 use super::users::Users;
 use super::worker::{Attaching, Worker};
 use super::{Directory, Step};
@@ -81,6 +82,16 @@ impl Directory {
     /// The credential that has opened a session; `None` if that was before format 7.
     pub fn credential(&self, id: RequestId) -> Option<&Credential> {
         self.access.credentials.get(&id)
+    }
+
+    /// The caller to which a session's usage belongs.
+    pub fn account(&self, session: &Session) -> Option<Account> {
+        Some(Account {
+            tenant: session.tenant,
+            function: session.function,
+            version: session.version,
+            credential: self.credential(session.id)?.clone(),
+        })
     }
 
     /// The key that signs the application's ids of a session, if it has one.

@@ -4,7 +4,6 @@
 //! All pending work is in one index, ordered by deadline. Work that is too large for one step (a lost node with 100,000
 //! sessions) has deadline 0, so each following tick continues it, at most [`super::TOUCHES_MAX`] sessions at a time.
 
-use super::command::Account;
 use super::command::{Binding, Effect, EndReason, Reply};
 use super::due::{Due, EndedBoots};
 use super::index::Stake;
@@ -160,7 +159,10 @@ impl Step<'_> {
     pub(super) fn finish(&mut self, id: RequestId, reason: EndReason) {
         self.keep_name(id, reason);
         let name = self.state.name_of(id).cloned();
-        let credential = self.state.access.credentials.get(&id).cloned();
+        let account = self
+            .state
+            .session(id)
+            .and_then(|session| self.state.account(session));
         if let Some(session) = self.state.drop_session(id) {
             let binding = session.binding();
             self.effects.push(Effect::Ended {
@@ -169,14 +171,7 @@ impl Step<'_> {
                 binding,
                 lasted_ms: self.now().0.saturating_sub(session.opened.0),
                 name,
-                account: credential.map(|credential| {
-                    Arc::new(Account {
-                        tenant: session.tenant,
-                        function: session.function,
-                        version: session.version,
-                        credential,
-                    })
-                }),
+                account: account.map(Arc::new),
             });
             self.write_tombstone(id, reason, binding);
             if let Some(turn) = session.turn() {

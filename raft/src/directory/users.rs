@@ -195,9 +195,13 @@ impl Directory {
             .count() as u32
     }
 
-    /// Whether a session would be ended for a new one of its user, at the per-user limit.
+    /// Whether a session would be ended for a new one of its user, at the per-user limit. A client that has requested a window intends
+    /// to resume.
     pub fn yields_to_its_user(&self, session: &Session) -> bool {
-        session.is_takeable() || (self.format >= SCHEDULER_FORMAT && self.hold(session).is_some())
+        session.is_takeable()
+            || (self.format >= SCHEDULER_FORMAT
+                && !session.window_asked
+                && self.hold(session).is_some())
     }
 
     fn limited(&self, user: UserId) -> impl Iterator<Item = &Session> {

@@ -97,6 +97,9 @@ pub trait CatalogReplica: Send + Sync + 'static {
     /// Whether clients should prefer other regions, because this node has no quorum and they probably have one (O-DNS-1).
     fn is_withdrawn(&self) -> bool;
 
+    /// Whether a quorum has confirmed a recent heartbeat.
+    fn is_connected(&self) -> bool;
+
     /// A linearizable read: the state once it includes everything that was committed before this call. `None` if no quorum is
     /// reached in time. Concurrent callers share one read.
     fn read(&self) -> BoxFuture<'_, Option<Arc<Catalog>>>;

@@ -73,8 +73,20 @@ impl Local {
 fn c_loc_2_state_survives_random_failures_and_no_call_runs_twice() {
     run(async |sim| {
         let fixture = Fixture::start(&sim, &[("n1", "eu"), ("n2", "us"), ("n3", "asia")]).await;
-        let (function, _sidecar) = fixture
-            .serve("sums", &["--slots", "1", "--grace", "60s"])
+        let (function, sidecar) = fixture
+            .serve(
+                "sums",
+                &[
+                    "--slots",
+                    "1",
+                    "--grace",
+                    "60s",
+                    "--per-user",
+                    "1",
+                    "--wait",
+                    "15m",
+                ],
+            )
             .await;
         let local = Local::start(&fixture, &function, "ada", &[]).await;
         let mut sum = 0;
@@ -85,7 +97,17 @@ fn c_loc_2_state_survives_random_failures_and_no_call_runs_twice() {
                 .iter()
                 .find(|node| *entered == node.name)
                 .expect("an entry node");
-            let fault = (round + sim.below(2)) % 4;
+            let fault = (round + sim.below(2)) % 6;
+            // The same user's other client waits for the slot, at another node.
+            let others =
+                Vec::from_iter(fixture.nodes.iter().filter(|other| other.name != node.name));
+            let rival = fixture
+                .client
+                .connect(others[0])
+                .await
+                .start(ECHO, &function.headers(&[]));
+            let mut cut = Vec::from_iter(others.iter().map(|other| other.ip()));
+            cut.extend((fault == 5).then(|| sidecar.process.machine().ip()));
             let mut stream = local.connect().await.start(ECHO, &[]);
             assert!(stream.exchange("hello").await.is_some());
             // The call in flight may or may not run, and has its own digit.
@@ -95,17 +117,14 @@ fn c_loc_2_state_survives_random_failures_and_no_call_runs_twice() {
                 0 => node.kill(),
                 1 => node.process().power_off(),
                 2 => node.process().pause(),
+                4 | 5 => sim.network().partition(&[node.ip()], &cut),
                 _ => drop(
                     node.admin(&["node", "drain", &node.name, "--deadline", "20s"])
                         .await,
                 ),
             }
-            sim.advance(if matches!(fault, 1 | 2) {
-                secs(2)
-            } else {
-                millis(10)
-            })
-            .await;
+            sim.advance(millis([10, 2_000, 2_000, 10, 60_000, 60_000][fault]))
+                .await;
             let next = local.add(1).await;
             assert!(
                 next.is_ok() && (fault != 0 || next.elapsed < secs(1)),
@@ -114,10 +133,15 @@ fn c_loc_2_state_survives_random_failures_and_no_call_runs_twice() {
             let in_flight = in_flight.await;
             stream.close();
             let ended = stream.finish().await;
-            assert_eq!(ended.is_ok(), fault == 3, "fault {fault}: {ended:?}");
+            assert_eq!(
+                ended.is_ok(),
+                matches!(fault, 3 | 4),
+                "fault {fault}: {ended:?}"
+            );
             match fault {
                 0 | 1 => drop(node.start()),
                 2 => node.process().resume(),
+                4 | 5 => sim.network().heal(),
                 _ => drop(node.admin(&["node", "undrain", &node.name]).await),
             }
             sim.advance(secs(30)).await;
@@ -127,6 +151,7 @@ fn c_loc_2_state_survives_random_failures_and_no_call_runs_twice() {
                 "fault {fault}: {sum}, then {now}"
             );
             sum = now;
+            drop(rival);
         }
     });
 }
@@ -226,5 +251,27 @@ fn c_loc_1_concurrent_first_calls_share_one_wait_for_a_slot() {
                 "{response:?}"
             );
         }
+    });
+}
+
+#[test]
+fn c_loc_2_start_skips_a_node_without_a_quorum_and_resumes_are_no_usage() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &[("n1", "eu"), ("n2", "eu"), ("n3", "eu")]).await;
+        let (function, sidecar) = fixture.serve("sums", &["--grace", "60s"]).await;
+        let ips = Vec::from_iter(fixture.nodes.iter().map(|node| node.ip()));
+        sim.network().partition(&ips[..1], &ips[1..]);
+        sim.advance(secs(15)).await;
+        let local = Local::start(&fixture, &function, "ada", &[]).await;
+        sim.network().heal();
+        for is_isolated in [true, false] {
+            sim.network()
+                .set_isolated(sidecar.process.machine().ip(), is_isolated);
+            sim.advance(secs(25)).await;
+        }
+        assert_eq!(local.add(1).await.sum(), 1);
+        let usage = fixture.admin(&["usage"]).await;
+        // Only the open at the first node has failed.
+        assert!(usage["rows"][0]["failures"].as_u64() <= Some(1), "{usage}");
     });
 }
