@@ -10,6 +10,7 @@ use pontoon_raft::catalog::command::VersionState;
 use pontoon_raft::catalog::{Catalog, Claim, base_name};
 use pontoon_raft::directory::command::DrainReason;
 use pontoon_raft::directory::worker::Worker;
+use pontoon_raft::machine::FORMAT;
 use pontoon_raft::outlook;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,6 +22,7 @@ impl Context {
             .filter_map(|node| Some((&*node.name, self.state_of(node.at.node)?)));
         let states: Vec<_> = states.collect();
         let disagreements = disagreements(&states);
+        let hold = unattended_hold(catalog, &states);
         // All nodes report the same failed orders.
         let mut seen = BTreeSet::new();
         let of_nodes = states
@@ -38,6 +40,7 @@ impl Context {
             .filter_map(|(party, tenant)| trust::warning(catalog, party, tenant));
         let mut warnings: Vec<pb::Warning> = self.function_warnings(catalog);
         warnings.extend(of_nodes.chain(disagreements).chain(of_trusts));
+        warnings.extend(hold);
         warnings.extend(too_few_regions(catalog));
         warnings.extend(model_conflicts(catalog));
         for (_, group) in self.cluster.regions() {
@@ -130,6 +133,20 @@ fn model_conflicts(catalog: &Catalog) -> Vec<pb::Warning> {
         ..Default::default()
     };
     by_functions.into_iter().map(warn).collect()
+}
+
+/// A warning if none of the nodes that hold the stored format responds, and so none can report that itself.
+fn unattended_hold(catalog: &Catalog, responding: &[(&str, NodeState)]) -> Option<pb::Warning> {
+    let format = catalog.format();
+    let holders = catalog.members().filter(|node| node.format <= format);
+    let holders = Vec::from_iter(holders.map(|node| &*node.name));
+    let is_unattended =
+        !holders.is_empty() && responding.iter().all(|(name, _)| !holders.contains(name));
+    (format < FORMAT && is_unattended).then(|| pb::Warning {
+        what: format!("only {} holds the stored format at {format}, so its replacement or removal makes a rollback impossible", holders.join(", ")),
+        cure: format!("to keep that option, first set cluster.max_format = {format} on another node"),
+        ..Default::default()
+    })
 }
 
 fn too_few_regions(catalog: &Catalog) -> Option<pb::Warning> {

@@ -255,7 +255,7 @@ impl<J: SessionService> Call<'_, J> {
 
     /// Ends a call on an operator's request.
     fn abort(&mut self, exchange: &mut Exchange) -> Ending {
-        self.log.reason = Some("an operator has ended the call");
+        self.log.reason = Some(crate::telemetry::access_log::BY_OPERATOR);
         let end = exchange.abort();
         if exchange.is_answered() {
             return Ending::Carried(end);
@@ -317,6 +317,12 @@ impl<J: SessionService> Call<'_, J> {
         let mut response = Response::new(Bytes::new());
         if let Some(id) = session {
             headers::for_client(response.headers_mut(), id, self.cookie(id));
+        }
+        if !self.cx.catalog.is_connected() {
+            response.headers_mut().insert(
+                pontoon_proto::head::NO_QUORUM,
+                http::HeaderValue::from_static("true"),
+            );
         }
         self.respond(exchange, response)
     }

@@ -118,7 +118,12 @@ impl<'a, J: SessionService> Call<'a, J> {
             self.lookup(&intent, request)?
         };
         let absorbs = head.absorb && matches!(self.parts.method, Method::POST | Method::DELETE);
-        let located = match (lookup.choose_stateless(), absorbs) {
+        let is_stateless = lookup.choose_stateless();
+        if absorbs && (is_stateless || matches!(head.session, Wanted::Named(_))) {
+            // It needs no slot, so it is no call of its function.
+            self.log.admitted_at = None;
+        }
+        let located = match (is_stateless, absorbs) {
             (true, true) => return Err(Fault::NoSessions.into()),
             (true, false) if lookup.request.unslotted && lookup.request.kind == CallKind::Grpc => {
                 Box::pin(self.assign_or_queue(&mut lookup.request))

@@ -6,41 +6,61 @@ use pontoon_proto::id::RequestId;
 use pontoon_raft::directory::Directory;
 use pontoon_raft::directory::command::Effect;
 use std::collections::BTreeMap;
+use std::time::Duration;
 use tokio::time::Instant;
 
-/// For each session, when this node first saw it, and for how many milliseconds it was queued.
+struct Age {
+    /// When this node first saw the session.
+    since: Instant,
+    /// The start of the slot time that has not been counted yet.
+    counted: Instant,
+}
+
+impl Age {
+    fn new() -> Self {
+        let now = clock::now();
+        Self {
+            since: now,
+            counted: now,
+        }
+    }
+}
+
 #[derive(Default)]
-pub(super) struct Ages(BTreeMap<RequestId, (Instant, u64)>);
+pub(super) struct Ages(BTreeMap<RequestId, Age>);
 
 impl Ages {
     /// Catches up after effects were missed.
     pub(super) fn resync(&mut self, state: &Directory) {
-        let unknown = (clock::now(), 0);
-        let age = |id| (id, self.0.get(&id).copied().unwrap_or(unknown));
+        let mut age = |id| (id, self.0.remove(&id).unwrap_or_else(Age::new));
         self.0 = state.sessions().map(|session| age(session.id)).collect();
     }
 
-    /// Corrects the duration of a session that has ended, and returns the milliseconds for which it has held its slot.
-    pub(super) fn apply(&mut self, effect: &mut Effect) -> u64 {
-        let millis = |since: Instant| since.elapsed().as_millis() as u64;
+    /// The time of each session since the last call. Counting it regularly limits what a node's restart loses.
+    pub(super) fn take(&mut self) -> impl Iterator<Item = (RequestId, Duration)> {
+        let now = clock::now();
+        self.0
+            .iter_mut()
+            .map(move |(id, age)| (*id, now - std::mem::replace(&mut age.counted, now)))
+    }
+
+    /// Corrects the duration of a session that has ended, and returns the rest of its slot time.
+    pub(super) fn apply(&mut self, effect: &mut Effect) -> Duration {
         match effect {
-            Effect::Opened { id, .. } => _ = self.0.insert(*id, (clock::now(), 0)),
+            Effect::Opened { id, .. } => _ = self.0.insert(*id, Age::new()),
             Effect::Bound { id, .. } => {
                 _ = self
                     .0
                     .entry(*id)
-                    .and_modify(|(since, queued)| *queued = millis(*since))
+                    .and_modify(|age| age.counted = clock::now())
             }
             Effect::Ended { id, lasted_ms, .. } => {
-                let (age, queued) = self
-                    .0
-                    .remove(id)
-                    .map_or((0, 0), |(since, queued)| (millis(since), queued));
-                *lasted_ms = age.max(*lasted_ms);
-                return lasted_ms.saturating_sub(queued);
+                let age = self.0.remove(id).unwrap_or_else(Age::new);
+                *lasted_ms = (age.since.elapsed().as_millis() as u64).max(*lasted_ms);
+                return age.counted.elapsed();
             }
             _ => {}
         }
-        0
+        Duration::ZERO
     }
 }

@@ -16,7 +16,9 @@ use parking_lot::Mutex;
 use pontoon_net::clock;
 use pontoon_net::tasks::{self, Kind};
 use pontoon_proto::id::{RegionId, RequestId, VersionId};
+use pontoon_raft::catalog::Catalog;
 use pontoon_raft::directory::Directory;
+use pontoon_raft::directory::command::Account;
 use pontoon_raft::directory::command::{Binding, Effect, EndReason};
 use pontoon_raft::directory::session::Leaving;
 use pontoon_raft::group::Group;
@@ -103,6 +105,14 @@ impl LastSeen {
     }
 }
 
+fn subject<'a>(catalog: &'a Catalog, account: &'a Account) -> Option<&'a str> {
+    let credential = &account.credential;
+    credential
+        .subject
+        .as_deref()
+        .or_else(|| Some(&catalog.key(credential.key?)?.subject))
+}
+
 impl Sessions {
     /// Starts one watcher per directory, including those of regions that are added later.
     pub(super) fn watch_directories(&self) {
@@ -153,8 +163,8 @@ impl Sessions {
                 },
                 effect = effects.recv() => match effect {
                     Ok(mut effect) => {
-                        let slot_ms = ages.apply(&mut effect);
-                        self.act(&group, region, effect, slot_ms);
+                        let slot_time = ages.apply(&mut effect);
+                        self.act(&group, region, effect, slot_time);
                     }
                     Err(RecvError::Lagged(_)) => {
                         ages.resync(&group.state());
@@ -167,12 +177,48 @@ impl Sessions {
                     self.recovered(region, &group).await;
                     self.reconcile(region, &group).await;
                 },
-                _ = reconcile.tick() => self.reconcile(region, &group).await,
+                _ = reconcile.tick() => {
+                    self.count_open(&group, &mut ages);
+                    self.reconcile(region, &group).await;
+                }
             }
         }
     }
 
-    fn act(&self, group: &Group<Directory>, region: RegionId, effect: Effect, slot_ms: u64) {
+    /// Adds the slot time of the open sessions to the usage, if this node leads their directory.
+    fn count_open(&self, group: &Group<Directory>, ages: &mut Ages) {
+        let state = group.state();
+        let catalog = self.0.cluster.catalog().state();
+        let leads = group.leads();
+        for (id, time) in ages.take().filter(|_| leads) {
+            let bound = state
+                .session(id)
+                .filter(|session| session.binding().is_some());
+            if let Some(account) = bound.and_then(|session| state.account(session)) {
+                self.add_slot_time(&catalog, &account, time);
+            }
+        }
+    }
+
+    fn add_slot_time(&self, catalog: &Catalog, account: &Account, slot_time: Duration) {
+        let group = usage::Group::new(
+            account.tenant,
+            account.credential.key,
+            account.function,
+            None,
+        );
+        let totals = usage::Totals {
+            slot_us: slot_time.as_micros() as u64,
+            ..Default::default()
+        };
+        self.0.usage.add(
+            &group,
+            subject(catalog, account).unwrap_or_default(),
+            &totals,
+        );
+    }
+
+    fn act(&self, group: &Group<Directory>, region: RegionId, effect: Effect, slot_time: Duration) {
         let taken = |state: &Directory, version| {
             if state.free_slots(version) == 0 {
                 self.0.used_up.note((region, version));
@@ -202,17 +248,9 @@ impl Sessions {
                     let catalog = self.0.cluster.catalog().state();
                     let account = account.as_deref();
                     let key = account.and_then(|account| account.credential.key);
-                    let subject = account.and_then(|account| account.credential.subject.as_deref());
-                    let subject = subject.or_else(|| Some(&*catalog.key(key?)?.subject));
+                    let subject = account.and_then(|account| subject(&catalog, account));
                     if let Some(account) = account {
-                        let group = usage::Group::new(account.tenant, key, account.function, None);
-                        let totals = usage::Totals {
-                            slot_us: slot_ms.saturating_mul(1_000),
-                            ..Default::default()
-                        };
-                        self.0
-                            .usage
-                            .add(&group, subject.unwrap_or_default(), &totals);
+                        self.add_slot_time(&catalog, account, slot_time);
                     }
                     tracing::info!(
                         session = %id,

@@ -33,6 +33,9 @@ const METHOD_MAX: usize = 32;
 /// A client that leaves after waiting this long for a worker has probably timed out, so its call counts as failed.
 const ABANDONED_AFTER: Duration = Duration::from_secs(1);
 
+/// The reason of a call that `pontoon session end` has aborted, which is no failure of its function.
+pub(crate) const BY_OPERATOR: &str = "an operator has ended the call";
+
 /// The entry of one call, filled in as the call proceeds.
 pub(crate) struct AccessLog {
     connection: u64,
@@ -345,6 +348,7 @@ impl AccessLog {
     fn status(&self, ending: &Ending, queued: Option<Duration>) -> Status {
         match ending {
             Ending::Here => Status::Ok,
+            _ if self.reason == Some(BY_OPERATOR) => Status::Cancelled,
             Ending::LeftEarly if self.attempts == 0 && queued >= Some(ABANDONED_AFTER) => {
                 Status::Abandoned
             }

@@ -203,3 +203,36 @@ fn o_use_2_slot_time_is_that_of_a_stateless_call_or_of_a_whole_session() {
         });
     }
 }
+
+#[test]
+fn o_use_2_slot_time_of_a_session_survives_a_restart() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let (function, _sidecar) = fixture.serve("app", &["--window=5m"]).await;
+        let id = fixture.open(0, &function.headers(&[])).await.id();
+        sim.advance(secs(100)).await;
+        fixture.nodes[0].stop().await;
+        fixture.cluster.start_all().await;
+        sim.advance(secs(20)).await;
+        fixture.end_session(&id).await;
+        let usage = fixture.admin(&["usage"]).await;
+        let seconds = usage["rows"][0]["slot_seconds"].as_f64().expect("seconds");
+        assert!((110.0..130.0).contains(&seconds), "{usage}");
+    });
+}
+
+#[test]
+fn o_use_2_absorbed_calls_and_those_that_an_operator_ends_are_no_failures() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let (function, sidecar) = fixture.serve("app", &["--stateless"]).await;
+        assert_eq!(fixture.open(0, &function.headers(&[])).await.status, 400);
+        let held = fixture.hold(0, &function, &sidecar.worker).await;
+        fixture
+            .admin(&["session", "end", "--key", &function.key_id])
+            .await;
+        assert_eq!(held.await.status, 502);
+        let row = &fixture.admin(&["usage"]).await["rows"][0];
+        assert_eq!((&row["calls"], &row["failures"]), (&json!(1), &json!(0)));
+    });
+}

@@ -73,6 +73,10 @@ impl CatalogReplica for FakeCatalog {
         async move { reachable.then(|| self.committed.clone()) }.boxed()
     }
 
+    fn is_connected(&self) -> bool {
+        self.reachable.load(Ordering::Relaxed)
+    }
+
     fn is_withdrawn(&self) -> bool {
         false
     }
