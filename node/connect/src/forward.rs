@@ -150,6 +150,9 @@ impl Proxy {
         };
         *response.version_mut() = head.version;
         rewrite::origins(response.headers_mut(), &remote, origin);
+        if let Some((sent, served)) = id.as_ref().zip(response.headers().get(REQUEST_ID)) {
+            self.session.follow(sent, served);
+        }
         // A worker's own "not found" has the session's id.
         if let Some(id) = id.filter(|_| {
             has_error(&response, Fault::SessionNotFound)

@@ -103,7 +103,9 @@ impl Session {
             State::Named(name) => Some(name.clone()),
             _ => None,
         };
+        let window = name.as_ref().map(|_| self.identity.window.into());
         for (header, value) in [
+            (WINDOW, window.as_ref()),
             (FUNCTION_ID, self.identity.function.as_ref()),
             (REQUEST_ID, id),
             (SESSION_NAME, name.as_ref()),
@@ -280,6 +282,21 @@ impl Session {
             }
             last_error = error;
             next.await;
+        }
+    }
+
+    /// A call for the session `sent` has run in `served`. A token for a name overrides the id, and silently gets a new session.
+    pub(crate) fn follow(&self, sent: &HeaderValue, served: &HeaderValue) {
+        if let State::Open { id, .. } = &mut *self.state.lock()
+            && id == sent
+            && id != served
+        {
+            tracing::warn!(
+                ?sent,
+                ?served,
+                "the session is lost, and the token has opened a new one"
+            );
+            id.clone_from(served);
         }
     }
 

@@ -215,6 +215,7 @@ fn c_loc_1_works_with_a_stateless_function_a_limited_key_and_a_late_worker() {
         let fixture = Fixture::start(&sim, &ONE_NODE).await;
         for (name, policy, rules, sessions) in [
             ("a", &["--stateless"][..], &[][..], 0),
+            ("d", &["--stateless"], &["--allow", "POST /sim.Worker/*"], 0),
             ("b", &[], &[], 1),
             ("c", &[], &["--allow", "POST /sim.Worker/*"], 2),
         ] {
@@ -273,5 +274,24 @@ fn c_loc_2_start_skips_a_node_without_a_quorum_and_resumes_are_no_usage() {
         let usage = fixture.admin(&["usage"]).await;
         // Only the open at the first node has failed.
         assert!(usage["rows"][0]["failures"].as_u64() <= Some(1), "{usage}");
+    });
+}
+
+#[test]
+fn c_loc_2_session_of_a_limited_key_survives_a_drain_while_another_call_waits() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &[("n1", "eu"), ("n2", "eu"), ("n3", "eu")]).await;
+        let (function, _sidecar) = fixture
+            .serve("sums", &["--slots", "1", "--wait", "5m"])
+            .await;
+        let limited = fixture
+            .with_key(&function, &["--allow", "POST /sim.Worker/*"])
+            .await;
+        let local = Local::start(&fixture, &limited, "ada", &[]).await;
+        assert_eq!(local.add(40).await.sum(), 40);
+        let _rival = fixture.connect(1).await.start(ECHO, &function.headers(&[]));
+        fixture.admin(&["node", "drain", "n1"]).await;
+        sim.advance(secs(10)).await;
+        assert_eq!(local.add(2).await.sum(), 42);
     });
 }
