@@ -73,7 +73,7 @@ fn render(status: &pb::StatusReply, findings: &[Problem], is_wide: bool, now: u6
 /// The table of services, with at most `room` rows that fit the width.
 fn services(status: &pb::StatusReply, room: Option<usize>) -> String {
     if status.services.is_empty() {
-        return "No function is published yet: see `pontoon publish --help`.\n".to_owned();
+        return "No function has an active version: see `pontoon publish --help`.\n".to_owned();
     }
     let shown = &status.services[..status.services.len().min(room.unwrap_or(usize::MAX))];
     let has_models = shown.iter().any(|one| !one.model.is_empty());

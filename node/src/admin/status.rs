@@ -6,11 +6,16 @@ use pontoon_net::tls::frontend::FrontendTls;
 use pontoon_proto::admin as pb;
 use pontoon_proto::id::FunctionId;
 use pontoon_proxy::peer::Counted;
-use pontoon_raft::catalog::command::VersionState;
+use pontoon_raft::catalog::command::{Version, VersionState};
 use pontoon_raft::catalog::{Catalog, base_name};
-use std::collections::BTreeMap;
+use pontoon_raft::directory::Directory;
+use pontoon_raft::directory::worker::Worker;
+use std::collections::{BTreeMap, BTreeSet};
 
 const SERVICES_MAX: usize = 1_000;
+
+/// A row is `failing` if at least one of this many recent calls has failed. Rarer failures are only a warning.
+const FAILING_FROM: u64 = 10;
 
 const MACHINES_MAX: usize = 16;
 
@@ -21,7 +26,12 @@ impl Context {
     pub(crate) fn status(&self) -> pb::StatusReply {
         let catalog = self.catalog();
         let mut services = Vec::from_iter(self.services(&catalog).into_iter().filter_map(
-            |((id, model), (status, mut machines))| {
+            |((id, model), (mut status, mut machines))| {
+                if status.workers_ready > 0
+                    && status.failed.saturating_mul(FAILING_FROM) < status.calls
+                {
+                    status.failed = 0;
+                }
                 let function = catalog.function(id)?;
                 machines.sort();
                 machines.dedup();
@@ -59,65 +69,83 @@ impl Context {
 
     fn services<'a>(&self, catalog: &'a Catalog) -> Services<'a> {
         let mut services = Services::new();
-        let mut active = BTreeMap::new();
-        for version in catalog
-            .versions()
-            .filter(|one| one.state == VersionState::Active)
-        {
+        let mut versions = BTreeMap::new();
+        for version in catalog.versions() {
             let names = catalog
                 .models(version.id)
                 .map(|models| model_names(models))
                 .unwrap_or_default();
-            for name in names.iter().copied().chain(names.is_empty().then_some("")) {
+            let is_active = gets_calls(catalog, version);
+            for name in or_unnamed(&names).filter(|_| is_active) {
                 services.entry((version.function, name)).or_default();
             }
-            active.insert(version.id, names);
+            versions.insert(version.id, (names, is_active));
         }
         let calls = self.peers.usage().totals();
         for (_, group) in self.cluster.regions() {
             let directory = group.state();
             for worker in directory.workers() {
-                let models = catalog.models(worker.version);
-                let Some(mut names) = active.get(&worker.version).cloned() else {
+                let Some((listed, is_active)) = versions.get(&worker.version) else {
                     continue;
                 };
-                // A worker without a list is shown for the function, unless its models are declared.
-                let has_list = models.is_some_and(|models| {
-                    models.list(worker.id).is_some() || !models.only().is_empty()
-                });
-                names.retain(|name| {
-                    has_list
-                        && models
-                            .is_some_and(|models| models.worker_has(worker.id, name) != Some(false))
-                });
-                let host = directory.sidecar_host(worker.id).map(|host| &*host.name);
-                // The default name is the worker's address.
-                let machine = host
-                    .filter(|host| !host.is_empty() && worker.name.contains(':'))
-                    .unwrap_or(&worker.name);
-                let is_ejected = self
-                    .peers
-                    .workers()
-                    .problem(worker.id)
-                    .is_some_and(|problem| problem.is_ejected);
-                for name in names.iter().copied().chain(names.is_empty().then_some("")) {
+                let mut own = FunctionStatus::default();
+                let in_flight = calls.get(&Counted::Worker(worker.id));
+                own.add_worker(&directory, worker, in_flight.copied().unwrap_or(0));
+                let takes_calls = own.workers_ready > 0 && *is_active;
+                if !takes_calls && own.slots_used == 0 {
+                    continue;
+                }
+                let finishing = (!takes_calls).then_some(own.slots_used);
+                let label = self.machine_label(&directory, worker, finishing);
+                for name in or_unnamed(&models_of(catalog, worker, listed)) {
+                    // A model that gets no calls has no row.
+                    if !is_active
+                        && !listed.is_empty()
+                        && !services.contains_key(&(worker.function, name))
+                    {
+                        continue;
+                    }
                     let (status, machines) = services.entry((worker.function, name)).or_default();
-                    let before = status.workers_ready;
-                    status.add_worker(
-                        &directory,
-                        worker,
-                        calls.get(&Counted::Worker(worker.id)).copied().unwrap_or(0),
-                    );
-                    if status.workers_ready > before {
-                        machines.push(if is_ejected {
-                            format!("{machine} (ejected)")
-                        } else {
-                            machine.to_owned()
-                        });
+                    machines.push(label.clone());
+                    if takes_calls {
+                        status.workers_ready += 1;
+                        status.slots += own.slots;
+                        status.slots_used += own.slots_used;
                     }
                 }
             }
         }
+        self.add_calls(&mut services);
+        services
+    }
+
+    /// A worker's machine, with its state unless that is normal. `finishing` is its slots in use, if it takes no new calls.
+    fn machine_label(
+        &self,
+        directory: &Directory,
+        worker: &Worker,
+        finishing: Option<u64>,
+    ) -> String {
+        let host = directory.sidecar_host(worker.id).map(|host| &*host.name);
+        // The default name is the worker's address.
+        let machine = host
+            .filter(|host| !host.is_empty() && worker.name.contains(':'))
+            .unwrap_or(&worker.name);
+        let problem = self.peers.workers().problem(worker.id);
+        match finishing {
+            Some(_) if directory.attached(worker).next().is_none() => {
+                format!("{machine} (unreachable)")
+            }
+            Some(used) => format!("{machine} (finishing {used})"),
+            None if problem.is_some_and(|problem| problem.is_ejected) => {
+                format!("{machine} (ejected)")
+            }
+            None => machine.to_owned(),
+        }
+    }
+
+    /// Adds the waiting and the recent calls to their rows.
+    fn add_calls(&self, services: &mut Services<'_>) {
         for (id, function) in function_statuses(&self.cluster, &self.peers) {
             let mut rest = (function.waiting, function.failed);
             for (name, model) in &function.models {
@@ -146,7 +174,6 @@ impl Context {
                 status.add_calls(rest.0, rest.1, function.calls);
             }
         }
-        services
     }
 
     /// The expiry of the certificate that this node presents for a URL.
@@ -160,4 +187,33 @@ impl Context {
             .map(|one| one.expires_unix)
             .or_else(|| self.front.as_ref().map(FrontendTls::expires))
     }
+}
+
+/// Whether a version gets the calls that name no version.
+fn gets_calls(catalog: &Catalog, version: &Version) -> bool {
+    let weights = catalog.weights(version.function);
+    let has_weight = weights
+        .iter()
+        .any(|(id, weight)| *id == version.id && *weight > 0);
+    version.state == VersionState::Active && (weights.is_empty() || has_weight)
+}
+
+/// The `listed` models of its version that a worker has. Without a list it has none, unless they are declared.
+fn models_of<'a>(
+    catalog: &Catalog,
+    worker: &Worker,
+    listed: &BTreeSet<&'a str>,
+) -> BTreeSet<&'a str> {
+    let models = catalog
+        .models(worker.version)
+        .filter(|models| models.list(worker.id).is_some() || !models.only().is_empty());
+    let has = |name: &&str| {
+        models.is_some_and(|models| models.worker_has(worker.id, name) != Some(false))
+    };
+    listed.iter().copied().filter(has).collect()
+}
+
+/// The rows for some models: theirs, or else the function's own.
+fn or_unnamed<'a>(names: &BTreeSet<&'a str>) -> impl Iterator<Item = &'a str> {
+    names.iter().copied().chain(names.is_empty().then_some(""))
 }
