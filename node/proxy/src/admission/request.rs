@@ -35,6 +35,8 @@ pub struct CallRequest {
     pub versions: Arc<[Arc<Version>]>,
     /// The call names its version, so weights don't apply.
     pub named: bool,
+    /// Its credential also covers versions that are not in `versions`.
+    pub may_run_any: bool,
     /// The reconnect window that the client requested, already capped.
     pub window: Option<Duration>,
     /// The end of the wait for a worker: min(`grpc-timeout`, the version's `wait`).

@@ -164,6 +164,11 @@ impl Caller {
         }
     }
 
+    /// Whether it also covers versions that are added later.
+    pub(crate) fn may_run_any(&self) -> bool {
+        !matches!(self.credential, Credential::Approved(..))
+    }
+
     /// Whether this credential's scope covers a function. Does not check that the function exists, or that the tenant may
     /// call it.
     pub(crate) fn may_invoke(&self, function: FunctionId) -> bool {

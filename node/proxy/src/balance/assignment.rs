@@ -5,13 +5,14 @@ use super::choice::{Need, Preference};
 use super::pool::Counts;
 use super::unslotted::Unslotted;
 use super::version::{Slot, Version};
-use crate::admission::{Admission, CallRequest, Patience};
+use crate::admission::{Admission, CallRequest, Eligible, Patience};
 use crate::peer::{Counted, CountedCall};
 use crate::tunnel::{TunnelError, WorkerStream};
 use crate::upstream::Reuse;
 use pontoon_net::clock;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::id::{VersionId, WorkerId};
+use pontoon_raft::catalog::command::VersionState;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -146,16 +147,32 @@ impl Balancer {
             .min_by_key(busy)
     }
 
-    /// Waits until one of these versions has a free slot for a call that has waited `since` then, and no queue for it.
+    /// The versions that list a call's model by now, such as a new one whose first worker has just attached.
+    fn versions_with_model(&self, request: &CallRequest) -> Vec<VersionId> {
+        let catalog = self.0.limiter.cluster.catalog().state();
+        let Some(model) =
+            follows_model(request).filter(|_| catalog.weights(request.function).is_empty())
+        else {
+            return Vec::new();
+        };
+        let active = catalog
+            .versions_of(request.function)
+            .filter(|one| one.state == VersionState::Active);
+        let lists = |id: &VersionId| {
+            catalog
+                .models(*id)
+                .is_some_and(|models| models.find(model).is_some())
+        };
+        active.map(|one| one.id).filter(lists).collect()
+    }
+
+    /// Waits until one of some versions has a free slot for a call that has waited `since` then, and no queue for it.
     async fn await_free(
         &self,
-        versions: &[VersionId],
+        versions: impl Fn() -> Vec<VersionId>,
         need: &Need,
         since: Instant,
     ) -> Arc<Version> {
-        if versions.is_empty() {
-            return std::future::pending().await;
-        }
         loop {
             sleep(OTHER_VERSIONS_INTERVAL).await;
             let is_free = |version: &Arc<Version>| {
@@ -164,13 +181,21 @@ impl Balancer {
                 !pool.has_waiting()
                     && (choice.has_free_slot() || choice.has_free_spare(need, since.elapsed()))
             };
-            let allowed = versions
-                .iter()
-                .filter(|id| self.0.limiter.has_capacity(**id));
-            if let Some(version) = allowed.map(|id| self.use_version(*id)).find(is_free) {
+            let allowed = versions()
+                .into_iter()
+                .filter(|id| self.0.limiter.has_capacity(*id));
+            if let Some(version) = allowed.map(|id| self.use_version(id)).find(is_free) {
                 return version;
             }
         }
+    }
+}
+
+/// The model by which a call was routed, unless it or its credential names the versions.
+fn follows_model(request: &CallRequest) -> Option<&str> {
+    match &request.eligible {
+        Eligible::WithModel(model) if !request.named && request.may_run_any => Some(model),
+        _ => None,
     }
 }
 
@@ -288,25 +313,31 @@ impl Assignment {
             ..self.need(request)
         };
         let patience = self.patience;
-        if self.counted.is_some() {
-            self.others.clear();
-        }
+        let may_move =
+            self.counted.is_none() && (!self.others.is_empty() || follows_model(request).is_some());
+        // It moves to each version once, so a limit that binds there doesn't make it alternate.
+        let mut tried = vec![self.version.id];
         loop {
+            let others = || {
+                let mut all = self.balancer.versions_with_model(request);
+                all.extend(&self.others);
+                all.retain(|id| !tried.contains(id));
+                all
+            };
             let mut deadline = self.deadline;
             let next_check = |is_busy, now| patience.next_check(&mut deadline, || is_busy, now);
             let user = (request.tenant, request.owner);
             let moved = tokio::select! {
                 biased;
                 slot = self.version.wait(user, need.clone(), next_check, || self.count_wait(request)) => ControlFlow::Break(slot),
-                other = self.balancer.await_free(&self.others, &need, since) => ControlFlow::Continue(other),
+                other = self.balancer.await_free(others, &need, since), if may_move => ControlFlow::Continue(other),
             };
             self.deadline = deadline;
             let other = match moved {
                 ControlFlow::Break(slot) => return slot,
                 ControlFlow::Continue(other) => other,
             };
-            // It moves to each version once, so a limit that binds there doesn't make it alternate.
-            self.others.retain(|id| *id != other.id);
+            tried.push(other.id);
             if self.admission.charge(other.id) {
                 if other
                     .lock()

@@ -115,6 +115,7 @@ impl<'a, J: SessionService> Call<'a, J> {
                 has_body,
             };
             let request = self.request(&intent, name, eligible, &catalog)?;
+            self.log.admitted_at = Some(request.began);
             self.lookup(&intent, request)?
         };
         let absorbs = head.absorb && matches!(self.parts.method, Method::POST | Method::DELETE);
@@ -129,6 +130,12 @@ impl<'a, J: SessionService> Call<'a, J> {
                 Box::pin(self.assign_or_queue(&mut lookup.request))
                     .await
                     .map_err(CallError::from)
+            }
+            (true, false) if let Some(&worker) = self.chosen.as_deref() => {
+                match Box::pin(self.assign_chosen(&lookup.request, worker)).await {
+                    Some(located) => located.map_err(CallError::from),
+                    None => return Ok(Next::Again),
+                }
             }
             (true, false) => self.assign(&lookup.request).await.map_err(CallError::from),
             (false, true) => {
@@ -212,7 +219,6 @@ impl<'a, J: SessionService> Call<'a, J> {
             let lookup = request.and_then(|request| self.lookup(&intent, request));
             lookup.is_ok_and(|lookup| lookup.has_session())
         });
-        self.log.admitted_at = None;
         found.map(|terms| terms.for_call(head))
     }
 
@@ -327,13 +333,12 @@ impl<'a, J: SessionService> Call<'a, J> {
         if shared.is_some() && !admit::live_in_one_region(catalog, &terms.versions) {
             return Err(Fault::SeveralRegions);
         }
-        // The wait for a worker begins once a buffered body has arrived.
+        // The wait for a worker begins once a buffered body has arrived, and continues if the call is prepared again.
         let began = if self.content.is_some() || eligible != Eligible::All {
-            clock::now()
+            self.log.admitted_at.unwrap_or_else(clock::now)
         } else {
             self.log.started_at()
         };
-        self.log.admitted_at = Some(began);
         let kind = match head.dialect {
             _ if is_upgrade => CallKind::Upgrade,
             Dialect::Grpc => CallKind::Grpc,
@@ -401,6 +406,7 @@ impl<'a, J: SessionService> Call<'a, J> {
             function: terms.function.id,
             versions: terms.versions.clone(),
             named: false,
+            may_run_any: caller.may_run_any(),
             window: terms.window,
             deadline: began + terms.wait,
             patience: Patience {

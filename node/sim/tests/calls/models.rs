@@ -419,14 +419,12 @@ fn c_any_12_chosen_worker_gets_the_call_or_none_does() {
         let a = Llm::attach(&fixture, &llm, "a", &["small", "large"]).await;
         let b = Llm::attach(&fixture, &llm, "b", &["small"]).await;
         await_list(&fixture, &llm, &["large", "small"]).await;
+        let connection = fixture.http(2).await;
         let send =
-            async |key: &Function, worker: &str, path: &str, model: &str, more: &[(&str, &str)]| {
+            |key: &Function, worker: &str, path: &str, model: &str, more: &[(&str, &str)]| {
                 let headers =
                     [&bearer_only(key)[..], &[("x-pontoon-worker", worker)], more].concat();
-                fixture
-                    .http(2)
-                    .await
-                    .post(path, &headers, json!({"model": model}).to_string())
+                connection.post(path, &headers, json!({"model": model}).to_string())
             };
         let id = text(&b.sidecar.listed().await.expect("a worker")["id"]);
         for (worker, path, model, expected) in [
@@ -435,23 +433,17 @@ fn c_any_12_chosen_worker_gets_the_call_or_none_does() {
             ("b", "/api/pull", "large", "b"),
             ("b", CHAT, "llm", "b"),
         ] {
-            let reply = send(&llm, worker, path, model, &[]).await.await;
+            let reply = send(&llm, worker, path, model, &[]).await;
             assert!(
                 reply.body.contains(&format!(r#""worker":"{expected}""#)),
                 "{reply:?}"
             );
         }
-        assert_eq!(
-            error(&send(&llm, "b", CHAT, "large", &[]).await.await).0,
-            404
-        );
-        assert_eq!(
-            error(&send(&llm, "c", CHAT, "small", &[]).await.await).0,
-            404
-        );
+        assert_eq!(error(&send(&llm, "b", CHAT, "large", &[]).await).0, 404);
+        assert_eq!(error(&send(&llm, "c", CHAT, "small", &[]).await).0, 404);
         b.set_models(&["small", "large"]);
         assert_eq!(
-            send(&llm, "b", CHAT, "large", &[]).await.await.json()["worker"],
+            send(&llm, "b", CHAT, "large", &[]).await.json()["worker"],
             "b"
         );
 
@@ -462,18 +454,18 @@ fn c_any_12_chosen_worker_gets_the_call_or_none_does() {
             .await;
         let guest = with_credential(&llm, &fixture.client_key("guest", "eve").await.secret);
         for key in [&limited, &guest] {
-            assert_eq!(send(key, "a", CHAT, "small", &[]).await.await.status, 403);
+            assert_eq!(send(key, "a", CHAT, "small", &[]).await.status, 403);
         }
 
         // Neither a full worker nor a drained one is replaced by the other.
-        let held = send(&llm, "a", CHAT, "small", &[HOLD]).await;
+        let held = send(&llm, "a", CHAT, "small", &[HOLD]);
         sim.advance(secs(1)).await;
-        assert_eq!(send(&llm, "a", CHAT, "small", &[]).await.await.status, 504);
+        assert_eq!(send(&llm, "a", CHAT, "small", &[]).await.status, 504);
         a.release();
         assert_eq!(held.await.status, 200);
         fixture.admin(&["worker", "drain", "a"]).await;
         sim.advance(secs(1)).await;
-        assert_eq!(send(&llm, "a", CHAT, "small", &[]).await.await.status, 504);
+        assert_eq!(send(&llm, "a", CHAT, "small", &[]).await.status, 504);
     });
 }
 
@@ -498,6 +490,73 @@ fn o_sta_1_status_has_each_model_with_its_machines_and_waiting_calls() {
         let rows = "large llm/llm busy 1 of 1 2 a small llm/llm serving 1 of 2 0 a, b - speech/speech no worker 0 of 0 0 -";
         assert!(
             status.contains(rows) && status.contains("Fix: start more workers"),
+            "{status}"
+        );
+    });
+}
+
+#[test]
+fn c_sch_1_waiting_call_moves_to_a_version_that_lists_its_model_later() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &TWO_REGIONS).await;
+        let old = fixture.create("llm", &AUTO).await;
+        let a = Llm::attach(&fixture, &old, "a", &["small"]).await;
+        await_list(&fixture, &old, &["small"]).await;
+        let new = old.add_version(&fixture.cluster, &AUTO).await;
+        a.sidecar.process.terminate();
+        sim.advance(secs(20)).await;
+        let connection = fixture.http(0).await;
+        let waiting = connection.post(CHAT, &bearer_only(&old), r#"{"model":"small"}"#);
+        sim.advance(secs(1)).await;
+        let _b = Llm::attach(&fixture, &new, "b", &["small"]).await;
+        assert_eq!(waiting.await.status, 200);
+    });
+}
+
+#[test]
+fn c_any_12_waiting_call_follows_its_worker_through_a_restart() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &TWO_REGIONS).await;
+        let function = fixture.create("app", &["--stateless"]).await;
+        let sidecar = fixture.attach(&function, "a").await;
+        let _held = fixture.hold(0, &function, &sidecar.worker).await;
+        let headers = function.headers(&[("x-pontoon-worker", "a")]);
+        let waiting = fixture.connect(0).await.sum(&headers, 1);
+        sim.advance(secs(1)).await;
+        fixture.admin(&["worker", "drain", "a"]).await;
+        sidecar.worker.restart();
+        let response = waiting.await;
+        assert!(response.is_ok(), "{response:?}");
+    });
+}
+
+#[test]
+fn o_sta_1_status_omits_what_calls_cannot_reach() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &TWO_REGIONS).await;
+        let old = fixture.create("llm", &AUTO).await;
+        let new = old.add_version(&fixture.cluster, &AUTO).await;
+        let _a = Llm::attach(&fixture, &old, "a", &["large"]).await;
+        let _b = Llm::attach(&fixture, &new, "b", &["small"]).await;
+        await_list(&fixture, &old, &["large", "small"]).await;
+        let connection = fixture.http(0).await;
+        let _held = [r#"{"model":"small"}"#, r#"{"model":"large"}"#]
+            .map(|body| connection.post(CHAT, &[bearer_only(&old)[0], HOLD], body));
+        sim.advance(secs(1)).await;
+        fixture.admin(&["worker", "drain", "b"]).await;
+        fixture
+            .admin(&["function", "weigh", "llm", &format!("{}=1", new.version)])
+            .await;
+        sim.advance(secs(3)).await;
+        let status = fixture.nodes[0]
+            .command(&["status"])
+            .await
+            .expect("a status");
+        assert!(
+            status.contains("0 of 0")
+                && status.contains("b (finishing 1)")
+                && !status.contains("large")
+                && !status.contains("a (finishing"),
             "{status}"
         );
     });

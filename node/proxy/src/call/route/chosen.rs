@@ -1,7 +1,8 @@
 //! Resolves `x-pontoon-worker`, with which the owner of a function sends a stateless call to one of its workers (C-ANY-12).
 
 use super::admit::Terms;
-use crate::admission::Eligible;
+use super::locate::Located;
+use crate::admission::{CallRequest, Eligible};
 use crate::auth::identity::Caller;
 use crate::call::Call;
 use crate::session::SessionService;
@@ -10,9 +11,14 @@ use pontoon_proto::head::WORKER;
 use pontoon_proto::id::WorkerId;
 use std::slice;
 use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::sleep;
 
 /// The maximum number of candidates in the error for an ambiguous name.
 const CANDIDATES_MAX: usize = 8;
+
+/// How often a waiting call checks whether its worker has a successor.
+const SUCCESSOR_INTERVAL: Duration = Duration::from_millis(500);
 
 impl<J: SessionService> Call<'_, J> {
     /// Sets the call's worker, and narrows the terms to its version.
@@ -31,15 +37,10 @@ impl<J: SessionService> Call<'_, J> {
             self.log.reason = Some(reason);
             return Err(self.explain(Fault::NotAuthorized, Some(reason.to_owned())));
         }
-        let mut values = self.parts.headers.get_all(WORKER).iter();
-        let name = values.next().filter(|_| values.next().is_none());
-        let name = name.and_then(|value| str::from_utf8(value.as_bytes().trim_ascii()).ok());
+        let name = self.worker_name();
         let mut found = Vec::new();
         for version in terms.versions.iter() {
-            let workers = self
-                .cx
-                .balancer
-                .workers_named(version.id, name.unwrap_or_default());
+            let workers = self.cx.balancer.workers_named(version.id, name);
             found.extend(workers.into_iter().map(|worker| (version.clone(), worker)));
         }
         let (fault, detail) = match &found[..] {
@@ -60,6 +61,39 @@ impl<J: SessionService> Call<'_, J> {
             }
         };
         Err(self.explain(fault, Some(detail)))
+    }
+
+    /// The header's value; empty unless there is exactly one.
+    fn worker_name(&self) -> &str {
+        let mut values = self.parts.headers.get_all(WORKER).iter();
+        let name = values.next().filter(|_| values.next().is_none());
+        name.and_then(|value| str::from_utf8(value.as_bytes().trim_ascii()).ok())
+            .unwrap_or_default()
+    }
+
+    /// As [`Call::assign`]. `None` if another worker has the chosen name by now, because a restarted one has a new id.
+    pub(crate) async fn assign_chosen(
+        &self,
+        request: &CallRequest,
+        worker: WorkerId,
+    ) -> Option<Result<Located<J::Handle>, Fault>> {
+        let is_replaced = || {
+            let named = self
+                .cx
+                .balancer
+                .workers_named(request.versions[0].id, self.worker_name());
+            matches!(named[..], [other] if other != worker)
+        };
+        let replaced = async {
+            while !is_replaced() {
+                sleep(SUCCESSOR_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            located = self.assign(request) => Some(located),
+            () = replaced => None,
+        }
     }
 
     /// Narrows a call to its chosen worker, which must have the call's model.
