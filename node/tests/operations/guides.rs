@@ -121,6 +121,7 @@ fn addresses(cluster: &Cluster, home: &Path) -> Vec<(&'static str, String)> {
         ("127.0.0.1:10086", node.worker.clone()),
         ("127.0.0.1 -p 10053", dns),
         ("127.0.0.1:8001", free()),
+        ("15002", free().replace("127.0.0.1:", "")),
         // Nodes contact an issuer when it is trusted. This keeps them on this machine.
         ("id.example.com", free()),
     ]
