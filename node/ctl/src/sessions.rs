@@ -125,6 +125,9 @@ async fn end(options: EndSessions) -> CommandResult {
     match (&reply.session, dry_run) {
         (Some(_), _) => note_dry_run(dry_run, "end this session"),
         (None, true) => note_dry_run(dry_run, &format!("end {counts}")),
+        (None, false) if !reply.unconfirmed_regions.is_empty() => {
+            note(&format!("found {counts}, but could not end all of them"))
+        }
         (None, false) => note(&format!("ended {counts}")),
     }
     Ok(match (api.output, &reply.session) {

@@ -226,7 +226,7 @@ fn of_worker(worker: &Worker, host: &str, function: &str, problem: &Problem) -> 
         ),
         (false, None) if problem.is_unauthorized => (
             "rejects calls",
-            "if its server wants an API key, give that to its sidecar with `--server-key-file`",
+            "if its server wants an API key, give that to its sidecar with `--server-key-file`; after a change, restart the sidecar",
         ),
         (false, None) => ("fails", "see the worker's log and its GPU"),
     };

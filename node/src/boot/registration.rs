@@ -107,7 +107,7 @@ async fn save(config: &Config, id: [u8; 16], generation: u64, state: Arc<Catalog
         Ok(()) => tracing::warn!(
             file = %path.display(),
             "the catalog was recovered from another node, and this node now follows it; `pontoon cluster import` \
-             restores records that only this node had"
+             restores records that only this node had, except its last changes before a crash"
         ),
         Err(error) => tracing::error!(%error, "cannot save this node's copy of the catalog"),
     }

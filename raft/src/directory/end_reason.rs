@@ -79,7 +79,7 @@ impl EndReason {
             Self::Preempted => (
                 "preempted",
                 "preempted",
-                "its client had disconnected or its node was cut off, and another call needed its slot",
+                "its client had disconnected or its node was partitioned, and another call needed its slot",
             ),
             Self::TimedOut => (
                 "timed_out",

@@ -178,7 +178,10 @@ impl Sessions {
                     self.reconcile(region, &group).await;
                 },
                 _ = reconcile.tick() => {
-                    self.count_open(&group, &mut ages);
+                    // With effects pending, the state is ahead of the ages. The next tick counts this time too.
+                    if effects.is_empty() {
+                        self.count_open(&group, &mut ages);
+                    }
                     self.reconcile(region, &group).await;
                 }
             }
