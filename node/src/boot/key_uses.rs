@@ -21,30 +21,44 @@ const KEYS_MAX: usize = 1_000;
 /// The timeout of one write.
 const WITHIN: Duration = Duration::from_secs(5);
 
+/// How long a stopping node waits for its last write.
+const LAST_WITHIN: Duration = Duration::from_secs(1);
+
 /// Periodically records key usage. Never returns.
 pub(super) async fn write(cluster: Cluster, uses: Arc<KeyUses>) {
     loop {
         tokio::time::sleep(EVERY).await;
-        let catalog = cluster.catalog().state();
-        if catalog.format() < SETTINGS_FORMAT {
-            continue;
-        }
-        let now = clock::unix_seconds();
-        let used: Vec<KeyId> = uses.take().into_iter().collect();
-        let due: Vec<KeyId> = used
-            .into_iter()
-            .filter(|key| is_due(&catalog, *key, now))
-            .collect();
-        for keys in due.chunks(KEYS_MAX) {
-            let times = KeyTimes {
-                created: 0,
-                used: now,
-            };
-            let command = Command::KeyTimes(keys.iter().map(|key| (*key, times)).collect());
-            if let Err(error) = cluster.catalog().propose(command, WITHIN).await {
-                tracing::debug!(%error, "cannot record key usage; retrying");
-                keys.iter().for_each(|key| uses.note(*key));
-            }
+        record(&cluster, &uses).await;
+    }
+}
+
+/// Records the uses since the last write, before the node stops.
+pub(super) async fn flush(cluster: &Cluster, uses: &KeyUses) {
+    if cluster.catalog().connected() {
+        clock::within(LAST_WITHIN, record(cluster, uses)).await;
+    }
+}
+
+async fn record(cluster: &Cluster, uses: &KeyUses) {
+    let catalog = cluster.catalog().state();
+    if catalog.format() < SETTINGS_FORMAT {
+        return;
+    }
+    let now = clock::unix_seconds();
+    let due: Vec<KeyId> = uses
+        .take()
+        .into_iter()
+        .filter(|key| is_due(&catalog, *key, now))
+        .collect();
+    for keys in due.chunks(KEYS_MAX) {
+        let times = KeyTimes {
+            created: 0,
+            used: now,
+        };
+        let command = Command::KeyTimes(keys.iter().map(|key| (*key, times)).collect());
+        if let Err(error) = cluster.catalog().propose(command, WITHIN).await {
+            tracing::debug!(%error, "cannot record key usage; retrying");
+            keys.iter().for_each(|key| uses.note(*key));
         }
     }
 }

@@ -112,6 +112,9 @@ async fn run(
         why = exit::second_cluster(&peers, &cluster) => Err(Error::Start(why)),
         why = exit::drain_on_lost_disk(&parts, &cluster, &peers) => Err(Error::Storage(why)),
     };
+    if ended.is_ok() {
+        super::key_uses::flush(&cluster, &parts.counters.key_uses).await;
+    }
     stop.cancel();
     cluster.stop().await;
     threads.stop().await;

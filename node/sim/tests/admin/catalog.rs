@@ -129,6 +129,23 @@ fn key_list_shows_creation_and_first_use() {
 }
 
 #[test]
+fn key_use_just_before_a_restart_is_recorded() {
+    run(async |sim| {
+        let (cluster, node) = single_node(&sim).await;
+        let (function, _) = deploy(&cluster).await;
+        open_session(&sim, &node, &function.headers(&[])).await;
+        node.stop().await;
+        cluster.start_all().await;
+        let keys = node.admin(&["key", "list"]).await;
+        let key = rows(&keys).iter().find(|key| key["id"] == *function.key_id);
+        assert!(
+            key.expect("the key")["used_unix"].as_u64() > Some(0),
+            "{keys}"
+        );
+    });
+}
+
+#[test]
 fn tenants_and_functions_can_be_renamed() {
     run(async |sim| {
         let (cluster, node) = single_node(&sim).await;
