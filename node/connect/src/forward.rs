@@ -150,8 +150,8 @@ impl Proxy {
         };
         *response.version_mut() = head.version;
         rewrite::origins(response.headers_mut(), &remote, origin);
-        if let Some((sent, served)) = id.as_ref().zip(response.headers().get(REQUEST_ID)) {
-            self.session.follow(sent, served);
+        if let Some(served) = response.headers().get(REQUEST_ID) {
+            self.session.follow(id.as_ref(), served);
         }
         // A worker's own "not found" has the session's id.
         if let Some(id) = id.filter(|_| {

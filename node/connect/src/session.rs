@@ -15,6 +15,7 @@ use pontoon_proto::fault::Fault;
 use pontoon_proto::head::{
     ABSORB, CREDENTIAL, FUNCTION_ID, NO_QUORUM, REQUEST_ID, SESSION_NAME, TIMEOUT, WINDOW,
 };
+use pontoon_proto::id::RequestId;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -285,18 +286,30 @@ impl Session {
         }
     }
 
-    /// A call for the session `sent` has run in `served`. A token for a name overrides the id, and silently gets a new session.
-    pub(crate) fn follow(&self, sent: &HeaderValue, served: &HeaderValue) {
-        if let State::Open { id, .. } = &mut *self.state.lock()
-            && id == sent
-            && id != served
-        {
-            tracing::warn!(
-                ?sent,
-                ?served,
-                "the session is lost, and the token has opened a new one"
-            );
-            id.clone_from(served);
+    /// A call for the session `sent`, if any, has run in `served`.
+    pub(crate) fn follow(&self, sent: Option<&HeaderValue>, served: &HeaderValue) {
+        let state = &mut *self.state.lock();
+        match state {
+            // A token for a name overrides the id, and silently gets a new session.
+            State::Open { id, .. } if Some(&*id) == sent && id != served => {
+                tracing::warn!(
+                    ?id,
+                    ?served,
+                    "the session is lost, and the token has opened a new one"
+                );
+                id.clone_from(served);
+            }
+            State::Stateless if is_session(served) => {
+                tracing::info!("the function has sessions now");
+                *state = match self.identity.session_name {
+                    Some(_) => State::Closed,
+                    None => State::Open {
+                        id: served.clone(),
+                        confirmed: clock::now(),
+                    },
+                };
+            }
+            _ => {}
         }
     }
 
@@ -346,7 +359,7 @@ impl Session {
                     gap if gap > 3 * KEEP_INTERVAL => {
                         format!("it could not be resumed for {} s", gap.as_secs())
                     }
-                    _ => "its worker has stopped, or somebody has ended it".to_owned(),
+                    _ => "its worker has stopped, it was ended, or the credential has another owner now".to_owned(),
                 };
                 let id = id.to_str().unwrap_or_default();
                 tracing::warn!(
@@ -435,6 +448,15 @@ impl Session {
             .map_err(|error| error.to_string())?;
         Ok(Response::from_parts(head, body.to_bytes()))
     }
+}
+
+/// Whether an `nvcf-reqid` is that of a session. That of a stateless call has no region.
+fn is_session(id: &HeaderValue) -> bool {
+    let id = id
+        .to_str()
+        .ok()
+        .and_then(|text| text.parse::<RequestId>().ok());
+    id.and_then(RequestId::region).is_some()
 }
 
 /// Whether an absorbed call has found its session. Any other error is returned.

@@ -295,3 +295,22 @@ fn c_loc_2_session_of_a_limited_key_survives_a_drain_while_another_call_waits() 
         assert_eq!(local.add(2).await.sum(), 42);
     });
 }
+
+#[test]
+fn c_loc_1_keeps_the_session_of_a_function_that_was_stateless_at_its_start() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &[("n1", "eu"), ("n2", "eu"), ("n3", "eu")]).await;
+        let (old, _stateless) = fixture.serve("sums", &["--stateless"]).await;
+        let local = Local::start(&fixture, &old, "ada", &[]).await;
+        let new = old.add_version(&fixture.cluster, &[]).await;
+        let _sidecar = fixture.attach(&new, "new").await;
+        fixture
+            .admin(&["version", "set-state", &old.version, "inactive"])
+            .await;
+        sim.advance(secs(1)).await;
+        assert_eq!(local.add(40).await.sum(), 40);
+        fixture.admin(&["node", "drain", "n1"]).await;
+        sim.advance(secs(10)).await;
+        assert_eq!(local.add(2).await.sum(), 42);
+    });
+}
