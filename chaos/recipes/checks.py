@@ -127,7 +127,7 @@ CHECKS = {
     "Ollama": Check(
         ["ollama", "model"],
         {"Client": r"(?s)^tiny:latest .*Paris.*200 200 200 403 \Z"},
-        served="/v1/chat/completions",
+        served=r'POST +"/(api/generate|v1/)',
         users=1,
     ),
     "Ray": Check(["ray"], {"Client": r"^\[40, 42\]$"}, users=1),
