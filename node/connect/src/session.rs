@@ -51,7 +51,8 @@ enum State {
     Lost,
     /// The key's `--allow` excludes absorbed calls, so each call has this name for its session.
     Named(HeaderValue),
-    Stateless,
+    /// Stateless versions ignore this name. If the function gets a version with sessions, it names the session to keep.
+    Stateless(HeaderValue),
     Exiting,
 }
 
@@ -101,7 +102,7 @@ impl Session {
     pub(crate) fn identify(&self, headers: &mut HeaderMap, id: Option<&HeaderValue>) {
         headers.insert(CREDENTIAL, self.identity.credential.lock().clone());
         let name = match &*self.state.lock() {
-            State::Named(name) => Some(name.clone()),
+            State::Named(name) | State::Stateless(name) => Some(name.clone()),
             _ => None,
         };
         let window = name.as_ref().map(|_| self.identity.window.into());
@@ -145,7 +146,7 @@ impl Session {
             (State::Open { id, .. }, _) => {
                 return Ok(format!("in session {}", id.to_str().unwrap_or_default()));
             }
-            (State::Stateless, _) => return Ok("for stateless calls".to_owned()),
+            (State::Stateless(_), _) => return Ok("for stateless calls".to_owned()),
             _ if is(Fault::NoWorkerInTime) || is(Fault::RateExceeded) => {
                 return Ok("but no slot is free now: the first call waits for one".to_owned());
             }
@@ -201,7 +202,7 @@ impl Session {
         let mut state = self.state.lock();
         match &*state {
             State::Open { id, .. } => Some(Ok(Some(id.clone()))),
-            State::Stateless | State::Named(_) => Some(Ok(None)),
+            State::Stateless(_) | State::Named(_) => Some(Ok(None)),
             State::Exiting => Some(Err(Failure::Unreachable("it is exiting".to_owned()))),
             State::Closed => None,
             State::Lost => {
@@ -247,20 +248,21 @@ impl Session {
                 confirmed: clock::now(),
             },
             // Only stateless versions are routed by model.
-            _ if is(Fault::NoSessions) || is(Fault::NoFunctionId) => State::Stateless,
+            _ if is(Fault::NoSessions) || is(Fault::NoFunctionId) => State::Stateless(self.name()),
             _ if is(Fault::NotAuthorized)
                 && String::from_utf8_lossy(response.body()).contains("the key ") =>
             {
-                State::Named(
-                    self.identity
-                        .session_name
-                        .clone()
-                        .unwrap_or_else(|| u64::from_le_bytes(random::bytes()).into()),
-                )
+                State::Named(self.name())
             }
             _ => return Ok(response),
         };
         Ok(response)
+    }
+
+    /// The configured session name, or else a random one.
+    fn name(&self) -> HeaderValue {
+        let configured = self.identity.session_name.clone();
+        configured.unwrap_or_else(|| u64::from_le_bytes(random::bytes()).into())
     }
 
     fn open_id(&self) -> Option<HeaderValue> {
@@ -299,14 +301,11 @@ impl Session {
                 );
                 id.clone_from(served);
             }
-            State::Stateless if is_session(served) => {
+            State::Stateless(_) if is_session(served) => {
                 tracing::info!("the function has sessions now");
-                *state = match self.identity.session_name {
-                    Some(_) => State::Closed,
-                    None => State::Open {
-                        id: served.clone(),
-                        confirmed: clock::now(),
-                    },
+                *state = State::Open {
+                    id: served.clone(),
+                    confirmed: clock::now(),
                 };
             }
             _ => {}

@@ -302,15 +302,18 @@ fn c_loc_1_keeps_the_session_of_a_function_that_was_stateless_at_its_start() {
         let fixture = Fixture::start(&sim, &[("n1", "eu"), ("n2", "eu"), ("n3", "eu")]).await;
         let (old, _stateless) = fixture.serve("sums", &["--stateless"]).await;
         let local = Local::start(&fixture, &old, "ada", &[]).await;
-        let new = old.add_version(&fixture.cluster, &[]).await;
+        let named = Local::start(&fixture, &old, "bob", &["--session", "room"]).await;
+        let new = old.add_version(&fixture.cluster, &["--slots", "2"]).await;
         let _sidecar = fixture.attach(&new, "new").await;
         fixture
             .admin(&["version", "set-state", &old.version, "inactive"])
             .await;
         sim.advance(secs(1)).await;
         assert_eq!(local.add(40).await.sum(), 40);
+        assert_eq!(named.add(7).await.sum(), 7);
         fixture.admin(&["node", "drain", "n1"]).await;
         sim.advance(secs(10)).await;
         assert_eq!(local.add(2).await.sum(), 42);
+        assert_eq!(named.add(1).await.sum(), 8);
     });
 }
