@@ -97,15 +97,19 @@ impl Context {
                 }
                 let finishing = (!takes_calls).then_some(own.slots_used);
                 let label = self.machine_label(&directory, worker, finishing);
-                for name in or_unnamed(&models_of(catalog, worker, listed)) {
-                    // A model that gets no calls has no row.
-                    if !is_active
-                        && !listed.is_empty()
-                        && !services.contains_key(&(worker.function, name))
-                    {
+                let function = worker.function;
+                let mut names = models_of(catalog, worker, listed);
+                // A version without calls adds no row, unless its function has none.
+                if !is_active && has_rows(&services, function) {
+                    names.retain(|name| services.contains_key(&(function, *name)));
+                    if names.is_empty() && !services.contains_key(&(function, "")) {
                         continue;
                     }
-                    let (status, machines) = services.entry((worker.function, name)).or_default();
+                } else if !is_active {
+                    names.clear();
+                }
+                for name in or_unnamed(&names) {
+                    let (status, machines) = services.entry((function, name)).or_default();
                     machines.push(label.clone());
                     if takes_calls {
                         status.workers_ready += 1;
@@ -187,6 +191,11 @@ impl Context {
             .map(|one| one.expires_unix)
             .or_else(|| self.front.as_ref().map(FrontendTls::expires))
     }
+}
+
+fn has_rows<'a>(services: &Services<'a>, function: FunctionId) -> bool {
+    let first = services.range((function, "")..).next();
+    first.is_some_and(|((id, _), _)| *id == function)
 }
 
 /// Whether a version gets the calls that name no version.

@@ -559,5 +559,19 @@ fn o_sta_1_status_omits_what_calls_cannot_reach() {
                 && !status.contains("a (finishing"),
             "{status}"
         );
+
+        for version in [&old.version, &new.version] {
+            fixture
+                .admin(&["version", "set-state", version, "inactive"])
+                .await;
+        }
+        let status = fixture.nodes[0]
+            .command(&["status"])
+            .await
+            .expect("a status");
+        assert!(
+            status.contains("a (finishing 1), b (finishing 1)"),
+            "{status}"
+        );
     });
 }
