@@ -283,6 +283,7 @@ impl<J: SessionService> Call<'_, J> {
                     Ok(Some(content)) => {
                         self.log.model.clone_from(&content.fields.model);
                         self.content = Some(Box::new(content));
+                        self.log.admitted_at = None;
                         return None;
                     }
                     other => other.map(|_| None),
