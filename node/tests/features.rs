@@ -1,7 +1,8 @@
 //! Checks that the documented Cargo commands resolve the same features for every dependency.
 //!
 //! Cargo unifies features over the selected packages. If two commands disagree on one crate, that crate and all its
-//! dependents are compiled twice. The fix is to name the feature in the workspace's `Cargo.toml`.
+//! dependents are compiled twice. The fix is to name the feature in the workspace's `Cargo.toml`. The same
+//! happens if one command links a crate that another uses only in build scripts, because Cargo then gives it other LTO flags.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -52,7 +53,7 @@ fn root() -> &'static Path {
 }
 
 /// Each crate of the selection with its features. Build scripts and macros resolve features separately, so crates
-/// that are linked into the program are listed a second time.
+/// are listed again if they are used outside of macros, and if they are linked into the program.
 fn resolve(selection: &Selection) -> BTreeSet<String> {
     let dev = if selection.dev_dependencies {
         ",dev"
@@ -60,7 +61,11 @@ fn resolve(selection: &Selection) -> BTreeSet<String> {
         ""
     };
     let mut crates = BTreeSet::new();
-    for (kind, edges) in [("any", "normal,build"), ("linked", "normal,no-proc-macro")] {
+    for (kind, edges) in [
+        ("any", "normal,build"),
+        ("used", "normal,build,no-proc-macro"),
+        ("linked", "normal,no-proc-macro"),
+    ] {
         let output = Command::new(env!("CARGO"))
             .current_dir(root())
             .args(["tree", "--locked", "--prefix=none", "--format={p} {f}"])
@@ -110,5 +115,14 @@ fn documented_commands_resolve_the_same_features() {
             different.is_empty(),
             "{selection:?} differs from `cargo test --workspace` in {different:#?}"
         );
+        let crates = &resolved[selection];
+        let used = crates.iter().filter_map(|line| line.strip_prefix("used: "));
+        for linked in used.map(|name| format!("linked: {name}")) {
+            assert_eq!(
+                crates.contains(&linked),
+                reference.contains(&linked),
+                "{selection:?} differs from `cargo test --workspace` in {linked}"
+            );
+        }
     }
 }
