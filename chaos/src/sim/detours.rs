@@ -1,6 +1,7 @@
 //! Cuts the network between pairs of nodes for a long time, and checks that calls work at every node through detours (O-DET).
 //!
 //! A third node reaches both nodes of each pair, and no other fault is active. In some runs the link then flaps, or heals.
+//! In others, no node reaches one node, which can still dial out. Calls must then work at all the others.
 
 use super::random::Random;
 use super::world::World;
@@ -8,6 +9,7 @@ use futures::future::join_all;
 use pontoon_proto::head::REQUEST_ID;
 use pontoon_sim::{Client, Cluster, ECHO, Firewall, Function, Node, Sidecar, Worker, millis, secs};
 use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -17,6 +19,9 @@ const DETOUR_WITHIN: Duration = secs(15);
 
 /// The time from healing until all connections must be direct.
 const DIRECT_WITHIN: Duration = secs(60);
+
+/// The same if no node reaches one of them, which may lead groups and have workers.
+const REPLACED_WITHIN: Duration = secs(25);
 
 const CALL_TIMEOUT: Duration = secs(5);
 
@@ -104,27 +109,51 @@ pub(super) async fn check(world: &World, cluster: &Cluster) {
         );
     }
     let ending = random.weighted(&[(3, Ending::Stays), (1, Ending::Flaps), (1, Ending::Heals)]);
-    let cuts = draw_cuts(
-        &random,
-        &scenario.nodes,
-        if ending == Ending::Flaps {
-            &[]
-        } else {
-            &workers
-        },
-    );
+    let unreachable = draw_unreachable(&random, &scenario.nodes, ending);
+    let (cuts, within) = match unreachable {
+        Some(to) => (cuts_to(&random, &scenario.nodes, to), REPLACED_WITHIN),
+        None if ending == Ending::Flaps => {
+            (draw_cuts(&random, &scenario.nodes, &[]), DETOUR_WITHIN)
+        }
+        None => (draw_cuts(&random, &scenario.nodes, &workers), DETOUR_WITHIN),
+    };
     world.count("lasting cuts");
-    let clients = scenario
-        .nodes
-        .iter()
-        .map(|node| scenario.client(node, random.fork()));
+    let clients = scenario.nodes.iter().enumerate();
+    let clients = clients
+        .filter(|(index, _)| Some(*index) != unreachable)
+        .map(|(_, node)| scenario.client(node, random.fork()));
     tokio::select! {
         biased;
-        () = scenario.inject(&cuts, ending, &random) => {}
+        () = scenario.inject(&cuts, within, ending, &random) => {}
         _ = join_all(clients) => {}
         () = scenario.watch_for_dead_nodes() => {}
     }
     world.sim.network().heal();
+}
+
+/// Sometimes a node whose peer port is blocked for all others. With two regions, a group has no quorum without some nodes.
+fn draw_unreachable(random: &Random, nodes: &[Node], ending: Ending) -> Option<usize> {
+    let regions: BTreeSet<&str> = nodes.iter().map(|node| &*node.region).collect();
+    (ending != Ending::Flaps && regions.len() != 2 && random.percent(30))
+        .then(|| random.below(nodes.len()))
+}
+
+/// Blocks the connections of all other nodes to one node.
+fn cuts_to(random: &Random, nodes: &[Node], to: usize) -> Vec<Cut> {
+    let kind = Kind::Firewall {
+        rule: *random.pick(&[Firewall::Drop, Firewall::Reject]),
+        resets: true,
+    };
+    let cut = |from| Cut {
+        from,
+        to,
+        kind,
+        workers: Vec::new(),
+    };
+    (0..nodes.len())
+        .filter(|from| *from != to)
+        .map(cut)
+        .collect()
 }
 
 /// One cut, or with four nodes sometimes two. One node has none, so two dials reach every peer.
@@ -154,11 +183,11 @@ fn draw_cuts(random: &Random, nodes: &[Node], workers: &[Worker]) -> Vec<Cut> {
 }
 
 impl Scenario<'_> {
-    async fn inject(&self, cuts: &[Cut], ending: Ending, random: &Random) {
+    async fn inject(&self, cuts: &[Cut], within: Duration, ending: Ending, random: &Random) {
         let sim = &self.world.sim;
         sim.advance(random.millis(2_000..8_000)).await;
         self.apply(cuts);
-        sim.advance(DETOUR_WITHIN).await;
+        sim.advance(within).await;
         self.is_checked.set(true);
         let terms = self.terms();
         sim.advance(secs(8)).await;

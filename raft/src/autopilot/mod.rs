@@ -75,6 +75,13 @@ pub(crate) async fn step<M: Machine>(
 ) {
     let core = group.core();
     let state = context.catalog.state();
+    if let Some(successor) = core.successor_if_unreachable() {
+        tracing::warn!(
+            group = name_of(group.id(), &state),
+            "the other voters cannot connect to this leader: transferring leadership; check the firewall of its peer port"
+        );
+        return core.hand_over(successor).await;
+    }
     let led = core.leading().map(|since| clock::now() - since);
     let seen = core
         .members()

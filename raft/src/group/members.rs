@@ -1,17 +1,22 @@
 //! Operations at a Raft group's leader: reads the membership, changes its voters and learners, and transfers leadership.
 
 use super::core::Core;
+use super::liveness::{CONNECTED, spare};
 use super::types::{LeaderId, LogId, TypeConfig};
 use crate::maps::SortedMap;
+use crate::member::node_of;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::{ClientWriteError, RaftError};
 use openraft::raft::Precondition;
-use openraft::{ChangeMembers, EmptyNode};
+use openraft::{ChangeMembers, EmptyNode, Instant as _};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// Timeout of a change. After it, the autopilot's next step decides again.
 const WITHIN: Duration = Duration::from_secs(5);
+
+/// How long voters must have sent no heartbeat before their leader counts as unreachable.
+const UNREACHABLE_AFTER: Duration = Duration::from_secs(6);
 
 /// A membership and its replication progress, as the leader sees them.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -105,6 +110,35 @@ impl Core {
             Ok(Err(error)) => Err(error.to_string()),
             Err(_) => Err("timed out waiting for a quorum".into()),
         }
+    }
+
+    /// The voter that should take over, if this leader reaches a quorum of others and they can't reach it. Raft alone would
+    /// keep such a leader, although no other node can send it a command.
+    pub(crate) fn successor_if_unreachable(&self) -> Option<u64> {
+        let is_silent = |member: u64| {
+            let silent = self.silent_for(node_of(member));
+            member != self.member && silent.is_some_and(|silent| silent >= UNREACHABLE_AFTER)
+        };
+        let members = self.members()?;
+        let mut voters: BTreeSet<u64> = members.voters.iter().flatten().copied().collect();
+        voters.retain(|member| is_silent(*member) && self.has_acknowledged(*member));
+        if spare(&members.voters, |member| voters.contains(&member)) < 0 {
+            return None;
+        }
+        voters
+            .into_iter()
+            .max_by_key(|member| members.matched.get(member))
+    }
+
+    /// Whether a member has recently acknowledged a message of this leader.
+    fn has_acknowledged(&self, member: u64) -> bool {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let at = metrics
+            .heartbeat
+            .as_ref()
+            .and_then(|all| *all.get(&member)?);
+        at.is_some_and(|at| at.elapsed() < CONNECTED)
     }
 
     /// Asks a voter to take over this node's leadership.

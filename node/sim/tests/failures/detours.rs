@@ -114,6 +114,31 @@ fn o_det_3_restart_of_a_node_causes_no_detour() {
 }
 
 #[test]
+fn o_det_4_leader_that_accepts_no_connections_transfers_leadership() {
+    run(async |sim| {
+        let cluster = Cluster::start(&sim, &Cluster::ONE_REGION).await;
+        cluster.admin(&["cluster", "autopilot", "pause"]).await;
+        let leader = cluster.leader("catalog").await;
+        let port = leader.address("peer");
+        sim.network().set_firewall(None, port, Firewall::Drop);
+        for connection in sim.network().connections() {
+            if connection.to() == port {
+                connection.drop_silently();
+            }
+        }
+        sim.advance(secs(15)).await;
+        for node in cluster.nodes().iter().filter(|one| one.name != leader.name) {
+            node.admin(&["tenant", "create", &node.name]).await;
+            let report = health(node).await;
+            assert!(
+                report.contains(&leader.name) && !report.contains("no quorum"),
+                "{report}"
+            );
+        }
+    });
+}
+
+#[test]
 fn o_wrn_2_live_group_is_not_recovered_from_a_node_that_cannot_reach_its_leader() {
     run(async |sim| {
         let cluster = Cluster::start(&sim, &FOUR).await;
