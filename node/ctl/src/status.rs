@@ -19,6 +19,12 @@ const HEIGHT: usize = 23;
 /// The lines that problems may take. Services get the rest.
 const PROBLEM_LINES_MAX: usize = 10;
 
+const PROBLEM: &str = "Problem: ";
+const WARNING: &str = "Warning: ";
+
+/// A problem or a warning, with its label.
+type Finding = (&'static str, Problem);
+
 pub(super) async fn run(api: &ApiArgs) -> CommandResult {
     let mut client = client::connect(api).await?;
     let status = into_reply(api, client.get_status(pb::GetStatusRequest {}).await)?;
@@ -31,8 +37,8 @@ pub(super) async fn run(api: &ApiArgs) -> CommandResult {
         all["warnings"] = json!(warnings);
         return Ok(json(&all));
     }
-    let mut findings = [problems, warnings].concat();
-    findings.sort_by_key(|finding| !finding.affects_calls);
+    let mut findings = label(problems, warnings);
+    findings.extend(without_workers(&status).map(|finding| (WARNING, finding)));
     Ok(render(
         &status,
         &findings,
@@ -41,7 +47,35 @@ pub(super) async fn run(api: &ApiArgs) -> CommandResult {
     ))
 }
 
-fn render(status: &pb::StatusReply, findings: &[Problem], is_wide: bool, now: u64) -> String {
+/// Labels the findings as `cluster health` does. Those that affect calls come first.
+fn label(problems: Vec<Problem>, warnings: Vec<Problem>) -> Vec<Finding> {
+    let problems = problems.into_iter().map(|one| (PROBLEM, one));
+    let mut findings =
+        Vec::from_iter(problems.chain(warnings.into_iter().map(|one| (WARNING, one))));
+    findings.sort_by_key(|(_, finding)| !finding.affects_calls);
+    findings
+}
+
+/// Reports rows without a ready worker. Health reports them only once calls wait, because a function may scale to zero.
+fn without_workers(status: &pb::StatusReply) -> Option<Problem> {
+    let idle = status
+        .services
+        .iter()
+        .filter(|one| one.state == "no worker");
+    let count = idle.count();
+    (count > 0).then(|| Problem {
+        what: format!(
+            "{count} of the rows above {} no ready worker",
+            if count == 1 { "has" } else { "have" }
+        ),
+        cure: "start a sidecar, or see `pontoon worker list` for drained and unhealthy workers"
+            .to_owned(),
+        why: String::new(),
+        affects_calls: false,
+    })
+}
+
+fn render(status: &pb::StatusReply, findings: &[Finding], is_wide: bool, now: u64) -> String {
     let mut text = format!("URL          {}\n", printable(&status.url));
     if let expiry @ 1.. = status.certificate_expires_unix {
         let date = &clock::utc(expiry)[..10];
@@ -162,16 +196,16 @@ fn shorten(name: &str, max: usize) -> String {
 }
 
 /// The findings with their fixes, as far as they fit `room` lines.
-fn describe(findings: &[Problem], room: usize) -> String {
+fn describe(findings: &[Finding], room: usize) -> String {
     let mut text = String::new();
-    for (index, finding) in findings.iter().enumerate() {
+    for (index, (label, finding)) in findings.iter().enumerate() {
         let why = if finding.why.is_empty() {
             String::new()
         } else {
             format!(" ({})", finding.why)
         };
         let parts = [
-            ("Problem: ", format!("{}{why}", finding.what)),
+            (*label, format!("{}{why}", finding.what)),
             ("    Fix: ", finding.cure.clone()),
         ];
         let lines = parts
@@ -199,6 +233,26 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
+    #[test]
+    fn o_sta_1_warnings_and_rows_without_a_worker_are_reported_as_warnings() {
+        let service = |state: &str| pb::Service {
+            state: state.to_owned(),
+            ..Default::default()
+        };
+        let mut status = pb::StatusReply {
+            services: vec![service("serving")],
+            ..Default::default()
+        };
+        assert_eq!(without_workers(&status), None);
+        status.services.push(service("no worker"));
+        let warning = without_workers(&status).expect("a warning");
+        let text = describe(&label(Vec::new(), vec![warning]), PROBLEM_LINES_MAX);
+        assert!(
+            text.starts_with("Warning: 1 of the rows above has no ready worker\n"),
+            "{text}"
+        );
+    }
+
     proptest! {
         #[test]
         fn o_sta_1_any_pool_fits_one_screen(names in prop::collection::vec("[a-zé/]{1,150}", 0..40), problems in 0..9_usize) {
@@ -219,7 +273,7 @@ mod tests {
                 service_count: names.len() as u64,
             };
             let problem = Problem { what: "a long text ".repeat(15), cure: "x".repeat(120), why: String::new(), affects_calls: true };
-            let text = render(&status, &vec![problem; problems], false, 0);
+            let text = render(&status, &vec![(PROBLEM, problem); problems], false, 0);
             prop_assert!(text.lines().count() <= HEIGHT && text.lines().all(|line| line.chars().count() <= WIDTH), "{}", text);
         }
     }
