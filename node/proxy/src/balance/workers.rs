@@ -87,7 +87,7 @@ pub(super) fn named(cluster: &Cluster, version: VersionId, name: &str) -> Vec<Wo
             let has_host = || {
                 state
                     .sidecar_host(worker.id)
-                    .is_some_and(|host| host.name == name)
+                    .is_some_and(|host| host.name.eq_ignore_ascii_case(name))
             };
             worker.version == version
                 && !worker.lost
