@@ -7,9 +7,8 @@
 
 mod plan;
 mod quiet;
+mod unreachable;
 pub(crate) mod watch;
-
-pub(crate) use quiet::LanHysteresis;
 
 use crate::catalog::Catalog;
 use crate::catalog::command::{self as catalog, NodeStatus};
@@ -23,8 +22,10 @@ use crate::placement::{self, Distance, NodeLocation};
 use plan::{NodeView, Step, View};
 use pontoon_host::clock;
 use pontoon_proto::id::{GroupId, NodeId, RegionId};
+use quiet::LanHysteresis;
 use std::collections::BTreeSet;
 use std::time::Duration;
+use unreachable::Unreachable;
 
 /// Interval of the autopilot's steps.
 pub(crate) const EVERY: Duration = Duration::from_millis(500);
@@ -59,6 +60,13 @@ pub(crate) struct Context<'a> {
     pub(crate) fixed: bool,
 }
 
+/// What one node's autopilot remembers about one group, across leaderships.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Memory {
+    quiet: LanHysteresis,
+    unreachable: Unreachable,
+}
+
 /// The desired settings of one group.
 pub(crate) struct Target {
     pub(crate) home: Option<RegionId>,
@@ -68,17 +76,18 @@ pub(crate) struct Target {
 }
 
 /// Takes at most one step, if this node leads the group.
-pub(crate) async fn step<M: Machine>(
-    group: &Group<M>,
-    context: &Context<'_>,
-    quiet: &mut LanHysteresis,
-) {
+pub(crate) async fn step<M: Machine>(group: &Group<M>, context: &Context<'_>, memory: &mut Memory) {
     let core = group.core();
     let state = context.catalog.state();
-    if let Some(successor) = core.successor_if_unreachable() {
+    let successor = core.successor_if_unreachable();
+    if memory
+        .unreachable
+        .observe(clock::now(), successor.is_some())
+        && let Some(successor) = successor
+    {
         tracing::warn!(
             group = name_of(group.id(), &state),
-            "the other voters cannot connect to this leader: transferring leadership; check the firewall of its peer port"
+            "the other voters cannot connect to this leader: transferring leadership; check the firewalls between the nodes"
         );
         return core.hand_over(successor).await;
     }
@@ -92,7 +101,7 @@ pub(crate) async fn step<M: Machine>(
         .as_ref()
         .is_some_and(|(view, _)| view.fitting == Some(TimingProfile::Lan));
     let is_quiet = profile(group.id(), &state)
-        .is_some_and(|profile| quiet.observe(clock::now(), profile, fits_lan));
+        .is_some_and(|profile| memory.quiet.observe(clock::now(), profile, fits_lan));
     let Some((mut view, members)) = seen else {
         return;
     };

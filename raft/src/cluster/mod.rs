@@ -449,19 +449,19 @@ impl Inner {
 /// The autopilot of all groups that this node leads.
 async fn pilot(inner: Weak<Inner>) {
     let mut orders: SortedMap<RegionId, autopilot::watch::Order> = SortedMap::default();
-    let mut quiet: SortedMap<GroupId, autopilot::LanHysteresis> = SortedMap::default();
+    let mut memories: SortedMap<GroupId, autopilot::Memory> = SortedMap::default();
     let mut ordered = clock::now();
     loop {
         wakes::pause(autopilot::EVERY).await;
         let Some(inner) = inner.upgrade() else { return };
         let context = inner.context();
         autopilot::watch::mark(&inner.catalog, inner.options.node_dead_after).await;
-        let of_catalog = quiet.get_or_insert_with(GroupId::Catalog, Default::default);
+        let of_catalog = memories.get_or_insert_with(GroupId::Catalog, Default::default);
         autopilot::step(&inner.catalog, &context, of_catalog).await;
         let regions = inner.regions.load_full();
         for group in regions.values() {
-            let quiet = quiet.get_or_insert_with(group.id(), Default::default);
-            autopilot::step(group, &context, quiet).await;
+            let memory = memories.get_or_insert_with(group.id(), Default::default);
+            autopilot::step(group, &context, memory).await;
         }
         if ordered.elapsed() >= Duration::from_secs(1) {
             ordered = clock::now();

@@ -15,9 +15,6 @@ use std::time::Duration;
 /// Timeout of a change. After it, the autopilot's next step decides again.
 const WITHIN: Duration = Duration::from_secs(5);
 
-/// How long voters must have sent no heartbeat before their leader counts as unreachable.
-const UNREACHABLE_AFTER: Duration = Duration::from_secs(6);
-
 /// A membership and its replication progress, as the leader sees them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Members {
@@ -117,7 +114,7 @@ impl Core {
     pub(crate) fn successor_if_unreachable(&self) -> Option<u64> {
         let is_silent = |member: u64| {
             let silent = self.silent_for(node_of(member));
-            member != self.member && silent.is_some_and(|silent| silent >= UNREACHABLE_AFTER)
+            member != self.member && silent.is_some_and(|silent| silent >= CONNECTED)
         };
         let members = self.members()?;
         let mut voters: BTreeSet<u64> = members.voters.iter().flatten().copied().collect();
