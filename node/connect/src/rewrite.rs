@@ -10,17 +10,18 @@ use percent_encoding::{CONTROLS, percent_encode};
 use pontoon_proto::cookies;
 use pontoon_proto::fault::{Code, Fault};
 use pontoon_proto::head::{
-    ABSORB, Dialect, FUNCTION_ID, REQUEST_ID, SESSION_NAME, VERSION_ID, WINDOW,
+    ABSORB, Dialect, FUNCTION_ID, REQUEST_ID, SESSION_NAME, SESSION_OPTIONAL, VERSION_ID, WINDOW,
 };
 use pontoon_proto::protocols::Protocols;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 
 /// The client's headers that would select another function or session, or that apply only to its own connection.
-const REMOVED: [&str; 14] = [
+const REMOVED: [&str; 15] = [
     FUNCTION_ID,
     VERSION_ID,
     REQUEST_ID,
     SESSION_NAME,
+    SESSION_OPTIONAL,
     ABSORB,
     WINDOW,
     "host",

@@ -13,7 +13,8 @@ use pontoon_net::{clock, random};
 use pontoon_proto::connect::printable;
 use pontoon_proto::fault::Fault;
 use pontoon_proto::head::{
-    ABSORB, CREDENTIAL, FUNCTION_ID, NO_QUORUM, REQUEST_ID, SESSION_NAME, TIMEOUT, WINDOW,
+    ABSORB, CREDENTIAL, FUNCTION_ID, NO_QUORUM, REQUEST_ID, SESSION_NAME, SESSION_OPTIONAL,
+    TIMEOUT, WINDOW,
 };
 use pontoon_proto::id::RequestId;
 use std::convert::Infallible;
@@ -102,7 +103,11 @@ impl Session {
     pub(crate) fn identify(&self, headers: &mut HeaderMap, id: Option<&HeaderValue>) {
         headers.insert(CREDENTIAL, self.identity.credential.lock().clone());
         let name = match &*self.state.lock() {
-            State::Named(name) | State::Stateless(name) => Some(name.clone()),
+            State::Named(name) => Some(name.clone()),
+            State::Stateless(name) => {
+                headers.insert(SESSION_OPTIONAL, HeaderValue::from_static("true"));
+                Some(name.clone())
+            }
             _ => None,
         };
         let window = name.as_ref().map(|_| self.identity.window.into());

@@ -119,7 +119,7 @@ impl<'a, J: SessionService> Call<'a, J> {
             self.lookup(&intent, request)?
         };
         let absorbs = head.absorb && matches!(self.parts.method, Method::POST | Method::DELETE);
-        let is_stateless = lookup.choose_stateless();
+        let is_stateless = lookup.choose_stateless(&self.parts.headers);
         if absorbs && (is_stateless || matches!(head.session, Wanted::Named(_))) {
             // It needs no slot, so it is no call of its function.
             self.log.admitted_at = None;

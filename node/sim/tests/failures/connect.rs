@@ -304,6 +304,9 @@ fn c_loc_1_keeps_the_session_of_a_function_that_was_stateless_at_its_start() {
         let local = Local::start(&fixture, &old, "ada", &[]).await;
         let named = Local::start(&fixture, &old, "bob", &["--session", "room"]).await;
         let new = old.add_version(&fixture.cluster, &["--slots", "2"]).await;
+        // The stateless version serves for as long as it gets new calls.
+        assert!(local.add(1).await.is_ok());
+        assert!(named.add(1).await.is_ok());
         let _sidecar = fixture.attach(&new, "new").await;
         fixture
             .admin(&["version", "set-state", &old.version, "inactive"])

@@ -10,10 +10,10 @@ use crate::balance::{Conversation, LaterTurn, Preference};
 use crate::call::Call;
 use crate::call::connection::Pinned;
 use crate::session::SessionService;
-use http::header::HeaderValue;
+use http::header::{HeaderMap, HeaderValue};
 use pontoon_net::random;
 use pontoon_proto::fault::Fault;
-use pontoon_proto::head::Wanted;
+use pontoon_proto::head::{SESSION_OPTIONAL, Wanted};
 use pontoon_proto::id::{RequestId, VersionId};
 use ring::digest::{SHA256, digest};
 use std::sync::Arc;
@@ -21,8 +21,8 @@ use std::sync::Arc;
 impl<J: SessionService> Lookup<'_, J> {
     /// Decides whether the call is stateless, and narrows its versions to that kind. If a function has both kinds, a call that
     /// belongs to a session stays with it. The others are divided by weight, and without weights they are stateless.
-    pub(crate) fn choose_stateless(&mut self) -> bool {
-        let is_named = self.request.name.is_some();
+    pub(crate) fn choose_stateless(&mut self, headers: &HeaderMap) -> bool {
+        let is_named = self.request.name.is_some() && !headers.contains_key(SESSION_OPTIONAL);
         let catalog = self.cx.catalog.state();
         let versions = &mut self.request.versions;
         let count = versions
