@@ -1,8 +1,8 @@
 //! Finds the destination of a call.
 //!
 //! [`function`] selects the function by a header, the [`host`] or the [`model`] in a [`buffer`]ed body, and [`admit`] its versions.
-//! For OpenAI's API, the request's [`content`] narrows them to the workers that have [`listed`] its model, or to the [`holder`] of
-//! its stored object, and its [`prompt`] identifies its conversation. A [`survey`] asks the workers for their current lists.
+//! For OpenAI's API, the request's [`content`] [`narrow`]s them to the workers that have [`listed`] its model, or to the [`holder`]
+//! of its stored object, and its [`prompt`] identifies its conversation. A [`survey`] asks the workers for their current lists.
 //! [`wanted`] decides which session is meant, and [`locate`] finds or opens it, unless the call is [`stateless`].
 
 pub(super) mod admit;
@@ -24,6 +24,7 @@ pub(super) mod management;
 pub(super) mod model;
 pub(super) mod multipart;
 pub(super) mod named;
+pub(super) mod narrow;
 pub(super) mod openai_path;
 mod prompt;
 pub(super) mod stateless;
