@@ -87,6 +87,11 @@ impl Seen {
                 .iter()
                 .flat_map(|group| of_replicas(group, without)),
         );
+        problems.extend(
+            self.groups
+                .iter()
+                .filter_map(|group| self.of_removed_voters(group)),
+        );
         for node in others().filter(|node| !broken(node)) {
             // A node that the queried one can't reach either has a problem of its own.
             let responding = others().filter(|other| !broken(other));
@@ -124,6 +129,31 @@ impl Seen {
             })
         }));
         problems
+    }
+
+    /// Reports that a group needs removed nodes for its quorum, because their votes have not moved yet.
+    fn of_removed_voters(&self, group: &pb::Group) -> Option<Problem> {
+        let is_removed = |name: &&str| {
+            let mut named = self
+                .nodes
+                .iter()
+                .filter(|node| node.name == **name)
+                .peekable();
+            named.peek().is_some() && named.all(|node| node.standing == "removed")
+        };
+        let removed = Vec::from_iter(group.voters.iter().map(String::as_str).filter(is_removed));
+        (group.connected && !removed.is_empty() && 2 * removed.len() >= group.voters.len()).then(
+            || {
+                Problem::new(
+                    format!(
+                        "group {} still needs the removed {} for its quorum",
+                        group.name,
+                        removed.join(" and ")
+                    ),
+                    "don't stop a removed node: it exits by itself once its votes have moved",
+                )
+            },
+        )
     }
 }
 

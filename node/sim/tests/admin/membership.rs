@@ -107,6 +107,28 @@ fn last_node_and_its_region_cannot_be_removed() {
 }
 
 #[test]
+fn health_reports_a_removed_node_that_a_quorum_still_needs() {
+    run(async |sim| {
+        let (cluster, old) = single_node(&sim).await;
+        let new = cluster.add("n2", "eu");
+        cluster.start_all().await;
+        new.admin(&["cluster", "autopilot", "pause"]).await;
+        new.admin(&["node", "remove", "n1", "--force"]).await;
+        let error = new
+            .command(&["cluster", "health"])
+            .await
+            .expect_err("a problem");
+        assert_contains(&error.answer, &["still needs the removed n1"]);
+        new.admin(&["cluster", "autopilot", "resume"]).await;
+        let is_healthy = async || new.command(&["cluster", "health"]).await.ok();
+        sim.within(secs(60), "the votes have moved", is_healthy)
+            .await;
+        old.kill();
+        new.admin(&["tenant", "create", "lab"]).await;
+    });
+}
+
+#[test]
 fn paused_autopilot_adds_no_members() {
     run(async |sim| {
         let (cluster, node) = single_node(&sim).await;
