@@ -322,7 +322,7 @@ pub enum NodeVerb {
         /// Timeout for calls in flight; the remaining ones are aborted [default: 30s].
         #[arg(long, value_name = "DURATION", value_parser = duration)]
         deadline: Option<Duration>,
-        /// Wait until the node is drained, and print the progress; exit with 1 if calls were aborted.
+        /// Wait until the node is drained, and print the progress; exit with 1 if work is left at the deadline.
         #[arg(long)]
         wait: bool,
         /// Drain even if no other node is ready.

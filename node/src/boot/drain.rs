@@ -362,7 +362,7 @@ impl DrainHandle {
                 Progress::Drained { cut: true } if moved => {
                     tracing::warn!(
                         %work,
-                        "drained: the deadline has passed, aborting calls in flight"
+                        "drained: the deadline has passed with work left; any calls in flight are aborted"
                     );
                     self.0.drain.enter(Stage::Stopped);
                 }
