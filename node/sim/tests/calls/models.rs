@@ -197,6 +197,21 @@ fn c_mod_3_explicit_list_rejects_every_other_way_to_a_model() {
             (CHAT, json, r#"{"model":"tiny"}"#, 504),
             ("/api/pull", json, r#"{"model":"secret"}"#, 404),
             (CHAT, json, "{}", 400),
+            (CHAT, json, r#"{"name":"small"}"#, 400),
+            ("/api/show", json, r#"{"name":"small"}"#, 200),
+            (
+                "/api/show",
+                json,
+                r#"{"name":"small","Name":"secret"}"#,
+                404,
+            ),
+            ("/api/show", json, r#"{"name":"secret","name":null}"#, 400),
+            (
+                "/api/copy",
+                json,
+                r#"{"name":"small","source":"secret"}"#,
+                400,
+            ),
             (
                 "/api/copy",
                 json,

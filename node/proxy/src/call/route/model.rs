@@ -36,7 +36,8 @@ impl Fields {
         Some(match name {
             "previous_response_id" => |fields| &mut fields.previous,
             "input_file_id" => |fields| &mut fields.input_file,
-            "name" => |fields| &mut fields.name,
+            // Ollama uses the last one, in any letter case.
+            _ if name.eq_ignore_ascii_case("name") => |fields| &mut fields.name,
             "source" => |fields| &mut fields.source,
             _ => return None,
         })

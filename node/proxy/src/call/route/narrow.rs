@@ -209,7 +209,15 @@ impl<J: SessionService> Call<'_, J> {
         is_upgrade: bool,
     ) -> Result<Eligible, Fault> {
         let parts = self.parts;
-        let model = self.model().cloned();
+        let name = || {
+            self.content
+                .as_ref()?
+                .fields
+                .name
+                .as_deref()
+                .filter(|_| openai_path::is_about_model(parts))
+        };
+        let model = self.model().cloned().or_else(|| name().map(Arc::from));
         let unclaimed = model
             .as_deref()
             .and_then(|name| self.unclaimed(caller, terms, name));
