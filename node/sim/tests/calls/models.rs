@@ -253,6 +253,30 @@ fn c_mod_3_explicit_list_rejects_every_other_way_to_a_model() {
 }
 
 #[test]
+fn c_mod_1_follow_up_with_another_model_goes_to_a_worker_that_lists_it() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let llm = fixture.create("llm", &AUTO).await;
+        let _a = Llm::attach(&fixture, &llm, "a", &["big"]).await;
+        let _b = Llm::attach(&fixture, &llm, "b", &["small"]).await;
+        await_list(&fixture, &llm, &["big", "small"]).await;
+        let connection = fixture.http(0).await;
+        let headers = bearer_only(&llm);
+        let first = connection
+            .post("/v1/responses", &headers, r#"{"model":"big"}"#)
+            .await;
+        for (model, worker) in [("big", "a"), ("small", "b"), ("big", "a")] {
+            let body = json!({"model": model, "previous_response_id": first.json()["id"]});
+            let reply = connection
+                .post("/v1/responses", &headers, body.to_string())
+                .await;
+            let body: Value = serde_json::from_str(&reply.body).expect("JSON");
+            assert_eq!(body["worker"], worker, "{model}: {body}");
+        }
+    });
+}
+
+#[test]
 fn c_mod_5_listed_models_take_no_calls_from_names_or_other_tenants() {
     run(async |sim| {
         let fixture = Fixture::start(&sim, &ONE_NODE).await;

@@ -171,9 +171,24 @@ impl<J: SessionService> Call<'_, J> {
         }
         Ok(Narrowed::To(
             holder
+                .and_then(|holder| self.with_model(holder, &eligible))
                 .and_then(|holder| held_by(holder, terms))
                 .unwrap_or(eligible),
         ))
+    }
+
+    /// Those of an object's workers that may have the call's model. Some servers would run their own model instead.
+    fn with_model(&self, mut holder: Holder, eligible: &Eligible) -> Option<Holder> {
+        let catalog = self.cx.catalog.state();
+        if let (Eligible::WithModel(name), Some(models)) =
+            (eligible, catalog.models(holder.version))
+        {
+            let workers = holder.workers.iter().copied();
+            holder.workers = workers
+                .filter(|worker| models.worker_has(*worker, name) != Some(false))
+                .collect();
+        }
+        (!holder.workers.is_empty()).then_some(holder)
     }
 
     /// Resolves a name that is not in the lists of a function with `--models auto` (C-MOD-6).
