@@ -70,10 +70,7 @@ impl Session {
             }
             State::Stateless(_) if is_session(served) => {
                 tracing::info!("the function has sessions now");
-                *state = State::Open {
-                    id: served.clone(),
-                    confirmed: clock::now(),
-                };
+                *state = self.opened(served);
             }
             _ => {}
         }
@@ -110,16 +107,31 @@ impl Session {
     }
 
     async fn resume_at(&self, connection: &Connection, id: HeaderValue) -> Result<Kept, String> {
+        let credential = self.credential();
         let request = self.request_at(connection, Method::POST, "/", Some(&id), Some(BRIEF_WAIT));
         let response = clock::within(RESUME_TIMEOUT, request)
             .await
             .ok_or("timed out")??;
+        let is_found = expect_found(&response)?;
+        let window = Duration::from_secs(self.identity.window.into());
         // A token for a name overrides the id, and gets a new session.
-        let exists = expect_found(&response)? && response.headers().get(REQUEST_ID) == Some(&id);
+        let exists = is_found && response.headers().get(REQUEST_ID) == Some(&id);
         let state = &mut *self.state.lock();
         match state {
             State::Open { id: current, .. } if *current != id => {}
-            State::Open { confirmed, .. } if exists => *confirmed = clock::now(),
+            State::Open { .. } if exists => {
+                *state = State::Open {
+                    id,
+                    confirmed: clock::now(),
+                    by: credential,
+                }
+            }
+            // A private session looks lost to another user's credential, which may be in the file by mistake.
+            State::Open { confirmed, by, .. }
+                if !is_found && *by != credential && confirmed.elapsed() < window =>
+            {
+                return Err("the new credential does not find the session".to_owned());
+            }
             State::Open { confirmed, .. } => {
                 let cause = match confirmed.elapsed() {
                     gap if gap > 3 * KEEP_INTERVAL => {

@@ -29,15 +29,14 @@ const RESPONSE_MAX: usize = 8 << 20;
 enum State {
     /// The next call opens a session.
     Closed,
-    /// `confirmed` is the time of the last successful resume.
+    /// `confirmed` is the time of the last successful resume, and `by` its credential.
     Open {
         id: HeaderValue,
         confirmed: Instant,
+        by: HeaderValue,
     },
     /// The next call gets that error.
     Lost,
-    /// The key's `--allow` excludes absorbed calls, so each call has this name for its session.
-    Named(HeaderValue),
     /// Stateless versions ignore this name. If the function gets a version with sessions, it names the session to keep.
     Stateless(HeaderValue),
     Exiting,
@@ -79,9 +78,8 @@ impl Session {
 
     /// Adds the credential, the function and a session's id.
     pub(crate) fn identify(&self, headers: &mut HeaderMap, id: Option<&HeaderValue>) {
-        headers.insert(CREDENTIAL, self.identity.credential.lock().clone());
+        headers.insert(CREDENTIAL, self.credential());
         let name = match &*self.state.lock() {
-            State::Named(name) => Some(name.clone()),
             State::Stateless(name) => {
                 headers.insert(SESSION_OPTIONAL, HeaderValue::from_static("true"));
                 Some(name.clone())
@@ -121,7 +119,7 @@ impl Session {
         let mut state = self.state.lock();
         match &*state {
             State::Open { id, .. } => Some(Ok(Some(id.clone()))),
-            State::Stateless(_) | State::Named(_) => Some(Ok(None)),
+            State::Stateless(_) => Some(Ok(None)),
             State::Exiting => Some(Err(Failure::Unreachable("it is exiting".to_owned()))),
             State::Closed => None,
             State::Lost => {
@@ -162,20 +160,24 @@ impl Session {
         let response = self.request(Method::POST, "/", None, wait).await?;
         let is = |fault| is_message_of(response.body(), fault);
         *self.state.lock() = match response.headers().get(REQUEST_ID) {
-            Some(id) if response.status() == StatusCode::OK => State::Open {
-                id: id.clone(),
-                confirmed: clock::now(),
-            },
+            Some(id) if response.status() == StatusCode::OK => self.opened(id),
             // Only stateless versions are routed by model.
             _ if is(Fault::NoSessions) || is(Fault::NoFunctionId) => State::Stateless(self.name()),
-            _ if is(Fault::NotAuthorized)
-                && String::from_utf8_lossy(response.body()).contains("the key ") =>
-            {
-                State::Named(self.name())
-            }
             _ => return Ok(response),
         };
         Ok(response)
+    }
+
+    fn opened(&self, id: &HeaderValue) -> State {
+        State::Open {
+            id: id.clone(),
+            confirmed: clock::now(),
+            by: self.credential(),
+        }
+    }
+
+    fn credential(&self) -> HeaderValue {
+        self.identity.credential.lock().clone()
     }
 
     /// The configured session name, or else a random one.

@@ -44,7 +44,6 @@ impl Session {
             _ if is(Fault::NoWorkerInTime) || is(Fault::RateExceeded) => {
                 return Ok("but no slot is free now: the first call waits for one".to_owned());
             }
-            (State::Named(_), _) => return Ok("for the paths that the key allows".to_owned()),
             _ if is(Fault::FunctionNotFound) => (
                 Code::Usage,
                 "check --function, and that it has an active version",

@@ -89,7 +89,7 @@ impl<J: SessionService> Call<'_, J> {
         catalog: &Catalog,
     ) -> Option<Authorized> {
         let route = function::route(self.parts, head, caller, catalog).ok()?;
-        check_rules(self.parts, caller, catalog).ok()?;
+        check_rules(self.parts, head, caller, catalog).ok()?;
         self.is_by_content = route == Route::Model;
         let authorized = if self.is_by_content && self.content.is_none() {
             self.registration.set_caller(caller, None);
@@ -128,7 +128,7 @@ impl<J: SessionService> Call<'_, J> {
         let route = function::route(self.parts, head, &caller, &catalog);
         // A minted token inherits the rules of its key.
         if route != Ok(Route::Mint)
-            && let Err(reason) = check_rules(self.parts, &caller, &catalog)
+            && let Err(reason) = check_rules(self.parts, head, &caller, &catalog)
         {
             self.log.reason = Some(reason);
             self.format.detail = Some(Box::new(reason.to_owned()));
@@ -291,11 +291,18 @@ impl<J: SessionService> Call<'_, J> {
 /// Applies `--allow` of the caller's key, or of the key that has minted its token.
 fn check_rules(
     request: &http::request::Parts,
+    head: &Head<'_>,
     caller: &Caller,
     catalog: &Catalog,
 ) -> Result<(), &'static str> {
     match caller.billed_key().map(|key| catalog.allowed(key)) {
         None | Some([]) => Ok(()),
+        // It reaches no worker, and opens or resumes a session as any allowed call does.
+        Some(_)
+            if head.absorb && request.method == http::Method::POST && request.uri.path() == "/" =>
+        {
+            Ok(())
+        }
         Some(rules) => allow::check(rules, request),
     }
 }

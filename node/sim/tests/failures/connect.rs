@@ -278,7 +278,7 @@ fn c_loc_2_start_skips_a_node_without_a_quorum_and_resumes_are_no_usage() {
 }
 
 #[test]
-fn c_loc_2_session_of_a_limited_key_survives_a_drain_while_another_call_waits() {
+fn c_loc_2_session_of_a_limited_key_survives_a_drain_and_a_pause_while_another_call_waits() {
     run(async |sim| {
         let fixture = Fixture::start(&sim, &[("n1", "eu"), ("n2", "eu"), ("n3", "eu")]).await;
         let (function, _sidecar) = fixture
@@ -291,8 +291,30 @@ fn c_loc_2_session_of_a_limited_key_survives_a_drain_while_another_call_waits() 
         assert_eq!(local.add(40).await.sum(), 40);
         let _rival = fixture.connect(1).await.start(ECHO, &function.headers(&[]));
         fixture.admin(&["node", "drain", "n1"]).await;
-        sim.advance(secs(10)).await;
+        sim.advance(secs(120)).await;
         assert_eq!(local.add(2).await.sum(), 42);
+    });
+}
+
+#[test]
+fn c_loc_2_another_users_key_ends_a_private_session_only_after_the_window() {
+    run(async |sim| {
+        let fixture = Fixture::start(&sim, &ONE_NODE).await;
+        let (function, _sidecar) = fixture.serve("sums", &["--slots", "2", "--private"]).await;
+        let other = fixture.with_key(&function, &["--subject", "bob"]).await;
+        let local = Local::start(&fixture, &function, "ada", &[]).await;
+        let use_key = async |of: &Function, seconds| {
+            fixture.file("ada", of.bearer.trim_start_matches("Bearer "));
+            sim.advance(secs(seconds)).await;
+        };
+        assert_eq!(local.add(40).await.sum(), 40);
+        use_key(&other, 10).await;
+        assert!(!local.add(1).await.is_ok());
+        use_key(&function, 5).await;
+        assert_eq!(local.add(2).await.sum(), 42);
+        use_key(&other, 120).await;
+        assert!(!local.add(1).await.is_ok());
+        assert_eq!(local.add(1).await.sum(), 1);
     });
 }
 
