@@ -13,7 +13,7 @@ pub const VERSION_ID: &str = "function-version-id";
 pub const ABSORB: &str = "x-nvcf-absorb";
 /// Set in the response to an absorbed call if the node has no quorum, so that it can't protect the session's slot.
 pub const NO_QUORUM: &str = "x-pontoon-no-quorum";
-/// The header that keeps a session's name from excluding the stateless versions of a function.
+/// The header that keeps a session's name, or [`ABSORB`], from excluding the stateless versions of a function.
 pub const SESSION_OPTIONAL: &str = "x-pontoon-session-optional";
 /// The header that requests a reconnect window.
 pub const WINDOW: &str = "x-nvcf-reconnect-window-secs";

@@ -214,8 +214,11 @@ impl Session {
         let headers = request.headers_mut();
         self.identify(headers, id);
         let name = self.identity.session_name.clone().filter(|_| id.is_none());
+        let yes = || HeaderValue::from_static("true");
         for (header, value) in [
-            (ABSORB, Some(HeaderValue::from_static("true"))),
+            (ABSORB, Some(yes())),
+            ("content-length", (method == Method::POST).then(|| 0.into())),
+            (SESSION_OPTIONAL, name.is_none().then(yes)),
             (SESSION_NAME, name),
             (TIMEOUT, wait),
             (WINDOW, Some(self.identity.window.into())),

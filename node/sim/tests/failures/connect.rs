@@ -329,6 +329,8 @@ fn c_loc_1_keeps_the_session_of_a_function_that_was_stateless_at_its_start() {
         // The stateless version serves for as long as it gets new calls.
         assert!(local.add(1).await.is_ok());
         assert!(named.add(1).await.is_ok());
+        let late = Local::start(&fixture, &old, "eve", &[]).await;
+        assert!(late.add(1).await.is_ok());
         let _sidecar = fixture.attach(&new, "new").await;
         fixture
             .admin(&["version", "set-state", &old.version, "inactive"])

@@ -22,7 +22,7 @@ impl<J: SessionService> Lookup<'_, J> {
     /// Decides whether the call is stateless, and narrows its versions to that kind. If a function has both kinds, a call that
     /// belongs to a session stays with it. The others are divided by weight, and without weights they are stateless.
     pub(crate) fn choose_stateless(&mut self, headers: &HeaderMap) -> bool {
-        let is_named = self.request.name.is_some() && !headers.contains_key(SESSION_OPTIONAL);
+        let wants_session = self.head.absorb || self.request.name.is_some();
         let catalog = self.cx.catalog.state();
         let versions = &mut self.request.versions;
         let count = versions
@@ -32,8 +32,7 @@ impl<J: SessionService> Lookup<'_, J> {
         if count == 0 || count == versions.len() {
             return count > 0;
         }
-        let has_session = self.head.absorb
-            || is_named
+        let has_session = wants_session && !headers.contains_key(SESSION_OPTIONAL)
             || self.head.session != Wanted::Any
             || !matches!(self.connection.pinned(&self.key), Pinned::No);
         let random = u64::from_le_bytes(random::bytes());
