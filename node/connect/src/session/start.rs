@@ -58,7 +58,7 @@ impl Session {
             ),
             (_, 403) => (
                 Code::Permission,
-                "use a credential that may call this function",
+                "use a credential that may call this function; at nodes of 0.4.0, a key with --allow needs `POST /`",
             ),
             (_, 503) => (Code::NotNow, "retry later"),
             _ => (

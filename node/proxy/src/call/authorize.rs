@@ -297,12 +297,6 @@ fn check_rules(
 ) -> Result<(), &'static str> {
     match caller.billed_key().map(|key| catalog.allowed(key)) {
         None | Some([]) => Ok(()),
-        // It reaches no worker, and opens or resumes a session as any allowed call does.
-        Some(_)
-            if head.absorb && request.method == http::Method::POST && request.uri.path() == "/" =>
-        {
-            Ok(())
-        }
-        Some(rules) => allow::check(rules, request),
+        Some(rules) => allow::check(rules, request, head.absorb),
     }
 }

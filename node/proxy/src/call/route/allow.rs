@@ -1,5 +1,6 @@
 //! Checks a request against its key's allowlist of HTTP methods and paths (C-KEY-8). Pure.
 
+use http::header::CONTENT_LENGTH;
 use http::{Method, request};
 use pontoon_raft::catalog::rule_covers;
 
@@ -13,7 +14,11 @@ const OVERRIDES: [&str; 5] = [
 ];
 
 /// Returns the reason for a rejection.
-pub(crate) fn check(rules: &[String], request: &request::Parts) -> Result<(), &'static str> {
+pub(crate) fn check(
+    rules: &[String],
+    request: &request::Parts,
+    absorbs: bool,
+) -> Result<(), &'static str> {
     let path = request.uri.path();
     let is_override = |name: &str| OVERRIDES.contains(&&*name.replace(['_', '.'], "-"));
     let query = request.uri.query().unwrap_or_default();
@@ -35,10 +40,25 @@ pub(crate) fn check(rules: &[String], request: &request::Parts) -> Result<(), &'
     } else {
         request.method.as_str()
     };
-    let is_covered = rules.iter().any(|rule| rule_covers(rule, method, path));
+    let is_covered =
+        absorbs && only_opens(request) || rules.iter().any(|rule| rule_covers(rule, method, path));
     is_covered
         .then_some(())
         .ok_or("the key does not allow this method and path")
+}
+
+/// Whether an absorbed call only opens or resumes a session, as any allowed call does. A body or a query could name a model or an
+/// object, for which the node asks the workers.
+fn only_opens(request: &request::Parts) -> bool {
+    request.method == Method::POST
+        && request
+            .uri
+            .path_and_query()
+            .is_some_and(|target| target == "/")
+        && request
+            .headers
+            .get(CONTENT_LENGTH)
+            .is_some_and(|length| length == "0")
 }
 
 /// Whether every server splits a path into the same segments, and removes none of them.
@@ -60,7 +80,29 @@ mod tests {
     fn is_allowed(path: &str, header: &str) -> bool {
         let request = http::Request::post(path).header(header, "DELETE");
         let (parts, ()) = request.body(()).unwrap().into_parts();
-        check(&["POST /v1/chat/*".to_owned()], &parts).is_ok()
+        check(&["POST /v1/chat/*".to_owned()], &parts, false).is_ok()
+    }
+
+    #[test]
+    fn c_key_8_only_an_empty_absorbed_open_needs_no_rule() {
+        for (method, target, header, absorbs, expected) in [
+            ("POST", "/", ("content-length", "0"), true, true),
+            ("POST", "/", ("content-length", "0"), false, false),
+            ("POST", "/", ("content-length", "9"), true, false),
+            ("POST", "/", ("transfer-encoding", "chunked"), true, false),
+            ("POST", "/?model=a", ("content-length", "0"), true, false),
+            ("POST", "/api/show", ("content-length", "0"), true, false),
+            ("DELETE", "/", ("content-length", "0"), true, false),
+        ] {
+            let request = http::Request::builder().method(method).uri(target);
+            let (parts, ()) = request
+                .header(header.0, header.1)
+                .body(())
+                .unwrap()
+                .into_parts();
+            let result = check(&["GET /a".to_owned()], &parts, absorbs);
+            assert_eq!(result.is_ok(), expected, "{method} {target} {header:?}");
+        }
     }
 
     #[test]
