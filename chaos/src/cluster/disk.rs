@@ -111,7 +111,7 @@ pub(crate) fn write_unsynced(folder: &Path) -> Result<(), Error> {
     written.map_err(|error| Error::file("write", &path, &error))
 }
 
-/// All files below `folder`, with their contents.
+/// All regular files below `folder`, with their contents. A node's admin socket is none.
 fn files(folder: &Path) -> Result<BTreeMap<PathBuf, Vec<u8>>, Error> {
     let failed = |error: std::io::Error| Error::file("read", folder, &error);
     let mut found = BTreeMap::new();
@@ -121,7 +121,7 @@ fn files(folder: &Path) -> Result<BTreeMap<PathBuf, Vec<u8>>, Error> {
             let path = entry.map_err(failed)?.path();
             if path.is_dir() {
                 folders.push(path)
-            } else {
+            } else if path.is_file() {
                 drop(found.insert(path.clone(), std::fs::read(&path).map_err(failed)?))
             }
         }
@@ -215,6 +215,15 @@ pub(crate) fn flip_bit(folder: &Path, seed: &mut Seed) -> Result<String, Error> 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn listing_of_files_skips_sockets() {
+        let folder = tempfile::tempdir().unwrap();
+        let _socket =
+            std::os::unix::net::UnixListener::bind(folder.path().join("admin.sock")).unwrap();
+        write_unsynced(folder.path()).unwrap();
+        assert_eq!(files(folder.path()).unwrap().len(), 1);
+    }
 
     #[test]
     fn exactly_one_bit_that_is_in_use_is_flipped() {
