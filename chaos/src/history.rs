@@ -11,6 +11,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+/// The time until the directory has registered a resume, in microseconds. It includes an election.
+const REGISTERED_WITHIN: u64 = 2_000_000;
+
 /// Number of messages in one stream.
 pub const STREAM_MESSAGES: usize = 5;
 
@@ -278,11 +281,23 @@ impl History {
 
     /// Whether a session's window may have passed before `op` completed.
     pub fn may_be_expired(&self, ops: &[&Op], op: &Op) -> bool {
-        let heard = ops
-            .iter()
-            .filter(|other| other.ok() && other.end <= op.start);
-        let heard = heard.map(|other| other.end).max();
-        heard.is_some_and(|heard| op.end - heard > self.window)
+        let earlier = ops.iter().copied().filter(|other| other.end <= op.start);
+        self.expires(earlier).is_some_and(|at| op.end > at)
+    }
+
+    /// The time from which a waiting call may take the slot of a session with these operations. A client that returns after
+    /// its window is served before the directory has registered it, so its first calls don't renew the window (C-RSM-6).
+    pub fn expires<'a>(&self, ops: impl Iterator<Item = &'a Op>) -> Option<u64> {
+        let mut heard: Vec<u64> = ops.filter(|op| op.ok()).map(|op| op.end).collect();
+        heard.sort_unstable();
+        let last = *heard.last()?;
+        let is_unregistered =
+            |pair: &[u64]| pair[1] - pair[0] > self.window && last - pair[1] < REGISTERED_WITHIN;
+        Some(if heard.windows(2).any(is_unregistered) {
+            last
+        } else {
+            last + self.window
+        })
     }
 
     /// Number of opens that may have created a session without their clients' knowledge.

@@ -135,8 +135,7 @@ fn steps_of(history: &History, ops: &[&Op]) -> Vec<Step> {
         };
         steps.extend((0..times).map(|_| step));
     }
-    let heard = ops.iter().filter(|op| op.ok()).map(|op| op.end).max();
-    let expires = heard.map(|heard| heard + history.window);
+    let expires = history.expires(ops.iter().copied());
     let ends = history.worker_lost_at(ops).into_iter().chain(expires);
     steps.extend(ends.map(|start| Step {
         start,

@@ -34,6 +34,29 @@ mod tests {
     use crate::history::{LostWorker, Op};
 
     #[test]
+    fn return_after_the_window_renews_it_only_once_it_is_registered() {
+        for (calls, is_right) in [
+            (&[1_500_000, 1_600_000][..], true),
+            (&[500_000, 600_000], false),
+            (&[1_500_000, 2_300_000, 3_100_000, 3_900_000], false),
+        ] {
+            let mut ops = vec![op("s", Kind::Open, 0, ok("w/1", 1))];
+            ops.extend(
+                calls
+                    .iter()
+                    .map(|at| op("s", Kind::Resume, *at, ok("w/1", 1))),
+            );
+            ops.push(op(
+                "s",
+                Kind::Resume,
+                calls[calls.len() - 1] + 100_000,
+                failed(5),
+            ));
+            assert_eq!(not_found(&history(ops)).is_ok(), is_right, "{calls:?}");
+        }
+    }
+
+    #[test]
     fn not_found_for_a_live_session_is_rejected_unless_its_worker_was_lost() {
         let open = op("s", Kind::Open, 0, ok("w/1", 1));
         let gone = op("s", Kind::Resume, 500, failed(5));
