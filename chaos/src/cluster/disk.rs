@@ -111,7 +111,7 @@ pub(crate) fn write_unsynced(folder: &Path) -> Result<(), Error> {
     written.map_err(|error| Error::file("write", &path, &error))
 }
 
-/// All regular files below `folder`, with their contents. A node's admin socket is none.
+/// All regular files below `folder`, with their contents. It skips a node's admin socket, which can't be read.
 fn files(folder: &Path) -> Result<BTreeMap<PathBuf, Vec<u8>>, Error> {
     let failed = |error: std::io::Error| Error::file("read", folder, &error);
     let mut found = BTreeMap::new();
