@@ -33,6 +33,10 @@ pub(crate) const EVERY: Duration = Duration::from_millis(500);
 /// Delay before a new leader acts. Nodes send a heartbeat every second, so by then it has one from every live node.
 const SETTLED: Duration = Duration::from_secs(3);
 
+/// How long a node must have sent heartbeats without a gap before the leadership moves home to it. Right after a partition, the
+/// transfer would wait behind the entries that the node has missed, time out, and cause an election.
+const STABLE_AFTER: Duration = Duration::from_secs(2);
+
 /// Maximum round-trip time for switching to `lan` timing. Its elections may be 150 ms apart, and must fit two rounds of votes
 /// with a sync each, even on a machine that is twice as slow: 2 × 2 × (25 + 10) < 150.
 const LAN_MAX: Duration = Duration::from_millis(25);
@@ -200,17 +204,17 @@ fn see<M: Machine>(
         let heard = heard
             .get(&place.node)
             .filter(|heard| is_of_life(heard.member, place.node, life))
-            .filter(|heard| now.saturating_duration_since(heard.at) < CONNECTED)
-            .map(|heard| (heard.member, heard.profile, heard.leaving));
+            .filter(|heard| now.saturating_duration_since(heard.at) < CONNECTED);
         let leaving = if place.node == core.me {
             core.beats.leaving()
         } else {
-            heard.is_some_and(|(.., leaving)| leaving)
+            heard.is_some_and(|heard| heard.leaving)
         };
         let seat = NodeView {
             region: place.region,
             status,
-            heard: heard.map(|(member, profile, _)| (member, profile)),
+            heard: heard.map(|heard| (heard.member, heard.profile)),
+            is_stable: heard.is_some_and(|heard| heard.at - heard.since >= STABLE_AFTER),
             leaving,
             near: if context.fixed {
                 Some(true)

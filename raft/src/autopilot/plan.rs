@@ -47,6 +47,8 @@ pub(crate) struct NodeView {
     pub(crate) status: NodeStatus,
     /// The member id and timing from its heartbeat, if that is recent.
     pub(crate) heard: Option<(u64, TimingProfile)>,
+    /// Its heartbeats have had no gap for a while.
+    pub(crate) is_stable: bool,
     /// The node is about to leave, and leads only if no other voter can.
     pub(crate) leaving: bool,
     /// Whether its round-trip time allows `lan` timing, if known.
@@ -364,7 +366,7 @@ impl View {
         (there && shorter).then_some(Step::TimingProfile(TimingProfile::Lan))
     }
 
-    /// Transfers leadership to the home region.
+    /// Transfers leadership to the home region. That is never urgent, so it waits for a stable node.
     fn go_home(&self, voters: &BTreeSet<u64>) -> Option<Step> {
         let home = self.home?;
         let at_home = |member: u64| {
@@ -375,7 +377,10 @@ impl View {
             return None;
         }
         let mut there = self.staying(voters);
-        there.retain(|member| at_home(*member));
+        there.retain(|member| {
+            let seat = self.seats.get(&node_of(*member));
+            at_home(*member) && seat.is_some_and(|seat| seat.is_stable)
+        });
         self.successor(&there).map(Step::HandOver)
     }
 

@@ -23,6 +23,7 @@ fn world(home: Option<u16>, survive: Survive, voters: &[u32]) -> View {
                 region: region(node),
                 status: NodeStatus::Member,
                 heard: Some((m(node), TimingProfile::Wan)),
+                is_stable: true,
                 leaving: false,
                 near: Some(true),
             };
@@ -116,6 +117,18 @@ fn correctly_placed_group_only_moves_its_leader_home() {
     let mut view = world(Some(1), Survive::Region, &[1, 2, 4, 5, 7]);
     assert_eq!(next(&view), None);
     view.me = m(4);
+    assert_eq!(next(&view), Some(Step::HandOver(m(1))));
+}
+
+#[test]
+fn node_that_just_returned_leads_only_if_the_leader_leaves() {
+    let mut view = world(Some(1), Survive::Region, &[1, 2, 4, 5, 7]);
+    view.me = m(4);
+    view.seat(1).is_stable = false;
+    assert_eq!(next(&view), Some(Step::HandOver(m(2))));
+    view.seat(2).is_stable = false;
+    assert_eq!(next(&view), None);
+    view.seat(4).leaving = true;
     assert_eq!(next(&view), Some(Step::HandOver(m(1))));
 }
 

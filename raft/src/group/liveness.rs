@@ -61,6 +61,8 @@ pub(super) struct State {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Heartbeat {
     pub(crate) at: Instant,
+    /// The first heartbeat since this member was last silent for [`CONNECTED`].
+    pub(crate) since: Instant,
     /// Its member id.
     pub(crate) member: u64,
     /// Its replica's timing.
@@ -183,13 +185,19 @@ impl HeartbeatTracker {
     }
 
     pub(super) fn receive(&self, member: u64, profile: TimingProfile, leaving: bool) {
+        let at = clock::now();
+        let mut state = self.lock();
+        let previous = state.received.get(&node_of(member));
+        let previous = previous.filter(|last| {
+            last.member == member && at.saturating_duration_since(last.at) < CONNECTED
+        });
         let heartbeat = Heartbeat {
-            at: clock::now(),
+            at,
+            since: previous.map_or(at, |last| last.since),
             member,
             profile,
             leaving,
         };
-        let mut state = self.lock();
         // Ignore a late heartbeat of the node's previous member.
         let known = state
             .received
@@ -228,6 +236,18 @@ mod tests {
         assert_eq!(spare_of(&[], &[]), -1);
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn silence_restarts_a_members_run_of_heartbeats() {
+        let tracker = HeartbeatTracker::default();
+        let start = clock::now();
+        for (pause, since) in [(0, 0), (2, 0), (3, 5), (1, 5)] {
+            tokio::time::advance(Duration::from_secs(pause)).await;
+            tracker.receive(member(NodeId(1), 1, 0), TimingProfile::Lan, false);
+            let found = tracker.lock().received.get(&NodeId(1)).unwrap().since;
+            assert_eq!((found - start).as_secs(), since);
+        }
+    }
+
     #[test]
     fn new_leader_inherits_the_tolerance_until_heartbeats_arrive() {
         let [one, two, three] = [1, 2, 3].map(|node| member(NodeId(node), 1, 0));
@@ -251,6 +271,7 @@ mod tests {
             for &member in &senders {
                 let heartbeat = || Heartbeat {
                     at,
+                    since: at,
                     member,
                     profile: TimingProfile::Lan,
                     leaving: false,
