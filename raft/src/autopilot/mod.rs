@@ -83,21 +83,23 @@ pub(crate) struct Target {
 pub(crate) async fn step<M: Machine>(group: &Group<M>, context: &Context<'_>, memory: &mut Memory) {
     let core = group.core();
     let state = context.catalog.state();
-    let successor = core.successor_if_unreachable();
+    let members = core.members();
+    let successor = members
+        .as_ref()
+        .and_then(|members| Some((core.successor_if_unreachable(members)?, members)));
     if memory
         .unreachable
         .observe(clock::now(), successor.is_some())
-        && let Some(successor) = successor
+        && let Some((successor, members)) = successor
     {
         tracing::warn!(
             group = name_of(group.id(), &state),
             "the other voters cannot connect to this leader: transferring leadership; check the firewalls between the nodes"
         );
-        return core.hand_over(successor).await;
+        return perform(group, members, Step::HandOver(successor), context).await;
     }
     let led = core.leading().map(|since| clock::now() - since);
-    let seen = core
-        .members()
+    let seen = members
         .filter(|_| led.is_some_and(|led| led > SETTLED))
         .filter(|members| members.committed && group.connected() && !core.waits_for_turn(TURN_MAX))
         .and_then(|members| Some((see(group, &members, &state, context)?, members)));
@@ -122,12 +124,22 @@ pub(crate) async fn step<M: Machine>(group: &Group<M>, context: &Context<'_>, me
         _ => plan::spare_turn(&view),
     };
     core.give_turn(turn);
-    let Some(step) = step.filter(|step| !matches!(step, Step::Turn(_))) else {
-        return;
-    };
+    if let Some(step) = step.filter(|step| !matches!(step, Step::Turn(_))) {
+        perform(group, &members, step, context).await;
+    }
+}
+
+/// Executes a step, and records it in the log and the audit trail.
+async fn perform<M: Machine>(
+    group: &Group<M>,
+    members: &Members,
+    step: Step,
+    context: &Context<'_>,
+) {
+    let state = context.catalog.state();
     let name = name_of(group.id(), &state);
     let what = describe(&step, &name, &state);
-    match act(group, &members, step, context).await {
+    match act(group, members, step, context).await {
         Ok(()) => {
             tracing::info!(group = name, step = what, "autopilot");
             let note = catalog::Command::Note { what };

@@ -111,12 +111,11 @@ impl Core {
 
     /// The voter that should take over, if this leader reaches a quorum of others and they can't reach it. Raft alone would
     /// keep such a leader, although no other node can send it a command.
-    pub(crate) fn successor_if_unreachable(&self) -> Option<u64> {
+    pub(crate) fn successor_if_unreachable(&self, members: &Members) -> Option<u64> {
         let is_silent = |member: u64| {
             let silent = self.silent_for(node_of(member));
             member != self.member && silent.is_some_and(|silent| silent >= CONNECTED)
         };
-        let members = self.members()?;
         let mut voters: BTreeSet<u64> = members.voters.iter().flatten().copied().collect();
         voters.retain(|member| is_silent(*member) && self.has_acknowledged(*member));
         if spare(&members.voters, |member| voters.contains(&member)) < 0 {

@@ -134,6 +134,12 @@ fn o_det_4_leader_that_accepts_no_connections_transfers_leadership() {
                 report.contains(&leader.name) && !report.contains("no quorum"),
                 "{report}"
             );
+            let audit = node.admin(&["audit", "list"]).await.to_string();
+            let successor = &cluster.leader("catalog").await.name;
+            assert!(
+                audit.contains(&format!("catalog: {successor} shall lead")),
+                "{audit}"
+            );
         }
     });
 }
