@@ -224,6 +224,7 @@ impl<J: SessionService> Call<'_, J> {
         is_upgrade: bool,
     ) -> Result<Eligible, Fault> {
         let parts = self.parts;
+        // Unlike `named_model`, this ignores the `source` of a copy: its destination could be outside a declared list of models.
         let name = || {
             self.content
                 .as_ref()?
